@@ -46,8 +46,8 @@ func dumpLineJSON(partition int, key, hash, target string) string {
 	return fmt.Sprintf(line, key, partition, target, hash)
 }
 
-// TestStatusReplicas compares nodes that differ in everything that is told apart,
-// with few requests.
+// TestStatusReplicas compares two nodes with divergent, missing and hinted records, and checks that this
+// takes few requests.
 func TestStatusReplicas(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	f.dumps = map[string]string{
@@ -77,8 +77,8 @@ func TestStatusReplicas(t *testing.T) {
 	}
 }
 
-// TestNoAdminPortReachable: where no node takes operators, commands for them say why and what to do.
-// They still show the part that a node tells to everybody.
+// If no admin port is reachable, admin commands explain why and what to do. The status command still prints
+// the information from the client port.
 func TestNoAdminPortReachable(t *testing.T) {
 	nobody := httptest.NewServer(http.NotFoundHandler())
 	nobody.Close()
@@ -103,7 +103,7 @@ func TestNoAdminPortReachable(t *testing.T) {
 	}
 }
 
-// An address for operators is believed only if the node itself answers there.
+// A node's admin address is accepted only if that same node responds there.
 func TestResolveAdminEndpoint(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	at := func(i int) string { return strings.TrimPrefix(f.nodes[i].URL, "http://") }
@@ -134,7 +134,7 @@ func TestRepair(t *testing.T) {
 	}
 }
 
-// With a node down, the others are asked, and the command fails.
+// If a node is down, the command still runs on the other nodes, and then fails.
 func TestRepairWithANodeDown(t *testing.T) {
 	f := newFakeCluster(t, 3)
 	f.nodes[2].Close()
@@ -198,7 +198,7 @@ func TestDoctor(t *testing.T) {
 	}
 }
 
-// TestBeforeStart has one thing wrong at a time. Nothing is written.
+// TestBeforeStart checks configurations with one fault each. The check must not write to disk.
 func TestBeforeStart(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -208,7 +208,7 @@ func TestBeforeStart(t *testing.T) {
 	secretFile, foreign := writeFile(t, "secret", testSecret), writeFile(t, "letter", "dear Ann")
 	dir := filepath.Join(t.TempDir(), "n1", "data")
 	for _, c := range []struct {
-		change string // more lines of the file
+		change string // extra lines for the configuration file
 		code   int
 		says   string
 	}{

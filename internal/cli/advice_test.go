@@ -22,8 +22,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// projectTexts returns, by file, the texts that operators read: documentation, deployment files, the
-// console, and the string literals of all Go code except tests.
+// projectTexts returns the texts that operators read, by file: documentation, deployment files, the console,
+// and the string literals of all Go code except tests.
 func projectTexts(t *testing.T) map[string][]string {
 	t.Helper()
 	texts := make(map[string][]string)
@@ -47,7 +47,7 @@ func projectTexts(t *testing.T) map[string][]string {
 	return texts
 }
 
-// stringLiterals returns the strings in Go source, and joins those that are added to each other.
+// stringLiterals returns the string literals in Go source. Literals that are concatenated with + are joined.
 func stringLiterals(source []byte) (all []string) {
 	var s scanner.Scanner
 	s.Init(token.NewFileSet().AddFile("", -1, len(source)), source, nil, 0)
@@ -69,15 +69,16 @@ func stringLiterals(source []byte) (all []string) {
 }
 
 var (
-	// A mention runs from the program's name to the end of the line, the clause or the code span.
+	// mention matches a starling command in text, from the program's name to the end of the line, clause or
+	// code span.
 	mention = regexp.MustCompile("(?m)(^\\s+(?:\\$ )?|`|cmd/|[ (']|^)starling ([a-z][^\n`;|&<>#()]*?)(?:[.,:] |[.:]?$|[`;|&<>#()]|  )")
 	word    = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
 )
 
-// checkExample parses a command line that stands on a line of its own.
+// checkExample parses a complete example command, which has a line to itself.
 func checkExample(parser *kong.Kong, words []string) error {
 	traced, err := kong.Trace(parser, escapeNegativeNumbers(words))
-	if err = errors.Join(err, traced.Error); errors.Is(err, fs.ErrNotExist) { // a file that the example names
+	if err = errors.Join(err, traced.Error); errors.Is(err, fs.ErrNotExist) { // the example names a file that does not exist here
 		return nil
 	} else if err != nil {
 		return err
@@ -98,8 +99,8 @@ func checkExample(parser *kong.Kong, words []string) error {
 // derivation, in tables of measurements, and as an argument of other programs.
 var notCommands = []string{"admin", "certificate", "command", "context", "deploy/chart", "gossip", "node", "starling", "sync"}
 
-// checkMention checks a command within a sentence. It is not known where such a command ends, so
-// only the names of commands and flags are checked.
+// checkMention checks a command that appears within a sentence. The end of such a command is unknown, so only
+// the names of commands and flags are checked.
 func checkMention(parser *kong.Kong, words []string) error {
 	command, rest := parser.Model.Node, words
 	for len(rest) > 0 {
@@ -170,7 +171,8 @@ func TestSuggestedCommandsParse(t *testing.T) {
 	}
 }
 
-// Without a terminal, commands that would ask for confirmation name flags to add.
+// Without a terminal, a command that needs confirmation suggests flags to add. The parser must accept those
+// flags.
 func TestSuggestedFlagsAreAccepted(t *testing.T) {
 	for _, command := range []string{
 		"cluster join n4", "cluster leave n4", "cluster set n4 --weight=2", "cluster remove n2 n3", "cluster replace n2 n6",

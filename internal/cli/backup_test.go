@@ -38,7 +38,8 @@ type backupCluster struct {
 	configs []node.Config
 	nodes   []*node.Node
 	client  *client.Client
-	// redis has a database with a group for each tag, and one that is a single group.
+	// redis has clients for two databases: one that groups keys by hash tag, and one whose keys form a single
+	// group.
 	redis      []*redis.Client
 	repository string
 }
@@ -138,10 +139,10 @@ func (c *backupCluster) awaitCollection(path string) {
 	}
 }
 
-// plainKeys exceeds the number of keys in one request.
+// plainKeys is more keys than fit in one restore request.
 const plainKeys = 3*backupcmd.UndeletesPerRequest + 20
 
-// fill writes some of every kind of data, and returns the keys that it wrote over HTTP.
+// fill writes data of every type, and returns the keys that it wrote over HTTP.
 func (c *backupCluster) fill() (keys []string) {
 	c.run("bucket", "set", "latest", "--policy=lww")
 	c.run("bucket", "set", "homed", "--home")
@@ -169,7 +170,7 @@ func (c *backupCluster) fill() (keys []string) {
 	c.do("rpush", "list", "a", "b", "c")
 	c.do("expire", "list", 3600)
 	c.do("xgroup", "create", "stream", "workers", "0", "mkstream")
-	for i := range 70 { // more than one chunk
+	for i := range 70 { // enough entries for more than one chunk of the stream
 		c.do("xadd", "stream", fmt.Sprint(i+1, "-0"), "job", i)
 	}
 	c.do("xreadgroup", "group", "workers", "w1", "count", 3, "streams", "stream", ">")
@@ -196,7 +197,7 @@ func (c *backupCluster) fillPastLimits() {
 	c.check(err)
 }
 
-// contents returns all that clients see of some HTTP keys and of the Redis databases.
+// contents returns everything that clients can read from the given HTTP keys and from the Redis databases.
 func (c *backupCluster) contents(keys []string) map[string]string {
 	ctx, all := c.t.Context(), make(map[string]string)
 	for _, name := range keys {
@@ -263,12 +264,12 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			keys := c.fill()
 			c.run("backup", "create", c.repository)
 			collected, least := repairs.ReapEvery != 0, len(keys)
-			if !collected { // batches are the same either way, and collecting so many tombstones is slow
+			if !collected { // batching is the same in both cases, and collecting this many tombstones is slow
 				c.fillPastLimits()
 				least = plainKeys + backup.BatchRecords
 			}
 			c.do("sadd", "set", "a", "b")
-			c.do("hset", "hash", "b", 2) // this key's records end up in two packs
+			c.do("hset", "hash", "b", 2) // this key's records end up in two pack files of the backup
 			c.run("backup", "create", c.repository)
 			want := c.contents(keys)
 
@@ -288,7 +289,8 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			}
 			c.expectContents("without --deleted", keys, nil)
 
-			// This replica has the tombstones, and misses the restore.
+			// Make sure that the third replica has the tombstones, then stop it so that it misses the
+			// restore.
 			c.run("repair")
 			c.check(c.nodes[2].Close())
 			if got := c.restore("--deleted"); int(got.Restored.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
@@ -354,14 +356,14 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 	c.expectContents("after the restore", keys, want)
 }
 
-// source returns the cluster as the backup commands see it.
+// source connects to the cluster in the same way as the backup commands.
 func (c *backupCluster) source() *backupcmd.Cluster {
 	s, _, err := backupcmd.Connect(c.t.Context(), base.ClusterFlags{Endpoint: []base.NodeURL{base.NodeURL("http://" + c.configs[0].Listen)}}, &base.Env{Now: time.Now})
 	c.check(err)
 	return s
 }
 
-// readRecords reads all records that the looks describe.
+// readRecords reads all records in the partitions whose Merkle trees are given.
 func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Look) (records []backup.Record, err error) {
 	err = s.Read(c.t.Context(), backup.NewUpdate(backup.Index{}, 2, looks).Wants, func(sent backup.Record) error {
 		r, err := backup.NewReader(bytes.NewReader(sent.Raw)).Next()
@@ -371,7 +373,8 @@ func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Look) (
 	return records, err
 }
 
-// The group is larger than one response, and its values are stored apart from their records.
+// A backup must not see writes made after its snapshot. The keys exceed one response, and their values are
+// large enough to be stored outside their records.
 func TestBackupReadsSnapshot(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	const keys = 10
@@ -406,7 +409,8 @@ func TestBackupReadsSnapshot(t *testing.T) {
 	}
 }
 
-// The records get epochs far above those of the cluster, as the backup of another cluster may have them.
+// A restore must not overwrite newer data, even if the restored records have much higher home epochs than the
+// cluster's, as in a backup of another cluster.
 func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "k", "old")
@@ -459,7 +463,8 @@ func TestBackupWarnsWithoutQuorum(t *testing.T) {
 	}
 }
 
-// A home that dies right after a commit leaves a write that exists only in the log record. Its value is too large for the list there.
+// A backup must include a write that exists only in its group's log record, as happens when the key's home
+// dies right after a commit. The value is too large to be stored inline in that record.
 func TestBackupHasPendingWrites(t *testing.T) {
 	c := startBackupCluster(t, node.RepairOptions{})
 	c.do("SET", "other", "v")
@@ -510,7 +515,7 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	}
 }
 
-// Long members survive a backup, whether it is restored over their removal or into another cluster.
+// Long set members survive a backup, whether it is restored after they were removed or into another cluster.
 func TestBackupOfLongNames(t *testing.T) {
 	prefix := strings.Repeat("p", 3000)
 	members := []string{prefix + "a", prefix + "b", prefix + strings.Repeat("c", 1<<20)}

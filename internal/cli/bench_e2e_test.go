@@ -18,13 +18,13 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
-// A cluster that is started for a run is stopped after it.
+// A cluster that bench starts with --own is stopped after the run.
 func TestBenchOwnCluster(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
 	portBase := strconv.Itoa(freePortBase(t))
 	args := []string{"--own=2", "--port-base=" + portBase, "-o", "json", "--set=log-level=error"}
-	for range 2 { // the ports are free again
+	for range 2 { // the second run needs the ports of the first to be free
 		var got bench.Result
 		r := benchRun(t, args...)
 		if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || got.Done == 0 || got.Failed()+got.Missing != 0 {
@@ -40,7 +40,7 @@ func TestBenchOwnCluster(t *testing.T) {
 	}
 }
 
-// Starling, the skeleton and the echo server in one comparison, twice over.
+// Compare Starling with the quorum skeleton and the echo server, in two rounds.
 func TestBenchCompare(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
@@ -72,8 +72,8 @@ func TestBenchCompare(t *testing.T) {
 	}
 }
 
-// benchTrial runs a measurement that starts its own cluster, for as long as a
-// test can wait.
+// benchTrial runs a very short benchmark that starts its own cluster, and decodes its JSON output into
+// report.
 func benchTrial(t *testing.T, report any, args ...string) {
 	t.Helper()
 	if runtime.GOOS != "linux" {
@@ -139,7 +139,8 @@ func TestBenchMemory(t *testing.T) {
 	}
 }
 
-// Clients that route spare the calls by which writes are handed on.
+// Clients that send requests directly to a replica must cause fewer calls between nodes, because their writes
+// need no forwarding.
 func TestBenchGrowth(t *testing.T) {
 	var got lab.GrowthReport
 	benchTrial(t, &got, "growth", "--key-counts=50,100", "--clusters=3,5", "--rounds=2", "--idle=100ms")

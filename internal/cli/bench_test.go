@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
-// benchRun measures for as long as a test can wait.
+// benchRun runs a very short load with starling bench run.
 func benchRun(t *testing.T, args ...string) result {
 	t.Helper()
 	quick := []string{"bench", "run", "--keys=50", "--connections=2", "--warm-up=0s", "--duration=200ms"}
@@ -51,7 +51,7 @@ func TestBenchRunTable(t *testing.T) {
 			t.Errorf("no %q: %+v", want, r)
 		}
 	}
-	// Without a preload and tokens kept, reads find nothing and writes look first.
+	// Without a preload, reads find no value, and writes must first read their key to get a context token.
 	newFakeCluster(t, 1)
 	r = benchRun(t, "--no-preload")
 	for _, want := range []string{"reads found no value", "writes had to read their key first"} {

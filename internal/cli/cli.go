@@ -1,4 +1,16 @@
-// Package cli implements the starling command.
+// Package cli implements the starling program. It defines the top-level commands, parses the command line with kong, runs
+// the chosen command and turns its error into an exit code. The commands themselves are in subpackages:
+//
+//   - datacmd reads and writes data.
+//   - admincmd inspects and operates a cluster.
+//   - backupcmd makes and restores backups, and copies buckets.
+//   - servecmd runs a node.
+//   - labcmd starts local clusters for development, benchmarks and fault injection.
+//   - base holds the parts that all of them share.
+//
+// The exported fields of a command's struct are its flags and arguments, so renaming a field renames a flag. Scripts depend on
+// the commands, flags, environment variables, JSON output and exit codes, which must stay compatible. Tables and messages
+// are for people and may change.
 package cli
 
 import (
@@ -64,7 +76,7 @@ type commandLine struct {
 
 const description = "Starling, a key-value cluster without a leader."
 
-// Help is the detail below the commands.
+// Help returns the long description that --help prints for the command.
 func (*commandLine) Help() string {
 	return `Begin with a cluster on this machine, and use it from another terminal:
   starling dev
@@ -87,7 +99,7 @@ func Main() {
 	}, os.Args[1:]))
 }
 
-// run carries out the command in args and returns the exit code.
+// run executes the command in args and returns the exit code.
 func run(ctx context.Context, env *base.Env, args []string) (code int) {
 	defer func() {
 		switch p := recover().(type) {
@@ -118,7 +130,7 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 	return base.ExitCode(err)
 }
 
-// newParser returns what reads a command line into c.
+// newParser returns a parser that stores a command line in c.
 func newParser(ctx context.Context, env *base.Env, c *commandLine) *kong.Kong {
 	var parseServe servecmd.ParseFunc = func(args []string) (*servecmd.ServeCmd, error) {
 		var all commandLine
@@ -137,14 +149,15 @@ func newParser(ctx context.Context, env *base.Env, c *commandLine) *kong.Kong {
 	return k
 }
 
-// printUsageIfCommandMissing prints the help of a command that needs another one behind it, if err says that
-// there was none.
+// printUsageIfCommandMissing prints a command's help if err says that its subcommand is missing, and reports
+// whether it did.
 func printUsageIfCommandMissing(err error) bool {
 	e, ok := errors.AsType[*kong.ParseError](err)
 	return ok && strings.HasPrefix(err.Error(), "expected one of") && e.Context.PrintUsage(false) == nil
 }
 
-// addCommandList adds to an error of the parser which commands there are, where one is missing.
+// addCommandList appends the valid subcommands to a parser error about an unknown subcommand. It returns
+// other errors unchanged.
 func addCommandList(err error) error {
 	e, ok := errors.AsType[*kong.ParseError](err)
 	if !ok || !strings.HasPrefix(err.Error(), "unexpected argument") || len(e.Context.Path) < 2 {
@@ -161,8 +174,9 @@ func addCommandList(err error) error {
 	return fmt.Errorf("%w: use %s with %s", err, at.FullPath(), strings.Join(names, ", "))
 }
 
-// escapeNegativeNumbers has the parser take numbers below zero for what they are, not for flags:
-// after --from and --to, and as the last argument, whatever flags follow.
+// escapeNegativeNumbers rewrites args so that the parser does not mistake negative numbers for flags. It
+// handles a number after --from or --to, and a number that is the last positional argument, even if flags
+// follow it.
 func escapeNegativeNumbers(args []string) []string {
 	out := make([]string, 0, len(args)+1)
 	for i, arg := range args {
@@ -185,9 +199,9 @@ func escapeNegativeNumbers(args []string) []string {
 	return out
 }
 
-// areAllFlags reports whether args are flags, each with one value at most.
+// areAllFlags reports whether args consists only of flags, each with at most one value.
 func areAllFlags(args []string) bool {
-	free := false // the argument before may take a value
+	free := false // whether the previous argument is a flag that may take a value
 	for _, arg := range args {
 		flag := strings.HasPrefix(arg, "-")
 		if arg == "--" || !flag && !free {
@@ -202,7 +216,7 @@ type helpCmd struct {
 	Command []string `arg:"" optional:"" help:"The command, such as put or backup restore."`
 }
 
-// Run prints what --help prints for the command.
+// Run prints the same text as the command's --help flag.
 func (c *helpCmd) Run(parser *kong.Kong) error {
 	_, err := parser.Parse(append(c.Command, "--help"))
 	return err
@@ -216,10 +230,10 @@ func (*versionCmd) Run(env *base.Env) error {
 	return nil
 }
 
-// versionFlag does as the command does, wherever it stands.
+// versionFlag is the global --version flag, which acts like the version command.
 type versionFlag bool
 
-// BeforeReset prints the version before anything else is judged.
+// BeforeReset is a kong hook that prints the version and exits before the other arguments are validated.
 func (versionFlag) BeforeReset(app *kong.Kong, env *base.Env) error {
 	if err := new(versionCmd).Run(env); err != nil {
 		return err

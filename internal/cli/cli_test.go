@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// What can go wrong, its exit code, and what tells the remedy.
+// Each kind of failure has the right exit code, and a one-line message that helps to fix it.
 func TestErrors(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	const nobody, one = "--endpoint=http://127.0.0.1:1", "--attempts=1"
 	tests := []struct {
 		args   []string
-		fault  int // status of every request on a key
+		fault  int // HTTP status to inject into every request for a key; 0 for none
 		code   int
 		remedy string
 	}{

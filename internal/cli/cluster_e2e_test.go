@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
-// TestClusterChanges has a closed cluster of real nodes grow, and its first node leave.
+// TestClusterChanges adds a node to a real cluster that has authentication on, and then makes the first node
+// leave.
 func TestClusterChanges(t *testing.T) {
 	d := startDevWithRole(t, "real", "--nodes=1", "--set=access=closed")
 	first := d.next()
@@ -114,8 +115,8 @@ func awaitOutput(t *testing.T, want, args string) {
 	}
 }
 
-// TestRecoveryCommands has one of two zones go down, restarts the survivor, and then brings the
-// other zone back without its disk. With n=1 that loses half of the partitions.
+// TestRecoveryCommands takes one of two zones down, restarts the survivor, and then brings the other zone
+// back without its disk. With n=1 that loses half of the partitions.
 func TestRecoveryCommands(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "cluster")
 	d := startDevWithRole(t, "real", "--nodes=2", "--zones=2", "--dir="+dir, "--set=partitions=16", "--set=default-n=1")

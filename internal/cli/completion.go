@@ -14,7 +14,7 @@ type completionCmd struct {
 	Shell string `arg:"" enum:"bash,zsh,fish" help:"bash, zsh or fish."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*completionCmd) Help() string {
 	return `It prints what the shell has to run. To have that done at each start of the shell:
   echo 'source <(starling completion bash)' >> ~/.bashrc
@@ -22,10 +22,10 @@ func (*completionCmd) Help() string {
   starling completion fish > ~/.config/fish/completions/starling.fish`
 }
 
-// completions have each shell run starling with the line typed so far in COMP_LINE, and
-// complete names of files where starling proposes nothing.
+// completions holds the setup script for each shell. A script runs starling with the line typed so far in
+// COMP_LINE, and falls back to file names if starling prints no candidates.
 //
-//nolint:dupword // the words of shells
+//nolint:dupword // shell syntax
 var completions = map[string]string{
 	"bash": `complete -o default -o bashdefault -C starling starling
 `,
@@ -48,8 +48,8 @@ complete -c starling -f -a '(__starling_complete)'
 `,
 }
 
-// Run prints the commands for the shell.
-func (c *completionCmd) Run(env *base.Env) error { //nolint:unparam // as all commands
+// Run prints the completion script for the shell.
+func (c *completionCmd) Run(env *base.Env) error { //nolint:unparam // kong requires this signature
 	base.Printf(env.Stdout, "%s", completions[c.Shell])
 	return nil
 }

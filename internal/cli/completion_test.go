@@ -2,7 +2,7 @@ package cli
 
 import "testing"
 
-// TestCompletion: a shell asks by running starling with what was typed.
+// A shell requests completions by running starling with the typed line in COMP_LINE.
 func TestCompletion(t *testing.T) {
 	for _, shell := range []string{"bash", "zsh", "fish"} {
 		if r := starling(t, "", "completion", shell); r.code != 0 || r.out != completions[shell] || r.out == "" {
@@ -14,7 +14,7 @@ func TestCompletion(t *testing.T) {
 		"starling serve --access=c": "closed\n", "starling get -o j": "json\n", "starling put b/k --ov": "--overwrite\n",
 		"starling completion z": "zsh\n", "starling dev --port-base 9000 ki": "kill\n", "starling serve --redis-durability ": "sync\nasync\n",
 		"starling bench ske": "", "starling serve --exit": "", "starling": "",
-		"starling serve --config ": "", // the shell proposes files
+		"starling serve --config ": "", // no candidates, so the shell offers file names
 	} {
 		t.Setenv("COMP_LINE", typed)
 		if r := starling(t, ""); r.code != 0 || r.out != want {

@@ -66,7 +66,7 @@ func TestSiblings(t *testing.T) {
 	if err != nil || r.code != base.ExitSiblings || len(o.Values) != 3 || string(o.Values[0].Value) != "milk" {
 		t.Fatalf("get as JSON: %v: %+v", err, r)
 	}
-	// A context that saw one of the three resolves that one.
+	// A write with a context that covers one of the three siblings replaces only that sibling.
 	starling(t, "", "put", "carts/ann", "--context", milk.Context, "butter")
 	if r := starling(t, "", "get", "carts/ann"); r.code != base.ExitSiblings || strings.Contains(r.err, "milk") {
 		t.Errorf("after a write that saw milk: %+v", r)
@@ -110,7 +110,7 @@ func TestFlagsReachTheCluster(t *testing.T) {
 	}
 }
 
-// A bare number is seconds, as people type it.
+// A duration without a unit is a number of seconds.
 func TestDurations(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	for text, want := range map[string]string{"5": "5s", "1.5": "1.5s", "1250ms": "1.25s", "1m": "1m0s", "60": "1m0s"} {
@@ -127,7 +127,7 @@ func TestDurations(t *testing.T) {
 	}
 }
 
-// host:port names a node in every command, as http://host:port does.
+// Every command accepts host:port as well as http://host:port.
 func TestNodesByHostAndPort(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	t.Setenv("STARLING_ENDPOINT", "")
@@ -204,7 +204,8 @@ func TestList(t *testing.T) {
 	}
 }
 
-// What a person types about counters, sets, hashes and sorted sets, and what they see.
+// TestItems runs commands on counters, sets, hashes and sorted sets, and compares the transcript with a
+// golden file.
 func TestItems(t *testing.T) {
 	t.Setenv("STARLING_ENDPOINT", clienttest.New(t).URL)
 	var log strings.Builder

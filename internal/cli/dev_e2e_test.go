@@ -21,7 +21,7 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// devRun is starling dev under way, with nodes played by this binary.
+// devRun is a running starling dev command whose nodes are copies of the test binary.
 type devRun struct {
 	t      *testing.T
 	base   int
@@ -37,7 +37,8 @@ func startDev(t *testing.T, args ...string) *devRun {
 	return startDevWithRole(t, "node", args...)
 }
 
-// startDevWithRole starts nodes that this binary plays in a role.
+// startDevWithRole runs starling dev in the background. Its nodes are copies of the test binary in the given
+// role; see roleVar.
 func startDevWithRole(t *testing.T, role string, args ...string) *devRun {
 	t.Helper()
 	t.Setenv(roleVar, role)
@@ -65,7 +66,7 @@ func startDevWithRole(t *testing.T, role string, args ...string) *devRun {
 	return d
 }
 
-// shortDir is a temporary directory whose path leaves room for a socket.
+// shortDir returns a temporary directory whose path is short enough for a Unix socket.
 func shortDir(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "s") //nolint:usetesting // t.TempDir has the name of the test in it
@@ -80,7 +81,7 @@ func shortDir(t *testing.T) string {
 	return dir
 }
 
-// end waits for the command and returns what it left behind.
+// end waits for starling dev to exit and returns its result.
 func (d *devRun) end() result {
 	d.t.Helper()
 	select {
@@ -93,7 +94,7 @@ func (d *devRun) end() result {
 	}
 }
 
-// next is the next event that it prints.
+// next returns the next event that starling dev prints.
 func (d *devRun) next() devcluster.Event {
 	d.t.Helper()
 	var e devcluster.Event
@@ -103,19 +104,19 @@ func (d *devRun) next() devcluster.Event {
 	return e
 }
 
-// do runs another command of dev against it.
+// do runs a dev subcommand against the running cluster.
 func (d *devRun) do(args ...string) result {
 	return starling(d.t, "", append([]string{"dev", "--port-base", strconv.Itoa(d.base)}, args...)...)
 }
 
-// begin runs another command while the test reads events.
+// begin runs a dev subcommand in the background, so that the test can read events meanwhile.
 func (d *devRun) begin(args ...string) <-chan result {
 	done := make(chan result, 1)
 	go func() { done <- d.do(args...) }()
 	return done
 }
 
-// config is the configuration that a node was started with.
+// config returns the configuration that a fake node was started with.
 func (d *devRun) config(e devcluster.Event) node.Config {
 	d.t.Helper()
 	resp, err := http.Get(e.Admin + "/config")
@@ -125,7 +126,7 @@ func (d *devRun) config(e devcluster.Event) node.Config {
 	defer resp.Body.Close()
 	defer http.DefaultClient.CloseIdleConnections()
 	var cfg node.Config
-	if err := json.NewDecoder(resp.Body).Decode(&cfg); err != nil { //nolint:musttag // both ends are this test
+	if err := json.NewDecoder(resp.Body).Decode(&cfg); err != nil { //nolint:musttag // the test binary also encodes it
 		d.t.Fatal(err)
 	}
 	return cfg

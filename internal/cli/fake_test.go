@@ -37,26 +37,26 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// fakeCluster is a number of nodes, n1, n2 …, that share the keys of one real node, and make up
-// what operators are shown.
+// fakeCluster is a set of HTTP servers named n1, n2 and so on. They serve keys from one shared in-memory
+// node, and return canned responses on the admin routes.
 type fakeCluster struct {
 	t     *testing.T
 	nodes []*httptest.Server
 	keys  *clienttest.Cluster
 
 	mu          sync.Mutex
-	written     map[string]kv.Key            // by the raw path behind /kv
-	requests    map[string]int               // requests by method
-	queries     map[string]string            // the last query by method
-	dumps       map[string]string            // by node: the lines of /replica
-	quarantined map[string][]string          // by node: the records of /quarantine, as JSON
-	outcomes    map[string][]quarantine.Fate // by the path of a key: what restoring makes of its siblings in quarantine
-	// fault, if set, may answer a request in place of the cluster, with a status;
-	// 0 lets it pass.
+	written     map[string]kv.Key            // keys written, by their raw request path after /kv
+	requests    map[string]int               // number of requests, by HTTP method
+	queries     map[string]string            // the last query string, by HTTP method
+	dumps       map[string]string            // the response of /replica, by node name
+	quarantined map[string][]string          // the JSON records of /quarantine, by node name
+	outcomes    map[string][]quarantine.Fate // the outcome of restoring each quarantined sibling, by record name
+	// fault, if set, is called for every request. A nonzero result is sent as the response status, and the
+	// request is not served.
 	fault func(node string, r *http.Request) int
 }
 
-// fakeTime is when everything happens that operators are shown.
+// fakeTime is the start of the fake clock that commands see.
 var fakeTime = time.Date(2026, 11, 21, 10, 0, 0, 0, time.UTC)
 
 func newFakeCluster(t *testing.T, nodes int) *fakeCluster {
@@ -89,7 +89,7 @@ func (f *fakeCluster) serve(name string, w http.ResponseWriter, r *http.Request)
 	}
 }
 
-// recordRequest counts a request, and returns the status of the fault that it meets, 0 for none.
+// recordRequest counts a request, and returns the status of the fault to inject, or 0 for none.
 func (f *fakeCluster) recordRequest(name, path string, r *http.Request) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -131,7 +131,7 @@ func (f *fakeCluster) serveAdmin(name, path string, w http.ResponseWriter, r *ht
 	}
 }
 
-// forward has another node answer, as a node does for operators.
+// forward proxies a request to another node, as a real admin port does.
 func (f *fakeCluster) forward(w http.ResponseWriter, r *http.Request, number, path string) {
 	i, err := strconv.Atoi(number)
 	if err != nil || i < 1 || i > len(f.nodes) {
@@ -156,7 +156,8 @@ func (f *fakeCluster) writeJSON(w io.Writer, v any) {
 	}
 }
 
-// cluster has four partitions; the last node of several is down.
+// cluster returns the cluster state as the named node reports it. There are four partitions. If there are
+// several nodes, the last one is down.
 func (f *fakeCluster) cluster(name string) schema.Cluster {
 	c := schema.Cluster{Node: name, ID: "c0ffee", Layout: &schema.Layout{Version: 1, Hash: "abcd", Partitions: [][]string{
 		{"n1", "n2"}, {"n2", "n1"}, {"n1", "n2"}, {"n2", "n1"},
@@ -193,7 +194,7 @@ func (f *fakeCluster) explain(name, path string) any {
 	}
 }
 
-// storedValues returns the values by path of request, keys without a value left out.
+// storedValues returns the value of each written key, by request path. Keys without a value are omitted.
 func (f *fakeCluster) storedValues() map[string]string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -206,7 +207,7 @@ func (f *fakeCluster) storedValues() map[string]string {
 	return all
 }
 
-// siblings returns what a key holds whose path was written to.
+// siblings returns the current values of the key that was written at the request path.
 func (f *fakeCluster) siblings(path string) []client.Sibling {
 	o, err := f.keys.Client.Get(f.t.Context(), f.written[path], client.Read{})
 	if err != nil && !client.IsNotFound(err) {
@@ -215,7 +216,7 @@ func (f *fakeCluster) siblings(path string) []client.Sibling {
 	return o.Siblings
 }
 
-// setFault makes the fake clusters' next requests go wrong as fault says.
+// setFault sets the function that injects faults, and resets the request counts.
 func (f *fakeCluster) setFault(fault func(node string, r *http.Request) int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -239,7 +240,7 @@ func (f *fakeCluster) lastQuery(method string) url.Values {
 	return q
 }
 
-// normalizeAddresses replaces the addresses of the nodes by their names.
+// normalizeAddresses replaces the nodes' random addresses with fixed ones, for golden files.
 func (f *fakeCluster) normalizeAddresses(text string) string {
 	for i, s := range f.nodes {
 		text = strings.ReplaceAll(text, strings.TrimPrefix(s.URL, "http://"), fmt.Sprintf("127.0.0.1:8700%d", i+1))
@@ -247,20 +248,20 @@ func (f *fakeCluster) normalizeAddresses(text string) string {
 	return text
 }
 
-// result is what a command left behind.
+// result is the exit code and the output of a command.
 type result struct {
 	code     int
 	out, err string
 }
 
-// starling runs a command with that standard input.
+// starling runs a command in this process with the given standard input.
 func starling(t *testing.T, stdin string, args ...string) result {
 	t.Helper()
 	return starlingIn(t.Context(), &base.Env{Stdin: strings.NewReader(stdin)}, args...)
 }
 
-// starlingIn runs a command in a world. Without a clock of its own, time there moves by a second
-// each time that a command reads it.
+// starlingIn runs a command in this process with the given environment. If env has no clock, the command gets
+// a fake one that advances by a second on each reading.
 func starlingIn(ctx context.Context, env *base.Env, args ...string) result {
 	var out, errOut bytes.Buffer
 	env.Stdout, env.Stderr = &out, &errOut
@@ -277,7 +278,7 @@ func starlingIn(ctx context.Context, env *base.Env, args ...string) result {
 
 var update = flag.Bool("update", false, "write the golden files")
 
-// checkGolden compares text with a file of testdata.
+// checkGolden compares text with a golden file in testdata, or rewrites the file if -update is set.
 func checkGolden(t *testing.T, name, text string) {
 	t.Helper()
 	path := filepath.Join("testdata", name+".golden")
@@ -295,7 +296,7 @@ func checkGolden(t *testing.T, name, text string) {
 	}
 }
 
-// writeFiles makes a directory of these files, by path.
+// writeFiles creates a temporary directory with the given file contents, by relative path.
 func writeFiles(t *testing.T, files map[string]string) string {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "my site")
@@ -311,7 +312,8 @@ func writeFiles(t *testing.T, files map[string]string) string {
 	return dir
 }
 
-// roleVar makes the test binary play a node for starling dev, or be starling.
+// roleVar is the environment variable that turns the test binary into the starling program. With the value
+// "real" it runs real nodes, and with "node" fake ones.
 const roleVar = "CMD_TEST_ROLE"
 
 func TestMain(m *testing.M) {
@@ -322,11 +324,11 @@ func TestMain(m *testing.M) {
 	if os.Getenv(roleVar) == "real" {
 		Main()
 	}
-	// A probe that memberlist has begun ends by itself, up to a second after the shutdown.
+	// A memberlist probe in progress can outlive the shutdown by up to a second.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
-// fakeNode is a node that is ready and does nothing.
+// fakeNode is a node that only serves its own configuration on the admin port.
 type fakeNode struct {
 	server *http.Server
 	ended  chan error
@@ -335,7 +337,7 @@ type fakeNode struct {
 func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
 	n := &fakeNode{&http.Server{Addr: cfg.Admin, Handler: http.NotFoundHandler()}, make(chan error, 1)}
 	n.server.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		_ = json.NewEncoder(w).Encode(cfg) //nolint:errchkjson,musttag // the test that reads it would see
+		_ = json.NewEncoder(w).Encode(cfg) //nolint:errchkjson,musttag // the test that decodes it would fail
 	})
 	go func() { n.ended <- n.server.ListenAndServe() }()
 	return n, nil
@@ -354,7 +356,8 @@ func (n *fakeNode) Wait() error {
 
 func (n *fakeNode) Close() error { return n.server.Close() }
 
-// serveDump answers with the lines of a node, or with its hints.
+// serveDump serves /replica with the lines in the requested partitions: either the node's own records or its
+// hints.
 func (f *fakeCluster) serveDump(w io.Writer, r *http.Request, lines string) {
 	var first, last int
 	if _, err := fmt.Sscanf(r.URL.Query().Get("partition"), "%d-%d", &first, &last); err != nil {
@@ -371,7 +374,7 @@ func (f *fakeCluster) serveDump(w io.Writer, r *http.Request, lines string) {
 	}
 }
 
-// serveRepair is over at the second look.
+// serveRepair reports a repair as running when it is started, and as finished at the first poll.
 func (f *fakeCluster) serveRepair(w http.ResponseWriter, r *http.Request, name string) {
 	run := &schema.RepairRun{Done: 1, Total: 4}
 	if r.Method == http.MethodPost {
@@ -400,7 +403,7 @@ var (
 	testSecretRaw = []byte(strings.Repeat("\x5a", 32))
 )
 
-// serveQuarantine answers with a page. Its places are numbers of records.
+// serveQuarantine serves one page of /quarantine. It uses record indexes as page positions.
 func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string) {
 	from, _ := strconv.Atoi(r.URL.Query().Get("after"))
 	limit, err := strconv.Atoi(r.URL.Query().Get("limit"))
@@ -418,7 +421,8 @@ func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string)
 	})
 }
 
-// serveResolve removes a record from quarantine, unless nothing of it lives then.
+// serveResolve restores or discards a quarantined record. A restored record stays in quarantine if none of
+// its values is live afterwards.
 func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query string) {
 	what, key := path.Split(strings.TrimPrefix(target, "/"))
 	what = strings.TrimSuffix(what, "/b/")

@@ -26,7 +26,7 @@ var site = map[string]string{
 	"na\xffme":        "not UTF-8",
 }
 
-// newSite is a directory of five files, a link and a socket-like oddity less.
+// newSite creates a directory with five regular files and one symbolic link.
 func newSite(t *testing.T) string {
 	t.Helper()
 	files := map[string]string{}
@@ -74,7 +74,7 @@ func TestImport(t *testing.T) {
 	}
 }
 
-// A second import stores only what has changed.
+// A second import stores only the files that have changed.
 func TestImportResumes(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	dir := newSite(t)
@@ -93,7 +93,7 @@ func TestImportResumes(t *testing.T) {
 	}
 }
 
-// Attempts that fail are repeated at the other node, and counted.
+// Failed attempts are retried at the other node, and counted.
 func TestImportRetries(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	var faults atomic.Int32
@@ -132,7 +132,7 @@ func TestImportFailures(t *testing.T) {
 	checkGolden(t, "import-failures", r.out)
 }
 
-// A directory that is named is followed, however it is named.
+// A symbolic link given as the directory is followed, however its path is written.
 func TestDirectoriesByLinks(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	dir := writeFiles(t, map[string]string{"v2/a.txt": "new"})
@@ -148,7 +148,7 @@ func TestDirectoriesByLinks(t *testing.T) {
 				t.Errorf("%s %s: %+v", command, name, r)
 			}
 		}
-		if f.requestCount(http.MethodGet) < 3 { // the cluster twice, and the file
+		if f.requestCount(http.MethodGet) < 3 { // two requests for the cluster state, and one for the file
 			t.Errorf("verify %s read nothing", name)
 		}
 	}
@@ -157,7 +157,7 @@ func TestDirectoriesByLinks(t *testing.T) {
 	}
 }
 
-// Whoever is told that all is well must know that something was looked at.
+// Import and verify must not report success if they found no files.
 func TestEmptyDirectoryFails(t *testing.T) {
 	newFakeCluster(t, 1)
 	links := t.TempDir()
@@ -173,7 +173,7 @@ func TestEmptyDirectoryFails(t *testing.T) {
 	}
 }
 
-// What cannot be read is left out and told, and all else is done.
+// An unreadable directory is skipped and reported, and all other files are processed.
 func TestUnreadableFolder(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	dir := writeFiles(t, map[string]string{"docs/1": "1", "zoo": "z"})
@@ -189,7 +189,7 @@ func TestUnreadableFolder(t *testing.T) {
 	}
 }
 
-// makeUnreadableDirs makes folders in dir that nobody can read by their path, not even root.
+// makeUnreadableDirs nests directories in dir until their path is too long to open, even for root.
 func makeUnreadableDirs(t *testing.T, dir string) {
 	t.Helper()
 	at, err := os.OpenRoot(dir)
@@ -208,8 +208,8 @@ func makeUnreadableDirs(t *testing.T, dir string) {
 	_ = at.Close()
 }
 
-// Two directories in one bucket replace each other's values: that is told, and
-// can be kept from happening.
+// Two directories imported into one bucket overwrite each other's values. The import reports that, and --keep
+// prevents it.
 func TestImportOfTwoDirectories(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	ann := writeFiles(t, map[string]string{"a": "ann", "b": "ann", "same": "both"})
@@ -240,7 +240,7 @@ func TestImportOfTwoDirectories(t *testing.T) {
 	checkGolden(t, "import-others", starling(t, "", "import", "--bucket=www", ann).out)
 }
 
-// With --keep, a value that appears while its file is stored stays alone.
+// With --keep, a value that another client writes during the import is not overwritten.
 func TestImportKeepsWhatAppears(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	f.setFault(func(_ string, r *http.Request) int {

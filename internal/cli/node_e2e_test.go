@@ -20,7 +20,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// TestRealCluster asks a node in a process of its own.
+// TestRealCluster runs commands against a real node in a child process.
 func TestRealCluster(t *testing.T) {
 	t.Setenv(roleVar, "real")
 	t.Setenv("XDG_RUNTIME_DIR", shortDir(t))
@@ -52,7 +52,8 @@ func TestRealCluster(t *testing.T) {
 	})
 }
 
-// Whatever a command reads first, it tells the reason as get does.
+// testReasons checks that put and delete, which read the key first, report a rejected option with the same
+// message as get.
 func testReasons(t *testing.T, endpoint string) {
 	t.Helper()
 	for _, flag := range []string{"--r=9", "--n=99", "--timeout=5m"} {
@@ -70,8 +71,8 @@ func testReasons(t *testing.T, endpoint string) {
 	}
 }
 
-// A closed cluster takes commands with a token, for what that allows, and those of who knows
-// the secret.
+// testAccess checks that, with authentication on, a token allows only what its role permits, and the cluster
+// secret allows everything.
 func testAccess(t *testing.T, endpoint, secretFile string) {
 	t.Helper()
 	t.Setenv("STARLING_ENDPOINT", endpoint)
@@ -97,7 +98,7 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 	defer func() { _ = admin("access", "open") }()
 	for _, c := range []struct {
 		args []string
-		says string // in vain; empty: it works
+		says string // expected error text; empty if the command must succeed
 	}{
 		{[]string{"put", "carts/ann", "milk"}, "--token-file"},
 		{[]string{"status"}, "--token-file"},
@@ -126,7 +127,7 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 	}
 }
 
-// Commands that trust the cluster speak HTTPS with all of its nodes; others get no answer.
+// testHTTPS checks that commands work over HTTPS with the cluster's CA, and fail with any other CA.
 func testHTTPS(t *testing.T, endpoint, secretFile string) {
 	t.Helper()
 	_, address, _ := strings.Cut(endpoint, "://")
@@ -150,7 +151,7 @@ func testHTTPS(t *testing.T, endpoint, secretFile string) {
 	}
 }
 
-// testBuckets creates, changes and deletes a bucket as a person does.
+// testBuckets creates, changes and deletes buckets, and compares the transcript with a golden file.
 func testBuckets(t *testing.T, endpoint string) {
 	t.Helper()
 	t.Setenv("STARLING_ENDPOINT", endpoint)
@@ -175,7 +176,7 @@ func testBuckets(t *testing.T, endpoint string) {
 	}
 }
 
-// testBucketCopies copies a bucket as a person does.
+// testBucketCopies runs a series of bucket copy commands, and compares the transcript with a golden file.
 func testBucketCopies(t *testing.T, endpoint string) {
 	t.Helper()
 	t.Setenv("STARLING_ENDPOINT", endpoint)
@@ -199,7 +200,7 @@ func testBucketCopies(t *testing.T, endpoint string) {
 
 var progressLines = regexp.MustCompile(`(?m)^.* of [\d,]+ partitions\n`)
 
-// testBackups goes through all that is done with backups.
+// testBackups exercises every backup command against a real node.
 func testBackups(t *testing.T, endpoint string) {
 	t.Helper()
 	place := filepath.Join(t.TempDir(), "shop")

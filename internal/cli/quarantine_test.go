@@ -13,13 +13,13 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 )
 
-// quarantinedJSON is a record of /quarantine with siblings of 2 KiB.
+// quarantinedJSON returns a record of /quarantine with the given number of 2 KiB siblings.
 func quarantinedJSON(key, why string, siblings int) string {
 	return fmt.Sprintf(`{"bucket":"b","key":%q,"partition":2,"since":"2026-11-22T10:00:00Z","why":%q,"hash":"%016x","siblings":[%s]}`,
 		key, why, len(key), strings.TrimSuffix(strings.Repeat(`{"length":2048},`, siblings), ","))
 }
 
-// quarantinedItemJSON is a record of an item under a key.
+// quarantinedItemJSON returns a record of /quarantine for a collection item.
 func quarantinedItemJSON(key, kind, item string) string {
 	return strings.Replace(quarantinedJSON(key, "maybe_deleted", 1), "{", fmt.Sprintf(`{"item_kind":%q,"item":%q,`, kind, item), 1)
 }
@@ -56,7 +56,7 @@ func TestQuarantine(t *testing.T) {
 	}
 }
 
-// What makes no sense is refused before anything is removed.
+// Invalid arguments are rejected before any record is removed.
 func TestQuarantineRefuses(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	f.quarantined = map[string][]string{"n1": {quarantinedJSON("k", "maybe_deleted", 1)}}
@@ -110,7 +110,7 @@ func TestQuarantineRestore(t *testing.T) {
 	}
 }
 
-// Items are restored and discarded one by one, and go with their key.
+// Each collection item is restored or discarded as its own record, and --key selects all items of the key.
 func TestQuarantineItems(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	f.quarantined = map[string][]string{"n1": {
@@ -129,7 +129,7 @@ func TestQuarantineItems(t *testing.T) {
 	}
 }
 
-// What fails is told, does not stop the rest, and stays.
+// A record that fails to restore is reported and stays in quarantine. The other records are still restored.
 func TestQuarantineRestoreFails(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	f.quarantined = map[string][]string{"n1": {quarantinedJSON("first", "waits", 1), quarantinedJSON("second", "maybe_deleted", 1)}}

@@ -16,10 +16,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestScenarios: the cluster in memory that programs test with answers as a node does.
+// The in-memory cluster of package clienttest must respond exactly like a real node. TestRealCluster checks
+// the same golden file.
 func TestScenarios(t *testing.T) { testScenarios(t, clienttest.New(t).Client) }
 
-// testScenarios compares what a cluster answers with a golden file.
+// testScenarios runs all scenarios with the client, and compares the responses with a golden file.
 func testScenarios(t *testing.T, c *client.Client) {
 	t.Helper()
 	var all strings.Builder
@@ -29,7 +30,7 @@ func testScenarios(t *testing.T, c *client.Client) {
 	checkGolden(t, "stories", all.String())
 }
 
-// A scenario is a number of requests on one key.
+// A scenario is a sequence of requests on one key.
 type scenario struct {
 	name  string
 	steps []func(*scenarioRun) (any, error)
@@ -40,8 +41,8 @@ type scenarioRun struct {
 	t           *testing.T
 	client      *client.Client
 	key         kv.Key
-	lastContext string // the last context
-	lastETag    string // the last ETag
+	lastContext string // the context token of the latest response
+	lastETag    string // the ETag of the latest response
 	id          kv.WriteID
 }
 
@@ -81,7 +82,8 @@ func head(k *scenarioRun) (any, error) {
 		s.Siblings, s.Length, s.ContentType, s.Checksum, s.ETag == k.lastETag, s.Context == k.lastContext), err
 }
 
-// list tells the keys that begin with that of the story and with it: some of any bytes.
+// list returns a step that writes a second key, whose name extends the scenario's key with awkward bytes, and
+// then lists the keys with that prefix.
 func list(l client.List) func(*scenarioRun) (any, error) {
 	return func(k *scenarioRun) (any, error) {
 		other := k.key
@@ -105,7 +107,7 @@ func put(data string, w client.Write) func(*scenarioRun) (any, error) {
 	return func(k *scenarioRun) (any, error) { return k.put(data, w) }
 }
 
-// putWithContext writes with the context of the last answer.
+// putWithContext returns a step that writes with the context token of the latest response.
 func putWithContext(data string) func(*scenarioRun) (any, error) {
 	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Context: k.lastContext}) }
 }
@@ -200,7 +202,7 @@ var valueScenarios = []scenario{
 	}},
 }
 
-// runScenario returns what a client of a cluster is told in a story.
+// runScenario runs the steps of a scenario, and returns one line for each response.
 func runScenario(t *testing.T, c *client.Client, s scenario) []string {
 	t.Helper()
 	k := &scenarioRun{t: t, client: c, key: kv.Key{Bucket: "stories", Name: s.name}, id: kv.NewWriteID(time.Now(), func() uint64 { return 7 })}
@@ -216,8 +218,6 @@ func runScenario(t *testing.T, c *client.Client, s scenario) []string {
 	return reported
 }
 
-// The stories of what stands under a key.
-
 func increment(by int64) func(*scenarioRun) (any, error) {
 	return func(k *scenarioRun) (any, error) {
 		return k.client.Counter(k.key).Add(k.t.Context(), by, client.Write{})
@@ -230,16 +230,16 @@ func changeSet(add, remove string) func(*scenarioRun) (any, error) {
 	}
 }
 
-// letters are the items of a set of letters.
+// letters returns one set item for each letter of s.
 func letters(s string) []string {
 	all := make([]string, 0, len(s))
 	for _, c := range []byte(s) {
-		all = append(all, string(rune(c))+"\xff"[:c&1]) // some are no UTF-8
+		all = append(all, string(rune(c))+"\xff"[:c&1]) // every other letter gets a suffix that is not valid UTF-8
 	}
 	return all
 }
 
-// collectAll is what an iterator returns.
+// collectAll drains an iterator and formats its items.
 func collectAll[T any](items iter.Seq2[T, error]) (any, error) {
 	var out []T
 	for item, err := range items {
@@ -279,7 +279,7 @@ func byScore(s client.Scores) func(*scenarioRun) (any, error) {
 	}
 }
 
-// expire says how long the key has, in seconds.
+// expire returns a step that sets the key's TTL and reports the time left.
 func expire(after time.Duration) func(*scenarioRun) (any, error) {
 	return func(k *scenarioRun) (any, error) {
 		at, err := k.client.Expire(k.t.Context(), k.key, after, client.Write{})

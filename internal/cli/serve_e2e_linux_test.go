@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A node ends in order when its terminal is closed.
+// A node shuts down cleanly when its terminal is closed.
 func TestServeEndsWithItsTerminal(t *testing.T) {
 	window, screen := openTerminal(t)
 	s := startNodeProcess(t, window, screen, &syscall.SysProcAttr{Setsid: true, Setctty: true})
@@ -21,7 +21,8 @@ func TestServeEndsWithItsTerminal(t *testing.T) {
 	s.awaitCleanExit()
 }
 
-// openTerminal returns the two ends of a new terminal: what a window holds, and what a program does.
+// openTerminal opens a pseudo-terminal, and returns the end that a terminal window would hold and the end for
+// the program.
 func openTerminal(t *testing.T) (window, screen *os.File) {
 	t.Helper()
 	window, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)

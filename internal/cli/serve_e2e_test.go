@@ -28,7 +28,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// nodeProcess is a node in a process of its own, and what it logs.
+// nodeProcess is a real node in a child process, with a reader for its log.
 type nodeProcess struct {
 	*exec.Cmd
 
@@ -39,7 +39,8 @@ type nodeProcess struct {
 	log *bufio.Scanner
 }
 
-// startNodeProcess runs a node until it is ready. It writes its log to out, which is read at in.
+// startNodeProcess starts a node and waits until it is ready. The node writes its log to out, and the test
+// reads it from in.
 func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *syscall.SysProcAttr, args ...string) *nodeProcess {
 	t.Helper()
 	n := devcluster.Plan{Nodes: 1, PortBase: freePortBase(t)}.Layout()[0]
@@ -51,7 +52,7 @@ func startNodeProcess(t *testing.T, in io.Reader, out *os.File, attributes *sysc
 	s.Env = append(os.Environ(), roleVar+"=real", base.SecretVariable+"="+testSecret)
 	s.Stdin, s.Stderr, s.SysProcAttr = out, out, attributes
 	hangups := make(chan os.Signal, 1)
-	signal.Notify(hangups, syscall.SIGHUP) // or the node would ignore it where nohup runs the tests
+	signal.Notify(hangups, syscall.SIGHUP) // otherwise the node inherits an ignored SIGHUP if the tests run under nohup
 	defer signal.Stop(hangups)
 	if err := errors.Join(s.Start(), out.Close()); err != nil {
 		t.Fatal(err)
@@ -80,7 +81,7 @@ func (s *nodeProcess) signal(signals ...os.Signal) {
 	}
 }
 
-// awaitCleanExit waits for the end of the process, before which the node must have closed its store.
+// awaitCleanExit waits for the process to exit, and checks that the node closed its store.
 func (s *nodeProcess) awaitCleanExit() {
 	s.t.Helper()
 	err := s.Wait()
@@ -89,8 +90,7 @@ func (s *nodeProcess) awaitCleanExit() {
 	}
 }
 
-// A node goes on after SIGHUP, and when nobody reads its log any more. It closes although it is
-// told twice to end.
+// A node survives SIGHUP and a closed log pipe. It shuts down cleanly even if it gets SIGTERM twice.
 func TestServeSurvivesSignals(t *testing.T) {
 	in, out, err := os.Pipe()
 	if err != nil {
@@ -162,8 +162,8 @@ func TestUnitRestartsOnlyAfterCrashes(t *testing.T) {
 	}
 }
 
-// writeCertificateFiles returns files with a certificate for localhost alone, its key, and the authority of
-// a house that signed it.
+// writeCertificateFiles writes a certificate that is valid only for localhost, its key, and the private CA
+// that signed it. It returns the three paths.
 func writeCertificateFiles(t *testing.T) (certificate, key, house string) {
 	t.Helper()
 	authority, err := secret.NewAuthority([]byte(strings.Repeat("h", secret.Least)))
@@ -191,8 +191,8 @@ func writeCertificateFiles(t *testing.T) (certificate, key, house string) {
 	return file("cert.pem", "CERTIFICATE", signed), file("key.pem", "PRIVATE KEY", encoded), house
 }
 
-// A node shows a certificate of the house, which names it to clients alone. Operators still reach its
-// port for them, on the same machine.
+// A node may have a certificate from a private CA that covers only its client-facing name. Commands on the
+// same machine must still reach its admin port.
 func TestAdminPortWithCustomCertificate(t *testing.T) {
 	certificate, key, house := writeCertificateFiles(t)
 	in, out, err := os.Pipe()
@@ -211,7 +211,7 @@ func TestAdminPortWithCustomCertificate(t *testing.T) {
 	token := writeFile(t, "token", made.out)
 	for _, c := range []struct {
 		args []string
-		says string // in vain; empty: it works
+		says string // expected error text; empty if the command must succeed
 	}{
 		{[]string{"repair", "--endpoint", address, "--secret-file", known}, ""},
 		{[]string{"repair", "--endpoint", named, "--secret-file", known, "--ca", house}, ""},

@@ -28,13 +28,13 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
-// parseServe parses args as those of serve and returns what a node would be
-// started with, or what was said instead.
+// parseServe runs serve with args, but starts no node. It returns the node's configuration, which is nil if
+// serve failed before that, and the command's result.
 func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
-		cfg.Compacting = nil // no setting, and functions cannot be compared
+		cfg.Compacting = nil // not a setting, and functions cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
@@ -59,7 +59,7 @@ func TestServeDefaults(t *testing.T) {
 	}
 }
 
-// Every setting can be given in all three ways, with the same effect.
+// Every setting has the same effect as a flag, as an environment variable and in the configuration file.
 func TestServeSettings(t *testing.T) {
 	secretFile := writeFile(t, "secret", testSecret+"\n")
 	settings := []struct{ key, value, toml string }{
@@ -151,7 +151,7 @@ func TestServeSettings(t *testing.T) {
 	})
 }
 
-// A limit that is set alone takes the record cache along.
+// The default size of the record cache follows --memory-limit.
 func TestServeRecordCache(t *testing.T) {
 	secretFile := writeFile(t, "secret", testSecret+"\n")
 	for limit, want := range map[string]int{"256MiB": 128 << 20, "0": 224 << 20} {
@@ -162,7 +162,7 @@ func TestServeRecordCache(t *testing.T) {
 	}
 }
 
-// Flags rank before variables, and both before the file.
+// Flags override environment variables, and both override the configuration file.
 func TestServePrecedence(t *testing.T) {
 	t.Setenv("STARLING_SECRET", testSecret)
 	file := writeFile(t, "node.toml", "name = \"file\"\ndir = \"/file\"\nzone = \"file\"\nbootstrap = true\nseeds = [\"file:1\"]\n")
@@ -260,7 +260,7 @@ func TestServeRefuses(t *testing.T) {
 	}
 }
 
-// scriptedNode is a node whose end the test decides.
+// scriptedNode is a fake node that becomes ready, or fails, when the test says so.
 type scriptedNode struct {
 	ready  chan struct{}
 	failed chan error
@@ -296,7 +296,8 @@ func (n *scriptedNode) Close() error {
 	return nil
 }
 
-// serveScripted runs serve with a node until end has made it end.
+// serveScripted runs serve with a scriptedNode. It calls end when the node starts, and end must arrange for
+// serve to return.
 func serveScripted(t *testing.T, stdin io.Reader, end func(n *scriptedNode, cancel func()), args ...string) (result, *scriptedNode) {
 	t.Helper()
 	t.Setenv("STARLING_SECRET", testSecret)
@@ -335,7 +336,7 @@ func TestServeShutdown(t *testing.T) {
 	}
 }
 
-// TestServeNotifiesSystemd: as a unit with Type=notify has it.
+// Serve sends the notifications that a systemd unit with Type=notify expects.
 func TestServeNotifiesSystemd(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "notify")
 	manager, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
@@ -371,8 +372,8 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	}
 }
 
-// A node that is told nothing makes a cluster of its own, and is found again by
-// every later start, whatever that is told.
+// A node started without settings bootstraps its own cluster. Later starts find the same name, directory and
+// secret, whichever of them is given.
 func TestServeAlone(t *testing.T) {
 	t.Chdir(t.TempDir())
 	dir, err := filepath.Abs("starling-data")
@@ -406,7 +407,8 @@ func TestServeAlone(t *testing.T) {
 	}
 }
 
-// Who was told anything of its place is to join a cluster, and makes none.
+// A node that is given a name, a directory, seeds or a secret is meant to join a cluster, and must not
+// bootstrap one.
 func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, args := range [][]string{
@@ -423,7 +425,7 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 	}
 	for _, name := range []string{"STARLING_NAME", "STARLING_DIR", "STARLING_SEEDS", "STARLING_SECRET_FILE", "STARLING_SECRET"} {
 		t.Run(name, func(t *testing.T) {
-			t.Setenv(name, "") // as by a file for containers whose variable is not set
+			t.Setenv(name, "") // as when a container's environment file expands an unset variable
 			if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage {
 				t.Errorf("%+v, %+v", cfg, r)
 			}
@@ -434,7 +436,7 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 	}
 }
 
-// A secret that was lost is not replaced by another one: the cluster has it.
+// A cluster member that has lost its secret file must not generate a new secret.
 func TestServeMakesNoSecondSecret(t *testing.T) {
 	t.Chdir(t.TempDir())
 	d, err := datadir.OpenDir("starling-data", "n1", func() uint64 { return 7 })
@@ -460,7 +462,7 @@ func TestMisspeltVariablesAreNamed(t *testing.T) {
 		"STARLING_DIRECTORY": "did you mean STARLING_DIR?",
 		"STARLING_LISTNE":    "did you mean STARLING_LISTEN?",
 		"STARLING_SHIP":      "STARLING_SHIP is no setting of this program\"",
-		// Kubernetes sets these beside a service named starling.
+		// Kubernetes sets these variables if there is a Service named starling.
 		"STARLING_SERVICE_HOST": "", "STARLING_PORT_8701_TCP_ADDR": "", "STARLING_PEER_SERVICE_PORT_GOSSIP": "",
 		"STARLING_ENDPOINT": "", "STARLINGS": "",
 	} {

@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// AccessCmd implements starling access.
 type AccessCmd struct {
 	Close accessCloseCmd `cmd:"" help:"Have all nodes ask everybody for an access token."`
 	Open  accessOpenCmd  `cmd:"" help:"Let everybody do everything who reaches a node."`
@@ -30,7 +31,7 @@ type accessFlags struct {
 
 type accessCloseCmd struct{ accessFlags }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*accessCloseCmd) Help() string {
 	return `It holds at once, without a restart, and until starling access open. Clients on other
 machines must then speak HTTPS, too. Give them tokens before: an open cluster takes them.
@@ -39,14 +40,14 @@ Examples:
   starling access close --secret-file secret`
 }
 
-// Run closes the cluster.
+// Run turns authentication on.
 func (c *accessCloseCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.setAuthentication(ctx, env, true)
 }
 
 type accessOpenCmd struct{ accessFlags }
 
-// Run opens the cluster.
+// Run turns authentication off.
 func (c *accessOpenCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.setAuthentication(ctx, env, false)
 }
@@ -68,7 +69,8 @@ func (c *accessFlags) setAuthentication(ctx context.Context, env *base.Env, enab
 
 func escapedTokenName(token string) string { return url.PathEscape(access.NameOf(token)) }
 
-// sendAccessRequest asks the first node that answers to do what an admin may order there.
+// sendAccessRequest sends an admin request about tokens or authentication to the first seed node that
+// responds, and decodes the JSON response into into. A nil body sends no content.
 func sendAccessRequest(ctx context.Context, r base.ClusterFlags, method, path string, body, into any) (err error) {
 	var text []byte
 	if body != nil {
@@ -96,20 +98,22 @@ func sendAccessRequestTo(ctx context.Context, method, target string, text []byte
 	if err != nil {
 		return err
 	}
-	defer body.Close() //nolint:errcheck // read to its end, or given up
+	defer body.Close() //nolint:errcheck // the body is only read
 	if err := json.NewDecoder(io.LimitReader(body, base.MaxResponseBytes)).Decode(into); err != nil {
 		return base.NoResponseError(ctx, target, err)
 	}
 	return nil
 }
 
+// TokenCmd implements starling token.
 type TokenCmd struct {
 	Create tokenCreateCmd `cmd:"" help:"Make an access token, and print it."`
 	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the access tokens in force (the default)."`
 	Revoke tokenRevokeCmd `cmd:"" help:"Take access tokens out of force."`
 }
 
-// accessChangeTimeout bounds a change of who has access: nodes may take a while to hear of it.
+// accessChangeTimeout limits a request about tokens or authentication. It is long because the node waits for
+// the other nodes to receive the change.
 const accessChangeTimeout = 20 * time.Second
 
 func formatBuckets(t schema.AccessToken) string {
@@ -139,7 +143,7 @@ type tokenCreateCmd struct {
 	Rate   uint32   `placeholder:"COUNT" help:"Requests a second that each node takes with it. Default: any number."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*tokenCreateCmd) Help() string {
 	return `The token cannot be printed again, because nodes keep only its hash. Standard output has
 only the token, so you can redirect it to a file for --token-file or for Prometheus. The
@@ -153,7 +157,7 @@ Examples:
   starling token create --role metrics --ttl never --secret-file secret > metrics.token`
 }
 
-// Run makes a token.
+// Run creates an access token.
 func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	body := map[string]any{"role": c.Role}
 	if len(c.Bucket) > 0 {
@@ -188,7 +192,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-// printUnreached says who does not know of a change yet.
+// printUnreached lists the nodes that have not yet received an access change.
 func printUnreached(p *base.Page, h schema.Hearing) {
 	if len(h.Unheard) > 0 {
 		p.Linef("not known yet to %s: a node that is away learns it when it starts", strings.Join(h.Unheard, " "))
@@ -228,7 +232,7 @@ type tokenRevokeCmd struct {
 	Token []string `arg:"" help:"Tokens, or how they begin: st_ and 8 characters."`
 }
 
-// revokedInfo is a token that is out of force.
+// revokedInfo is the JSON output for one revoked token.
 type revokedInfo struct {
 	schema.Hearing
 

@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// changeFlags are those of every order.
+// changeFlags are shared by all commands that request a topology change.
 type changeFlags struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -36,7 +36,7 @@ type confirmFlag struct {
 	Yes bool `help:"Do not ask."`
 }
 
-// confirmer returns how somebody agrees to a plan, nil if nobody is to be asked.
+// confirmer returns the function that asks the user to confirm a plan, or nil if --yes was given.
 func (c confirmFlag) confirmer() confirmFunc {
 	if c.Yes {
 		return nil
@@ -44,22 +44,22 @@ func (c confirmFlag) confirmer() confirmFunc {
 	return func(w *base.Env, _ rebalance.Plan) bool { return base.Confirm(w, "Go on?") }
 }
 
-// confirmFunc asks a person whether to carry out a plan that was shown.
+// confirmFunc asks the user whether to carry out a plan that has just been printed.
 type confirmFunc func(*base.Env, rebalance.Plan) bool
 
-// confirmByTypingNames has the names of lost nodes typed.
+// confirmByTypingNames confirms a removal by making the user type the names of the nodes.
 func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
 	names := strings.Join(p.Nodes, " ")
 	base.Printf(env.Stderr, "Type %s to go on: ", names)
-	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // no answer is a no
+	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
 	return strings.Join(strings.Fields(response), " ") == names
 }
 
-// ChangeTimeout is longer than a node takes for an order.
+// ChangeTimeout exceeds the time that a node allows itself to plan or start a topology change.
 const ChangeTimeout = 35 * time.Second
 
-// submitChange has a node of the cluster carry out an order, once somebody has agreed to what
-// it does.
+// submitChange asks the cluster to carry out a topology change. If confirm is not nil, the user must first
+// confirm the plan.
 func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.Order, confirm confirmFunc) error {
 	if confirm != nil && !c.DryRun && !env.IsTerminal {
 		return base.Usagef("there is no terminal to ask on: add --yes, or --dry-run to see what it would do")
@@ -98,7 +98,8 @@ func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalan
 	return awaitChange(ctx, env, remainingMemberURLs(ctx, cluster, plan), plan.Layout)
 }
 
-// confirmPlan shows the plan to a person, and returns its basis if that one agrees.
+// confirmPlan fetches and prints the plan, and fails unless the user confirms it. It returns the plan's
+// basis, with which the node can detect that the cluster has changed in the meantime.
 func confirmPlan(ctx context.Context, env *base.Env, target string, confirm confirmFunc) (basis string, err error) {
 	plan, err := requestPlan(ctx, http.MethodGet, target)
 	if err == nil {
@@ -110,7 +111,8 @@ func confirmPlan(ctx context.Context, env *base.Env, target string, confirm conf
 	return plan.Basis, err
 }
 
-// printAccepted says what is carried out; a person may have seen the plan before.
+// printAccepted prints a plan that the cluster has accepted. If the user has already seen the plan, the table
+// output omits it.
 func (c *changeFlags) printAccepted(env *base.Env, plan rebalance.Plan, seen bool) error {
 	return c.Print(env.Stdout, plan, func(p *base.Page) {
 		if !seen {
@@ -122,13 +124,14 @@ func (c *changeFlags) printAccepted(env *base.Env, plan rebalance.Plan, seen boo
 	})
 }
 
-// requestPlan returns how a node plans an order, or carries it out.
+// requestPlan returns a node's plan for a topology change. GET only computes the plan, and POST also starts
+// the change.
 func requestPlan(ctx context.Context, method, target string) (plan rebalance.Plan, err error) {
 	err = base.StripErrorCode(base.CallJSONWithin(ctx, ChangeTimeout, method, target, &plan))
 	return plan, err
 }
 
-// changeQuery is the order as a node reads it.
+// changeQuery encodes a change request as the query parameters of /change.
 func changeQuery(o rebalance.Order) url.Values {
 	q := url.Values{"order": {string(o.Kind)}}
 	if len(o.Nodes) > 0 {
@@ -146,7 +149,7 @@ func changeQuery(o rebalance.Order) url.Values {
 	return q
 }
 
-// printPlan shows what comes of an order.
+// printPlan prints the effects of a topology change.
 func printPlan(p *base.Page, plan rebalance.Plan) {
 	p.Linef("%s", plan.Title)
 	if len(plan.Shares) > 0 {
@@ -172,8 +175,8 @@ func printPlan(p *base.Page, plan rebalance.Plan) {
 	}
 }
 
-// describeLoss says which acknowledged writes can be lost with some nodes: those that no more
-// replicas acknowledged than there are lost nodes.
+// describeLoss explains which acknowledged writes can be lost when k nodes are removed: any write that at
+// most k replicas acknowledged.
 func describeLoss(p *base.Page, lost []string) {
 	names, k := english.WordSeries(lost, "and"), len(lost)
 	if k == 1 {
@@ -193,7 +196,7 @@ func formatTransition(before, after string) string {
 	return before + " -> " + after
 }
 
-// formatEstimate says how long something takes that can only be guessed.
+// formatEstimate formats an estimated duration, rounded to minutes or hours.
 func formatEstimate(seconds float64) string {
 	switch minutes := int(seconds/60 + 0.5); {
 	case minutes < 1:
@@ -223,14 +226,14 @@ func ApplyChange(ctx context.Context, env *base.Env, cluster schema.Cluster, o r
 }
 
 const (
-	// changePoll is how often a change is asked about.
+	// changePoll is the interval between two progress checks of a topology change.
 	changePoll = 250 * time.Millisecond
-	// maxChangeSilence is how long no node may answer before that counts as the end.
+	// maxChangeSilence is how long awaitChange keeps polling while no node responds.
 	maxChangeSilence = time.Minute
 )
 
-// remainingMemberURLs returns where the nodes take clients that are there after a change, the one
-// that was asked first.
+// remainingMemberURLs returns the client URLs of the members that remain after a topology change. The node
+// that reported the cluster state comes first.
 func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan) []string {
 	var urls []string
 	for _, n := range c.Nodes {
@@ -246,8 +249,8 @@ func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan
 	return urls
 }
 
-// awaitChange returns once a layout is the only one in force. It tells for whom the
-// change waits whenever that is somebody else.
+// awaitChange waits until the given layout version is the only one in effect. It prints the nodes that the
+// change waits for whenever that list changes.
 func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint64) error {
 	var reported string
 	received := time.Now()
@@ -270,7 +273,7 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 			}
 			if now := formatWaits(s.Change); now != reported {
 				reported = now
-				_ = base.PrintPage(env.Stderr, func(p *base.Page) { printWaits(p, s) }) // as sayf
+				_ = base.PrintPage(env.Stderr, func(p *base.Page) { printWaits(p, s) }) // progress output is best effort
 			}
 		}
 		if deadline.Sleep(ctx, changePoll) != nil {
@@ -279,7 +282,7 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 	}
 }
 
-// fetchClusterFromAny returns what the first node that answers knows of the cluster.
+// fetchClusterFromAny returns the cluster state from the first of the nodes that responds.
 func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, err error) {
 	err = errors.New("no node stays that could be asked: see starling cluster")
 	for _, url := range urls {
@@ -290,7 +293,7 @@ func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, 
 	return schema.Cluster{}, err
 }
 
-// formatWaits names those for whom a change waits, and why.
+// formatWaits lists the nodes that a topology change waits for and the reasons, in a stable order.
 func formatWaits(c *schema.Change) string {
 	all := make([]string, len(c.Waits))
 	for i, w := range c.Waits {

@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// ClusterCmd implements starling cluster.
 type ClusterCmd struct {
 	Show    clusterShowCmd    `cmd:"" default:"withargs" help:"Say what is in force, and how far a change is (the default)."`
 	Join    clusterJoinCmd    `cmd:"" help:"Make nodes members."`
@@ -35,7 +36,7 @@ type ClusterCmd struct {
 	AcknowledgeLoss clusterAcknowledgeLossCmd `cmd:"" help:"Stop reporting that partitions lost all their replicas."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ClusterCmd) Help() string {
 	return `The cluster serves all the while. Each command shows what it would do, and asks.
 Then it goes on by itself, whatever becomes of this command and of the node that
@@ -57,7 +58,7 @@ type clusterJoinCmd struct {
 	Nodes []string `arg:"" name:"node" help:"The nodes, such as n4 n5."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterJoinCmd) Help() string {
 	return `Start the nodes first, with seeds and the secret of the cluster. They copy their
 share before they count, so that no request waits for them.
@@ -67,7 +68,7 @@ Examples:
   starling cluster join n4 --yes --wait`
 }
 
-// Run has nodes join.
+// Run adds nodes to the cluster.
 func (c *clusterJoinCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: c.Nodes}, c.confirmer())
 }
@@ -79,14 +80,14 @@ type clusterLeaveCmd struct {
 	Nodes []string `arg:"" name:"node" help:"The members, such as n1."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterLeaveCmd) Help() string {
 	return `Leave the nodes running until the change is complete: the others copy from them.
 A node that has left never returns under its id. Started with an empty directory,
 it may join again.`
 }
 
-// Run has nodes leave.
+// Run makes members hand over their data and leave the cluster.
 func (c *clusterLeaveCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderLeave, Nodes: c.Nodes}, c.confirmer())
 }
@@ -100,7 +101,7 @@ type clusterSetCmd struct {
 	Zone   *string  `placeholder:"NAME" help:"What fails together with it; empty for none."`
 }
 
-// Run gives nodes another weight or zone.
+// Run changes the weight or zone of members.
 func (c *clusterSetCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.confirmer())
 }
@@ -112,7 +113,7 @@ type clusterRemoveCmd struct {
 	Yes   removalConfirmation `help:"Do not ask. Put it after the nodes. As --yes=n5, it also checks their names."`
 }
 
-// removalConfirmation is the flag --yes of cluster remove, whose value is optional.
+// removalConfirmation is the --yes flag of cluster remove, whose value is optional.
 type removalConfirmation struct {
 	given bool
 	nodes []string
@@ -132,7 +133,7 @@ func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error { //nolint:u
 	return nil
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterRemoveCmd) Help() string {
 	return `For nodes that do not come back: nobody waits for them any more, and the others
 make up for what they held. Writes that only the removed nodes stored are lost. If
@@ -145,7 +146,7 @@ Examples:
   starling cluster remove n5 --yes=n5 --wait`
 }
 
-// Run removes nodes.
+// Run removes lost members from the cluster.
 func (c *clusterRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	if len(c.Yes.nodes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes.nodes)), slices.Sorted(slices.Values(c.Nodes))) {
 		return base.Usagef("--yes names other nodes than are to be removed: name the same")
@@ -165,7 +166,7 @@ type clusterReplaceCmd struct {
 	New string `arg:"" optional:"" help:"The node that takes its place. Default: a new one of the same name."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterReplaceCmd) Help() string {
 	return `The new node owns what the old one did, and nothing else moves. If the old one does
 not answer, it counts as lost: see starling cluster remove --help.
@@ -188,14 +189,14 @@ type clusterCancelCmd struct {
 	confirmFlag
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterCancelCmd) Help() string {
 	return `The members become those that there were before the change, with the places that
 they had. Nodes that were to join are none of them, and never return under their
 ids.`
 }
 
-// Run takes a change back.
+// Run cancels the topology change in progress.
 func (c *clusterCancelCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderCancel}, c.confirmer())
 }
@@ -205,7 +206,7 @@ type clusterPauseCmd struct {
 	confirmFlag
 }
 
-// Run pauses a change.
+// Run pauses the topology change in progress.
 func (c *clusterPauseCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderPause}, c.confirmer())
 }
@@ -215,7 +216,7 @@ type clusterResumeCmd struct {
 	confirmFlag
 }
 
-// Run has a change go on.
+// Run resumes a paused topology change.
 func (c *clusterResumeCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderResume}, c.confirmer())
 }
@@ -227,7 +228,7 @@ type clusterShowCmd struct {
 	Only []string `placeholder:"NODE" help:"Fail if nodes beside these have data of the cluster: for scripts that stop all others."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterShowCmd) Help() string {
 	return `It says which layout is in force, what changes, since when, and for whom that waits.
 
@@ -236,11 +237,11 @@ Examples:
   starling cluster --only=n1,n2,n3 && stop n4`
 }
 
-// ClusterSummary is what starling cluster tells.
+// ClusterSummary is the JSON output of cluster show.
 type ClusterSummary struct {
-	Layout  uint64      `json:"layout"` // in force
+	Layout  uint64      `json:"layout"` // version of the layout in effect
 	Members []memberRow `json:"members"`
-	// Others are nodes that are alive, and no members.
+	// Others are the names of live nodes that are not members.
 	Others []string       `json:"others"`
 	Change *schema.Change `json:"change"`
 }
@@ -253,7 +254,7 @@ type memberRow struct {
 	Alive    bool   `json:"alive"`
 }
 
-// Run prints what is in force, and what changes.
+// Run prints the members and the topology change in progress, if there is one.
 func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -269,7 +270,7 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 	return s.checkOnlyNeeded(c.Only)
 }
 
-// checkOnlyNeeded returns an error if stopping all nodes but those named would take owners away.
+// checkOnlyNeeded returns an error if the cluster still needs a node other than the named ones.
 func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 	var members, leaving []string
 	for _, m := range s.Members {
@@ -348,7 +349,8 @@ func printSummary(p *base.Page, s ClusterSummary) {
 	}
 }
 
-// printChange says how far a change is, for whom it waits, and what helps.
+// printChange prints the progress of a topology change, the nodes that it waits for, and the commands that
+// can help.
 func printChange(p *base.Page, s ClusterSummary) {
 	c := s.Change
 	p.Linef("layout %d in force; layout %d since %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.What)
@@ -374,11 +376,11 @@ func printChange(p *base.Page, s ClusterSummary) {
 	}
 }
 
-// stallSeconds is for how many seconds a change may come no nearer to its end before that
-// is worth a line.
+// stallSeconds is how long a topology change may make no progress before the output mentions it.
 const stallSeconds = 60
 
-// waitReasons say what members have yet to do for whom a change waits.
+// waitReasons maps each reason why a topology change waits for a member to the text that follows the member's
+// name.
 var waitReasons = []struct {
 	why  rebalance.Reason
 	told string
@@ -389,8 +391,8 @@ var waitReasons = []struct {
 	{rebalance.Owing, " to hand over what it keeps for others and has in quarantine: see starling quarantine"},
 }
 
-// printWaits says for whom a change waits. Who is down is told by itself, with what
-// helps.
+// printWaits prints the nodes that a topology change waits for. A node that is down gets its own line and a
+// remedy.
 func printWaits(p *base.Page, s ClusterSummary) {
 	waits := make(map[string][]string)
 	for _, w := range s.Change.Waits {
@@ -414,7 +416,7 @@ func printWaits(p *base.Page, s ClusterSummary) {
 	}
 }
 
-// formatDuration says for how long something goes on.
+// formatDuration formats a number of seconds as a rounded duration.
 func formatDuration(seconds float64) string {
 	return doctor.Lasting(time.Duration(seconds * float64(time.Second)))
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
+// ConsoleCmd implements starling console.
 type ConsoleCmd struct {
 	base.ClusterFlags
 
@@ -30,7 +31,7 @@ type ConsoleCmd struct {
 	NoBrowser bool   `help:"Print the address, and open no browser."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ConsoleCmd) Help() string {
 	return `The page shows whether the cluster is well, its load, where a key lives, keys with
 several values, and the repairs. This command serves it to browsers of this machine
@@ -42,7 +43,7 @@ Examples:
   starling console --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret`
 }
 
-// Run serves the page until ctx ends.
+// Run serves the console until ctx is done.
 func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 	passage, err := c.newTransport(ctx)
 	if err != nil {
@@ -67,11 +68,13 @@ func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// consoleHandler lets the page in, which shows a key that was made for it, and nobody else: all users and all
-// web pages of this machine reach the port.
+// consoleHandler proxies the console's requests to a node. It requires a random key that only the console
+// page knows, because every local user and every web page in a local browser can reach the port.
 type consoleHandler struct {
-	key         string
-	oneTimePath string // the path that leads to the page with its key, one time: other users see what a browser is started with
+	key string
+	// oneTimePath redirects to the page with its key, but only once. The browser is started with this path
+	// instead of the key, because other users can read a process's arguments.
+	oneTimePath string
 	opened      atomic.Bool
 	proxy       httputil.ReverseProxy
 }
@@ -85,7 +88,8 @@ func newConsoleHandler(p *adminTransport) *consoleHandler {
 	}}
 }
 
-// pageURL is the page with its key, which browsers send to nobody.
+// pageURL returns the path of the console page. The key is in the URL fragment, which browsers never send to
+// a server.
 func (d *consoleHandler) pageURL() string { return "/#token=" + d.key }
 
 // ServeHTTP implements [http.Handler].
@@ -105,11 +109,12 @@ func writeError(w http.ResponseWriter, status int, e kv.Error) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	if b, err := json.Marshal(e); err == nil {
-		_, _ = w.Write(b) // its reader has gone, if anything
+		_, _ = w.Write(b) // fails only if the browser has disconnected
 	}
 }
 
-// stripBrowserHeaders leaves of a request what a program would send: its key has shown that the page sent it.
+// stripBrowserHeaders removes cookies, the origin and other browser headers from a proxied request. The key
+// has already proved that the console page sent the request.
 func stripBrowserHeaders(r *httputil.ProxyRequest) {
 	fields := make(http.Header)
 	for name, values := range r.In.Header {
@@ -125,8 +130,8 @@ func stripBrowserHeaders(r *httputil.ProxyRequest) {
 	r.Out.Header, r.Out.Host = fields, ""
 }
 
-// adminTransport takes requests to the operators' port of a node, and to that of another one when the first
-// is gone. It implements [http.RoundTripper].
+// adminTransport sends requests to the admin port of one node, and fails over to another node when that one
+// is down. It implements [http.RoundTripper].
 type adminTransport struct {
 	caller    base.Caller
 	transport http.RoundTripper
@@ -147,7 +152,7 @@ func (c *ConsoleCmd) newTransport(ctx context.Context) (*adminTransport, error) 
 	caller := base.CallerFrom(ctx)
 	p := &adminTransport{caller: caller, transport: caller.HTTPClient.Transport, members: known.Nodes}
 	p.target.Store(at)
-	if t, ok := p.transport.(*http.Transport); ok { // the page asks every few seconds
+	if t, ok := p.transport.(*http.Transport); ok { // reuse connections, because the page polls every few seconds
 		t = t.Clone()
 		t.DisableKeepAlives = false
 		p.transport = t
@@ -163,7 +168,7 @@ func (p *adminTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		return response, err
 	}
 	next := p.failOver(r.Context(), at)
-	if next == nil || r.Method != http.MethodGet { // what may have been done is not done again
+	if next == nil || r.Method != http.MethodGet { // never repeat a request that may have had an effect
 		return nil, base.NoResponseError(r.Context(), at.String(), err)
 	}
 	return p.sendTo(r, next)
@@ -175,10 +180,11 @@ func (p *adminTransport) sendTo(r *http.Request, at *url.URL) (*http.Response, e
 	return p.caller.Bearer.Do(p.transport.RoundTrip, r)
 }
 
-// failOver returns where a node takes operators from here that is not the one at failed, nil if none does.
+// failOver switches to the admin port of any reachable member after a request to failed has gone wrong. It
+// returns the new URL, or nil if no member is reachable.
 func (p *adminTransport) failOver(ctx context.Context, failed *url.URL) *url.URL {
 	if now := p.target.Load(); now != failed {
-		return now // another request has found it
+		return now // another request has already failed over
 	}
 	for _, n := range p.members {
 		o := base.ResolveAdminEndpoint(ctx, n)
@@ -193,7 +199,8 @@ func (p *adminTransport) failOver(ctx context.Context, failed *url.URL) *url.URL
 	return nil
 }
 
-// openBrowser opens a page where there is a desktop. Nothing depends on it: the address is printed.
+// openBrowser opens a page in the user's browser if there is a desktop. It ignores failures, because the
+// address is printed as well.
 func openBrowser(ctx context.Context, getenv func(string) string, page string) {
 	var command []string
 	switch {

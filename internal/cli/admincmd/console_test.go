@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// The page reaches the cluster with the rights of the command, and nobody else does.
+// The console proxies requests with the command's credentials, but only requests that carry the console's
+// key.
 func TestConsoleRequiresItsKey(t *testing.T) {
 	var last atomic.Pointer[http.Header]
 	nodes := startAdminPorts(t, &last)

@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// DoctorCmd implements starling doctor.
 type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -20,7 +21,7 @@ type DoctorCmd struct {
 	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the configuration of the node."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*DoctorCmd) Help() string {
 	return `It asks all nodes, and prints a line for each thing that is wrong, with what to do about
 it: the worst first. FAIL: a node or some requests fail. WARN: somebody has to see to it.
@@ -52,7 +53,7 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 	return c.printFindings(env, doctor.Examine(state, env.Now()))
 }
 
-// printFindings prints findings, and fails if something is wrong.
+// printFindings prints the doctor's findings, and returns an error if any of them is a warning or a failure.
 func (c *DoctorCmd) printFindings(env *base.Env, found []doctor.Finding) error {
 	err := c.Print(env.Stdout, found, func(p *base.Page) {
 		for _, f := range found {

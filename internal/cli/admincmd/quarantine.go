@@ -20,13 +20,14 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// QuarantineCmd implements starling quarantine.
 type QuarantineCmd struct {
 	List    quarantineListCmd    `cmd:"" default:"withargs" help:"List what is in quarantine (the default)."`
 	Restore quarantineRestoreCmd `cmd:"" help:"Write the values of records in quarantine again."`
 	Discard quarantineDiscardCmd `cmd:"" help:"Remove records from quarantine for good."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*QuarantineCmd) Help() string {
 	return `What a node held when its disk was set back, and nobody but a person can judge.
 
@@ -36,14 +37,14 @@ Examples:
   starling quarantine discard --key carts/ann`
 }
 
-// quarantineFilter names records in quarantine.
+// quarantineFilter selects quarantined records by key, bucket or node.
 type quarantineFilter struct {
 	Key    *base.KeyArg `xor:"which" placeholder:"BUCKET/KEY" help:"Only this key."`
 	Bucket string       `xor:"which" placeholder:"NAME" help:"Only keys of this bucket."`
 	Node   string       `placeholder:"NAME" help:"Only what this node has in quarantine."`
 }
 
-// validate refuses what the cluster does not have.
+// validate rejects an invalid bucket name, or a partition or node that the cluster does not have.
 func (c *quarantineFilter) validate(cluster schema.Cluster) error {
 	if err := (kv.Key{Bucket: c.Bucket, Name: "any"}).Validate(); c.Bucket != "" && err != nil {
 		return base.Usagef("%w", err)
@@ -54,7 +55,8 @@ func (c *quarantineFilter) validate(cluster schema.Cluster) error {
 	return nil
 }
 
-// matchesNode says which nodes to ask. One that is no member may keep what it held before.
+// matchesNode reports whether n should be queried. A live node that is not a member counts, because it may
+// still have quarantined records.
 func (c *quarantineFilter) matchesNode(n schema.Node) bool {
 	return (n.Member || n.Alive) && (c.Node == "" || c.Node == n.Name)
 }
@@ -77,7 +79,7 @@ type quarantineListCmd struct {
 	Limit int `default:"100" placeholder:"COUNT" help:"So many records of each member; 0 for all. Default: 100."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*quarantineListCmd) Help() string {
 	return `WHY is "waits" while the partition is still merged from its other owners; then
 what is needed comes back by itself. "maybe deleted" is a record that no other
@@ -95,8 +97,8 @@ Examples:
   starling quarantine -o json`
 }
 
-// Run lists what all members have in quarantine. Those that do not answer are
-// passed over, and told.
+// Run lists the quarantined records of all nodes. It reports the nodes that do not respond, and continues
+// with the others.
 func (c *quarantineListCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Limit < 0 {
 		return base.Usagef("--limit %d: use a number of records, 0 for all", c.Limit)
@@ -111,18 +113,18 @@ func (c *quarantineListCmd) Run(ctx context.Context, env *base.Env) error {
 	return failed
 }
 
-// MaxQuarantinePage is how many records are asked for at once.
+// MaxQuarantinePage is the most records that one request fetches.
 const MaxQuarantinePage = 500
 
-// QuarantineState is what one member has in quarantine of what was asked for.
+// QuarantineState is the JSON output for one node: its quarantined records that match the filter.
 type QuarantineState struct {
 	Node    string                     `json:"node"`
-	Total   uint64                     `json:"total"` // all that it has in quarantine
+	Total   uint64                     `json:"total"` // all quarantined records on the node, matching or not
 	Records []schema.QuarantinedRecord `json:"records"`
 	Error   string                     `json:"error,omitempty"`
 
 	endpoint base.AdminEndpoint
-	more     bool // there are records that were not asked for
+	more     bool // whether more records match than the limit allowed
 }
 
 // formatRecordName returns the name of a quarantined record for display. It omits the name of a receipt, which is a binary ID.
@@ -136,9 +138,8 @@ func formatRecordName(bucket, key, itemKind, item string) string {
 	return bucket + "/" + key + " " + itemKind + " " + item
 }
 
-// fetchStates asks all members for up to limit of the records that are chosen, 0 for
-// all, and returns what those have that answer, with the first failure. Without
-// a state nobody was asked.
+// fetchStates fetches up to limit matching records from each selected node, or all of them if limit is 0. It
+// returns one state per node, and the first failure. If states is nil, no node was queried.
 func (c *quarantineFilter) fetchStates(ctx context.Context, r base.ClusterFlags, limit int) (states []QuarantineState, failed error) {
 	cluster, err := r.FetchCluster(ctx)
 	if err == nil {
@@ -165,7 +166,8 @@ func (c *quarantineFilter) fetchStates(ctx context.Context, r base.ClusterFlags,
 	return states, failed
 }
 
-// fetchState reads pages until there are enough records or no more.
+// fetchState reads one node's quarantine page by page, until it has limit matching records or reaches the
+// end.
 func (c *quarantineFilter) fetchState(ctx context.Context, o base.AdminEndpoint, limit int) (QuarantineState, error) {
 	all := QuarantineState{Node: o.Name, Records: []schema.QuarantinedRecord{}, endpoint: o}
 	if o.Err != nil {
@@ -197,13 +199,13 @@ func (c *quarantineFilter) fetchState(ctx context.Context, o base.AdminEndpoint,
 	}
 }
 
-// fetchQuarantinePage reads the page that comes after a place.
+// fetchQuarantinePage fetches up to size records that follow the position after.
 func fetchQuarantinePage(ctx context.Context, o base.AdminEndpoint, after string, size int) (page schema.QuarantinePage, err error) {
 	q := url.Values{"limit": {strconv.Itoa(size)}}
 	if after != "" {
 		q.Set("after", after)
 	}
-	// The server takes a plus for itself.
+	// The server does not decode a plus sign as a space.
 	err = base.GetJSON(ctx, o.URL+"/quarantine?"+strings.ReplaceAll(q.Encode(), "+", "%20"), &page)
 	return page, err
 }
@@ -241,15 +243,15 @@ func formatSize(r schema.QuarantinedRecord) string {
 	return humanize.IBytes(bytes)
 }
 
-// recordSelection names the records in quarantine that a command restores or discards. To mean
-// all of them takes a word.
+// recordSelection selects the quarantined records to restore or discard. Selecting all of them requires an
+// explicit --all.
 type recordSelection struct {
 	quarantineFilter
 
 	All bool `xor:"which" help:"All records in quarantine."`
 }
 
-// fetchSelected returns the records that are meant, by node.
+// fetchSelected returns the selected records of each node, and their total number.
 func (c *recordSelection) fetchSelected(ctx context.Context, r base.ClusterFlags) (states []QuarantineState, count int, failed error) {
 	if !c.All && !c.filtersKeys() {
 		return nil, 0, base.Usagef("say which records: --key BUCKET/KEY, --bucket NAME or --all; starling quarantine lists them")
@@ -264,18 +266,18 @@ func (c *recordSelection) fetchSelected(ctx context.Context, r base.ClusterFlags
 	return states, count, failed
 }
 
-// Resolution is what became of one record.
+// Resolution is the JSON output for one record that was restored or discarded.
 type Resolution struct {
 	schema.QuarantineResult
 
 	Error string `json:"error,omitempty"`
 }
 
-// resolveTimeout is longer than a node takes for one record.
+// resolveTimeout exceeds the time that a node allows itself to restore or discard one record.
 const resolveTimeout = 35 * time.Second
 
-// resolveRecords has the nodes restore or discard the records one by one, and shows how
-// far it is. What failed is in the outcomes; the error tells of it.
+// resolveRecords restores or discards the records one by one, and shows progress. A failure does not stop it:
+// each result holds its own error, and the returned error summarizes them.
 func resolveRecords(ctx context.Context, env *base.Env, what string, states []QuarantineState, count int) (all []Resolution, failed error) {
 	all = make([]Resolution, 0, count)
 	progress := base.NewProgress(env, what, "records", count)
@@ -328,7 +330,7 @@ type quarantineRestoreCmd struct {
 	recordSelection
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*quarantineRestoreCmd) Help() string {
 	return `Every value is written again as a new write that has seen nothing: it replaces
 nothing, and is a sibling of what its key holds. Type, metadata and the time at
@@ -349,7 +351,7 @@ Examples:
   starling quarantine restore --all -o json`
 }
 
-// Run restores what was chosen and prints what became of it.
+// Run restores the selected records and prints the outcome for each.
 func (c *quarantineRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	states, count, failed := c.fetchSelected(ctx, c.ClusterFlags)
 	if states == nil || c.Key != nil && count == 0 {
@@ -397,8 +399,7 @@ func printRestoredRecords(p *base.Page, all []Resolution) {
 	}
 }
 
-// outcomeLabels are the words for what became of siblings, in the order in which they
-// are told.
+// outcomeLabels holds the label for each outcome of restoring a sibling, in display order.
 var outcomeLabels = []struct {
 	became quarantine.Fate
 	word   string
@@ -413,7 +414,7 @@ var outcomeLabels = []struct {
 	{quarantine.Damaged, "lost by the disk"},
 }
 
-// formatOutcome says what became of the record's siblings.
+// formatOutcome summarizes what happened to the record's siblings.
 func (s Resolution) formatOutcome() string {
 	if s.Error != "" {
 		return "failed"
@@ -447,7 +448,7 @@ type quarantineDiscardCmd struct {
 	Yes bool `help:"Do not ask."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*quarantineDiscardCmd) Help() string {
 	return `It lists what it is about to remove, and asks. What is removed is gone: nobody
 else may have it.
@@ -457,7 +458,7 @@ Examples:
   starling quarantine discard --all --yes`
 }
 
-// Run removes what was chosen, once somebody has said so.
+// Run discards the selected records after the user has confirmed.
 func (c *quarantineDiscardCmd) Run(ctx context.Context, env *base.Env) error {
 	if !c.Yes && !env.IsTerminal {
 		return base.Usagef("there is no terminal to ask on: add --yes if you know what is in quarantine")
@@ -479,7 +480,7 @@ func (c *quarantineDiscardCmd) Run(ctx context.Context, env *base.Env) error {
 	return failed
 }
 
-// confirmDiscard lists what is about to be discarded, and fails unless somebody agrees.
+// confirmDiscard lists the records to be discarded, and fails unless the user confirms or gave --yes.
 func (c *quarantineDiscardCmd) confirmDiscard(env *base.Env, states []QuarantineState, count int) error {
 	list := env.Stdout
 	if c.IsJSON() {
@@ -496,7 +497,7 @@ func (c *quarantineDiscardCmd) confirmDiscard(env *base.Env, states []Quarantine
 	return nil
 }
 
-// countRemoved counts the records that are in quarantine no more.
+// countRemoved returns the number of records that left the quarantine, as text such as "2 records".
 func countRemoved(all []Resolution) string {
 	count := 0
 	for _, s := range all {

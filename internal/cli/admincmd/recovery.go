@@ -30,7 +30,7 @@ type clusterOKToStopCmd struct {
 	Wait time.Duration `placeholder:"DURATION" help:"Keep checking for up to this long, such as 10m."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterOKToStopCmd) Help() string {
 	return `A node may be stopped if every other replica of its partitions is up and has all its
 data, no hints for them are pending, and the cluster is not rebalancing. With fewer
@@ -142,7 +142,7 @@ type clusterAcknowledgeLossCmd struct {
 	confirmFlag
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterAcknowledgeLossCmd) Help() string {
 	return `When every replica of a partition has lost its disk, starling doctor and the metric
 starling_data_lost_partitions report it until you run this command. It brings no data
@@ -202,7 +202,7 @@ type clusterConfirmStartCmd struct {
 	Node string `arg:"" help:"The restarted node, such as n2."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*clusterConfirmStartCmd) Help() string {
 	return `A restarted node serves its data once a majority of the members has confirmed that its
 disk was not rolled back. While half of the members are down, for example one of two

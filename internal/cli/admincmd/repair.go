@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// RepairCmd implements starling repair.
 type RepairCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -27,7 +28,7 @@ type RepairCmd struct {
 	Node      string `placeholder:"NAME" help:"Only what this node shares with others."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*RepairCmd) Help() string {
 	return `Nodes compare their replicas by themselves, again and again; this has them
 do it now and waits for the end. Without --node every member compares what it
@@ -40,18 +41,18 @@ Examples:
   starling repair --partition 17 --node n2`
 }
 
-// repairResult is the outcome at one node.
+// repairResult is the JSON output for the repair on one node.
 type repairResult struct {
 	schema.RepairRun
 
 	Node string `json:"node"`
 }
 
-// repairPoll is how often progress is asked for.
+// repairPoll is the interval between two progress checks of a repair.
 const repairPoll = 200 * time.Millisecond
 
-// Run asks the nodes one after the other: they share what they compare with.
-// Those that do not answer are passed over, and told.
+// Run repairs one node at a time, because the nodes share the replicas that they compare. It reports the
+// nodes that do not respond, and continues with the others.
 func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -84,7 +85,7 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	return failed
 }
 
-// validate refuses what the cluster does not have.
+// validate rejects an invalid bucket name or an unknown node.
 func (c *RepairCmd) validate(cluster schema.Cluster) error {
 	if cluster.Layout == nil {
 		return errors.New("there is no layout yet, and so nothing to compare")
@@ -101,7 +102,7 @@ func (c *RepairCmd) validate(cluster schema.Cluster) error {
 	return nil
 }
 
-// encodeQuery is the selection as the node reads it.
+// encodeQuery encodes the selected bucket and partition as the query of /repair.
 func (c *RepairCmd) encodeQuery() string {
 	q := url.Values{}
 	if c.Bucket != "" {
@@ -113,7 +114,7 @@ func (c *RepairCmd) encodeQuery() string {
 	return q.Encode()
 }
 
-// repairNode has one node compare, and shows how far it is until it is done.
+// repairNode starts anti-entropy on one node, and shows its progress until it ends.
 func (c *RepairCmd) repairNode(ctx context.Context, env *base.Env, o base.AdminEndpoint) (schema.RepairRun, error) {
 	if o.Err != nil {
 		return schema.RepairRun{}, o.Err

@@ -20,48 +20,48 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// ConcurrentRanges is how many ranges of partitions are compared at the same time:
-// each of them takes one answer of every node, however long.
+// ConcurrentRanges is the number of partition ranges that are compared concurrently. Each range needs one
+// streamed response from every node, however large it is.
 const ConcurrentRanges = 4
 
-// maxExamples is how many keys are named that are not the same everywhere.
+// maxExamples is the most inconsistent keys that a report names.
 const maxExamples = 20
 
-// ReplicaReport is how the replicas of all keys compare. A key counts once as
-// divergent if two of its owners hold different states of it or of one of its
-// items, and once as missing if an owner holds nothing of the key or of an item.
+// ReplicaReport is the result of comparing the replicas of all keys. A key counts once as divergent if two
+// replicas differ in the key or in any of its items. It counts once as missing if a replica lacks the key or
+// any of its items.
 type ReplicaReport struct {
 	Keys      int                 `json:"keys"`
 	Divergent int                 `json:"divergent"`
 	Missing   int                 `json:"missing"`
-	Leftover  int                 `json:"leftover"` // records at nodes that do not own them
-	Hints     int                 `json:"hints"`    // records held for other nodes
-	Nodes     map[string]int      `json:"nodes"`    // records by node
+	Leftover  int                 `json:"leftover"` // records stored on nodes that are not their replicas
+	Hints     int                 `json:"hints"`    // records stored on behalf of other nodes
+	Nodes     map[string]int      `json:"nodes"`    // number of records on each node
 	Examples  []replicaDifference `json:"examples,omitempty"`
 }
 
-// replicaDifference is a key, or an item of a key, that its owners do not hold alike.
+// replicaDifference describes a key, or an item of a key, whose replicas differ.
 type replicaDifference struct {
 	Key    string            `json:"key"`
 	Kind   string            `json:"item_kind,omitempty"`
 	Item   string            `json:"item,omitempty"`
-	Hashes map[string]string `json:"hashes"` // by owner; empty: it holds nothing
+	Hashes map[string]string `json:"hashes"` // record hash on each replica; empty if the record is missing there
 }
 
-// itemID names an item of a key; the zero value is the key's own record.
+// itemID identifies a collection item within a key. The zero value means the key's own record.
 type itemID struct{ kind, name string }
 
-// keyCopies is what the nodes hold of one key: its own record and those of its items.
+// keyCopies holds all nodes' copies of one key: its own record and the records of its items.
 type keyCopies map[itemID]*recordCopies
 
-// recordCopies is what the nodes hold of one record.
+// recordCopies describes all nodes' copies of one record.
 type recordCopies struct {
 	nMax   int
-	hashes map[string]string // by node
+	hashes map[string]string // hash of the record, by node name
 }
 
-// printReplicaComparison compares what all members hold, as their raw dumps show it: nothing
-// is read through a coordinator, and so nothing is repaired.
+// printReplicaComparison compares the records of all members and prints the result. It reads raw dumps and
+// bypasses the coordinators, so it triggers no read repair.
 func (c *StatusCmd) printReplicaComparison(ctx context.Context, env *base.Env, cluster schema.Cluster) error {
 	if cluster.Layout == nil {
 		return errors.New("there is no layout yet, and so nothing to compare")
@@ -85,7 +85,8 @@ func (c *StatusCmd) printReplicaComparison(ctx context.Context, env *base.Env, c
 	return nil
 }
 
-// CompareReplicas compares a few ranges of partitions at a time.
+// CompareReplicas compares the records that the members store, in ConcurrentRanges concurrent ranges of
+// partitions.
 func CompareReplicas(ctx context.Context, env *base.Env, l *schema.Layout, members []base.AdminEndpoint) (ReplicaReport, error) {
 	parts := make([]ReplicaReport, ConcurrentRanges+1)
 	progress := base.NewProgress(env, "compared", "partitions", len(l.Partitions))
@@ -112,8 +113,7 @@ func CompareReplicas(ctx context.Context, env *base.Env, l *schema.Layout, membe
 	return total, nil
 }
 
-// compareRange compares the partitions from first to last, one after the other:
-// what is held of one at a time is all that it remembers.
+// compareRange compares the partitions from first to last. It keeps only one partition in memory at a time.
 func compareRange(ctx context.Context, l *schema.Layout, members []base.AdminEndpoint, first, last int, compared func()) (ReplicaReport, error) {
 	total := newReplicaReport()
 	if last < first {
@@ -150,7 +150,7 @@ func compareRange(ctx context.Context, l *schema.Layout, members []base.AdminEnd
 	return total, nil
 }
 
-// countHints counts what the nodes hold for others.
+// countHints counts the records that the members store on behalf of other nodes.
 func countHints(ctx context.Context, members []base.AdminEndpoint, last int) (ReplicaReport, error) {
 	total := newReplicaReport()
 	for _, m := range members {
@@ -167,7 +167,7 @@ func countHints(ctx context.Context, members []base.AdminEndpoint, last int) (Re
 	return total, nil
 }
 
-// partitionKeys is what all nodes hold of one partition, by bucket/key.
+// partitionKeys holds all nodes' copies of the keys in one partition, indexed by "bucket/key".
 type partitionKeys map[string]keyCopies
 
 func (p partitionKeys) addLine(node string, h schema.RecordDigest) {
@@ -187,7 +187,8 @@ func (p partitionKeys) addLine(node string, h schema.RecordDigest) {
 	r.hashes[node] = h.Hash
 }
 
-// compareOwners compares what the nodes hold of a partition, by its ordered owners.
+// compareOwners compares the replicas of every key in the partition. Owners is the partition's preference
+// list.
 func (p partitionKeys) compareOwners(owners []string) ReplicaReport {
 	total := newReplicaReport()
 	for _, name := range slices.Sorted(maps.Keys(p)) {
@@ -196,7 +197,7 @@ func (p partitionKeys) compareOwners(owners []string) ReplicaReport {
 	return total
 }
 
-// compareOwners compares what the nodes hold of a key.
+// compareOwners compares the replicas of one key and its items.
 func (k keyCopies) compareOwners(name string, owners []string) ReplicaReport {
 	report := newReplicaReport()
 	report.Keys = 1
@@ -229,7 +230,7 @@ func (i itemID) compare(other itemID) int {
 
 func newReplicaReport() ReplicaReport { return ReplicaReport{Nodes: make(map[string]int)} }
 
-// merge adds the report of a part.
+// merge adds the counts and examples of a partial report to r.
 func (r *ReplicaReport) merge(part ReplicaReport) {
 	r.Keys += part.Keys
 	r.Divergent += part.Divergent
@@ -242,7 +243,7 @@ func (r *ReplicaReport) merge(part ReplicaReport) {
 	r.Examples = append(r.Examples, part.Examples[:min(len(part.Examples), maxExamples-len(r.Examples))]...)
 }
 
-// compareOwners compares what the owners hold.
+// compareOwners reports whether the owners' copies of the record differ, and whether any owner lacks it.
 func (r *recordCopies) compareOwners(owners []string) (divergent, missing bool) {
 	var first string
 	for _, o := range owners {
@@ -257,7 +258,7 @@ func (r *recordCopies) compareOwners(owners []string) (divergent, missing bool) 
 	return divergent, missing
 }
 
-// hashesByOwner returns what the owners hold, by name.
+// hashesByOwner returns each owner's hash of the record, which is empty if the owner lacks it.
 func (r *recordCopies) hashesByOwner(owners []string) map[string]string {
 	hashes := make(map[string]string, len(owners))
 	for _, o := range owners {
@@ -286,14 +287,14 @@ func printReplicaReport(p *base.Page, r ReplicaReport) {
 	}
 }
 
-// replicaDump reads what a node holds, as it tells it: line by line, by ascending
+// replicaDump reads the record digests that a node streams from /replica, one per line, in ascending order of
 // partition.
 type replicaDump struct {
 	member base.AdminEndpoint
 	body   io.ReadCloser
 	lines  *json.Decoder
-	next   schema.RecordDigest // the first line that was not taken yet
-	err    error               // in its place: io.EOF at the end
+	next   schema.RecordDigest // the next line, which has not been consumed yet
+	err    error               // set instead of next; io.EOF at the end of the dump
 }
 
 // openDump starts reading the digests of the records that a query of /replica selects.
@@ -312,8 +313,8 @@ func (d *replicaDump) readNext() {
 	d.err = d.lines.Decode(&d.next)
 }
 
-// readPartition calls fn with the lines of a partition, which must be asked for in
-// ascending order. An answer that breaks off is an error.
+// readPartition calls fn with each line of partition p. Partitions must be read in ascending order. A
+// truncated response is an error.
 func (d *replicaDump) readPartition(p int, fn func(schema.RecordDigest)) error {
 	for ; d.err == nil && d.next.Partition == p; d.readNext() {
 		fn(d.next)
@@ -329,7 +330,7 @@ func (d *replicaDump) readPartition(p int, fn func(schema.RecordDigest)) error {
 	return nil
 }
 
-// readAll calls fn with all lines.
+// readAll calls fn with each remaining line.
 func (d *replicaDump) readAll(fn func(schema.RecordDigest)) error {
 	for ; d.err == nil; d.readNext() {
 		fn(d.next)
@@ -337,7 +338,7 @@ func (d *replicaDump) readAll(fn func(schema.RecordDigest)) error {
 	return d.checkExhausted()
 }
 
-// checkExhausted returns an error unless all lines were taken.
+// checkExhausted returns an error unless all lines have been consumed.
 func (d *replicaDump) checkExhausted() error {
 	switch {
 	case errors.Is(d.err, io.EOF):
@@ -355,4 +356,4 @@ func (d *replicaDump) wrapError(err error) error {
 	return fmt.Errorf("what %s holds: %w", d.member.Name, err)
 }
 
-func (d *replicaDump) close() { _ = d.body.Close() } // read to its end, or given up
+func (d *replicaDump) close() { _ = d.body.Close() } // nothing can be lost: the body is only read

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// What is compared is what the first n_max owners hold; others hold leftovers.
+// Only the first n_max owners of a record are compared. Copies on other nodes count as leftovers.
 func TestCompareOwners(t *testing.T) {
 	owners := []string{"n1", "n2", "n3", "n4"}
 	line := func(hash string, nMax uint8) schema.RecordDigest {
@@ -48,8 +48,8 @@ func TestCompareOwners(t *testing.T) {
 	}
 }
 
-// TestCompareOwnersOfItems: an item that one owner lacks is named, though the owners hold the same of the
-// key's other items. Its key counts once.
+// An item that one owner lacks is reported, even if the key's other items match. The key is counted only
+// once.
 func TestCompareOwnersOfItems(t *testing.T) {
 	d := partitionKeys{}
 	for _, held := range []struct{ node, item, hash string }{
@@ -78,7 +78,7 @@ func TestReplicaReportsAddUp(t *testing.T) {
 	}
 }
 
-// Answers that are no dump of all that was asked for are not taken for one.
+// A dump that is truncated, out of order or outside the requested range is an error.
 func TestDumpsAreChecked(t *testing.T) {
 	for _, c := range []struct{ name, lines, want string }{
 		{"cut off", dumpLineJSON(0, "k", "1", "") + `{"bucket":`, "see its log"},
@@ -97,7 +97,8 @@ func TestDumpsAreChecked(t *testing.T) {
 	}
 }
 
-// stallingTransport answers, then says nothing more until the end.
+// stallingTransport sends the prefix of a response body and then stalls until the request is canceled. With
+// an empty prefix, it stalls before the headers.
 type stallingTransport struct{ prefix string }
 
 func (s stallingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -127,8 +128,7 @@ func (b *stallingBody) Read(p []byte) (int, error) {
 
 func (*stallingBody) Close() error { return nil }
 
-// TestStalledNodeTimesOut: a node that is stopped, before its answer or within it, is
-// given up in time, with a code of its own.
+// A node that stalls before or during its response times out, with the exit code for no response.
 func TestStalledNodeTimesOut(t *testing.T) {
 	for _, began := range []string{"", dumpLineJSON(0, "k", "1", "")} {
 		for name, call := range map[string]func(context.Context) error{

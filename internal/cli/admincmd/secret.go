@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// SecretCmd implements starling secret.
 type SecretCmd struct {
 	Status secretStatusCmd `cmd:"" help:"Show which secrets nodes know and use, and whether an old one can go."`
 }
@@ -22,7 +23,7 @@ type secretStatusCmd struct {
 	base.OutputFlags
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*secretStatusCmd) Help() string {
 	return `To replace the secret of a running cluster, write the new one into the file of every
 node, above the old one. Nodes read it at once, and use it once all of them know it.
@@ -35,17 +36,17 @@ Examples:
   starling secret status`
 }
 
-// secretState is what all members say of one secret.
+// secretState combines what the members report about one cluster secret.
 type secretState struct {
 	ID      string     `json:"id"`
 	UsedBy  []string   `json:"used_by"`
 	KnownTo []string   `json:"known_to"`
-	Until   *time.Time `json:"contexts_until,omitempty"` // when the last context expires that it signed
+	Until   *time.Time `json:"contexts_until,omitempty"` // when the last context token signed with this secret expires
 	CanGo   bool       `json:"can_go"`
-	Next    string     `json:"next"` // what an operator does about it, or waits for
+	Next    string     `json:"next"` // the operator's next step for this secret
 }
 
-// Run asks all members, and prints a line for each secret.
+// Run queries all members and prints a line for each secret.
 func (c *secretStatusCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -74,8 +75,8 @@ func (c *secretStatusCmd) Run(ctx context.Context, env *base.Env) error {
 	return errors.Join(c.Print(env.Stdout, states, func(p *base.Page) { printSecrets(p, states, reported) }), base.PartialFailure(failed))
 }
 
-// mergeSecretStates joins what nodes say, in the order of the first one's file. Who is silent may
-// know anything.
+// mergeSecretStates combines the nodes' reports, in the order of the first node's secret file. It assumes
+// nothing about the secrets of the unresponsive nodes.
 func mergeSecretStates(reported []schema.Secrets, unresponsive []string, now time.Time) []secretState {
 	var all []secretState
 	for _, node := range reported {
@@ -99,10 +100,10 @@ func mergeSecretStates(reported []schema.Secrets, unresponsive []string, now tim
 	return all
 }
 
-// chooseNextStep says what is next for a secret.
+// chooseNextStep sets the operator's next step for the secret, and whether the secret can be removed.
 func (s *secretState) chooseNextStep(reported []schema.Secrets, unresponsive []string, now time.Time) {
 	var lacking []string
-	first := false // somebody is to use it
+	first := false // whether any node lists the secret first, and so intends to use it
 	for _, node := range reported {
 		if !node.Knows(s.ID) {
 			lacking = append(lacking, node.Node)
@@ -145,11 +146,12 @@ func printSecrets(p *base.Page, states []secretState, reported []schema.Secrets)
 	}
 }
 
+// CACmd implements starling ca.
 type CACmd struct {
 	SecretFile string `type:"path" placeholder:"FILE" env:"STARLING_SECRET_FILE" help:"Secret of the cluster, as for serve."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*CACmd) Help() string {
 	return `Clients that trust what this prints trust every node of the cluster. Where the file
 holds several secrets, there is a certificate for each, so that clients trust the
@@ -161,7 +163,7 @@ Examples:
   starling get --ca ca.pem --endpoint 127.0.0.1:8701 carts/ann`
 }
 
-// Run prints the certificate authorities of a cluster.
+// Run prints the cluster's CA certificates.
 func (c *CACmd) Run(env *base.Env) error {
 	set, err := c.loadSecrets(env.Getenv)
 	if err != nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// A cluster of two gets a new secret, as an operator sees it.
+// TestSecretStates checks the advice at each stage of a secret rotation in a two-node cluster.
 func TestSecretStates(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	later := now.Add(40 * 24 * time.Hour)

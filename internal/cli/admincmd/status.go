@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// StatusCmd implements starling status.
 type StatusCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -33,7 +34,7 @@ type StatusCmd struct {
 	Replicas bool `xor:"what" help:"Compare what all members hold of every key, without repairing anything."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*StatusCmd) Help() string {
 	return `What is shown is what one node sees. PRIMARY counts the partitions that a
 node owns first, REPLICA those that it owns after another. HINTS OWED are
@@ -80,7 +81,8 @@ func (c *StatusCmd) Run(ctx context.Context, env *base.Env) error {
 	return base.PartialFailure(err)
 }
 
-// fetchClusterState asks the nodes for which want holds. It fails if none of them can be asked.
+// fetchClusterState collects the repair state of the nodes for which want is true. It fails if none of them
+// is reachable.
 func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
 	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Silent: make(map[string]string)}
 	members := base.FindAdminEndpoints(ctx, c, want)
@@ -129,7 +131,7 @@ func printNodes(p *base.Page, c doctor.State) {
 	case "closed":
 		p.Linef("access: closed to who has no access token")
 	}
-	if len(c.Repairs) > 0 { // else the command fails with the reason
+	if len(c.Repairs) > 0 { // if no node responded, the command's error gives the reason
 		for _, name := range slices.SortedFunc(maps.Keys(c.Silent), base.CompareNames) {
 			p.Linef("%s does not tell how it is: %s", name, c.Silent[name])
 		}
@@ -139,8 +141,8 @@ func printNodes(p *base.Page, c doctor.State) {
 	}
 }
 
-// nodeRemarks are what there is to say of nodes beside the table: why one is not
-// ready, and which versions run.
+// nodeRemarks returns the lines that follow the node table: why nodes are not ready, which clocks are off,
+// and which versions run.
 func nodeRemarks(nodes []schema.Node) []string {
 	var lines []string
 	by := make(map[string][]string)
@@ -161,7 +163,7 @@ func nodeRemarks(nodes []schema.Node) []string {
 	return lines
 }
 
-// formatStore says how the disk of the node is.
+// formatStore describes the state of a node's storage.
 func formatStore(n schema.Node, r schema.RepairState) string {
 	if r.Standing.Doubted > 0 {
 		return fmt.Sprintf("%s, %d ranges damaged", cmp.Or(n.Store, "?"), r.Standing.Doubted)
@@ -169,7 +171,8 @@ func formatStore(n schema.Node, r schema.RepairState) string {
 	return cmp.Or(n.Store, "?")
 }
 
-// formatSyncState says whether readers may count the node, and what it keeps back.
+// formatSyncState describes whether a node is in sync, and so counts for reads, and how many records it has
+// in quarantine.
 func formatSyncState(r schema.RepairState) string {
 	s, text := r.Standing, "good"
 	switch {
@@ -184,7 +187,7 @@ func formatSyncState(r schema.RepairState) string {
 	return text
 }
 
-// formatPendingHints is what the node keeps for others.
+// formatPendingHints returns the number of hints that a node has yet to deliver, and the age of the oldest.
 func formatPendingHints(hints []schema.HintState) string {
 	var count uint64
 	var oldest float64
@@ -198,7 +201,7 @@ func formatPendingHints(hints []schema.HintState) string {
 	return fmt.Sprintf("%d, oldest %s", count, formatSeconds(oldest))
 }
 
-// formatCleanSince is the age of the oldest comparison that found nothing.
+// formatCleanSince formats the age of a node's oldest anti-entropy comparison that found no difference.
 func formatCleanSince(age *float64) string {
 	if age == nil {
 		return "never"
@@ -228,7 +231,8 @@ func nodeState(n schema.Node) string {
 	return "down"
 }
 
-// printKeyPlacement asks a node, at its address for operators, about the key.
+// printKeyPlacement fetches a key's preference list and the state of each replica from a node's admin port,
+// and prints them.
 func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *base.Env, cluster schema.Cluster) error {
 	admin := string(c.Admin)
 	if n, ok := base.FindNode(cluster.Nodes, cluster.Node); admin == "" && ok && n.AdminAddr != "" {
@@ -287,7 +291,7 @@ func formatReplicaState(h schema.ReplicaState) string {
 	return "up to date"
 }
 
-// formatEmpty is what a node without siblings holds.
+// formatEmpty returns the table cell for a replica that reported no siblings.
 func formatEmpty(h schema.ReplicaState) string {
 	if h.Error != "" {
 		return "?"
@@ -295,7 +299,7 @@ func formatEmpty(h schema.ReplicaState) string {
 	return "nothing"
 }
 
-// countPrimaries counts the partitions that list each node first.
+// countPrimaries returns, for each node, the number of partitions of which it is the first owner.
 func countPrimaries(l *schema.Layout) map[string]int {
 	n := map[string]int{}
 	if l != nil {

@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// WhatIfCmd implements starling whatif.
 type WhatIfCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -29,7 +30,7 @@ type WhatIfCmd struct {
 	Bucket string `arg:"" optional:"" help:"BUCKET. Default: all buckets together."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*WhatIfCmd) Help() string {
 	return `Each node samples one read and one write in 100, and notes what all owners answer. The
 table shows for each r and w how many reads would have missed an acknowledged write, how
@@ -65,7 +66,7 @@ func (c *WhatIfCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, got, func(p *base.Page) { printWhatIf(p, &got) })
 }
 
-// fetchEstimate has one node gather the estimate: the one that told of the cluster, unless it runs a previous release.
+// fetchEstimate asks one node to collect the samples of the whole cluster and return the estimate.
 func (c *WhatIfCmd) fetchEstimate(ctx context.Context, cluster schema.Cluster) (got schema.WhatIf, err error) {
 	target := "/whatif"
 	if c.Bucket != "" {
@@ -111,7 +112,8 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 	}
 }
 
-// optionsForCurrentN returns the options with the n that most requests chose, or all if that n is not among them.
+// optionsForCurrentN returns the options with the n that most requests used. If no option is marked as
+// current, it returns all of them.
 func optionsForCurrentN(all []whatif.Option) []whatif.Option {
 	i := slices.IndexFunc(all, func(o whatif.Option) bool { return o.Now })
 	return slices.DeleteFunc(slices.Clone(all), func(o whatif.Option) bool { return i >= 0 && o.N != all[i].N })
@@ -129,7 +131,8 @@ func printOptions(p *base.Page, what, letter string, options []whatif.Option) {
 	}
 }
 
-// printLowerRAdvice says what one answer less would gain and cost.
+// printLowerRAdvice prints how much latency a read quorum smaller by one would save, and how many stale reads
+// it would cause.
 func printLowerRAdvice(p *base.Page, reads []whatif.Option) {
 	i := slices.IndexFunc(reads, func(o whatif.Option) bool { return o.Now })
 	if i < 1 || reads[i-1].Missed == nil || reads[i].P99 <= reads[i-1].P99 {
@@ -146,7 +149,7 @@ func printLowerRAdvice(p *base.Page, reads []whatif.Option) {
 	p.Linef("r=%d would save %s at p99, and miss a write in %s reads.", lower.Count, formatLatency(reads[i].P99-lower.P99), often)
 }
 
-// minShare is the smallest share that is shown as a number.
+// minShare is the smallest ratio that is printed as a number instead of "none".
 const minShare = 1e-6
 
 func formatShare(s *whatif.Share) string {
@@ -173,6 +176,6 @@ func formatLatency(s float64) string {
 
 // formatTwoDigits rounds to two significant digits and at most four decimals, without an exponent.
 func formatTwoDigits(v float64) string {
-	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(v, 'g', 2, 64), 64) // it was a number
+	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(v, 'g', 2, 64), 64) // cannot fail: FormatFloat produced the text
 	return humanize.FtoaWithDigits(rounded, 4)
 }

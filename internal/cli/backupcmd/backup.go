@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// BackupCmd implements starling backup.
 type BackupCmd struct {
 	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster: what changed since the last time is written."`
 	Restore backupRestoreCmd `cmd:"" help:"Bring back what the cluster lacks of a backup."`
@@ -31,7 +32,7 @@ type BackupCmd struct {
 	Prune   backupPruneCmd   `cmd:"" help:"Remove old backups."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*BackupCmd) Help() string {
 	return `A place is a directory, or s3://BUCKET/PREFIX.
 
@@ -41,12 +42,12 @@ Examples:
   starling backup get /backup/shop carts/ann`
 }
 
-// repositoryFlags says where backups are, and with which key.
+// repositoryFlags select the backup repository and its encryption key.
 type repositoryFlags struct {
 	Place   string `arg:"" help:"A directory, or s3://BUCKET/PREFIX."`
 	KeyFile string `type:"path" env:"STARLING_BACKUP_KEY_FILE" placeholder:"FILE" help:"A key of age: encrypt and decrypt with it."`
 
-	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How an object store is told the bucket: in the path, or in the name of a virtual host."` //nolint:lll // one tag
+	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How an object store is told the bucket: in the path, or in the name of a virtual host."` //nolint:lll // a struct tag cannot be split
 }
 
 func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error) {
@@ -81,7 +82,7 @@ type backupCreateCmd struct {
 	Full bool `help:"Write everything anew, as after damage."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*backupCreateCmd) Help() string {
 	return `Every write that was acknowledged before is in the backup: of each partition an
 owner first merges what the others hold. Clients are served meanwhile, and come
@@ -94,7 +95,7 @@ Examples:
   starling backup create s3://backups/shop --key-file shop.key`
 }
 
-// Run makes a backup.
+// Run creates a backup.
 func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	v, err := c.openRepository(env)
 	if err != nil {
@@ -104,7 +105,8 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	// Before anything is read: what is deleted later counts as deleted since.
+	// Record the buckets' delete counts before reading any data, so that a bucket deleted during the backup
+	// counts as deleted after it.
 	if _, err := source.Look(ctx, 0, 0); err != nil {
 		return err
 	}
@@ -136,8 +138,8 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-// warnAboutUnreachable says what a backup may lack. The exit code stays 0: where clients write to
-// several owners, the backup has it from the others.
+// warnAboutUnreachable prints a warning if some members could not be read during the backup. The exit code
+// stays 0, because the backup gets any write with several replicas from the other members.
 func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
 	if len(m.Away) > 0 {
 		base.Printf(to, "warning: the backup lacks what %s alone may hold: see starling status, and run the same command again "+
@@ -145,7 +147,7 @@ func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
 	}
 }
 
-// backupSummary is a backup for programs.
+// backupSummary is the JSON output for one backup.
 type backupSummary struct {
 	ID    string         `json:"id"`
 	Time  string         `json:"time"`
@@ -160,7 +162,8 @@ func summarizeBackup(m *backup.Manifest) backupSummary {
 	return backupSummary{ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Away}
 }
 
-// describeCoverage says which owners were not asked.
+// describeCoverage returns a phrase that says whether the backup read all replicas, and names the nodes that
+// it missed.
 func describeCoverage(m *backup.Manifest) string {
 	if len(m.Away) == 0 {
 		return "all owners asked"
@@ -181,7 +184,7 @@ type backupRestoreCmd struct {
 	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*backupRestoreCmd) Help() string {
 	return `A restore never replaces data that was written since the backup. Keys that were
 deleted since are listed and skipped. Add --deleted to restore them too.
@@ -192,7 +195,7 @@ Examples:
   starling backup restore /backup/shop --at 2026-12-20T0300`
 }
 
-// RestoreResult is the outcome of a restore.
+// RestoreResult is the JSON output of backup restore.
 type RestoreResult struct {
 	repository.Restored
 
@@ -217,7 +220,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	target.SetRestoreSource(m, c.Deleted)
-	if _, err := target.Look(ctx, 0, 0); err != nil { // tells which buckets were deleted
+	if _, err := target.Look(ctx, 0, 0); err != nil { // this query returns how often each bucket was deleted
 		return err
 	}
 	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
@@ -235,7 +238,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if err != nil {
 		return err
 	}
-	if len(got.Failed) == 0 { // else another restore may follow
+	if len(got.Failed) == 0 { // after a failure, the operator may run another restore
 		target.announceRestore(ctx, schema.RestoreHead{Over: true})
 	}
 	if target.oldNodeCounted.Load() {
@@ -266,8 +269,8 @@ func recordNames(keys []kv.Key) (names []string) {
 	return names
 }
 
-// printRestoreResult prints the outcome of a restore. It lists the changed keys only after
-// --deleted, when the operator is looking for particular keys to come back.
+// printRestoreResult prints the outcome of a restore. It lists the changed keys only after --deleted, when
+// the operator is looking for particular keys to come back.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "there already " + humanize.Comma(int64(r.There))}
 	for _, skipped := range []struct {
@@ -288,7 +291,8 @@ func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
 	base.PrintFailures(p, r.Failed)
 }
 
-// listSkippedKeys prints the first keys that some sorted records belong to, and returns the number of all those keys.
+// listSkippedKeys prints the first few keys that the sorted records belong to, and returns the total number
+// of distinct keys.
 func listSkippedKeys(p *base.Page, label string, records []kv.Key) int {
 	keys := slices.CompactFunc(slices.Clone(records), func(a, b kv.Key) bool { return a.Own() == b.Own() })
 	for _, key := range keys[:min(len(keys), base.MaxListed)] {
@@ -356,13 +360,13 @@ type backupVerifyCmd struct {
 	backupIDFlag
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*backupVerifyCmd) Help() string {
 	return `Everything that the backup refers to is read and compared with its hashes. The keys
 that are lost are named, and the exit code is 1.`
 }
 
-// Run checks a backup.
+// Run verifies a backup, and fails if it is damaged.
 func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	v, err := c.openRepository(env)
 	if err != nil {
@@ -429,13 +433,13 @@ type backupGetCmd struct {
 	Key base.KeyArg `arg:"" placeholder:"BUCKET/KEY" help:"The key, as BUCKET/KEY."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*backupGetCmd) Help() string {
 	return `It prints the value; or, with -o json and where there are several or a counter, set,
 hash or sorted set, everything that the backup has of the key, as it is stored.`
 }
 
-// Run prints what a backup has of a key.
+// Run prints a key as it is stored in a backup.
 func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	v, err := c.openRepository(env)
 	if err != nil {
@@ -464,7 +468,7 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// onlyValue returns the value of a key that has one, and nothing else.
+// onlyValue returns the key's value if the records hold exactly one value and nothing else.
 func onlyValue(records []backup.Record, now time.Time) ([]byte, bool) {
 	if len(records) != 1 {
 		return nil, false

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// TestWarnAboutUnreachable: whoever reads the output must notice that a backup may lack something.
+// The user must be warned when a backup may be incomplete.
 func TestWarnAboutUnreachable(t *testing.T) {
 	var reported strings.Builder
 	warnAboutUnreachable(&reported, &backup.Manifest{})

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// BucketCopyCmd implements starling bucket copy.
 type BucketCopyCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -25,7 +26,7 @@ type BucketCopyCmd struct {
 	Delete  bool   `xor:"keys" help:"Delete the keys of TO that FROM lacks."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*BucketCopyCmd) Help() string {
 	return `Keys that are the same in both buckets are skipped, and those that differ are
 replaced. So a second run takes little time, and goes on after an interruption.
@@ -36,21 +37,22 @@ Examples:
   starling bucket copy redis-8 jobs~one --delete`
 }
 
-// copyResult is the outcome of a copy.
+// copyResult is the JSON output of bucket copy.
 type copyResult struct {
 	From     string         `json:"from"`
 	To       string         `json:"to"`
 	Copied   int            `json:"copied"`
-	Same     int            `json:"same"` // there already, with --missing
+	Same     int            `json:"same"` // identical keys; with --missing, keys that exist in the target
 	Deleted  int            `json:"deleted"`
 	Failed   int            `json:"failed"`
 	Failures []base.Failure `json:"failures,omitempty"`
 }
 
-// copyPageTimeout is longer than a node takes for a page of keys.
+// copyPageTimeout exceeds the time that a node allows itself to copy one page of keys.
 const copyPageTimeout = schema.CopyTime + 15*time.Second
 
-// Run copies a bucket page by page. Any member can copy a page, and the next one goes on.
+// Run copies a bucket page by page. Any member can copy a page, so the copy continues at another member if
+// one fails.
 func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	cluster, _, err := Connect(ctx, c.ClusterFlags, env)
 	if err != nil {
@@ -86,7 +88,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// pagePath is the path of the page of keys behind one.
+// pagePath returns the request path that copies the page of keys following the key after.
 func (c *BucketCopyCmd) pagePath(after string) string {
 	return fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
 		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)

@@ -21,21 +21,21 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// UndeletesPerRequest limits the keys in one request of a restore with --deleted. Each key takes
-// several quorum operations, and a node gives a request one minute.
+// UndeletesPerRequest limits the keys in one request of a restore with --deleted. Each key takes several
+// quorum operations, and a node gives a request one minute.
 const UndeletesPerRequest = 128
 
-// announceRestore tells all members that a restore begins, or is over: meanwhile they remove no deletes
-// for good. A member that does not hear of the end goes on after a day.
+// announceRestore notifies all members that a restore has begun or ended. Members suspend tombstone garbage
+// collection in between. A member that misses the end resumes it after a day.
 func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHead) {
 	s.broadcastJSON(ctx, "/backup/records", head)
 }
 
-// broadcastJSON sends all members that are there the same, and returns how many have heard it.
+// broadcastJSON sends the same JSON document to all reachable members, and returns how many accepted it.
 func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int {
 	content, err := json.Marshal(what)
 	if err != nil {
-		return 0 // it has nothing that JSON lacks
+		return 0 // cannot happen with the types that callers pass
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
 	defer cancel()
@@ -53,7 +53,7 @@ func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int 
 	return int(received.Load())
 }
 
-// Restore implements [vault.Target].
+// Restore sends records from the backup to their owners, and returns what happened to them.
 func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.Restored, error) {
 	batches := make([]backup.KeyBatch, len(records))
 	for i := range records {
@@ -62,7 +62,7 @@ func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (reposit
 	return s.restoreBatches(ctx, batches, backup.BatchRecords)
 }
 
-// Undelete implements [vault.Target].
+// Undelete is like Restore, but also brings back data that was deleted after the backup.
 func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.Restored, error) {
 	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
 }
@@ -120,8 +120,8 @@ func parseRestoreKey(k schema.RestoreKeyJSON) (kv.Key, error) {
 	return j.ParseKey()
 }
 
-// restoreAt has one owner restore records. Those for which it has no room at the moment are
-// sent again.
+// restoreAt sends batches of records to one owner. It resends, with backoff, the records that the owner was
+// too busy or not ready to take.
 func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
 	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
 		got, err := s.sendBatches(ctx, o, batches)
@@ -162,7 +162,8 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
 	"upgrade all nodes, then run the same command again")
 
-// sendBatches sends records to one owner, which may be busy for a while.
+// sendBatches sends one restore request to an owner, and repeats it for as long as the owner reports
+// overload.
 func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
 	body, err := s.encodeRestore(batches)
 	if err != nil {
@@ -217,20 +218,21 @@ func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
 	return body, nil
 }
 
-// putJSON sends content to a node, and reads the JSON document that it answers with.
+// putJSON sends content to a node with PUT, and decodes the JSON response into into.
 func putJSON(ctx context.Context, target string, content []byte, into any) error {
 	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))
 	if err != nil {
 		return err
 	}
-	defer response.Close() //nolint:errcheck // read to its end, or given up
+	defer response.Close() //nolint:errcheck // the body is only read
 	if err := json.NewDecoder(response).Decode(into); err != nil {
 		return base.NoResponseError(ctx, target, err)
 	}
 	return nil
 }
 
-// overloadDelay reports whether an error says that a node is busy, and for how long.
+// overloadDelay reports whether err means that a node is overloaded, and returns how long to wait before a
+// retry.
 func overloadDelay(err error) (time.Duration, bool) {
 	reported, ok := errors.AsType[*kv.Error](err)
 	if !ok || reported.Code != kv.CodeOverloaded {
@@ -239,8 +241,8 @@ func overloadDelay(err error) (time.Duration, bool) {
 	return max(reported.RetryAfter, time.Second/4), true
 }
 
-// restoreBuckets gives buckets the properties that a backup has of them, where the cluster
-// never had any. With --deleted, it also creates the buckets that were deleted since.
+// restoreBuckets creates the buckets of the backup that the cluster has never had, with their saved
+// properties. With --deleted, it also creates the buckets that were deleted after the backup.
 func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) error {
 	present, err := s.fetchBuckets(ctx)
 	if err != nil {
@@ -250,7 +252,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) e
 		var b struct {
 			Bucket string `json:"bucket"`
 		}
-		_ = json.Unmarshal(properties, &b) // without a name, it is none
+		_ = json.Unmarshal(properties, &b) // a document without a name is skipped below
 		return b.Bucket
 	}
 	for _, b := range saved {

@@ -19,29 +19,31 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// router says who is asked about a partition. What a node fails with is asked of another one,
-// by the layout of then: a backup or a restore takes long, and a cluster changes meanwhile.
+// router chooses the node that gets the requests for a partition. When a node fails, the router fetches the
+// current layout and picks another owner. This matters because a cluster can change during a long backup or
+// restore.
 type router struct {
-	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error) // anew
-	refreshing chan struct{}                                                 // holds a token while somebody does
+	// rediscover fetches the current state of the cluster, given the last known state.
+	rediscover func(context.Context, schema.Cluster) (schema.Cluster, error)
+	refreshing chan struct{} // semaphore of size 1, held during a refresh
 
 	mu          sync.Mutex
 	cluster     schema.Cluster
 	members     map[string]base.AdminEndpoint
-	unreachable map[string]bool // members that do not answer
-	generation  int             // how often the cluster was found
-	sawFailure  bool            // a member has failed since
+	unreachable map[string]bool // names of the members that do not respond
+	generation  int             // number of times that the cluster state was fetched
+	sawFailure  bool            // whether a member has failed since the last fetch
 }
 
 const (
-	// retryWindow is for how long the cluster is asked again while nothing goes well: a node
-	// starts again within that time.
+	// retryWindow is how long requests are retried without any progress. It is long enough for a node to
+	// restart.
 	retryWindow = 2 * time.Minute
-	minBackoff  = 250 * time.Millisecond // before that
+	minBackoff  = 250 * time.Millisecond // first delay between retries
 	maxBackoff  = 5 * time.Second
 )
 
-// errLayoutChanged says that the layout is another one by now.
+// errLayoutChanged means that the cluster's layout differs from the one that the router has.
 var errLayoutChanged = errors.New("the layout has changed")
 
 func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
@@ -60,7 +62,8 @@ func newRouter(ctx context.Context, r base.ClusterFlags) (*router, error) {
 	return s, base.CheckAnyReachable(members)
 }
 
-// rediscoverCluster finds the cluster by the seeds, or by any node that was known.
+// rediscoverCluster fetches the cluster state from the seed nodes or, if they fail, from any previously known
+// node.
 func rediscoverCluster(ctx context.Context, r base.ClusterFlags, known schema.Cluster) (schema.Cluster, error) {
 	c, err := r.FetchCluster(ctx)
 	for _, n := range known.Nodes {
@@ -85,7 +88,8 @@ func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
 	}
 }
 
-// refreshCluster finds the cluster again, unless somebody has since it was found for the seen time.
+// refreshCluster fetches the cluster state again, unless another goroutine has done so since the caller read
+// the generation seen.
 func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	select {
 	case s.refreshing <- struct{}{}:
@@ -101,7 +105,7 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	}
 	c, err := s.rediscover(ctx, known)
 	if err != nil || c.Layout == nil {
-		return ctx.Err() // perhaps next time
+		return ctx.Err() // keep the old state, and try again on the next retry
 	}
 	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
 		return errors.New("there answers another cluster by now")
@@ -110,21 +114,20 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 	return ctx.Err()
 }
 
-// clusterID returns that of the cluster.
 func (s *router) clusterID() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.cluster.ID
 }
 
-// PartitionOf returns that of a key.
+// PartitionOf returns the number of the partition that holds key.
 func (s *router) PartitionOf(key kv.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return backup.Space(len(s.cluster.Layout.Partitions)).Partition(key)
 }
 
-// firstReachableOwner returns the owner that is asked about a partition.
+// firstReachableOwner returns the admin endpoint of the first owner of a partition that responds.
 func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,7 +139,6 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("no owner of partition %d answers: see starling status", partition))
 }
 
-// reachableMembers returns the members that answer.
 func (s *router) reachableMembers() (out []base.AdminEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -148,7 +150,7 @@ func (s *router) reachableMembers() (out []base.AdminEndpoint) {
 	return out
 }
 
-// isUnreachable reports whether a member does not answer. Nodes that are no members do not count.
+// isUnreachable reports whether the named node does not respond, or is not a member.
 func (s *router) isUnreachable(name string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -156,7 +158,7 @@ func (s *router) isUnreachable(name string) bool {
 	return s.unreachable[name] || !member
 }
 
-// recordFailure notes that a member does not answer any more.
+// recordFailure marks a member as unreachable if err means that it did not respond.
 func (s *router) recordFailure(name string, err error) {
 	if isNoResponse(err) {
 		s.mu.Lock()
@@ -165,32 +167,34 @@ func (s *router) recordFailure(name string, err error) {
 	}
 }
 
-// failureState reports whether a member has failed since the cluster was found for the seen time.
+// failureState returns the generation of the cluster state, and whether a member has failed since that state
+// was fetched.
 func (s *router) failureState() (seen int, failed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.generation, s.sawFailure
 }
 
-// isNoResponse reports whether an error says that the node which was asked does not answer,
-// perhaps to the one that passes questions on.
+// isNoResponse reports whether err means that the target node did not respond, either to this process or to
+// the node that proxied the request.
 func isNoResponse(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
 	return base.ExitCode(err) == base.ExitNoResponse || reported != nil && reported.Code == schema.CodeUnreached
 }
 
-// isRetryable reports whether an error may be gone by the next time, or at another node.
+// isRetryable reports whether a request that failed with err may succeed later or at another node.
 func isRetryable(err error) bool {
 	reported, _ := errors.AsType[*kv.Error](err)
 	return isNoResponse(err) || errors.Is(err, errLayoutChanged) || errors.Is(err, errUnsettled) || errors.Is(err, repository.ErrAgain) ||
 		reported != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, reported.Code)
 }
 
-// ownerCall asks one owner about some of a list.
+// ownerCall sends one request for a batch of elements to one owner.
 type ownerCall[T any] func(ctx context.Context, o base.AdminEndpoint, batch []T) error
 
-// callOwners asks the owners of the partitions of a list, most elements at a time. left is what is
-// to be asked again, perhaps of others, and err the reason. With another error nothing is left.
+// callOwners groups the list by the owner of each element's partition, and calls ask for each owner
+// concurrently, with at most limit elements in a call. After a retryable failure, it returns the unprocessed
+// elements in left and the reason in err. After any other error, left is empty.
 func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) (left []T, err error) {
 	by, names := make(map[string][]T), make(map[string]base.AdminEndpoint)
 	for _, x := range list {
@@ -231,7 +235,8 @@ func callOwners[T any](ctx context.Context, s *router, list []T, of func(T) int,
 	return left, why
 }
 
-// callOwnersWithRetry is deal until all is done. It gives up once nothing has gone well for a while.
+// callOwnersWithRetry repeats callOwners with backoff until all elements are processed. It gives up after
+// retryWindow without progress.
 func callOwnersWithRetry[T any](ctx context.Context, s *router, list []T, of func(T) int, limit int, ask ownerCall[T]) error {
 	last, rest := time.Now(), minBackoff
 	for {

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// callRecorder is a roster of one partition, and who was asked about it.
+// callRecorder is a cluster of one partition that records which owners were called.
 type callRecorder struct {
 	*Cluster
 
@@ -50,7 +50,8 @@ func TestFailoverToNextOwner(t *testing.T) {
 	}
 }
 
-// TestRetryUsesNewLayout: who owns the partition no more says so; the layout of then is asked for.
+// When a node reports that it cannot serve a partition, the router fetches the current layout and uses the
+// new owner.
 func TestRetryUsesNewLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := callRecorder{Cluster: newTestCluster([]string{"n1"}, "", "n1")}

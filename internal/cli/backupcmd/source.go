@@ -27,33 +27,34 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Cluster is a cluster that is backed up, or restored. Of each partition its first
-// owner that answers is asked: it alone holds what was written with n=1. It implements
-// [vault.Target].
+// Cluster is a running cluster as the source of a backup or the target of a restore. It sends the requests
+// for each partition to the partition's first reachable owner, because only the first owner has the writes
+// made with n=1. It implements the Source and Target interfaces of package repository.
 type Cluster struct {
 	*router
 
-	manifest *backup.Manifest // that is restored
-	undelete bool             // with what may have been deleted since
-	// oldNodeCounted is set if a node of release 0.3 replied, which counts deleted records as present.
+	manifest *backup.Manifest // the backup that is being restored
+	undelete bool             // whether to also restore data that was deleted after the backup
+	// oldNodeCounted is set if a node of release 0.3 replied to a restore request. Such a node counts deleted
+	// records as present.
 	oldNodeCounted atomic.Bool
 
 	mu            sync.Mutex
 	bucketDeletes map[string]uint64
-	mergedBy      map[int]string // by partition, who was asked for its looks
+	mergedBy      map[int]string // for each partition, the node that merged its replicas for this backup
 
-	// unsettled has the partitions whose latest snapshot may hold a part of an atomic change.
+	// unsettled contains the partitions whose latest snapshot may hold only part of an atomic change.
 	unsettled map[int]bool
 
-	queryCounts map[int]int // by the first partition, how often the cluster was looked at
+	queryCounts map[int]int // number of queries for each range of partitions, by its first partition
 }
 
 const (
-	partitionsPerRequest = 64 // partitions named by one request
+	partitionsPerRequest = 64 // maximum number of partitions in one request
 	backupRequestTimeout = 3 * time.Minute
 	releaseTimeout       = 5 * time.Second
-	// maxRechecks is how often partitions are looked at again at an owner that has failed and answers again, before
-	// another owner is asked. The other owner may lack records.
+	// maxRechecks is how many times a range of partitions is queried again at an owner that failed and then
+	// recovered. After that the next owner is used, which may lack some records.
 	maxRechecks = 4
 )
 
@@ -71,21 +72,24 @@ func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster,
 	}, nil
 }
 
-// SetRestoreSource says which backup is restored.
+// SetRestoreSource sets the backup to restore from, and whether to restore data that was deleted after it.
+// Call it before Restore or Undelete.
 func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
 	s.manifest, s.undelete = m, deleted
 }
 
 func partitionOf(w backup.Want) int { return w.Partition }
 
-// Look implements [vault.Source].
+// Look returns the Merkle trees of the partitions from first to last, after an owner of each has merged the
+// other replicas' data.
 func (s *Cluster) Look(ctx context.Context, first, last int) ([]backup.Look, error) {
 	return s.queryPartitions(ctx, first, last, fetchTrees)
 }
 
-// Snapshot implements [vault.Source].
+// Snapshot is like Look, but the owners also keep a snapshot of each partition for Read. The returned
+// function releases the snapshots.
 func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
-	var taken sync.Map // the URLs that release the snapshots
+	var taken sync.Map // set of URLs that release the snapshots taken so far
 	release := func() {
 		for target := range taken.Range {
 			releaseSnapshots(ctx, fmt.Sprint(target))
@@ -125,14 +129,17 @@ func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look,
 }
 
 func releaseSnapshots(ctx context.Context, target string) {
-	_ = base.CallJSONWithin(context.WithoutCancel(ctx), releaseTimeout, http.MethodPost, target, &struct{}{}) // otherwise they expire
+	// if the request fails, the snapshots expire by themselves
+	_ = base.CallJSONWithin(context.WithoutCancel(ctx), releaseTimeout, http.MethodPost, target, &struct{}{})
 }
 
-// errUnsettled says that a snapshot may hold a part of an atomic change, and that a later one may not.
+// errUnsettled means that a snapshot may hold only part of an atomic change, and that a retry may get a
+// consistent one.
 var errUnsettled = errors.New("no consistent snapshot")
 
-// checkSettled refuses snapshots that may hold a part of an atomic change. It accepts one whose quorum is down, because an
-// operator must be able to save what is left of a cluster. The backup then ends with a warning.
+// checkSettled rejects snapshots that may hold only part of an atomic change. It accepts such a snapshot if
+// the partition's quorum is down, because an operator must be able to save the remains of a cluster. The
+// backup then ends with a warning.
 func (s *Cluster) checkSettled(snapshots []schema.PartitionLookJSON) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
@@ -148,7 +155,7 @@ func (s *Cluster) checkSettled(snapshots []schema.PartitionLookJSON) error {
 	return nil
 }
 
-// treeFetcher sends a request to /backup/look.
+// treeFetcher requests the Merkle trees of some partitions from a node's /backup/look route.
 type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error)
 
 func wantsQuery(wants []backup.Want) string {
@@ -160,7 +167,8 @@ func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) 
 	return got, err
 }
 
-// fetchSnapshot asks for a snapshot. A node of release 0.3 refuses the parameter, and is read without a snapshot.
+// fetchSnapshot requests Merkle trees together with a snapshot. A node of release 0.3 rejects the snapshot
+// parameter, and is then read without a snapshot.
 func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.LookJSON, err error) {
 	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
 	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
@@ -173,7 +181,7 @@ func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Wan
 	return got, err
 }
 
-// warnAboutUnsettled says whether the backup may hold a part of an atomic change.
+// warnAboutUnsettled prints a warning if the backup may hold only part of an atomic change.
 func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -183,7 +191,8 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	}
 }
 
-// queryPartitions has the partitions from first to last merged, each by its first owner that responds.
+// queryPartitions fetches the Merkle trees of the partitions from first to last, each from its first
+// reachable owner.
 func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Look, error) {
 	if err := s.recheckFailedMembers(ctx, first); err != nil {
 		return nil, err
@@ -203,8 +212,8 @@ func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch tr
 	return out, err
 }
 
-// recheckFailedMembers finds out whether members that have failed answer again: a connection may break while
-// both its ends are well.
+// recheckFailedMembers refreshes the member list if a member has failed, at most maxRechecks times for each
+// range of partitions. A connection can break while the node itself is healthy.
 func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
 	s.mu.Lock()
 	s.queryCounts[first]++
@@ -216,7 +225,8 @@ func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
 	return nil
 }
 
-// queryOwner has one owner merge some partitions.
+// queryOwner asks one owner to merge a batch of partitions from the other replicas, and returns their Merkle
+// trees.
 func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Look, error) {
 	got, err := fetch(ctx, o, batch)
 	if err != nil {
@@ -237,8 +247,8 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		if p.Partition != batch[i].Partition {
 			return nil, fmt.Errorf("it tells of partition %d, of which it was not asked", p.Partition)
 		}
-		// Owners before this one are named as away, too: it has nothing of what was written to
-		// them alone. One that is there shows that the layout has changed.
+		// Owners that precede this one in the layout count as missed too, because this node lacks any write
+		// that only they stored. If one of them is reachable, the layout must have changed.
 		before := p.Before
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s owns partition %d before it", errLayoutChanged, before[there], p.Partition)
@@ -254,8 +264,8 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 	return out, nil
 }
 
-// checkMergedBy returns an error unless a node is the one that has merged partitions for this
-// backup: another one may lack some of their records.
+// checkMergedBy returns an error unless o is the node that merged the wanted partitions for this backup. Any
+// other node may lack some of their records.
 func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -267,21 +277,22 @@ func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error
 	return nil
 }
 
-// Deletes returns how often buckets were deleted, as owners have told.
+// Deletes returns how many times each bucket has been deleted, as reported by the nodes queried so far.
 func (s *Cluster) Deletes() map[string]uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return maps.Clone(s.bucketDeletes)
 }
 
-// callAnyOwner has the request of fn answered by an owner of the first partition.
+// callAnyOwner calls fn with a reachable owner of partition 0, and fails over to other owners. It serves
+// requests that any member can handle.
 func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
 	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
 		return fn(ctx, o)
 	})
 }
 
-// fetchBuckets returns the properties of buckets.
+// fetchBuckets returns the properties of all buckets, each as a JSON document.
 func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 	var all struct {
 		Buckets []json.RawMessage `json:"buckets"`
@@ -292,15 +303,16 @@ func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
 	return all.Buckets, err
 }
 
-// ReadChunkBytes is how many bytes of records are read from an owner before fn gets them. fn may store
-// them, and a store may take minutes; the owner would not wait for so long to send the rest.
+// ReadChunkBytes is how many bytes of records Read fetches from a node before it closes the response and
+// passes them to its callback. The callback may take minutes to upload them, and the node would not keep a
+// response open for that long.
 const ReadChunkBytes = 8 << 20
 
-// Read implements [vault.Source]. After an owner has failed, the partitions must be looked at
-// again: another owner may lack what this one had merged.
+// Read calls fn with each record in the wanted Merkle leaves. If an owner fails, the error tells the caller
+// to query the partitions again, because another owner may lack records that the failed one had merged.
 func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
-	var deliverMu sync.Mutex // of the owners that are read at once
-	var failed error         // the first error of fn
+	var deliverMu sync.Mutex // serializes fn, because several owners are read concurrently
+	var failed error         // the first error that fn returned
 	deliver := func(records []backup.Record) error {
 		deliverMu.Lock()
 		defer deliverMu.Unlock()
@@ -335,26 +347,26 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 	return err
 }
 
-// recordCursor is what is still to be read of one owner.
+// recordCursor tracks which records remain to be read from one owner.
 type recordCursor struct {
 	*Cluster
 
 	wants     []backup.Want
-	delivered map[kv.Key]bool // records of the first leaf of wants that were read
+	delivered map[kv.Key]bool // records already read from the first remaining Merkle leaf
 }
 
 func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
 	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
 }
 
-// readChunk reads a portion, and ends the answer of the owner there.
+// readChunk reads about ReadChunkBytes of records and then closes the response.
 func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
-	// A node rests while it has clients, and says nothing then.
+	// Allow long silences: a node pauses its backup traffic while it serves clients.
 	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
 	if err != nil {
 		return nil, err
 	}
-	defer body.Close() //nolint:errcheck // read to its end, or given up
+	defer body.Close() //nolint:errcheck // the body is only read
 	records := backup.NewReader(body)
 	for size := 0; size < ReadChunkBytes; {
 		record, err := records.NextSent()
@@ -379,8 +391,8 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 	return out, nil
 }
 
-// advanceTo drops the leaves before that of a key: owners send leaves in order. It reports whether
-// the record of the key was read before.
+// advanceTo drops the wanted Merkle leaves that precede the key's leaf, which is safe because owners send
+// leaves in order. It reports whether the key's record has already been read.
 func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
 	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
 		w := &r.wants[0]

@@ -26,8 +26,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// newTestCluster is a cluster of one partition with these owners, of which some are members that
-// answer at one address.
+// newTestCluster returns a cluster with one partition and the given owners. The nodes named in members all
+// respond at the URL at.
 func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	found := &router{refreshing: make(chan struct{}, 1)}
 	list := make([]base.AdminEndpoint, len(members))
@@ -38,8 +38,8 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
 }
 
-// TestReadUsesOwnerThatMerged: what an owner has merged, another one may lack. One that is passed
-// over is named as away: it alone holds what was written with n=1.
+// Records must be read from the owner that merged the partition, because another owner may lack some. A
+// skipped owner is reported as missed, because only it has the writes made with n=1.
 func TestReadUsesOwnerThatMerged(t *testing.T) {
 	var before atomic.Value
 	before.Store([]string{})
@@ -75,8 +75,8 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	}
 }
 
-// newRecordServer answers as an owner of one partition with records of 1 MiB, one in each leaf, and
-// breaks off the first answers.
+// newRecordServer starts a fake owner of one partition, which has one record of 1 MiB in each Merkle leaf.
+// The first broken responses are cut short.
 func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 	t.Helper()
 	space, value := backup.Space(1), bytes.Repeat([]byte("x"), 1<<20)
@@ -117,7 +117,8 @@ func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
 	return server
 }
 
-// twoNodeCluster is a cluster of n1 and n2, both at one address, as one of them tells it.
+// twoNodeCluster returns the state of a cluster of n1 and n2, both at the same address, as the named node
+// reports it.
 func twoNodeCluster(address, reported string) schema.Cluster {
 	c := schema.Cluster{Node: reported, ID: "c", Layout: &schema.Layout{Partitions: [][]string{{"n1", "n2"}}}}
 	for _, name := range []string{"n1", "n2"} {
@@ -134,8 +135,8 @@ func wantLeaves(n int) []backup.Want {
 	return []backup.Want{w}
 }
 
-// TestReadClosesResponseBeforeCallback: a store may be slow. While it has the turn, no owner waits with an
-// answer that nobody reads; and each record comes once.
+// The callback may be slow, so no response may stay open while it runs. Each record must be delivered exactly
+// once.
 func TestReadClosesResponseBeforeCallback(t *testing.T) {
 	const records = 40
 	server := newRecordServer(t, records, 0)
@@ -164,7 +165,7 @@ func TestReadClosesResponseBeforeCallback(t *testing.T) {
 	}
 }
 
-// countingTransport counts the answers that are open.
+// countingTransport counts the response bodies that are open.
 type countingTransport struct{ open *atomic.Int64 }
 
 func (c countingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -188,8 +189,7 @@ func (b *countedBody) Close() error {
 	return b.ReadCloser.Close()
 }
 
-// TestReadReturnsFirstCallbackError: several owners send into one pack. Once that could not be stored,
-// nothing is added to it, and the reason is what the command shows.
+// After the callback has failed, Read must not call it again, and must return the callback's error unchanged.
 func TestReadReturnsFirstCallbackError(t *testing.T) {
 	server := newRecordServer(t, 4, 0)
 	s := newTestCluster([]string{"n1"}, server.URL, "n1")
@@ -201,12 +201,12 @@ func TestReadReturnsFirstCallbackError(t *testing.T) {
 		}
 		return nil
 	})
-	if err != full || calls != 2 { //nolint:errorlint // no node is to blame
+	if err != full || calls != 2 { //nolint:errorlint // the error must not be wrapped
 		t.Errorf("%v after %d records", err, calls)
 	}
 }
 
-// TestBrokenConnection: an owner whose answer broke off, and which answers again, is asked again.
+// An owner whose response was cut short is used again if it still responds.
 func TestBrokenConnection(t *testing.T) {
 	server := newRecordServer(t, 4, 1)
 	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
@@ -224,9 +224,9 @@ func TestBrokenConnection(t *testing.T) {
 	}
 }
 
-// slowTransport answers after a rest, and with nothing.
+// slowTransport returns responses whose empty body ends only after a delay.
 type slowTransport struct {
-	ctx   context.Context //nolint:containedctx // of the request
+	ctx   context.Context //nolint:containedctx // the request's context
 	delay time.Duration
 }
 
@@ -243,7 +243,7 @@ func (l slowTransport) Read([]byte) (int, error) {
 	}
 }
 
-// TestReadToleratesThrottledNode: a node that has clients is not taken for dead.
+// A node that pauses its backup traffic to serve clients must not be treated as dead.
 func TestReadToleratesThrottledNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := &http.Client{Transport: slowTransport{delay: time.Minute}}
@@ -256,7 +256,8 @@ func TestReadToleratesThrottledNode(t *testing.T) {
 	})
 }
 
-// The node's first snapshot is unsettled, and its second is not.
+// The node's first snapshot may hold part of an atomic change, and its second is consistent. The backup must
+// retry unless the partition's quorum is down.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
 		first   schema.PartitionLookJSON

@@ -15,11 +15,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// RawText is an argument or a flag with the bytes that were typed. Kong passes
-// its strings through JSON, which replaces whatever is not UTF-8. Nil is none.
+// RawText is an argument or flag value that keeps the exact bytes that were typed. A plain string would not,
+// because kong passes strings through JSON, which replaces invalid UTF-8. A nil RawText means that the value
+// was not given.
 type RawText []byte
 
-// Decode takes the next value of the command line.
+// Decode implements [kong.MapperValue].
 func (r *RawText) Decode(ctx *kong.DecodeContext) error {
 	token, err := ctx.Scan.PopValue("text")
 	if err != nil {
@@ -29,11 +30,10 @@ func (r *RawText) Decode(ctx *kong.DecodeContext) error {
 	return nil
 }
 
-// NodeURL is where a node listens, typed as host:port or as http://host:port, and
-// kept as the latter.
+// NodeURL is the base URL of a node. Users may type host:port, which is stored as http://host:port.
 type NodeURL string
 
-// Decode takes the next value of the command line.
+// Decode implements [kong.MapperValue].
 func (n *NodeURL) Decode(ctx *kong.DecodeContext) error {
 	token, err := ctx.Scan.PopValue("URL")
 	if err != nil {
@@ -47,8 +47,7 @@ func (n *NodeURL) Decode(ctx *kong.DecodeContext) error {
 	return nil
 }
 
-// DecodeDuration takes the next value as a duration of Go, or as a number of
-// seconds.
+// DecodeDuration is the kong mapper for [time.Duration]. It accepts the forms that [ParseDuration] does.
 func DecodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
 	token, err := ctx.Scan.PopValue("duration")
 	if err != nil {
@@ -59,6 +58,7 @@ func DecodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
 	return err
 }
 
+// ParseDuration parses a Go duration such as 250ms, or a plain number of seconds.
 func ParseDuration(text string) (time.Duration, error) {
 	d, err := time.ParseDuration(text)
 	if err != nil {
@@ -70,10 +70,10 @@ func ParseDuration(text string) (time.Duration, error) {
 	return d, nil
 }
 
-// KeyArg is BUCKET/KEY on a command line; the key may be any bytes.
+// KeyArg is a BUCKET/KEY argument. The key may contain any bytes.
 type KeyArg kv.Key
 
-// Decode parts the bucket from the key at the first slash.
+// Decode splits the argument into bucket and key at the first slash.
 func (k *KeyArg) Decode(ctx *kong.DecodeContext) error {
 	token, err := ctx.Scan.PopValue("BUCKET/KEY")
 	if err != nil {
@@ -87,8 +87,8 @@ func (k *KeyArg) Decode(ctx *kong.DecodeContext) error {
 	return kv.Key(*k).Validate()
 }
 
-// QuoteKey returns a key as the last argument of a suggested command, quoted so that a shell
-// passes it on unchanged. Flags must come before it.
+// QuoteKey returns a key as the last argument of a suggested command, quoted so that a shell passes it on
+// unchanged. Flags must come before the key.
 func QuoteKey(key kv.Key) string {
 	text := key.Bucket + "/" + key.Name
 	if strings.HasPrefix(text, "-") {

@@ -20,18 +20,20 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
+// The URL prefixes that a Caller can use.
 const (
 	SchemeHTTP  = "http://"
 	SchemeHTTPS = "https://"
 )
 
-// Caller is how a command speaks to nodes. It travels with the context of the command.
+// Caller holds the transport and the credentials that a command uses to talk to nodes. It is carried in the
+// command's context.
 type Caller struct {
 	Scheme     string
-	RootCAs    *x509.CertPool // nil: those of the system
-	HTTPClient *http.Client   // for questions about the cluster
-	Token      string         // that it shows; empty: none
-	Bearer     *bearer.Token  // the same, for questions about the cluster
+	RootCAs    *x509.CertPool // trusted CAs; nil means the system's CAs
+	HTTPClient *http.Client   // client for admin and cluster-state requests
+	Token      string         // access token; empty if there is none
+	Bearer     *bearer.Token  // attaches the access token to requests sent with HTTPClient
 }
 
 type callerKey struct{}
@@ -41,7 +43,7 @@ func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerFrom returns the caller of ctx, which speaks no TLS unless the command line says so.
+// CallerFrom returns the Caller in ctx. If there is none, it returns one that uses plain HTTP and no token.
 func CallerFrom(ctx context.Context) Caller {
 	if c, ok := ctx.Value(callerKey{}).(Caller); ok {
 		return c
@@ -49,18 +51,19 @@ func CallerFrom(ctx context.Context) Caller {
 	return NewCaller("")
 }
 
-// NewCaller returns a caller that speaks no TLS, and shows a token; empty: none.
+// NewCaller returns a Caller that uses plain HTTP and sends the given access token, unless the token is
+// empty.
 func NewCaller(token string) Caller {
 	c := Caller{Scheme: SchemeHTTP, HTTPClient: defaultHTTPClient, Token: token, Bearer: new(bearer.Token)}
 	c.Bearer.Set(token)
 	return c
 }
 
-// URLFor returns the URL of a node that listens at address.
+// URLFor returns the base URL of the node at address, with the scheme of the Caller in ctx.
 func URLFor(ctx context.Context, address string) string { return CallerFrom(ctx).Scheme + address }
 
-// AfterApply has the command speak TLS if the command line asks for it in any way, and show
-// who it is.
+// AfterApply is a kong hook that loads the credentials and binds a context with the resulting Caller. The
+// Caller uses TLS if the command has a CA file, the cluster secret or an https endpoint.
 func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env) error {
 	token, known, err := r.loadCredentials(env)
 	if err != nil {
@@ -92,14 +95,15 @@ func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env)
 	return nil
 }
 
-// TokenVariable holds an access token.
+// TokenVariable is the environment variable that holds an access token.
 const TokenVariable = EnvPrefix + "TOKEN"
 
-// secretFileVariable names the file with the secret of the cluster, for nodes too.
+// secretFileVariable is the environment variable that names the cluster's secret file. Nodes read the same
+// variable.
 const secretFileVariable = EnvPrefix + "SECRET_FILE"
 
-// loadCredentials returns the token that the command shows, and the secrets that it knows. Flags
-// count before variables, and a token before the secret.
+// loadCredentials returns the access token to send and the cluster secrets, if any were given. Flags take
+// precedence over environment variables, and a token variable over a secret variable.
 func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set, err error) {
 	switch {
 	case r.SecretFile != "" && r.TokenFile != "":
@@ -127,8 +131,8 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 	return words[0], nil, nil
 }
 
-// loadSecretFromEnvFile reads the secret from the file that the variable names. The variable may be meant
-// for a node, whose secret the user of this command cannot read: the command goes on without it.
+// loadSecretFromEnvFile reads the secret file that STARLING_SECRET_FILE names. The variable may be meant for
+// a node whose secret the current user cannot read, so an unreadable file causes only a warning.
 func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Set, err error) {
 	known, err = ReadSecrets(file, "")
 	if unread, ok := errors.AsType[*fs.PathError](err); ok {
@@ -141,11 +145,11 @@ func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Se
 	return known.Admins().Token(), known, nil
 }
 
-// loadRootCAs are the authorities that nodes are trusted by: those of the secrets that the command
-// knows, and of --ca, else of the system. Nil: those of the system alone.
+// loadRootCAs returns the CAs to trust: the CAs derived from the known secrets, plus those in --ca or,
+// without that flag, the system's. It returns nil if only the system's CAs apply.
 func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 	if r.CA == "" && known == nil {
-		return nil, nil //nolint:nilnil // as crypto/tls has it
+		return nil, nil //nolint:nilnil // nil selects the system's CAs in crypto/tls
 	}
 	roots := x509.NewCertPool()
 	if r.CA != "" {
@@ -156,7 +160,7 @@ func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 		if !roots.AppendCertsFromPEM(text) {
 			return nil, Usagef("--ca: %s holds no certificate: starling ca prints one", r.CA)
 		}
-	} else if system, err := x509.SystemCertPool(); err == nil { // else the machine trusts nobody
+	} else if system, err := x509.SystemCertPool(); err == nil { // on failure, trust no system CA
 		roots = system
 	}
 	text, err := known.PEM()
@@ -167,7 +171,7 @@ func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// hostNames are the names and addresses by which the user named nodes.
+// hostNames returns the host names or IP addresses of the endpoints that the user gave.
 func (r ClusterFlags) hostNames() []string {
 	hosts := make([]string, 0, len(r.Endpoint))
 	for _, n := range r.Endpoint {
@@ -178,8 +182,9 @@ func (r ClusterFlags) hostNames() []string {
 	return hosts
 }
 
-// WithTLS has a command speak TLS with all nodes, by cfg. A node may show a certificate for one of
-// hosts in place of its address: that for operators is on loopback, and few certificates name it.
+// WithTLS returns a context whose Caller uses TLS with cfg for all nodes. A node's certificate may name one
+// of hosts instead of the dialed address, because admin ports listen on loopback, which few certificates
+// include.
 func (c Caller) WithTLS(ctx context.Context, cfg *tls.Config, hosts []string) context.Context {
 	c.Scheme, c.RootCAs, c.HTTPClient = SchemeHTTPS, cfg.RootCAs, &http.Client{Transport: &http.Transport{
 		Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, TLSClientConfig: cfg,
@@ -190,8 +195,8 @@ func (c Caller) WithTLS(ctx context.Context, cfg *tls.Config, hosts []string) co
 	return WithCaller(ctx, c)
 }
 
-// dialTLS connects to address. The node there proves that it is the host of address or, if its
-// certificate does not name that, one of others.
+// dialTLS opens a TLS connection to address. If the node's certificate does not cover the host in address,
+// dialTLS accepts a certificate for one of the hosts in others.
 func dialTLS(ctx context.Context, cfg *tls.Config, network, address string, others []string) (net.Conn, error) {
 	conn, err := (&tls.Dialer{Config: cfg}).DialContext(ctx, network, address)
 	for _, host := range others {
@@ -207,15 +212,17 @@ func dialTLS(ctx context.Context, cfg *tls.Config, network, address string, othe
 	return conn, err
 }
 
+// IsHTTPS reports whether n has the scheme https.
 func IsHTTPS(n NodeURL) bool { return strings.HasPrefix(string(n), SchemeHTTPS) }
 
+// ToHTTPS returns n with the scheme https.
 func ToHTTPS(n NodeURL) NodeURL {
 	_, address, _ := strings.Cut(string(n), "://")
 	return NodeURL(SchemeHTTPS + address)
 }
 
-// ReadSecrets reads a file, or the variable, of which one is given. The secrets are in no
-// error.
+// ReadSecrets parses the cluster secrets from the file at path or from the variable's value. It is an error
+// to give both. Errors never contain a secret.
 func ReadSecrets(path, variable string) (secret.Set, error) {
 	source, text := SecretVariable, variable
 	if path != "" {

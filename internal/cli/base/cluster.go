@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// ClusterFlags is how a command finds the cluster.
+// ClusterFlags are the flags that tell a command how to reach the cluster and authenticate.
 type ClusterFlags struct {
 	Endpoint []NodeURL `env:"STARLING_ENDPOINT" placeholder:"URL" help:"A node, as host:port, or several. Default: those here."`
 	CA       string    `name:"ca" type:"path" env:"STARLING_CA" placeholder:"FILE" help:"Speak HTTPS, and trust what starling ca prints."`
@@ -30,9 +30,10 @@ type ClusterFlags struct {
 	Attempts int `placeholder:"COUNT" help:"Attempts of one request, over all nodes; 8 by default, for import 12."`
 }
 
+// localNodes is how many default ports on this machine are tried if the user gives no endpoint.
 const localNodes = 9
 
-// EndpointURLs are the nodes that the user named.
+// EndpointURLs returns the URLs that the user gave with --endpoint or STARLING_ENDPOINT.
 func (r ClusterFlags) EndpointURLs() []string {
 	urls := make([]string, len(r.Endpoint))
 	for i, n := range r.Endpoint {
@@ -41,7 +42,8 @@ func (r ClusterFlags) EndpointURLs() []string {
 	return urls
 }
 
-// SeedURLs are where to ask for the cluster.
+// SeedURLs returns the nodes to contact first: the user's endpoints, or else the default ports of a
+// development cluster on this machine.
 func (r ClusterFlags) SeedURLs(ctx context.Context) []string {
 	if len(r.Endpoint) > 0 {
 		return r.EndpointURLs()
@@ -53,7 +55,7 @@ func (r ClusterFlags) SeedURLs(ctx context.Context) []string {
 	return local
 }
 
-// FetchCluster returns what the first seed that answers knows of the cluster.
+// FetchCluster returns the cluster state from the first seed node that responds.
 func (r ClusterFlags) FetchCluster(ctx context.Context) (schema.Cluster, error) {
 	var failed error
 	for _, seed := range r.SeedURLs(ctx) {
@@ -62,18 +64,18 @@ func (r ClusterFlags) FetchCluster(ctx context.Context) (schema.Cluster, error) 
 		if err == nil {
 			return c, nil
 		}
-		if failed == nil || errors.Is(failed, syscall.ECONNREFUSED) { // which says least
+		if failed == nil || errors.Is(failed, syscall.ECONNREFUSED) { // prefer any other error, which is more informative
 			failed = err
 		}
 	}
 	return schema.Cluster{}, r.explainUnreachable(failed)
 }
 
-// explainUnreachable adds to the error of a node that has told nothing of the cluster how to reach one.
+// explainUnreachable adds advice on how to reach a cluster to the error of a seed node that did not respond.
 func (r ClusterFlags) explainUnreachable(err error) error {
 	_, distrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	switch {
-	case ExitCode(err) != ExitNoResponse || distrusted: // there is a node, and the error says what it wants
+	case ExitCode(err) != ExitNoResponse || distrusted: // a node responded, and its error already says what to do
 		return err
 	case len(r.Endpoint) > 0:
 		err = fmt.Errorf("%w: start the node, or name another one by --endpoint or STARLING_ENDPOINT", err)
@@ -86,8 +88,8 @@ func (r ClusterFlags) explainUnreachable(err error) error {
 	return WithExitCode(ExitNoResponse, err)
 }
 
-// FindEndpoints are the nodes that take requests: those that were named, or those
-// that the cluster on this machine consists of.
+// FindEndpoints returns the nodes to send requests to: the user's endpoints, or else the live nodes of the
+// cluster on this machine.
 func (r ClusterFlags) FindEndpoints(ctx context.Context) ([]string, error) {
 	if len(r.Endpoint) > 0 {
 		return r.EndpointURLs(), nil
@@ -108,8 +110,8 @@ func (r ClusterFlags) FindEndpoints(ctx context.Context) ([]string, error) {
 	return all, nil
 }
 
-// NewClient returns a client of the cluster, which tells retried of attempts that
-// others follow.
+// NewClient returns a client for the cluster. If retried is not nil, it is called with the error of each
+// attempt that will be retried.
 func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*client.Client, error) {
 	endpoints, err := r.FindEndpoints(ctx)
 	if err != nil {
@@ -123,7 +125,7 @@ func (r ClusterFlags) NewClient(ctx context.Context, retried func(error)) (*clie
 	return cl, nil
 }
 
-// FindNode returns the node of that name. If a lost member and its replacement share the name, it
+// FindNode returns the node with the given name. If a lost member and its replacement share the name, it
 // prefers the node that sent the list, which is the only one with an admin address.
 func FindNode(nodes []schema.Node, name string) (schema.Node, bool) {
 	i := slices.IndexFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.AdminAddr != "" })
@@ -136,7 +138,7 @@ func FindNode(nodes []schema.Node, name string) (schema.Node, bool) {
 	return nodes[i], true
 }
 
-// WithClient calls fn with a client of the cluster.
+// WithClient calls fn with a new client for the cluster, and closes the client afterwards.
 func (r ClusterFlags) WithClient(ctx context.Context, fn func(*client.Client) error) error {
 	cl, err := r.NewClient(ctx, nil)
 	if err != nil {
@@ -146,24 +148,23 @@ func (r ClusterFlags) WithClient(ctx context.Context, fn func(*client.Client) er
 	return fn(cl)
 }
 
-// AdminEndpoint is where a member takes operators.
+// AdminEndpoint says how to reach the admin port of one node.
 type AdminEndpoint struct {
 	Name string
-	URL  string      // beneath which its paths are
-	Self schema.Node // what it says of itself
-	Err  error       // why it is not known
+	URL  string      // base URL of the admin routes, possibly proxied by another node
+	Self schema.Node // the node's description of itself
+	Err  error       // why the admin port is unreachable; nil if it is reachable
 }
 
-// maxConcurrentLookups is how many nodes are asked at the same time.
+// maxConcurrentLookups is how many admin endpoints are resolved concurrently.
 const maxConcurrentLookups = 8
 
-// FindAdminEndpoints finds where the nodes for which want holds take operators, by name.
-// The node that told of the cluster passes questions on to the others; a node that
-// does not take them so is asked directly.
+// FindAdminEndpoints returns the admin endpoints of the nodes for which want is true, sorted by name. It
+// reaches the nodes through one node that proxies admin requests, and contacts a node directly if that fails.
 func FindAdminEndpoints(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) []AdminEndpoint {
 	nodes := slices.DeleteFunc(slices.Clone(c.Nodes), func(n schema.Node) bool { return !want(n) })
 	slices.SortFunc(nodes, func(a, b schema.Node) int { return CompareNames(a.Name, b.Name) })
-	// A member that is gone, and the new node of its directory, have one name.
+	// A lost member and the new node that replaces it have the same name.
 	nodes = slices.CompactFunc(nodes, func(a, b schema.Node) bool { return a.Name == b.Name })
 	first := FindAnyAdminEndpoint(ctx, c)
 	out := make([]AdminEndpoint, len(nodes))
@@ -175,11 +176,12 @@ func FindAdminEndpoints(ctx context.Context, c schema.Cluster, want func(schema.
 			return nil
 		})
 	}
-	_ = group.Wait() // each has an error of its own
+	_ = group.Wait() // each endpoint records its own error
 	return out
 }
 
-// resolveThrough finds a node through o, which may be that node.
+// resolveThrough returns the admin endpoint of n, using o as a proxy if possible. It returns o itself if o is
+// that node.
 func (o AdminEndpoint) resolveThrough(ctx context.Context, n schema.Node) AdminEndpoint {
 	if n.Name == o.Name {
 		return o
@@ -200,8 +202,8 @@ func (o AdminEndpoint) resolveThrough(ctx context.Context, n schema.Node) AdminE
 	return ResolveAdminEndpoint(ctx, n)
 }
 
-// PartialFailure is the failure of some nodes where others answered: it must not end with
-// the exit code that says that none did.
+// PartialFailure gives err the exit code ExitFailure. Use it when some nodes failed and others responded,
+// because ExitNoResponse means that no node did. It returns nil for a nil error.
 func PartialFailure(failed error) error {
 	if failed == nil {
 		return nil
@@ -209,7 +211,8 @@ func PartialFailure(failed error) error {
 	return WithExitCode(ExitFailure, failed)
 }
 
-// CheckAnyReachable returns why no node takes operators from here, nil if one does.
+// CheckAnyReachable returns the first endpoint's error if none of the endpoints is reachable, and nil
+// otherwise.
 func CheckAnyReachable(all []AdminEndpoint) error {
 	if len(all) == 0 || slices.ContainsFunc(all, func(o AdminEndpoint) bool { return o.Err == nil }) {
 		return nil
@@ -217,9 +220,11 @@ func CheckAnyReachable(all []AdminEndpoint) error {
 	return all[0].Err
 }
 
+// IsMember reports whether n is a member of the cluster. It is a filter for [FindAdminEndpoints].
 func IsMember(n schema.Node) bool { return n.Member }
 
-// ResolveAdminEndpoint asks a node where it takes operators.
+// ResolveAdminEndpoint asks node n for its admin address through its client port, and verifies that n itself
+// responds there.
 func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 	if n.ClientAddr == "" {
 		return AdminEndpoint{Name: n.Name, Err: WithExitCode(
@@ -240,9 +245,9 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 	return o
 }
 
-// FindAnyAdminEndpoint finds a node of the cluster that takes operators from here, by the
-// address of the one that told own. That is a loopback address by default, and on
-// the machine of another node that one answers there.
+// FindAnyAdminEndpoint returns the endpoint at the admin address of the node that reported own. Another node
+// of the same cluster may respond there: the address is loopback by default, so it leads to whichever node
+// runs on this machine.
 func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if self.AdminAddr == "" {
@@ -266,7 +271,8 @@ func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint
 	return o
 }
 
-// adminUnreachableError says that the node which told own takes no operators from here.
+// adminUnreachableError explains that the admin port of the node that reported own cannot be reached from
+// this machine, and what to do about it.
 func adminUnreachableError(own schema.Cluster, why error) error {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if _, misfit := errors.AsType[*tls.CertificateVerificationError](why); misfit {
@@ -276,8 +282,8 @@ func adminUnreachableError(own schema.Cluster, why error) error {
 		"run this on the machine of a node, or have it serve with --admin on an address of your network: %w", own.Node, self.AdminAddr, why)
 }
 
-// dialAddress returns an address on which a node listens as others write it: one
-// that listens on all addresses is reached where its clients reach it.
+// dialAddress returns the address to dial for a node's listen address. If the node listens on all interfaces,
+// the host comes from its client address.
 func dialAddress(listen, client string) string {
 	at, err := netip.ParseAddrPort(listen)
 	host, _, bad := net.SplitHostPort(client)

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// TestAdminEndpointsThroughProxy: addresses for operators are on loopback, so that
-// on the machine of another node that one answers. It passes questions on.
+// Admin addresses are on loopback, so on another node's machine that other node responds. It must then be
+// used as a proxy.
 func TestAdminEndpointsThroughProxy(t *testing.T) {
 	members := []schema.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
 	here := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -42,8 +42,8 @@ func TestAdminEndpointsThroughProxy(t *testing.T) {
 	}
 }
 
-// TestSecretFileByVariable: it counts after whatever else says who somebody is, and is left out
-// where it is the secret of a node that this user cannot read.
+// A token takes precedence over STARLING_SECRET_FILE. If the user cannot read that file, the command warns
+// and continues without it.
 func TestSecretFileByVariable(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "secret")
 	if err := os.WriteFile(file, []byte(strings.Repeat("5a", 32)), 0o600); err != nil {

@@ -16,29 +16,30 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// Env is what a command touches outside of itself.
+// Env is a command's access to the process and the outside world. Tests substitute their own streams, clock,
+// variables and node.
 type Env struct {
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
-	IsTerminal     bool // stderr is one
+	IsTerminal     bool // whether Stderr is a terminal
 	Now            func() time.Time
 	Getenv         func(string) string
 	StartNode      func(context.Context, node.Config, *zap.Logger) (RunningNode, error)
 }
 
-// RunningNode is a node that was started.
+// RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {
 	// Pending returns what the node is waiting for before it can serve requests and has its own data.
 	Pending() []string
-	// Wait returns when the node has ended, with what ended it.
+	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error
 	Close() error
-	// Rejoin returns nil if a node that failed so can be started again, in the
-	// place of the member whose disk was lost.
+	// Rejoin returns nil if a node that stopped with the given error can be started again to replace the
+	// member whose disk was lost.
 	Rejoin(failed error) error
 }
 
-// The exit codes. Help lists them.
+// The exit codes of the program. Scripts depend on them.
 const (
 	ExitFailure    = 1
 	ExitUsage      = 2
@@ -48,6 +49,7 @@ const (
 	ExitNoResponse = 6
 )
 
+// ExitCodesHelp describes the exit codes for --help.
 const ExitCodesHelp = `  0  done
   1  failed; for import and verify: some file did
   2  the command line, the configuration or the request makes no sense
@@ -56,7 +58,7 @@ const ExitCodesHelp = `  0  done
   5  the write may or may not have happened
   6  no node answered`
 
-// exitError is an error that chooses its exit code.
+// exitError is an error that carries its own exit code.
 type exitError struct {
 	code int
 	err  error
@@ -69,12 +71,12 @@ func (e *exitError) Unwrap() error { return e.err }
 // WithExitCode returns an error that wraps err and makes the process exit with code.
 func WithExitCode(code int, err error) error { return &exitError{code, err} }
 
-// Usagef is an error of who typed the command.
+// Usagef returns an error for a mistake in the command line or the configuration. Its exit code is ExitUsage.
 func Usagef(format string, args ...any) error {
 	return WithExitCode(ExitUsage, fmt.Errorf(format, args...))
 }
 
-// ExitCode is the code that tells err to a script.
+// ExitCode returns the process exit code for err, or 0 if err is nil.
 func ExitCode(err error) int {
 	if err == nil {
 		return 0
@@ -103,17 +105,19 @@ func requestExitCode(e *client.Error) int {
 	case code == kv.CodeBadRequest, code == kv.CodeBadContext, code == kv.CodeContextRequired, code == kv.CodeTooLarge:
 		return ExitUsage
 	case code == "" && e.Attempts == 0 && !errors.Is(e, context.Canceled) && !errors.Is(e, context.DeadlineExceeded):
-		return ExitUsage // it could not be sent
+		return ExitUsage // the client rejected the request before sending it
 	case code == "":
 		return ExitNoResponse
 	}
 	return ExitFailure
 }
 
-// EarlyExit is the exit code with which --help leaves the parser.
+// EarlyExit is a panic value that ends a command with the given exit code and no error message. The parser
+// uses it after --help and --version.
 type EarlyExit int
 
 // EnvPrefix is the prefix of all environment variables that the program reads.
 const EnvPrefix = "STARLING_"
 
+// SecretVariable is the environment variable that holds the cluster secret itself.
 const SecretVariable = EnvPrefix + "SECRET"

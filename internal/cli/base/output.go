@@ -20,14 +20,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// OutputFlags is the flag that chooses between output for people and for programs.
+// OutputFlags holds the --output flag, which chooses between a table for people and JSON for programs.
 type OutputFlags struct {
 	Output string `enum:"table,json" default:"table" short:"o" help:"Print a table for people, or json."`
 }
 
+// IsJSON reports whether the user chose JSON output.
 func (p OutputFlags) IsJSON() bool { return p.Output == "json" }
 
-// Print writes v as one line of JSON, or what fill puts on a page.
+// Print writes v as one line of JSON if JSON output was chosen. Otherwise it writes the page that fill
+// builds.
 func (p OutputFlags) Print(w io.Writer, v any, fill func(*Page)) error {
 	if p.IsJSON() {
 		return json.NewEncoder(w).Encode(v)
@@ -35,10 +37,10 @@ func (p OutputFlags) Print(w io.Writer, v any, fill func(*Page)) error {
 	return PrintPage(w, fill)
 }
 
-// Page gathers what is printed for people.
+// Page collects human-readable output, so that its table columns can be aligned.
 type Page struct{ Text strings.Builder }
 
-// AddRow adds a row. Cells of neighbouring rows are aligned.
+// AddRow adds a table row. The cells of adjacent rows are aligned in columns.
 func (p *Page) AddRow(cells ...any) {
 	for i, c := range cells {
 		if i > 0 {
@@ -49,11 +51,12 @@ func (p *Page) AddRow(cells ...any) {
 	p.Text.WriteByte('\n')
 }
 
-// Linef adds a line that is no row.
+// Linef adds a formatted line of text that is not part of a table.
 func (p *Page) Linef(format string, args ...any) {
 	fmt.Fprintf(&p.Text, format+"\n", args...)
 }
 
+// PrintPage writes the page that fill builds, with aligned table columns.
 func PrintPage(w io.Writer, fill func(*Page)) error {
 	var p Page
 	fill(&p)
@@ -62,20 +65,21 @@ func PrintPage(w io.Writer, fill func(*Page)) error {
 	return errors.Join(err, table.Flush())
 }
 
-// Printf prints to a person. If nobody reads it, there is nobody to tell.
+// Printf writes a message for the user. It ignores write errors, because there is nowhere to report them.
 func Printf(w io.Writer, format string, args ...any) {
 	_, _ = fmt.Fprintf(w, format, args...)
 }
 
-// Failure is a file that could not be handled.
+// Failure names a key that a bulk command could not process, and the reason.
 type Failure struct {
 	Key   string `json:"key"`
 	Error string `json:"error"`
 }
 
-// MaxListed bounds the failures in a table.
+// MaxListed is the most keys or failures that table output lists. JSON output lists all of them.
 const MaxListed = 20
 
+// PrintFailures adds a line for each failure to the page, up to MaxListed of them.
 func PrintFailures(p *Page, failures []Failure) {
 	for i, f := range failures {
 		if i == MaxListed {
@@ -86,10 +90,11 @@ func PrintFailures(p *Page, failures []Failure) {
 	}
 }
 
-// encodedByte is what percent-encoded names have, and no others that are printed.
+// encodedByte matches a percent-encoded byte, such as %2F.
 var encodedByte = regexp.MustCompile(`%[0-9A-Fa-f]{2}`)
 
-// Printable is the name of a key as a terminal can take it: different names look different.
+// Printable returns a name in a form that is safe to print on a terminal. It percent-encodes a name that is
+// unprintable or already looks percent-encoded, so that different names never print the same.
 func Printable(name string) string {
 	if kv.Key.String(kv.Key{Name: name}) == "/"+name && !encodedByte.MatchString(name) {
 		return name
@@ -97,15 +102,15 @@ func Printable(name string) string {
 	return client.Escape(name)
 }
 
-// CompareNames orders n2 before n10.
+// CompareNames orders node names by length and then alphabetically, so that n2 comes before n10.
 func CompareNames(a, b string) int {
 	return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b))
 }
 
-// Confirm asks a person and reports whether the answer was yes.
+// Confirm asks the user a yes-or-no question, and reports whether the answer was yes.
 func Confirm(env *Env, question string) bool {
 	Printf(env.Stderr, "%s [y/N] ", question)
-	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // no answer is a no
+	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
 	switch strings.ToLower(strings.TrimSpace(response)) {
 	case "y", "yes":
 		return true
@@ -113,27 +118,29 @@ func Confirm(env *Env, question string) bool {
 	return false
 }
 
-// Progress shows how many of a number of things are done: as a bar on a terminal,
-// elsewhere as a line now and then. It is safe for concurrent use.
+// Progress shows how much of a task is done: as a bar on a terminal, and otherwise as an occasional line. It
+// is safe for concurrent use.
 type Progress struct {
 	mu       sync.Mutex
-	bar      *progressbar.ProgressBar // nil where there is no terminal
+	bar      *progressbar.ProgressBar // nil if standard error is not a terminal
 	out      io.Writer
 	label    string
-	unit     string // of what is counted, in the plural
+	unit     string // plural noun for the things being counted
 	now      func() time.Time
 	total    int
 	done     int
 	bytes    int64
-	lastLine time.Time // when the last line was written
+	lastLine time.Time // when the last progress line was printed
 }
 
 const (
+	// LineInterval is the time between two progress lines when there is no terminal.
 	LineInterval = 5 * time.Second
-	BarInterval  = 100 * time.Millisecond
+	// BarInterval is the shortest time between two redraws of a progress bar.
+	BarInterval = 100 * time.Millisecond
 )
 
-// NewProgress shows progress towards a total; -1: nobody knows it.
+// NewProgress starts showing progress towards total, which is -1 if unknown. The caller must call Close.
 func NewProgress(env *Env, what, unit string, total int) *Progress {
 	p := &Progress{out: env.Stderr, label: what, unit: unit, now: env.Now, total: total, lastLine: env.Now()}
 	if env.IsTerminal {
@@ -145,10 +152,10 @@ func NewProgress(env *Env, what, unit string, total int) *Progress {
 	return p
 }
 
-// AddOne counts one more, of so many bytes.
+// AddOne counts one more finished item of the given size in bytes.
 func (p *Progress) AddOne(bytes int) { p.advance(1, bytes) }
 
-// Add counts some more, of which the bytes do not matter.
+// Add counts n more finished items without a size.
 func (p *Progress) Add(n int) { p.advance(n, 0) }
 
 func (p *Progress) advance(n, bytes int) {
@@ -157,7 +164,7 @@ func (p *Progress) advance(n, bytes int) {
 	p.done += n
 	p.bytes += int64(bytes)
 	if p.bar != nil {
-		_ = p.bar.Add(n) // a terminal that went away
+		_ = p.bar.Add(n) // fails only if the terminal is gone
 		return
 	}
 	if now := p.now(); now.Sub(p.lastLine) >= LineInterval {
@@ -166,7 +173,7 @@ func (p *Progress) advance(n, bytes int) {
 	}
 }
 
-// formatLine says how far it is. Not everything that is counted has bytes.
+// formatLine returns the progress line. It includes a size only if any bytes were counted.
 func (p *Progress) formatLine() string {
 	line := fmt.Sprintf("%s: %s of %s %s", p.label, humanize.Comma(int64(p.done)), humanize.Comma(int64(p.total)), p.unit)
 	if p.total < 0 {
@@ -178,14 +185,14 @@ func (p *Progress) formatLine() string {
 	return line + ", " + humanize.IBytes(uint64(p.bytes))
 }
 
-// Close takes the bar away.
+// Close removes the progress bar from the terminal.
 func (p *Progress) Close() {
 	if p.bar != nil {
-		_ = p.bar.Finish() // a terminal that went away
+		_ = p.bar.Finish() // fails only if the terminal is gone
 	}
 }
 
-// NewWaitReporter returns a function that shows what a command waits for, now and then.
+// NewWaitReporter returns a function that prints why a command is waiting, at most once per LineInterval.
 func NewWaitReporter(env *Env) func(what string) {
 	var mu sync.Mutex
 	var last time.Time
@@ -195,12 +202,12 @@ func NewWaitReporter(env *Env) func(what string) {
 		if now := env.Now(); now.Sub(last) >= LineInterval {
 			last = now
 			if env.IsTerminal {
-				what = clearLine + what // a bar may be there
+				what = clearLine + what // overwrite the progress bar, if there is one
 			}
 			Printf(env.Stderr, "%s\n", what)
 		}
 	}
 }
 
-// clearLine empties the line of a terminal.
+// clearLine is the escape sequence that erases the current line of a terminal.
 const clearLine = "\r\x1b[K"

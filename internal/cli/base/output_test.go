@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// TestWaitReporter: many calls that wait at once do not fill the screen.
+// The reporter prints at most one line per interval, however often it is called.
 func TestWaitReporter(t *testing.T) {
 	for terminal, want := range map[bool]string{false: "first\nlater\n", true: clearLine + "first\n" + clearLine + "later\n"} {
 		var out bytes.Buffer
@@ -22,7 +22,7 @@ func TestWaitReporter(t *testing.T) {
 	}
 }
 
-// TestProgressLines: bytes are shown of what has some.
+// A progress line includes a size only if bytes were counted.
 func TestProgressLines(t *testing.T) {
 	for _, c := range []struct {
 		bytes int

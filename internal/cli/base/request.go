@@ -16,24 +16,25 @@ import (
 )
 
 const (
+	// RequestTimeout is the default time limit for an admin or cluster-state request.
 	RequestTimeout   = 5 * time.Second
-	MaxResponseBytes = 16 << 20 // bytes of an answer about the cluster
+	MaxResponseBytes = 16 << 20 // size limit for a JSON response
 )
 
 var defaultHTTPClient = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 
-// GetJSON gets one JSON document about the cluster.
+// GetJSON fetches a JSON document from a node within RequestTimeout, and decodes it into into.
 func GetJSON(ctx context.Context, target string, into any) error {
 	return CallJSON(ctx, http.MethodGet, target, into)
 }
 
-// CallJSON sends a request without a body to a node and reads the JSON document that
-// it answers with, within RequestTimeout.
+// CallJSON sends a request without a body to a node within RequestTimeout, and decodes the JSON response into
+// into.
 func CallJSON(ctx context.Context, method, target string, into any) error {
 	return CallJSONWithin(ctx, RequestTimeout, method, target, into)
 }
 
-// CallJSONWithin is ask with a time of its own.
+// CallJSONWithin is like [CallJSON], but with the given timeout.
 func CallJSONWithin(ctx context.Context, limit time.Duration, method, target string, into any) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, limit, TimeoutError(limit))
 	defer cancel()
@@ -41,7 +42,7 @@ func CallJSONWithin(ctx context.Context, limit time.Duration, method, target str
 	if err != nil {
 		return err
 	}
-	defer body.Close() //nolint:errcheck // read to its end, or given up
+	defer body.Close() //nolint:errcheck // the body is only read
 	document, err := io.ReadAll(io.LimitReader(body, MaxResponseBytes))
 	if err != nil {
 		return NoResponseError(ctx, target, err)
@@ -52,15 +53,16 @@ func CallJSONWithin(ctx context.Context, limit time.Duration, method, target str
 	return nil
 }
 
+// TimeoutError returns the cause to report when a node has sent nothing for the duration d.
 func TimeoutError(d time.Duration) error { return fmt.Errorf("silent for %v", d) }
 
-// Open sends a request and returns the body of the answer, if that is a good
-// one. A node that does not answer has an exit code of its own.
+// Open sends a request without a body, and returns the response body if the status is 2xx. The caller must
+// close it. If the node does not respond, the error has the exit code ExitNoResponse.
 func Open(ctx context.Context, method, target string) (io.ReadCloser, error) {
 	return Send(ctx, method, target, http.NoBody)
 }
 
-// Send is open with a body.
+// Send is like [Open], but sends content as the request body.
 func Send(ctx context.Context, method, target string, content io.Reader) (io.ReadCloser, error) {
 	req, err := http.NewRequestWithContext(ctx, method, target, content)
 	if err != nil {
@@ -74,7 +76,7 @@ func Send(ctx context.Context, method, target string, content io.Reader) (io.Rea
 	if resp.StatusCode/100 == 2 {
 		return resp.Body, nil
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end, or given up
+	defer resp.Body.Close() //nolint:errcheck // the body is only read
 	body, err := io.ReadAll(io.LimitReader(resp.Body, MaxResponseBytes))
 	if err != nil {
 		return nil, NoResponseError(ctx, target, err)
@@ -82,7 +84,8 @@ func Send(ctx context.Context, method, target string, content io.Reader) (io.Rea
 	return nil, parseErrorResponse(target, resp.Status, body)
 }
 
-// NoResponseError is the error of a node that does not answer, or whose answer broke off.
+// NoResponseError returns the error for a node that did not respond, or whose response was cut short. Its
+// exit code is ExitNoResponse.
 func NoResponseError(ctx context.Context, target string, err error) error {
 	where := target
 	if u, parsed := url.Parse(target); parsed == nil {
@@ -97,7 +100,7 @@ func NoResponseError(ctx context.Context, target string, err error) error {
 	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not answer: %w", where, secret.Untrusted(err)))
 }
 
-// parseErrorResponse is what a node answered in place of a document.
+// parseErrorResponse converts a response with an error status into an error.
 func parseErrorResponse(target, status string, body []byte) error {
 	var reported kv.Error
 	if json.Unmarshal(body, &reported) == nil && reported.Code == kv.CodeBadRequest {
@@ -109,13 +112,13 @@ func parseErrorResponse(target, status string, body []byte) error {
 	return fmt.Errorf("%s: status %s: %.200s", target, status, strings.TrimSpace(string(body)))
 }
 
-// OpenStream opens an answer of any length, of which some has to come within
-// RequestTimeout whenever it is read. Close it.
+// OpenStream sends a GET request whose response may be of any length. Each read from the returned body fails
+// after RequestTimeout without data. The caller must close the body.
 func OpenStream(ctx context.Context, target string) (io.ReadCloser, error) {
 	return OpenStreamWithin(ctx, RequestTimeout, target)
 }
 
-// OpenStreamWithin is stream for who may be silent for longer.
+// OpenStreamWithin is like [OpenStream], but with the given idle timeout.
 func OpenStreamWithin(ctx context.Context, limit time.Duration, target string) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	s := &streamBody{ctx: ctx, cancel: cancel, idleTimeout: limit, target: target}
@@ -130,11 +133,11 @@ func OpenStreamWithin(ctx context.Context, limit time.Duration, target string) (
 	return s, nil
 }
 
-// streamBody is the body of an answer that is read as it comes.
+// streamBody is a response body with an idle timeout on each read.
 type streamBody struct {
-	ctx         context.Context //nolint:containedctx // of the request
+	ctx         context.Context //nolint:containedctx // the request's context
 	cancel      context.CancelCauseFunc
-	idleTimeout time.Duration // of silence
+	idleTimeout time.Duration
 	target      string
 	body        io.ReadCloser
 }
@@ -156,7 +159,8 @@ func (s *streamBody) Close() error {
 	return s.body.Close()
 }
 
-// StripErrorCode is why an order was refused, without the code for programs.
+// StripErrorCode reduces an error response from a node to its message, and keeps the exit code. It returns
+// other errors unchanged.
 func StripErrorCode(err error) error {
 	if reported, ok := errors.AsType[*kv.Error](err); ok {
 		return WithExitCode(ExitCode(err), errors.New(reported.Message))

@@ -13,24 +13,25 @@ import (
 	"golang.org/x/term"
 )
 
-// duplicateSignalWindow is for how long a second signal counts as the first one: timeout(1), npm and others
-// pass on what the process group gets as well. The process would end without closing.
+// duplicateSignalWindow is how long a second stop signal is treated as a copy of the first. Programs such as
+// timeout(1) and npm forward a signal that the process group has already received, which would otherwise kill
+// a node before it has shut down cleanly.
 const duplicateSignalWindow = time.Second
 
-// SignalContext returns a context that ends with the first signal to stop. A later one ends
-// the process at once.
+// SignalContext returns a context that is canceled by the first SIGINT or SIGTERM. Another such signal after
+// duplicateSignalWindow ends the process immediately.
 func SignalContext() context.Context {
 	ctx, release := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, func() { time.AfterFunc(duplicateSignalWindow, release) })
 	return ctx
 }
 
-// IgnoreServerSignals has a server go on after two signals that end other commands: SIGPIPE, when nobody
-// reads its output any more, and SIGHUP, for which it calls again. The returned context still ends
-// if the SIGHUP says that the terminal of the server is closed. The caller calls release at the end.
+// IgnoreServerSignals lets a server survive two signals that end other commands. It ignores SIGPIPE, which
+// arrives when nothing reads the output, and calls again on SIGHUP. If the SIGHUP means that the server's
+// terminal was closed, it cancels the returned context instead. The caller must call release when it is done.
 func IgnoreServerSignals(ctx context.Context, again func()) (_ context.Context, release func()) {
 	signal.Ignore(syscall.SIGPIPE)
-	if signal.Ignored(syscall.SIGHUP) { // nohup
+	if signal.Ignored(syscall.SIGHUP) { // the process runs under nohup
 		return ctx, func() { signal.Reset(syscall.SIGPIPE) }
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -60,7 +61,7 @@ func IgnoreServerSignals(ctx context.Context, again func()) (_ context.Context, 
 	}
 }
 
-// terminalStates reports for standard input, output and error whether it is an open terminal.
+// terminalStates reports whether each of standard input, output and error is an open terminal.
 func terminalStates() []bool {
 	open := make([]bool, 3)
 	for fd := range open {
@@ -69,8 +70,8 @@ func terminalStates() []bool {
 	return open
 }
 
-// UntilEOF returns a context that ends with ctx or with in. Its goroutine ends
-// with in, or with the process.
+// UntilEOF returns a context that is canceled when ctx is done or in reaches EOF. Its goroutine runs until in
+// ends or the process exits.
 func UntilEOF(ctx context.Context, in io.Reader) context.Context {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
+// BucketCmd implements starling bucket.
 type BucketCmd struct {
 	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets that have properties (the default)."`
 	Show   bucketShowCmd           `cmd:"" help:"Show the properties of a bucket."`
@@ -22,8 +23,8 @@ type BucketCmd struct {
 	Delete bucketDeleteCmd         `cmd:"" help:"Take the properties of a bucket away."`
 }
 
-// BucketResult is a bucket as it is printed for programs. What is left to the cluster is
-// left out.
+// BucketResult is the JSON output for one bucket. Properties that use the cluster's default are omitted.
+// Unlike the HTTP API, it always encodes r and w as strings.
 type BucketResult struct {
 	Bucket      string    `json:"bucket"`
 	Policy      string    `json:"policy"`
@@ -56,7 +57,7 @@ func formatTTL(b client.Bucket) string {
 	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(b.TTL.String())
 }
 
-// printBuckets prints buckets as a table. A dash stands for the cluster's default.
+// printBuckets prints buckets as a table. A dash means the cluster's default.
 func printBuckets(p *base.Page, all ...client.Bucket) {
 	p.AddRow("BUCKET", "POLICY", "N", "R", "W", "TTL", "LARGEST VALUE", "SIBLINGS", "HOME")
 	for _, b := range all {
@@ -131,7 +132,7 @@ func (c *bucketShowCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
 }
 
-// printBucket prints one bucket, and what is to be known of it.
+// printBucket prints one bucket, followed by notes about its consistency and about changes in progress.
 func printBucket(p *base.Page, b client.Bucket) {
 	printBuckets(p, b)
 	if !b.Strict {
@@ -165,7 +166,7 @@ type bucketSetCmd struct {
 	Home        bool           `help:"One owner decides about each key, for good: counters and conditions are exact."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*bucketSetCmd) Help() string {
 	return `A bucket that is there keeps what no flag names. 0, or an empty text, stands for the
 default of the cluster.
@@ -204,7 +205,7 @@ func (c *bucketSetCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
 }
 
-// setIfGiven changes a property if a flag was given.
+// setIfGiven copies a flag's value to a property if the flag was given.
 func setIfGiven[T any](property, flag *T) {
 	if flag != nil {
 		*property = *flag

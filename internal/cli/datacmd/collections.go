@@ -17,13 +17,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// itemFlags are what every request on what stands under a key may choose.
+// itemFlags are the options that all commands on counters, collections and expiry share.
 type itemFlags struct {
 	N       int           `placeholder:"N" help:"Replicas."`
 	Timeout time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt: seconds, or as 250ms."`
 }
 
-// queryCmd is a command that reads what stands under a key.
+// queryCmd is the common part of the commands that read a counter or a collection.
 type queryCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -35,7 +35,7 @@ type queryCmd struct {
 
 func (c *queryCmd) readOptions() client.Read { return client.Read{N: c.N, R: c.R, Timeout: c.Timeout} }
 
-// printCount prints how many items there are.
+// printCount prints the number of items that the function of returns.
 func (c *queryCmd) printCount(ctx context.Context, env *base.Env, of func(*client.Client) (int, error)) error {
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		n, err := of(cl)
@@ -46,8 +46,8 @@ func (c *queryCmd) printCount(ctx context.Context, env *base.Env, of func(*clien
 	})
 }
 
-// addCollectionHint adds to the error of a key that has no value the kind of the items under the key, if it
-// has some, and a remedy in which KIND stands for it.
+// addCollectionHint improves the not-found error of a key that has a collection but no plain value. It
+// appends the kind of collection and the advice that remedy returns for that kind.
 func addCollectionHint(ctx context.Context, cl *client.Client, key kv.Key, failed error, remedy func(kind string) string) error {
 	if !client.IsNotFound(failed) {
 		return failed
@@ -63,7 +63,7 @@ func addCollectionHint(ctx context.Context, cl *client.Client, key kv.Key, faile
 	return failed
 }
 
-// mutationCmd is a command that changes what stands under a key.
+// mutationCmd is the common part of the commands that change a counter, a collection or an expiry.
 type mutationCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -75,7 +75,7 @@ type mutationCmd struct {
 	Key     base.KeyArg `arg:"" help:"BUCKET/KEY."`
 }
 
-// runMutation calls change with a client and what the flags choose.
+// runMutation calls change with a client, the key, and the write options from the flags.
 func (c *mutationCmd) runMutation(ctx context.Context, change func(*client.Client, kv.Key, client.Write) error) error {
 	w, err := writeFlags{requestFlags: requestFlags{N: c.N, Timeout: c.Timeout}, W: c.W, Sync: c.Sync, WriteID: c.WriteID}.writeOptions()
 	if err != nil {
@@ -84,7 +84,7 @@ func (c *mutationCmd) runMutation(ctx context.Context, change func(*client.Clien
 	return c.WithClient(ctx, func(cl *client.Client) error { return change(cl, kv.Key(c.Key), w) })
 }
 
-// printChanged prints what a change of a collection did.
+// printChanged prints the result of a change to a collection. If err is not nil, it returns err instead.
 func (c *mutationCmd) printChanged(env *base.Env, done client.Changed, err error) error {
 	if err != nil {
 		return err
@@ -98,7 +98,7 @@ func (c *mutationCmd) printChanged(env *base.Env, done client.Changed, err error
 		out.Values[jsontext.Name(name).JSON()] = n
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		for _, n := range done.Values { // a command adds to one
+		for _, n := range done.Values { // a command increments at most one item
 			p.Linef("%v", n)
 			return
 		}
@@ -106,7 +106,7 @@ func (c *mutationCmd) printChanged(env *base.Env, done client.Changed, err error
 	})
 }
 
-// printRemoved prints how much a delete removed.
+// printRemoved prints how many items a delete removed. If err is not nil, it returns err instead.
 func (c *mutationCmd) printRemoved(env *base.Env, removed int, err error) error {
 	if err != nil {
 		return err
@@ -114,7 +114,7 @@ func (c *mutationCmd) printRemoved(env *base.Env, removed int, err error) error 
 	return c.Print(env.Stdout, map[string]int{"removed": removed}, func(p *base.Page) { p.Linef("%d removed", removed) })
 }
 
-// spanFlags choose a part of a collection.
+// spanFlags select a range of items in a collection.
 type spanFlags struct {
 	After base.RawText `placeholder:"NAME" help:"Only what comes behind this name."`
 	Limit int          `placeholder:"N" help:"So many at most."`
@@ -127,7 +127,8 @@ func (c spanFlags) toSpan() (client.Span, error) {
 	return client.Span{After: string(c.After), Limit: c.Limit}, nil
 }
 
-// printItems prints items as they come, one in a line, or all as JSON.
+// printItems prints each item on its own line as it arrives. With JSON output, it collects all items into one
+// document.
 func printItems[T any](env *base.Env, p base.OutputFlags, items iter.Seq2[T, error], line func(T) string, asJSON func(T) any) error {
 	if p.IsJSON() {
 		all := []any{}
@@ -142,15 +143,14 @@ func printItems[T any](env *base.Env, p base.OutputFlags, items iter.Seq2[T, err
 	out := bufio.NewWriter(env.Stdout)
 	for item, err := range items {
 		if err != nil {
-			_ = out.Flush() // the first error counts
+			_ = out.Flush() // the listing error takes precedence
 			return err
 		}
-		_, _ = fmt.Fprintln(out, line(item)) // Flush tells of errors
+		_, _ = fmt.Fprintln(out, line(item)) // Flush reports write errors
 	}
 	return out.Flush()
 }
 
-// strings are the texts of arguments.
 func toStrings(args []base.RawText) []string {
 	all := make([]string, len(args))
 	for i, a := range args {
@@ -159,7 +159,7 @@ func toStrings(args []base.RawText) []string {
 	return all
 }
 
-// parsePairs reads arguments of the form NAME=VALUE.
+// parsePairs parses arguments of the form NAME=VALUE, and rejects duplicate names.
 func parsePairs[V any](args []base.RawText, example string, value func(string) (V, error)) (map[string]V, error) {
 	all := make(map[string]V, len(args))
 	for _, a := range args {
@@ -181,6 +181,7 @@ func parseScore(text string) (float64, error) {
 	return score, err
 }
 
+// CounterCmd implements starling counter.
 type CounterCmd struct {
 	Get    counterGetCmd    `cmd:"" help:"Print the number."`
 	Add    counterAddCmd    `cmd:"" help:"Add to the number."`
@@ -188,7 +189,7 @@ type CounterCmd struct {
 	Delete counterDeleteCmd `cmd:"" help:"Remove the number."`
 }
 
-// Help is the detail below the commands.
+// Help returns the long description that --help prints for the command.
 func (*CounterCmd) Help() string {
 	return `What clients add at the same moment all counts.
 
@@ -207,7 +208,7 @@ func printNumber(p base.OutputFlags, env *base.Env, n client.Number, err error) 
 
 type counterGetCmd struct{ queryCmd }
 
-// Run prints the number.
+// Run prints the counter's value.
 func (c *counterGetCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		n, err := cl.Counter(kv.Key(c.Key)).Get(ctx, c.readOptions())
@@ -221,7 +222,7 @@ type counterAddCmd struct {
 	Amount string `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
 }
 
-// Run adds to the number.
+// Run adds to the counter.
 func (c *counterAddCmd) Run(ctx context.Context, env *base.Env) error {
 	by, err := parseNumber(c.Amount)
 	if err != nil {
@@ -247,7 +248,7 @@ type counterSetCmd struct {
 	Value string `arg:"" help:"The number."`
 }
 
-// Run sets the number.
+// Run sets the counter.
 func (c *counterSetCmd) Run(ctx context.Context, env *base.Env) error {
 	to, err := parseNumber(c.Value)
 	if err != nil {
@@ -260,7 +261,7 @@ func (c *counterSetCmd) Run(ctx context.Context, env *base.Env) error {
 
 type counterDeleteCmd struct{ mutationCmd }
 
-// Run removes the number.
+// Run deletes the counter.
 func (c *counterDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
 		removed := 0
@@ -272,6 +273,7 @@ func (c *counterDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
+// SetCmd implements starling set.
 type SetCmd struct {
 	Add    setAddCmd    `cmd:"" help:"Add items."`
 	Remove setRemoveCmd `cmd:"" help:"Remove items."`
@@ -280,7 +282,7 @@ type SetCmd struct {
 	Delete setDeleteCmd `cmd:"" help:"Remove all items."`
 }
 
-// Help is the detail below the commands.
+// Help returns the long description that --help prints for the command.
 func (*SetCmd) Help() string {
 	return `What clients add at the same moment is all there, and what they remove is gone.
 
@@ -352,6 +354,7 @@ func (c *setDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
+// HashCmd implements starling hash.
 type HashCmd struct {
 	Set    hashSetCmd    `cmd:"" help:"Set fields."`
 	Add    hashAddCmd    `cmd:"" help:"Add to the number in a field."`
@@ -362,7 +365,7 @@ type HashCmd struct {
 	Delete hashDeleteCmd `cmd:"" help:"Remove all fields."`
 }
 
-// Help is the detail below the commands.
+// Help returns the long description that --help prints for the command.
 func (*HashCmd) Help() string {
 	return `Changes of different fields never meet; of one field the latest value is shown.
 
@@ -430,7 +433,7 @@ type hashGetCmd struct {
 	Field base.RawText `arg:"" help:"The field."`
 }
 
-// Run prints a value as it is.
+// Run prints the raw value of a field.
 func (c *hashGetCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		value, err := cl.Hash(kv.Key(c.Key)).Get(ctx, string(c.Field), c.readOptions())
@@ -468,7 +471,8 @@ func (c *hashListCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-// printableFieldName is printable for what stands before an equals sign.
+// printableFieldName returns a field name as printed in NAME=VALUE. A name that contains an equals sign is
+// percent-encoded.
 func printableFieldName(name string) string {
 	if strings.Contains(name, "=") {
 		return client.Escape(name)
@@ -493,6 +497,7 @@ func (c *hashDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
+// ZSetCmd implements starling zset.
 type ZSetCmd struct {
 	Set    zsetSetCmd    `cmd:"" help:"Set scores."`
 	Add    zsetAddCmd    `cmd:"" help:"Add to the score of an item."`
@@ -502,7 +507,7 @@ type ZSetCmd struct {
 	Delete zsetDeleteCmd `cmd:"" help:"Remove all items."`
 }
 
-// Help is the detail below the commands.
+// Help returns the long description that --help prints for the command.
 func (*ZSetCmd) Help() string {
 	return `A sorted set: items with scores. What clients add to one score at the same
 moment all counts.

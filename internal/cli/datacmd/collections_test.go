@@ -2,7 +2,7 @@ package datacmd
 
 import "testing"
 
-// TestFieldNames: the first equals sign of a line ends the name of the field.
+// An equals sign in a field name is escaped, so that the first one on a line always ends the name.
 func TestFieldNames(t *testing.T) {
 	for name, want := range map[string]string{"a b": "a b", "a=b": "a%3Db", "a%3Db": "a%253Db"} {
 		if got := printableFieldName(name); got != want {

@@ -16,32 +16,32 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// fileTree is the files below a directory, as keys of a bucket.
+// fileTree lists the files below a directory, each of which maps to a key in one bucket.
 type fileTree struct {
-	root       string // where the symbolic links in its name lead
+	root       string // absolute path of the directory, with symbolic links resolved
 	bucket     string
 	files      []regularFile
 	bytes      int64
 	symlinks   int
-	special    int              // sockets, devices and the like
-	unreadable []unreadablePath // folders, above all
+	special    int              // number of sockets, devices and other special files
+	unreadable []unreadablePath // paths that could not be read, mostly directories
 }
 
-// unreadablePath is what could not be read, so that nothing is known of what is in it.
+// unreadablePath is a file or directory that could not be read, and whose contents are therefore unknown.
 type unreadablePath struct {
 	Path  string `json:"path"`
 	Error string `json:"error"`
 }
 
-// regularFile is a regular file; path is relative to the root, with slashes.
+// regularFile is one file of a fileTree. Its path is relative to the root and uses forward slashes.
 type regularFile struct {
 	path string
 	size int64
 }
 
-// scanDirectory lists the regular files below dir for a bucket; an empty one is named
-// after the directory. Dir itself may be a symbolic link; those below it are not
-// followed. What cannot be read is noted, and the rest is listed.
+// scanDirectory lists the regular files below dir. If bucket is empty, the bucket is named after the
+// directory. Dir itself may be a symbolic link, but links below it are not followed. Unreadable paths are
+// recorded and do not stop the scan.
 func scanDirectory(ctx context.Context, dir, bucket string) (*fileTree, error) {
 	named, err := filepath.Abs(dir)
 	if err != nil {
@@ -73,7 +73,7 @@ func scanDirectory(ctx context.Context, dir, bucket string) (*fileTree, error) {
 	return t, err
 }
 
-// withoutPath is err without the path that it names, which stands beside it.
+// withoutPath strips the path from a file system error, for output that already shows the path.
 func withoutPath(err error) error {
 	if e, ok := errors.AsType[*fs.PathError](err); ok {
 		return e.Err
@@ -81,7 +81,8 @@ func withoutPath(err error) error {
 	return err
 }
 
-// checkComplete returns an error if t is not all that the directory holds, or nothing.
+// checkComplete returns an error if part of the directory was unreadable, or if the directory contains no
+// files.
 func (t *fileTree) checkComplete() error {
 	switch {
 	case len(t.unreadable) > 0:
@@ -118,8 +119,7 @@ func (t *fileTree) addEntry(path string, d fs.DirEntry) error {
 	return nil
 }
 
-// bucketFor makes the name of a bucket of that of a directory. The root of all
-// has none.
+// bucketFor turns a directory name into a valid bucket name. It returns "" for the root directory.
 func bucketFor(name string) string {
 	if name == string(filepath.Separator) {
 		return ""
@@ -137,8 +137,8 @@ func bucketFor(name string) string {
 
 func (t *fileTree) keyFor(f regularFile) kv.Key { return kv.Key{Bucket: t.bucket, Name: f.path} }
 
-// maxFileBytes is the largest file that is read into memory: no cluster takes a
-// value of that size.
+// maxFileBytes is the size of the largest file that is read into memory. No cluster accepts a value this
+// large.
 const maxFileBytes = 64 << 20
 
 func (t *fileTree) readFile(f regularFile) ([]byte, error) {
@@ -148,7 +148,8 @@ func (t *fileTree) readFile(f regularFile) ([]byte, error) {
 	return os.ReadFile(filepath.Join(t.root, filepath.FromSlash(f.path)))
 }
 
-// forEachFile calls do for every file, so many at once, until ctx ends.
+// forEachFile calls do for every file, with at most parallel calls running concurrently. It stops early when
+// ctx is done.
 func (t *fileTree) forEachFile(ctx context.Context, parallel int, do func(regularFile)) {
 	var workers errgroup.Group
 	workers.SetLimit(parallel)
@@ -161,8 +162,8 @@ func (t *fileTree) forEachFile(ctx context.Context, parallel int, do func(regula
 			return nil
 		})
 	}
-	_ = workers.Wait() // none fails
+	_ = workers.Wait() // the workers return no errors
 }
 
-// formatChecksum is that of a value as the cluster tells it.
+// formatChecksum returns the checksum of a value in the form that the cluster reports.
 func formatChecksum(data []byte) string { return fmt.Sprintf("xxh64:%016x", xxhash.Sum64(data)) }

@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+// ImportCmd implements starling import.
 type ImportCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -32,7 +33,7 @@ type ImportCmd struct {
 	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ImportCmd) Help() string {
 	return `Every regular file is stored under its path below DIR, with the type that
 its name stands for. Symbolic links below DIR are skipped. What is stored
@@ -48,11 +49,11 @@ Examples:
   starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all`
 }
 
-// importAttempts outlasts the seconds in which a cluster finds out that a node
-// has gone.
+// importAttempts is high enough that the retries outlast the few seconds that a cluster needs to detect a
+// dead node.
 const importAttempts = 12
 
-// ImportResult is the outcome of an import.
+// ImportResult is the JSON output of import.
 type ImportResult struct {
 	Bucket         string           `json:"bucket"`
 	Files          int              `json:"files"`
@@ -61,9 +62,9 @@ type ImportResult struct {
 	Already        int              `json:"already_stored"`
 	Failed         int              `json:"failed"`
 	Retried        int              `json:"retried_attempts"`
-	Replaced       int              `json:"replaced"`        // of those stored: where another value was
-	ReplacedOthers int              `json:"replaced_others"` // of those: not marked as of this directory
-	Kept           int              `json:"kept"`            // other values, left alone
+	Replaced       int              `json:"replaced"`        // stored files that replaced a different value
+	ReplacedOthers int              `json:"replaced_others"` // replaced values that were not imported from this directory
+	Kept           int              `json:"kept"`            // different values that --keep left in place
 	LeftOut        []unreadablePath `json:"left_out,omitempty"`
 	Symlinks       int              `json:"skipped_symlinks"`
 	Special        int              `json:"skipped_special_files"`
@@ -72,12 +73,12 @@ type ImportResult struct {
 	Failures       []base.Failure   `json:"failures,omitempty"`
 }
 
-// importer is an import under way.
+// importer holds the state of a running import.
 type importer struct {
 	tree     *fileTree
 	client   *client.Client
 	keep     bool
-	origin   string // the mark of the directory
+	origin   string // identifies the source directory; see originMark
 	write    client.Write
 	read     client.Read
 	progress *base.Progress
@@ -125,31 +126,31 @@ func (im *importer) countRetry(error) {
 	im.result.Retried++
 }
 
-// metaOrigin is the name of the mark in the metadata of a value.
+// metaOrigin is the metadata field that records which directory a value was imported from.
 const metaOrigin = "imported-from"
 
-// originMark is the mark of a directory: it tells directories apart, also those of
-// other machines, and tells readers of the value nothing.
+// originMark returns a hash of the host name and the directory's path. It distinguishes directories, even
+// across machines, without revealing them to readers of the value.
 func originMark(root string) string {
 	host, err := os.Hostname()
 	if err != nil {
-		host = "" // then the path alone has to do
+		host = "" // fall back to hashing only the path
 	}
 	return fmt.Sprintf("%016x", xxhash.Sum64String(host+"\x00"+root))
 }
 
-// fileOutcome is what became of a file.
+// fileOutcome is the result of importing one file.
 type fileOutcome int
 
 const (
-	alreadyStored fileOutcome = iota // it was stored already
-	keptExisting                     // another value was, and stays
-	storedNew                        // nothing was
-	replacedOwn                      // a value of this directory was
-	replacedOther                    // another value was
+	alreadyStored fileOutcome = iota // the key already held the same content
+	keptExisting                     // the key held a different value, which was kept
+	storedNew                        // the key held no value
+	replacedOwn                      // replaced a value imported from the same directory
+	replacedOther                    // replaced a value from another source
 )
 
-// importFile stores one file, unless it is stored.
+// importFile stores one file unless it is already stored, and counts the outcome.
 func (im *importer) importFile(ctx context.Context, f regularFile) {
 	data, err := im.tree.readFile(f)
 	var done fileOutcome
@@ -157,7 +158,7 @@ func (im *importer) importFile(ctx context.Context, f regularFile) {
 		done, err = im.putIfChanged(ctx, f, data)
 	}
 	if err != nil && ctx.Err() != nil {
-		return // interrupted, not failed
+		return // an interruption does not count as a failure
 	}
 	im.countOutcome(f, done, err)
 	im.progress.AddOne(len(data))
@@ -185,7 +186,8 @@ func (im *importer) countOutcome(f regularFile, done fileOutcome, err error) {
 	}
 }
 
-// putIfChanged stores data, unless the key holds just that, or something to keep.
+// putIfChanged stores data unless the key already holds the same content, or holds a value that --keep
+// protects.
 func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte) (fileOutcome, error) {
 	key, write, done := im.tree.keyFor(f), im.write, storedNew
 	old, err := im.client.Head(ctx, key, im.read)
@@ -206,12 +208,12 @@ func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte
 	v := client.Value{Data: data, ContentType: guessContentType(f.path, data), Meta: map[string]string{metaOrigin: im.origin}}
 	_, err = im.client.Put(ctx, key, v, write)
 	if client.CodeOf(err) == kv.CodePrecondition && client.OutcomeOf(err) == kv.NotApplied {
-		return keptExisting, nil // another value has come in between
+		return keptExisting, nil // another client wrote the key after it was checked
 	}
 	return done, err
 }
 
-// classifyExisting is what becomes of a file whose key holds a value.
+// classifyExisting returns the outcome for a file whose key already holds a value.
 func (im *importer) classifyExisting(old client.Summary, data []byte) fileOutcome {
 	switch {
 	case old.Siblings == 1 && old.Length == int64(len(data)) && old.Checksum == formatChecksum(data):
@@ -224,7 +226,8 @@ func (im *importer) classifyExisting(old client.Summary, data []byte) fileOutcom
 	return replacedOther
 }
 
-// errorWithoutKey is err without the key, which stands beside it.
+// errorWithoutKey returns the message of a client error without the key, for output that already shows the
+// key.
 func errorWithoutKey(err error) string {
 	e, ok := errors.AsType[*client.Error](err)
 	switch {

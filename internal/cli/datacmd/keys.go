@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// requestFlags are what every request on a key may choose.
+// requestFlags are the options that get, put and delete share.
 type requestFlags struct {
 	N       int           `placeholder:"N" help:"Replicas."`
 	R       string        `placeholder:"R" help:"Replicas that must answer a read: a number, one, quorum, all, each_quorum or local_quorum."`
@@ -31,7 +31,7 @@ type requestFlags struct {
 	Context string        `placeholder:"TOKEN" help:"Context of an earlier answer for this key."`
 }
 
-// readFlags are those of a read.
+// readFlags are the options of a read.
 type readFlags struct {
 	requestFlags
 
@@ -40,7 +40,7 @@ type readFlags struct {
 	Monotonic bool   `help:"Wait until enough replicas hold the answer that no later read of as many returns less."`
 }
 
-// writeFlags are those of a write.
+// writeFlags are the options of a write.
 type writeFlags struct {
 	requestFlags
 
@@ -74,6 +74,7 @@ func (c writeFlags) writeOptions() (client.Write, error) {
 	return w, nil
 }
 
+// PutCmd implements starling put.
 type PutCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -90,7 +91,7 @@ type PutCmd struct {
 	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Stop showing the value after this time: seconds, or as 36h."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*PutCmd) Help() string {
 	return `Without --context, --blind or --overwrite it reads the key first and
 replaces what it finds, siblings too. The new value has only the metadata and
@@ -104,7 +105,7 @@ Examples:
   starling put locks/report n1 --exclusive --ttl 1m`
 }
 
-// WriteResult is what a write prints as JSON.
+// WriteResult is the JSON output of put and delete.
 type WriteResult struct {
 	Bucket   string `json:"bucket"`
 	Key      string `json:"key"` // percent-encoded, as in the path of a request
@@ -158,8 +159,8 @@ func (c *PutCmd) readValue(env *base.Env) ([]byte, error) {
 	return c.Value, nil
 }
 
-// guessContentType is the type that the name of a file stands for on this system, or
-// what its bytes look like.
+// guessContentType returns the content type that this system associates with the file's extension, or else
+// the type detected from its data.
 func guessContentType(name string, data []byte) string {
 	if t := mime.TypeByExtension(filepath.Ext(name)); t != "" {
 		return t
@@ -180,6 +181,7 @@ func warnAboutSiblings(w io.Writer, key kv.Key, d client.Written) {
 	}
 }
 
+// GetCmd implements starling get.
 type GetCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -188,7 +190,7 @@ type GetCmd struct {
 	Key base.KeyArg `arg:"" help:"BUCKET/KEY."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*GetCmd) Help() string {
 	return `The value goes to standard output as it is. If there are several, they
 are listed on standard error, and the exit code is 4; -o json prints all of
@@ -199,7 +201,7 @@ Examples:
   starling get pictures/cat --r 2 > cat.png`
 }
 
-// GetResult is what a get prints as JSON.
+// GetResult is the JSON output of get.
 type GetResult struct {
 	Bucket  string      `json:"bucket"`
 	Key     string      `json:"key"` // percent-encoded, as in the path of a request
@@ -215,7 +217,7 @@ type valueJSON struct {
 	ContentType string            `json:"content_type,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
 	Checksum    string            `json:"checksum,omitempty"`
-	Value       []byte            `json:"value"` // base64
+	Value       []byte            `json:"value"` // base64-encoded in JSON
 }
 
 // Run prints the value.
@@ -270,7 +272,7 @@ func printSiblings(p *base.Page, siblings []client.Sibling) {
 	}
 }
 
-// previewValue is the beginning of a value, in characters that a terminal can take.
+// previewValue returns the beginning of a value, quoted so that it is safe to print on a terminal.
 func previewValue(data []byte) string {
 	const limit = 32
 	if len(data) <= limit {
@@ -279,6 +281,7 @@ func previewValue(data []byte) string {
 	return strconv.QuoteToGraphic(string(data[:limit])) + " …"
 }
 
+// DeleteCmd implements starling delete.
 type DeleteCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -290,7 +293,7 @@ type DeleteCmd struct {
 	Items     bool        `help:"Delete all that stands under the key: whatever value, and its sets and hashes."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*DeleteCmd) Help() string {
 	return `Without --context or --overwrite it reads the key first and deletes what
 it finds, siblings too.
@@ -326,13 +329,14 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 	return c.Print(env.Stdout, newWriteResult(key, 0, done), func(p *base.Page) { p.Linef("deleted %s", key) })
 }
 
+// ExpireCmd implements starling expire.
 type ExpireCmd struct {
 	mutationCmd
 
 	After string `arg:"" optional:"" help:"Time to live: seconds, or as 30m; never takes the end away. Without it, the end is shown."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ExpireCmd) Help() string {
 	return `At its end a key goes with all that stands under it: its value and its items.
 
@@ -342,7 +346,7 @@ Examples:
   starling expire carts/ann never`
 }
 
-// Run sets or shows the end of a key.
+// Run sets or prints the expiry of a key.
 func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
 	after, err := c.parseTTL()
 	if err != nil {
@@ -360,7 +364,7 @@ func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
 			return err
 		}
 		out := struct {
-			Expires *time.Time `json:"expires"` // null: never
+			Expires *time.Time `json:"expires"` // null if the key never expires
 		}{}
 		text := key.String() + " does not end"
 		if !at.IsZero() {
@@ -385,6 +389,7 @@ func (c *ExpireCmd) parseTTL() (time.Duration, error) {
 	return d, nil
 }
 
+// ListCmd implements starling list.
 type ListCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -400,7 +405,7 @@ type ListCmd struct {
 	Bucket string `arg:"" help:"BUCKET."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ListCmd) Help() string {
 	return `Keys are printed in bytewise order, one in a line: percent-encoded if they
 hold what is not printable, or what looks percent-encoded.
@@ -411,7 +416,7 @@ Examples:
   starling list carts --siblings`
 }
 
-// ListResult is what a list prints as JSON.
+// ListResult is the JSON output of list.
 type ListResult struct {
 	Bucket string          `json:"bucket"`
 	Keys   []jsontext.Text `json:"keys"`
@@ -441,14 +446,14 @@ func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 		return c.Print(env.Stdout, all, nil)
 	}
 	out := bufio.NewWriter(env.Stdout)
-	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) }) // Flush tells of errors
+	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) }) // Flush reports write errors
 	if flushed := out.Flush(); err == nil {
 		err = flushed
 	}
 	return err
 }
 
-// forEachKey calls fn with the names that the list has room for.
+// forEachKey calls fn with the name of each key, up to --limit keys.
 func (c *ListCmd) forEachKey(keys iter.Seq2[kv.Key, error], fn func(name string)) error {
 	n := 0
 	for key, err := range keys {

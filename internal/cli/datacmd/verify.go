@@ -17,6 +17,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// VerifyCmd implements starling verify.
 type VerifyCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -29,7 +30,7 @@ type VerifyCmd struct {
 	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*VerifyCmd) Help() string {
 	return `Every file of DIR is read back through each live node and compared byte by
 byte. It fails if any differs, is missing, has siblings or cannot be read.
@@ -39,7 +40,7 @@ Examples:
   starling verify "$(go env GOROOT)/src" --bucket go --r all`
 }
 
-// verifyResult is what one node returned.
+// verifyResult is the JSON output for the files read through one node.
 type verifyResult struct {
 	Node      string         `json:"node"`
 	Alive     bool           `json:"alive"`
@@ -53,7 +54,7 @@ type verifyResult struct {
 	Failures  []base.Failure `json:"failures,omitempty"`
 }
 
-// Run verifies the directory through one node after the other.
+// Run verifies the directory through each member in turn.
 func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Parallel < 1 {
 		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)
@@ -70,7 +71,7 @@ func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	slices.SortFunc(nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
 	results := make([]verifyResult, len(nodes))
 	for i, n := range nodes {
-		// Gossip takes seconds to notice that a node is gone: ask it.
+		// Gossip takes seconds to notice that a node is down, so check the node directly.
 		alive := n.Alive && base.GetJSON(ctx, base.URLFor(ctx, n.ClientAddr)+"/cluster", new(schema.Cluster)) == nil
 		results[i] = verifyResult{Node: n.Name, Alive: alive}
 		if !alive {
@@ -86,7 +87,7 @@ func (c *VerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	return cmp.Or(verifyExitError(ctx, results), t.checkComplete())
 }
 
-// verifyThrough reads all files by way of the node n.
+// verifyThrough reads all files through node n and compares them with the directory.
 func (c *VerifyCmd) verifyThrough(ctx context.Context, env *base.Env, t *fileTree, n schema.Node) (verifyResult, error) {
 	cl, err := client.New([]string{base.URLFor(ctx, n.ClientAddr)}, client.Config{
 		Attempts: c.Attempts, Discovery: client.DiscoveryOff, Roots: base.CallerFrom(ctx).RootCAs, Token: base.CallerFrom(ctx).Token,
@@ -126,11 +127,11 @@ func (c *VerifyCmd) verifyThrough(ctx context.Context, env *base.Env, t *fileTre
 	return result, nil
 }
 
-// maxUnansweredFiles is how many files must get no answer at all, after all attempts,
-// for a node to be given up.
+// maxUnansweredFiles is how many files may get no response, after all retries, before verify gives up on a
+// node.
 const maxUnansweredFiles = 3
 
-// checkFile judges what came back for one file.
+// checkFile compares the response for one file with its expected content, and counts the outcome.
 func (v *verifyResult) checkFile(key string, want []byte, o client.Object, err error) {
 	v.Files++
 	var wrong string
@@ -189,7 +190,7 @@ func printVerifyResults(p *base.Page, t *fileTree, results []verifyResult) {
 	}
 }
 
-// failuresWithNode are the failures with the node that they came by.
+// failuresWithNode returns the failures, each labeled with the node that it was read through.
 func (v *verifyResult) failuresWithNode() []base.Failure {
 	named := make([]base.Failure, len(v.Failures))
 	for i, f := range v.Failures {

@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
+// WatchCmd implements starling watch.
 type WatchCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
@@ -30,7 +31,7 @@ type WatchCmd struct {
 	Bucket string `arg:"" help:"BUCKET."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*WatchCmd) Help() string {
 	return `A line is printed for each key that changes, and first for each that there
 is: the key, a tab and its value; -o json prints all that is known, one
@@ -46,7 +47,7 @@ Examples:
   starling watch carts --cursor carts.cursor -o json`
 }
 
-// Run prints what changes until ctx ends.
+// Run prints changes until ctx is done.
 func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 	if strings.Contains(c.Bucket, "/") {
 		return base.Usagef("%s: name a bucket alone, such as carts; --prefix chooses among its keys", c.Bucket)
@@ -84,7 +85,7 @@ func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 	return nil
 }
 
-// handleEvent prints an event, or runs the command for it.
+// handleEvent prints an event, or runs the --exec command for it.
 func (c *WatchCmd) handleEvent(ctx context.Context, env *base.Env, e client.Event) error {
 	switch {
 	case c.Exec != "":
@@ -100,7 +101,7 @@ func (c *WatchCmd) handleEvent(ctx context.Context, env *base.Env, e client.Even
 	return err
 }
 
-// describeEvent says what a key is now in a few words.
+// describeEvent returns a short description of a key's new state.
 func describeEvent(e client.Event) string {
 	switch {
 	case e.Reset:
@@ -117,7 +118,8 @@ func describeEvent(e client.Event) string {
 	return previewValue(e.Siblings[0].Data)
 }
 
-// runExec runs the command of the user. A failure is printed, and the watch goes on.
+// runExec runs the --exec command for an event. If the command fails, runExec prints the error and the watch
+// continues.
 func (c *WatchCmd) runExec(ctx context.Context, env *base.Env, e client.Event) error {
 	change, value := "set", []byte(nil)
 	switch {
@@ -128,7 +130,7 @@ func (c *WatchCmd) runExec(ctx context.Context, env *base.Env, e client.Event) e
 	case len(e.Siblings) > 0:
 		value = e.Siblings[0].Data
 	}
-	command := exec.CommandContext(ctx, "sh", "-c", c.Exec) //nolint:gosec // the user's own
+	command := exec.CommandContext(ctx, "sh", "-c", c.Exec) //nolint:gosec // running the user's command is the purpose
 	command.Env = append(os.Environ(), "STARLING_KEY="+strings.ReplaceAll(e.Key.Name, "\x00", ""), "STARLING_CHANGE="+change,
 		"STARLING_EXPIRED="+strconv.FormatBool(e.Expired))
 	command.Stdin, command.Stdout, command.Stderr = bytes.NewReader(value), env.Stdout, env.Stderr
@@ -138,7 +140,7 @@ func (c *WatchCmd) runExec(ctx context.Context, env *base.Env, e client.Event) e
 	return nil
 }
 
-// eventJSON is an event as it is printed.
+// eventJSON is the JSON output for one watch event.
 type eventJSON struct {
 	Key     jsontext.Text   `json:"key,omitempty"`
 	Values  []jsontext.Text `json:"values,omitempty"`

@@ -15,7 +15,8 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
-// baselineFlags are those of the servers that show the machine's limits.
+// baselineFlags are shared by the baseline servers, which show how fast this machine can serve requests
+// without Starling.
 type baselineFlags struct {
 	Listen        string `default:"127.0.0.1:18701" help:"Address for clients."`
 	Admin         string `default:"127.0.0.1:18801" help:"Address for operators: /readyz and /debug/pprof/."`
@@ -31,7 +32,7 @@ type benchSkeletonCmd struct {
 	Others []string `required:"true" placeholder:"HOST:PORT" help:"Peer addresses of the other two."`
 }
 
-// Run runs one of the three nodes until ctx ends or it fails.
+// Run runs one node of the three-node quorum baseline until ctx is done or the node fails.
 func (c *benchSkeletonCmd) Run(ctx context.Context, env *base.Env) error {
 	client, err := listenTCP(ctx, c.Listen)
 	if err != nil {
@@ -50,7 +51,7 @@ func (c *benchSkeletonCmd) Run(ctx context.Context, env *base.Env) error {
 
 type benchEchoCmd struct{ baselineFlags }
 
-// Run serves until ctx ends.
+// Run runs the echo server until ctx is done.
 func (c *benchEchoCmd) Run(ctx context.Context, env *base.Env) error {
 	l, err := listenTCP(ctx, c.Listen)
 	if err != nil {
@@ -62,7 +63,7 @@ func (c *benchEchoCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 }
 
-// serve runs a server and answers operators, until the server fails or ctx ends.
+// serve runs a baseline server and its admin port until the server fails or ctx is done.
 func (c *baselineFlags) serve(ctx context.Context, env *base.Env, ready func() bool, run func(context.Context) error) error {
 	if c.ExitWithStdin {
 		ctx = base.UntilEOF(ctx, env.Stdin)
@@ -72,7 +73,7 @@ func (c *baselineFlags) serve(ctx context.Context, env *base.Env, ready func() b
 		return err
 	}
 	admin := &http.Server{Handler: newBaselineAdmin(ready), ReadHeaderTimeout: time.Second}
-	go func() { _ = admin.Serve(l) }() // ends by the below
+	go func() { _ = admin.Serve(l) }() // returns when admin.Close is called below
 	return errors.Join(run(ctx), admin.Close())
 }
 

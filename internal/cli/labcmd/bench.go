@@ -26,6 +26,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
+// BenchCmd implements starling bench.
 type BenchCmd struct {
 	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Put a cluster under load (the default)."`
 	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Measure Starling beside the machine's limits and other stores."`
@@ -44,7 +45,7 @@ type BenchCmd struct {
 	Echo     benchEchoCmd     `cmd:"" hidden:"" help:"Run the echo server."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*BenchCmd) Help() string {
 	return `Without a command it puts a cluster under load: see starling bench run --help.
 
@@ -53,7 +54,7 @@ Examples:
   starling bench compare --rounds 1 --seconds 2 --keys 100000`
 }
 
-// labCmd carries out a measurement of package lab, whose fields are its flags.
+// labCmd is the command for one benchmark of package lab. The benchmark's fields become the command's flags.
 type labCmd[M any, P interface {
 	*M
 	Help() string
@@ -64,10 +65,10 @@ type labCmd[M any, P interface {
 	Measured M `embed:""`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (c *labCmd[M, P]) Help() string { return P(&c.Measured).Help() }
 
-// Run measures and prints.
+// Run runs the benchmark and prints its report.
 func (c *labCmd[M, P]) Run(ctx context.Context, env *base.Env) error {
 	found, err := P(&c.Measured).Measure(ctx, NewProgram(env))
 	if found.Report == nil {
@@ -80,7 +81,7 @@ func (c *labCmd[M, P]) Run(ctx context.Context, env *base.Env) error {
 	}))
 }
 
-// toUsageError has an error of package lab about flags end with the exit code for that.
+// toUsageError gives the usage exit code to an error that package lab reports about its flags.
 func toUsageError(err error) error {
 	if wrong, ok := errors.AsType[lab.UsageError](err); ok {
 		return base.Usagef("%w", wrong)
@@ -88,7 +89,7 @@ func toUsageError(err error) error {
 	return err
 }
 
-// NewProgram is this program as package lab uses it.
+// NewProgram returns the callbacks through which package lab starts nodes, queries them and reports progress.
 func NewProgram(env *base.Env) *lab.Program {
 	return &lab.Program{
 		Serve: func(plan devcluster.Plan, settings map[string]string) lab.Args {
@@ -145,7 +146,7 @@ type benchRunCmd struct {
 	SVG string `type:"path" placeholder:"FILE" help:"Write a picture of the latencies and the throughput."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*benchRunCmd) Help() string {
 	return `The load is a closed loop, in which each connection sends its next request
 when the last one is answered, or with --rate an open one. The load generator
@@ -157,7 +158,7 @@ Examples:
   starling bench run --rate 5000 --duration 60s --svg latency.svg -o json`
 }
 
-// Run measures and prints.
+// Run puts the cluster under load and prints the result.
 func (c *benchRunCmd) Run(ctx context.Context, env *base.Env) (err error) {
 	cfg, err := c.Config(c.Duration)
 	if err != nil {
@@ -258,7 +259,7 @@ func printLatencyRow(p *base.Page, what string, done int64, seconds float64, l b
 		ms(l.Mean), ms(l.P50), ms(l.P90), ms(l.P99), ms(l.P999), ms(l.Max))
 }
 
-// printCounts tells what else there was, if there was.
+// printCounts prints the counts of unusual outcomes and errors that are not zero.
 func printCounts(p *base.Page, r bench.Result) {
 	for _, c := range []struct {
 		what string
@@ -278,11 +279,11 @@ func printCounts(p *base.Page, r bench.Result) {
 	}
 }
 
-// loadProgress shows the seconds of a load under way. One goroutine uses it.
+// loadProgress shows throughput and latency while a load runs. It is not safe for concurrent use.
 type loadProgress struct {
-	bar           *progressbar.ProgressBar // nil where there is no terminal
+	bar           *progressbar.ProgressBar // nil if standard error is not a terminal
 	out           io.Writer
-	sinceLastLine time.Duration // since the last line
+	sinceLastLine time.Duration // load time since the last progress line
 }
 
 func newLoadProgress(env *base.Env, length time.Duration) *loadProgress {
@@ -302,7 +303,7 @@ func (l *loadProgress) reportSecond(s bench.Second) {
 	}
 	if l.bar != nil {
 		l.bar.Describe(text)
-		_ = l.bar.Add(1) // a terminal that went away
+		_ = l.bar.Add(1) // fails only if the terminal is gone
 		return
 	}
 	if l.sinceLastLine += time.Duration(s.Length * float64(time.Second)); l.sinceLastLine >= base.LineInterval {
@@ -313,6 +314,6 @@ func (l *loadProgress) reportSecond(s bench.Second) {
 
 func (l *loadProgress) close() {
 	if l.bar != nil {
-		_ = l.bar.Finish() // a terminal that went away
+		_ = l.bar.Finish() // fails only if the terminal is gone
 	}
 }

@@ -17,11 +17,13 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 )
 
+// ChaosCmd implements starling chaos.
 type ChaosCmd struct {
 	base.OutputFlags
 	chaos.Options `embed:""`
 
-	// No variable stands for --cluster: STARLING_ENDPOINT may name a cluster in production.
+	// The --cluster flag has no environment variable, because STARLING_ENDPOINT may name a production
+	// cluster.
 	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Load these nodes of a running cluster, and start none."`
 	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Inject --faults there: FILE inject|heal KIND NODE."`
 	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this port for operators."`
@@ -31,7 +33,7 @@ type ChaosCmd struct {
 	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Be admin by the secret of the cluster, over HTTPS."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ChaosCmd) Help() string {
 	return `Starts a cluster, injects one fault after the other under load, and checks that
 no acknowledged write is lost, that Redis commands are linearizable, and that
@@ -67,7 +69,7 @@ func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.En
 	return base.ClusterFlags{Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile}.AfterApply(ctx, k, env)
 }
 
-// Run runs the harness; as root, in a child process with namespaces of its own.
+// Run runs the chaos harness. As root, it runs the harness in a child process that has its own namespaces.
 func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err error) {
 	// A closed terminal or pipe must not end the run before it has healed its fault.
 	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE)
@@ -83,11 +85,11 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 	}
 	dir, isolated := rig.Isolated()
 	if isolated {
-		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM) // the kernel repeats it if the parent is killed
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM) // the kernel sends SIGTERM repeatedly if the parent is killed
 	} else if dir, err = os.MkdirTemp("", "starling-chaos-"); err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir) //nolint:errcheck // of parent and child, the last one succeeds
+	defer os.RemoveAll(dir) //nolint:errcheck // both parent and child try, and the later one succeeds
 	if s.Dir = dir; !isolated {
 		if s.Shared = rig.CanIsolate(ctx); s.Shared == nil {
 			return runIsolated(ctx, env, s)
@@ -97,7 +99,7 @@ func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err
 }
 
 func runIsolated(ctx context.Context, env *base.Env, s chaos.Setup) error {
-	child := exec.CommandContext(ctx, s.Program, s.Args...) //nolint:gosec // this command once more
+	child := exec.CommandContext(ctx, s.Program, s.Args...) //nolint:gosec // runs this program again
 	child.Stdout, child.Stderr = env.Stdout, env.Stderr
 	err := rig.RunIsolated(child, s.Dir)
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.Exited() {
@@ -118,7 +120,7 @@ func (c *ChaosCmd) run(ctx context.Context, env *base.Env, s chaos.Setup) error 
 }
 
 func (c *ChaosCmd) stagingConfig(caller base.Caller) *chaos.Staging {
-	transport, _ := caller.HTTPClient.Transport.(*http.Transport) // every caller has such a one
+	transport, _ := caller.HTTPClient.Transport.(*http.Transport) // every Caller's client has this type of transport
 	s := &chaos.Staging{
 		Endpoints: base.ClusterFlags{Endpoint: c.Cluster}.EndpointURLs(), Transport: transport, Token: caller.Token,
 		Admin: string(c.Admin), Script: c.Script, Homes: c.Homes,

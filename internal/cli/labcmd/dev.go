@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/rebalance"
 )
 
+// DevCmd implements starling dev.
 type DevCmd struct {
 	PortBase int `default:"8700" placeholder:"PORT" help:"Port before that of the first node."`
 
@@ -37,7 +38,7 @@ type DevCmd struct {
 	Stop    devStopCmd    `cmd:"" help:"Stop the running cluster."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*DevCmd) Help() string {
 	return `Without a command it runs a cluster: see starling dev run --help.
 
@@ -56,7 +57,7 @@ type devRunCmd struct {
 	Set   map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*devRunCmd) Help() string {
 	return `When the cluster is ready, a line for each node is printed; with -o json,
 an object for each node and for everything that happens to one later. With
@@ -71,12 +72,12 @@ Examples:
   starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
 }
 
-// exitWithStdinFlag makes a child end with the process that started it.
+// exitWithStdinFlag makes a child process exit when its parent does, which closes the child's standard input.
 const exitWithStdinFlag = "--exit-with-stdin"
 
 const devStopTimeout = 10 * time.Second
 
-// Run runs the cluster until ctx ends.
+// Run runs the cluster until ctx is done.
 func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err error) {
 	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: dev.PortBase}
 	if err := plan.Validate(); err != nil {
@@ -114,9 +115,9 @@ func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err er
 	}, control)
 }
 
-// serveArgs is the command line of a node. Every node seeks all others, so that
-// any of them can be restarted while any others are away; n1 makes the cluster,
-// unless it is there. One that was added later joins when starling dev add orders it.
+// serveArgs returns the command line of a node. Every node has all others as seeds, so that it can restart
+// while any of them are down. Node n1 bootstraps the cluster if it does not exist yet. A node that was added
+// later waits until starling dev add tells it to join.
 func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Home, n devcluster.Node) []string {
 	grown := p
 	grown.Nodes = max(p.Nodes, n.Number)
@@ -126,7 +127,7 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Home, n devcluster
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
 		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase),
 	}
-	if n.Redis != "" { // whatever counts others are given: it wants r + w > n
+	if n.Redis != "" { // the Redis port requires r + w > n, whatever the defaults are
 		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
 	}
 	if n.Zone != "" {
@@ -149,23 +150,24 @@ func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Home, n devcluster
 	return args
 }
 
-// devEnvironment leaves out what is meant for a node that is started by hand.
+// devEnvironment returns the environment without the STARLING_ variables, which are meant for a node that the
+// user starts by hand.
 func devEnvironment(all []string) []string {
 	return slices.DeleteFunc(slices.Clone(all), func(v string) bool { return strings.HasPrefix(v, base.EnvPrefix) })
 }
 
-// devPrinter prints what happens to the nodes.
+// devPrinter prints the start and exit events of the nodes.
 type devPrinter struct {
 	out             io.Writer
 	json            bool
 	nodes, portBase int
-	keepsData       bool   // the data stay when the cluster ends
-	command         string // that runs this program in another terminal
-	ready           int    // events of readiness so far
+	keepsData       bool   // whether the data is kept after the cluster stops
+	command         string // the command that runs this program in another terminal
+	ready           int    // number of ready events so far
 }
 
-// commandFor returns the command that runs a program in another terminal. One that go run has built
-// lies in a directory that nobody wants to type.
+// commandFor returns the command that a user should type to run this program in another terminal. It avoids
+// the long temporary path of a binary built by go run.
 func commandFor(program string) string {
 	if _, err := exec.LookPath("starling"); err == nil {
 		return "starling"
@@ -216,7 +218,8 @@ func (p *devPrinter) printExit(e devcluster.Event) {
 	}
 }
 
-// endpointFlag is what a client needs to find this cluster.
+// endpointFlag returns the --endpoint flag that a client needs to find this cluster, or "" if the cluster
+// uses the default ports.
 func (p *devPrinter) endpointFlag() string {
 	if p.portBase == devcluster.DefaultPortBase {
 		return ""
@@ -255,8 +258,8 @@ type devRestartCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Run restarts the nodes, all at once since one may need the others to become
-// ready, and waits until they are.
+// Run restarts the nodes and waits until they are ready. It restarts them concurrently, because one node may
+// need the others to become ready.
 func (c *devRestartCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return dev.controlConcurrently(ctx, env, devcluster.OpRestart, c.Names, "is ready")
 }
@@ -265,7 +268,7 @@ type devKillCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Run kills the nodes and waits until they are gone.
+// Run kills the nodes and waits until they have exited.
 func (c *devKillCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return dev.controlConcurrently(ctx, env, devcluster.OpKill, c.Names, "is killed")
 }
@@ -274,7 +277,7 @@ type devPauseCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*devPauseCmd) Help() string {
 	return `For the others that is a node which hangs, not one which is down: its connections
 stand, and they find out by its silence.`
@@ -289,12 +292,13 @@ type devResumeCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Run lets the nodes go on.
+// Run resumes the paused nodes.
 func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	return dev.controlConcurrently(ctx, env, devcluster.OpResume, c.Names, "goes on")
 }
 
-// controlConcurrently asks the same for several nodes at once.
+// controlConcurrently applies op to the named nodes concurrently. For each success it prints the node's name
+// followed by done.
 func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcluster.Op, names []string, done string) error {
 	errs := make([]error, len(names))
 	var asked sync.WaitGroup
@@ -372,7 +376,8 @@ type devRemoveCmd struct {
 	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
 }
 
-// Run has nodes leave, or counts them as lost if they are down, and ends them.
+// Run takes nodes out of the cluster and stops them. A running node leaves gracefully, and a node that is
+// down is removed as lost.
 func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
 	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
 	if err != nil {
@@ -391,7 +396,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 	if len(alive)+len(down) < len(c.Names) {
 		return base.Usagef("some of %s are no nodes of this cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
-	// While nodes are down that are members, others cannot leave.
+	// Remove the members that are down first, because no other member can leave until then.
 	for _, o := range []rebalance.Order{{Kind: rebalance.OrderRemove, Nodes: down}, {Kind: rebalance.OrderLeave, Nodes: alive}} {
 		if len(o.Nodes) == 0 {
 			continue
@@ -404,7 +409,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 	return dev.controlConcurrently(ctx, env, devcluster.OpForget, c.Names, "is removed")
 }
 
-// controlInOrder asks the same for several nodes, one after the other.
+// controlInOrder applies op to the named nodes, one after the other.
 func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names []string) error {
 	for _, name := range names {
 		if _, err := dev.sendControl(ctx, op, name); err != nil {
@@ -414,8 +419,8 @@ func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names [
 	return nil
 }
 
-// changeTopology gives an order to the cluster and returns once it is carried out. Accepted, if
-// there is one, is called when that begins.
+// changeTopology submits a topology change to the development cluster and waits until it is complete. If
+// accepted is not nil, it is called as soon as the cluster has accepted the change.
 func (*DevCmd) changeTopology(ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.Order, accepted func() error) error {
 	var r base.ClusterFlags
 	for _, s := range list {
@@ -430,7 +435,7 @@ func (*DevCmd) changeTopology(ctx context.Context, env *base.Env, list []devclus
 	if err != nil {
 		return err
 	}
-	// The cluster may be closed.
+	// Use an admin token, because authentication may be on.
 	ctx = base.WithCaller(ctx, base.NewCaller(known.Admins().Token()))
 	cluster, err := r.FetchCluster(ctx)
 	if err != nil {
@@ -441,7 +446,7 @@ func (*DevCmd) changeTopology(ctx context.Context, env *base.Env, list []devclus
 			n, _ := base.FindNode(cluster.Nodes, name)
 			return !n.Member
 		})
-		if len(o.Nodes) == 0 { // they never joined
+		if len(o.Nodes) == 0 { // the nodes never joined the cluster
 			return nil
 		}
 	}

@@ -28,12 +28,13 @@ const configFlag = "config"
 // other than loopback, and STARLING_LISTEN would override the configuration file.
 const listenDefaultVariable = base.EnvPrefix + "LISTEN_DEFAULT"
 
-// FlagDefaults returns the defaults that depend on the environment.
+// FlagDefaults returns the defaults of serve flags that depend on the environment.
 func FlagDefaults() kong.Vars {
 	return kong.Vars{"listen": cmp.Or(os.Getenv(listenDefaultVariable), "127.0.0.1:8701")}
 }
 
-// BindVariables gives every flag of serve its variable.
+// BindVariables gives every visible flag of serve an environment variable, such as STARLING_DEFAULT_N for
+// --default-n.
 func BindVariables(k *kong.Kong) error {
 	for _, command := range k.Model.Children {
 		if command.Name != CommandName {
@@ -49,7 +50,7 @@ func BindVariables(k *kong.Kong) error {
 	return nil
 }
 
-// openConfig reads a TOML file whose keys are names of flags.
+// openConfig reads a TOML file whose keys are flag names, and returns it as a source of flag values.
 func openConfig(path string, flags []*kong.Flag) (kong.Resolver, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -59,7 +60,7 @@ func openConfig(path string, flags []*kong.Flag) (kong.Resolver, error) {
 		return nil, fmt.Errorf("%s is no UTF-8 text, but perhaps UTF-16: save it as UTF-8", path)
 	}
 	if !bytes.Contains(text, []byte("\n")) {
-		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // as some editors end lines
+		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // some editors end lines with a bare carriage return
 	}
 	values, err := readKeys(text, flags)
 	if err != nil {
@@ -68,7 +69,7 @@ func openConfig(path string, flags []*kong.Flag) (kong.Resolver, error) {
 	return fileResolver{path, values}, nil
 }
 
-// escapeUnprintable spells out what a terminal would not show.
+// escapeUnprintable replaces the characters that a terminal would not show with their U+XXXX form.
 func escapeUnprintable(text string) string {
 	var b strings.Builder
 	for _, r := range text {
@@ -81,8 +82,8 @@ func escapeUnprintable(text string) string {
 	return b.String()
 }
 
-// describeInvisibleCharacter names the first character of a text that looks like another one, or like
-// nothing: an editor or a web page put it there.
+// describeInvisibleCharacter returns a hint to append to an error if text contains an invisible or look-alike
+// character, and "" otherwise. Editors and web pages often insert such characters.
 func describeInvisibleCharacter(text []byte) string {
 	line := 1
 	for _, r := range string(text) {
@@ -105,8 +106,8 @@ func describeInvisibleCharacter(text []byte) string {
 	return ""
 }
 
-// readKeys returns the values of a file. It refuses what is no flag: a misspelt key must
-// not pass for a default.
+// readKeys parses a configuration file. It rejects any key that is not a flag, so that a misspelled key does
+// not silently leave the default in effect.
 func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
 	var values map[string]any
 	if err := toml.Unmarshal(bytes.TrimPrefix(text, []byte("\uFEFF")), &values); err != nil { // some editors write a byte order mark
@@ -130,22 +131,22 @@ func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
 	return values, nil
 }
 
-// fileResolver is a file that ranks after variables, which kong by itself would
-// rank after files.
+// fileResolver supplies flag values from a configuration file. It gives environment variables precedence over
+// the file, whereas kong would do the opposite.
 type fileResolver struct {
 	path   string
 	values map[string]any
 }
 
-// Validate implements [kong.Resolver]: the keys were checked.
+// Validate implements [kong.Resolver]. It does nothing, because readKeys has already checked the keys.
 func (fileResolver) Validate(*kong.Application) error { return nil }
 
-// Resolve returns the value of a flag as text, as it would stand on a command
-// line, or nil.
+// Resolve returns the file's value for a flag in command-line syntax. It returns nil if the file has none or
+// an environment variable overrides it.
 func (r fileResolver) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
 	for _, name := range flag.Envs {
 		if _, ok := os.LookupEnv(name); ok {
-			return nil, nil //nolint:nilnil // kong's way to say that there is nothing
+			return nil, nil //nolint:nilnil // nil tells kong that the file has no value
 		}
 	}
 	value, given := r.values[flag.Name]
@@ -175,11 +176,10 @@ func toFlagValue(path, key string, value any) (string, error) {
 	return "", fmt.Errorf("%s: %s: write a text, a whole number, true, false or a list of texts", path, key)
 }
 
-// unknownVariable is a variable that begins as those of this program do, and is
-// none of them.
+// unknownVariable is an environment variable that has the STARLING_ prefix but that the program does not use.
 type unknownVariable struct {
 	name    string
-	nearest string // which it may have been meant to be; empty: none is near
+	nearest string // the variable that the user probably meant; empty if none is similar
 }
 
 func (s unknownVariable) String() string {
@@ -190,11 +190,12 @@ func (s unknownVariable) String() string {
 	return text
 }
 
-// serviceLink matches the variables that Kubernetes gives to containers beside a
-// service that is named after this program.
+// serviceLink matches the variables that Kubernetes sets in containers when a Service's name begins with
+// "starling".
 var serviceLink = regexp.MustCompile(`^STARLING_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)?)$`)
 
-// findUnknownVariables finds the strays of an environment of NAME=value, by name.
+// findUnknownVariables returns the unknown STARLING_ variables in a list of NAME=value entries, sorted by
+// name.
 func findUnknownVariables(app *kong.Application, environment []string) []unknownVariable {
 	known := map[string]bool{base.SecretVariable: true, base.TokenVariable: true, listenDefaultVariable: true}
 	_ = kong.Visit(app, func(node kong.Visitable, next kong.Next) error {
@@ -216,9 +217,9 @@ func findUnknownVariables(app *kong.Application, environment []string) []unknown
 	return unknown
 }
 
-// nearestVariable returns the variable that name was probably meant to be: of those that
-// begin as it does, or differ from it in one letter of three at most, the one that
-// takes the fewest changes.
+// nearestVariable returns the known variable that name was probably meant to be, or "". A candidate is a
+// prefix or an extension of name, or differs in at most a third of its letters. The candidate with the
+// smallest edit distance wins.
 func nearestVariable(name string, known []string) string {
 	word := func(name string) string { return strings.ReplaceAll(strings.TrimPrefix(name, base.EnvPrefix), "_", "") }
 	typed, found, best := word(name), "", 0
@@ -233,8 +234,8 @@ func nearestVariable(name string, known []string) string {
 	return found
 }
 
-// editDistance counts the letters to add, remove or replace to make b of a
-// (Levenshtein's distance).
+// editDistance returns the Levenshtein distance: the number of letters to insert, delete or replace to turn a
+// into b.
 func editDistance(a, b string) int {
 	row := make([]int, len(b)+1)
 	for j := range row {

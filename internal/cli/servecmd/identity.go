@@ -22,17 +22,17 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// defaultDir holds the data of a node that was told no directory, and
-// secretName is the file in it with a secret that was made there.
+// defaultDir is the data directory of a node started without --dir. secretName is the file in a data
+// directory that holds a generated secret.
 const (
 	defaultDir = "starling-data"
 	secretName = "secret"
 )
 
-// AfterApply takes note of whether the node was told anything of its place in a
-// cluster, be it an empty name or a misspelt variable: then it is to join one, and
-// must not make one of its own.
-func (c *ServeCmd) AfterApply(k *kong.Context) error { //nolint:unparam // as kong wants it
+// AfterApply is a kong hook that records whether the node was given a name, a directory, seeds or a secret.
+// Even an empty value or a misspelled variable counts, because such a node is meant to join a cluster and
+// must not create its own.
+func (c *ServeCmd) AfterApply(k *kong.Context) error { //nolint:unparam // kong requires this signature
 	_, c.hasIdentity = os.LookupEnv(base.SecretVariable)
 	c.unknownVariables = findUnknownVariables(k.Model, os.Environ())
 	for _, f := range k.Selected().Flags {
@@ -45,9 +45,9 @@ func (c *ServeCmd) AfterApply(k *kong.Context) error { //nolint:unparam // as ko
 	return nil
 }
 
-// resolveIdentity completes what the node was not told of its place. A node that has
-// run before finds its name, and a secret that was made for it, in its directory.
-// One that was told nothing at all makes a cluster of its own.
+// resolveIdentity fills in the name, directory and secret that the user did not give. A node that has run
+// before finds its name and any generated secret in its directory. A node without any of these settings
+// bootstraps a single-node cluster.
 func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) error {
 	dir, err := filepath.Abs(defaultDir)
 	if err != nil {
@@ -78,7 +78,7 @@ func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) 
 		c.SecretFile = made
 		return nil
 	}
-	// The secret of a cluster that there is cannot be made again.
+	// Never generate a secret for an existing cluster: it would not match the other nodes' secret.
 	if c.hasIdentity || inCluster {
 		return nil
 	}
@@ -87,7 +87,7 @@ func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) 
 	return createSecret(c.Dir, c.Name, made)
 }
 
-// HostName is the name of this machine as a node can bear it.
+// HostName returns this machine's host name, converted to a valid node name.
 func HostName() string {
 	host, err := os.Hostname()
 	if err != nil {
@@ -107,8 +107,8 @@ func HostName() string {
 	return name
 }
 
-// createSecret writes a new secret into the directory of a node, which is made if
-// it is not there. The lock of the directory keeps two nodes from making two.
+// createSecret writes a new random secret into a node's directory, which it creates if necessary. It holds
+// the directory's lock, so that two processes cannot create different secrets.
 func createSecret(dir, name, path string) error {
 	d, err := datadir.OpenDir(dir, name, func() uint64 {
 		var b [8]byte
@@ -129,8 +129,8 @@ func createSecret(dir, name, path string) error {
 	return d.Close()
 }
 
-// loadSecret returns the secrets of the cluster from a file or from the variable,
-// whichever is given.
+// loadSecret returns the cluster secrets from the file at path or from the variable's value, whichever is
+// given. It warns if the file is world-readable.
 func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 	if path == "" && variable == "" {
 		return nil, base.Usagef("the node needs the secret of its cluster: openssl rand -hex 32 > secret; chmod 600 secret; and --secret-file secret")
@@ -140,7 +140,7 @@ func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 		return nil, err
 	}
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o007 != 0 {
-		// Not refused: containers mount secrets so.
+		// This is only a warning, because containers mount secrets with such permissions.
 		log.Warn("everybody on this machine can read the secret of the cluster: unless it is a container of its own, "+
 			"chmod 600 the file, and replace the secret if others were here", zap.String("file", path))
 	}

@@ -40,7 +40,8 @@ func Rehearse(ctx context.Context, env *base.Env, parse ParseFunc, configFile st
 	return found
 }
 
-// rehearsalConfig reads the configuration as starling serve does, and writes nothing.
+// rehearsalConfig builds a node's configuration in the same way as starling serve, but writes nothing to
+// disk.
 func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap.Logger) (node.Config, error) {
 	args := []string{CommandName}
 	if configFile != "" {
@@ -51,7 +52,7 @@ func rehearsalConfig(env *base.Env, parse ParseFunc, configFile string, log *zap
 		return node.Config{}, err
 	}
 	getenv := env.Getenv
-	if !serve.hasIdentity { // it would make a secret of its own
+	if !serve.hasIdentity { // use a dummy secret, or serve would create a secret file
 		getenv = func(name string) string {
 			if name == base.SecretVariable {
 				return strings.Repeat("00", secret.Least)

@@ -17,31 +17,31 @@ import (
 )
 
 const (
-	// defaultMemory is the limit of a node that is told none, in bytes. In a
-	// container that has less it is nine tenths of that.
+	// defaultMemory is a node's default memory limit in bytes. In a smaller container, the default is 90% of
+	// the container's limit.
 	defaultMemory = 448 << 20
-	// minHeap is what a node under load needs beside the record cache: the tables
-	// in memory, buffers of compactions, trees, requests. With less the garbage
-	// collector never rests.
+	// minHeap is the heap that a loaded node needs in addition to the record cache, for memtables, compaction
+	// buffers, Merkle trees and requests. With less, the garbage collector runs constantly.
 	minHeap = 112 << 20
-	// relaxedGCPercent is by how many percent the heap grows between two collections while the limit leaves
-	// room, in place of 100: a request that makes garbage costs less the seldomer it is collected.
+	// relaxedGCPercent replaces Go's default GOGC of 100 when a memory limit is set. Less frequent
+	// collections make requests cheaper, and the limit still bounds the heap.
 	relaxedGCPercent = 300
-	// maxHugePageHeap bounds what of the heap is in large pages: a limit may be higher than all memory.
+	// maxHugePageHeap caps the part of the heap that uses huge pages, because the memory limit may exceed the
+	// machine's memory.
 	maxHugePageHeap = 1 << 30
-	// unlimitedCache is the record cache of a node without a memory limit.
+	// unlimitedCache is the size of the record cache on a node without a memory limit.
 	unlimitedCache = 224 << 20
 )
 
-// memoryBudget is what the process aims at, and what of that is for copies of records,
-// which are not on the heap.
+// memoryBudget is the memory limit of the process and the part of it reserved for the record cache, which
+// lives outside the Go heap.
 type memoryBudget struct {
-	limit byteSize // 0: none
+	limit byteSize // 0 means no limit
 	cache byteSize
 }
 
-// splitMemory returns how a limit is used where a cache of its own size was asked for,
-// or, if asked is nil, where none was.
+// splitMemory divides a memory limit between the heap and the record cache. Asked is the cache size that the
+// user chose, or nil for the default.
 func splitMemory(limit byteSize, asked *byteSize) memoryBudget {
 	m := memoryBudget{limit, unlimitedCache}
 	if limit > 0 {
@@ -57,8 +57,8 @@ func splitMemory(limit byteSize, asked *byteSize) memoryBudget {
 	return m
 }
 
-// planMemory finds the limit: that of the Go runtime, else the flag, else what is
-// usual, or less in a small container.
+// planMemory returns the node's memory budget. The limit comes from GOMEMLIMIT, else from --memory-limit,
+// else from defaultMemory, reduced to fit a small container.
 func (c *ServeCmd) planMemory(getenv func(string) string, container func() (uint64, error)) (memoryBudget, error) {
 	if text := getenv("GOMEMLIMIT"); text != "" {
 		var limit byteSize
@@ -82,12 +82,11 @@ func (c *ServeCmd) planMemory(getenv func(string) string, container func() (uint
 	return splitMemory(limit, c.RecordCache), nil
 }
 
-// containerMemory returns the memory limit of the control group, an error if it
-// has none.
+// containerMemory returns the memory limit of the process's cgroup, or an error if it has none.
 func containerMemory() (uint64, error) { return memlimit.FromCgroup() }
 
-// applyToRuntime has the garbage collector keep the heap within what the cache leaves, and rest while there is
-// room.
+// applyToRuntime limits the Go heap to the memory that the record cache leaves, and makes garbage collection
+// less frequent below that limit.
 func (m memoryBudget) applyToRuntime(getenv func(string) string) {
 	if m.limit == 0 {
 		return
@@ -100,17 +99,17 @@ func (m memoryBudget) applyToRuntime(getenv func(string) string) {
 	}
 }
 
-// enableHugePages has the heap in large pages, up to so many bytes: requests look at places all over it, and
-// with small pages each look begins with a search for its page. The Go runtime fills addresses from the
-// lowest on and never gives them back, so that the advice on this memory, which nothing has touched, is
-// for whatever takes its place.
+// enableHugePages asks the kernel to back the given amount of heap with huge pages. Requests touch memory all
+// over the heap, which causes many TLB misses with small pages. The function allocates an untouched block,
+// marks it for huge pages and frees it. The Go runtime fills its address space from the bottom and never
+// unmaps it, so the mark applies to later allocations.
 func enableHugePages(heap byteSize) {
 	hugepage.Await(make([]byte, heap))
 	debug.FreeOSMemory()
 }
 
-// logResources says what the node may use, and warns where that is too little. Go has raised the
-// number of open files as far as the system lets it.
+// logResources logs the memory, threads and open files available to the node, and warns about limits that
+// will cause trouble. The Go runtime has already raised the open file limit as far as the system allows.
 func logResources(log *zap.Logger, m memoryBudget) {
 	files, err := fdlimit.Get()
 	if err != nil {
@@ -134,10 +133,12 @@ func logResources(log *zap.Logger, m memoryBudget) {
 	}
 }
 
-// manageThreads has one thread for each processor run goroutines, and twice as many during a compaction, unless
-// GOMAXPROCS says how many. The parts of a compaction compute for long: the kernel takes a processor from them within a
-// fraction of a millisecond, Go only after ten. At other times the spare threads are woken for each message, and a write
-// costs more.
+// manageThreads sets GOMAXPROCS to one thread per processor, and returns a function that doubles it for the
+// duration of a compaction. It returns nil if the user has set GOMAXPROCS.
+//
+// Compaction goroutines compute for long stretches. The kernel preempts a thread within a fraction of a
+// millisecond, but Go preempts a goroutine only after ten milliseconds, so spare threads keep requests
+// moving. Outside compactions, spare threads would be woken for every message and make writes more expensive.
 func manageThreads(getenv func(string) string) (compacting func() (ended func())) {
 	if getenv("GOMAXPROCS") != "" {
 		return nil
@@ -174,9 +175,10 @@ func setThreads(compacting bool) {
 	}
 }
 
-// threadCounts returns how many there should be, by what Go proposes on a machine with so many processors. Where a quota allows
-// less than all processors, more threads would use it up early in each period, and then all stand still. A flush takes
-// one thread for itself, so there are two at least.
+// threadCounts returns GOMAXPROCS for normal operation and for compactions, given Go's default and the number
+// of processors. Under a CPU quota it keeps Go's default, because more threads would exhaust the quota early
+// in each period and stall the process. Otherwise it returns at least two, because a flush occupies one
+// thread.
 func threadCounts(proposed, processors int) (usual, compacting int) {
 	if proposed < processors {
 		return proposed, proposed

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The Go runtime must not undo the advice when the memory is free again.
+// The huge page mark must stay on the heap after the Go runtime has freed the memory.
 func TestHeapUsesHugePages(t *testing.T) {
 	enableHugePages(64 << 20)
 	smaps, err := os.ReadFile("/proc/self/smaps")

@@ -27,6 +27,7 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
+// ServeCmd implements starling serve.
 type ServeCmd struct {
 	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of these settings but this one."`
 
@@ -67,7 +68,7 @@ type ServeCmd struct {
 	Durability string        `enum:"sync,async" default:"sync" help:"Acknowledge a write when it is synced to disk, or async."`
 
 	Redis            string   `placeholder:"HOST:PORT" help:"Address for clients of Redis, such as 127.0.0.1:6379. Default: none."`
-	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~slot to redis-7~slot, then redis-8~one to redis-15~one."` //nolint:lll // one tag
+	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~slot to redis-7~slot, then redis-8~one to redis-15~one."` //nolint:lll // a struct tag cannot be split
 	RedisN           int      `placeholder:"NODES" help:"For clients of Redis: replicas."`
 	RedisR           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that answer a read."`
 	RedisW           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that must acknowledge a write."`
@@ -97,18 +98,18 @@ type ServeCmd struct {
 
 	DevSocket string `hidden:"" help:"Let operators end and start nodes here: for starling dev."`
 
-	hasIdentity      bool // it was told a name, a directory, seeds or a secret
+	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
 }
 
-// The other values of --durability, --join and --access than their defaults.
+// The non-default values of --durability, --join and --access.
 const (
 	durabilityAsync = "async"
 	joinManual      = "manual"
 	accessClosed    = "closed"
 )
 
-// Help is the detail below the flags.
+// Help returns the long description that --help prints for the command.
 func (*ServeCmd) Help() string {
 	return `Without a name, a directory, seeds and a secret the node is a cluster of its
 own, with its data in ./starling-data. A node that has run before finds its name,
@@ -124,7 +125,7 @@ Examples:
   starling serve --config /etc/starling/node.toml`
 }
 
-// BeforeResolve makes the file, if one is named, a source of flags.
+// BeforeResolve is a kong hook that adds the configuration file, if there is one, as a source of flag values.
 func (*ServeCmd) BeforeResolve(k *kong.Context) error {
 	for _, f := range k.Flags() {
 		if f.Name != configFlag {
@@ -141,7 +142,7 @@ func (*ServeCmd) BeforeResolve(k *kong.Context) error {
 	return nil
 }
 
-// Run runs the node until ctx ends or it fails.
+// Run runs the node until ctx is done or the node fails.
 func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	log, err := newLogger(env.Stderr, c.LogLevel, c.LogFormat)
 	if err != nil {
@@ -185,7 +186,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		if errors.Is(err, node.ErrHolderAlive) {
 			log.Info("waiting until the name of this node is free", zap.Error(err))
 			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
-				return nil // ended before it had anything to end
+				return nil // stopped while no node was running
 			}
 		}
 		if err != nil {
@@ -194,15 +195,15 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 }
 
-// rejoinPause is how long to wait for the others to notice that the node whose
-// name this one has is down.
+// rejoinPause is how long a node on an empty disk waits before it tries again to replace the member with its
+// name. The other nodes must first notice that this member is down.
 const rejoinPause = 2 * time.Second
 
 // startupPoll is how often a starting node is asked what it is still waiting for.
 const startupPoll = 100 * time.Millisecond
 
-// serveUntil waits until ctx ends or the node fails, and closes the node. It sends READY=1 only once
-// the node has its own data, because scripts go on to the next machine when systemctl returns.
+// serveUntil waits until ctx is done or the node fails, and closes the node. It sends READY=1 to systemd only
+// once the node has its own data, because scripts move to the next machine when systemctl returns.
 func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error {
 	ended := make(chan error, 1)
 	go func() { ended <- n.Wait() }()
@@ -232,15 +233,15 @@ func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error 
 	return errors.Join(err, <-ended)
 }
 
-// notifyServiceManager tells systemd, or another manager of services that has set NOTIFY_SOCKET, how
-// far the node is.
+// notifyServiceManager sends the node's state to systemd, or to any other service manager that has set
+// NOTIFY_SOCKET.
 func notifyServiceManager(log *zap.Logger, state string) {
 	if _, err := daemon.SdNotify(false, state); err != nil {
 		log.Warn("the manager of services cannot be told: see NOTIFY_SOCKET", zap.String("state", state), zap.Error(err))
 	}
 }
 
-// nodeConfig translates the flags.
+// nodeConfig validates the flags and converts them to a node's configuration.
 func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node.Config, error) {
 	if err := c.checkRanges(); err != nil {
 		return node.Config{}, err
@@ -322,7 +323,7 @@ func (c *ServeCmd) checkRanges() error {
 	return nil
 }
 
-// redisSettings translates the flags of the port for clients of Redis.
+// redisSettings converts the --redis flags to the settings of the Redis port.
 func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 	s := resp.Settings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
