@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
@@ -98,8 +99,8 @@ func (b *bare) RaiseHome(context.Context, uint16, uint64) error { return nil }
 
 func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 	b.Helper()
-	members := []ring.Member{member(0), member(1), member(2), member(3), member(4)}
-	world := &bare{view: viewOf(b, layoutOf(b, 1, nil, members...))}
+	members := []ring.Member{coordtest.Member(0), coordtest.Member(1), coordtest.Member(2), coordtest.Member(3), coordtest.Member(4)}
+	world := &bare{view: coordtest.View(b, coordtest.Layout(b, 1, nil, members...))}
 	l := world.view.Active()[0]
 	random := uint64(0)
 	c := New(Config{

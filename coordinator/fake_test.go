@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/bucket"
@@ -120,9 +121,9 @@ func newWorld(t *testing.T, size int, seed uint64) *world {
 	w := &world{t: t, random: rand.New(rand.NewPCG(seed, seed)), witness: newWitness()}
 	members := make([]ring.Member, size)
 	for i := range members {
-		members[i] = member(i)
+		members[i] = coordtest.Member(i)
 	}
-	view := viewOf(t, layoutOf(t, 1, nil, members...))
+	view := coordtest.View(t, coordtest.Layout(t, 1, nil, members...))
 	for i := range members {
 		w.add(members[i].ID, view)
 	}
@@ -179,33 +180,6 @@ func (w *world) close() {
 	}
 	w.flight.Wait()
 	synctest.Wait()
-}
-
-func member(i int) ring.Member {
-	return ring.Member{
-		ID: kv.NodeID(i + 1), Name: fmt.Sprintf("n%d", i+1), Address: fmt.Sprintf("n%d:7000", i+1), Weight: 100,
-	}
-}
-
-func layoutOf(tb testing.TB, version uint64, prev *ring.Layout, members ...ring.Member) *ring.Layout {
-	tb.Helper()
-	l, err := ring.Compute(ring.ClusterID{7}, version, members, 16, prev)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return l
-}
-
-func viewOf(tb testing.TB, layouts ...*ring.Layout) ring.View {
-	tb.Helper()
-	var v ring.View
-	for _, l := range layouts {
-		var err error
-		if v, err = v.With(l); err != nil {
-			tb.Fatal(err)
-		}
-	}
-	return v
 }
 
 // sleep lets virtual time pass.

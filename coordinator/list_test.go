@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -180,7 +181,7 @@ func TestListUnderAnotherView(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.fill("b", "a", "b", "c")
 		view := w.nodes[0].View()
-		l := layoutOf(t, 2, view.Newest(), member(0), member(1), member(2), member(3))
+		l := coordtest.Layout(t, 2, view.Newest(), coordtest.Members(4)...)
 		next, err := view.With(l)
 		if err != nil {
 			t.Fatal(err)

@@ -4,16 +4,17 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
 // What a request chooses wins over the defaults of the node, and what it leaves
 // open is taken from them, once.
 func TestResolve(t *testing.T) {
-	self := member(0)
+	self := coordtest.Member(0)
 	self.Zone = "a"
 	c := New(Config{
-		Self: self.ID, Cluster: &bare{view: viewOf(t, layoutOf(t, 1, nil, self))},
+		Self: self.ID, Cluster: &bare{view: coordtest.View(t, coordtest.Layout(t, 1, nil, self))},
 		Defaults: Defaults{N: 5, R: One, W: All, Timeout: time.Second}, Random: func() uint64 { return 1 },
 	}, nil)
 	defer c.Close()

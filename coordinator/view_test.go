@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -20,10 +21,10 @@ func (w *world) grown(size int) ring.View {
 	v := w.nodes[0].View()
 	members := make([]ring.Member, size)
 	for i := range members {
-		members[i] = member(i)
+		members[i] = coordtest.Member(i)
 	}
 	prev := v.Active()[0]
-	v, err := v.With(layoutOf(w.t, prev.Version()+1, prev, members...))
+	v, err := v.With(coordtest.Layout(w.t, prev.Version()+1, prev, members...))
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -96,7 +97,7 @@ func TestConcurrentLayouts(t *testing.T) {
 		for i, n := range w.owners(key)[:3] {
 			m := slices.Clone(prev.Members())
 			m[i].Weight = 50
-			n.learns(viewOf(t, prev, layoutOf(t, 2, prev, m...)))
+			n.learns(coordtest.View(t, prev, coordtest.Layout(t, 2, prev, m...)))
 		}
 		w.nodes[4].put(text("v"))
 		w.nodes[3].reads("v")
@@ -272,7 +273,7 @@ func (w *world) takeDown(nodes ...*node) {
 			members[i].State = ring.StateDown
 		}
 	}
-	v := viewOf(w.t, layoutOf(w.t, 2, prev, members...))
+	v := coordtest.View(w.t, coordtest.Layout(w.t, 2, prev, members...))
 	for _, n := range w.nodes {
 		n.view = v
 	}

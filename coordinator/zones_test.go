@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
@@ -22,7 +23,7 @@ func (w *world) zoned(letters string) {
 			members[i].Zone = ""
 		}
 	}
-	v := viewOf(w.t, layoutOf(w.t, 2, prev, members...))
+	v := coordtest.View(w.t, coordtest.Layout(w.t, 2, prev, members...))
 	for _, n := range w.nodes {
 		n.view = v
 	}
@@ -185,10 +186,10 @@ func TestMonotonicInZones(t *testing.T) {
 func TestNewMembersAreAskedLast(t *testing.T) {
 	lives(t, 4, func(w *world) {
 		all := w.nodes[0].View().Newest().Members()
-		before := layoutOf(t, 1, nil, all[:3]...)
-		now := layoutOf(t, 2, before, all...)
+		before := coordtest.Layout(t, 1, nil, all[:3]...)
+		now := coordtest.Layout(t, 2, before, all...)
 		for _, n := range w.nodes {
-			n.view = viewOf(t, before, now)
+			n.view = coordtest.View(t, before, now)
 			n.set(trouble{slow: time.Millisecond})
 		}
 		newcomer := w.nodes[slices.IndexFunc(w.nodes, func(n *node) bool { return n.id == all[3].ID })]

@@ -15,6 +15,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -319,7 +320,7 @@ func TestMessagesRefused(t *testing.T) {
 }
 
 func TestErrorsTravel(t *testing.T) {
-	view := viewOf(t, layoutOf(t, 1, nil, member(0)))
+	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Member(0)))
 	told := &kv.Error{
 		Code: kv.CodeTimeout, Message: "m", Outcome: kv.Unknown, N: 3, W: 2, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"},
 		Failed: []kv.Failure{{Node: "n3", Reason: "r"}}, WriteID: "id", RetryAfter: 1500 * time.Millisecond,
@@ -397,7 +398,7 @@ func FuzzForwardRequest(f *testing.F) { fuzz(f, "forward-request") }
 func FuzzPutDone(f *testing.F) { fuzz(f, "put-done") }
 
 func FuzzError(f *testing.F) {
-	f.Add(AppendError(nil, &StaleViewError{View: viewOf(f, layoutOf(f, 1, nil, member(0)))}))
+	f.Add(AppendError(nil, &StaleViewError{View: coordtest.View(f, coordtest.Layout(f, 1, nil, coordtest.Member(0)))}))
 	f.Add(AppendError(nil, &MissingBlobsError{Dots: []vclock.Dot{dot(1, 2)}}))
 	f.Add(AppendError(nil, &StaleReapError{Number: 300}))
 	f.Add(AppendError(nil, &kv.Error{Code: kv.CodeTimeout, RetryAfter: time.Second}))

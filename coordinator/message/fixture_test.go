@@ -2,47 +2,17 @@ package message
 
 import (
 	"flag"
-	"fmt"
 	"math"
-	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
 
 var cart = kv.Key{Bucket: "cart", Name: "ann"}
-
-func member(i int) ring.Member {
-	return ring.Member{
-		ID: kv.NodeID(i + 1), Name: fmt.Sprintf("n%d", i+1), Address: fmt.Sprintf("n%d:7000", i+1), Weight: 100,
-	}
-}
-
-func layoutOf(tb testing.TB, version uint64, prev *ring.Layout, members ...ring.Member) *ring.Layout {
-	tb.Helper()
-	l, err := ring.Compute(ring.ClusterID{7}, version, members, 16, prev)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return l
-}
-
-func viewOf(tb testing.TB, layouts ...*ring.Layout) ring.View {
-	tb.Helper()
-	var v ring.View
-	for _, l := range layouts {
-		var err error
-		if v, err = v.With(l); err != nil {
-			tb.Fatal(err)
-		}
-	}
-	return v
-}
 
 // goldenCase is a message whose encoding is pinned, with its decoder.
 type goldenCase struct {

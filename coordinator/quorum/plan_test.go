@@ -7,43 +7,13 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/ring"
 )
-
-// anyView is a view of one to three layouts, each after the one before, some of
-// whose members are down.
-func anyView(t *rapid.T) ring.View {
-	var v ring.View
-	var prev *ring.Layout
-	for version := range rapid.Uint64Range(1, 3).Draw(t, "layouts") {
-		members := make([]ring.Member, rapid.IntRange(1, 20).Draw(t, "members"))
-		for i := range members {
-			members[i] = member(i)
-			if rapid.IntRange(0, 5).Draw(t, "down") == 0 {
-				members[i].State = ring.StateDown
-			}
-		}
-		l, err := ring.Compute(ring.ClusterID{7}, version+1, members, 16, prev)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if v, err = v.With(l); err != nil {
-			t.Fatal(err)
-		}
-		prev = l
-	}
-	return v
-}
-
-func distinct(ids []kv.NodeID) bool {
-	sorted := slices.Sorted(slices.Values(ids))
-	return len(slices.Compact(sorted)) == len(ids)
-}
 
 func TestPlan(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		v := anyView(t)
+		v := coordtest.DrawView(t)
 		n := rapid.IntRange(1, kv.MaxN).Draw(t, "n")
 		k := kv.Key{Bucket: "b", Name: strconv.Itoa(rapid.Int().Draw(t, "key"))}
 		p, err := NewPlan(v, k, n)
@@ -62,7 +32,7 @@ func TestPlan(t *testing.T) {
 			}
 		}
 		owners, standIns := p.Owners(n), p.Fallbacks()
-		if !distinct(owners) || !distinct(standIns) {
+		if !coordtest.Distinct(owners) || !coordtest.Distinct(standIns) {
 			t.Fatalf("owners %v and fallback nodes %v are not distinct", owners, standIns)
 		}
 		for _, id := range all {
@@ -100,7 +70,7 @@ func TestPlan(t *testing.T) {
 }
 
 func TestPlanNames(t *testing.T) {
-	p, err := NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), key, 2)
+	p, err := NewPlan(coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(3)...)), key, 2)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -3,8 +3,6 @@ package quorum
 import (
 	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -193,39 +192,8 @@ func TestTalliesMeet(t *testing.T) {
 //
 // x is an answer that counts, - one that does not, and a name is that of the
 // stand-in which answered.
-func TestTallyScripts(t *testing.T) { runScripts(t, "testdata/tally*.txt", tallyScript) }
-
-// runScripts runs the scripts of some files, which empty lines part: run returns
-// what stands below the line of dashes.
-func runScripts(t *testing.T, pattern string, run func(t *testing.T, script string) string) {
-	t.Helper()
-	files, err := filepath.Glob(pattern)
-	if err != nil || len(files) == 0 {
-		t.Fatal("no scripts", err)
-	}
-	for _, file := range files {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		var got strings.Builder
-		for script := range strings.SplitSeq(strings.TrimSpace(string(text)), "\n\n") {
-			head, _, _ := strings.Cut(script, "\n----")
-			if got.Len() > 0 {
-				got.WriteString("\n")
-			}
-			got.WriteString(head + "\n----\n" + run(t, head))
-		}
-		if *update {
-			if err := os.WriteFile(file, []byte(got.String()), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			continue
-		}
-		if got.String() != string(text) {
-			t.Errorf("%s: run with -update to see:\n%s", file, got.String())
-		}
-	}
+func TestTallyScripts(t *testing.T) {
+	coordtest.RunScripts(t, "testdata/tally*.txt", *update, tallyScript)
 }
 
 func tallyScript(t *testing.T, script string) string {

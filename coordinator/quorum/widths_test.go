@@ -5,6 +5,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -12,7 +13,7 @@ import (
 // A read has an answer of one that took a write, if both go by quorums, and their nodes
 // know of one n in common: whatever else was heard of by one of them alone.
 func TestReadsMeetWritesOfAnyN(t *testing.T) {
-	view := viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4), member(5), member(6)))
+	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(7)...))
 	rapid.Check(t, func(t *rapid.T) {
 		anyWidth := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
 		common := anyWidth()

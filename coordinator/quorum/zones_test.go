@@ -7,6 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -24,17 +25,17 @@ func zonedPlan(tb testing.TB, layouts ...string) Plan {
 		var members []ring.Member
 		for i, letter := range letters {
 			id := kv.NodeID(strings.Count(letters[:i], string(letter))+1) + kv.NodeID(letter)*100
-			m := member(i)
+			m := coordtest.Member(i)
 			m.ID, m.Name, m.Zone = id, string(letter)+string(rune('0'+id%100)), strings.Trim(string(letter), ".")
 			if m.Zone == "" {
 				m.Name = "x" + m.Name[1:]
 			}
 			members, group = append(members, m), append(group, id)
 		}
-		prev = layoutOf(tb, uint64(version)+1, prev, members...)
+		prev = coordtest.Layout(tb, uint64(version)+1, prev, members...)
 		list, p.Groups = append(list, prev), append([][]kv.NodeID{group}, p.Groups...)
 	}
-	p.View = viewOf(tb, list...)
+	p.View = coordtest.View(tb, list...)
 	return p
 }
 

@@ -57,6 +57,7 @@ var rooms = []room{
 	{path: "internal/backup", rank: 40, pure: true},
 	{path: "internal/backup/repository", rank: 50},
 
+	{path: "coordinator/internal/coordtest", rank: 40},
 	{path: "coordinator/quorum", rank: 50, pure: true},
 	{path: "coordinator/message", rank: 60, pure: true},
 	{path: "coordinator/internal/fanout", rank: 70},

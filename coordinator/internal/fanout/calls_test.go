@@ -4,15 +4,21 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
 )
+
+var errConnLost = errors.New("connection lost")
+
+var key = kv.Key{Bucket: "b", Name: "k"}
 
 // send tells a node that is behind what it lacks, once; one that knows more is
 // for the request to learn from.
 func TestSend(t *testing.T) {
-	old := layoutOf(t, 1, nil, member(0))
-	behind, mine := viewOf(t, old), viewOf(t, old, layoutOf(t, 2, old, member(0), member(1)))
+	old := coordtest.Layout(t, 1, nil, coordtest.Member(0))
+	behind, mine := coordtest.View(t, old), coordtest.View(t, old, coordtest.Layout(t, 2, old, coordtest.Member(0), coordtest.Member(1)))
 	p, err := quorum.NewPlan(mine, key, 1)
 	if err != nil {
 		t.Fatal(err)

@@ -1,23 +1,30 @@
 package home
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/internal/write"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
 )
 
+var cart = kv.Key{Bucket: "cart", Name: "ann"}
+
+var errConnRefused = errors.New("connection refused")
+
 func TestFailuresNameNodes(t *testing.T) {
-	pl, err := quorum.NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), cart, 3)
+	pl, err := quorum.NewPlan(coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(3)...)), cart, 3)
 	if err != nil {
 		t.Fatal(err)
 	}
-	id := member(1).ID
+	id := coordtest.Member(1).ID
 	refused := message.MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
 	e := &homeCall[int]{
 		Sequencer: &Sequencer{Writer: &write.Writer{Reader: new(read.Reader)}}, home: true, attempts: []attemptState[int]{{owner: id}},

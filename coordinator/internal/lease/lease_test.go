@@ -3,7 +3,11 @@ package lease
 import (
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/kv"
 )
+
+var cart = kv.Key{Bucket: "cart", Name: "ann"}
 
 // Who gives up waiting must not keep the lease that the one before has left for him: others
 // would wait until it ends.

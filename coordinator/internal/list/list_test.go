@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/trials"
@@ -90,12 +91,9 @@ func TestMergeLists(t *testing.T) {
 // Whoever fails, the coverage asks others until enough owners of every partition have
 // answered in every layout, or cannot.
 func TestCoverage(t *testing.T) {
-	members := make([]ring.Member, 0, 7)
-	for i := range 7 {
-		members = append(members, member(i))
-	}
-	old := layoutOf(t, 1, nil, members[:5]...)
-	view := viewOf(t, old, layoutOf(t, 2, old, members...))
+	members := coordtest.Members(7)
+	old := coordtest.Layout(t, 1, nil, members[:5]...)
+	view := coordtest.View(t, old, coordtest.Layout(t, 2, old, members...))
 	for seed := range trials.Of(200) {
 		random := rand.New(rand.NewPCG(seed, 2))
 		need := []quorum.Count{quorum.One, quorum.Quorum, quorum.All}[random.IntN(3)]

@@ -1,6 +1,8 @@
 package read
 
 import (
+	"errors"
+	"flag"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,11 +11,23 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/coordtest"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
+
+var errConnRefused = errors.New("connection refused")
+
+var key = kv.Key{Bucket: "b", Name: "k"}
+
+var update = flag.Bool("update", false, "write what the scripts in testdata print now")
+
+// anyCount draws a number up to n, or a word.
+func anyCount(n int) *rapid.Generator[quorum.Count] {
+	return rapid.OneOf(rapid.Map(rapid.IntRange(1, n), quorum.Exactly), rapid.SampledFrom([]quorum.Count{quorum.Quorum, quorum.All}))
+}
 
 // TestReadScripts runs the scripts in testdata/read*.txt: what a read of one key
 // does when answers come in this order. The first line says what is asked of five
@@ -29,7 +43,9 @@ import (
 //	b fails  asks c
 //	a new
 //	c old    reached: new behind c
-func TestReadScripts(t *testing.T) { runScripts(t, "testdata/read*.txt", readScript) }
+func TestReadScripts(t *testing.T) {
+	coordtest.RunScripts(t, "testdata/read*.txt", *update, readScript)
+}
 
 // records are what a node of a script may hold: new has replaced old.
 func records() map[string]kv.Record {
@@ -111,7 +127,7 @@ func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 			t.Fatal(err)
 		}
 	}
-	p, err := quorum.NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4))), key, n)
+	p, err := quorum.NewPlan(coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(5)...)), key, n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +202,7 @@ func rank(list []kv.NodeID, id kv.NodeID) string { return string(rune('a' + slic
 func TestReadEnds(t *testing.T) {
 	held := records()
 	rapid.Check(t, func(t *rapid.T) {
-		v := anyView(t)
+		v := coordtest.DrawView(t)
 		n := rapid.IntRange(1, 5).Draw(t, "n")
 		p, err := quorum.NewPlan(v, key, n)
 		if err != nil {
@@ -228,7 +244,7 @@ func TestReadEnds(t *testing.T) {
 		for i, a := range r.calls {
 			asked[i] = a.node
 		}
-		if !distinct(asked) {
+		if !coordtest.Distinct(asked) {
 			t.Fatalf("%v: a node was asked twice", asked)
 		}
 		if (state == quorum.Reached) != (r.Tally.Progress() == quorum.Reached) {

@@ -18,6 +18,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+var key = kv.Key{Bucket: "b", Name: "k"}
+
 var epoch = time.UnixMilli(1_700_000_000_000)
 
 // desk assigns writes to one record, as a replica does.

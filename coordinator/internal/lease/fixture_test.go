@@ -1,7 +1,0 @@
-package lease
-
-import (
-	"github.com/starling-kv/starling/kv"
-)
-
-var cart = kv.Key{Bucket: "cart", Name: "ann"}
