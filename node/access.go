@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// initAccessGate makes the gate at which the ports of this node ask who comes.
+// initAccessGate creates the gate that authenticates and authorizes requests on all ports of the node, and
+// the audit log.
 func (n *Node) initAccessGate() {
 	n.gate = access.NewGate(access.Config{
 		Table: n.currentAccess,
@@ -24,14 +25,14 @@ func (n *Node) initAccessGate() {
 	n.serving.Go(n.awaitAccessSync)
 }
 
-// adminTokens are those of the secrets that the node knows.
+// adminTokens caches the admin tokens that derive from one set of cluster secrets.
 type adminTokens struct {
 	secret.Admins
 
 	secrets *secret.Set
 }
 
-// isAdmin reports whether a token derives from a secret of the cluster.
+// isAdmin reports whether a token is an admin token, that is, derives from one of the cluster's secrets.
 func (n *Node) isAdmin(token string) bool {
 	known, admins := n.secrets.ordered.Load(), n.admins.Load()
 	if admins == nil || admins.secrets != known {
@@ -41,7 +42,8 @@ func (n *Node) isAdmin(token string) bool {
 	return admins.Has(token)
 }
 
-// warnIfUnauthenticated names the addresses at which an open cluster lets other machines do everything.
+// warnIfUnauthenticated logs a warning for each HTTP port that other machines can reach while authentication
+// is off.
 func (n *Node) warnIfUnauthenticated() {
 	if n.gate.Closed() {
 		return
@@ -61,26 +63,26 @@ func accessMode(g *access.Gate) string {
 	return "open"
 }
 
-// The table of access tokens that a node has stored may be old: it may have a token that was
-// revoked while the node was away, or say that a closed cluster is open. So the node goes by
-// its table only once members have told what they know, or if there is no member to tell.
+// The access table on a node's disk may be out of date. It may contain a token that was revoked while the
+// node was down, or say that authentication is off when it is now on. So a starting node uses its table only
+// after it has synced with the members, or when no member is available.
 
-// accessWait is what a node that has started knows of the others, and for how long it has waited.
+// accessWait describes a starting node that is waiting to sync its access table.
 type accessWait struct {
 	core.TableStatus
 
 	waited time.Duration
 }
 
-// mayUseStoredTable reports whether a node for whose start too few members vouch may go by what it
-// knows. Who seems to be alive, and does not tell, may be out of reach: it is waited for, but
-// not for ever.
+// mayUseStoredTable reports whether a node may use its stored access table although too few members have
+// confirmed its start. If other nodes appear to be alive but none has responded, the node waits three times
+// as long, since they may only be unreachable.
 func (w accessWait) mayUseStoredTable(timeout time.Duration) bool {
 	const longest = 3
 	return w.Known && w.waited >= timeout && (w.Synced || !w.OthersAlive || w.waited >= longest*timeout)
 }
 
-// currentAccess returns who has access, as far as this node has heard.
+// currentAccess returns the access table, and whether the table is recent enough to be used.
 func (n *Node) currentAccess() (access.Table, access.Hearing) {
 	state := access.Unheard
 	switch {
@@ -91,18 +93,19 @@ func (n *Node) currentAccess() (access.Table, access.Hearing) {
 	case n.usesStoredAccess.Load():
 		state = access.Heard
 	}
-	return n.AccessTable(), state // in this order: what was told is in the table
+	// The table must be read after the state, so that it includes the updates that the state promises.
+	return n.AccessTable(), state
 }
 
-// accessPollInterval is how often a node that starts looks whether it has heard.
+// accessPollInterval is how often a starting node checks whether it has synced its access table.
 const accessPollInterval = 50 * time.Millisecond
 
-// awaitAccessSync has the node go by what it knows if nobody tells more, until members have told
-// what they know.
+// awaitAccessSync runs until the node is admitted and so has a current access table. If that takes too long,
+// it lets the node use its stored table in the meantime.
 func (n *Node) awaitAccessSync() {
 	began := time.Now()
 	for !n.TakesPart() {
-		if n.Views().Current().Newest() == nil { // there is nobody yet who would know
+		if n.Views().Current().Newest() == nil { // the timeout starts only when the node knows a cluster
 			began = time.Now()
 		}
 		w := accessWait{waited: time.Since(began), TableStatus: n.TableStatus()}
@@ -121,7 +124,8 @@ func (n *Node) awaitAccessSync() {
 	n.usesStoredAccess.Store(false)
 }
 
-// describeAccess says whether this node knows who has access, and whether that is old.
+// describeAccess returns the text of the health check "access", and whether the node is using a table that
+// may be stale.
 func (i inspector) describeAccess() (detail string, stale bool) {
 	switch {
 	case i.accessSynced.Load():

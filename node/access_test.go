@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// A token is known to all nodes once it is made, and one that is revoked while a node is
-// away is unknown to that one before it takes a request.
+// A new access token reaches all nodes. A node that was down when the token was revoked learns of that before
+// it serves a request.
 func TestTokensReachAllNodes(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
@@ -79,8 +79,8 @@ func TestMayUseStoredTable(t *testing.T) {
 	}
 }
 
-// getWithToken sends a request to the port for clients, with a token or without, and returns the
-// status and the body.
+// getWithToken sends a GET request to the client port, with the access token unless it is empty. It returns
+// the status and the body.
 func getWithToken(t *testing.T, n *Node, path, token string) (status int, body string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, n.ClientURL()+path, http.NoBody)
@@ -103,8 +103,8 @@ func getWithToken(t *testing.T, n *Node, path, token string) (status int, body s
 	return reply.StatusCode, string(text)
 }
 
-// A node that was away while its cluster was closed lets nobody in on its return, from its
-// first answer on, and takes no token that was revoked meanwhile.
+// A node that was down when authentication was turned on never serves an unauthenticated request after its
+// restart. It also rejects a token that was revoked in the meantime.
 func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
@@ -125,7 +125,8 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
 	for last := false; !last; {
-		last = back.TakesPart() // before the requests, so that some come behind that
+		// Read this before the requests, so that the last round of requests follows the node's admission.
+		last = back.TakesPart()
 		for _, token := range []string{"", text} {
 			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {
 				if status, body := getWithToken(t, back, path, token); status != http.StatusUnauthorized && status != http.StatusServiceUnavailable {
@@ -136,7 +137,8 @@ func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	}
 }
 
-// A node whose cluster is away serves by what it knew, and says so.
+// A node that restarts while all other members are down eventually uses its stored access table, and warns
+// about that in /readyz.
 func TestLoneNodeUsesStoredAccessTable(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)

@@ -14,12 +14,11 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 )
 
-// adminBacklog bounds the connections for operators that have come in from
-// other nodes and are not served yet.
+// adminBacklog limits the admin connections from other nodes that wait to be accepted.
 const adminBacklog = 16
 
-// streamListener is the listener for operators who ask another node about this
-// one: their connections come in over the peer port.
+// streamListener is a [net.Listener] for admin API connections that other nodes tunnel through the peer port.
+// They let an operator query any node through any other.
 type streamListener struct {
 	backlog chan net.Conn
 	closed  chan struct{}
@@ -31,7 +30,7 @@ func newStreamListener(addr net.Addr) *streamListener {
 	return &streamListener{backlog: make(chan net.Conn, adminBacklog), closed: make(chan struct{}), addr: addr}
 }
 
-// enqueue hands a connection to whoever accepts, if there is room.
+// enqueue queues a connection for Accept. It returns false if the backlog is full or the listener is closed.
 func (s *streamListener) enqueue(c net.Conn) bool {
 	select {
 	case <-s.closed:
@@ -62,7 +61,7 @@ func (s *streamListener) Close() error {
 	for {
 		select {
 		case c := <-s.backlog:
-			_ = c.Close() // nobody has asked anything on it
+			_ = c.Close() // no request has been read from it yet
 		default:
 			return nil
 		}
@@ -72,8 +71,7 @@ func (s *streamListener) Close() error {
 // Addr implements [net.Listener].
 func (s *streamListener) Addr() net.Addr { return s.addr }
 
-// dialAdminByName opens a connection on which a node, given by its name or its id, answers
-// operators.
+// dialAdminByName opens a connection to the admin API of a node, given the node's name or id.
 func (n *Node) dialAdminByName(ctx context.Context, name string) (net.Conn, error) {
 	id, known := n.findNode(name)
 	if !known {
@@ -82,7 +80,8 @@ func (n *Node) dialAdminByName(ctx context.Context, name string) (net.Conn, erro
 	return n.dialAdmin(ctx, id)
 }
 
-// dialAdmin is dialAdminByName by the id; this node answers at its own port.
+// dialAdmin opens a connection to the admin API of a node. It uses the peer port for other nodes, and the
+// admin port for this node.
 func (n *Node) dialAdmin(ctx context.Context, id kv.NodeID) (net.Conn, error) {
 	if id == n.ID() {
 		return new(net.Dialer).DialContext(ctx, "tcp", n.listeners.admin.Addr().String())
@@ -90,8 +89,8 @@ func (n *Node) dialAdmin(ctx context.Context, id kv.NodeID) (net.Conn, error) {
 	return n.tcp.DialStream(ctx, id)
 }
 
-// findNode returns the node of a name, or of an id. Of two nodes of one name, a member and
-// the one that is to take its place, it is one that is alive.
+// findNode returns the id of the node with the given name or id. If a member and its replacement share the
+// name, it prefers one that is alive.
 func (n *Node) findNode(name string) (id kv.NodeID, known bool) {
 	if name == n.cfg.Name || name == n.ID().String() {
 		return n.ID(), true
@@ -111,8 +110,8 @@ func (n *Node) findNode(name string) (id kv.NodeID, known bool) {
 	return id, known
 }
 
-// callAdminAPI asks a node what an operator would. The answer is decoded into answer,
-// unless that is nil.
+// callAdminAPI sends a request to the admin API of a node, with an admin token. It decodes the JSON response
+// into result, unless result is nil.
 func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target string, result any) error {
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+id.String()+target, http.NoBody)
 	if err != nil {
@@ -121,7 +120,9 @@ func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target st
 	req.Host = "localhost"
 	req.Header.Set("Authorization", "Bearer "+secret.AdminToken(n.currentSecrets()[0]))
 	transport := n.adminTransport
-	if method != http.MethodGet { // on a connection that was just closed there it would not be tried again
+	// Use a new connection. If the other node has just closed an idle one, net/http retries only GET
+	// requests.
+	if method != http.MethodGet {
 		transport = n.newAdminTransport()
 		transport.DisableKeepAlives = true
 	}
@@ -130,7 +131,7 @@ func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target st
 		return err
 	}
 	defer func() {
-		_, _ = io.Copy(io.Discard, io.LimitReader(response.Body, 4<<10)) // else the connection does not serve again
+		_, _ = io.Copy(io.Discard, io.LimitReader(response.Body, 4<<10)) // drain the body so that the connection can be reused
 		_ = response.Body.Close()
 	}()
 	if response.StatusCode == http.StatusOK {
@@ -149,8 +150,9 @@ func (n *Node) callAdminAPI(ctx context.Context, id kv.NodeID, method, target st
 
 var _ net.Listener = (*streamListener)(nil)
 
-// newAdminTransport returns what keeps the connections to other nodes' operators open: the page asks every few
-// seconds, and a new connection costs more than the question. Hosts are ids of nodes.
+// newAdminTransport returns an HTTP transport for the admin APIs of other nodes. The host in a URL must be a
+// node id. It keeps connections open, because the console polls every few seconds and a new connection costs
+// more than the request.
 func (n *Node) newAdminTransport() *http.Transport {
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {

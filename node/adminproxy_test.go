@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// Any node answers operators for all others, whose admin ports it cannot reach.
+// An operator can query the admin API of any node through any other node, which forwards the request over the
+// peer port.
 func TestAdminRequestsAreProxied(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
@@ -41,7 +42,7 @@ func TestAdminRequestsAreProxied(t *testing.T) {
 	}
 }
 
-// What was tried once and never became a member is no part of the picture.
+// A node that stops before it has become a member disappears from /cluster.
 func TestStoppedNonMemberIsForgotten(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, testConfig(t, 0, 1, nil))

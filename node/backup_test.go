@@ -24,12 +24,12 @@ func putValue(t *testing.T, n *Node, path, value string) {
 	}
 }
 
-// TestBackupWhileValuesAreReplaced: large values are stored apart from their records, and
-// may be gone when a backup comes to them. It takes what has replaced them.
+// A large value is stored outside its record, and may be overwritten after a backup has read the record. The
+// backup then contains the new value.
 func TestBackupWhileValuesAreReplaced(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
-	keys := make(map[int][]string) // by partition
+	keys := make(map[int][]string) // key names by partition
 	for i := range 200 {
 		name := fmt.Sprint("k", i)
 		p := n.PartitionOf(kv.Key{Bucket: "b", Name: name})
@@ -74,8 +74,8 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 	}
 }
 
-// TestUndeleteKeepsNewerValues: what may have been deleted comes back beside what was written
-// since; where one value alone is shown, that one stays.
+// In a last-write-wins bucket, restoring deleted keys brings back a missing key, but keeps a value that was
+// written after the backup.
 func TestUndeleteKeepsNewerValues(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
@@ -87,7 +87,8 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		return admin.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99} // deletes were removed for good since
+		// The different reap number means that tombstones were garbage-collected after the backup.
+		return admin.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99}
 	}
 	putValue(t, n, "latest/there?n=1", "new")
 	fates := n.Backups().Restore(t.Context(), []admin.Late{old("there"), old("gone")}, true)
@@ -101,7 +102,7 @@ func TestUndeleteKeepsNewerValues(t *testing.T) {
 	}
 }
 
-// TestUndeleteSkipsExpiredValues: a value whose key had ended does not come back for ever.
+// Restoring deleted keys does not bring back a value that has expired.
 func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
@@ -120,8 +121,8 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	}
 }
 
-// TestLastBackupIsKept: a node knows the last backup after a start, too, and when the one before it
-// was made. One whose clock was ahead does not hide the later ones.
+// A node remembers the times of the last two backups across a restart. A backup with a time in the future is
+// recorded with the current time, so that it does not hide later ones.
 func TestLastBackupIsKept(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)

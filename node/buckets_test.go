@@ -15,13 +15,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// bucketAt returns what a node knows of a bucket.
+// bucketAt returns a node's table entry for a bucket.
 func bucketAt(n *Node, name string) bucket.Entry {
 	e, _ := n.Buckets().Get(name)
 	return e
 }
 
-// Two changes at once end alike on all nodes, and who was away learns them at its start.
+// Concurrent changes of a bucket converge on all nodes, and a node that was down receives them when it
+// starts.
 func TestBucketChangesConverge(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -79,8 +80,8 @@ func loadBuckets(t *testing.T, n *Node) bucket.Table {
 	return loadTable(t, n, "buckets", bucket.Decode)
 }
 
-// After n of a bucket was raised, all values come to as many owners, items too, and then
-// reads go by the new n alone.
+// After a bucket's n is raised, all its values and collection items are copied to that many replicas. Reads
+// then use only the new n.
 func TestMigration(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

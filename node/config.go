@@ -22,123 +22,120 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
-// Config is what one node is told at its start. Fields without a stated
-// default must be set.
+// Config is the configuration of one node. Fields without a stated default are required.
 type Config struct {
-	// Name is the operator's name for the node, unique in its cluster and bound
-	// to its data directory: [A-Za-z0-9._-]{1,64}.
+	// Name is the node's name for operators. It must be unique in the cluster and match [A-Za-z0-9._-]{1,64}.
+	// It is bound to the data directory.
 	Name string
-	// Dir holds the node's data. It is created if it does not exist.
+	// Dir is the data directory. It is created if it does not exist.
 	Dir string
 
-	// Listen serves clients, Admin operators, Peer the other nodes, and Gossip
-	// (packets and streams) their membership: a host and a port each.
+	// Listen, Admin, Peer and Gossip are the listen addresses, as host:port. Listen serves clients, Admin
+	// serves operators, Peer serves the other nodes, and Gossip serves the membership protocol over UDP and
+	// TCP.
 	Listen, Admin, Peer, Gossip string
-	// AdvertiseHost is the name or the IP address at which other nodes and clients
-	// reach this one. Default: the host of Peer. It must be set if that is
-	// unspecified (0.0.0.0).
+	// AdvertiseHost is the host name or IP address at which other nodes and clients reach this node. The
+	// default is the host of Peer. It is required if that host is unspecified (0.0.0.0).
 	AdvertiseHost string
-	// AdvertisePorts are the ports at which others reach this node, where a map of ports
-	// lies in between: REACHED:LISTENED each, as docker run -p has them. Default: the ports
-	// on which the node listens.
+	// AdvertisePorts lists port mappings, for a node behind NAT or in a container. Each has the form
+	// EXTERNAL:LOCAL, as in docker run -p. By default the node advertises the ports on which it listens.
 	AdvertisePorts []string
-	// Seeds are gossip addresses, host:port, of other nodes.
+	// Seeds are the gossip addresses of other nodes, as host:port.
 	Seeds []string
-	// Secrets are shared by all nodes of the cluster: 32 bytes or more each, random. See
+	// Secrets are shared by all nodes of the cluster. Each must be at least 32 random bytes. See
 	// [secret.Set].
 	Secrets secret.Set
-	// SecretFile is where they come from. It is read again while the node runs. Default:
-	// they do not change.
+	// SecretFile is the file from which Secrets was read. The node reloads it while it runs. By default the
+	// secrets never change.
 	SecretFile string
 
-	// TLSCert and TLSKey are PEM files with the certificate that clients are shown who come
-	// by HTTPS. They are read again when they change. Default: the node makes one, signed by
-	// an authority that derives from the secret.
+	// TLSCert and TLSKey are the PEM files of the certificate that the node presents to TLS clients. They are
+	// reloaded when they change. By default the node issues its own certificate, signed by a CA that derives
+	// from the secret.
 	TLSCert, TLSKey string
 
-	// Closed has the nodes of the cluster ask everybody for an access token, unless an
-	// operator has ever opened or closed it. Default: the cluster stays as it is, which is
-	// open at first.
+	// Closed turns authentication on for the whole cluster, unless an operator has ever turned it on or off.
+	// By default the cluster keeps its setting, which is initially off.
 	Closed bool
 
-	// DevSocket takes orders about the processes of the nodes: operators can end and start them
-	// there. Default: nobody can by way of this node.
+	// DevSocket is the control socket of starling dev, through which operators can stop and start the
+	// processes of a local cluster. By default the node does not offer that.
 	DevSocket string
 
-	// PlainPeers makes the node talk to other nodes without TLS. It is for measurements.
+	// PlainPeers disables TLS between nodes. It is meant for benchmarks.
 	PlainPeers bool
 
-	// RejoinEmpty lets a node with an empty data directory take the place of the member
-	// that has Name in the cluster, once that one is not running: see [Node.Rejoin]. With
-	// JoinManual it waits until an operator orders it.
+	// RejoinEmpty lets a node with an empty data directory replace the member of the same name, once that
+	// member is down. See [Node.Rejoin]. With JoinManual, the node waits until an operator requests the
+	// replacement.
 	RejoinEmpty bool
-	// JoinManual keeps a node that is no member from becoming one before an operator
-	// orders it. Default: it joins as soon as all members are up.
+	// JoinManual makes a new node wait until an operator adds it to the cluster. By default it joins as soon
+	// as all members are up.
 	JoinManual bool
 
-	// Zone is what the node shares with others that may fail together. Default:
+	// Zone names the node's failure domain, such as a rack or an availability zone. By default the node has
 	// none.
 	Zone string
-	// Weight is the node's share of the keys relative to others. Default 1.
+	// Weight is the node's share of the keys, relative to the other nodes. The default is 1.
 	Weight uint32
 
-	// Bootstrap makes this node, unless it is part of a cluster, make a new one
-	// of Partitions partitions (a power of two, default 1024) once Expect nodes
-	// are alive, itself included. Exactly one node of a cluster is given it.
+	// Bootstrap makes this node create a new cluster, unless it already belongs to one. It does so once
+	// Expect nodes, including itself, are alive. The cluster gets Partitions partitions, which must be a
+	// power of two and defaults to 1024. Set Bootstrap on exactly one node of a cluster.
 	Bootstrap  bool
 	Expect     int
 	Partitions int
 
-	// Async acknowledges writes that do not choose once the operating system has
-	// them. Default: once they are on disk.
+	// Async acknowledges a write as soon as the operating system has it, unless the request chooses
+	// otherwise. By default a write is acknowledged once it is synced to disk.
 	Async bool
-	// Defaults apply to requests that do not choose: n=3, quorums, 5 s.
+	// Defaults apply to requests that do not set these options themselves. The defaults are n=3, quorum reads
+	// and writes, and a timeout of 5 s.
 	Defaults coordinator.Defaults
-	// MaxValue bounds one value, in bytes. Default 4 MiB.
+	// MaxValue is the maximum size of one value, in bytes. The default is 4 MiB.
 	MaxValue int
-	// Web says what browsers may do for web pages. Default: nothing for those from
-	// elsewhere.
+	// Web controls requests from web browsers. By default, pages from other origins have no access.
 	Web api.Web
-	// Redis is the port for clients of Redis. Default: none.
+	// Redis configures the Redis port. By default the node has none.
 	Redis resp.Settings
-	// Repairs say when and how much is repaired.
+	// Repairs sets the schedule of the background repairs.
 	Repairs RepairOptions
-	// RecordCache is the memory for copies of records in use, in bytes, outside
-	// the Go heap: 32 MiB or more, or 0 for none.
+	// RecordCache is the size in bytes of the cache of recently used records, which lies outside the Go heap.
+	// It must be at least 32 MiB, or 0 for no cache.
 	RecordCache int
-	// Compacting is called when a compaction begins, and what it returns when that has ended. Nil: nothing is.
+	// Compacting, if not nil, is called when the storage engine starts a compaction. The function that it
+	// returns is called when the compaction ends.
 	Compacting func() (ended func()) `json:"-"`
-	// MinFree is the free space on the disk of Dir, in bytes, below which writes
-	// are refused. Default: what the storage engine needs to go on; less than that
-	// is raised to it.
+	// MinFree is the free disk space in bytes below which the node rejects writes. The default is the space
+	// that the storage engine needs to keep running, and a smaller value is raised to that.
 	MinFree uint64
 
-	advertiseIP     netip.Addr        // what AdvertiseHost stands for
-	advertisedPorts map[string]string // by the port on which the node listens: the one of AdvertisePorts
+	advertiseIP     netip.Addr        // the resolved address of AdvertiseHost
+	advertisedPorts map[string]string // AdvertisePorts as a map from local to external port
 }
 
 // RepairOptions sets the schedule of anti-entropy, tombstone garbage collection and the other repairs.
 type RepairOptions = core.RepairOptions
 
-// ConfigError says what is wrong with a configuration, and what would be right.
+// ConfigError describes a mistake in a configuration and how to correct it.
 type ConfigError = membership.ConfigError
 
 func configError(format string, args ...any) error {
 	return &ConfigError{Err: fmt.Errorf(format, args...)}
 }
 
-// The defaults of a [Config].
+// Default values and limits of the fields of [Config].
 const (
 	DefaultN          = 3
 	DefaultTimeout    = 5 * time.Second
 	DefaultPartitions = 1024
 	DefaultMaxValue   = 4 << 20
 	DefaultPatience   = 10 * time.Second
-	// MaxValueLimit bounds MaxValue: a value travels in one frame.
+	// MaxValueLimit is the largest allowed MaxValue. A value must fit into one transport frame.
 	MaxValueLimit = 16 << 20
 )
 
-// withDefaults returns a complete configuration, or says what is wrong with it.
+// withDefaults validates the configuration and returns it with all defaults filled in.
 func (c Config) withDefaults() (Config, error) {
 	c.Weight = cmp.Or(c.Weight, 1)
 	c.Partitions = cmp.Or(c.Partitions, DefaultPartitions)
@@ -171,7 +168,8 @@ func (c Config) withDefaults() (Config, error) {
 	return c.withAddresses()
 }
 
-// withAddresses completes the addresses, or says what is wrong with them.
+// withAddresses validates the addresses, and returns the configuration with its advertised host and ports
+// filled in.
 func (c Config) withAddresses() (Config, error) {
 	for _, a := range []struct{ setting, address, usual string }{
 		{"listen", c.Listen, "127.0.0.1:8701"},
@@ -184,7 +182,7 @@ func (c Config) withAddresses() (Config, error) {
 		}
 	}
 	if c.AdvertiseHost == "" {
-		c.AdvertiseHost, _, _ = net.SplitHostPort(c.Peer) // it was checked
+		c.AdvertiseHost, _, _ = net.SplitHostPort(c.Peer) // Peer was validated above
 	}
 	c.AdvertiseHost = strings.Trim(c.AdvertiseHost, "[]")
 	ip, err := netip.ParseAddr(c.AdvertiseHost)
@@ -198,11 +196,11 @@ func (c Config) withAddresses() (Config, error) {
 	return c, err
 }
 
-// lookupTimeout bounds how long a host name of the configuration is looked up.
+// lookupTimeout limits the DNS lookups of the host names in the configuration.
 const lookupTimeout = 5 * time.Second
 
-// checkAddress says how to write the address of a setting that is no host and
-// port.
+// checkAddress returns an error unless address has the form host:port. The error suggests a correct address,
+// built from the usable parts of address and from example.
 func checkAddress(setting, address, example string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err == nil {
@@ -210,7 +208,7 @@ func checkAddress(setting, address, example string) error {
 			return nil
 		}
 	}
-	_, examplePort, _ := net.SplitHostPort(example) // usual is well formed
+	_, examplePort, _ := net.SplitHostPort(example) // example is always well formed
 	switch _, number := strconv.ParseUint(address, 10, 16); {
 	case err == nil || host != "":
 		example = net.JoinHostPort(host, examplePort)
@@ -222,12 +220,12 @@ func checkAddress(setting, address, example string) error {
 	return configError("%s address %q: write a host and a port, such as %s", setting, address, example)
 }
 
-// parsePortMappings reads a map of ports, each as REACHED:LISTENED, of a node that listens at
-// the given addresses. It returns the ports reached by those listened on.
+// parsePortMappings parses port mappings of the form EXTERNAL:LOCAL, for a node that listens on the given
+// addresses. It returns a map from each local port to its external port.
 func parsePortMappings(maps []string, addresses ...string) (map[string]string, error) {
 	var listened []string
 	for _, a := range addresses {
-		_, service, _ := net.SplitHostPort(a)                                     // it was checked, or is empty
+		_, service, _ := net.SplitHostPort(a)                                     // the address was validated, or is empty
 		if port, err := net.LookupPort("tcp", service); err == nil && port != 0 { //nolint:noctx // it asks no network
 			listened = append(listened, strconv.Itoa(port))
 		}
@@ -251,8 +249,8 @@ func parsePortMappings(maps []string, addresses ...string) (map[string]string, e
 	return mapped, nil
 }
 
-// advertisedAddress returns where host, which is this node's, is reached for what listens at
-// address.
+// advertisedAddress returns the address at which others reach a local listener: the given host, with the
+// listener's port or its mapped external port.
 func (c Config) advertisedAddress(host, address string) string {
 	_, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -261,9 +259,9 @@ func (c Config) advertisedAddress(host, address string) string {
 	return net.JoinHostPort(host, cmp.Or(c.advertisedPorts[port], port))
 }
 
-// resolveHosts looks up the host names in the configuration: gossip and peers go by IP
-// addresses, so that a running cluster needs no name service. A node that moved
-// is started again, and tells the others its new address.
+// resolveHosts resolves the host names in the configuration. Gossip and the peer transport use IP addresses,
+// so that a running cluster does not depend on DNS. A node whose address changes must be restarted, and then
+// announces the new address.
 func (n *Node) resolveHosts() error {
 	ctx, cancel := context.WithTimeout(n.running, lookupTimeout)
 	defer cancel()
@@ -287,8 +285,8 @@ func (n *Node) resolveHosts() error {
 	return nil
 }
 
-// resolveAddress returns the address that a host and a port stand for, of several an IPv4
-// one, as listening to a name does.
+// resolveAddress resolves host:port to an IP address and a port. Like [net.Listen], it prefers IPv4 if the
+// host has several addresses.
 func resolveAddress(ctx context.Context, address string) (netip.AddrPort, error) {
 	host, service, err := net.SplitHostPort(address)
 	if err != nil {
@@ -305,7 +303,7 @@ func resolveAddress(ctx context.Context, address string) (netip.AddrPort, error)
 	if err != nil {
 		return netip.AddrPort{}, err
 	}
-	best := found[0].Unmap() // an answer without an address is an error
+	best := found[0].Unmap() // a successful lookup returns at least one address
 	for _, ip := range found {
 		if ip = ip.Unmap(); ip.Is4() && !best.Is4() {
 			best = ip

@@ -70,7 +70,7 @@ func TestAdvertisedPorts(t *testing.T) {
 	}
 }
 
-// Names stand wherever addresses do, and the others are told what they stand for.
+// Every configured address may use a host name. The node advertises the resolved IP address to other nodes.
 func TestHostNamesInAddresses(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 2, nil)

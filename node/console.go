@@ -16,23 +16,23 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// consoleService is what the page for operators shows beside the state of the node. It implements
-// [api.Overview].
+// consoleService supplies the cluster-wide data that the web console shows. It implements [admin.Overview].
 type consoleService struct {
 	*Node
 	*history
 }
 
 const (
-	// statusTimeout bounds how long a node is waited for: one that is paused does not keep the reader from
-	// what the others say.
+	// statusTimeout limits the wait for another node's status, so that one paused node does not delay the
+	// replies of the others.
 	statusTimeout = time.Second
-	// adminIdleTimeout is for how long a connection stays open on which nobody asks: longer than the page
-	// pauses.
+	// adminIdleTimeout is how long an idle connection to another node's admin API stays open. It is longer
+	// than the console's refresh interval.
 	adminIdleTimeout = 30 * time.Second
 )
 
-// Ask implements [api.Overview].
+// Ask sends a GET request to the admin API of every other live node, and returns the replies or errors by
+// node name.
 func (o consoleService) Ask(ctx context.Context, target string) map[string]admin.Told {
 	replies := make(map[string]admin.Told)
 	for _, a := range core.CallOthers(ctx, o.Core, statusTimeout, func(ctx context.Context, id kv.NodeID) (body json.RawMessage, err error) {
@@ -43,7 +43,7 @@ func (o consoleService) Ask(ctx context.Context, target string) map[string]admin
 		if a.Err != nil {
 			t.Silent = a.Err.Error()
 		}
-		// A lost member and its replacement share a name. The one that responded takes precedence.
+		// A lost member and its replacement share a name. Prefer the reply of whichever responded.
 		if _, shared := replies[a.From.Name]; !shared || a.Err == nil {
 			replies[a.From.Name] = t
 		}
@@ -51,48 +51,52 @@ func (o consoleService) Ask(ctx context.Context, target string) map[string]admin
 	return replies
 }
 
-// Examine implements [api.Overview].
+// Examine diagnoses the cluster from the reports of its nodes, as starling doctor does.
 func (consoleService) Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
 }
 
-// CheckStop implements [api.Overview].
+// CheckStop decides from the reports of all nodes whether this node can be stopped safely.
 func (consoleService) CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict {
 	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, known.Node)
 }
 
-// WhatIf implements [api.Overview].
+// WhatIf returns the samples from which starling whatif estimates the effect of other quorum sizes.
 func (o consoleService) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
 
-// Several implements [api.Overview].
+// Several returns the recently written local keys that have siblings.
 func (o consoleService) Several() []schema.Several { return o.KeysWithSiblings() }
 
 const (
 	sampleInterval = 5 * time.Second
-	// samplesPerHour are those of an hour. All of them take less than 256 KiB.
+	// samplesPerHour is the number of samples that the history reports. Together they take less than 256 KiB.
 	samplesPerHour = int(time.Hour / sampleInterval)
 )
 
-// counters is what a node has counted since its start.
+// counters holds cumulative request and repair counts since the node started.
 type counters struct {
 	api.Load
 
 	stale, healed uint32
 }
 
-// sample is a moment of a node: counts since the start, from which each history takes differences.
+// sample is a reading of the node's cumulative counters at one time. The history reports the differences
+// between samples.
 type sample struct {
 	counters
 
-	at           int64 // Unix seconds
+	at           int64 // time of the reading, in Unix seconds
 	pendingHints uint32
 }
 
-// history keeps the samples of the last hour. The zero history is ready, and safe for concurrent use.
+// history keeps the samples of the last hour, for the charts of the console. The zero value is empty, and
+// safe for concurrent use.
 type history struct {
-	mu   sync.Mutex
-	ring []sample // one more than are told, since each is the difference from the one before
-	next int      // in ring, once that is full: the oldest
+	mu sync.Mutex
+	// ring holds one sample more than is reported, because each reported value is the difference from the
+	// previous sample.
+	ring []sample
+	next int // index of the oldest sample once ring is full
 }
 
 func (h *history) add(s sample) {
@@ -106,7 +110,7 @@ func (h *history) add(s sample) {
 	h.next = (h.next + 1) % len(h.ring)
 }
 
-// History returns the samples after a time in Unix seconds, the oldest first.
+// History returns the activity in each interval after the given Unix time, oldest first.
 func (h *history) History(after int64) schema.History {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -128,7 +132,7 @@ func (h *history) History(after int64) schema.History {
 	return out
 }
 
-// recordHistory takes samples until ctx ends.
+// recordHistory adds a sample to the history every sampleInterval, until ctx is done.
 func (n *Node) recordHistory(ctx context.Context, into *history) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()

@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// A key is listed while it has several values, whichever owner is asked, and no longer.
+// Every replica lists a key at /siblings while the key has siblings, and stops listing it once the conflict
+// is resolved.
 func TestKeysWithSiblings(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
@@ -42,7 +43,7 @@ func TestKeysWithSiblings(t *testing.T) {
 	}
 }
 
-// An hour is kept, in less than 256 KiB, and each sample tells what happened since the one before.
+// The history keeps one hour in less than 256 KiB, and reports the activity between consecutive samples.
 func TestHistoryKeepsAnHour(t *testing.T) {
 	if size := (samplesPerHour + 1) * int(unsafe.Sizeof(sample{})); size > 256<<10 {
 		t.Errorf("%d bytes", size)
@@ -67,7 +68,7 @@ func TestHistoryKeepsAnHour(t *testing.T) {
 	}
 }
 
-// Requests of clients are counted by kind, and each node tells for all.
+// Client requests are counted as reads or writes, and /history returns the history by node.
 func TestHistoryCountsRequests(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]

@@ -22,33 +22,36 @@ import (
 
 // This file detects that every replica of a partition has lost its disk.
 //
-// Catching up cannot show that: empty replicas merge from one another and are then in sync. So
-// each node also records in which partitions its copy is intact, which means that it descends from
-// the cluster's original data:
+// Catching up cannot reveal that, because empty replicas merge from one another and then count as in sync. So
+// each node also records in which partitions its copy is intact, which means that it descends from the
+// cluster's original data:
 //
-//   - A founding member starts with intact copies, and so does a member that is in sync when it
-//     first runs a release that keeps this record.
-//   - A node whose disk is emptied or rolled back has none, and neither has a new node.
-//   - A copy becomes intact when it has been merged from an intact one.
+//   - A founding member starts with intact copies. So does a member that is in sync when it first runs a
+//     release that keeps this record.
+//   - A new node has no intact copies, and neither does a node whose disk was emptied or rolled back.
+//   - A copy becomes intact when it has been merged from an intact copy.
 //
-// A partition is lost when none of its replicas, by the default n, has an intact copy. Nothing but
-// an operator's acknowledgement makes such a partition intact again, so the finding outlives
-// restarts and further replacements. The record only informs operators: requests never depend on it.
+// A partition is lost when none of its replicas, by the default n, has an intact copy. Only an operator's
+// acknowledgement makes such a partition intact again, so the finding survives restarts and further
+// replacements. The record only informs operators, and requests never depend on it.
 
-// copyRecordVersion is the version of the copyRecord that is stored as JSON under MetadataCopies.
+// copyRecordVersion is the format version of the copyRecord, which is stored as JSON under
+// [core.MetadataCopies].
 const copyRecordVersion = 1
 
-// copyRecord is what a node knows about the origin of its copies.
+// copyRecord lists the partitions in which a node's copy descends from the cluster's original data, and those
+// that were lost on all replicas.
 type copyRecord struct {
-	Version int `json:"version"` // 0 until the node knows a layout
-	// Falls is how often the node had found its own disk to lack data when Intact was last checked.
+	Version int `json:"version"` // format version; 0 until the node knows a layout
+	// Falls is the number of data losses that the node had detected on its own disk when Intact was last
+	// updated.
 	Falls     uint64              `json:"falls"`
 	Intact    schema.PartitionSet `json:"intact"`
 	Lost      schema.PartitionSet `json:"lost"`
 	LostSince time.Time           `json:"lost_since,omitzero"`
 }
 
-// copyState is what another node's report says about its copy of one partition.
+// copyState says whether another node's copy of one partition is intact, according to that node's report.
 type copyState uint8
 
 const (
@@ -57,9 +60,11 @@ const (
 	copyNotIntact
 )
 
-// classifyCopy interprets a node's report, which is nil if the node did not respond. Nodes of
-// release 0.3 keep no record. Their copy counts as intact if they are an established replica
-// and in sync, and otherwise as unknown, so that they never cause a false alarm.
+// classifyCopy returns the state of a node's copy of a partition, given the node's report. The report is nil
+// if the node did not respond.
+//
+// Nodes of release 0.3 do not track their copies. Such a copy counts as intact if the node is an established
+// replica and in sync, and otherwise as unknown, so that it never causes a false alarm.
 func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
 	case report == nil || !report.Standing.Registered:
@@ -76,33 +81,37 @@ func classifyCopy(report *schema.RepairState, partition int, established bool) c
 }
 
 const (
-	// lossCheckInterval is how often a node with copies that are not intact asks the other replicas.
+	// lossCheckInterval is how often a node asks the other replicas about partitions in which its own copy is
+	// not intact.
 	lossCheckInterval = time.Second
-	// reportLifetime is how long the report of a merge's source is reused for further merges.
+	// reportLifetime is how long a node's report about its copies is cached for further merges from that
+	// node.
 	reportLifetime = time.Second
 )
 
-// lossDetector maintains the node's copyRecord. It is safe for concurrent use.
+// lossDetector maintains the node's copyRecord, and so detects partitions that were lost on all replicas. It
+// is safe for concurrent use.
 type lossDetector struct {
 	node *Node
 
 	mu      sync.Mutex
 	record  copyRecord
-	view    uint64 // the digest of the view that record.Intact was last trimmed to
-	unsaved bool   // record differs from the disk
-	stored  bool   // some record is on the disk
+	view    uint64 // digest of the view to whose partitions record.Intact was last trimmed
+	unsaved bool   // whether record has changes that are not on disk
+	stored  bool   // whether any version of the record is on disk
 
-	reportsMu sync.Mutex // held while a source is asked, so that concurrent merges share one request
+	reportsMu sync.Mutex // held during a request for a report, so that concurrent merges share it
 	reports   map[kv.NodeID]sourceReport
 }
 
-// sourceReport is the state that the source of a merge reported, or nil if it did not respond.
+// sourceReport is the cached report of a node from which partitions were merged. Its state is nil if that
+// node did not respond.
 type sourceReport struct {
 	state *schema.RepairState
 	at    time.Time
 }
 
-// openLossDetector loads the stored record.
+// openLossDetector loads the stored copyRecord, and registers the detector for completed merges.
 func (n *Node) openLossDetector() error {
 	d := &n.loss
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
@@ -122,8 +131,8 @@ func (n *Node) openLossDetector() error {
 	return nil
 }
 
-// updateRecord brings the record up to date with the node's disk and layouts, and then calls edit, which
-// reports whether it changed the record. It does nothing before the node knows a layout.
+// updateRecord first adjusts the record to the node's latest data loss and to the current layouts. It then
+// calls edit, which reports whether it changed the record. It does nothing before the node knows a layout.
 func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -147,7 +156,8 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 			r.Intact = nil
 		}
 	}
-	if d.view != ahead.Digest() { // The node drops the records of partitions that have moved away.
+	// The node deletes the data of partitions that have moved away, so those copies stop being intact.
+	if d.view != ahead.Digest() {
 		d.view = ahead.Digest()
 		for _, p := range r.Intact.List() {
 			if !ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
@@ -159,21 +169,21 @@ func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.unsaved = edit(r) || d.unsaved
 }
 
-// isEstablished reports whether a node was a replica of the partition before any rebalancing that
-// is under way.
+// isEstablished reports whether a node was already a replica of the partition before the current rebalancing,
+// if any, began.
 func (d *lossDetector) isEstablished(id kv.NodeID, partition int) bool {
 	return slices.ContainsFunc(d.node.Views().Current().Roots(), func(l *ring.Layout) bool {
 		return slices.Contains(l.Owners(ring.Partition(partition))[:min(d.node.cfg.Defaults.N, l.Width())], id)
 	})
 }
 
-// hasMergedAll reports whether the node has nothing left to merge from the partition's replicas.
+// hasMergedAll reports whether the node has finished catching up from all other replicas of the partition.
 func (d *lossDetector) hasMergedAll(partition int) bool {
 	n := d.node
 	return n.Standing().Standing(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
 }
 
-// saveRecord stores the record if it has changed.
+// saveRecord writes the record to disk if it has changed.
 func (d *lossDetector) saveRecord() error {
 	d.mu.Lock()
 	unsaved := d.unsaved
@@ -181,7 +191,8 @@ func (d *lossDetector) saveRecord() error {
 	if !unsaved {
 		return nil
 	}
-	// Encoding in the store's serial order keeps an older record from overwriting a newer one.
+	// Encode the record inside the store's serialized update, so that an older version cannot overwrite a
+	// newer one.
 	err := d.node.UpdateMetadata(core.MetadataCopies, func([]byte) ([]byte, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -194,7 +205,7 @@ func (d *lossDetector) saveRecord() error {
 	return err
 }
 
-// reportCopies returns the record for operators and for other nodes.
+// reportCopies returns the intact and the lost partitions, for operators and for other nodes.
 func (d *lossDetector) reportCopies() *schema.CopyState {
 	out := new(schema.CopyState)
 	d.updateRecord(func(r *copyRecord) bool {
@@ -204,8 +215,9 @@ func (d *lossDetector) reportCopies() *schema.CopyState {
 	return out
 }
 
-// noteMerged records that the node has merged whole partitions from a source. It runs before the
-// merge counts toward catching up or rebalancing, so the source cannot have handed them over yet.
+// noteMerged marks partitions as intact after they were merged from a source whose copies are intact. It runs
+// before the merge counts toward catching up or rebalancing, so the source cannot have deleted its copies
+// yet.
 func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	n := d.node
 	var wanted []int
@@ -220,7 +232,8 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 		first = !d.stored
 		return false
 	})
-	// Without a stored record, a node that restarts after catching up would take its copies for intact.
+	// The record must be on disk before the first merge counts. Otherwise a node that restarts after catching
+	// up would assume that its copies are intact.
 	if first {
 		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
@@ -243,7 +256,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	return nil
 }
 
-// fetchSourceReport returns a recent report of the source of a merge.
+// fetchSourceReport returns a recent report of a node about its copies, or nil if the node does not respond.
 func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *schema.RepairState {
 	d.reportsMu.Lock()
 	defer d.reportsMu.Unlock()
@@ -252,7 +265,8 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	state, _ := d.fetchReport(ctx, source) // Catching up must go on without it: check settles the copy later.
+	// An error must not block catching up. checkCopies will classify the copy later.
+	state, _ := d.fetchReport(ctx, source)
 	d.reports[source] = sourceReport{state, time.Now()}
 	return state
 }
@@ -265,7 +279,7 @@ func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.R
 	return state, nil
 }
 
-// run checks and stores the record until the node closes.
+// run periodically checks the node's copies and saves the record, until the node closes.
 func (d *lossDetector) run() {
 	for deadline.Sleep(d.node.running, lossCheckInterval) == nil {
 		d.checkCopies(d.node.running)
@@ -273,14 +287,15 @@ func (d *lossDetector) run() {
 	}
 }
 
-// trySave stores the record. After a failure the next round tries again.
+// trySave saves the record and only logs a failure, because the next round tries again.
 func (d *lossDetector) trySave() {
 	if err := d.saveRecord(); err != nil {
 		d.node.log.Debug("could not store the record of intact copies", zap.Error(err))
 	}
 }
 
-// checkCopies settles the node's copies that are neither intact nor lost, by asking the other replicas.
+// checkCopies asks the other replicas about the partitions in which this node's copy is neither intact nor
+// known to be lost, and classifies them.
 func (d *lossDetector) checkCopies(ctx context.Context) {
 	n := d.node
 	ahead := n.PendingLayouts().Ahead()
@@ -305,8 +320,8 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 	})
 }
 
-// classifyPartitions marks each partition as lost if no replica has an intact copy, and as intact if one has
-// and this node has nothing left to merge. It reports whether it changed the record.
+// classifyPartitions marks a partition as lost if no replica has an intact copy. It marks it as intact if
+// some replica has one and this node has finished catching up. It reports whether it changed the record.
 func (d *lossDetector) classifyPartitions(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState) (changed bool) {
 	n, lost := d.node, 0
 	for _, p := range partitions {
@@ -317,13 +332,14 @@ func (d *lossDetector) classifyPartitions(r *copyRecord, ahead ring.View, partit
 			}
 		}
 		switch {
-		case r.Intact.Has(p): // A merge has finished meanwhile.
+		case r.Intact.Has(p): // a merge has made the copy intact in the meantime
 		case slices.Contains(states, copyIntact):
 			if d.isEstablished(n.ID(), p) && d.hasMergedAll(p) {
 				r.Intact = r.Intact.Add(p)
 				changed = true
 			}
-		// A replica that is still merging may get an intact copy from a node that is handing it over.
+		// Report no loss during a rebalancing, because a new replica may still get an intact copy from a
+		// former one.
 		case !slices.Contains(states, copyUnknown) && len(ahead.Active()) == 1:
 			r.Lost = r.Lost.Add(p)
 			lost++
@@ -339,7 +355,8 @@ func (d *lossDetector) classifyPartitions(r *copyRecord, ahead ring.View, partit
 	return changed || lost > 0
 }
 
-// acknowledgeLoss accepts the current contents of the lost partitions as their data, durably.
+// acknowledgeLoss durably marks the lost partitions as intact, which accepts their current contents as the
+// cluster's data.
 func (d *lossDetector) acknowledgeLoss() error {
 	d.updateRecord(func(r *copyRecord) bool {
 		lost := r.Lost.List()
@@ -347,7 +364,8 @@ func (d *lossDetector) acknowledgeLoss() error {
 			r.Intact = r.Intact.Add(p)
 		}
 		r.Lost, r.LostSince = nil, time.Time{}
-		d.view = 0 // The next update trims the partitions that have moved away since they were lost.
+		// Force the next update to trim the partitions that have moved away since they were lost.
+		d.view = 0
 		return len(lost) > 0
 	})
 	return d.saveRecord()

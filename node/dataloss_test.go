@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// getCopies returns what the node reports about its copies, which is nothing while it is starting.
+// getCopies returns the intact and lost partitions that a node reports. The result is empty while the node is
+// starting.
 func getCopies(t *testing.T, n *Node) schema.CopyState {
 	t.Helper()
 	state := schema.RepairState{Copies: new(schema.CopyState)}
@@ -43,8 +44,8 @@ func awaitSettled(t *testing.T, n *Node) []int {
 	return getCopies(t, n).Lost
 }
 
-// Three of four disks are lost together. Exactly the partitions that the survivor does not hold are
-// reported, also after a restart, until the loss is acknowledged.
+// Three of four disks are lost together. Exactly the partitions that the survivor does not hold are reported
+// as lost, even after a restart, until the loss is acknowledged.
 func TestLostPartitionsAreReported(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 4)
@@ -79,7 +80,7 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
-	acknowledge(nodes[2]) // Now only its own record can tell n2 about the loss.
+	acknowledge(nodes[2]) // after this, n2 can know of the loss only from its own stored record
 	restart()
 	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
 	acknowledge(nodes[1])
@@ -89,8 +90,8 @@ func TestLostPartitionsAreReported(t *testing.T) {
 	}
 }
 
-// Every disk is lost in turn, and all nodes are catching up at the same time. That is not a loss
-// if one of them had copied from the last original disk.
+// Every disk is lost in turn, so that all nodes are catching up at the same time. No data is lost if one of
+// them has copied from the last original disk.
 func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	t.Parallel()
 	const keys = 20
@@ -110,7 +111,7 @@ func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	}
 }
 
-// With n=1 every move of a partition replaces all its replicas, which is not a loss.
+// With n=1, moving a partition replaces all of its replicas. That must not be reported as data loss.
 func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)

@@ -16,13 +16,13 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Checks implements [api.Inspector].
+// Checks runs the health checks that /readyz reports.
 func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
 	unreached := i.inbound.currentProblem()
 	stats := i.Store().Stats()
 	members := i.countMembers()
-	// A rolled-back disk is detected before the node is admitted, so read the ledger second.
+	// Read the ledger after the admission state: a rolled-back disk is detected before the node is admitted.
 	admitted, ledger := i.TakesPart(), i.Standing().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.certificate.State()
@@ -38,17 +38,19 @@ func (i inspector) Checks() []schema.Check {
 		},
 		members.toCheck(i.cfg.Defaults),
 		{Name: "reached", OK: unreached == "", Detail: unreached},
-		// Requests go on whatever becomes of it, so it is no reason to send none.
+		// The remaining checks only warn. The node still serves requests, so a load balancer should keep
+		// sending them.
 		{Name: "secret", OK: true, Detail: secrets.Problem, Warning: secrets.Problem != ""},
 		{Name: "certificate", OK: true, Detail: certificate, Warning: !good},
 		{Name: "access", OK: true, Detail: access, Warning: stale},
-		{Name: "clocks", OK: true, Detail: clocks, Warning: clocks != ""}, // the node goes by those of the others
+		// A wrong system clock is only a warning, because the node follows the clocks of the other members.
+		{Name: "clocks", OK: true, Detail: clocks, Warning: clocks != ""},
 		{Name: schema.CheckSynced, OK: true, Detail: unsynced, Warning: unsynced != ""},
 	}
 }
 
-// memberCount is how many members there are and how many of them seem alive, in the whole cluster
-// and in this node's zone. A node without a zone has no zone members.
+// memberCount holds the number of members and of live members, in the whole cluster and in this node's zone.
+// The zone counts are zero if the node has no zone.
 type memberCount struct{ all, alive, zone, zoneAlive int }
 
 func (n *Node) countMembers() (c memberCount) {
@@ -70,9 +72,11 @@ func (n *Node) countMembers() (c memberCount) {
 	return c
 }
 
-// toCheck passes if a majority of the members is alive. A majority of the node's own zone is enough
-// if requests use local_quorum by default, or if exactly half of the members are alive. In that
-// case no other node has a majority either, so a load balancer would have no better choice.
+// toCheck returns the health check "members", which passes if a majority of the members is alive.
+//
+// A majority of the node's own zone is enough if requests use local_quorum by default, or if exactly half of
+// the members are alive. In the second case no other node has a majority either, so a load balancer has no
+// better choice.
 func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 	check := schema.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
 	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
@@ -83,26 +87,29 @@ func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 	return check
 }
 
-// explainUnsynced says why this node does not have the data that the cluster relies on it to hold.
-// It returns "" if the node has that data. A node that kept its disk stays in sync when other
-// nodes go down, so an outage never takes the survivors out of a load balancer.
+// explainUnsynced returns why this node lacks data that the cluster expects it to hold, or "" if it has that
+// data. A node that kept its disk stays in sync when other nodes go down, so an outage never takes the
+// survivors out of a load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
-	// The cases are in the order in which a replacement passes through them, so none is missed.
+	// The cases are checked in the order in which a replacement node passes through them, so that a
+	// concurrent transition is not missed.
 	if m, shared := n.findNamesake(); shared && !n.isMemberOrJoining() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}
 	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
-	// After a power cut every node may lack its last unsynced writes, and none can finish catching
-	// up while a member is down. These nodes have nearly all their data, so they do not wait for it.
+	// After a power failure every node may lack its last unsynced writes, and none can finish catching up
+	// while a member is down. Such nodes have nearly all their data, so they count as synced while a member
+	// is down.
 	if ledger.Fallen > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.Fallen, ledger.Partitions)
 	}
 	return ""
 }
 
-// describeAdmission says whether the node takes part in requests, and if not, why.
+// describeAdmission explains why the node does not accept requests or does not count toward read quorums. It
+// returns "" if it does both.
 func describeAdmission(admitted bool, st recovery.Stats) string {
 	switch {
 	case st.Pending:
@@ -115,7 +122,7 @@ func describeAdmission(admitted bool, st recovery.Stats) string {
 	return ""
 }
 
-// failedChecks says why the node is not ready.
+// failedChecks returns a description of each health check that fails.
 func (i inspector) failedChecks() (all []string) {
 	for _, check := range i.Checks() {
 		if !check.OK {
@@ -125,8 +132,8 @@ func (i inspector) failedChecks() (all []string) {
 	return all
 }
 
-// Pending returns what the node is waiting for before it can serve requests and has its own data.
-// The result is empty exactly when /readyz?synced responds with 200.
+// Pending returns the reasons why the node cannot serve requests yet or lacks its own data. The result is
+// empty exactly when /readyz?synced responds with 200.
 func (n *Node) Pending() (reasons []string) {
 	for _, check := range (inspector{n}).Checks() {
 		if !check.OK || check.Name == schema.CheckSynced && check.Warning {
@@ -136,14 +143,14 @@ func (n *Node) Pending() (reasons []string) {
 	return reasons
 }
 
-// Ready returns a channel that is closed once the node is ready for requests, for the
-// first time since its start.
+// Ready returns a channel that is closed when the node first becomes ready for requests.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
 
-// readyPollInterval is how often a node that starts looks whether it is ready.
+// readyPollInterval is how often a starting node runs its health checks to see whether it is ready.
 const readyPollInterval = 100 * time.Millisecond
 
-// awaitReady says, once, that the node is ready.
+// awaitReady waits until all health checks pass, then closes the ready channel and logs that the node is
+// ready.
 func (i inspector) awaitReady() {
 	for slices.ContainsFunc(i.Checks(), func(c schema.Check) bool { return !c.OK }) {
 		if deadline.Sleep(i.running, readyPollInterval) != nil {
@@ -157,7 +164,7 @@ func (i inspector) awaitReady() {
 	i.warnIfUnauthenticated()
 }
 
-// readyMessage says what a node that is ready is to the cluster whose id follows.
+// readyMessage returns the log message for a node that has become ready. The caller appends the cluster id.
 func (n *Node) readyMessage() string {
 	_, member := n.Views().Current().Member(n.ID())
 	switch {

@@ -48,7 +48,7 @@ func putKeys(t *testing.T, n *Node, count int) {
 	}
 }
 
-// countHeld returns how many of the keys of putKeys are on the node's own disk.
+// countHeld returns how many of the keys that putKeys wrote are on the node's own disk.
 func countHeld(t *testing.T, n *Node, count int) (held int) {
 	t.Helper()
 	for i := range count {
@@ -95,8 +95,8 @@ func takeOverEmpty(t *testing.T, lost *Node, running ...*Node) *Node {
 	return startNode(t, cfg)
 }
 
-// While a member with a lost disk is replaced, neither the new node's probe nor the check of the
-// next node passes before the new node has every key.
+// While a member with a lost disk is being replaced, neither /readyz?synced on the new node nor /ok-to-stop
+// on another node passes until the new node has every key.
 func TestNextNodeWaitsForTheReplacement(t *testing.T) {
 	t.Parallel()
 	const keys = 40
@@ -120,13 +120,13 @@ func TestNextNodeWaitsForTheReplacement(t *testing.T) {
 	})
 }
 
-// A node that took over a lost member's id serves requests, but is not in sync until it has merged
-// from every other replica. That does not make the survivor unready.
+// A node that has adopted a lost member's id serves requests, but is not in sync until it has merged from
+// every other replica. The surviving node stays ready meanwhile.
 func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	stopNodes(t, nodes[2])
-	// n3 must not finish catching up first, so n2 is down from the start.
+	// Stop n2 before the empty n3 starts, so that n3 cannot finish catching up.
 	stopNodes(t, nodes[1])
 	nodes[2].cfg.Repairs.Patience = 1
 	n := takeOverEmpty(t, nodes[2], nodes[0])

@@ -15,16 +15,17 @@ import (
 	"github.com/starling-kv/starling/node/certificate"
 )
 
-// certificatePollInterval is how often the node looks after its certificate.
+// certificatePollInterval is how often the node checks the state of its TLS certificate.
 const certificatePollInterval = 2 * time.Second
 
-// certificateSource are what clients are shown who come by HTTPS.
+// certificateSource provides the certificate that the node presents to TLS clients.
 type certificateSource interface {
 	Get(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 	State() (what string, good bool)
 }
 
-// initTLS reads the operator's certificate, or has the node make its own.
+// initTLS sets up TLS for the client, admin and Redis ports. It loads the configured certificate, or else
+// lets the node issue its own.
 func (n *Node) initTLS() error {
 	own := &certificate.Own{Secrets: n.currentSecrets, Names: n.certificateNames, Now: time.Now}
 	n.certificate = own
@@ -45,13 +46,13 @@ func (n *Node) initTLS() error {
 		},
 		MinVersion: tls.VersionTLS12,
 		NextProtos: []string{"http/1.1"},
-		// One record for what is written at once, not one for each packet.
+		// Send each write as one TLS record, and not as one record per packet.
 		DynamicRecordSizingDisabled: true,
 	})
 	return nil
 }
 
-// watchCertificate logs when what clients are shown turns bad, and good again.
+// watchCertificate logs when the TLS certificate develops a problem, and when the problem is resolved.
 func (n *Node) watchCertificate() {
 	for wasGood := true; n.running.Err() == nil; _ = deadline.Sleep(n.running, certificatePollInterval) {
 		state, good := n.certificate.State()
@@ -65,11 +66,11 @@ func (n *Node) watchCertificate() {
 	}
 }
 
-// certificateNames returns where the node is reached, as far as it knows.
+// certificateNames returns the host names and addresses for which the node issues its own certificate.
 func (n *Node) certificateNames() certificate.Names {
 	hosts := []string{n.cfg.AdvertiseHost}
 	for _, address := range []string{n.cfg.Listen, n.cfg.Admin} {
-		host, _, _ := net.SplitHostPort(address) // it was checked
+		host, _, _ := net.SplitHostPort(address) // the address was validated with the configuration
 		hosts = append(hosts, host)
 	}
 	for _, name := range n.cfg.Web.AllowedHosts {

@@ -46,7 +46,7 @@ func TestMissingCertificateFiles(t *testing.T) {
 	}
 }
 
-// Clients of Redis begin TLS as others do, on the port where some do without.
+// The Redis port accepts both TLS and plain connections.
 func TestRedisClientsUseTLS(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t, 0, 1, nil)

@@ -17,11 +17,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// inspector shows what the node is, knows and holds. It implements
-// [api.Inspector].
+// inspector reports the node's health, its view of the cluster and its local records to the admin API. It
+// implements [admin.Inspector].
 type inspector struct{ *Node }
 
-// Cluster implements [api.Inspector].
+// Cluster describes the cluster as this node sees it: the nodes, the newest layout and any rebalancing in
+// progress.
 func (i inspector) Cluster() schema.Cluster {
 	view := i.Views().Current()
 	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessMode(i.gate)}
@@ -31,7 +32,7 @@ func (i inspector) Cluster() schema.Cluster {
 	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
 		if p.ID != i.ID() && i.PendingLayouts().Gone(p.ID) {
-			continue // another node may have its name
+			continue // skip a removed node, because a new node may have its name
 		}
 		nodes[p.ID] = &schema.Node{
 			Name: p.Name, ID: p.ID, Zone: p.Zone, ClientAddr: strings.TrimPrefix(p.ClientURL, "http://"),
@@ -48,7 +49,7 @@ func (i inspector) Cluster() schema.Cluster {
 	pending, off := i.PendingLayouts().Current(), i.ClockOffsets()
 	for _, n := range nodes {
 		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
-		// Who was tried once, and never became a member, is forgotten, and so is who left.
+		// Omit non-members that are down, and nodes that have left the cluster.
 		if out.Layout == nil || n.Member || n.Alive && !pending.IsGone(n.ID) {
 			out.Nodes = append(out.Nodes, *n)
 		}
@@ -57,7 +58,8 @@ func (i inspector) Cluster() schema.Cluster {
 	return out
 }
 
-// describeLayout describes l and enters its members, and what each owns, into nodes.
+// describeLayout converts a layout for the admin API. It also adds the layout's members and their partition
+// counts to nodes.
 func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *schema.Layout {
 	names := make(map[kv.NodeID]string)
 	for _, m := range l.Members() {
@@ -81,7 +83,8 @@ func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.No
 	return out
 }
 
-// countReachableReplicas counts the owners that are there for this node, partition by partition.
+// countReachableReplicas counts the replicas of each partition that this node can reach. It returns the
+// lowest count, and the number of partitions without a reachable majority.
 func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 	reachable := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {
@@ -104,7 +107,8 @@ func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
 	return out
 }
 
-// Replica implements [api.Inspector].
+// Replica returns all local records of a key: the node's own, those held as a fallback for other nodes, and
+// the one in quarantine.
 func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.Held, error) {
 	own, hints, err := i.Core.Replica().Holds(key)
 	if err != nil {
@@ -132,7 +136,8 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.
 	return out, nil
 }
 
-// readValues reads the values of a record that the node holds for a target.
+// readValues returns the bytes of each value of a local record. target is the node for which the record is
+// held, or 0 for the node's own record.
 func (i inspector) readValues(key kv.Key, target kv.NodeID, r kv.Record) ([][]byte, error) {
 	values := make([][]byte, 0, len(r.Live))
 	for _, v := range r.Live {
@@ -145,7 +150,8 @@ func (i inspector) readValues(key kv.Key, target kv.NodeID, r kv.Record) ([][]by
 	return values, nil
 }
 
-// Partitions implements [api.Inspector].
+// Partitions calls fn with each local record in a range of partitions. If hints is true, it lists the records
+// held as a fallback for other nodes instead.
 func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(admin.Held) error) error {
 	emit := func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {
@@ -167,7 +173,8 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 	return nil
 }
 
-// scanHints calls fn with the hints for some partitions.
+// scanHints calls fn with each record in a range of partitions that this node holds as a fallback for another
+// node.
 func (i inspector) scanHints(first, last uint16, fn func(kv.Slot, kv.Record) error) error {
 	targets, err := i.Store().HintTargets()
 	if err != nil {
@@ -199,33 +206,36 @@ func (i inspector) describeRecord(slot kv.Slot, r kv.Record) admin.Held {
 	return h
 }
 
-// Explain implements [api.Inspector].
+// Explain queries the n replicas of a key, and reports the state of each.
 func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.Explanation, error) {
 	return i.Coordinator().Explain(ctx, key, n, 0)
 }
 
-// LeastFiles is how many open files a node should be allowed: one with 1 GB of data and 500
-// clients uses a quarter of them.
+// MinOpenFiles is the lowest recommended limit on open files. A node with 1 GB of data and 500 clients uses a
+// quarter of it.
 const LeastFiles = 4096
 
-// nameConflictWindow is how long operators are told that another node came by the name of a member.
+// nameConflictWindow is how long the node keeps reporting that another node has tried to use the name of a
+// member.
 const nameConflictWindow = time.Hour
 
-// describeMachine returns how the machine is, and which members this node does not reach.
+// describeMachine reports the state of the machine (disk, open files, clock and certificate) and the members
+// that this node cannot reach.
 func (n *Node) describeMachine() *schema.Machine {
 	store := n.Store().Stats()
 	m := &schema.Machine{
-		Uptime:      time.Since(n.started).Seconds(),
-		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())), // the other half is for clients and compactions
+		Uptime: time.Since(n.started).Seconds(),
+		// The store's table files may use half of the limit. The rest is for clients and compactions.
+		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())),
 		DiskFree:    store.Free, DiskLeast: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
 		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.outbound.listUnreachable(),
 		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(nameConflictWindow),
 	}
 	files, err := fdlimit.Get()
 	if err != nil {
-		files = math.MaxInt32 // the start has logged that nobody knows
+		files = math.MaxInt32 // the failure was already logged at startup
 	}
-	m.OpenFiles = min(files, math.MaxInt32) // a program in JavaScript reads larger numbers wrong
+	m.OpenFiles = min(files, math.MaxInt32) // JavaScript clients would misread a very large number
 	if cert, err := n.certificate.Get(nil); err == nil {
 		m.CertificateEnd = cert.Leaf.NotAfter
 	}

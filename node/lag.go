@@ -9,28 +9,27 @@ import (
 	"github.com/starling-kv/starling/internal/notify"
 )
 
-// lagMeter tells whether the machine keeps up: by how late timers are. Where they
-// are, goroutines wait for a processor, those of requests too, and repairs give
-// way to them.
+// lagMeter measures scheduler lag: how late timers fire. High lag means that goroutines, including those of
+// requests, are waiting for a processor, so repairs should slow down.
 //
-// It measures only while somebody asks: to wake up a hundred times a second is
-// more than all else that an idle node does.
+// The meter runs only while its value is being queried, because waking up a hundred times a second would cost
+// more than everything else that an idle node does.
 type lagMeter struct {
-	lag     atomic.Int64  // nanoseconds, averaged
-	queried atomic.Bool   // since the last measurement
-	once    sync.Once     // makes woken
-	wakeup  chan struct{} // gets something when a resting meter is asked
+	lag     atomic.Int64  // moving average of the lag, in nanoseconds
+	queried atomic.Bool   // whether the lag was queried since the last sample
+	once    sync.Once     // creates the wakeup channel
+	wakeup  chan struct{} // signaled when the lag is queried, to wake a sleeping meter
 }
 
 const (
 	lagSampleInterval = 10 * time.Millisecond
-	// highLagThreshold is how late timers are, on average over some tenths of a second,
-	// on a machine that does not keep up. An idle one is late by a tenth of it.
+	// highLagThreshold is the lag, averaged over a few tenths of a second, above which the machine counts as
+	// overloaded. An idle machine has a tenth of that.
 	highLagThreshold = 2 * time.Millisecond
-	// lagSmoothing is the weight of what was, in parts of the next.
+	// lagSmoothing sets the moving average: each new sample has a weight of 1/lagSmoothing.
 	lagSmoothing = 16
-	// lagIdleSamples is after how many measurements for nobody it rests. By then a
-	// strain that has ended is forgotten.
+	// lagIdleSamples is the number of samples without a query after which the meter sleeps. By then a past
+	// overload has faded from the average.
 	lagIdleSamples = 4 * lagSmoothing
 )
 
@@ -39,7 +38,7 @@ func (s *lagMeter) wakeupChan() chan struct{} {
 	return s.wakeup
 }
 
-// run measures until ctx ends.
+// run samples the scheduler lag until ctx is done.
 func (s *lagMeter) run(ctx context.Context) {
 	timer := time.NewTimer(lagSampleInterval)
 	defer timer.Stop()
@@ -67,10 +66,10 @@ func (s *lagMeter) run(ctx context.Context) {
 	}
 }
 
-// isHigh reports whether the machine does not keep up.
+// isHigh reports whether the scheduler lag shows that the machine is overloaded.
 func (s *lagMeter) isHigh() bool { return s.averageLag() > highLagThreshold }
 
-// averageLag returns how late timers are.
+// averageLag returns the moving average of the scheduler lag, and wakes the meter if it is sleeping.
 func (s *lagMeter) averageLag() time.Duration {
 	if !s.queried.Load() && !s.queried.Swap(true) {
 		notify.Set(s.wakeupChan())

@@ -23,7 +23,7 @@ func TestLagOfIdleMachine(t *testing.T) {
 	})
 }
 
-// The meter rests while nobody asks, and measures at once when somebody does.
+// The lag meter sleeps while it is not queried, and resumes sampling at the next query.
 func TestLagMeterSleepsWhenUnused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var s lagMeter

@@ -18,19 +18,19 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// registerMetrics shows what the parts of the node count.
+// registerMetrics registers the node's metrics and the standard Go and process metrics.
 func (n *Node) registerMetrics() {
 	n.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector{n})
 }
 
-// collector shows all numbers of the node but those of its ports for clients. Their names are part
-// of the interface to operators. It implements [prometheus.Collector].
+// collector exports all metrics of the node except those of the HTTP and Redis servers. Operators depend on
+// the metric names, so they must not change. It implements [prometheus.Collector].
 type collector struct{ *Node }
 
-// Describe implements [prometheus.Collector]. It names nothing: some metrics come and go.
+// Describe sends no descriptions, because the set of metrics changes while the node runs.
 func (collector) Describe(chan<- *prometheus.Desc) {}
 
-// Collect implements [prometheus.Collector].
+// Collect sends the current value of every metric.
 func (c collector) Collect(out chan<- prometheus.Metric) {
 	emit := emitter(func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
 		var names, values []string
@@ -53,10 +53,10 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	c.collectRebalancing(emit)
 }
 
-// emitter is called with each metric. Labels are names and values in turn.
+// emitter exports one metric. labels alternates between label names and values.
 type emitter func(kind prometheus.ValueType, name, help string, v float64, labels ...string)
 
-// unknown is the value of a metric that has none at the moment: it is left out.
+// unknown is the value of a gauge that currently has no value. Such a gauge is omitted.
 var unknown = math.NaN()
 
 func (s emitter) addCounter(name, help string, v uint64, labels ...string) {
@@ -110,7 +110,8 @@ func (n *Node) collectCoordinator(emit emitter) {
 	}
 }
 
-// collectWhatIf show the estimate for all buckets of this node, of the last hour.
+// collectWhatIf exports the estimated effect of other quorum sizes, over all buckets and for this node's
+// requests of the last hour.
 func (n *Node) collectWhatIf(emit emitter) {
 	report := whatif.Estimate(n.Coordinator().WhatIf(whatif.LastHour))
 	emit.addGauge("whatif_surveyed_reads", "Reads of the last hour beside which all owners were asked.", float64(report.Surveyed))
@@ -127,7 +128,7 @@ func (n *Node) collectWhatIf(emit emitter) {
 	}
 }
 
-// addWhatIfOption shows the metrics that reads and writes have in common, and returns their labels.
+// addWhatIfOption exports the estimates that read and write quorums have in common, and returns their labels.
 func (s emitter) addWhatIfOption(prefix, count string, o whatif.Option) (labels []string) {
 	labels = []string{"n", strconv.Itoa(o.N), count, strconv.Itoa(o.Count)}
 	s.addGauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
@@ -172,7 +173,7 @@ func (n *Node) collectTransport(emit emitter) {
 	emit.addCounter("gossip_contacts_failed_total", "Exchanges of states that failed.", gossip.ContactsFailed)
 }
 
-// collectMembers show how far the other members are there.
+// collectMembers exports which members and how many replicas this node can reach.
 func (n *Node) collectMembers(emit emitter) {
 	newest := n.Views().Current().Newest()
 	if newest == nil {
@@ -189,7 +190,7 @@ func (n *Node) collectMembers(emit emitter) {
 	}
 }
 
-// collectTimestamps show until when the certificate is good, and from when the last backup is.
+// collectTimestamps exports the expiry time of the TLS certificate and the time of the last backup.
 func (n *Node) collectTimestamps(emit emitter) {
 	if cert, err := n.certificate.Get(nil); err == nil {
 		emit.addGauge("certificate_end_timestamp_seconds", "When the certificate ends that clients are shown.", float64(cert.Leaf.NotAfter.Unix()))
@@ -200,7 +201,8 @@ func (n *Node) collectTimestamps(emit emitter) {
 	}
 }
 
-// rebalancePhases are those of a change, by the value of the metric.
+// rebalancePhases lists the phases of a rebalancing. The index of a phase is its value in the metric
+// change_phase.
 var rebalancePhases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
 
 func (n *Node) collectRebalancing(emit emitter) {
@@ -219,7 +221,7 @@ func (n *Node) collectRebalancing(emit emitter) {
 	}
 }
 
-// sampleRepairs is the state of all repairs at one moment.
+// repairSample holds the values of all repair metrics at one time.
 type repairSample struct {
 	core.RepairStats
 
@@ -237,7 +239,7 @@ func (n *Node) sampleRepairs() repairSample {
 	}
 }
 
-// ageOf is how long ago t was, in seconds; unknown if t is zero.
+// ageOf returns the age of t in seconds, or unknown if t is zero.
 func (s repairSample) ageOf(t time.Time) float64 {
 	if t.IsZero() {
 		return unknown
@@ -245,7 +247,7 @@ func (s repairSample) ageOf(t time.Time) float64 {
 	return max(0, s.at.Sub(t).Seconds())
 }
 
-// ageOrZero returns how long ago t was, in seconds, or 0 if t is zero.
+// ageOrZero returns the age of t in seconds, or 0 if t is zero.
 func (s repairSample) ageOrZero(t time.Time) float64 {
 	if t.IsZero() {
 		return 0
@@ -253,7 +255,7 @@ func (s repairSample) ageOrZero(t time.Time) float64 {
 	return s.ageOf(t)
 }
 
-// collectAll shows the numbers that there are once.
+// collectAll exports the repair metrics that have no labels.
 func (s repairSample) collectAll(emit emitter) {
 	emit.addCounter("hints_replayed_total", "Debts that their targets hold now.", s.Hints.Replayed)
 	emit.addCounter("hints_redirected_total", "Debts that were given other targets.", s.Hints.Redirected)
@@ -317,7 +319,7 @@ func (s repairSample) collectReadRepair(emit emitter) {
 	emit.addFlag("repairs_yielding", "1 while repairs give way to requests.", s.yielding)
 }
 
-// collectRepairs show the repairs, and what there is by member.
+// collectRepairs exports all repair metrics, including those that are labeled by member.
 func (n *Node) collectRepairs(emit emitter) {
 	s, members := n.sampleRepairs(), n.otherMembers()
 	s.collectAll(emit)
@@ -334,14 +336,14 @@ func (n *Node) collectRepairs(emit emitter) {
 	}
 }
 
-// namedMember is a member of the cluster.
+// namedMember is the id and the name of a cluster member.
 type namedMember struct {
 	id   kv.NodeID
 	name string
 }
 
-// otherMembers returns the members of all active layouts but for this node,
-// each name once, the newest layout's first.
+// otherMembers returns the members of all active layouts except this node. Each name occurs once, and the
+// newest layout takes precedence.
 func (n *Node) otherMembers() []namedMember {
 	var all []namedMember
 	for _, l := range n.Views().Current().Active() {
@@ -355,19 +357,20 @@ func (n *Node) otherMembers() []namedMember {
 	return all
 }
 
-// hintBacklog is what is owed to one member.
+// hintBacklog sums up the pending hints for one member.
 type hintBacklog struct {
 	member       string
 	count, bytes int64
-	oldest       float64 // seconds
+	oldest       float64 // age of the oldest hint, in seconds
 	dropped      uint64
 }
 
-// formerMembers is the target of what is owed to nodes that are members no
-// longer: together, so that the number of labels is bounded by the members.
+// formerMembers is the label for the hints of all nodes that have left the cluster. They share one label, so
+// that the number of labels stays bounded.
 const formerMembers = "(former members)"
 
-// groupHintsByMember sorts what is owed by member, those to whom nothing is owed included.
+// groupHintsByMember returns the hint backlog of every member, even if it is empty, followed by one entry for
+// all former members.
 func groupHintsByMember(s repairSample, members []namedMember) []hintBacklog {
 	all := make([]hintBacklog, 0, len(members)+1)
 	for _, m := range members {

@@ -28,15 +28,15 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files")
 
-// TestMetricNames: what operators have in their dashboards does not change
-// unseen. Go's own metrics are not ours.
+// Operators' dashboards depend on the metric names, so any change must show up in the golden file. The
+// standard Go metrics are not included.
 func TestMetricNames(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	if err := nodes[0].Backups().Made(schema.BackupMade{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
-	for range whatif.Every { // a reading of how fast another is, a survey and a timed write
+	for range whatif.Every { // enough requests to sample peer latency, one read and one write
 		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
 		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
 	}
@@ -84,7 +84,7 @@ func TestMetricNames(t *testing.T) {
 	}
 }
 
-// readDeployFile returns the text of a file for who runs a cluster.
+// readDeployFile returns the contents of a file in the deploy directory.
 func readDeployFile(t *testing.T, name string) string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "deploy", name))
@@ -94,7 +94,8 @@ func readDeployFile(t *testing.T, name string) string {
 	return string(text)
 }
 
-// TestAlertsLinkToTheRunbook: the tests of the alerts have every link as it is in the end.
+// Every alert links to an existing row of the runbook. The test reads the links from alerts_test.yml, where
+// the templates are expanded.
 func TestAlertsLinkToTheRunbook(t *testing.T) {
 	runbook, linked := readDeployFile(t, "../docs/runbook.md"), map[string]bool{}
 	for _, link := range regexp.MustCompile(`runbook\.md#([a-z-]+)`).FindAllStringSubmatch(readDeployFile(t, "alerts_test.yml"), -1) {
@@ -108,7 +109,8 @@ func TestAlertsLinkToTheRunbook(t *testing.T) {
 	}
 }
 
-// scrapeUntil asks until the metrics of n contain text: some have no value at first.
+// scrapeUntil polls a node's metrics until a line starts with text. Polling is needed because some metrics
+// have no value at first.
 func scrapeUntil(t *testing.T, n *Node, text string) response {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -128,7 +130,7 @@ func scrapeUntil(t *testing.T, n *Node, text string) response {
 	}
 }
 
-// TestGroupHintsByMember: labels are those of members, whatever nodes are owed something.
+// Hint metrics are labeled by member, and the hints for all former members share one label.
 func TestGroupHintsByMember(t *testing.T) {
 	now := time.Unix(1_000, 0)
 	amount := func(count int, age time.Duration) hints.Amount {
@@ -146,8 +148,8 @@ func TestGroupHintsByMember(t *testing.T) {
 	}
 }
 
-// TestAgeMetrics: the age of what never was is unknown, and that of a delete that
-// does not wait is none.
+// The age of an anti-entropy exchange that never happened is unknown. The age of the oldest waiting tombstone
+// is 0 if there is none.
 func TestAgeMetrics(t *testing.T) {
 	at := time.Unix(50, 0)
 	for _, c := range []struct {
@@ -159,7 +161,8 @@ func TestAgeMetrics(t *testing.T) {
 		{"antientropy_oldest_clean_seconds", core.RepairStats{AntiEntropy: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
 		{"reap_waiting_seconds", core.RepairStats{}, 0},
 		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
-		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
+		// a time in the future, from another clock
+		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0},
 	} {
 		got := unknown
 		repairSample{at: at, RepairStats: c.stats}.collectAll(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {

@@ -1,6 +1,16 @@
-// Package node is what one process of a cluster is made of, and its wiring:
-// from top to bottom, what is opened, what is joined to what, and in which
-// order it ends.
+// Package node runs one Starling node as a process. [Start] validates a [Config], opens the data directory
+// and the ports, joins the cluster through gossip, and serves HTTP and Redis clients. The data path is in
+// package core. This package adds everything that a simulation does not need: addresses, TLS, secrets, health
+// checks, metrics, and the state behind the admin API.
+//
+// Invariants:
+//
+//   - Resources are closed in the reverse order of opening, also when Start fails.
+//   - A starting node uses its stored access table only after it has synced with the members, or has waited
+//     for them in vain.
+//   - A node switches to a new cluster secret only after all other nodes accept it.
+//   - Health checks, reachability probes and the detection of data loss only inform operators and load
+//     balancers. Requests never depend on them.
 package node
 
 import (
@@ -37,29 +47,29 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// drainTimeout bounds how long a node that stops waits for requests under way.
+// drainTimeout limits how long a stopping node waits for requests in progress.
 const drainTimeout = 5 * time.Second
 
-// Node is one running node.
+// Node is a running Starling node. [Start] creates one.
 type Node struct {
 	*core.Core
 
 	cfg     Config
 	log     *zap.Logger
-	started time.Time // when the node began to look for the other members
+	started time.Time // when the node started gossip
 
 	dir              *datadir.Dir
 	gossip           *membership.Gossip
 	tcp              *transport.TCP
-	peerAddr         string // where the other nodes reach tcp
+	peerAddr         string // the advertised address of the peer transport
 	api              *api.Server
-	redis            *resp.Server // nil: no port for clients of Redis
-	hub              *resp.Hub    // of its clients who listen to messages
-	waits            *resp.Waits  // has those who wait until something is stored
+	redis            *resp.Server // nil if the node has no Redis port
+	hub              *resp.Hub    // pub/sub subscriptions of Redis clients
+	waits            *resp.Waits  // Redis clients that are blocked in commands such as BLPOP
 	runner           *resp.Runner
 	registry         *prometheus.Registry
 	certificate      certificateSource
-	tlsPort          *tlsport.Port // for all but other nodes
+	tlsPort          *tlsport.Port // TLS for the client, admin and Redis ports
 	secrets          secretState
 	lag              lagMeter
 	inbound          *inboundProber
@@ -67,29 +77,29 @@ type Node struct {
 	loss             lossDetector
 	gate             *access.Gate
 	admins           atomic.Pointer[adminTokens]
-	accessSynced     atomic.Bool // who has access, from enough members since the start
-	usesStoredAccess atomic.Bool // too few are there for that: the node goes by what it knows
+	accessSynced     atomic.Bool // whether the access table was synced with enough members since the start
+	usesStoredAccess atomic.Bool // whether the node gave up waiting and uses its stored access table
 	audit            *audit.Log
 	adminStreams     *streamListener
-	adminTransport   *http.Transport // of other nodes' operators
+	adminTransport   *http.Transport // carries requests to the admin APIs of other nodes
 	keyring          atomic.Pointer[keyring]
-	wasEmpty         bool // no record was in the data directory when the node ended
-	sharesName       bool // a member has the name, too, and this node is to take its place
+	wasEmpty         bool // whether the store had no records when the node was closed
+	sharesName       bool // whether this node will replace a member of the same name
 
 	listeners listeners
-	closers   []func() error // what Close does, the last first
+	closers   []func() error // functions that Close calls, in reverse order
 
 	running  context.Context //nolint:containedctx // ends when Close begins
 	cancel   context.CancelFunc
 	serving  sync.WaitGroup
-	ready    chan struct{} // closed once the node has been ready
-	failed   chan error    // the first thing that ended by itself
+	ready    chan struct{} // closed when the node first becomes ready
+	failed   chan error    // errors of listeners that stopped unexpectedly
 	closing  sync.Once
 	closeErr error
 }
 
-// Start opens the data directory, joins the cluster and serves. What it began
-// is ended again if it fails.
+// Start opens the data directory, joins the cluster and starts serving. If it fails, it releases everything
+// that it has opened.
 func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -111,19 +121,18 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	return n, nil
 }
 
-// ID returns the id of the node's data directory.
+// ID returns the node's id, which is stored in its data directory.
 func (n *Node) ID() kv.NodeID { return n.Core.ID() }
 
-// ClientURL returns where clients reach the node.
+// ClientURL returns the advertised URL of the node's client port.
 func (n *Node) ClientURL() string {
 	return "http://" + n.cfg.advertisedAddress(n.cfg.AdvertiseHost, n.listeners.client.Addr().String())
 }
 
-// AdminURL returns where the operator reaches the node.
+// AdminURL returns the URL of the node's admin port.
 func (n *Node) AdminURL() string { return "http://" + n.listeners.admin.Addr().String() }
 
-// Wait blocks until the node can no longer go on, and returns why, or until
-// Close was called, and returns nil.
+// Wait blocks until the node fails or is closed. It returns the cause of the failure, or nil after Close.
 func (n *Node) Wait() error {
 	select {
 	case err := <-n.failed:
@@ -135,8 +144,8 @@ func (n *Node) Wait() error {
 	}
 }
 
-// Close ends the node: it takes no new requests, waits a while for those under
-// way, leaves the gossip and closes the store. It may be called more than once.
+// Close stops the node. It stops accepting requests, waits briefly for those in progress, leaves gossip and
+// closes the store. It may be called more than once.
 func (n *Node) Close() error {
 	n.closing.Do(func() {
 		n.cancel()
@@ -152,12 +161,13 @@ func (n *Node) Close() error {
 	return n.closeErr
 }
 
-// onClose has Close call fn, before all that was begun earlier.
+// onClose registers a function for Close to call. Close calls the functions in reverse order of registration.
 func (n *Node) onClose(fn func() error) { n.closers = append(n.closers, fn) }
 
 type listeners struct{ client, admin, peer, redis net.Listener }
 
-// openListeners takes the ports first: one in use is reported before anything else.
+// openListeners binds the TCP ports. It runs before the store is opened, so that a port in use is reported
+// early.
 func (n *Node) openListeners() error {
 	for _, l := range []struct {
 		what, address string
@@ -190,7 +200,7 @@ func (n *Node) openListeners() error {
 	return nil
 }
 
-// startGossip starts the gossip, which brings the layouts and says who is alive.
+// startGossip starts the gossip protocol, which distributes the layouts and detects failed nodes.
 func (n *Node) startGossip() error {
 	n.started = time.Now()
 	shared, err := n.shouldShareName()
@@ -213,8 +223,8 @@ func (n *Node) startGossip() error {
 	return err
 }
 
-// advertisedGossip is where others reach this node's gossip, empty where
-// membership finds out by itself.
+// advertisedGossip returns the address at which other nodes reach this node's gossip port. It returns "" if
+// the port is chosen at random, and package membership then determines the address.
 func (n *Node) advertisedGossip() string {
 	_, port, err := net.SplitHostPort(n.cfg.Gossip)
 	if err != nil || port == "0" {
@@ -223,12 +233,13 @@ func (n *Node) advertisedGossip() string {
 	return n.cfg.advertisedAddress(n.cfg.advertiseIP.String(), n.cfg.Gossip)
 }
 
-// peerAddress is where others reach this node's transport.
+// peerAddress returns the address at which other nodes reach this node's peer port.
 func (n *Node) peerAddress() string {
 	return n.cfg.advertisedAddress(n.cfg.advertiseIP.String(), n.listeners.peer.Addr().String())
 }
 
-// connectPeers joins the core to the other nodes.
+// connectPeers creates the TCP transport, connects the core to it, and starts the background checks of the
+// other nodes.
 func (n *Node) connectPeers() error {
 	n.peerAddr = n.peerAddress()
 	n.inbound, n.outbound = newInboundProber(n), &outboundProber{Node: n}
@@ -256,14 +267,14 @@ func (n *Node) connectPeers() error {
 	return err
 }
 
-// localHello is what this node says of itself to another.
+// localHello returns the handshake message that this node sends to other nodes.
 func (n *Node) localHello() transport.Hello {
 	h := n.Hello()
 	h.Name = n.cfg.Name
 	return h
 }
 
-// startServers answers clients and the operator.
+// startServers starts the HTTP and Redis servers and the goroutines that monitor the node.
 func (n *Node) startServers() (err error) {
 	n.initAccessGate()
 	n.registerMetrics()
@@ -300,7 +311,7 @@ func (n *Node) startServers() (err error) {
 	return nil
 }
 
-// reportListenerError keeps the error of a listener that ended by itself.
+// reportListenerError passes the error of a listener that stopped unexpectedly to Wait.
 func (n *Node) reportListenerError(name string, err error) {
 	if err == nil || n.running.Err() != nil {
 		return
@@ -311,17 +322,18 @@ func (n *Node) reportListenerError(name string, err error) {
 	}
 }
 
-// randomUint64 returns 64 random bits. It is safe for concurrent use.
+// randomUint64 returns 64 cryptographically random bits. It is safe for concurrent use.
 func randomUint64() uint64 {
 	var b [8]byte
-	_, _ = rand.Read(b[:]) // never fails: it ends the process rather
+	_, _ = rand.Read(b[:]) // rand.Read never returns an error
 	return binary.LittleEndian.Uint64(b[:])
 }
 
-// gossipDiscovery are the nodes as gossip knows them. It implements [Others].
+// gossipDiscovery reports the nodes that gossip has found. It implements [core.Discovery].
 type gossipDiscovery struct{ *membership.Gossip }
 
-// Met implements [Others].
+// KnownNodes returns the members of the view that gossip has seen, and the other live nodes of the same
+// cluster.
 func (n gossipDiscovery) Met(v ring.View) (met []ring.Member) {
 	for _, p := range n.Peers() {
 		if _, member := v.Member(p.ID); member || p.State == membership.Alive && p.Cluster == v.Cluster() {
@@ -331,23 +343,24 @@ func (n gossipDiscovery) Met(v ring.View) (met []ring.Member) {
 	return met
 }
 
-// resolvePeer returns where a node listens. A node that is gone is called no more, unless it is
-// one of the [rivals]: another node may listen at its address.
+// resolvePeer returns the peer address of a node. It returns false for a node that has left the cluster,
+// because another node may now use the address. The exception is a node that a minority removed, which must
+// be contacted to settle which side remains.
 func (n *Node) resolvePeer(id kv.NodeID) (address string, ok bool) {
 	if n.PendingLayouts().Gone(id) && len(n.PendingLayouts().RemovedBy(id)) == 0 {
 		return "", false
 	}
 	address, ok = n.gossip.Resolve(id)
-	// The member whose lost directory this node replaces is still known at this node's address.
+	// If this node replaces a lost member, gossip may still list that member at this node's own address.
 	return address, ok && address != n.peerAddr
 }
 
-// departureGrace is how long a node that is gone for good has to hear of it, and to answer
-// what it was asked.
+// departureGrace is how long a removed node stays connected, so that it can learn of its removal and finish
+// its pending replies.
 const departureGrace = 2 * time.Second
 
-// disconnectDeparted ends the connections of nodes that are gone for good. A node that has not
-// heard that it is gone learns it when it connects again.
+// disconnectDeparted closes the connections to nodes that have left the cluster. A node that has not learned
+// of its removal does so when it reconnects.
 func (n *Node) disconnectDeparted() {
 	changed := make(chan struct{}, 1)
 	n.PendingLayouts().OnChange(func() {
@@ -365,10 +378,11 @@ func (n *Node) disconnectDeparted() {
 	}
 }
 
-// watchService are those of the clients of a node. They end as soon as the node begins to stop.
+// watchService serves the change watchers of a node's clients. It ends them as soon as the node begins to
+// stop.
 type watchService struct{ *Node }
 
-// Watch implements [api.Watch].
+// Watch is like [core.Core.Watch], but also returns when the node begins to stop.
 func (w watchService) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

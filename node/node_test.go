@@ -23,7 +23,7 @@ import (
 
 func TestMain(m *testing.M) {
 	trials.AtOnce(4)
-	// The last probe ends by itself.
+	// memberlist does not wait for its last probe, which ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
@@ -65,7 +65,7 @@ func startNode(tb testing.TB, cfg Config) *Node {
 	return n
 }
 
-// waitReady polls the node as a load balancer would.
+// waitReady polls /readyz, as a load balancer would, until the node is ready.
 func waitReady(tb testing.TB, n *Node) {
 	tb.Helper()
 	ctx, cancel := context.WithTimeout(tb.Context(), 30*time.Second)
@@ -113,8 +113,8 @@ func doRequest(tb testing.TB, method, url string, header map[string]string, body
 	return response{res.StatusCode, string(b), res.Header}
 }
 
-// TestClusterServes is the path of a user over real sockets and disks: write
-// at one node, read at each, collide, resolve, delete; with a node gone too.
+// TestClusterServes follows a user over real sockets and disks. It writes on one node and reads on each,
+// creates and resolves a conflict, and deletes a key while one node is down.
 func TestClusterServes(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 4)
@@ -168,7 +168,8 @@ func TestClusterServes(t *testing.T) {
 	}
 }
 
-// TestRestartKeepsData stops all nodes and starts them again on their directories.
+// TestRestartKeepsData stops all nodes, restarts them on the same directories, and checks that their ids and
+// data have survived.
 func TestRestartKeepsData(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
@@ -211,7 +212,7 @@ func TestRestartKeepsData(t *testing.T) {
 	}
 }
 
-// TestStartRefuses starts nodes that must not serve, and reads why.
+// TestStartRefuses checks that Start fails with a helpful error for each kind of bad configuration.
 func TestStartRefuses(t *testing.T) {
 	running := startCluster(t, 1)[0]
 	base := running.cfg
@@ -244,8 +245,7 @@ func TestStartRefuses(t *testing.T) {
 	}
 }
 
-// TestTakenName starts a second node under the name of a first, with a
-// directory of its own: it must notice by itself and stop.
+// A second node that starts with a member's name and its own data directory detects the conflict and exits.
 func TestTakenName(t *testing.T) {
 	t.Parallel()
 	first := startCluster(t, 1)[0]
@@ -264,8 +264,7 @@ func TestTakenName(t *testing.T) {
 	}
 }
 
-// TestPartitionsAreDumped: a range of partitions is one answer, partition by
-// partition, and holds what the answers for each of them hold.
+// Dumping a range of partitions gives the same output as dumping each partition in order.
 func TestPartitionsAreDumped(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
@@ -285,7 +284,7 @@ func TestPartitionsAreDumped(t *testing.T) {
 	}
 }
 
-// waitFor polls until what is said holds.
+// waitFor polls until holds returns true, and fails the test after 30 seconds.
 func waitFor(t *testing.T, what string, holds func() bool) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -301,8 +300,7 @@ func waitFor(t *testing.T, what string, holds func() bool) {
 	}
 }
 
-// Three nodes with their disks and sockets: what clients add at all of them at once is
-// there, and a restart keeps it.
+// Concurrent counter increments and set additions on three real nodes are all visible on every node.
 func TestTypedOperationsOnRealNodes(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
@@ -335,7 +333,7 @@ func TestTypedOperationsOnRealNodes(t *testing.T) {
 	}
 }
 
-// What clients do over HTTP at one node shows at the others.
+// Counters, collections and locks that are changed over HTTP on one node are visible on the others.
 func TestItemsOverHTTPOnRealNodes(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)

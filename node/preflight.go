@@ -18,8 +18,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
-// Rehearse tries what the first start of a node needs: its certificate, ports and disk, and
-// answers of the nodes that its seeds name. It makes no file, and no other node takes notice.
+// Preflight checks whether a node could start with the given configuration. It tests the certificate, the
+// ports, the disk and the seeds. It creates no files, and other nodes do not register it.
 func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -48,7 +48,7 @@ func cannotStart(err error) doctor.Finding {
 	return doctor.Finding{Level: doctor.Fail, Row: doctor.NoStart, Text: "the node cannot start: " + err.Error()}
 }
 
-// checkDiskSpace looks whether there is room.
+// checkDiskSpace checks whether the disk of the data directory has enough free space.
 func (n *Node) checkDiskSpace() []doctor.Finding {
 	free, total, err := datadir.DiskSpace(datadir.Nearest(n.cfg.Dir))
 	if err != nil {
@@ -70,8 +70,8 @@ func (n *Node) checkDiskSpace() []doctor.Finding {
 	return []doctor.Finding{f}
 }
 
-// checkSeeds asks the seeds for an answer. Where nobody listens yet, the node there may be
-// started later.
+// checkSeeds tests whether the seed nodes respond. A seed at which nothing listens is not a failure, because
+// that node may be started later.
 func (n *Node) checkSeeds() (found []doctor.Finding) {
 	replies, err := membership.Knock(n.running, membership.Config{
 		Name: n.cfg.Name, ID: 1, Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(), PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
@@ -110,7 +110,7 @@ func (n *Node) checkSeeds() (found []doctor.Finding) {
 	return found
 }
 
-// noPeers is the [membership.PeerStore] of a node that never ran.
+// noPeers is an empty [membership.PeerStore], for a node that has never run.
 type noPeers struct{}
 
 func (noPeers) LoadPeers() ([]byte, error) { return nil, nil }

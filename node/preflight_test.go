@@ -11,8 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/doctor"
 )
 
-// TestPreflightChecksSeeds: before its first start, a node finds out whether the seeds know its secret. They
-// take no notice of it.
+// Preflight detects whether the seeds share the node's secret, and leaves no trace in their membership.
 func TestPreflightChecksSeeds(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, testConfig(t, 0, 1, nil))

@@ -26,34 +26,34 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// methodCallBack asks a node to call the asking one back. Package peer has the
-// methods below it.
+// methodCallBack is the transport method that asks another node to connect back to the sender. The lower
+// method numbers belong to package peer.
 const methodCallBack transport.Method = 128
 
-// The rounds in which other nodes are asked.
+// Limits and timing of the rounds in which a node asks others to call it back.
 const (
-	maxCallersPerRound     = 5 // at most, in one round
+	maxCallersPerRound     = 5
 	maxConcurrentCallBacks = 16
-	// callRetryDelay is between rounds while there is nobody to ask or this node is
-	// not reached, callInterval while it is.
+	// The time between rounds is callRetryDelay while this node is alone or unreachable, and callInterval
+	// otherwise.
 	callRetryDelay = 2 * time.Second
 	callInterval   = 30 * time.Second
-	// callTimeout bounds one call back, callGrace how much longer this node may take to
-	// read it: that it is busy is no reason to call it unreached.
+	// callTimeout limits one call back. callGrace is the extra time that this node may take to process the
+	// call, so that a busy node does not consider itself unreachable.
 	callTimeout = 3 * time.Second
 	callGrace   = 5 * time.Second
-	// maxFailedRounds is how many rounds in a row must fail.
+	// maxFailedRounds is the number of consecutive failed rounds after which the node considers itself
+	// unreachable.
 	maxFailedRounds = 2
 )
 
-// callBackResult is what one other node met when it called this one back: why it did
-// not get through, empty where it did.
+// callBackResult holds the errors that another node got when it connected back to this node's peer and gossip
+// addresses. An empty string means success.
 type callBackResult struct{ peer, gossip string }
 
-// majorityFailure returns how many of the answers name a problem, and one of them, if
-// those are more than half of the nodes that were asked. Who gave no answer does
-// not count against this node: that one may be slow, cut off, or of a release
-// that does not know the question.
+// majorityFailure returns the number of replies that report a problem, and one of the problems, if they come
+// from a majority of the nodes that were asked. Otherwise it returns 0. A missing reply does not count as a
+// failure, because the other node may be slow or unreachable itself.
 func majorityFailure(asked int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
 	for _, a := range replies {
 		if p := problem(a); p != "" {
@@ -66,22 +66,24 @@ func majorityFailure(asked int, replies []callBackResult, problem func(callBackR
 	return failed, why
 }
 
-// inboundProber finds out whether other nodes reach this one where it says that it is:
-// it asks some of them to call back. It also answers those who ask this node.
+// inboundProber checks whether other nodes can reach this node at its advertised addresses, by asking some of
+// them to call back. It also serves the same request for other nodes.
 type inboundProber struct {
 	*Node
 
-	started   atomic.Bool            // the transport is there
-	semaphore chan struct{}          // slots
-	diagnosis atomic.Pointer[string] // why, and what helps; nil: reached, or not known
+	started   atomic.Bool   // whether the transport has been created
+	semaphore chan struct{} // limits the calls back that this node makes concurrently
+	// diagnosis says why the node is unreachable, with a remedy. It is nil if the node is reachable, or if
+	// that is unknown.
+	diagnosis atomic.Pointer[string]
 }
 
 func newInboundProber(n *Node) *inboundProber {
 	return &inboundProber{Node: n, semaphore: make(chan struct{}, maxConcurrentCallBacks)}
 }
 
-// currentProblem says why this node is not reached, and what helps. It is empty where
-// the node is reached or has nobody to tell.
+// currentProblem returns why other nodes cannot reach this node, with a remedy. It returns "" if they can, or
+// if there is no other node to ask.
 func (c *inboundProber) currentProblem() string {
 	if why := c.diagnosis.Load(); why != nil {
 		return *why
@@ -89,7 +91,7 @@ func (c *inboundProber) currentProblem() string {
 	return ""
 }
 
-// run asks again and again until the node closes.
+// run repeats the reachability check until the node closes.
 func (c *inboundProber) run() {
 	c.started.Store(true)
 	failed := 0
@@ -104,7 +106,7 @@ func (c *inboundProber) run() {
 		switch {
 		case asked == 0 || why != "":
 			wait = callRetryDelay
-		case replied == 0: // they may be of a release that does not know the question
+		case replied == 0: // back off while no node replies
 			wait = min(2*wait, callInterval)
 		default:
 			wait = callInterval
@@ -112,7 +114,8 @@ func (c *inboundProber) run() {
 	}
 }
 
-// recordRound takes over the outcome of a round.
+// recordRound updates the diagnosis after a round, and logs when the node becomes unreachable or reachable.
+// failed is the number of consecutive failed rounds.
 func (c *inboundProber) recordRound(why string, failed int) {
 	before := c.currentProblem()
 	switch {
@@ -127,8 +130,8 @@ func (c *inboundProber) recordRound(why string, failed int) {
 	}
 }
 
-// runRound asks some of the nodes that are alive and in this node's cluster: others
-// would not talk to it.
+// runRound asks a few random live nodes to call back, and returns the diagnosis. It picks only nodes of the
+// same cluster, because others would reject the connection.
 func (c *inboundProber) runRound() (asked, replied int, why string) {
 	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer
@@ -155,7 +158,8 @@ func (c *inboundProber) runRound() (asked, replied int, why string) {
 	return len(others), len(replies), c.diagnoseResults(len(others), replies)
 }
 
-// diagnoseResults says in words for the operator what the answers show.
+// diagnoseResults returns a message for the operator if a majority of the nodes could not call back, and ""
+// otherwise.
 func (c *inboundProber) diagnoseResults(asked int, replies []callBackResult) string {
 	const text = "%d of %d other nodes do not reach this one at %s, the address that it advertises for %s (%s): " +
 		"after a crash and a start at a new address this passes within about ten seconds; otherwise " +
@@ -169,7 +173,7 @@ func (c *inboundProber) diagnoseResults(asked int, replies []callBackResult) str
 	return ""
 }
 
-// requestCallBack has one node call back.
+// requestCallBack asks one node to connect to this node's peer and gossip addresses, and returns the result.
 func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
 	ctx, cancel := context.WithTimeout(c.running, callTimeout+callGrace)
 	defer cancel()
@@ -196,7 +200,8 @@ func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
 	return a, nil
 }
 
-// wrapHandler answers those who ask to be called back, and leaves the rest to next.
+// wrapHandler returns a transport handler that serves requests for a call back, and passes all other requests
+// to next.
 func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		if req.Method != methodCallBack {
@@ -220,8 +225,8 @@ func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 	})
 }
 
-// serveCallBack calls a node back at the addresses that this node knows of it: those in
-// a request could lead anywhere.
+// serveCallBack connects back to the sender and replies with the result. It uses the addresses that it knows
+// from gossip, because an address in the request could point anywhere.
 func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Request) {
 	token, err := decodeCallBackRequest(req.Body)
 	if err != nil {
@@ -236,10 +241,10 @@ func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Reques
 	}.encode())
 }
 
-// maxReasonBytes bounds a reason, in bytes.
+// maxReasonBytes limits the length of each error text in the reply to a call back request.
 const maxReasonBytes = 200
 
-// failureReason says why an address was not reached.
+// failureReason returns the truncated text of a connection error, or "" if err is nil.
 func failureReason(err error) string {
 	if err == nil {
 		return ""
@@ -271,14 +276,15 @@ func decodeCallBack(b []byte) (callBackResult, error) {
 
 const (
 	dialInterval   = 5 * time.Second
-	dialRetryDelay = time.Second // while a member is out of reach
+	dialRetryDelay = time.Second // replaces dialInterval while some member is unreachable
 	dialTimeout    = 3 * time.Second
 
 	maxConcurrentDials = 16
 )
 
-// outboundProber find out which members this node cannot reach, the ones that gossip believes down
-// included: a member that runs may have another secret, or a port that is closed one way.
+// outboundProber checks which members this node cannot connect to. It includes members that gossip considers
+// down, because such a member may be running with a different secret, or behind a port that is blocked in one
+// direction.
 type outboundProber struct {
 	*Node
 
@@ -286,7 +292,7 @@ type outboundProber struct {
 	failed map[kv.NodeID]error
 }
 
-// run tries again and again until the node closes.
+// run probes all members periodically until the node closes.
 func (l *outboundProber) run() {
 	for wait := dialInterval; deadline.Sleep(l.running, wait) == nil; {
 		failed := l.dialAll()
@@ -299,7 +305,7 @@ func (l *outboundProber) run() {
 	}
 }
 
-// dialAll connects to all other members, and returns the errors.
+// dialAll tries to connect to all other members, and returns the errors by member.
 func (l *outboundProber) dialAll() map[kv.NodeID]error {
 	ctx, cancel := context.WithTimeout(l.running, dialTimeout)
 	defer cancel()
@@ -313,7 +319,7 @@ func (l *outboundProber) dialAll() map[kv.NodeID]error {
 			return nil
 		})
 	}
-	_ = group.Wait() // none fails
+	_ = group.Wait() // the goroutines always return nil
 	failed := make(map[kv.NodeID]error)
 	for i, err := range errs {
 		if err != nil {
@@ -323,7 +329,8 @@ func (l *outboundProber) dialAll() map[kv.NodeID]error {
 	return failed
 }
 
-// dialMember connects to a node, or finds out whether the next connection will come about.
+// dialMember checks that this node can connect to a member. If the member has a new address, it tests that
+// address, because the next connection will use it.
 func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 	address, moved := l.tcp.Moved(id)
 	if !moved {
@@ -336,14 +343,14 @@ func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 	return conn.Close()
 }
 
-// dialTargets returns the other members of all layouts in force, except those that were removed or
-// replaced: nobody is meant to reach them, and a new node may have the same name.
+// dialTargets returns the other members of all active layouts. It omits removed and replaced members, which
+// need not be reachable and may share their name with a new node.
 func (l *outboundProber) dialTargets() []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().Present().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
 }
 
-// lastError returns why this node did not reach a member at the last attempt, nil if it did, or has
-// reached the member since.
+// lastError returns the error of the last probe of a member. It returns nil if the probe succeeded, or if a
+// connection has been established since.
 func (l *outboundProber) lastError(id kv.NodeID) error {
 	if _, moved := l.tcp.Moved(id); l.tcp.Connected(id) && !moved {
 		return nil
@@ -353,11 +360,11 @@ func (l *outboundProber) lastError(id kv.NodeID) error {
 	return l.failed[id]
 }
 
-// listUnreachable describes the members that this node does not reach.
+// listUnreachable describes the members that this node cannot connect to.
 func (l *outboundProber) listUnreachable() (all []schema.Unreached) {
 	for _, m := range l.dialTargets() {
 		if err := l.lastError(m.ID); err != nil {
-			address, _ := l.gossip.Resolve(m.ID) // a member has one
+			address, _ := l.gossip.Resolve(m.ID) // every member has an address
 			all = append(all, schema.Unreached{Node: m.Name, Address: address, Why: unreachableReason(err), Calls: l.tcp.Calls(m.ID)})
 		}
 	}

@@ -45,8 +45,8 @@ func TestCallBackEncoding(t *testing.T) {
 	}
 }
 
-// A node that advertises an address at which it does not listen says that it is
-// not ready, and what helps. The others stay ready.
+// A node that advertises an address on which it does not listen reports that it is not ready, with a remedy.
+// The other nodes stay ready.
 func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -70,7 +70,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 	defer poll.Stop()
 	const want = "[-] reached: 2 of 2 other nodes do not reach this one at 127.0.0.9:"
 	for {
-		// Not by its client URL, which is wrong too.
+		// Use the admin URL, because the advertised client URL is wrong too.
 		res := doRequest(t, http.MethodGet, nodes[2].AdminURL()+"/readyz", nil, nil)
 		if res.status == http.StatusServiceUnavailable && strings.Contains(res.body, want) &&
 			strings.Contains(res.body, "--advertise-host") {

@@ -18,21 +18,23 @@ import (
 )
 
 const (
-	// maxConcurrentProbes is how many paths are tried at the same time, probeTimeout how long each may
-	// take, and probeRetryDelay the time between two tries.
+	// At most maxConcurrentProbes pairs of nodes are tested for connectivity at the same time. Each pair is
+	// retried every probeRetryDelay until probeTimeout.
 	maxConcurrentProbes = 16
 	probeTimeout        = 3 * time.Second
 	probeRetryDelay     = 200 * time.Millisecond
-	// discoveryTimeout is how long a newcomer may take to be met that has just started, and
-	// discoveryRetryDelay how often it is looked for.
+	// A change request waits up to discoveryTimeout for a new node that has only just started, and looks for
+	// it every discoveryRetryDelay.
 	discoveryTimeout    = 3 * time.Second
 	discoveryRetryDelay = 100 * time.Millisecond
 )
 
-// changeService carries out what operators order of the cluster. It implements [api.Orders].
+// changeService plans and executes an operator's requests to change the cluster, such as join and remove. It
+// implements [admin.Orders].
 type changeService struct{ *Node }
 
-// Plan implements [api.Orders].
+// Plan computes the rebalancing that a change request would cause, without starting it. For new nodes it also
+// tests connectivity with the members.
 func (o changeService) Plan(ctx context.Context, request rebalance.Order) (rebalance.Plan, error) {
 	known := o.Survey(ctx)
 	if joining := joiningNames(request); len(joining) > 0 {
@@ -46,7 +48,7 @@ func (o changeService) Plan(ctx context.Context, request rebalance.Order) (rebal
 	return request.Plan(known)
 }
 
-// joiningNames are the names of those that an order is to make members.
+// joiningNames returns the names of the nodes that a change request would add to the cluster.
 func joiningNames(o rebalance.Order) []string {
 	switch {
 	case o.Kind == rebalance.OrderJoin:
@@ -57,14 +59,15 @@ func joiningNames(o rebalance.Order) []string {
 	return nil
 }
 
-// allRespond reports whether there is a node of each name that answers.
+// allRespond reports whether, for each name, some node with that name has replied to the survey.
 func allRespond(names []string, all []rebalance.Node) bool {
 	return !slices.ContainsFunc(names, func(name string) bool {
 		return !slices.ContainsFunc(all, func(n rebalance.Node) bool { return n.Name == name && n.Status != nil })
 	})
 }
 
-// Obey implements [api.Orders].
+// Obey plans a change request and starts the rebalancing. If basis is not empty, the plan must still be the
+// one that the operator has reviewed.
 func (o changeService) Obey(ctx context.Context, request rebalance.Order, basis string) (rebalance.Plan, error) {
 	plan, err := o.Plan(ctx, request)
 	switch {
@@ -79,7 +82,8 @@ func (o changeService) Obey(ctx context.Context, request rebalance.Order, basis 
 	return plan, nil
 }
 
-// probeConnectivity finds out whether the newcomers and the members reach one another.
+// probeConnectivity tests whether each joining node and each member can reach one another, and records the
+// failures in known.
 func (o changeService) probeConnectivity(ctx context.Context, request rebalance.Order, known rebalance.Known) {
 	var mu sync.Mutex
 	var group errgroup.Group
@@ -106,18 +110,18 @@ func (o changeService) probeConnectivity(ctx context.Context, request rebalance.
 			}
 		}
 	}
-	_ = group.Wait() // none fails
+	_ = group.Wait() // the goroutines always return nil
 }
 
-// probePath has one node ask another whether it lives, until it does or time is up: of a
-// newcomer not all nodes have heard at once.
+// probePath makes one node request /livez from another. It retries until probeTimeout, because not all nodes
+// discover a new node at the same time.
 func (o changeService) probePath(ctx context.Context, from, to kv.NodeID) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	probe := func() error { return o.callAdminAPI(ctx, from, http.MethodGet, "/node/"+to.String()+"/livez", nil) }
 	err := probe()
 	for err != nil && deadline.Sleep(ctx, probeRetryDelay) == nil {
-		if again := probe(); again == nil || ctx.Err() == nil { // else the first says more
+		if again := probe(); again == nil || ctx.Err() == nil { // keep the earlier error if this attempt only hit the timeout
 			err = again
 		}
 	}

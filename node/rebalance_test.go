@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A fresh node beside a cluster takes requests without being a member, and says
-// whether it wants to be one. That one becomes a member after a while.
+// A new node serves requests before it is a member, and reports whether it wants to join. Without JoinManual
+// it becomes a member automatically.
 func TestNewcomer(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -48,8 +48,8 @@ func TestNewcomer(t *testing.T) {
 	}
 }
 
-// A node that copied its share, and then does not join, holds nothing any more: what is
-// deleted meanwhile must not come back with it.
+// If a join is cancelled after the node has copied its share, the copies go to quarantine. Otherwise a later
+// join could bring back keys that were deleted in the meantime.
 func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -95,8 +95,8 @@ func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	}
 }
 
-// After a change of the layout each record is where it belongs, and nowhere else; it is
-// read through every node, and deletes are reaped.
+// After a layout change, each record is stored on its new replicas and nowhere else. It can be read through
+// every node, and its tombstone is garbage-collected after a delete.
 func TestCleanupAfterRebalancing(t *testing.T) {
 	t.Parallel()
 	const keys, partitions = 200, 16
@@ -139,7 +139,7 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 		held, surplus := uint64(0), uint64(0)
 		for _, n := range nodes {
 			if len(n.Views().Durable().Retired()) == 0 {
-				return false // it has not heard of the change
+				return false // this node has not received the new layout yet
 			}
 			surplus += n.RepairStats().Cleanup.Surplus
 			for p := range uint16(partitions) {
@@ -177,9 +177,8 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 	})
 }
 
-// A node that is removed while it is down is refused when it comes back, and ends.
-// Started again it is a new node, which joins nothing by itself, and what it held is
-// in quarantine.
+// A node that was removed while it was down is rejected when it returns, and exits. On its next start it is a
+// new node that does not join automatically, and its old records are in quarantine.
 func TestRemovedNodeComesBack(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -219,8 +218,8 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	}
 }
 
-// A node that half of the members or fewer removed comes back at once, though the others
-// have not noticed yet that the former one has ended.
+// A node that a minority has removed can restart immediately as a new node, even before the others have
+// noticed that the old process has exited.
 func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -242,8 +241,8 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	waitFor(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
 }
 
-// The name of a node that was removed may go to another one. What the former one held
-// is not lost with it: its directory goes on under any other name.
+// A new node may reuse the name of a removed node. The removed node's data directory is not lost, because it
+// can start under any other name.
 func TestRemovedNodeLosesItsName(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -268,10 +267,12 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	waitReady(t, startNode(t, next))
 	waitUntil(t, "the former one hears that it is gone", func() bool {
 		why := startAndAwaitExit(t, former)
-		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") { // gossip may be faster
+		// gossip may detect the name conflict first
+		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
 			t.Fatalf("the former one ended with: %v", why)
 		}
-		// A process can hear that it is gone while it is ending for its name. Its next start then has a new id.
+		// A process may learn of its removal while it is exiting because of the name conflict. Its next start
+		// then has a new id.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {
@@ -281,8 +282,8 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	n := startNode(t, former)
 	waitUntil(t, "it is ready under another name", func() bool {
 		got := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
-		// Who ends for its name leaves without a word: the others may take it for alive
-		// under that name for a while, and then it ends again.
+		// A node that exits because of a name conflict does not announce that. The others may list it as
+		// alive under the old name for a while, which makes it exit again.
 		if strings.Contains(got.body, "belongs to node n3") {
 			if err := n.Close(); err != nil {
 				t.Error(err)

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
-// serveRedis answers clients of Redis, if there is a port for them.
+// serveRedis starts the Redis server, if the node has a Redis port.
 func (n *Node) serveRedis() {
 	if n.listeners.redis == nil {
 		return
@@ -31,7 +31,8 @@ func (n *Node) serveRedis() {
 	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
 }
 
-// registerRedisMetrics exports the server's counters. They are read only when Prometheus scrapes the node.
+// registerRedisMetrics exports the counters of the Redis server. They are read only when Prometheus scrapes
+// the node.
 func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
 	registry.MustRegister(
 		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "starling_redis_commands_total", Help: "Commands from Redis clients."},
@@ -46,7 +47,7 @@ func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
 	}
 }
 
-// RedisAddress returns where clients of Redis reach the node, empty if they do not.
+// RedisAddress returns the advertised address of the node's Redis port, or "" if it has none.
 func (n *Node) RedisAddress() string {
 	if n.listeners.redis == nil {
 		return ""

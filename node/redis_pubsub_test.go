@@ -13,7 +13,8 @@ import (
 	client "github.com/redis/go-redis/v9"
 )
 
-// A message that comes to one node reaches the clients of another, and PUBSUB counts them.
+// A message that is published on one node reaches the subscribers on another, and PUBSUB counts the
+// subscribers of all nodes.
 func TestMessagesReachAllNodes(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 2)
@@ -28,7 +29,7 @@ func TestMessagesReachAllNodes(t *testing.T) {
 		}
 		return bufio.NewReadWriter(bufio.NewReader(c), bufio.NewWriter(c))
 	}
-	check := func(c *bufio.ReadWriter, line, want string) { // want: the lines of the answer
+	check := func(c *bufio.ReadWriter, line, want string) { // want lists the lines of the reply, separated by spaces
 		t.Helper()
 		_, _ = fmt.Fprintf(c, "%s\r\n", line)
 		if err := c.Flush(); err != nil {
@@ -61,7 +62,7 @@ func TestMessagesReachAllNodes(t *testing.T) {
 	}
 }
 
-// A subscriber at one node gets the keyspace notifications of changes that clients make at the other nodes.
+// A subscriber on one node receives keyspace notifications for changes that clients make on the other nodes.
 func TestKeyspaceNotifications(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -84,7 +85,7 @@ func TestKeyspaceNotifications(t *testing.T) {
 		{"SREM seen ann", "seen", "del"},
 	} {
 		runRedis(t, nodes[1+i%2], step.command)
-		for heard := false; !heard; { // an event may come again
+		for heard := false; !heard; { // skip duplicates of earlier events
 			select {
 			case m := <-messages:
 				heard = m.Channel == "__keyspace@0__:"+step.key && m.Payload == step.event
@@ -95,14 +96,14 @@ func TestKeyspaceNotifications(t *testing.T) {
 	}
 }
 
-// keyEvents are the notifications of one database, as "event key".
+// keyEvents collects the keyspace notifications of one Redis database, each formatted as "event key".
 type keyEvents struct {
 	t        *testing.T
 	messages <-chan *client.Message
 	seen     []string
 }
 
-// subscribeEvents listens to a pattern at a node.
+// subscribeEvents subscribes to a channel pattern on a node.
 func subscribeEvents(t *testing.T, n *Node, pattern string) *keyEvents {
 	t.Helper()
 	c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
@@ -114,7 +115,7 @@ func subscribeEvents(t *testing.T, n *Node, pattern string) *keyEvents {
 	return &keyEvents{t: t, messages: sub.Channel(client.WithChannelSize(10_000))}
 }
 
-// awaitEvents receives notifications until all of the given ones have come.
+// awaitEvents receives notifications until all of the given events have arrived.
 func (k *keyEvents) awaitEvents(events ...string) {
 	k.t.Helper()
 	timeout := time.After(time.Minute)
@@ -130,7 +131,7 @@ func (k *keyEvents) awaitEvents(events ...string) {
 	}
 }
 
-// sortedRemovals returns the "del" and "expired" events so far, sorted.
+// sortedRemovals returns the "del" and "expired" events received so far, sorted.
 func (k *keyEvents) sortedRemovals() []string {
 	return slices.DeleteFunc(slices.Sorted(slices.Values(k.seen)), func(e string) bool {
 		return !strings.HasPrefix(e, "del ") && !strings.HasPrefix(e, "expired ")
@@ -156,7 +157,8 @@ func inDatabase(t *testing.T, n *Node, db int) func(commands ...string) {
 	}
 }
 
-// awaitWatched writes a key until its notification comes. SUBSCRIBE waits only briefly for the watch to start.
+// awaitWatched writes a key repeatedly until its notification arrives. This is needed because SUBSCRIBE waits
+// only briefly for the watch to start.
 func (k *keyEvents) awaitWatched(run func(...string)) {
 	k.t.Helper()
 	waitUntil(k.t, "the database is watched", func() bool {
@@ -186,19 +188,21 @@ func TestExpiredNotifications(t *testing.T) {
 		want = append(want, "expired "+key)
 	}
 	events.awaitEvents(want...)
-	// A key that is created again after its expiry, and then deleted, has not expired a second time.
+	// A key that expires, is created again and is then deleted must not produce a second "expired" event.
 	run("SADD set c", "HSET string a 1", "DEL set", "HDEL string a", "SET last v PX 4000")
 	want = append(want, "del set", "del string", "expired last")
 	events.awaitEvents(want...)
 	slices.Sort(want)
 	got := events.sortedRemovals()
-	got = slices.CompactFunc(got, func(a, b string) bool { return a == b && strings.HasPrefix(a, "del ") }) // only "expired" comes once
+	// A "del" event may be repeated, but an "expired" event must arrive exactly once.
+	got = slices.CompactFunc(got, func(a, b string) bool { return a == b && strings.HasPrefix(a, "del ") })
 	if !slices.Equal(got, want) {
 		t.Errorf("got  %q\nwant %q", got, want)
 	}
 }
 
-// Homes write records of their own for collections and for groups of keys. Those are not deletes.
+// A home node writes internal records for collections and for groups of keys. Those writes must not produce
+// "del" events.
 func TestNoSpuriousDeleteEvents(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -211,7 +215,7 @@ func TestNoSpuriousDeleteEvents(t *testing.T) {
 		run(fmt.Sprintf("RPUSH list%d a", i), fmt.Sprintf("HSET hash%d a 1 b 2", i), fmt.Sprintf("MSET a%d 1 b%d 2", i, i))
 		want = append(want, fmt.Sprintf("rpush list%d", i), fmt.Sprintf("hset hash%d", i), fmt.Sprintf("set b%d", i))
 	}
-	run("DEL list0 hash0", "SET ~ v") // a client may use the name of the group's record
+	run("DEL list0 hash0", "SET ~ v") // "~" is also the name of the group's internal record, and clients may use it
 	events.awaitEvents(append(want[3:], "del list0", "del hash0", "set ~")...)
 	if got := slices.Compact(events.sortedRemovals()); !slices.Equal(got, []string{"del hash0", "del list0"}) {
 		t.Errorf("got %q", got)

@@ -25,7 +25,7 @@ func TestScriptsAreKnownEverywhere(t *testing.T) {
 		t.Errorf("a script that was loaded elsewhere: %s", got)
 	}
 	other := runRedis(t, nodes[0], `EVAL "return redis.sha1hex('return 7')" 0`)
-	if got := runRedis(t, nodes[2], `EVAL "return 7" 0`); got != ":7" { // which keeps it there alone
+	if got := runRedis(t, nodes[2], `EVAL "return 7" 0`); got != ":7" { // EVAL caches the script on that node only
 		t.Fatal(got)
 	}
 	if got := runRedis(t, nodes[1], "EVALSHA %s 0", other); got != ":7" {
@@ -41,7 +41,8 @@ func TestScriptsAreKnownEverywhere(t *testing.T) {
 	}
 }
 
-// Scripts that would lose increments if two ran at once go to all nodes.
+// Scripts on the same key run one at a time, even if they are sent to different nodes. These scripts would
+// otherwise lose increments.
 func TestScriptsAreSerialized(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -62,8 +63,8 @@ func TestScriptsAreSerialized(t *testing.T) {
 	}
 }
 
-// A new cluster serves its first Redis commands while a member is down, and the databases that
-// these commands create have groups and homes. A node that has never learned the member's release creates nothing.
+// A new cluster serves its first Redis commands while a member is down, and creates a linearizable bucket
+// with key groups for them. A node that has never learned which release the member runs creates no bucket.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -94,8 +95,8 @@ func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	}
 }
 
-// Subscribers of every node get the messages of scripts in the order in which the scripts ran, whichever nodes the
-// scripts were sent to.
+// Subscribers on every node receive the messages of scripts in the order in which the scripts ran, whichever
+// nodes the scripts were sent to.
 func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	t.Parallel()
 	const writers, each = 6, 25
@@ -125,7 +126,8 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// duplicatingPrograms sends each program twice and returns the second reply, as a node does whose first reply was lost.
+// duplicatingPrograms sends each procedure twice and returns the second reply. It simulates a retry after a
+// lost reply.
 type duplicatingPrograms struct{ resp.Programs }
 
 func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Program) ([]byte, error) {
@@ -136,12 +138,13 @@ func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Program) ([]
 	return r.Programs.Run(ctx, p)
 }
 
-// lostBatches is a home that dies before it has sent the messages of its scripts.
+// lostBatches simulates a home node that dies before it has sent the messages that its scripts published.
 type lostBatches struct{ resp.Messages }
 
 func (lostBatches) PublishBatches(context.Context, []resp.Batch) {}
 
-// The messages of a script that is retried arrive once, whether or not its home has sent them.
+// The messages of a retried script arrive exactly once, whether or not the node that ran the script has sent
+// them.
 func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -185,7 +188,7 @@ func lastOfLines(t *testing.T, in *bufio.Reader, n int) (line string) {
 	return strings.TrimSpace(line)
 }
 
-// lastReplyLine sends commands in one write, and returns the last of the given number of lines that come back.
+// lastReplyLine sends commands in one write, reads the given number of reply lines, and returns the last.
 func lastReplyLine(t *testing.T, n *Node, commands string, lines int) (last string) {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
@@ -208,7 +211,8 @@ func lastReplyLine(t *testing.T, n *Node, commands string, lines int) (last stri
 	return strings.TrimSpace(last)
 }
 
-// Scripts travel to the home without their sources. A home that lacks one runs nothing until it has it, and the client does not notice.
+// A node sends only a script's SHA to the key's home node. If the home lacks the script, it runs nothing
+// until it has received the source, and the client does not notice.
 func TestScriptsTravelBySHA(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/resp"
 )
 
-// startRedis is startCluster with ports for clients of Redis.
+// startRedis is like startCluster, but gives each node a Redis port.
 func startRedis(t *testing.T, k int) []*Node {
 	t.Helper()
 	nodes := make([]*Node, k)
@@ -36,8 +36,8 @@ func startRedis(t *testing.T, k int) []*Node {
 	return nodes
 }
 
-// runRedis asks a node for one command, as people type them, and returns the first line of the
-// answer; of a text, the text.
+// runRedis sends one inline command to a node. It returns the first line of the reply, or the contents if the
+// reply is a bulk string.
 func runRedis(t *testing.T, n *Node, format string, args ...any) string {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
@@ -62,13 +62,13 @@ func runRedis(t *testing.T, n *Node, format string, args ...any) string {
 	return strings.TrimSuffix(line, "\r\n")
 }
 
-// The Redis metrics count every command, but only the failures that the cluster caused.
+// The Redis metrics count every command, but count a failure only if the cluster caused it.
 func TestRedisMetrics(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	runRedis(t, nodes[0], "SET k word")
 	runRedis(t, nodes[0], "GET k")
-	runRedis(t, nodes[0], "INCR k") // the client's mistake
+	runRedis(t, nodes[0], "INCR k") // fails through the client's own mistake
 	for _, n := range nodes[1:] {
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
@@ -90,7 +90,7 @@ func TestRedisMetrics(t *testing.T) {
 	}
 }
 
-// Clients at all nodes add to one number by WATCH. None takes what another has written for its own.
+// Clients on all nodes increment one number with WATCH and MULTI. No increment is lost or counted twice.
 func TestWatchCounts(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -127,12 +127,13 @@ func incrementWatched(ctx context.Context, tx *client.Tx) error {
 	return err
 }
 
-// The answer of a program is kept with the key, and must not outgrow it.
+// The reply of a procedure is stored with its key so that retries can be detected. Commands with large values
+// and large collections must work despite that.
 func TestLargeValuesOfHomes(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	large := strings.Repeat("x", 100_000)
-	for _, n := range nodes { // one of them is the home
+	for _, n := range nodes { // one of the nodes is the key's home, and the others forward to it
 		c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
 		defer c.Close()
 		if err := c.Set(t.Context(), "large", large, 0).Err(); err != nil {
@@ -144,7 +145,9 @@ func TestLargeValuesOfHomes(t *testing.T) {
 		if got, err := c.Get(t.Context(), "large").Result(); got != "small" || err != nil {
 			t.Errorf("GET: %q, %v", got, err)
 		}
-		if testing.Short() { // under the race detector a step of 1000 items outlasts the patience with a home
+		// Under the race detector, a write of 1000 items takes longer than the timeout for a call to the home
+		// node.
+		if testing.Short() {
 			continue
 		}
 		for i := range 3 {
@@ -165,14 +168,14 @@ func TestLargeValuesOfHomes(t *testing.T) {
 	}
 }
 
-// blockedClient is a client that waits for an element of a list.
+// blockedClient is a Redis connection that is blocked in BLPOP.
 type blockedClient struct {
 	net.Conn
 
 	in *bufio.Reader
 }
 
-// blockOnList has a client of a node begin to wait, and returns once it does.
+// blockOnList sends BLPOP to a node on a new connection, and returns once the client is blocked.
 func blockOnList(t *testing.T, n *Node, list string) *blockedClient {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
@@ -203,13 +206,13 @@ func blockOnList(t *testing.T, n *Node, list string) *blockedClient {
 	return c
 }
 
-// readElement returns what the client was served.
+// readElement waits for the reply to BLPOP and returns the popped element.
 func (c *blockedClient) readElement(t *testing.T) string {
 	t.Helper()
 	if err := c.SetReadDeadline(time.Now().Add(30 * time.Second)); err != nil {
 		t.Fatal(err)
 	}
-	var lines [5]string // an array of two texts
+	var lines [5]string // the reply is an array of two bulk strings: key and element
 	for i := range lines {
 		var err error
 		if lines[i], err = c.in.ReadString('\n'); err != nil {
@@ -219,7 +222,7 @@ func (c *blockedClient) readElement(t *testing.T) string {
 	return strings.TrimSpace(lines[4])
 }
 
-// listHomedAt returns the name of a list that has its home at a node.
+// listHomedAt returns a list name whose home, the node that orders its writes, is n.
 func listHomedAt(t *testing.T, n *Node) string {
 	t.Helper()
 	for i := range 1000 {
@@ -231,7 +234,7 @@ func listHomedAt(t *testing.T, n *Node) string {
 	return ""
 }
 
-// Clients are served in the order in which they came, at whatever node they are.
+// Blocked clients are served in order of arrival, whichever node they are connected to.
 func TestBlockedClientsAreServedInOrder(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -246,7 +249,7 @@ func TestBlockedClientsAreServedInOrder(t *testing.T) {
 	}
 }
 
-// A client that has gone takes no element along.
+// A blocked client that has disconnected does not consume an element.
 func TestDisconnectedClientConsumesNothing(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -261,7 +264,7 @@ func TestDisconnectedClientConsumesNothing(t *testing.T) {
 	}
 }
 
-// A node that ends does not wait for those who wait there.
+// Closing a node does not wait for its blocked clients.
 func TestCloseWithBlockedClients(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -279,7 +282,7 @@ func TestCloseWithBlockedClients(t *testing.T) {
 	}
 }
 
-// popAvailable is for a client that needs not wait.
+// popAvailable runs BLPOP on a list that is expected to have an element, and returns the element.
 func popAvailable(t *testing.T, n *Node, list string) string {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
@@ -291,7 +294,8 @@ func popAvailable(t *testing.T, n *Node, list string) string {
 	return (&blockedClient{conn, bufio.NewReader(conn)}).readElement(t)
 }
 
-// When a home ends, clients keep their places at the next one, and at the first when it is back.
+// Blocked clients keep their order when the key's home node stops and another takes over, and again when the
+// first node returns.
 func TestBlockedClientsSurviveFailover(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
@@ -326,12 +330,14 @@ func TestBlockedClientsSurviveFailover(t *testing.T) {
 	}
 }
 
-// unansweredCalls is a home whose calls to waiting clients never arrive, as when their nodes are paused.
+// unansweredCalls simulates a home node whose wake-up calls never reach the blocked clients, as when their
+// nodes are paused.
 type unansweredCalls struct{ resp.Homes }
 
 func (unansweredCalls) Call(kv.NodeID, uint64, func(error)) {}
 
-// A blocking pop returns an element that is there for its whole wait, even if no call of the home reaches a client.
+// A blocking pop returns an element that exists during its whole wait, even if no wake-up call from the home
+// node reaches any client.
 func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)

@@ -21,11 +21,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// ErrHolderAlive says that another node has the name of this one, is no member, and
-// still seems to be running: it may have been stopped a moment ago.
+// ErrHolderAlive means that this node's name is in use by another node that is not a member and still appears
+// to be alive. That node may have been stopped only a moment ago.
 var ErrHolderAlive = errors.New("the node that has the name still seems to be alive: its name is free once it is down")
 
-// quitWithRemedy ends this process, which the other nodes do not take for the node.
+// quitWithRemedy makes Wait return because the other nodes reject this process. It adds the remedy to the
+// error.
 func (n *Node) quitWithRemedy(why error) {
 	remedy := "stop that one first; or, if %s is a copy of its data directory, start this node with an empty one and another name"
 	if errors.Is(why, recovery.ErrReplaced) {
@@ -38,8 +39,8 @@ func (n *Node) quitWithRemedy(why error) {
 	n.gossip.Yield(fmt.Errorf("node %s ends: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
 }
 
-// takeOverError ends a node that cannot replace the member of its name: it is to go on as
-// that member.
+// takeOverError stops a node that cannot replace the member of the same name by a layout change.
+// [Node.Rejoin] then gives the node that member's id.
 type takeOverError struct {
 	id  kv.NodeID
 	why string
@@ -49,15 +50,16 @@ func (e *takeOverError) Error() string {
 	return fmt.Sprintf("this node goes on as node %s, whose data directory was lost: %s", e.id, e.why)
 }
 
-// Rejoin goes on after a node ended because its name belongs to another one, which failed
-// says. It returns nil if the node can be started again, with the same configuration, since
-// its data directory is empty and the configuration allows it to take the place of a member:
-// under its new id, if the members can change the layout (see succession), else under that of
-// the member. What its disk held is known to be gone then: it is not counted by readers
-// until it has everything from the other owners.
+// Rejoin prepares a restart after the node has stopped because another node has its name. failed is the error
+// from [Node.Wait], and n must have been closed.
 //
-// While the name is that of a live node that is no member, the error matches
-// [ErrHolderAlive]. Any other error is returned as it is. n must have been closed.
+// Rejoin returns nil if the node can be started again with the same configuration. That requires an empty
+// data directory and RejoinEmpty. The node then replaces the member of the same name: under its own new id if
+// the members can change the layout, and otherwise under the member's id. In that case the cluster knows that
+// the member's data is lost, and reads do not count the node until it has caught up from the other replicas.
+//
+// If the name belongs to a live node that is not a member, the error matches [ErrHolderAlive]. Any other
+// error is returned unchanged.
 func (n *Node) Rejoin(failed error) error {
 	takeOver, mustTakeOver := errors.AsType[*takeOverError](failed)
 	conflict, ok := errors.AsType[*membership.IdentityError](failed)
@@ -83,12 +85,11 @@ func (n *Node) Rejoin(failed error) error {
 	return errors.Join(dir.TakeOver(takeOver.id), dir.Close())
 }
 
-// mayShareName reports whether the node may have a name that a member has, until it has
-// replaced that one.
+// mayShareName reports whether the configuration allows the node to use a member's name until it has replaced
+// that member.
 func (c Config) mayShareName() bool { return c.RejoinEmpty && len(c.Name) <= membership.MaxShared }
 
-// findNamesake returns the member that has the name of this node, and is another one. Who is
-// gone for good is none.
+// findNamesake returns the other member that has the same name as this node. It ignores removed members.
 func (n *Node) findNamesake() (ring.Member, bool) {
 	for _, m := range n.PendingLayouts().Present().Members() {
 		if m.Name == n.cfg.Name && m.ID != n.ID() {
@@ -98,14 +99,14 @@ func (n *Node) findNamesake() (ring.Member, bool) {
 	return ring.Member{}, false
 }
 
-// isMemberOrJoining reports whether this node is a member, or is to be one.
+// isMemberOrJoining reports whether this node is a member, or is part of the proposed layout.
 func (n *Node) isMemberOrJoining() bool {
 	_, is := n.PendingLayouts().Ahead().Member(n.ID())
 	return is
 }
 
-// shouldShareName reports whether this node goes by a name that a member has: it is about to
-// replace that one, or its data directory is empty and allows that.
+// shouldShareName reports whether this node starts under a name that a member also has. It does so if it is
+// already replacing that member, or if RejoinEmpty is set and the store is empty.
 func (n *Node) shouldShareName() (bool, error) {
 	_, taken := n.findNamesake()
 	switch {
@@ -119,34 +120,36 @@ func (n *Node) shouldShareName() (bool, error) {
 	return n.Store().Empty()
 }
 
-// replaceMode is how a node whose data directory was empty comes to the place of the
-// member of its name, which is down.
+// replaceMode is the way in which a node with an empty data directory replaces the lost member of the same
+// name.
 type replaceMode uint8
 
 const (
-	// replaceLater: some members may only be starting, or another node comes first.
+	// replaceLater means to wait, because some members may still be starting, or another replacement goes
+	// first.
 	replaceLater replaceMode = iota
-	// replaceWithNewID: the members replace the lost one by this node, under its own id.
+	// replaceWithNewID means that the members change the layout, and the node joins under its own id.
 	replaceWithNewID
-	// takeOverID: the node goes on under the id of the lost one, and the layout stays as
-	// it is.
+	// takeOverID means that the node adopts the lost member's id, and the layout does not change.
 	takeOverID
 )
 
 const (
 	replacePollInterval = time.Second
-	// replaceTimeout is how long others that are down may take to start, and members to
-	// agree.
+	// replaceTimeout is how long the node waits for other members to start, or for the members to accept the
+	// replacement, before it adopts the lost member's id.
 	replaceTimeout = 10 * time.Second
 )
 
-// chooseReplaceMode decides how the node self comes to the place of a member that has been down
-// for so long, and says why the members do not replace that one. It takes more than half of
-// them, and waits for all others: while some are away, or another change waits for the lost
-// member, clients are served sooner if the node goes on as that one.
+// chooseReplaceMode decides how the node self replaces a member that has been down for the given time. For
+// takeOverID it also returns why a layout change is not possible.
+//
+// A layout change needs a majority of the members, and completes only when all other members are up. So if
+// another member is down, or a rebalancing is waiting for the lost member, adopting the lost member's id
+// serves clients sooner.
 func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
 	if n := surveyedNode(k, lost.ID); n.Status != nil {
-		return replaceLater, "" // it is not down, whatever gossip says
+		return replaceLater, "" // the member has replied, so it is not down despite what gossip says
 	}
 	members, responding, otherDown := k.View.Ahead(k.Prospect).Members(), 0, ""
 	for _, m := range members {
@@ -174,7 +177,7 @@ func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down
 	return replaceWithNewID, ""
 }
 
-// surveyedNode returns what is known of a node, which is nothing if it was not asked.
+// surveyedNode returns the survey's entry for a node, or a zero entry if the node was not surveyed.
 func surveyedNode(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
 	if at := slices.IndexFunc(k.All, func(n rebalance.Node) bool { return n.ID == id }); at >= 0 {
 		n = k.All[at]
@@ -182,8 +185,8 @@ func surveyedNode(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
 	return n
 }
 
-// replacementFor returns the node that is about to take the place of a member of its name, 0 if there
-// is none.
+// replacementFor returns the id of the new node that is about to replace the given member, or 0 if there is
+// none.
 func replacementFor(k rebalance.Known, m ring.Member) kv.NodeID {
 	for _, n := range k.All {
 		if n.Name == m.Name && n.ID != m.ID && n.Status != nil && n.Status.Wants {
@@ -193,14 +196,14 @@ func replacementFor(k rebalance.Known, m ring.Member) kv.NodeID {
 	return 0
 }
 
-// replacer has a node that shares its name with a member take the place of that one, once
-// it is down. It goes on until the node is a member.
+// replacer makes this node replace the member of the same name, once that member is down. It runs until the
+// node is a member.
 type replacer struct {
 	changeService
 
-	downSince    time.Time // since when the member is; zero: it is not, as far as is known
-	refusedSince time.Time // since when the members refuse to replace it; zero: they do not
-	lastLogged   string    // what was logged last
+	downSince    time.Time // when the member was first seen down; zero if it is not down
+	refusedSince time.Time // when the members first rejected the replacement; zero if they have not
+	lastLogged   string    // the last message of logOnce
 }
 
 func (s *replacer) run() {
@@ -215,13 +218,14 @@ func (s *replacer) run() {
 	}
 }
 
-// tryReplace does what is to be done for the moment. An error ends this node, which then goes on
-// as the lost member.
+// tryReplace makes one attempt to replace the lost member. It returns a [takeOverError] if the node must
+// restart under that member's id.
 func (s *replacer) tryReplace(ctx context.Context) error {
 	if _, down := s.findLostMember(); !down {
 		return nil
 	}
-	known := s.Survey(ctx) // all know the same then
+	// The survey also syncs the layouts, so check the lost member again afterward.
+	known := s.Survey(ctx)
 	lost, down := s.findLostMember()
 	if !down {
 		return nil
@@ -247,13 +251,14 @@ func (s *replacer) tryReplace(ctx context.Context) error {
 	return nil
 }
 
-// findLostMember returns the member in whose place this node is to come, if that one is down.
+// findLostMember returns the member that this node is to replace, and whether that member is down.
 func (s *replacer) findLostMember() (ring.Member, bool) {
 	m, shared := s.findNamesake()
 	if !shared || s.isMemberOrJoining() {
 		return m, false
 	}
-	if s.gossip.Alive(m.ID) || s.gossip.Alone() { // no other node would know that the member is alive
+	// A node that sees no other node cannot know whether the member is alive.
+	if s.gossip.Alive(m.ID) || s.gossip.Alone() {
 		s.downSince = time.Time{}
 		s.logOnce("waiting until the other nodes see that the member of this name is down", zap.Stringer("member", m.ID))
 		return m, false
@@ -264,15 +269,15 @@ func (s *replacer) findLostMember() (ring.Member, bool) {
 	return m, true
 }
 
-// requestReplacement has a member replace the lost one by this node, if that one does not answer it
-// either.
+// requestReplacement asks a member to replace the lost member with this node. It does nothing if that member
+// can still reach the lost one.
 func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known, lost ring.Member) error {
 	at := slices.IndexFunc(known.All, func(n rebalance.Node) bool {
 		_, member := known.View.Member(n.ID)
 		return member && n.Status != nil
 	})
 	if at < 0 {
-		return nil // it answered a moment ago
+		return nil // no member replied to the survey, so try again later
 	}
 	target := "/change?" + url.Values{"order": {string(rebalance.OrderReplace)}, "nodes": {lost.Name}}.Encode()
 	var plan rebalance.Plan
@@ -287,7 +292,7 @@ func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known
 	return s.callAdminAPI(ctx, known.All[at].ID, http.MethodPost, target+"&basis="+plan.Basis, nil)
 }
 
-// logOnce logs what is new.
+// logOnce logs a message unless it is the same as the previous one.
 func (s *replacer) logOnce(message string, fields ...zap.Field) {
 	if message != s.lastLogged {
 		s.lastLogged = message

@@ -20,8 +20,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// startWithTakenName starts a node whose name belongs to another, and returns it closed, with
-// what ended it.
+// startWithTakenName starts a node whose name belongs to another node, and waits for it to exit. It returns
+// the closed node and its error.
 func startWithTakenName(t *testing.T, cfg Config) (*Node, error) {
 	t.Helper()
 	n, err := Start(t.Context(), cfg, zaptest.NewLogger(t, zaptest.Level(zap.FatalLevel)))
@@ -35,8 +35,8 @@ func startWithTakenName(t *testing.T, cfg Config) (*Node, error) {
 	return n, errors.Join(failed, n.Close())
 }
 
-// rejoinEmpty starts a node with an empty directory, whose name a member has, as often as
-// starling serve does until it is ready to take the place of that one.
+// rejoinEmpty starts a node with an empty directory and a member's name. Like starling serve, it restarts the
+// node after the name conflict, so that the node can replace the member.
 func rejoinEmpty(t *testing.T, cfg Config) *Node {
 	t.Helper()
 	cfg.RejoinEmpty = true
@@ -52,9 +52,8 @@ func isMember(n, of *Node) bool {
 	return is
 }
 
-// As long as a member lives, no empty directory takes its place, wherever it is. Once it is
-// down the others replace it by the new node. Its own directory never serves again as that
-// member.
+// A node with an empty directory does not replace a member that is alive. Once the member is down, the others
+// replace it with the new node, and reject the member's old directory from then on.
 func TestRejoinReplacesTheLostMember(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
@@ -93,8 +92,8 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 	waitFor(t, "it is known under its name", func() bool { return nodes[0].gossip.Alive(again.ID()) && isMember(again, nodes[1]) })
 }
 
-// TestReplacementDoesNotCallItself: a node that is to replace a member often listens where that one
-// did. To call the member there would be to call itself, and to warn of a copied directory.
+// A replacement node often listens on the address of the lost member. It must not call the member there,
+// because it would reach itself and warn about a copied directory.
 func TestReplacementDoesNotCallItself(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
@@ -114,7 +113,7 @@ func TestReplacementDoesNotCallItself(t *testing.T) {
 	}
 }
 
-// startAndAwaitExit starts a node that must end by itself, and returns why it did.
+// startAndAwaitExit starts a node that is expected to exit by itself, and returns its error.
 func startAndAwaitExit(t *testing.T, cfg Config) error {
 	t.Helper()
 	n, err := Start(t.Context(), cfg, zaptest.NewLogger(t, zaptest.Level(zap.FatalLevel)))
@@ -134,9 +133,8 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 	return errors.Join(err, n.Close())
 }
 
-// TestDuplicateDirectoriesAreRejected: a copy of the directory of a node that runs, and a
-// directory whose place was taken, end by themselves and say why; the latter also
-// while the later one is down.
+// A process exits with an explanation if its data directory is a copy of a running node's, or has been
+// replaced by a newer directory. The second check works even while the newer node is down.
 func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -177,7 +175,8 @@ func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	waitReady(t, startNode(t, later))
 }
 
-// TestRejoinRefuses: what was not asked for, and what is not empty.
+// Rejoin returns the original error if RejoinEmpty is not set, if the directory is not empty, or if the node
+// stopped for another reason.
 func TestRejoinRefuses(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 1)
@@ -198,8 +197,9 @@ func TestRejoinRefuses(t *testing.T) {
 	}
 }
 
-// surveyWithLosses is a cluster of nodes n1 to n5, whose ids are 1 to 5. Nodes in lost do not
-// answer; new nodes of the names in heirs do, with ids from 11 on.
+// surveyWithLosses returns a survey of a cluster with the members n1, n2 and so on, whose ids are 1, 2 and so
+// on. The members named in lost do not reply. For each name in replacements there is a new node, whose id is
+// the member's plus 10.
 func surveyWithLosses(t *testing.T, members int, lost, replacements string) rebalance.Known {
 	t.Helper()
 	var k rebalance.Known
@@ -228,7 +228,7 @@ func surveyWithLosses(t *testing.T, members int, lost, replacements string) reba
 	return k
 }
 
-// A new n3, whose id is 13, comes to the place of the lost n3.
+// In each case a new node n3 with the id 13 is to replace the lost member n3.
 func TestChooseReplaceMode(t *testing.T) {
 	for _, c := range []struct {
 		name               string
@@ -270,7 +270,7 @@ func TestChooseReplaceMode(t *testing.T) {
 	}
 }
 
-// A cluster of two cannot agree to replace one.
+// In a cluster of two, the survivor is not a majority, so the new node adopts the lost member's id.
 func TestChooseReplaceModeWithTwoMembers(t *testing.T) {
 	t.Parallel()
 	k := surveyWithLosses(t, 2, "n2", "n2")

@@ -18,8 +18,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// repairService shows the repairs of a node and has them run on demand. It implements
-// [api.Repairs].
+// repairService reports the state of the node's repairs, and starts repairs on request. It implements
+// [admin.Repairs].
 type repairService struct {
 	*Node
 
@@ -27,7 +27,8 @@ type repairService struct {
 	run *schema.RepairRun
 }
 
-// Repairs implements [api.Repairs].
+// Repairs returns the node's recovery, hint, anti-entropy and garbage collection state, as served at
+// /repairs.
 func (m *repairService) Repairs() schema.RepairState {
 	st, repairs := m.Standing().Stats(), m.RepairStats()
 	ex := repairs.AntiEntropy
@@ -61,10 +62,12 @@ func (m *repairService) Repairs() schema.RepairState {
 	return out
 }
 
-// AcknowledgeLoss implements [api.Repairs].
+// AcknowledgeLoss accepts the current contents of partitions that were lost on all replicas, which clears the
+// alarm.
 func (m *repairService) AcknowledgeLoss() error { return m.loss.acknowledgeLoss() }
 
-// ConfirmStart implements [api.Repairs].
+// ConfirmStart lets the node serve without waiting for the members to confirm its start, on an operator's
+// request.
 func (m *repairService) ConfirmStart() error {
 	if _, member := m.Views().Current().Member(m.ID()); !member {
 		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
@@ -73,17 +76,17 @@ func (m *repairService) ConfirmStart() error {
 	return nil
 }
 
-// Quarantine implements [api.Repairs].
+// Quarantine returns a page of the records in quarantine.
 func (m *repairService) Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error) {
 	return m.Core.Quarantine().List(ctx, after, limit)
 }
 
-// Restore implements [api.Repairs].
+// Restore writes a quarantined record back to the cluster.
 func (m *repairService) Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
 	return m.Core.Quarantine().Restore(ctx, key, hash)
 }
 
-// Discard implements [api.Repairs].
+// Discard deletes a record from quarantine.
 func (m *repairService) Discard(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
 	return m.Core.Quarantine().Discard(ctx, key, hash)
 }
@@ -120,7 +123,8 @@ func (m *repairService) reapState() schema.ReapState {
 	return out
 }
 
-// Repair implements [api.Repairs]. One repair runs at a time.
+// Repair starts an anti-entropy run over the selected data in the background. It fails if another run is in
+// progress.
 func (m *repairService) Repair(s admin.Selection) error {
 	sel, err := m.resolveSelection(s)
 	if err != nil {
@@ -155,7 +159,7 @@ func (m *repairService) resolveSelection(s admin.Selection) (antientropy.Selecti
 	return sel, &kv.Error{Code: kv.CodeBadRequest, Message: "no member has that name: see starling status"}
 }
 
-// runRepair runs one repair and notes how far it is.
+// runRepair executes one requested repair and records its progress.
 func (m *repairService) runRepair(ctx context.Context, sel antientropy.Selection) {
 	before := m.RepairStats().AntiEntropy
 	err := m.Core.Repair(ctx, sel, func(p antientropy.Progress) {
@@ -177,7 +181,7 @@ func (m *repairService) updateRun(change func(*schema.RepairRun)) {
 	change(m.run)
 }
 
-// describeError says in one line what a repair did not reach, by the names of members.
+// describeError formats the error of a repair as one line, with member names instead of ids.
 func (m *repairService) describeError(err error) string {
 	failed, ok := errors.AsType[*antientropy.RepairError](err)
 	if !ok {

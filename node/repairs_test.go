@@ -24,8 +24,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// TestQuarantineIsListed: what a disk that was set back held can be seen, page by
-// page and value by value, and is counted.
+// The admin API lists quarantined records page by page and shows their values, and a metric counts them.
 func TestQuarantineIsListed(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
@@ -84,8 +83,8 @@ func TestQuarantineIsListed(t *testing.T) {
 	}
 }
 
-// TestItemsComeOutOfQuarantine: what a disk that was set back held of collections can be
-// restored and discarded item by item, and replaces nothing.
+// The quarantined items of collections can be restored and discarded one by one. Restoring an item never
+// replaces a newer one.
 func TestItemsComeOutOfQuarantine(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
@@ -169,7 +168,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	}
 }
 
-// quarantineEntry is a record as /quarantine shows it.
+// quarantineEntry is one record in the response of /quarantine.
 type quarantineEntry struct {
 	Key  string `json:"key"`
 	Why  string `json:"why"`
@@ -192,7 +191,8 @@ func listQuarantine(t *testing.T, n *Node) map[string]quarantineEntry {
 	return out
 }
 
-// resolveQuarantined restores or discards a record, and returns what became of its siblings.
+// resolveQuarantined restores or discards a quarantined record. It returns the outcome for the record's
+// siblings, and whether the record has left quarantine.
 func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (became quarantine.Fate, removed bool) {
 	t.Helper()
 	var out struct {
@@ -212,7 +212,7 @@ func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (
 	return quarantine.Fate(strings.Join(parts, " ")), out.Removed
 }
 
-// waitUntil waits for something that comes about by itself.
+// waitUntil polls until done returns true, and fails the test after 30 seconds.
 func waitUntil(t *testing.T, what string, done func() bool) {
 	t.Helper()
 	poll := time.NewTicker(20 * time.Millisecond)
@@ -226,13 +226,13 @@ func waitUntil(t *testing.T, what string, done func() bool) {
 	}
 }
 
-// TestRestoreFromQuarantine sets the disk of a node back behind rounds of reaping.
-// What it held then goes into quarantine, and comes back as its restore promises.
+// TestRestoreFromQuarantine rolls a node's disk back to before several rounds of tombstone garbage
+// collection. The old records go to quarantine, from where an operator can restore or discard them.
 func TestRestoreFromQuarantine(t *testing.T) {
 	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)
 	n1 := nodes[0]
-	const held, stopped = 1, 2 // the node whose disk is set back, and one that is down meanwhile
+	const held, stopped = 1, 2 // indexes of the node that is rolled back, and of a node that is down for a while
 	url := func(key, query string) string { return n1.ClientURL() + "/kv/b/" + key + query }
 	put := func(key, query, value string, header map[string]string) {
 		t.Helper()
@@ -264,13 +264,15 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	put("tombstone", "?w=3", "old", nil)
 	put("replaced", "?w=3", "old", nil)
 	expires := doRequest(t, http.MethodGet, url("only", ""), nil, nil).header.Get("X-Starling-Expires")
-	// No tombstone is reaped while a member is down: the copy has this one.
+	// Garbage collection pauses while a member is down, so the copy of the directory will contain this
+	// tombstone.
 	if err := nodes[stopped].Close(); err != nil {
 		t.Fatal(err)
 	}
 	remove("tombstone", "2")
 	backup := copyDataDir(t, nodes[held])
-	for _, i := range []int{held, stopped} { // both before either waits: it asks the other about its disk
+	// Start both nodes before waiting for either, because each needs the other to confirm its start.
+	for _, i := range []int{held, stopped} {
 		nodes[i] = startNode(t, cfgs[i])
 	}
 	waitReady(t, nodes[held])
@@ -335,12 +337,12 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	})
 }
 
-// startReaping starts nodes of one partition that remove deletes soon, at
-// addresses that stay theirs.
+// startReaping starts a cluster with one partition that garbage-collects tombstones quickly. The returned
+// configurations restart the nodes on the same addresses.
 func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
 	t.Helper()
-	// A delete that another node was asked to make has a write id, and stays as long as
-	// attempts are taken.
+	// IDMemory must be short too. A forwarded delete has a write id, and its tombstone is kept for as long as
+	// the write can be retried.
 	return startReapingWith(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
 }
 
@@ -363,7 +365,7 @@ func startReapingWith(t *testing.T, k int, rules reap.Rules) (nodes []*Node, cfg
 	return nodes, cfgs
 }
 
-// copyDataDir closes a node and returns a copy of its directory.
+// copyDataDir closes a node and returns the path of a copy of its data directory.
 func copyDataDir(t *testing.T, n *Node) (backup string) {
 	t.Helper()
 	if err := n.Close(); err != nil {
@@ -376,8 +378,7 @@ func copyDataDir(t *testing.T, n *Node) (backup string) {
 	return backup
 }
 
-// rollBackDataDir closes a node and puts a copy of an earlier state in place of its
-// directory.
+// rollBackDataDir closes a node and replaces its data directory with an earlier copy.
 func rollBackDataDir(t *testing.T, n *Node, backup string) {
 	t.Helper()
 	if err := n.Close(); err != nil {
@@ -391,8 +392,8 @@ func rollBackDataDir(t *testing.T, n *Node, backup string) {
 	}
 }
 
-// TestQuarantineRequestsRefused: nothing is restored or discarded that was not shown, or
-// that the node will judge by itself.
+// A quarantined record cannot be restored or discarded with the wrong hash, or while the node has yet to
+// review it automatically.
 func TestQuarantineRequestsRefused(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
@@ -433,7 +434,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
 }
 
-// failingRequests get no answer while deaf is set.
+// failingRequests makes the quarantine's reads fail while failing is set.
 type failingRequests struct {
 	quarantine.Requests
 
@@ -447,8 +448,8 @@ func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordina
 	return d.Requests.Get(ctx, req)
 }
 
-// TestQuarantineRestoreIsIdempotent: a restore of which it is not known whether it wrote can
-// be tried again, and what two nodes have in quarantine is restored once.
+// A restore from quarantine can be retried after an unknown outcome. A record that two nodes hold in
+// quarantine is restored only once.
 func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	t.Parallel()
 	first := testConfig(t, 0, 2, nil)
@@ -461,7 +462,9 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
-	var failing atomic.Bool // what one node puts away is known to the other, until that has done so too
+	// Block the quarantine's reads until both nodes have quarantined the record. Otherwise the first node
+	// would still find the record on the second.
+	var failing atomic.Bool
 	failing.Store(true)
 	for _, n := range []*Node{n1, n2} {
 		n.Quarantine().Requests = failingRequests{n.Quarantine().Requests, &failing}
@@ -499,8 +502,8 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	}
 }
 
-// A key that has ended leaves nothing on any disk, whatever stood under it, and so does
-// one that was cleared.
+// After garbage collection, an expired or cleared key leaves no record on any disk, whatever value and
+// collections it had.
 func TestExpiredKeysAreReaped(t *testing.T) {
 	t.Parallel()
 	const moment = 200 * time.Millisecond

@@ -23,30 +23,33 @@ import (
 )
 
 const (
-	// secretsPollInterval is how often the file is read, and others are asked what they know.
+	// secretsPollInterval is how often the node reloads the secret file and, during a rotation, asks the
+	// other nodes which secrets they accept.
 	secretsPollInterval = time.Second
-	// fileReadTimeout is when operators are told that the file does not answer.
+	// fileReadTimeout is how long reading the secret file may hang before the node warns operators.
 	fileReadTimeout = 10 * time.Second
-	// secretsQueryTimeout bounds one such question.
+	// secretsQueryTimeout limits the wait for the other nodes to report their secrets.
 	secretsQueryTimeout = 2 * time.Second
-	// secretTryInterval is how long a node that reaches nobody speaks to others by one secret.
+	// secretTryInterval is how long an isolated node gossips with one secret before it tries the next.
 	secretTryInterval = 10 * time.Second
 )
 
-// secretState are those that a node knows while it runs.
+// secretState holds the cluster secrets of a running node.
 type secretState struct {
-	ordered atomic.Pointer[secret.Set] // as they are used: see [secret.Use.Order]
+	ordered atomic.Pointer[secret.Set] // the secrets with the active one first; see [secret.Use.Order]
 
-	mu      sync.Mutex // guards what follows; it is held for moments
-	listed  secret.Set // the same, in the order of the file
+	mu      sync.Mutex // guards the fields below; never held during I/O
+	listed  secret.Set // the same secrets, in the order of the file
 	use     secret.Use
-	problem string // why the file is not gone by; empty: it is
+	problem string // why the secret file is being ignored; empty if it is not
 }
 
-// currentSecrets are those of the cluster: the first is used, and all are accepted.
+// currentSecrets returns the cluster's secrets. The node signs and encrypts with the first, and accepts all
+// of them.
 func (n *Node) currentSecrets() secret.Set { return *n.secrets.ordered.Load() }
 
-// loadSecretUse finds out which secret the node used before.
+// loadSecretUse loads from disk which secret the node used before the restart, and makes that one active
+// again.
 func (n *Node) loadSecretUse() error {
 	stored, err := n.Store().GetMeta(core.MetadataSecrets)
 	if err != nil {
@@ -64,7 +67,7 @@ func (n *Node) loadSecretUse() error {
 	return nil
 }
 
-// watchSecrets goes by what the file says, until the node closes.
+// watchSecrets reloads the secret file and applies its changes, until the node closes.
 func (n *Node) watchSecrets() {
 	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()}, func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
 	n.serving.Go(func() { file.Run(n.running, secretsPollInterval) })
@@ -86,15 +89,16 @@ func (n *Node) watchSecrets() {
 	}
 }
 
-// secretFile is what the file lists, or listed when it last made sense.
+// secretFile holds the secrets from the last valid version of the secret file.
 type secretFile struct {
 	listed  secret.Set
-	problem string // why the file is not gone by; empty: it is
+	problem string // why the current file is being ignored; empty if it is valid
 }
 
 const staysInUse = "the secrets that it listed before stay in use"
 
-// reload returns what the file says now. A pipe was read to its end when the node started.
+// reload reads the secret file again. It keeps the previous secrets if the file is invalid. It skips a pipe,
+// which was drained when the node started.
 func (f secretFile) reload(path string) secretFile {
 	if info, err := os.Stat(path); path == "" || err == nil && !info.Mode().IsRegular() {
 		return f
@@ -110,14 +114,15 @@ func (f secretFile) reload(path string) secretFile {
 	return secretFile{listed: listed}
 }
 
-// inFileOrder returns the secrets in the order of the file.
+// inFileOrder returns the secrets in the order of the secret file.
 func (s *secretState) inFileOrder() secret.Set {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.listed
 }
 
-// setProblem keeps a problem of the file, and reports whether there was none before.
+// setProblem records the current problem with the secret file, and reports whether the file was fine until
+// now.
 func (s *secretState) setProblem(problem string) (first bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -126,8 +131,8 @@ func (s *secretState) setProblem(problem string) (first bool) {
 	return first
 }
 
-// rotateSecrets has the node accept what is listed, and then use the first of them if all
-// others accept that.
+// rotateSecrets makes the node accept all listed secrets. It then switches to the first of them, but only if
+// all other nodes accept that secret.
 func (n *Node) rotateSecrets(listed secret.Set) error {
 	err := n.applySecrets(listed, false)
 	if err != nil || secret.Fingerprint(listed[0]) == n.secrets.activeFingerprint() || n.anyNodeLacks(listed[0]) {
@@ -136,8 +141,9 @@ func (n *Node) rotateSecrets(listed secret.Set) error {
 	return n.applySecrets(listed, true)
 }
 
-// applySecrets has everything go by secrets, of which all nodes know the first or do not. The others
-// are told that this node knows one once it accepts whatever is made with it.
+// applySecrets installs the listed secrets in all components. allKnowFirst says whether every node accepts
+// the first one, so that it may become active. The new state is published last, so that the node reports a
+// secret to others only when it really accepts it.
 func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	n.secrets.mu.Lock()
 	use := n.secrets.use
@@ -145,7 +151,7 @@ func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	ordered := next.Order(listed)
 	same := next.Now == use.Now && ordered.Equal(n.currentSecrets())
 	if same {
-		n.secrets.listed = listed // perhaps in another order
+		n.secrets.listed = listed // the file may list the same secrets in a different order
 	}
 	n.secrets.mu.Unlock()
 	if same {
@@ -171,15 +177,15 @@ func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	return nil
 }
 
-// activeFingerprint returns the fingerprint of the secret in use.
+// activeFingerprint returns the fingerprint of the secret that the node signs and encrypts with.
 func (s *secretState) activeFingerprint() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.use.Now
 }
 
-// tryOtherSecrets has a node that reaches nobody speak by one secret after the other: those
-// that it looks for may have changed theirs while it was away.
+// tryOtherSecrets makes an isolated node gossip with each of its secrets in turn, because the other nodes may
+// have rotated their secret while this node was down. alone is how long the node has been isolated.
 func (n *Node) tryOtherSecrets(alone time.Duration) {
 	known := n.currentSecrets()
 	if offset := int(alone/secretTryInterval) % len(known); len(known) > 1 && alone >= secretTryInterval {
@@ -189,7 +195,7 @@ func (n *Node) tryOtherSecrets(alone time.Duration) {
 	}
 }
 
-// anyNodeLacks reports whether another node does not say that it knows a secret.
+// anyNodeLacks reports whether some other node has not confirmed that it accepts the secret.
 func (n *Node) anyNodeLacks(key []byte) bool {
 	replies := core.CallOthers(n.running, n.Core, secretsQueryTimeout, func(ctx context.Context, id kv.NodeID) (reply schema.Secrets, err error) {
 		err = n.callAdminAPI(ctx, id, http.MethodGet, "/secrets", &reply)
@@ -200,7 +206,7 @@ func (n *Node) anyNodeLacks(key []byte) bool {
 	})
 }
 
-// Secrets implements [api.Inspector].
+// Secrets returns the fingerprints of the secrets that the node accepts, and marks the active one.
 func (i inspector) Secrets() schema.Secrets {
 	i.secrets.mu.Lock()
 	defer i.secrets.mu.Unlock()
@@ -217,7 +223,8 @@ func (i inspector) Secrets() schema.Secrets {
 	return out
 }
 
-// tokenKeyring returns the keyring of the cluster, nil before the node is in one.
+// tokenKeyring returns the keyring that signs and verifies causal context tokens. It returns nil until the
+// node belongs to a cluster.
 func (n *Node) tokenKeyring() *vclock.Keyring {
 	known := n.secrets.ordered.Load()
 	if k := n.keyring.Load(); k != nil && k.secrets == known {
@@ -232,7 +239,7 @@ func (n *Node) tokenKeyring() *vclock.Keyring {
 	return k.Keyring
 }
 
-// keyring is that of the secrets that it was made of.
+// keyring caches a token keyring together with the secrets from which it was derived.
 type keyring struct {
 	*vclock.Keyring
 

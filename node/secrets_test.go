@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A node alone goes by its file as soon as that makes sense.
+// A single node applies a changed secret file as soon as the file is valid.
 func TestSecretsFollowTheFile(t *testing.T) {
 	t.Parallel()
 	old, next := strings.Repeat("07", 32), strings.Repeat("c3", 32)
@@ -22,7 +22,7 @@ func TestSecretsFollowTheFile(t *testing.T) {
 		if err := os.WriteFile(cfg.SecretFile, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		listed, _ := secret.Parse(text) // nothing, if it makes no sense
+		listed, _ := secret.Parse(text) // nil for an invalid file
 		return listed
 	}
 	write(old)

@@ -23,7 +23,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// openStore opens the data directory and the records in it.
+// openStore opens the data directory and the core on top of it. If the directory's node has left the cluster,
+// the directory gets a new id.
 func (n *Node) openStore() (err error) {
 	if n.dir, err = datadir.OpenDir(n.cfg.Dir, n.cfg.Name, randomUint64); err != nil {
 		return err
@@ -52,7 +53,7 @@ func (n *Node) openStore() (err error) {
 	return n.dir.Recorded()
 }
 
-// openCore opens what the data directory holds.
+// openCore opens the storage engine in the data directory, and creates the core.
 func (n *Node) openCore(options badgerengine.Options, store storage.Options) error {
 	engine, err := badgerengine.Open(n.dir, options)
 	if err != nil {
@@ -82,7 +83,7 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	return datadir.Advise(n.cfg.Dir, err)
 }
 
-// newCache returns a cache of so many bytes, nil for none.
+// newCache returns a record cache of the given size in bytes, or nil if size is 0.
 func newCache(size int) (engine.Cache, error) {
 	if size == 0 {
 		return nil, nil //nolint:nilnil // a store without a cache is one of its settings
@@ -94,7 +95,8 @@ func newCache(size int) (engine.Cache, error) {
 	return c, nil
 }
 
-// readBootID names this boot of the operating system, where it tells.
+// readBootID returns the id of the current boot of the operating system, or "" if the system does not provide
+// one.
 func readBootID() string {
 	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	if err != nil {
@@ -103,9 +105,9 @@ func readBootID() string {
 	return strings.TrimSpace(string(id))
 }
 
-// setWatermarks enters what must stay free on a disk. With less than the reserve, which the engine may
-// need at once, a full disk would end the process, so less is raised to that. A node that was told
-// less starts with that little, as it did.
+// setWatermarks sets the free-space thresholds in o. The engine may need reserve bytes at any moment, and a
+// full disk would crash the process, so a smaller MinFree is raised. Metadata writes still use a threshold
+// below the configured value, so that the node can start with as little free space as the operator allowed.
 func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
 	requested, minimum := n.cfg.MinFree, watermark.LeastFree(reserve)
 	switch {
@@ -121,7 +123,8 @@ func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
 	o.HighWater = watermark.HighWatermark(disk, o.LowWater)
 }
 
-// reopenAsNewNode opens a data directory whose node is gone for good as that of a new one.
+// reopenAsNewNode gives the data directory a new node id and opens it. It is called when the directory's node
+// has left the cluster.
 func (n *Node) reopenAsNewNode(options badgerengine.Options, store storage.Options) error {
 	former := n.dir.Identity().Node
 	if err := n.dir.Renew(randomUint64); err != nil {
@@ -132,28 +135,27 @@ func (n *Node) reopenAsNewNode(options badgerengine.Options, store storage.Optio
 	return n.openCore(options, store)
 }
 
-// maxMemTableSize is the most that a table of the engine in memory takes, in bytes.
-// Buffers for flushes grow with it, and compactions use them again.
+// maxMemTableSize is the largest size of a memtable of the storage engine, in bytes. The buffers for flushes
+// grow with it, and compactions reuse them.
 const maxMemTableSize = 8 << 20
 
-// memTableSize returns the size of a node's tables in memory, from three quarters
-// of the most. Replicas store the same writes: with tables of one size they
-// would all be full, flushed and compacted at the same moments, and none left to
-// answer in time.
+// memTableSize returns a memtable size between 75% and 100% of the maximum, depending on the node id.
+// Replicas store the same writes, so with equal sizes they would all flush and compact at the same time, and
+// none would respond quickly.
 func memTableSize(id kv.NodeID) int64 {
 	const steps = 8
 	return maxMemTableSize - int64(id%steps)*maxMemTableSize/(4*steps)
 }
 
-// dirBinder keeps the cluster in the marker of the data directory. It implements
-// membership.Binder.
+// dirBinder stores the cluster id in the marker file of the data directory. It implements
+// [membership.Binder].
 type dirBinder struct{ dir *datadir.Dir }
 
-// Cluster returns the cluster of the directory, if it has one.
+// Cluster returns the id of the cluster that the data directory belongs to, if there is one.
 func (b dirBinder) Cluster() (ring.ClusterID, bool) {
 	id := ring.ClusterID(b.dir.Identity().Cluster)
 	return id, id != ring.ClusterID{}
 }
 
-// Bind makes id the cluster of the directory, for ever.
+// Bind permanently assigns the data directory to a cluster.
 func (b dirBinder) Bind(id ring.ClusterID) error { return b.dir.BindCluster(id) }

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// What must stay free is never less than the engine needs; a node that was told
-// less starts with that little, and is told.
+// A MinFree below the engine's needs is raised with a warning. The threshold for metadata stays low, so that
+// the node can still start.
 func TestSmallMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
 	least := watermark.LeastFree(reserve)
@@ -41,8 +41,8 @@ func TestSmallMinFreeIsRaised(t *testing.T) {
 	}
 }
 
-// A node whose disk damaged the log of a killed process does not count until it has
-// from the others what it had acknowledged; one that was only killed counts at once.
+// If the log of a killed node is damaged, reads do not count the node until it has recovered its acknowledged
+// writes from the others. With an undamaged log, the node counts immediately.
 func TestDamagedLog(t *testing.T) {
 	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)
@@ -77,7 +77,7 @@ func TestDamagedLog(t *testing.T) {
 	}
 }
 
-// damageLogs overwrites some bytes of what each log got last.
+// damageLogs overwrites a few bytes near the end of each of the engine's write-ahead logs.
 func damageLogs(t *testing.T, dir string) {
 	t.Helper()
 	logs, err := filepath.Glob(filepath.Join(dir, "engine", "*.mem"))

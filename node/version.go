@@ -5,12 +5,12 @@ import (
 	"strings"
 )
 
-// Release is the release that this program is of, or becomes. Nodes of two neighbouring
-// releases share a cluster.
+// Release is the release that this source tree belongs to or will become. Nodes of two consecutive releases
+// can run in one cluster.
 const Release = "0.3"
 
-// Version is the release, or the version of the module if the program was installed as one,
-// and the commit that it was built from, as far as the build knows.
+// Version returns the module version if the program was installed from a tagged module. Otherwise it returns
+// [Release], followed by the commit if the build recorded one.
 func Version() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
@@ -19,11 +19,12 @@ func Version() string {
 	return versionOf(info)
 }
 
-// revisionDigits is how many digits of a commit are shown.
+// revisionDigits is the number of digits of the commit hash that Version shows.
 const revisionDigits = 12
 
 func versionOf(info *debug.BuildInfo) string {
-	if v := info.Main.Version; v != "" && v != "(devel)" && !strings.HasPrefix(v, "v0.0.0-") { // no version was given
+	// the last two forms mean that the module has no tag
+	if v := info.Main.Version; v != "" && v != "(devel)" && !strings.HasPrefix(v, "v0.0.0-") {
 		return strings.TrimPrefix(v, "v")
 	}
 	for _, s := range info.Settings {

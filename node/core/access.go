@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// accessAdmin are who has access. It implements [api.Access].
+// accessAdmin creates and revokes access tokens, and turns authentication on or off. It implements
+// [admin.Access].
 type accessAdmin struct{ tableSyncer[access.Table] }
 
 func newAccessAdmin(c *Core) accessAdmin {
@@ -26,12 +27,13 @@ func (c *Core) AccessTable() access.Table { return c.accessTable.Current() }
 func (c *Core) AccessAdmin() admin.Access { return newAccessAdmin(c) }
 
 const (
-	// accessSyncTimeout bounds how long a change of access waits for all nodes that seem alive.
+	// accessSyncTimeout limits how long a change to the access table is retried on live nodes that have not
+	// acknowledged it.
 	accessSyncTimeout    = 8 * time.Second
 	accessSyncRetryDelay = 100 * time.Millisecond
 )
 
-// Create implements [api.Access].
+// Create generates a new access token, and returns its secret text and its table entry.
 func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error) {
 	var random [access.RandomBytes]byte
 	for i := 0; i < len(random); i += 4 {
@@ -47,18 +49,18 @@ func (t accessAdmin) Create(ctx context.Context, g access.Grant) (text string, t
 	return text, token, h, nil
 }
 
-// Revoke implements [api.Access].
+// Revoke invalidates the named access token on all nodes.
 func (t accessAdmin) Revoke(ctx context.Context, name string) (schema.Hearing, error) {
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Revoke(name, t.world.Now()) })
 }
 
-// Set implements [api.Access].
+// Set turns authentication on (closed is true) or off for the whole cluster.
 func (t accessAdmin) Set(ctx context.Context, closed bool) (schema.Hearing, error) {
 	return t.updateTable(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })
 }
 
-// updateTable makes a change that goes on behind all that others know, and returns once all know
-// of it that are alive.
+// updateTable applies fn to the access table. It first syncs with the other nodes, so that the update is
+// ordered after theirs. It returns once all live nodes have the update, or after accessSyncTimeout.
 func (t accessAdmin) updateTable(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Hearing, err error) {
 	_, err = t.syncBeforeUpdate(ctx)
 	if err == nil {

@@ -16,31 +16,31 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// repairAdapter is what the repairs need of the rest of the node. It implements
-// [antientropy.Node], [reap.Local] and [reap.Node]; most of that is the store's own.
+// repairAdapter gives anti-entropy and tombstone garbage collection (reaping) access to the rest of the node.
+// It implements [antientropy.Node], [reap.Local] and [reap.Node], mostly through the embedded store.
 type repairAdapter struct {
 	*Core
 	*storage.Store
 }
 
-// Scan implements [reap.Local].
+// Scan calls fn with each record of the partition that comes after the given key.
 func (p repairAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	return p.ScanLeaves(partition, 0, merkle.Leaves-1, after, fn)
 }
 
-// Get implements [reap.Local].
+// Get returns the local record of a key.
 func (p repairAdapter) Get(partition uint16, key kv.Key) (kv.Record, error) {
 	return p.Store.Get(kv.Slot{Partition: partition, Key: key})
 }
 
-// Lookup implements [antientropy.Local].
+// Lookup returns the local record of a key and its digest.
 func (p repairAdapter) Lookup(partition uint16, key kv.Key) (r kv.Record, digest uint64, err error) {
 	r, err = p.Get(partition, key)
 	return r, kv.Digest(key, kv.AppendRecord(nil, r)), err
 }
 
-// CheckLeaf implements [antientropy.Leaves]. If the index of keys lacks keys of the leaf, they
-// are entered.
+// CheckLeaf verifies the stored records of a Merkle tree leaf, and adds any of their keys that are missing
+// from the key index.
 func (p repairAdapter) CheckLeaf(partition uint16, leaf uint8) error {
 	if err := p.Store.CheckLeaf(partition, leaf); err != nil {
 		return err
@@ -48,17 +48,18 @@ func (p repairAdapter) CheckLeaf(partition uint16, leaf uint8) error {
 	return p.CheckIndex(partition, leaf)
 }
 
-// PullValue implements [antientropy.Values].
+// PullValue fetches a large value, which is stored outside its record, from another node.
 func (p repairAdapter) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error {
 	return p.client.PullValue(ctx, from, key, v)
 }
 
-// Sources implements [antientropy.Ledger].
+// Sources returns the replicas from which this node still has to merge the partition to be in sync.
 func (p repairAdapter) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	return p.ledger.Sources(partition, owners)
 }
 
-// Merged implements [antientropy.Ledger].
+// Merged records that the partition has been merged from a source replica, which may allow records to leave
+// quarantine.
 func (p repairAdapter) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
 	if err := p.ledger.Merged(partition, source, starts, epoch); err != nil {
 		return err
@@ -67,8 +68,8 @@ func (p repairAdapter) Merged(partition uint16, source kv.NodeID, starts, epoch 
 	return nil
 }
 
-// Heed implements [antientropy.Ledger]. It is the last step of every complete merge, so it also
-// calls onMerged.
+// Heed raises this node's home epochs to those of the source, so that it rejects outdated home nodes as the
+// source does. Heed is the last step of every complete merge, so it also calls onMerged.
 func (p repairAdapter) Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	heeded, err := p.client.Homes(ctx, source, partitions)
 	for i := 0; i < len(heeded) && err == nil; i++ {
@@ -80,10 +81,10 @@ func (p repairAdapter) Heed(ctx context.Context, source kv.NodeID, partitions []
 	return p.repairs.onMerged(ctx, source, partitions)
 }
 
-// Number implements [reap.Local].
+// Number returns the partition's reap number, which counts its garbage collection rounds.
 func (p repairAdapter) Number(partition uint16) uint64 { return p.replica.Number(partition) }
 
-// Root implements [reap.Local].
+// Root returns one hash of the roots of all the partition's Merkle trees.
 func (p repairAdapter) Root(partition uint16) uint64 {
 	var sum uint64
 	for _, t := range p.Store.Trees(partition) {
@@ -92,18 +93,18 @@ func (p repairAdapter) Root(partition uint16) uint64 {
 	return sum
 }
 
-// View implements [reap.Node].
+// View returns the pending view, so that garbage collection includes joining nodes.
 func (p repairAdapter) View() ring.View { return p.pendingLayouts.Ahead() }
 
-// Standing implements [reap.Node].
+// Standing reports whether the node is admitted and in sync in the partition.
 func (p repairAdapter) Standing(partition uint16) bool {
 	return p.admission.Registered() && p.ledger.Standing(partition, p.Owners(partition, kv.MaxN))
 }
 
-// Restoring implements [reap.Node].
+// Restoring reports whether a backup is being restored, which suspends garbage collection.
 func (p repairAdapter) Restoring() bool { return p.restore.inProgress(p.world.Now()) }
 
-// StartsDigest implements [reap.Node].
+// StartsDigest returns a digest of the start numbers of all members, as far as this node knows them.
 func (p repairAdapter) StartsDigest() uint64 {
 	members := p.View().Members()
 	ids := make([]kv.NodeID, len(members))
@@ -113,37 +114,38 @@ func (p repairAdapter) StartsDigest() uint64 {
 	return p.ledger.StartsDigest(ids)
 }
 
-// Owners returns the first n owners of a partition in every active layout.
+// Owners returns the first n replicas of a partition in every active layout.
 func (p repairAdapter) Owners(partition uint16, n int) []kv.NodeID {
 	return p.views.Current().Owners(ring.Partition(partition), n)
 }
 
-// hintPlacement are where what others missed belongs: whoever is gone for good owns nothing,
-// also while layouts name it. It implements [hints.Places].
+// hintPlacement tells hinted handoff which nodes are the replicas of a partition. It leaves out removed
+// nodes, even while a layout still lists them. It implements [hints.Ownership].
 type hintPlacement struct{ *membership.Prospects }
 
-// Owners implements [hints.Places].
+// Owners returns the first n replicas of a partition, without removed nodes.
 func (p hintPlacement) Owners(partition uint16, n int) []kv.NodeID {
 	return p.Present().Owners(ring.Partition(partition), n)
 }
 
-// Digest implements [hints.Places].
+// Digest returns the digest of the view that Owners uses.
 func (p hintPlacement) Digest() uint64 { return p.Present().Digest() }
 
-// suspectLeaves keeps in memory which leaves are doubted, and in the store what of
-// that the disk does not tell by itself. It implements [antientropy.Doubts].
+// suspectLeaves tracks the Merkle tree leaves that may be damaged. The ledger keeps them in memory, and the
+// store persists those whose damage could not be found again after a restart. It implements
+// [antientropy.SuspectLeaves].
 type suspectLeaves struct{ *Core }
 
-// Doubt implements [antientropy.Doubts].
+// Doubt marks a Merkle tree leaf as possibly damaged.
 func (d suspectLeaves) Doubt(partition uint16, leaf uint8) { d.ledger.Doubt(partition, leaf) }
 
-// Doubted implements [antientropy.Doubts].
+// Doubted reports whether a Merkle tree leaf is marked as possibly damaged.
 func (d suspectLeaves) Doubted(partition uint16, leaf uint8) bool {
 	return d.ledger.Doubted(partition, leaf)
 }
 
-// Trust implements [antientropy.Doubts]. What damages the leaf from now on is
-// noted after this in the store, and so not forgotten with it.
+// Trust clears the mark of a repaired leaf. The store orders any later damage after this call, so that new
+// damage is not cleared by mistake.
 func (d suspectLeaves) Trust(partition uint16, leaf uint8) {
 	if err := d.store.Trust(partition, leaf); err != nil {
 		d.world.Log.Debug("a healed leaf will be healed again after a restart", zap.Uint16("partition", partition), zap.Error(err))
@@ -151,22 +153,24 @@ func (d suspectLeaves) Trust(partition uint16, leaf uint8) {
 	d.ledger.Trust(partition, leaf)
 }
 
-// reapPeers reaches all members for rounds of reaping, this node without the
-// network. It implements [reap.Peers].
+// reapPeers sends the requests of a tombstone garbage collection round to the members. Requests to this node
+// bypass the network. It implements [reap.Peers].
 type reapPeers struct {
 	*peer.Client
 
-	self    kv.NodeID
-	member  *reap.Member
-	epochOf func(partition uint16) uint64 // returns the latest home number that this node knows
+	self   kv.NodeID
+	member *reap.Member
+	// epochOf returns the highest epoch of a partition's home node that this node knows.
+	epochOf func(partition uint16) uint64
 }
 
-// Confirm implements [reap.Peers].
+// Confirm asks a member to confirm that the records of a garbage collection round may be removed.
 func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	if to == p.self {
 		return p.member.Confirm(ctx, req)
 	}
-	// A deposed home that holds none of the records could start a new log from stale data once they are gone.
+	// Raise the member's epoch first. An outdated home node that holds none of the records could otherwise
+	// start a new log from stale data once the records are removed.
 	if number := p.epochOf(req.Partition); number != 0 {
 		if err := p.RaiseHome(ctx, to, req.Partition, number); err != nil {
 			return reap.Reply{}, err
@@ -175,7 +179,7 @@ func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) 
 	return p.Client.Confirm(ctx, to, req)
 }
 
-// Apply implements [reap.Peers].
+// Apply tells a member to remove the records that all members have confirmed.
 func (p reapPeers) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	if to == p.self {
 		return p.member.Apply(ctx, req)
@@ -183,7 +187,8 @@ func (p reapPeers) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (r
 	return p.Client.Apply(ctx, to, req)
 }
 
-// newFeeder returns the feeder of a node that is being opened.
+// newFeeder returns the feeder, which announces fresh writes to the nodes that are copying partitions from
+// this node. It may be called before the core is fully open.
 func newFeeder(c *Core) *antientropy.Feeder {
 	view := func() ring.View { return c.pendingLayouts.Compared() }
 	return antientropy.NewFeeder(view, func(ctx context.Context, to kv.NodeID, keys []kv.Key) error {
@@ -192,15 +197,15 @@ func newFeeder(c *Core) *antientropy.Feeder {
 	})
 }
 
-// recordSource serves the records of this node, and has those who copy them kept up to date. It
-// implements [peer.Source].
+// recordSource serves this node's records to other nodes. It registers a node that copies a partition with
+// the feeder, so that the node also learns of later writes. It implements [peer.Source].
 type recordSource struct {
 	*replica.Replica
 
 	feeder *antientropy.Feeder
 }
 
-// LeafParcels implements [peer.Source].
+// LeafParcels returns a page of the encoded records in the given Merkle tree leaves.
 func (s recordSource) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 	encoded []kv.Parcel, more, damaged bool, err error,
 ) {

@@ -18,23 +18,27 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// admission opens a node for records: once enough members know of its start, and
-// it knows of every round of reaping that they do. A disk that was emptied has
-// forgotten them, and what was read before such a round may still be on its way.
-// It implements [replica.Standing].
+// admission decides when a node may start to accept records. Two conditions must hold: enough members have
+// stored the number of the node's current start, and the node has learned their reap numbers.
+//
+// A reap number counts the rounds of tombstone garbage collection in a partition. A node with an emptied disk
+// has forgotten its reap numbers, and would accept delayed messages that bring deleted data back.
+//
+// admission implements [replica.Standing].
 type admission struct {
 	*recovery.Ledger
 
 	core         *Core
 	open         atomic.Bool
 	wakeup       chan struct{}
-	tablesSynced atomic.Bool // by some member since the start, what all share
+	tablesSynced atomic.Bool // whether the shared tables were synced with some member since the start
 
-	isMember       atomic.Bool                 // of a layout in force
-	syncedProposal atomic.Pointer[ring.Layout] // the last proposal for which all members told their numbers
+	isMember atomic.Bool // whether this node belongs to an active layout
+	// syncedProposal is the last proposed layout for which all members have sent their reap numbers.
+	syncedProposal atomic.Pointer[ring.Layout]
 
 	mu          sync.Mutex
-	reapNumbers map[uint16]uint64 // the highest that members told
+	reapNumbers map[uint16]uint64 // highest reap number received from any member, by partition
 }
 
 var _ replica.Standing = (*admission)(nil)
@@ -43,19 +47,20 @@ func newAdmission(c *Core) *admission {
 	return &admission{Ledger: c.ledger, core: c, wakeup: make(chan struct{}, 1), reapNumbers: make(map[uint16]uint64)}
 }
 
-// Ready reports whether the node takes requests.
+// Ready reports whether the node accepts requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Ledger.Registered() }
 
-// Registered implements [replica.Standing].
+// Registered reports whether the node accepts requests and, if it is joining, has the reap numbers of all
+// members.
 func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
-// Doubt implements [replica.Standing]. The leaf is checked soon.
+// Doubt marks a Merkle tree leaf as possibly damaged, and schedules a check of it.
 func (a *admission) Doubt(partition uint16, leaf uint8) {
 	a.Ledger.Doubt(partition, leaf)
 	a.core.repairs.exchanger.Suspect(partition, leaf)
 }
 
-// close shuts the node until it is registered again.
+// close stops the node from accepting records until the members have confirmed its start again.
 func (a *admission) close() {
 	a.open.Store(false)
 	a.wake()
@@ -63,10 +68,9 @@ func (a *admission) close() {
 
 func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announceStart tells a member of this start of the node. Before its answer counts, this
-// node learns the layouts that the member knows, by which it is judged whether enough
-// members have answered, the properties of buckets, who has access, the time, and the
-// numbers: a disk that was set back lacks most of that.
+// announceStart reports this start of the node to a member. The member's confirmation counts only after this
+// node has fetched the member's layouts, bucket table, access table, clocks and reap numbers, because a
+// rolled-back disk lacks most of them. The layouts also determine how many confirmations are needed.
 func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.Known, error) {
 	known, err := a.core.client.Announce(ctx, to, announcement)
 	err = a.core.handleRejection(ctx, to, err)
@@ -85,7 +89,7 @@ func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcemen
 	return known, a.fetchReapNumbers(ctx, to)
 }
 
-// syncTables has a member and this node know the same of the tables that all share.
+// syncTables syncs the bucket table and the access table with a member, in both directions.
 func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 	for _, syncTable := range []func(context.Context, kv.NodeID) error{newBucketAdmin(a.core).syncWith, newAccessAdmin(a.core).syncWith} {
 		if err := syncTable(ctx, with); err != nil {
@@ -96,7 +100,8 @@ func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
 	return nil
 }
 
-// fetchReapNumbers asks a member for its numbers.
+// fetchReapNumbers requests a member's reap numbers, and keeps the highest number of each partition in
+// memory.
 func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
 	numbers, err := a.core.client.Numbers(ctx, member)
 	if err != nil {
@@ -111,9 +116,9 @@ func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) erro
 	return nil
 }
 
-// needsReapNumbers reports whether a layout is proposed that makes this node a member, and
-// there are members that have not told it their numbers since: rounds of reaping left
-// it out before.
+// needsReapNumbers reports whether a proposed layout adds this node to the cluster, and some member has not
+// sent its reap numbers since the proposal. The node needs them because earlier garbage collection rounds did
+// not include it.
 func (a *admission) needsReapNumbers() bool {
 	if a.isMember.Load() {
 		return false
@@ -131,8 +136,8 @@ func (a *admission) needsReapNumbers() bool {
 	return is
 }
 
-// syncReapNumbers asks all members for their numbers once they know of the layout that is
-// proposed: from then on no round of reaping leaves this node out.
+// syncReapNumbers makes sure that every member knows the proposed layout, and then fetches and stores its
+// reap numbers. A member that knows the proposal includes this node in all later garbage collection rounds.
 func (a *admission) syncReapNumbers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
 	defer cancel()
@@ -153,16 +158,18 @@ func (a *admission) syncReapNumbers(ctx context.Context) error {
 }
 
 const (
-	// admissionPollInterval is how soon it is noticed that the node is registered.
+	// admissionPollInterval is how often a starting node checks whether enough members have confirmed its
+	// start.
 	admissionPollInterval = 10 * time.Millisecond
-	// reapSyncRetryDelay is between two attempts of a newcomer to ask all members.
+	// A joining node waits reapSyncRetryDelay between attempts to fetch all reap numbers, and gives each
+	// attempt reapSyncTimeout.
 	reapSyncRetryDelay, reapSyncTimeout = 250 * time.Millisecond, 10 * time.Second
 )
 
-// Run opens the node whenever it may be, until ctx ends.
+// Run admits the node whenever the conditions for that are met, until ctx is done.
 func (a *admission) Run(ctx context.Context) {
 	for {
-		var poll <-chan time.Time // none while there is nothing to do
+		var poll <-chan time.Time // stays nil, and so blocks, while there is nothing to retry
 		switch {
 		case !a.open.Load():
 			poll = time.After(admissionPollInterval)
@@ -171,7 +178,8 @@ func (a *admission) Run(ctx context.Context) {
 			}
 			err := a.storeReapNumbers(ctx)
 			if err == nil {
-				a.core.clockSync.adjustClock() // before anything is stamped
+				// The clock must be synchronized before the node gives any write a timestamp.
+				a.core.clockSync.adjustClock()
 				a.open.Store(true)
 				continue
 			}
@@ -191,7 +199,7 @@ func (a *admission) Run(ctx context.Context) {
 	}
 }
 
-// storeReapNumbers makes the numbers of the members this node's own.
+// storeReapNumbers durably raises this node's reap numbers to the highest that the members have sent.
 func (a *admission) storeReapNumbers(ctx context.Context) error {
 	a.mu.Lock()
 	numbers := maps.Clone(a.reapNumbers)
@@ -207,8 +215,8 @@ func (a *admission) storeReapNumbers(ctx context.Context) error {
 	return nil
 }
 
-// checkLostWrites lets the node fall if its disk has lost writes that were there: a process
-// that is killed loses none, and a power cut those that were not synced.
+// checkLostWrites checks how the store's log ended, and records data loss if writes are missing unexpectedly.
+// A killed process loses no writes, and a power failure may lose only writes that were not synced.
 func (c *Core) checkLostWrites() error {
 	sameBoot, err := c.ledger.SameBoot()
 	if err != nil {

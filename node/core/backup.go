@@ -19,14 +19,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// backupService is what a node does for backups. It implements [api.Backups].
+// backupService reads a node's records for backups, and restores records from them. It implements
+// [admin.Backups].
 type backupService struct{ *Core }
 
-// errNotOwned says that another node is to be asked.
+// errNotOwned tells the backup command to read the partition from another node.
 var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node does not own the partition any more, " +
 	"or not yet: ask one that the layout names"}
 
-// ownsAll reports whether this node is an owner of all partitions.
+// ownsAll reports whether this node is a replica of all the given partitions.
 func (b backupService) ownsAll(partitions []uint16) bool {
 	view := b.views.Current()
 	return !slices.ContainsFunc(partitions, func(p uint16) bool {
@@ -34,7 +35,8 @@ func (b backupService) ownsAll(partitions []uint16) bool {
 	})
 }
 
-// Look implements [api.Backups].
+// Look merges the partitions from their other replicas, and returns the Merkle tree and the reap number
+// (garbage collection round) of each.
 func (b backupService) Look(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
 	if !b.ownsAll(partitions) {
 		return nil, errNotOwned
@@ -49,7 +51,7 @@ func (b backupService) Look(ctx context.Context, partitions []uint16) ([]backup.
 	out := make([]backup.Look, len(partitions))
 	for i, p := range partitions {
 		out[i] = backup.Look{Partition: int(p), Reap: b.replica.Sent(p)}
-		out[i].Tree = b.store.Tree(p, 0) // after the number
+		out[i].Tree = b.store.Tree(p, 0) // the tree must be read after the reap number
 		out[i].Away, out[i].Before = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
@@ -62,8 +64,8 @@ func (b backupService) nodeNames(ids []kv.NodeID) (out []string) {
 	return out
 }
 
-// precedingReplicas returns the owners of a partition that stand before this one, in the layout in
-// force that has it foremost.
+// precedingReplicas returns the replicas that come before this node in a partition's preference list. With
+// several active layouts, it uses the layout in which this node comes earliest.
 func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	found := false
 	for _, l := range b.views.Current().Active() {
@@ -75,7 +77,7 @@ func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	return out
 }
 
-// Deletes implements [api.Backups].
+// Deletes returns how often each bucket has been deleted. It omits buckets that were never deleted.
 func (b backupService) Deletes() map[string]uint64 {
 	out := make(map[string]uint64)
 	table := b.bucketTable.Current()
@@ -87,7 +89,7 @@ func (b backupService) Deletes() map[string]uint64 {
 	return out
 }
 
-// countDeletions counts how often a bucket was deleted.
+// countDeletions returns how often a bucket has been deleted.
 func countDeletions(e bucket.Entry) uint64 {
 	if e.Life == 0 || e.Deleted {
 		return e.Life
@@ -95,7 +97,8 @@ func countDeletions(e bucket.Entry) uint64 {
 	return e.Life - 1
 }
 
-// Read implements [api.Backups].
+// Read calls fn with each encoded record in the requested Merkle tree leaves. It pauses between records while
+// the node serves clients.
 func (b backupService) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
 	if !b.ownsAll([]uint16{uint16(want.Partition)}) {
 		return errNotOwned
@@ -125,7 +128,7 @@ func (b backupService) Read(ctx context.Context, want backup.Want, fn func(recor
 	return nil
 }
 
-// leafRuns yields the first and the last leaf of each run of consecutive leaves.
+// leafRuns yields the first and the last leaf of each run of consecutive Merkle tree leaves.
 func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
 	return func(yield func(first, last uint8) bool) {
 		for from, to := 0, 1; from < len(leaves); from, to = to, to+1 {
@@ -139,10 +142,11 @@ func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
 	}
 }
 
-// recordVisitor receives a record with its digest and the contents of its siblings.
+// recordVisitor receives a record, its digest, and the bytes of each of its values.
 type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
 
-// scanCurrent reads leaves without a snapshot, which is how the command of release 0.3 asks for them.
+// scanCurrent reads Merkle tree leaves from the live store. The backup command of release 0.3 needs it,
+// because it does not take snapshots.
 func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
 		values, err := b.readValues(ctx, key, r)
@@ -157,14 +161,16 @@ func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first,
 	})
 }
 
-// errOverwritten says that a large value was replaced since its record was read.
+// errOverwritten means that a large value, which is stored outside its record, was replaced after the record
+// was read.
 var errOverwritten = errors.New("the value was replaced")
 
 func (b backupService) slotOf(key kv.Key) kv.Slot {
 	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
 }
 
-// readCurrent returns the record of a key as it is by now, with its values.
+// readCurrent returns the latest record of a key and its values. It retries if a value is overwritten in
+// between.
 func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
 	for {
 		if r, err = b.store.OnDisk(b.slotOf(key)); err != nil {
@@ -176,8 +182,8 @@ func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record
 	}
 }
 
-// readValues returns the values of a record. What this disk has lost of them is fetched from
-// another owner.
+// readValues returns the bytes of each value of a record. It fetches a value from another replica if the
+// local disk has lost it.
 func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
 	out := make([][]byte, len(r.Live))
 	for i, v := range r.Live {
@@ -203,8 +209,8 @@ func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) 
 	return out, nil
 }
 
-// Made implements [api.Backups]. The clock that gave the time may be ahead: later backups would
-// seem older.
+// Made records that a backup was completed. A time in the future, from a clock that is ahead, is replaced by
+// the current time, because later backups would otherwise appear older.
 func (b backupService) Made(made schema.BackupMade) error {
 	if now := b.world.Now(); made.Time.After(now) {
 		made.Time = now.UTC()
@@ -224,7 +230,7 @@ func (b backupService) Made(made schema.BackupMade) error {
 	})
 }
 
-// LastBackup returns the last backup that this node was told of, nil if it was of none.
+// LastBackup returns the most recent backup that was reported to this node, or nil if there is none.
 func (c *Core) LastBackup() (*schema.BackupMade, error) {
 	stored, err := c.store.GetMeta(metadataBackup)
 	if err != nil {
@@ -244,33 +250,34 @@ func decodeLastBackup(stored []byte) (*schema.BackupMade, error) {
 	return made, nil
 }
 
-// Clients come first: while there are any, the work for backups rests between its pieces,
-// the longer the more they feel.
+// Client requests take priority over backups. While the node has clients, a backup pauses after each bit of
+// work, and the pauses grow with the scheduler lag (the delay of timers).
 const (
-	workQuantum = time.Millisecond // of work between two rests
-	// maxPauseFactor is how long a rest is at most, and with the first clients, in times of the
-	// work before. A record costs others several times as much as the node that reads it.
+	workQuantum = time.Millisecond // amount of backup work between two pauses
+	// maxPauseFactor is the largest ratio of a pause to the work before it, and also the initial ratio when
+	// clients appear. It is high because a record costs the receivers of a backup several times as much as
+	// the node that reads it.
 	maxPauseFactor = 32
-	// maxPause ends what one long piece would ask for: who reads takes a node that is
-	// silent for minutes for a dead one.
+	// maxPause limits the pause after a long stretch of work, because the backup command considers a node
+	// dead if it is silent for minutes.
 	maxPause       = 10 * time.Second
-	adjustInterval = 250 * time.Millisecond // for which one length of rests is tried
-	// Up to lowLag clients do not feel that nodes are busy, from highLag on they do:
-	// how late timers are there.
+	adjustInterval = 250 * time.Millisecond // minimum time between two changes of the pause factor
+	// The pauses shrink while the scheduler lag is below lowLag, which clients do not notice, and grow while
+	// it is above highLag.
 	lowLag, highLag = 800 * time.Microsecond, 1200 * time.Microsecond
 )
 
-// pacer says how long the work for backups rests, that of all streams of a node together.
-// It is safe for concurrent use.
+// pacer computes the pauses of all backup streams of a node, so that they share one rate limit. It is safe
+// for concurrent use.
 type pacer struct {
 	mu         sync.Mutex
-	factor     int       // the rest after a piece of work, in times of it; 0: there are no clients
-	adjustedAt time.Time // when that was chosen
-	resumeAt   time.Time // when the rests of all work so far are over
+	factor     int       // ratio of a pause to the work before it; 0 while there are no clients
+	adjustedAt time.Time // when factor last changed
+	resumeAt   time.Time // when the pauses for all work so far are over
 }
 
-// nextPause returns how long to rest after a piece of work. late is how late timers are, 0 if
-// there are no clients.
+// nextPause returns how long a stream must pause after it has worked for the given time. lag is the scheduler
+// lag, or 0 if the node has no clients.
 func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -294,14 +301,14 @@ func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duratio
 	return pause
 }
 
-// pacedStream is the work for one stream of a backup.
+// pacedStream measures the work of one backup stream, so that the pacer can slow it down.
 type pacedStream struct {
 	core   *Core
 	began  time.Time
 	worked time.Duration
 }
 
-// pauseIfDue ends a stretch of work, and rests if it is time to.
+// pauseIfDue stops measuring work, and sleeps if at least workQuantum has accumulated since the last pause.
 func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	now := time.Now()
 	if s.worked += now.Sub(s.began); s.worked < workQuantum {
@@ -312,5 +319,5 @@ func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	return deadline.Sleep(ctx, pause)
 }
 
-// resumeWork begins the next stretch.
+// resumeWork starts to measure the stream's work again.
 func (s *pacedStream) resumeWork() { s.began = time.Now() }

@@ -15,11 +15,11 @@ func TestPacer(t *testing.T) {
 			t.Errorf("a rest of %v, want %v", got, want)
 		}
 	}
-	step(0, 0, 0) // nobody is there
+	step(0, 0, 0) // no clients, so no pause
 	step(0, 1, maxPauseFactor*time.Millisecond)
-	step(0, 1, 2*maxPauseFactor*time.Millisecond) // another stream
+	step(0, 1, 2*maxPauseFactor*time.Millisecond) // a second stream queues behind the first
 	step(time.Second, 2*time.Millisecond, maxPauseFactor*time.Millisecond)
-	step(time.Second, time.Microsecond, maxPauseFactor/2*time.Millisecond) // clients feel nothing
+	step(time.Second, time.Microsecond, maxPauseFactor/2*time.Millisecond) // low lag halves the pause
 	step(time.Second, time.Microsecond, maxPauseFactor/4*time.Millisecond)
 	step(time.Second, time.Millisecond, maxPauseFactor/4*time.Millisecond)
 	step(time.Second, 2*time.Millisecond, maxPauseFactor/2*time.Millisecond)

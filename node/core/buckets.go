@@ -10,16 +10,16 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// bucketAdmin are the properties of buckets. It implements [api.Buckets].
+// bucketAdmin creates, changes and deletes buckets. It implements [admin.Buckets].
 type bucketAdmin struct{ tableSyncer[bucket.Table] }
 
 func newBucketAdmin(c *Core) bucketAdmin {
 	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "properties of buckets", table: c.bucketTable, send: c.client.TellBuckets}}
 }
 
-// lookUpBucket returns what is known of a bucket. A node that has just come to the cluster takes
-// no requests before it has heard from the others, which may know what it does not. Nor does
-// one that has just started and would give and judge ends by a wrong clock.
+// lookUpBucket returns the properties of a bucket. It fails with a retryable error while a new node has not
+// received the bucket table, and while a starting node has not synchronized its clock and would get expiry
+// times wrong.
 func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	if !c.knowsTables() {
 		return bucket.Entry{}, &kv.Error{
@@ -31,7 +31,8 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 		return bucket.Entry{}, errClockNotSynced
 	}
 	e, known := c.bucketTable.Current().Get(name)
-	if !known && kv.HasSlots(name) { // only its creation checks that all members can store it
+	// Such a bucket must be created explicitly, because creation checks that all members can store it.
+	if !known && kv.HasSlots(name) {
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 			Message: "this node does not know bucket " + name + ": create it with starling bucket set " + name + " --home",
@@ -40,29 +41,31 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	return e, nil
 }
 
-// homedBuckets are those whose keys have homes. It implements [replica.Homed].
+// homedBuckets tells the replica which buckets are linearizable, that is, have a home node that orders the
+// writes of each key. It implements [replica.Homed].
 type homedBuckets struct{ *Core }
 
-// Homed implements [replica.Homed].
+// Homed reports whether the bucket's keys have home nodes.
 func (b homedBuckets) Homed(name string) bool {
 	e, _ := b.bucketTable.Current().Get(name)
 	return e.Homed
 }
 
-// NoteHomed implements [replica.Homed].
+// NoteHomed records in the bucket table that the bucket's keys have home nodes.
 func (b homedBuckets) NoteHomed(name string) error {
 	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Home(name), nil })
 }
 
-// Buckets returns what this node knows of the properties of buckets.
+// Buckets returns the node's current table of buckets and their properties.
 func (c *Core) Buckets() bucket.Table { return c.bucketTable.Current() }
 
-// PutBucket creates a bucket, or changes its properties: see [api.Buckets].
+// PutBucket creates a bucket or changes its properties. It returns the names of the nodes that have not
+// received the change.
 func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change) (unreached []string, err error) {
 	return newBucketAdmin(c).Put(ctx, name, change)
 }
 
-// Put implements [api.Buckets].
+// Put creates a bucket or changes its properties, after checking that all members support them.
 func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unreached []string, err error) {
 	c.Default = b.opts.Defaults.N
 	if e, _ := b.bucketTable.Current().Get(name); c.Home || e.Homed {
@@ -81,7 +84,7 @@ func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unr
 	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) { return t.Put(name, c, b.id, b.world.Now()) })
 }
 
-// Delete implements [api.Buckets].
+// Delete removes a bucket from the table. Unless keepKeys is true, the bucket must exist and be empty.
 func (b bucketAdmin) Delete(ctx context.Context, name string, keepKeys bool) (unreached []string, err error) {
 	if !keepKeys {
 		if e, known := b.bucketTable.Current().Get(name); !known || e.Deleted {
@@ -96,7 +99,8 @@ func (b bucketAdmin) Delete(ctx context.Context, name string, keepKeys bool) (un
 	})
 }
 
-// Pending implements [api.Buckets].
+// Pending returns the names of the members that have not finished migrating the bucket to its new replication
+// factor.
 func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 	if len(e.Uses) < 2 {
 		return nil
@@ -110,7 +114,9 @@ func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 	return names
 }
 
-// updateTable makes a change that goes on behind all that others know, and tells them.
+// updateTable applies fn to the bucket table and sends the result to the other nodes. It first syncs with
+// them, so that the update is ordered after theirs. It returns the names of the nodes that it could not
+// reach.
 func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (bucket.Table, error)) (unreached []string, err error) {
 	_, err = b.syncBeforeUpdate(ctx)
 	if err == nil {
@@ -125,7 +131,8 @@ func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (buc
 // BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.
 func (c *Core) BucketAdmin() admin.Buckets { return newBucketAdmin(c) }
 
-// isLastWriteWins reports whether a bucket shows the latest value alone.
+// isLastWriteWins reports whether a bucket resolves conflicts by last write wins, and not by keeping
+// siblings.
 func (c *Core) isLastWriteWins(name string) bool {
 	b, ok := c.bucketTable.Current().Get(name)
 	return ok && b.Policy() == bucket.LWW

@@ -15,24 +15,26 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// capability is something that a node must not rely on before every member can do it: a member
-// of an earlier release would misread what it is sent. Once all members were found able, or one
-// says that this was so, the node's disk remembers it, and earlier releases refuse that disk.
+// capability is a feature that a node must not use until every member supports it, because a member that runs
+// an older release would misread the data. The node enables the feature once all members report support, or
+// once one member reports that it has enabled the feature already. The node records that on its disk, and
+// older releases then refuse to open the disk.
 type capability struct {
-	feature string // clients are refused this until then
+	feature string // name of the feature in error messages to clients
 	enabled func() bool
-	// presumed says that the previous release has the ability too. An upgrade skips no release, so a member
-	// that cannot be reached is able, and must not stop requests that a quorum could serve.
+	// presumed is true if the previous release supports the feature too. An upgrade never skips a release, so
+	// an unreachable member can be presumed to support it, and must not block requests that a quorum could
+	// serve.
 	presumed bool
 	enable   func() error
-	// query asks a member whether it is able, and whether its disk remembers that all are.
+	// query asks a member whether it supports the feature, and whether it has already enabled it.
 	query func(ctx context.Context, member kv.NodeID) (supported, enabled bool, err error)
 }
 
-// previousSchema is the latest schema that the previous release knows.
+// previousSchema is the newest storage format that the previous release can read.
 const previousSchema = kv.SchemaTimes
 
-// schemaCapability is the ability to store what a schema stands for.
+// schemaCapability returns the capability to store records in the given storage format.
 func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 	return capability{
 		feature: feature, enabled: func() bool { return c.store.Takes(schema) }, enable: func() error { return c.store.Take(schema) },
@@ -43,9 +45,11 @@ func (c *Core) schemaCapability(schema kv.Schema, feature string) capability {
 	}
 }
 
-// allowItems returns nil if all members can store items.
+// allowItems returns nil if all members can store counters, collections and expiry times.
 func (c *Core) allowItems(ctx context.Context) error {
-	if !c.world.Clock.Runs() { // the request may have given an end by it: while members are asked it may be set
+	// The request may have computed an expiry time from a clock that is not synchronized yet, and the clock
+	// could be adjusted while the members are queried.
+	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}
 	return c.requireCapability(ctx, c.schemaCapability(kv.SchemaItems, "counters, sets, hashes and ends"))
@@ -54,14 +58,16 @@ func (c *Core) allowItems(ctx context.Context) error {
 // allowLists returns nil if all members can store lists and streams.
 func (c *Core) allowLists(ctx context.Context) error {
 	a := c.schemaCapability(kv.SchemaLists, "lists and streams")
-	if !a.enabled() && c.store.Takes(kv.SchemaHomes) { // the same release brought both: nobody needs to be asked
+	// One release introduced both formats, so there is no need to query the members.
+	if !a.enabled() && c.store.Takes(kv.SchemaHomes) {
 		return a.markEnabled()
 	}
 	return c.requireCapability(ctx, a)
 }
 
-// allowLarge returns nil if all members can store long names and very large steps. Otherwise the change is refused as
-// too large, as release 0.3 refuses it, so that commands that can be split still are.
+// allowLarge returns nil if all members can store long item names and very large atomic changes. Otherwise it
+// rejects the change as too large, just as release 0.3 does, so that callers still split the commands that
+// can be split.
 func (c *Core) allowLarge(ctx context.Context) error {
 	if c.store.Takes(kv.SchemaLarge) {
 		return nil
@@ -75,7 +81,7 @@ func (c *Core) allowLarge(ctx context.Context) error {
 	return err
 }
 
-// HasOldMember reports whether a member says that it runs the previous release.
+// HasOldMember reports whether a connected member says that it runs the previous release.
 func (c *Core) HasOldMember(ctx context.Context) bool {
 	a := c.schemaCapability(kv.SchemaLarge, "")
 	return !a.enabled() && slices.ContainsFunc(c.pendingLayouts.Ahead().Members(), func(m ring.Member) bool {
@@ -87,16 +93,19 @@ func (c *Core) HasOldMember(ctx context.Context) bool {
 	})
 }
 
-// capabilityTimeout bounds the question to one member.
+// capabilityTimeout limits how long a node waits for one member to report its capabilities.
 const capabilityTimeout = time.Second
 
-// requireCapability returns nil if all members are able, else what the operator must do first.
+// requireCapability returns nil if all members support the feature, and enables it. Otherwise it returns an
+// error that tells the operator which member to start or upgrade.
 func (c *Core) requireCapability(ctx context.Context, a capability) error {
 	if a.enabled() {
 		return nil
 	}
 	members := slices.Clone(c.pendingLayouts.Ahead().Members())
-	slices.SortStableFunc(members, func(a, b ring.Member) int { // one that is there may know it of all
+	// Query connected members first: one of them may already have enabled the feature, which settles the
+	// question.
+	slices.SortStableFunc(members, func(a, b ring.Member) int {
 		return cmp.Compare(c.connectionRank(a.ID), c.connectionRank(b.ID))
 	})
 	var refusal error
@@ -122,7 +131,7 @@ func (c *Core) requireCapability(ctx context.Context, a capability) error {
 	return a.markEnabled()
 }
 
-// connectionRank is 1 for a node to which no connection stands.
+// connectionRank returns 0 for a connected node and 1 for any other, so that connected nodes sort first.
 func (c *Core) connectionRank(id kv.NodeID) int {
 	if c.client.Connected(id) {
 		return 0
@@ -150,11 +159,12 @@ func (a capability) notReadyError(format string, args ...any) error {
 	}
 }
 
-// A bucket with [kv.GroupSlot] may be created only if no member runs release 0.3. Redis clients create one with their
-// first command, perhaps while a member is down. So a node asks the members early, and remembers their replies.
+// A bucket whose name ends in [kv.GroupSlot] may be created only if no member runs release 0.3. The first
+// command of a Redis client creates such a bucket, possibly while a member is down. A node therefore asks the
+// members for their release early, and remembers the replies.
 
-// upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero value is
-// empty, and safe for concurrent use.
+// upgradedMembers is the set of members that ran a later release than 0.3 when they last replied. The zero
+// value is empty, and safe for concurrent use.
 type upgradedMembers struct{ ids sync.Map }
 
 func (u *upgradedMembers) contains(id kv.NodeID) bool {
@@ -162,8 +172,8 @@ func (u *upgradedMembers) contains(id kv.NodeID) bool {
 	return has
 }
 
-// queryRelease reports whether a member runs a later release than 0.3, and whether it knows that all do. If the member
-// cannot be reached, its last reply counts.
+// queryRelease reports whether a member runs a later release than 0.3, and whether that member knows that all
+// members do. If the member is unreachable, its last reply is used.
 func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, all bool, err error) {
 	upgraded, all, err = c.client.Takes(ctx, member, kv.SchemaLarge)
 	switch {
@@ -177,18 +187,19 @@ func (c *Core) queryRelease(ctx context.Context, member kv.NodeID) (upgraded, al
 	return upgraded, all, err
 }
 
-// knowsAllUpgraded reports whether this node's disk shows that no member runs release 0.3.
+// knowsAllUpgraded reports whether the data on this node's disk proves that no member runs release 0.3.
 func (c *Core) knowsAllUpgraded() bool {
 	return c.store.Takes(kv.SchemaLarge) || c.bucketTable.Current().HasSlots()
 }
 
-// allowSlots returns nil if all members can store a bucket with [kv.GroupSlot], and [bucket.ErrOldMember] if one cannot.
-// Any other error means that this is not known.
+// allowSlots returns nil if all members can store a bucket whose name ends in [kv.GroupSlot], and
+// [bucket.ErrOldMember] if one cannot. Any other error means that the answer is unknown.
 func (c *Core) allowSlots(ctx context.Context) error {
 	old := false
 	err := c.requireCapability(ctx, capability{
 		feature: "new buckets whose names end in " + kv.GroupSlot, enabled: c.knowsAllUpgraded,
-		enable: func() error { return nil }, // the bucket itself is the record
+		// Nothing needs to be stored: the existence of the bucket proves that the feature is enabled.
+		enable: func() error { return nil },
 		query: func(ctx context.Context, member kv.NodeID) (supported, enabled bool, err error) {
 			supported, enabled, err = c.queryRelease(ctx, member)
 			old = old || err == nil && !supported
@@ -201,7 +212,8 @@ func (c *Core) allowSlots(ctx context.Context) error {
 	return err
 }
 
-// LearnReleases asks members for their release, until the disk shows that all are upgraded or ctx ends.
+// LearnReleases periodically asks the members which release they run. It returns when all are known to be
+// upgraded, or when ctx is done.
 func (c *Core) LearnReleases(ctx context.Context) {
 	for !c.knowsAllUpgraded() && deadline.Sleep(ctx, livenessPollInterval) == nil {
 		CallOthers(ctx, c, capabilityTimeout, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {

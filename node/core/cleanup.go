@@ -13,18 +13,18 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// cleanupAdapter is what handover needs of the rest of the node. It implements
-// [handover.Local] and [handover.Peers].
+// cleanupAdapter connects the cleanup of unowned records, which follows a rebalancing, to the store and to
+// the other nodes. It implements [cleanup.Local] and [cleanup.Peers].
 type cleanupAdapter struct{ repairAdapter }
 
-// Count implements [handover.Local].
+// Count returns the number of records in the partition whose replication factor is less than below.
 func (s cleanupAdapter) Count(partition uint16, below uint8) uint64 {
 	return s.store.CountBelow(partition, below)
 }
 
-// Scan implements [handover.Local]. What is damaged is repaired as anywhere: the other
-// owners of the partition are compared with, and what none of them would replace, since
-// this node does not own it, is removed.
+// Scan calls fn with the records of a partition, and hands damaged leaves to anti-entropy. Anti-entropy
+// compares them with the other replicas, and removes damaged records that no replica would replace because
+// this node does not own them.
 func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	err := s.repairAdapter.Scan(partition, after, fn)
 	for _, leaf := range storage.DamagedLeaves(err) {
@@ -33,15 +33,16 @@ func (s cleanupAdapter) Scan(partition uint16, after kv.Key, fn func(key kv.Key,
 	return err
 }
 
-// Remove implements [handover.Local].
+// Remove deletes records that this node does not own, and returns how many it deleted.
 func (s cleanupAdapter) Remove(ctx context.Context, view uint64, records []cleanup.Record) (int, error) {
 	return s.replica.GiveUp(ctx, view, records)
 }
 
-// Connected implements [handover.Peers].
+// Connected reports whether this node has a connection to the given node.
 func (s cleanupAdapter) Connected(id kv.NodeID) bool { return s.client.Connected(id) }
 
-// Holds implements [handover.Peers].
+// Holds asks another node which of the records it holds, by their digests. The result has one element for
+// each record.
 func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, records []cleanup.Record) ([]bool, error) {
 	parts, positions := groupByLeaf(records)
 	reply, err := s.client.Keys(ctx, to, antientropy.KeysRequest{
@@ -64,8 +65,8 @@ func (s cleanupAdapter) Holds(ctx context.Context, to kv.NodeID, view uint64, re
 	return held, nil
 }
 
-// groupByLeaf lists the digests of records leaf by leaf, and says for each which record
-// it is of.
+// groupByLeaf groups the digests of the records by Merkle tree leaf. positions[i][j] is the index in records
+// of the digest parts[i].Digests[j].
 func groupByLeaf(records []cleanup.Record) (parts []antientropy.Listing, positions [][]int) {
 	order := make([]int, len(records))
 	for i := range order {
@@ -89,18 +90,22 @@ func groupByLeaf(records []cleanup.Record) (parts []antientropy.Listing, positio
 	return parts, positions
 }
 
-// Take implements [handover.Peers].
+// Take asks another node to fetch the keys from this node, and reports for each key whether that node now
+// holds it.
 func (s cleanupAdapter) Take(ctx context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error) {
 	held, _, _, err := s.client.Nudge(ctx, to, s.id, keys, false)
 	return held, err
 }
 
-// countHeldForOthers returns how many records this node keeps for others or in quarantine; one that
-// leaves also counts what it owned before an earlier change and has not given up yet: it may hold the
-// last copy. None of a node that leaves means that there are none at the moment, whatever was counted last: of
-// others nobody needs to know, and the disk is slow to say it where many were removed. Hints are left
-// out: a hint names a record that this node owns, and before the node may leave, all
-// other owners have merged that.
+// countHeldForOthers returns the number of records that must leave this node before it may leave the cluster:
+// records in quarantine, and records that it holds as a fallback for other nodes.
+//
+// For a leaving node it also counts unowned records from an earlier rebalancing, because the node may hold
+// their last copy. Before it returns zero for a leaving node, it checks the disk and not only the counters.
+// Other nodes skip that check, which is slow after many deletions.
+//
+// Hints are not counted. A hint names a record that this node owns, and all other replicas merge those
+// records before the node may leave.
 func (c *Core) countHeldForOthers() uint64 {
 	count := c.repairs.quarantine.Len()
 	for _, o := range c.repairs.replayer.Stats().Owed {
@@ -117,7 +122,7 @@ func (c *Core) countHeldForOthers() uint64 {
 	if err == nil {
 		err = c.store.ScanQuarantineAfter(0, kv.Key{}, func(kv.Slot, kv.Record) error { return errFound })
 	}
-	if err != nil { // also of what cannot be read
+	if err != nil { // a record was found, or the disk could not be read
 		count = 1
 	}
 	return count + uint64(len(targets))

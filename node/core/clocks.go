@@ -20,32 +20,32 @@ import (
 )
 
 const (
-	// clockSyncInterval is the time between two comparisons with the clocks of all others, and
-	// clockPollInterval the time after which a node notices that its own machine's clock was set.
+	// A node compares its clocks with those of all members every clockSyncInterval. It checks every
+	// clockPollInterval whether its own system clock has jumped.
 	clockSyncInterval, clockPollInterval = 10 * time.Second, time.Second
-	clockTimeout                         = time.Second // of the question to one node
+	clockTimeout                         = time.Second // limit for reading the clocks of one node
 	clockStepThreshold                   = clockTimeout / 2
-	// clockQuorumTimeout is how long a node that starts waits for the clocks of more than half of the
-	// members. Then it goes by those that it has read.
+	// clockQuorumTimeout is how long a starting node waits for the clock readings of a majority of the
+	// members. After that it uses the readings that it has.
 	clockQuorumTimeout = 10 * time.Second
 )
 
-// errClockNotSynced refuses requests while the node would give and judge ends by the clock of its
-// machine alone.
+// errClockNotSynced rejects requests while the node would have to set and check expiry times by its own
+// system clock only.
 var errClockNotSynced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node has started and has not compared its clock with others yet: ask another, or try again in a moment",
 }
 
-// NewClock returns the clock of a node. now is the clock of the machine: the node looks at it
-// once, and runs on evenly when people set it.
+// NewClock returns the hybrid logical clock of a node. It reads the system clock now only once, and then
+// advances monotonically, so that it does not jump when the system clock is set.
 func NewClock(now func() time.Time) *kv.Clock {
 	at, begun := now(), time.Now()
 	return kv.NewClock(func() time.Time { return at.Add(time.Since(begun)) })
 }
 
-// clockSync compares the clocks of this node with those of the other members, before the node
-// takes any request, and again and again.
+// clockSync synchronizes the node's clock with the clocks of the other members: once before the node accepts
+// requests, and periodically after that.
 type clockSync struct {
 	core *Core
 
@@ -55,13 +55,16 @@ type clockSync struct {
 	warned   string
 }
 
-// systemOffset returns how far the clock of the machine is ahead of the node's own. On a busy
-// machine milliseconds may pass between two looks: of several pairs the closest counts, or the
-// stamps of two nodes would differ by as much, and a write that overwrites would leave siblings.
+// systemOffset returns how far the system clock is ahead of the node's monotonic clock.
+//
+// On a busy machine, milliseconds can pass between reading the two clocks, so it takes several samples and
+// uses the tightest. Otherwise the timestamps of two nodes would be off by that much, and an overwrite could
+// leave siblings behind.
 func (c *clockSync) systemOffset() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()
-		system := c.core.world.Now().Round(0) // a difference of two monotonic readings shows no step of the clock
+		// Round(0) strips the monotonic reading, which would hide a jump of the system clock.
+		system := c.core.world.Now().Round(0)
 		if gap := c.core.world.Clock.Own().Sub(before); gap < closest {
 			closest, ahead = gap, system.Sub(before)-gap/2
 		}
@@ -69,12 +72,12 @@ func (c *clockSync) systemOffset() (ahead time.Duration) {
 	return ahead
 }
 
-// localClocks answers another node that compares clocks.
+// localClocks returns this node's clock readings, as the reply to another node's request.
 func (c *clockSync) localClocks() peer.Clocks {
 	return peer.Clocks{Machine: c.core.world.Now(), Hybrid: c.core.world.Clock.Now(), Run: c.core.world.Clock.Runs()}
 }
 
-// readPeerClocks reads the clocks of another node. One of the previous release shows none.
+// readPeerClocks requests the clock readings of another node and stores them.
 func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	ctx, cancel := context.WithTimeout(ctx, clockTimeout)
 	defer cancel()
@@ -89,14 +92,15 @@ func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	c.readings[node] = kv.Reading{
 		Machine: got.Machine.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Run,
 	}
-	if got.Run { // else it is only what that machine shows
+	// Until the other node has synchronized, its hybrid clock only repeats its system clock.
+	if got.Run {
 		c.core.world.Clock.Hear(got.Hybrid)
 	}
 	return nil
 }
 
-// adjustClock sets the node's clock by what the others have shown, and tells the operator of
-// machines whose clocks are off.
+// adjustClock sets the node's clock from the stored readings of the members. It logs a warning when the set
+// of members with wrong system clocks changes.
 func (c *clockSync) adjustClock() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -135,7 +139,8 @@ func (c *clockSync) skewedClocks() map[string]time.Duration {
 	return all
 }
 
-// DescribeClockOffsets says whose clocks are off, and what to do; empty: nobody's.
+// DescribeClockOffsets formats the result of [Core.ClockOffsets] as a message for operators, with a remedy.
+// It returns "" if there are no offsets.
 func DescribeClockOffsets(off map[string]time.Duration) string {
 	all := make([]string, 0, len(off))
 	for _, name := range slices.Sorted(maps.Keys(off)) {
@@ -151,7 +156,8 @@ func DescribeClockOffsets(off map[string]time.Duration) string {
 	return strings.Join(all, ", ") + ": set it, and have NTP keep it right"
 }
 
-// Run compares the clocks until ctx ends, at once after the clock of the machine was set.
+// Run synchronizes the clock periodically, and immediately after a jump of the system clock, until ctx is
+// done.
 func (c *clockSync) Run(ctx context.Context) {
 	previous, due, begun := c.systemOffset(), time.Now(), time.Now()
 	for deadline.Sleep(ctx, clockPollInterval) == nil {
@@ -177,7 +183,7 @@ func (c *clockSync) Run(ctx context.Context) {
 	}
 }
 
-// hasMajority reports whether the clocks of more than half of the members are known.
+// hasMajority reports whether the node has clock readings of a majority of the members, counting itself.
 func (c *clockSync) hasMajority(members []ring.Member) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -30,72 +30,76 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// World is what a node sees of the world outside its own code: all of it can be
-// put in place by a simulation.
+// World holds a core's dependencies on its environment. A simulation can replace all of them.
 type World struct {
-	// Engine keeps the node's data. The core owns it from then on.
+	// Engine stores the node's data. The core takes ownership of it.
 	Engine engine.Engine
-	// Binder keeps the cluster that the data belong to.
+	// Binder stores the id of the cluster that the data belongs to.
 	Binder membership.Binder
-	// Now is the clock of the machine, which people may set at any time. Random returns 64
-	// uniform bits. Both are safe for concurrent use.
+	// Now reads the system clock, which may jump at any time. Random returns 64 uniformly random bits. Both
+	// must be safe for concurrent use.
 	Now    func() time.Time
 	Random func() uint64
-	// Clock is what the node makes of the clocks of all members. Nil: a new one.
+	// Clock is the hybrid logical clock, which the core synchronizes with the other members. If it is nil,
+	// the core creates one.
 	Clock *kv.Clock
-	// Overloaded reports, at once, whether the machine does not keep up, so that
-	// repairs should give way to requests. Nil: never.
+	// Overloaded reports whether the machine is so busy that repairs should yield to client requests. It must
+	// not block. If it is nil, the machine never counts as overloaded.
 	Overloaded func() bool
-	// SchedulerLag returns, at once, how late timers are: clients feel it. Nil: never.
+	// SchedulerLag returns how late timers fire, which approximates the extra latency that clients see. It
+	// must not block. If it is nil, the lag is zero.
 	SchedulerLag func() time.Duration
-	// OSBoot names this boot of the operating system; empty: unknown.
+	// OSBoot identifies the current boot of the operating system. It is empty if that is unknown.
 	OSBoot string
-	// Quit is called, perhaps again and again, when this process must end: another one,
-	// or another data directory, is the node, or its id is gone for good. It returns at
-	// once.
+	// Quit is called when the process must exit, because another process or data directory has taken over the
+	// node's id, or because the node was removed from the cluster. It may be called several times, and must
+	// not block.
 	Quit func(why error)
 	Log  *zap.Logger
 }
 
-// Options are what a core is told. The zero Repairs stand for the defaults.
+// Options holds the settings of a core. A zero Repairs selects the defaults.
 type Options struct {
-	Storage  storage.Options // Random and Now come from the world
+	Storage  storage.Options // Open takes the fields Random and Now from the World
 	Defaults coordinator.Defaults
-	// Sync acknowledges writes that do not choose when they are on disk.
+	// Sync makes the node sync a write to disk before acknowledging it, unless the request chooses otherwise.
 	Sync bool
-	// Emptied says that this directory takes the place of the node's former one,
-	// which was lost.
+	// Emptied is true if the data directory is an empty replacement for the node's lost directory.
 	Emptied bool
-	// FormerID is the node that this directory was before, which is gone for good: what it
-	// holds goes into quarantine. Zero: none, or that is done.
+	// FormerID is the id that the data directory had before that node left the cluster. The records of that
+	// node are moved to quarantine. FormerID is zero if there was no such node, or if the records have been
+	// moved.
 	FormerID kv.NodeID
-	// JoinManual keeps a node that is no member from joining by itself.
+	// JoinManual prevents a node that is not a member from joining the cluster automatically.
 	JoinManual bool
-	// RequireAuth closes the cluster, unless an operator has ever opened or closed it.
+	// RequireAuth turns authentication on for the cluster, unless an operator has ever turned it on or off.
 	RequireAuth bool
 	Repairs     RepairOptions
-	// Runner runs programs of clients on keys of this node. Nil: it runs none.
+	// Runner executes procedures, such as Lua scripts, on this node's keys. If it is nil, the node executes
+	// none.
 	Runner coordinator.Runner
-	// Turn is that of [coordinator.Config].
+	// Turn is passed on to [coordinator.Config]. A simulation uses it to order requests that resume at the
+	// same instant.
 	Turn func(place uint64)
-	// Scripts keeps the scripts of clients. Nil: an empty cache.
+	// Scripts caches the Lua scripts of Redis clients. If it is nil, the core creates an empty cache.
 	Scripts *lua.Cache
-	// Hub delivers messages to clients of Redis. Nil: there are none.
+	// Hub delivers pub/sub messages to this node's Redis clients. It is nil if the node has no such clients.
 	Hub peer.Hub
-	// Waits has the clients of Redis that wait until something is stored. Nil: there are none.
+	// Waits tracks the Redis clients that are blocked in commands such as BLPOP. It is nil if the node has no
+	// such clients.
 	Waits Waits
 }
 
-// Waits hears of what this node stores.
+// Waits tracks blocked Redis clients, and is notified of stored records so that it can wake them.
 type Waits interface {
 	peer.Waits
-	// Stored is called with each record that changes. It returns at once.
+	// Stored is called with each record that changes. It must not block.
 	Stored(key kv.Key, r kv.Record)
 }
 
-// Core is a node between its disk and its sockets: store, layouts, replica,
-// coordinator and the protocol between nodes. A process has one, and so has
-// each node of a simulation.
+// Core is the part of a node between its disk and its sockets: the store, the layouts, the replica, the
+// coordinator, the repairs and the protocol between nodes. A Starling process has one Core, and so does each
+// node of a simulation.
 type Core struct {
 	id    kv.NodeID
 	world World
@@ -105,9 +109,9 @@ type Core struct {
 	store          *storage.Store
 	views          *membership.Views
 	pendingLayouts *membership.Prospects
-	bucketTable    *membership.Shared[bucket.Table] // of buckets
+	bucketTable    *membership.Shared[bucket.Table]
 	accessTable    *membership.Shared[access.Table]
-	tablesUnknown  atomic.Bool // the node has never heard of either
+	tablesUnknown  atomic.Bool // whether the node has never received the bucket and access tables
 	ledger         *recovery.Ledger
 	admission      *admission
 	replica        *replica.Replica
@@ -126,16 +130,17 @@ type Core struct {
 	snapshots      snapshotTable
 	restore        restoreState
 	discovery      Discovery
-	lastViewMu     sync.Mutex // guards told
-	lastView       ring.View  // of which recordDepartures drew the consequences
+	lastViewMu     sync.Mutex // guards lastView
+	lastView       ring.View  // the view that recordDepartures processed last
 
-	running  sync.WaitGroup  // what Connect began
+	running  sync.WaitGroup  // the goroutines that Connect started
 	stopping context.Context //nolint:containedctx // ends when Close begins
 	stop     context.CancelFunc
 }
 
-// Open opens what the engine keeps. If that is known to be of a node that is gone
-// for good, the error matches [transport.ErrGone]: open it under a new id, as Renewed.
+// Open loads a node's state from the engine. If that state shows that the node has left the cluster, the
+// error matches [transport.ErrGone]. The caller should then call Open with a new id, and pass the old id as
+// [Options.FormerID].
 func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.Random, o.Storage.Now = forkRandom(w.Random), w.Now
 	o.Storage.Failed = func(err error) {
@@ -189,11 +194,12 @@ func (c *Core) openViews() (err error) {
 	if err == nil {
 		c.views.Refuse(func(in ring.View) bool { return c.pendingLayouts.Foreign(in, c.id) })
 	}
-	c.views.OnChange(func(ring.View) { c.recordDepartures() }) // before anybody else draws a conclusion
+	// This callback must be registered first, so that the others see the departures.
+	c.views.OnChange(func(ring.View) { c.recordDepartures() })
 	return err
 }
 
-// openTables opens what the node shares with all others.
+// openTables loads the bucket table and the access table, which all nodes share.
 func (c *Core) openTables() (err error) {
 	c.tablesUnknown.Store(c.views.Current().Newest() == nil)
 	all := func(t bucket.Table) bucket.Table { return t }
@@ -209,7 +215,8 @@ func (c *Core) openTables() (err error) {
 	return c.accessTable.Change(func(t access.Table) (access.Table, error) { return t.SetByDefault(), nil })
 }
 
-// openLedger records this start of the node, and lets it fall if its disk was lost.
+// openLedger records this start of the node. If the disk was replaced or has lost writes, it marks the node
+// as out of sync.
 func (c *Core) openLedger() (err error) {
 	c.ledger, err = recovery.Open(recovery.LedgerConfig{
 		Self: c.id, Facts: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
@@ -227,8 +234,8 @@ func (c *Core) openLedger() (err error) {
 	return errors.Join(c.checkLostWrites(), c.store.Damaged(c.ledger.Doubt))
 }
 
-// markSuspect has a leaf checked soon, which is doubted until then if its disk has surely
-// lost records of it.
+// markSuspect schedules a check of a Merkle tree leaf. If the disk has definitely lost records of the leaf,
+// the leaf is also distrusted until it is repaired.
 func (c *Core) markSuspect(partition uint16, leaf uint8, lost bool) {
 	if lost {
 		c.ledger.Doubt(partition, leaf)
@@ -248,8 +255,8 @@ func (c *Core) openReplica() (err error) {
 	return err
 }
 
-// Connect joins the core to the other nodes, over the transport that dial makes
-// for its handler.
+// Connect attaches the core to the other nodes and starts its background work. It calls dial to create the
+// transport, and passes the handler for incoming calls.
 func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transport.Transport, error)) (err error) {
 	var early deferredHandler
 	if c.transport, err = dial(&early); err != nil {
@@ -301,42 +308,44 @@ func (c *Core) PendingLayouts() *membership.Prospects { return c.pendingLayouts 
 // garbage collection) of all members.
 func (c *Core) Registered() bool { return c.admission.Registered() }
 
-// Coordinator takes requests on keys. It is there after Connect.
+// Coordinator returns the coordinator, which executes client requests. It is nil before Connect.
 func (c *Core) Coordinator() *coordinator.Coordinator { return c.coordinator }
 
-// Replica is what the node does of its own records. It is there after Connect.
+// Replica returns the local replica, which reads and writes this node's own records.
 func (c *Core) Replica() *replica.Replica { return c.replica }
 
-// Store keeps the node's records.
+// Store returns the store that holds the node's records.
 func (c *Core) Store() *storage.Store { return c.store }
 
-// Views holds the layouts that the node knows.
+// Views returns the holder of the node's view, that is, of the layouts that assign partitions to nodes.
 func (c *Core) Views() *membership.Views { return c.views }
 
-// Repair compares what is selected with the other owners, and makes it equal: see
-// [antientropy.Exchanger.Repair].
+// Repair runs anti-entropy on the selected data with the other replicas. See [antientropy.Exchanger.Repair].
 func (c *Core) Repair(ctx context.Context, sel antientropy.Selection, progress func(antientropy.Progress)) error {
 	return c.repairs.exchanger.Repair(ctx, sel, progress)
 }
 
-// Change returns how far this node is with the present change of the layout.
+// RebalanceStatus returns this node's progress in the current rebalancing.
 func (c *Core) Change() rebalance.Status { return layoutService{c}.currentStatus() }
 
-// Quarantine keeps what the disk held when it was set back. It is there after
+// Quarantine returns the quarantine, which holds the records found on a rolled-back disk. It is nil before
 // Connect.
 func (c *Core) Quarantine() *quarantine.Quarantine { return c.repairs.quarantine }
 
-// Backups reads what the node owns for backups, and restores them. It is there after Connect.
+// Backups returns the operations that back up and restore this node's records. Most of them need Connect to
+// have been called.
 func (c *Core) Backups() admin.Backups { return backupService{c} }
 
-// TakesPart reports whether the node takes records: it does once enough members
-// know of its start.
+// IsAdmitted reports whether the node accepts records. It does so once enough members have confirmed its
+// start.
 func (c *Core) TakesPart() bool { return c.admission.Ready() }
 
-// Standing knows the starts of the node, and whether it is in good standing.
+// Ledger returns the recovery ledger, which tracks the node's starts and the partitions in which it is in
+// sync.
 func (c *Core) Standing() *recovery.Ledger { return c.ledger }
 
-// Close ends the core from the outside in. It may be called more than once.
+// Close stops the background work, then the coordinator and the transport, and finally closes the store. It
+// may be called more than once.
 func (c *Core) Close() error {
 	c.stop()
 	c.running.Wait()
@@ -359,8 +368,8 @@ func (c *Core) Close() error {
 	return errors.Join(append(errs, c.store.Close())...)
 }
 
-// recordCleanClose records that all that was acknowledged is on the disk. If that
-// fails, the next start checks whether unsynced writes may have been lost.
+// recordCleanClose records that all acknowledged writes are on disk. If that fails, the next start checks
+// whether unsynced writes may have been lost.
 func (c *Core) recordCleanClose() {
 	if c.ledger == nil {
 		return
@@ -370,7 +379,8 @@ func (c *Core) recordCleanClose() {
 	}
 }
 
-// deferredHandler refuses what comes before the node can answer.
+// deferredHandler rejects calls from other nodes until the peer server has been created, and forwards them to
+// that server afterward.
 type deferredHandler struct{ server atomic.Pointer[peer.Server] }
 
 // Handle implements [transport.Handler].
@@ -382,7 +392,7 @@ func (h *deferredHandler) Handle(ctx context.Context, req *transport.Request) {
 	req.Refuse("the node is starting")
 }
 
-// clusterView is what the coordinator knows of the others.
+// clusterView gives the coordinator and the peer client access to the layouts and to failure detection.
 type clusterView struct {
 	views *membership.Views
 	alive func(kv.NodeID) bool
@@ -394,7 +404,7 @@ func (c clusterView) Learn(v ring.View) error { return c.views.Follow(v) }
 
 func (c clusterView) Alive(id kv.NodeID) bool { return c.alive(id) }
 
-// PartitionOf returns the partition of a key, 0 before a layout is known.
+// PartitionOf returns the partition of a key. It returns 0 before the node knows a layout.
 func (c *Core) PartitionOf(key kv.Key) ring.Partition {
 	return c.views.Current().Partition(key.Hash())
 }

@@ -13,19 +13,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Discovery is what is believed of the other nodes. Its methods are safe for concurrent
-// use and return at once.
+// Discovery tells a core which other nodes exist and which of them are alive. Its methods must be safe for
+// concurrent use and must not block.
 type Discovery interface {
-	// Alive reports whether a node seems alive.
+	// Alive reports whether the failure detector considers a node alive.
 	Alive(id kv.NodeID) bool
-	// Met returns the members of the view that were ever met, and the other nodes of its
-	// cluster that are alive, each as it describes itself.
+	// KnownNodes returns the members of the view that have ever been seen, and the live nodes of the same
+	// cluster that are not members. Each entry holds the node's own description of itself.
 	Met(v ring.View) []ring.Member
 }
 
-// allNodes returns the nodes that take requests, by their ids: members, those to come
-// included, and other nodes that are alive. Members that were never met are as the layouts
-// describe them.
+// allNodes returns every node that may serve requests, sorted by id: members, joining nodes, and other live
+// nodes. A member that has never been seen is described as in the layouts.
 func (c *Core) allNodes() []ring.Member {
 	ahead := c.pendingLayouts.Ahead()
 	all := slices.Concat(c.discovery.Met(ahead), ahead.Members())
@@ -33,26 +32,27 @@ func (c *Core) allNodes() []ring.Member {
 	return slices.CompactFunc(all, func(x, y ring.Member) bool { return x.ID == y.ID })
 }
 
-// otherNodes returns everybody but this node.
+// otherNodes returns allNodes without this node.
 func (c *Core) otherNodes() []ring.Member {
 	return slices.DeleteFunc(c.allNodes(), func(m ring.Member) bool { return m.ID == c.id })
 }
 
-// maxConcurrentCalls is how many nodes are asked at the same time.
+// maxConcurrentCalls limits how many nodes [CallOthers] calls at the same time.
 const maxConcurrentCalls = 16
 
-// errNodeDown is the error of a node that does not seem alive, and so was not asked.
+// errNodeDown is the error for a node that was not called because the failure detector considers it down.
 var errNodeDown = errors.New("the node does not seem alive")
 
-// Reply is what another node answered, or why it did not.
+// Reply is the result of a call to one other node: a value or an error.
 type Reply[T any] struct {
 	From  ring.Member
 	Value T
 	Err   error
 }
 
-// CallOthers asks all other nodes that seem alive, within a time, and returns an answer for
-// each other node, by their ids.
+// CallOthers runs call concurrently for every other live node, with one timeout for all calls. It returns a
+// reply for every other node, sorted by id. A node that is considered down is not called, and its reply holds
+// an error.
 func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -69,11 +69,11 @@ func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call
 			})
 		}
 	}
-	_ = group.Wait() // none fails
+	_ = group.Wait() // the goroutines always return nil
 	return replies
 }
 
-// NodeName returns the name of a member, or the id of who is none.
+// NodeName returns the name of a member or a joining node. For any other node it returns the id as text.
 func (c *Core) NodeName(id kv.NodeID) string {
 	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.Ahead()} {
 		if m, ok := v.Member(id); ok {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// The facts that a node keeps beside its records.
+// Names of the metadata entries that a node stores beside its records. They are part of the disk format.
 const (
 	metadataView          = "view"
 	metadataPeers         = "peers"
@@ -22,28 +22,29 @@ const (
 	MetadataCopies        = "copies"
 )
 
-// metadataStore keeps what membership needs durable in the store, in one order with the
-// writes. It implements membership.Journal and membership.PeerStore.
+// metadataStore keeps metadata in the node's store, where updates are serialized with record writes. It
+// implements [membership.Journal] for the view, and [membership.PeerStore].
 type metadataStore struct{ store *storage.Store }
 
 // Load returns the stored view.
 func (f metadataStore) Load() ([]byte, error) { return f.store.GetMeta(metadataView) }
 
-// Update changes the stored view in the serial order of the writes.
+// Update replaces the stored view by the result of fn, serialized with record writes.
 func (f metadataStore) Update(fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(metadataView, fn)
 }
 
-// LoadPeers returns the stored peers.
+// LoadPeers returns the stored list of other nodes.
 func (f metadataStore) LoadPeers() ([]byte, error) { return f.store.GetMeta(metadataPeers) }
 
-// SavePeers stores the peers.
+// SavePeers stores the list of other nodes.
 func (f metadataStore) SavePeers(b []byte) error {
 	return f.updateEntry(metadataPeers, func([]byte) ([]byte, error) { return b, nil })
 }
 
 func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, error)) error {
-	// The store answers in any case, and soon once it is closed.
+	// No timeout is needed: the store always completes or fails an update, and fails it promptly once it is
+	// closed.
 	err := storage.Wait(context.Background(), func(done func(error)) error { return f.store.SubmitMeta(name, fn, true, done) })
 	if err != nil {
 		return fmt.Errorf("store the node's %s: %w", name, err)
@@ -51,39 +52,40 @@ func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, err
 	return nil
 }
 
-// metadataEntry is one of them. It implements membership.Journal.
+// metadataEntry is one named metadata entry in the store. It implements [membership.Journal].
 type metadataEntry struct {
 	metadataStore
 
 	name string
 }
 
-// Load returns what is stored.
+// Load returns the stored value of the entry.
 func (f metadataEntry) Load() ([]byte, error) { return f.store.GetMeta(f.name) }
 
-// Update changes what is stored in the serial order of the writes.
+// Update replaces the value of the entry by the result of fn, serialized with record writes.
 func (f metadataEntry) Update(fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(f.name, fn)
 }
 
-// recoveryMetadata keeps what the ledger of standing and the quarantine need durable.
-// It implements [standing.Facts] and [quarantine.Facts].
+// recoveryMetadata stores the metadata of the recovery ledger and of the quarantine. It implements
+// [recovery.MetadataStore] and [quarantine.MetadataStore].
 type recoveryMetadata struct{ metadataStore }
 
-// recoveryPrefix keeps the names of these facts apart.
+// recoveryPrefix separates the names of the recovery metadata from all other metadata. It is part of the disk
+// format.
 const recoveryPrefix = "standing/"
 
-// Get returns a fact.
+// Get returns the value of the named metadata entry.
 func (f recoveryMetadata) Get(name string) ([]byte, error) {
 	return f.store.GetMeta(recoveryPrefix + name)
 }
 
-// Update changes a fact in the serial order of the writes.
+// Update replaces the value of the named entry by the result of fn, serialized with record writes.
 func (f recoveryMetadata) Update(name string, fn func(old []byte) ([]byte, error)) error {
 	return f.updateEntry(recoveryPrefix+name, fn)
 }
 
-// Scan calls fn with the facts whose names begin with prefix.
+// Scan calls fn with each metadata entry whose name begins with prefix.
 func (f recoveryMetadata) Scan(prefix string, fn func(name string, value []byte) error) error {
 	return f.store.ScanMeta(recoveryPrefix+prefix, func(name string, value []byte) error {
 		return fn(strings.TrimPrefix(name, recoveryPrefix), value)

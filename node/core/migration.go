@@ -18,33 +18,33 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// migration brings the values of a bucket whose n was changed to the new one. Until all
-// members have done so with what they hold, requests count among the owners for each n: see
-// [bucket.Widths].
+// migration copies the records of a bucket to the right replicas after the bucket's replication factor n has
+// changed. Until every member has migrated its records, requests need a quorum for both the old and the new
+// n. See [bucket.Widths].
 //
-// A member begins once everybody has heard of the change and no write can be under way any
-// more that has not. It raises the n of its own records, and compares the bucket with the
-// other owners: what one held, all hold then.
+// A member starts once all nodes know the new n and all writes that used the old n have finished. It raises
+// the n of its own records, and then runs anti-entropy on the bucket, so that every replica receives them.
 type migration struct {
 	bucketAdmin
 
-	announced map[string]announcement // by bucket
+	announced map[string]announcement // the latest change of n that all nodes know, by bucket name
 }
 
-// announcement says since when all nodes know of a change.
+// announcement records when all nodes were first found to know a change of a bucket's replication factor.
 type announcement struct {
 	version bucket.Stamp
 	since   time.Time
 }
 
 const (
-	// maxWriteDuration is how long a write may go on that was begun before a change was heard of.
+	// maxWriteDuration is how long a write that started with a bucket's old replication factor may still be
+	// running.
 	maxWriteDuration = coordinator.MaxTimeout + 5*time.Second
-	// migrationPageSize bounds what is read at once, in records.
+	// migrationPageSize is the number of records that a migration reads and rewrites at a time.
 	migrationPageSize = 500
 )
 
-// Run migrates buckets until ctx ends.
+// Run periodically migrates the buckets whose replication factor has changed, until ctx is done.
 func (m *migration) Run(ctx context.Context) {
 	for deadline.Sleep(ctx, min(syncInterval, m.drainPeriod())) == nil {
 		for _, name := range m.bucketTable.Durable().Mixed() {
@@ -60,7 +60,8 @@ func (m *migration) drainPeriod() time.Duration {
 	return cmp.Or(m.opts.Repairs.OldWrites, maxWriteDuration)
 }
 
-// advanceBucket does for one bucket what is to be done now.
+// advanceBucket migrates this node's records of a bucket if that is due, and records the progress in the
+// bucket table.
 func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	ahead := m.pendingLayouts.Ahead()
 	if _, member := ahead.Member(m.id); !member {
@@ -75,7 +76,7 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 			return err
 		}
 	} else if len(e.Migrated) < len(ahead.Members()) {
-		return nil // others are at it
+		return nil // this node is done, but other members are still migrating
 	}
 	err := m.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Migrate(name, e, m.id, memberIDs(ahead)), nil })
 	if err == nil {
@@ -84,7 +85,8 @@ func (m *migration) advanceBucket(ctx context.Context, name string) error {
 	return err
 }
 
-// oldWritesDrained reports whether all that is written to a bucket goes by its present n.
+// oldWritesDrained reports whether all writes to a bucket now use its current replication factor. The first
+// call that reaches all nodes starts the waiting period.
 func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.Entry) bool {
 	if h := m.announced[name]; h.version == e.Last {
 		return time.Since(h.since) >= m.drainPeriod()
@@ -95,7 +97,8 @@ func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.
 	return false
 }
 
-// migrateBucket brings what this node holds of a bucket to n owners.
+// migrateBucket raises the replication factor of this node's records of a bucket to n, and copies them to
+// their other replicas.
 func (m *migration) migrateBucket(ctx context.Context, name string, n int) error {
 	begun, raised := time.Now(), 0
 	for p := range m.views.Current().Partitions() {
@@ -125,8 +128,8 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 
 var errPageFull = errors.New("the page is full")
 
-// scanUnmigrated returns a page of the records of a bucket that were never written with n or more.
-// next is where the following page begins; zero: this was the last.
+// scanUnmigrated returns a page of the bucket's records whose replication factor is below n, with the factor
+// raised to n. The next page starts after the key next, which is zero on the last page.
 func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
 	number := m.replica.Number(partition)
 	err = m.store.ScanLeaves(partition, 0, merkle.Leaves-1, after, func(key kv.Key, r kv.Record, _ uint64) error {
@@ -147,7 +150,7 @@ func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, 
 	return page, next, err
 }
 
-// mergePage merges records into this node's own.
+// mergePage merges a page of rewritten records back into the local store.
 func (m *migration) mergePage(ctx context.Context, page []kv.Parcel) error {
 	if len(page) == 0 {
 		return nil

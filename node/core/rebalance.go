@@ -16,11 +16,10 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// layoutService is what this node tells others of layouts and their changes, and hears of
-// them. It implements [peer.Layouts].
+// layoutService exchanges layouts and rebalancing status with other nodes. It implements [peer.Layouts].
 type layoutService struct{ *Core }
 
-// Told implements [peer.Layouts].
+// Told merges the layouts that another node has sent, and replies with this node's layouts and status.
 func (l layoutService) Told(_ context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
 	reply, err := l.courier.Told(w)
 	if err == nil && w.Ready && w.ViewDigest == reply.Knows.ViewDigest && w.ProspectDigest == reply.Knows.ProspectDigest {
@@ -29,8 +28,8 @@ func (l layoutService) Told(_ context.Context, from kv.NodeID, w rebalance.Word)
 	return reply, err
 }
 
-// Consult makes this node and another one know the same of layouts and their changes,
-// each durably, and returns how far the other is.
+// Consult syncs the active and pending layouts with another node, so that both have stored the same. It
+// returns that node's rebalancing status.
 func (c *Core) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
 	if to == c.id {
 		return layoutService{c}.statusWithSizes(), nil
@@ -38,31 +37,34 @@ func (c *Core) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, err
 	return c.courier.Consult(ctx, to, c.client.Tell)
 }
 
-// layoutHolder is what the courier goes by. It implements [change.Holder].
+// layoutHolder gives the code that sends layouts between nodes access to this node's layouts. It implements
+// [rebalance.Holder].
 type layoutHolder struct{ layoutService }
 
-// Known implements [change.Holder].
+// Known returns the active and the pending layouts that are stored on this node's disk.
 func (h layoutHolder) Known() (ring.View, ring.Prospect) { return h.durableLayouts() }
 
-// Status implements [change.Holder].
+// Status returns this node's rebalancing status, including its data size and free space.
 func (h layoutHolder) Status() rebalance.Status { return h.statusWithSizes() }
 
-// Ready implements [change.Holder].
+// Ready reports whether this node is ready for the next step of the rebalancing.
 func (h layoutHolder) Ready() bool { return h.repairs.rebalancer.Ready() }
 
-// Known returns what this node knows durably of the layouts.
+// KnownLayouts returns the active and the pending layouts that are stored on this node's disk.
 func (c *Core) Known() (ring.View, ring.Prospect) { return layoutService{c}.durableLayouts() }
 
-// durableLayouts returns what this node knows durably.
+// durableLayouts returns the active and the pending layouts that are stored on this node's disk.
 func (l layoutService) durableLayouts() (ring.View, ring.Prospect) {
 	return l.views.Durable(), l.pendingLayouts.Durable()
 }
 
-// Learn implements [change.Holder]. It learns the proposal first: who is named by the next
-// one must not seem to be dropped. It does so once more after the view, which may withdraw
-// another proposal that seemed to be the newer one.
+// Learn merges another node's view and pending layout into this node's own.
 //
-// That it is gone itself it only learns from a side of the cluster to which it yields.
+// It merges the pending layout first, so that a node which only the next proposal names does not appear to
+// have been dropped. It merges the pending layout again after the view, because the view may withdraw a
+// different proposal that seemed newer.
+//
+// The node accepts its own removal only from a side of the cluster that wins against its own side.
 func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	if pending.IsGone(h.id) && !h.pendingLayouts.Durable().Yields(0, pending.RemovedBy(h.id)) {
 		return errRival
@@ -76,12 +78,13 @@ func (h layoutHolder) Learn(view ring.View, pending ring.Prospect) error {
 	return h.pendingLayouts.Learn(pending)
 }
 
-// statusWithSizes is the status with what the data of this node take.
+// statusWithSizes returns the node's rebalancing status together with its data size, its free space and the
+// overall progress.
 func (l layoutService) statusWithSizes() rebalance.Status {
 	s := l.currentStatus()
 	s.Bytes, s.Widest = l.store.Size(), uint64(l.store.Widest())
 	s.Progress = l.repairs.rebalancer.Progress()
-	s.Free = math.MaxInt64 // a store that does not ask has room
+	s.Free = math.MaxInt64 // a store that does not check its free space counts as unlimited
 	if l.opts.Storage.Free != nil {
 		free := l.store.Stats().Free
 		s.Free = free - min(free, l.opts.Storage.LowWater)
@@ -89,8 +92,8 @@ func (l layoutService) statusWithSizes() rebalance.Status {
 	return s
 }
 
-// currentStatus is how far this node is. What it says of its standing and of its data holds for
-// the view ahead that it names.
+// currentStatus returns the node's rebalancing status. The fields about being in sync refer to the pending
+// view whose digest is in the field Ahead.
 func (l layoutService) currentStatus() rebalance.Status {
 	ahead := l.pendingLayouts.Ahead().Digest()
 	merging := l.repairs.exchanger.Change(ahead)
@@ -102,29 +105,30 @@ func (l layoutService) currentStatus() rebalance.Status {
 	}
 }
 
-// wantsToJoin reports whether this node is no member and joins by itself.
+// wantsToJoin reports whether this node is outside the cluster and will join it automatically.
 func (c *Core) wantsToJoin() bool {
 	ahead := c.pendingLayouts.Ahead()
 	_, member := ahead.Member(c.id)
 	return !member && !c.opts.JoinManual && ahead.Newest() != nil
 }
 
-// rebalancerAdapter is what the steward works with. It implements [change.Layouts].
+// rebalancerAdapter connects the rebalancer to the node's layouts and to failure detection. It implements
+// [rebalance.Layouts].
 type rebalancerAdapter struct{ layoutService }
 
-// Known implements [change.Layouts].
+// Known returns the active and the pending layouts that are stored on this node's disk.
 func (s rebalancerAdapter) Known() (ring.View, ring.Prospect) { return s.durableLayouts() }
 
-// Change implements [change.Layouts].
+// Change durably replaces the node's view by the result of fn.
 func (s rebalancerAdapter) Change(fn func(ring.View) (ring.View, error)) error {
 	return s.views.Change(fn)
 }
 
-// Alive implements [change.Layouts].
+// Alive reports whether the failure detector considers a node alive.
 func (s rebalancerAdapter) Alive(id kv.NodeID) bool { return s.discovery.Alive(id) }
 
-// Newcomers implements [change.Layouts]. A node that has the name of a member is to replace
-// that member, and does not join beside it.
+// Newcomers returns the live nodes that could join the cluster. It omits a node that has the same name as a
+// member, because that node will replace the member instead.
 func (c *Core) Newcomers() []ring.Member {
 	pending, ahead := c.pendingLayouts.Current(), c.pendingLayouts.Ahead()
 	members := ahead.Members()
@@ -133,8 +137,8 @@ func (c *Core) Newcomers() []ring.Member {
 	})
 }
 
-// Admit implements [change.Layouts]. What would speak against an operator's order does
-// here, too.
+// Admit proposes a layout that adds the newcomers. It applies the same checks as for an operator's join
+// request.
 func (s rebalancerAdapter) Admit(ctx context.Context, newcomers []ring.Member) error {
 	order := rebalance.Order{Kind: rebalance.OrderJoin}
 	for _, m := range newcomers {
@@ -147,18 +151,19 @@ func (s rebalancerAdapter) Admit(ctx context.Context, newcomers []ring.Member) e
 	return s.Carry(ctx, plan)
 }
 
-// errMinority refuses a change that too few members have heard of.
+// errMinority rejects a layout change that a majority of the members has not acknowledged.
 var errMinority = errors.New("half of the members or fewer can be reached, and the others might be changing the layout too")
 
-// Propose tells all members of a proposal, and of nodes that are gone. It stands once
-// more than half of the members, those who are gone left out, know it durably;
-// otherwise it is withdrawn, and the error says so. With minority it stands in any case.
+// Propose sends a proposed layout and a list of removed nodes to all members. The proposal is accepted once a
+// majority of the remaining members has stored it. Otherwise Propose withdraws it and returns an error. If
+// minority is true, the proposal is accepted even without a majority.
 //
-// A node that is gone cannot come back. So no member hears that it is gone before the
-// proposal stands.
+// A removal cannot be undone, so Propose sends the list of removed nodes only after the proposal has been
+// accepted.
 func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) error {
 	view, before := layoutService{c}.durableLayouts()
-	if minority && p.Proposed == nil { // nobody is asked first
+	// A forced removal without a new layout takes effect before any member is contacted.
+	if minority && p.Proposed == nil {
 		p = p.Decided(view, before, []kv.NodeID{c.id})
 	}
 	if err := c.pendingLayouts.Learn(revocablePart(p)); err != nil {
@@ -182,9 +187,9 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 	return errors.Join(fmt.Errorf("%d of %d members know of the proposal: %w", len(acks), len(members), errMinority), c.withdrawProposal(p.Proposed))
 }
 
-// withdrawProposal takes a proposal back, unless it has become a layout. No older layout retires
-// before all members say that they know the newer one, so that a member can tell. Another
-// node cannot: it leaves the proposal to those who have heard of it.
+// withdrawProposal cancels a proposed layout, unless that layout has become active. A member can tell
+// reliably, because an old layout is retired only after all members have confirmed the new one. A node that
+// is not a member cannot tell, so it leaves the proposal to the members that have received it.
 func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	if _, member := c.pendingLayouts.Present().Member(c.id); !member {
 		return nil
@@ -197,8 +202,8 @@ func (c *Core) withdrawProposal(proposed *ring.Layout) error {
 	})
 }
 
-// revocablePart is the part of a prospect that can be withdrawn; all of it if it proposes
-// nothing.
+// revocablePart returns p without its removals, which cannot be undone. If p proposes no layout, it returns p
+// unchanged.
 func revocablePart(p ring.Prospect) ring.Prospect {
 	if p.Proposed != nil {
 		p.Gone, p.Few = nil, nil
@@ -206,19 +211,20 @@ func revocablePart(p ring.Prospect) ring.Prospect {
 	return p
 }
 
-// watchLayouts has the node draw the consequences of what it learns of the layouts.
+// watchLayouts registers the callbacks that react to changes of the active and pending layouts.
 func (c *Core) watchLayouts() {
 	c.views.OnChange(func(ring.View) { c.onLayoutChange() })
 	c.pendingLayouts.OnChange(func() {
 		c.quitIfGone()
 		c.onLayoutChange()
 	})
-	c.quitIfGone() // gossip began earlier
+	// Gossip started earlier, and may already have reported this node's removal.
+	c.quitIfGone()
 	c.quarantineIfNotJoining()
 }
 
-// recordDepartures remembers for good who has left the layouts, and logs that this node has
-// joined.
+// recordDepartures permanently records the nodes that have dropped out of the view since the last call. It
+// also logs when this node becomes a member.
 func (c *Core) recordDepartures() {
 	c.lastViewMu.Lock()
 	before, now := c.lastView, c.views.Durable()
@@ -234,24 +240,24 @@ func (c *Core) recordDepartures() {
 	}
 }
 
-// onLayoutChange wakes up all that goes by the layouts.
+// onLayoutChange wakes every component that depends on the layouts.
 func (c *Core) onLayoutChange() {
 	c.quarantineIfNotJoining()
 	c.ledger.Review()
 	c.admission.wake()
 	c.repairs.exchanger.Wake()
-	c.repairs.quarantine.Wake() // it may own more now
+	c.repairs.quarantine.Wake() // the node may now own keys that are in quarantine
 	c.repairs.rebalancer.Wake()
 	c.repairs.cleaner.Wake()
 	c.repairs.rivals.wake()
 }
 
-// errRemovesSelf refuses an order by which this very node would be gone: it would end
-// before anybody else had heard of it.
+// errRemovesSelf rejects a change request that removes the node that received it. That node would exit before
+// it could pass the request on.
 var errRemovesSelf = errors.New("this node would be gone at once, and cannot tell the others: give the order to another node, with --endpoint")
 
-// Carry tells the members of a plan, which is carried out from then on. It fails if too
-// few of them hear of it.
+// ApplyPlan starts the rebalancing that a plan describes, by proposing it to the members. It fails if too few
+// members acknowledge the proposal, or if a concurrent proposal wins.
 func (c *Core) Carry(ctx context.Context, p rebalance.Plan) error {
 	if p.Prospect.IsGone(c.id) {
 		return errRemovesSelf
@@ -270,10 +276,12 @@ func (c *Core) Carry(ctx context.Context, p rebalance.Plan) error {
 	return errors.New("another order came at the same moment, and is carried out: see starling cluster")
 }
 
-// errNotMember refuses an order at a node for which no step of a change waits.
+// errNotMember rejects a change request at a node outside the cluster. Rebalancing does not wait for such a
+// node, so its state may be out of date.
 var errNotMember = errors.New("this node is no member, and may not know how far the change is: give the order to a member, with --endpoint")
 
-// updateView changes the view as a plan says. The proposal comes first, see [layoutHolder.Learn].
+// updateView applies the plan's changes to the active layouts, if it has any. It stores the plan's proposed
+// layout first, for the reason given at [layoutHolder.Learn].
 func (c *Core) updateView(p rebalance.Plan) error {
 	if !p.Views() {
 		return nil
@@ -297,8 +305,8 @@ func (c *Core) updateView(p rebalance.Plan) error {
 // Survey asks all known nodes for their rebalancing status. Afterward this node and the nodes that replied know the same layouts.
 func (c *Core) Survey(ctx context.Context) rebalance.Known { return c.surveyNodes(ctx, c.allNodes()) }
 
-// surveyNodes asks nodes how far they are, among which are all members. Then they know the
-// same of the layouts.
+// surveyNodes asks the given nodes, which must include all members, for their rebalancing status. Afterward
+// this node and the nodes that replied know the same layouts.
 func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.Known {
 	statuses := c.repairs.rebalancer.Ask(ctx, all)
 	known := rebalance.Known{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
@@ -314,8 +322,8 @@ func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.Kno
 	return known
 }
 
-// Rebalancing returns the change of the layout that is under way, nil if none is, as far
-// as this node knows. It reads memory only.
+// Rebalancing describes the rebalancing in progress as far as this node knows it, or returns nil if there is
+// none. It does not access the disk or the network.
 func (c *Core) Rebalancing() *schema.Change {
 	view, pending := layoutService{c}.durableLayouts()
 	if view.Newest() == nil || pending.Proposed == nil && len(view.Active()) == 1 {
@@ -341,7 +349,7 @@ func (c *Core) Rebalancing() *schema.Change {
 	}
 	now := c.repairs.rebalancer.Progress()
 	if now.To != next.Hash() {
-		return out // nobody has looked yet
+		return out // the rebalancer has not measured any progress toward this layout yet
 	}
 	out.Seconds, out.Still = now.Age.Seconds(), now.Still.Seconds()
 	out.Left, out.Replicas, out.Bytes = now.Left, now.Replicas, now.Bytes

@@ -17,15 +17,14 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// broadcastTimeout bounds how long a command of a Redis client waits for nodes that seem alive.
+// broadcastTimeout limits how long a Redis command waits for the other live nodes.
 const broadcastTimeout = time.Second
 
-// pubsubRelay reaches the clients of other nodes that listen to messages. It implements
-// [resp.Messages].
+// pubsubRelay forwards pub/sub messages and queries to the other nodes. It implements [resp.Messages].
 type pubsubRelay struct{ *Core }
 
-// Publish sends a message to all other live nodes, each once, and returns how many clients
-// got it there.
+// Publish sends a message once to every other live node, and returns the number of clients that received it
+// on those nodes.
 func (m pubsubRelay) Publish(ctx context.Context, bucket string, channel, message []byte) (receivers int) {
 	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) (int, error) {
 		return m.client.Publish(ctx, id, peer.Publication{Bucket: bucket, Channel: channel, Message: message})
@@ -35,7 +34,7 @@ func (m pubsubRelay) Publish(ctx context.Context, bucket string, channel, messag
 	return receivers
 }
 
-// PublishBatches sends the messages of scripts to all other live nodes.
+// PublishBatches sends the messages that Lua scripts have published to all other live nodes.
 func (m pubsubRelay) PublishBatches(ctx context.Context, batches []resp.Batch) {
 	all := make(peer.Batches, len(batches))
 	for i, b := range batches {
@@ -46,8 +45,7 @@ func (m pubsubRelay) PublishBatches(ctx context.Context, batches []resp.Batch) {
 	})
 }
 
-// Audiences asks all other live nodes which of their clients listen. Nodes of the previous release
-// do not answer.
+// Audiences sends a PUBSUB query to all other live nodes, and returns the replies of those that responded.
 func (m pubsubRelay) Audiences(ctx context.Context, words []byte) (replies [][]byte) {
 	for _, a := range CallOthers(ctx, m.Core, broadcastTimeout, func(ctx context.Context, id kv.NodeID) ([]byte, error) {
 		return m.client.Audience(ctx, id, words)
@@ -68,14 +66,14 @@ func (c *Core) RedisScripts() resp.Scripts { return clusterScripts{c} }
 // RedisHomes returns the link between blocked Redis clients and the homes (the sequencing replicas) of the keys that they wait for.
 func (c *Core) RedisHomes() resp.Homes { return blockingRelay{c} }
 
-// clusterScripts has every live node know the scripts of Redis clients: a client loads one at one
-// node, and runs it at another. It implements [resp.Scripts].
+// clusterScripts shares Lua scripts among all live nodes, because a Redis client may load a script on one
+// node and run it on another. It implements [resp.Scripts].
 type clusterScripts struct{ *Core }
 
-// Keep keeps a script at this node.
+// Keep compiles a script and caches it on this node only.
 func (s clusterScripts) Keep(source string) (*lua.Script, error) { return s.opts.Scripts.Load(source) }
 
-// Load keeps a script at all live nodes. One that is not reached asks for it later.
+// Load caches a script on all live nodes. A node that misses it fetches it when it is needed.
 func (s clusterScripts) Load(ctx context.Context, source string) (*lua.Script, error) {
 	kept, err := s.Keep(source)
 	if err == nil {
@@ -84,7 +82,8 @@ func (s clusterScripts) Load(ctx context.Context, source string) (*lua.Script, e
 	return kept, err
 }
 
-// Find returns a script that a live node knows, nil if there is none.
+// Find returns the script with the given SHA from this node or any other live node. It returns nil if no node
+// has it.
 func (s clusterScripts) Find(ctx context.Context, sha string) *lua.Script {
 	if known := s.opts.Scripts.Find(sha); known != nil {
 		return known
@@ -100,13 +99,13 @@ func (s clusterScripts) Find(ctx context.Context, sha string) *lua.Script {
 	return nil
 }
 
-// scriptBatchSize is how many scripts other nodes are asked for at once.
+// scriptBatchSize is the largest number of SHAs in one request to other nodes.
 const scriptBatchSize = 1000
 
-// Known says which scripts any live node knows.
+// Known reports for each SHA whether any live node has that script.
 func (s clusterScripts) Known(ctx context.Context, shas []string) []bool {
 	all := make([]bool, len(shas))
-	var missing []int // places of those that this node does not know
+	var missing []int // indexes in shas of the scripts that this node lacks
 	for i, sha := range shas {
 		all[i] = s.opts.Scripts.Find(sha) != nil
 		if !all[i] && len(sha) == lua.SHALength {
@@ -127,18 +126,19 @@ func (s clusterScripts) Known(ctx context.Context, shas []string) []bool {
 	return all
 }
 
-// Flush has all live nodes forget their scripts.
+// Flush empties the script caches of all live nodes.
 func (s clusterScripts) Flush(ctx context.Context) error {
 	s.opts.Scripts.Flush()
 	for _, a := range s.broadcastRequest(ctx, peer.ScriptFlush, "") {
-		if a.Err != nil && !errors.Is(a.Err, errNodeDown) { // those have none
+		if a.Err != nil && !errors.Is(a.Err, errNodeDown) { // a node that is down has no cached scripts
 			return a.Err
 		}
 	}
 	return nil
 }
 
-// broadcastRequest asks all other live nodes. One that has found a script spares the others the answer.
+// broadcastRequest sends a script request to all other live nodes. A search for a script is cancelled as soon
+// as one node has found it.
 func (s clusterScripts) broadcastRequest(ctx context.Context, verb peer.ScriptVerb, text string) []Reply[string] {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -151,13 +151,14 @@ func (s clusterScripts) broadcastRequest(ctx context.Context, verb peer.ScriptVe
 	})
 }
 
-// blockingRelay reaches the homes of keys for clients of Redis that wait there. It implements [resp.Homes].
+// blockingRelay connects Redis clients that are blocked on a key with the key's home node, which orders its
+// writes. It implements [resp.Homes].
 type blockingRelay struct{ *Core }
 
-// wakeTimeout bounds the time that a client takes to look again when it is called.
+// wakeTimeout limits how long a woken client may take to retry its blocking command.
 const wakeTimeout = 10 * time.Second
 
-// Call has a client of another node look again.
+// Call wakes a blocked client on another node, so that the client retries its command.
 func (w blockingRelay) Call(to kv.NodeID, ticket uint64, done func(error)) {
 	ctx := &deadline.Context{Parent: w.stopping, At: time.Now().Add(wakeTimeout)}
 	w.client.CallClient(ctx, to, ticket, func(err error) {
@@ -166,15 +167,16 @@ func (w blockingRelay) Call(to kv.NodeID, ticket uint64, done func(error)) {
 	})
 }
 
-// Visit tells another node which of this one's clients wait there.
+// Visit tells a home node that this node's blocked clients are still waiting, except for the tickets in gone.
+// It reports whether that node still knows the waiting clients.
 func (w blockingRelay) Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error) {
 	return w.client.Visit(ctx, to, peer.Visit{Number: visit, Gone: gone})
 }
 
-// HomeOf returns the node that decides about a key.
+// HomeOf returns the key's home: the node that orders its writes.
 func (w blockingRelay) HomeOf(key kv.Key) kv.NodeID { return w.coordinator.HomeOf(key) }
 
-// Reached returns a number that changes with the layout and with who can be reached.
+// Reached returns a hash that changes whenever the layout or the set of reachable members changes.
 func (w blockingRelay) Reached() uint64 {
 	v := w.views.Current()
 	b := binary.BigEndian.AppendUint64(nil, v.Digest())

@@ -16,13 +16,14 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A node that left the layouts, was removed, or was proposed in vain is gone for good: its
-// process ends, and its directory goes on as that of a new node.
+// errGone ends the process of a node that has left the cluster, was removed, or whose join was cancelled. The
+// node's id is never used again, but its data directory can start as a new node.
 
 var errGone = fmt.Errorf("%w: it left the cluster or was removed, or its joining was cancelled", transport.ErrGone)
 
-// handleRejection says in the words of the keeper that a member refused to talk to this
-// process, and not only now.
+// handleRejection interprets an error with which a member has permanently rejected this process's handshake.
+// It records that the node was removed, or translates the rejection into an error of package recovery. It
+// returns any other error unchanged.
 func (c *Core) handleRejection(ctx context.Context, by kv.NodeID, err error) error {
 	refused, ok := errors.AsType[*transport.HandshakeError](err)
 	switch {
@@ -43,7 +44,7 @@ func (c *Core) handleRejection(ctx context.Context, by kv.NodeID, err error) err
 	return err
 }
 
-// Hello is what this node says of itself to another, its name excepted.
+// Hello returns the handshake message that this node sends to others. The caller fills in the node's name.
 func (c *Core) Hello() transport.Hello {
 	id, _ := c.views.Cluster()
 	return transport.Hello{
@@ -52,8 +53,8 @@ func (c *Core) Hello() transport.Hello {
 	}
 }
 
-// Admit refuses a node that is gone for good, or whose data directory was replaced by
-// another one. It is asked before anything is said on a connection, at either end.
+// Admit rejects a node that has left the cluster, or whose data directory was replaced by another. Both ends
+// of a connection call it before they exchange any request.
 func (c *Core) Admit(h transport.Hello) error {
 	if by := c.pendingLayouts.RemovedBy(h.Node); len(by) > 0 {
 		return &transport.RemovedError{By: by}
@@ -75,11 +76,9 @@ func (c *Core) quitIfGone() {
 	}
 }
 
-// A node that is no member takes requests for the members, and holds nothing.
-
-// quarantineIfNotJoining puts into quarantine what a node holds that was to be a member, and is not
-// to be one any more. Others reap deletes without it from now on: if it joined later with
-// what it had copied, deleted values would be back.
+// quarantineIfNotJoining moves all records to quarantine if the node copied them to join the cluster and the
+// join was cancelled. A node that is not a member may forward requests, but must hold no records. Tombstone
+// garbage collection does not include it, so its copies could bring deleted values back if it joined later.
 func (c *Core) quarantineIfNotJoining() {
 	ahead := c.pendingLayouts.Ahead()
 	if _, member := ahead.Member(c.id); member || c.pendingLayouts.Gone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().Pending {
@@ -91,7 +90,7 @@ func (c *Core) quarantineIfNotJoining() {
 	}
 }
 
-// holdsRecords reports whether there are records in any of the partitions.
+// holdsRecords reports whether the store has a record in any partition.
 func (c *Core) holdsRecords(partitions int) bool {
 	for p := range partitions {
 		if c.store.CountBelow(uint16(p), kv.MaxN+1) > 0 {
@@ -101,9 +100,10 @@ func (c *Core) holdsRecords(partitions int) bool {
 	return false
 }
 
-// rivalFinder looks for nodes that half of the members or fewer took out of the cluster. They
-// may run beyond a cut and have taken out this one, and then nobody of them calls. Once
-// the cut has healed, this node must hear whether it is the one to end.
+// rivalFinder periodically contacts rivals: nodes that were removed from the cluster without the approval of
+// a majority. A rival may still be running on the other side of a network partition, and may have removed
+// this node in turn, so that neither side would ever call the other. Once the network heals, this node must
+// find out which side has to exit.
 type rivalFinder struct {
 	*Core
 
@@ -112,13 +112,15 @@ type rivalFinder struct {
 
 func newRivalFinder(c *Core) *rivalFinder {
 	r := &rivalFinder{Core: c, wakeup: make(chan struct{}, 1)}
-	r.wake() // they may be known from before the start
+	// The stored state may already list rivals from before this start.
+	r.wake()
 	return r
 }
 
 func (r *rivalFinder) wake() { notify.Set(r.wakeup) }
 
-// errRival refuses to learn what a side of a cut knows that does not go on.
+// errRival rejects layouts from the losing side of a network partition, after both sides have removed each
+// other.
 var errRival = errors.New("the two nodes have removed each other, and the other one has to end")
 
 const (
@@ -126,10 +128,10 @@ const (
 	rivalContactTimeout  = 2 * time.Second
 )
 
-// Run looks for rivals, one after the other, until ctx ends.
+// Run contacts each rival in turn, and repeats that periodically until ctx is done.
 func (r *rivalFinder) Run(ctx context.Context) {
 	var known []kv.NodeID
-	moved := make(map[kv.NodeID]bool) // others listen where these did
+	moved := make(map[kv.NodeID]bool) // rivals whose address now belongs to a different node
 	var timer <-chan time.Time
 	for {
 		select {
@@ -160,7 +162,8 @@ func (r *rivalFinder) removedByMinority() []kv.NodeID {
 	return ids
 }
 
-// contactRival calls a node, and reports whether another one answers in its place.
+// contactRival connects to a node that was removed by a minority. It reports whether a different node now
+// listens at that node's address.
 func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved bool) {
 	ctx, cancel := context.WithTimeout(ctx, rivalContactTimeout)
 	defer cancel()
@@ -169,11 +172,13 @@ func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved boo
 	return ok && refused.Reason == transport.ReasonWrongNode
 }
 
-// resolveMutualRemoval is called when a node says that it and a few others took this one out. Either
-// this one is gone, or they are: see [ring.Prospect.Yields].
+// resolveMutualRemoval handles the claim of a rival node that it and a minority of the members have removed
+// this node. Either this node or the rival's side must leave the cluster, and [ring.Prospect.Yields] decides
+// which.
 func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
 	known := c.pendingLayouts.Durable()
-	if known.Yields(rival, by) { // this node may be the last of its side to hear what that decided
+	// Sync with the members before giving up: this node may not have learned of its own side's removals yet.
+	if known.Yields(rival, by) {
 		c.repairs.rebalancer.Ask(ctx, c.pendingLayouts.Present().Members())
 		known = c.pendingLayouts.Durable()
 	}
@@ -188,9 +193,9 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
 
-// forgetMinorityLayouts forgets what the former node of the data directory knew of layouts, if its side
-// of a cut had removed others: it may have been the one that ended, and this is a new node
-// of theirs.
+// forgetMinorityLayouts discards the layouts that the data directory's former node knew, if that node's side
+// of a network partition had removed other nodes without a majority. That side may have lost, and the
+// directory now starts as a new node of the winning side.
 func (c *Core) forgetMinorityLayouts() error {
 	stored, err := metadataEntry{c.metadata(), metadataPendingLayout}.Load()
 	if err != nil || len(stored) == 0 {

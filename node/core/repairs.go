@@ -21,34 +21,35 @@ import (
 	"github.com/starling-kv/starling/readrepair"
 )
 
-// RepairOptions say when replicas are repaired. A zero field takes the default
-// of the package that does it.
+// RepairOptions sets the schedule of the repairs. A zero field selects the default of the package that uses
+// it.
 type RepairOptions struct {
-	// Exchange is the time between two comparisons with one other node,
-	// SecondLook how long a difference must last, and Scrub how long one reading
-	// of the whole disk takes.
+	// Exchange is the time between two anti-entropy exchanges with the same node. SecondLook is how long a
+	// difference must persist before it is repaired. Scrub is the duration of one verification pass over the
+	// whole disk.
 	Exchange, SecondLook, Scrub time.Duration
-	// Chapter is how often at most a node tells the others how far it has come: a
-	// disk that is set back by less than that may go unnoticed, and see
-	// [standing.KeeperConfig] for when by more. Default 10 s.
+	// Chapter is the minimum time between two checkpoints, with which a node reports its progress to the
+	// other members. A rollback of the disk by less than that may go unnoticed. Package recovery describes
+	// when a longer one can. The default is 10 s.
 	Chapter time.Duration
-	// Patience is how long a start waits for members that would know if the disk
-	// had been set back: see [standing.KeeperConfig]. Zero: for ever.
+	// Patience is how long a starting node waits for the members that could tell whether its disk was rolled
+	// back. See package recovery. A core waits forever if it is zero.
 	Patience time.Duration
-	// Reap says what of deletes, expired values and clocks is removed for good,
-	// and ReapEvery how often it is looked for.
+	// Reap sets when tombstones, expired values and unused clock entries are garbage-collected. ReapEvery is
+	// the time between two scans for them.
 	Reap      reap.Rules
 	ReapEvery time.Duration
-	// OldWrites is how long after all nodes have heard of a new n of a bucket writes may go
-	// by the old one. Default: the longest time that a request may take, and some more.
+	// OldWrites is how long writes may still use a bucket's old replication factor after all nodes have
+	// learned the new one. The default is the maximum request timeout plus a margin.
 	OldWrites time.Duration
 }
 
-// defaultChapter costs a synced fact on every member each time.
+// defaultChapter is the default time between checkpoints. Each checkpoint costs one synced metadata write on
+// every member.
 const defaultChapter = 10 * time.Second
 
-// repairs are all that keeps a node's replicas like those of others. None of
-// them knows of another: here they are joined.
+// repairs holds the background components that keep a node consistent with the others. They do not know one
+// another, and initRepairs wires them together.
 type repairs struct {
 	keeper       *recovery.Keeper
 	quarantine   *quarantine.Quarantine
@@ -67,12 +68,11 @@ type repairs struct {
 	tokens       accessAdmin
 	migration    *migration
 
-	// onMerged, if it is set before Connect, is called when whole partitions have been merged from a
-	// source, before that counts toward catching up or rebalancing. If it fails, the merge is repeated.
+	// onMerged is the callback that [Core.OnMerged] has registered, or nil.
 	onMerged func(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
-// initRepairs makes the repairs of a node that can reach the others.
+// initRepairs creates the background components. The peer client and the coordinator must already exist.
 func (c *Core) initRepairs() {
 	log := c.world.Log
 	adapter := repairAdapter{c, c.store}
@@ -124,8 +124,8 @@ func (c *Core) initRepairs() {
 	r.migration = &migration{bucketAdmin: r.buckets, announced: make(map[string]announcement)}
 }
 
-// forkRandom returns a source of randomness for one goroutine, seeded from another:
-// what several draw from one source depends on who is first.
+// forkRandom returns a new random source for one goroutine, seeded from the given source. If goroutines
+// shared a source, their values would depend on scheduling, and a simulation could not be replayed.
 func forkRandom(random func() uint64) func() uint64 {
 	var seed [32]byte
 	for i := 0; i < len(seed); i += 8 {
@@ -134,12 +134,11 @@ func forkRandom(random func() uint64) func() uint64 {
 	return rand.NewChaCha8(seed).Uint64
 }
 
-// maxStartDelay bounds how long after the start each of the repairs begins.
+// maxStartDelay limits the random delay before each background component starts.
 const maxStartDelay = time.Millisecond
 
-// run starts the repairs; all of them end with ctx. They begin one after the
-// other, at times that random draws: the periods of some are multiples of those
-// of others, and from one moment they would wake up together for ever.
+// run starts the background components, which stop when ctx is done. Each starts after a random delay,
+// because some of their periods are multiples of others, and they would otherwise always wake up together.
 func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *sync.WaitGroup, random func() uint64) {
 	for _, fn := range []func(context.Context){
 		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
@@ -154,20 +153,20 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	}
 }
 
-// Missed implements [message.Repairs].
+// Missed stores a hint that the target replica has missed a write. It implements [message.Repairs].
 func (r *repairs) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	r.hintLog.Missed(target, partition, key)
 }
 
-// Behind implements [message.Repairs].
+// Behind queues a key for read repair. It implements [message.Repairs].
 func (r *repairs) Behind(key kv.Key, n int) { r.readRepairer.Behind(key, n) }
 
-// Reaping returns what the node has reaped since it started. It is there after
-// Connect.
+// ReapStats returns the counters of tombstone garbage collection since the node started. It must be called
+// after Connect.
 func (c *Core) Reaping() reap.Stats { return c.repairs.reaper.Stats() }
 
-// quarantineAll is called when the disk was set back, before the node takes part in
-// anything.
+// quarantineAll handles a rolled-back disk before the node serves any request. It moves all records to
+// quarantine, raises the node's start number above beyond, and returns the new start number.
 func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
 	if _, err := c.repairs.quarantine.PutAway(ctx); err != nil {
@@ -179,13 +178,13 @@ func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64,
 	return c.store.Starts(), nil
 }
 
-// IsBusy reports whether clients keep the store, or the machine, busy: repairs
-// give way.
+// IsBusy reports whether client requests keep the store or the machine so busy that repairs should slow down.
 func (c *Core) IsBusy() bool {
 	return c.store.Stats().QueueLen > busyQueueLength || c.world.Overloaded != nil && c.world.Overloaded()
 }
 
-// schedulerLag returns how late timers are, 0 while this node has no clients.
+// schedulerLag returns how late timers fire. It returns 0 if and only if the node has no recent client
+// requests or does not measure the lag.
 func (c *Core) schedulerLag() time.Duration {
 	if c.world.SchedulerLag == nil || time.Since(c.client.LastAsked()) > clientIdleTime {
 		return 0
@@ -193,18 +192,18 @@ func (c *Core) schedulerLag() time.Duration {
 	return max(c.world.SchedulerLag(), 1)
 }
 
-// clientIdleTime is how long after its last request a node has clients.
+// clientIdleTime is how long after the last client request the node still counts as having clients.
 const clientIdleTime = 2 * time.Second
 
-// isReplayingHints reports whether hints are on their way from or to this node.
+// isReplayingHints reports whether this node has recently sent or received hints.
 func (c *Core) isReplayingHints() bool {
 	return time.Since(c.repairs.replayer.Progress()) < replayIdleTime || time.Since(c.client.LastNudged()) < replayIdleTime
 }
 
-// replayIdleTime is how long nothing is replayed before that counts as done.
+// replayIdleTime is how long hinted handoff must be inactive before it counts as finished.
 const replayIdleTime = time.Second
 
-// busyQueueLength is how many updates wait in the queue of a busy store.
+// busyQueueLength is the number of queued updates above which the store counts as busy.
 const busyQueueLength = 256
 
 // RepairStats holds the counters of all repair mechanisms of a node.

@@ -26,7 +26,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// testNode is one node as far as repairs go: store, replica and the protocol.
+// testNode is the part of a node that repairs use: the store, the replica and the peer protocol.
 type testNode struct {
 	*replica.Replica
 
@@ -36,8 +36,8 @@ type testNode struct {
 	ledger *fakeLedger
 }
 
-// fakeLedger is the standing of a node that is well, leaves apart, or that is not
-// registered.
+// fakeLedger is the recovery state of a node that is in sync. A test can mark the node as unregistered, and
+// the replica can mark leaves as suspect.
 type fakeLedger struct {
 	mu           sync.Mutex
 	unregistered bool
@@ -72,7 +72,7 @@ func (d *fakeLedger) Doubt(partition uint16, leaf uint8) {
 	d.suspect[[2]int{int(partition), int(leaf)}] = true
 }
 
-// testCluster are the nodes of a cluster, which know its one layout.
+// testCluster is a set of test nodes that share one fixed layout.
 type testCluster struct {
 	t     testing.TB
 	view  ring.View
@@ -85,7 +85,7 @@ func (m *testCluster) View() ring.View { return m.view }
 
 func (m *testCluster) Learn(ring.View) error { return errors.New("there is no other view") }
 
-// newTestCluster starts a cluster in which all nodes own the one partition.
+// newTestCluster starts a cluster with a single partition, of which every node is a replica.
 func newTestCluster(tb testing.TB, size int) *testCluster {
 	tb.Helper()
 	members := make([]ring.Member, size)
@@ -143,8 +143,8 @@ func (m *testCluster) startNode(net *transporttest.Network, id kv.NodeID) *testN
 	return n
 }
 
-// putValue stores a record of key with one value of a size at one node, as a
-// coordinator would, and returns it.
+// putValue stores a record with one value of the given size on one node, as a coordinator would, and returns
+// the record.
 func (m *testCluster) putValue(at *testNode, key kv.Key, actor, size int, reap uint64) kv.Record {
 	m.t.Helper()
 	value := bytes.Repeat([]byte{byte(actor)}, size)
@@ -165,7 +165,7 @@ func (m *testCluster) putValue(at *testNode, key kv.Key, actor, size int, reap u
 	return rec
 }
 
-// dumpKey returns what a node holds of a key, values included, in canonical form.
+// dumpKey returns a node's record of a key and its values, in a canonical encoding for comparison.
 func (m *testCluster) dumpKey(at *testNode, key kv.Key) string {
 	m.t.Helper()
 	rec, _, err := at.Holds(key)
@@ -209,8 +209,8 @@ func allLeaves() []uint8 {
 	return leaves
 }
 
-// An empty node gets all that another holds, over several pages and with values
-// that are stored outside, and holds it through a crash.
+// An empty node can pull all records of another node, across several pages and including large values that
+// are stored outside their records.
 func TestPullWholePartition(t *testing.T) {
 	m := newTestCluster(t, 3)
 	full, empty := m.nodes[0], m.nodes[1]
@@ -240,9 +240,9 @@ func TestPullWholePartition(t *testing.T) {
 	}
 }
 
-// A puller with a higher reap number refuses what comes; the source learns the
-// number and reads again. If it may not, because it may have forgotten that it
-// confirmed the round, its records are not taken.
+// A node rejects pulled records that were read under a lower reap number (garbage collection round) than its
+// own. The source then adopts the higher number and reads them again. An unregistered source must not adopt
+// it, because it may have forgotten that it confirmed the round, so its records stay rejected.
 func TestPullRaisesSourceReapNumber(t *testing.T) {
 	keys := numberedKeys(3)
 	for _, leaves := range []bool{false, true} {
@@ -280,8 +280,8 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 	}
 }
 
-// The other way round nothing is refused: what was read under a higher number
-// holds nothing that was reaped before.
+// A node accepts records from a source with a higher reap number (garbage collection round), because they
+// cannot contain anything that was collected earlier.
 func TestPullFromHigherReapNumber(t *testing.T) {
 	m := newTestCluster(t, 3)
 	source, puller := m.nodes[0], m.nodes[1]
@@ -299,7 +299,7 @@ func TestPullFromHigherReapNumber(t *testing.T) {
 	m.checkEqual(source, puller, keys...)
 }
 
-// A record that the disk spoilt is replaced by what another node holds.
+// A pull replaces a record that is corrupt on disk with another node's copy.
 func TestPullRepairsCorruptRecord(t *testing.T) {
 	m := newTestCluster(t, 3)
 	source, puller := m.nodes[0], m.nodes[1]
@@ -322,7 +322,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	if !puller.ledger.Doubted(0, key.Leaf()) {
 		t.Error("that a record was lost is not known")
 	}
-	// The other way round, a spoilt record of the source is no word about the key.
+	// When the source's record is corrupt, the pull must not report the key as up to date.
 	m.corruptRecord(source, key)
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || held[0] {
 		t.Errorf("held %v, %v", held, err)
@@ -332,7 +332,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 	}
 }
 
-// A value that the disk lost is fetched from another node that holds it.
+// A large value that is missing from the disk is fetched from another node that holds it.
 func TestPullValue(t *testing.T) {
 	m := newTestCluster(t, 3)
 	whole, broken := m.nodes[0], m.nodes[1]
@@ -356,7 +356,7 @@ func TestPullValue(t *testing.T) {
 		t.Fatalf("lost are %v", got)
 	}
 	v := held.Live[0]
-	for _, id := range []kv.NodeID{2, 3} { // itself, and one that has nothing
+	for _, id := range []kv.NodeID{2, 3} { // node 2 is the damaged node itself, and node 3 is empty
 		if err := broken.client.PullValue(m.ctx, id, key, v); err == nil || len(lost()) != 1 {
 			t.Errorf("node %v gave it", id)
 		}
@@ -367,7 +367,7 @@ func TestPullValue(t *testing.T) {
 	m.checkEqual(whole, broken, key)
 }
 
-// dropExternalValues removes all external values from a disk.
+// dropExternalValues deletes all values that are stored outside their records from a node's disk.
 func (m *testCluster) dropExternalValues(at *testNode) {
 	m.t.Helper()
 	var batch engine.Batch
@@ -380,7 +380,7 @@ func (m *testCluster) dropExternalValues(at *testNode) {
 	}
 }
 
-// corruptRecord flips a bit of the stored record of a key.
+// corruptRecord flips a bit in the stored record of a key.
 func (m *testCluster) corruptRecord(at *testNode, key kv.Key) {
 	m.t.Helper()
 	var batch engine.Batch
@@ -400,13 +400,13 @@ func (m *testCluster) corruptRecord(at *testNode, key kv.Key) {
 	}
 }
 
-// isReplica reports whether the node is among the first three owners.
+// isReplica reports whether the node is among the first three replicas of the partition.
 func (m *testCluster) isReplica(id kv.NodeID) bool {
 	return slices.Contains(m.view.Active()[0].Owners(0)[:3], id)
 }
 
-// A nudge makes a node pull from the one who asks, or from another, also what
-// that one keeps for others.
+// A repair request makes a node pull keys from the sender or from a third node. The pull can include records
+// that the source holds as a fallback for other nodes.
 func TestRepairRequests(t *testing.T) {
 	m := newTestCluster(t, 4)
 	a, b, c := m.nodes[0], m.nodes[1], m.nodes[2]
@@ -439,14 +439,15 @@ func TestRepairRequests(t *testing.T) {
 			t.Errorf("stand-in %v: held %v, %v, holds %v", fallback, held, err, rec)
 		}
 	}
-	// Its own hint is data for it, too, if it owns the key.
+	// A node can also pull from its own fallback records, if it is a replica of the key.
 	if held, _, _, err := c.client.Nudge(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
 		t.Errorf("of itself: held %v, %v", held, err)
 	}
 }
 
-// A member refuses earlier homes than the reaper knows before it confirms anything. Otherwise it could, as a deposed
-// home, start a new log from stale data once the log record is gone.
+// The garbage collector raises a member's home epoch to its own before it asks the member to confirm a round.
+// Otherwise the member could act as an outdated home node, and start a new log from stale data once the log
+// record is removed.
 func TestReapingRaisesEpochs(t *testing.T) {
 	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]

@@ -20,7 +20,8 @@ import (
 	"github.com/starling-kv/starling/node/replica"
 )
 
-// Restore implements [api.Backups].
+// Restore merges records from a backup and returns the outcome for each. If deleted is true, it also writes
+// back the records that were deleted after the backup.
 func (b backupService) Restore(ctx context.Context, records []admin.Late, deleted bool) []admin.Fate {
 	fates := b.mergeBackup(ctx, records)
 	if deleted {
@@ -67,19 +68,22 @@ func (b backupService) mergeBackup(ctx context.Context, records []admin.Late) []
 	return fates
 }
 
-// decideFate says what is to become of a record, beside what this owner has of its key.
+// decideFate compares a record from a backup with the local record of the same key, and decides whether to
+// merge it. reapNumber is the partition's garbage collection round at the time of the backup.
 func (b backupService) decideFate(l admin.Late, reapNumber uint64) admin.Fate {
 	partition := uint16(b.PartitionOf(l.Key))
 	current := b.replica.Number(partition)
 	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
-		reapNumber = current + 1 // its bucket was deleted since, and so was what it held
+		// The bucket was deleted after the backup. A mismatched reap number makes the record count as deleted
+		// too.
+		reapNumber = current + 1
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
 		return admin.Fate{What: admin.LateFailed, Err: err}
 	}
-	// A merge cannot bring back a value that this replica has seen deleted, even if it would add
-	// other details of the record.
+	// A merge cannot bring back a value that this replica has seen deleted, even if the merge would change
+	// other parts of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
 	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
 		return admin.Fate{What: admin.LateRestored}
@@ -91,8 +95,8 @@ func (b backupService) decideFate(l admin.Late, reapNumber uint64) admin.Fate {
 	return admin.Fate{What: fate}
 }
 
-// mergeRecords merges the records at some places as any that come late, and has the other owners
-// fetch them.
+// mergeRecords merges the records at the given positions into the local store, as if they were delayed
+// replication messages. It then replicates them, and updates fates for those that fail.
 func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, fates []admin.Fate, positions []int) {
 	encoded := make([]kv.Parcel, len(positions))
 	for n, i := range positions {
@@ -110,7 +114,8 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, f
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			fates[i] = b.decideFate(records[i], stale.Number+1) // any other number than the present one
+			// Garbage collection ran in the meantime. Any number other than the current one signals that.
+			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
 				records[i].Record.NMax)}
@@ -123,7 +128,8 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, f
 	b.replicateRestored(ctx, records, fates, done)
 }
 
-// externalValues returns the external values of records.
+// externalValues returns a function that finds a large value, which is stored outside its record, among the
+// given backup records.
 func externalValues(records []admin.Late) replica.Values {
 	return func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		for i := range records {
@@ -140,8 +146,8 @@ func externalValues(records []admin.Late) replica.Values {
 	}
 }
 
-// replicateRestored has the other owners of records that were merged fetch them, and notes of which
-// too few hold them.
+// replicateRestored makes the other replicas fetch the records that were merged locally. It marks a record as
+// failed unless a majority of its replicas then holds it.
 func (b backupService) replicateRestored(ctx context.Context, records []admin.Late, fates []admin.Fate, merged []int) {
 	held := make([]int, len(records))
 	owners := make([][]kv.NodeID, len(records))
@@ -149,7 +155,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 	for _, i := range merged {
 		key, held := records[i].Key, &held[i]
 		*held = 1
-		// The present record may have more owners than the one of the backup.
+		// The stored record may have a higher replication factor than the record in the backup.
 		r, err := b.store.Get(kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key})
 		if err != nil {
 			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
@@ -185,8 +191,9 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 	}
 }
 
-// pushToReplica has another owner fetch records from this one, and returns the places of those that
-// it does not hold by the end of ctx. It is reminded of them.
+// pushToReplica asks another replica to fetch records from this node, and retries until ctx is done or the
+// replica fails. It returns the positions of the records that the replica still lacks, and stores hints for
+// them.
 func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, records []admin.Late, positions []int) (remaining []int) {
 	remaining = slices.Clone(positions)
 	for len(remaining) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
@@ -224,12 +231,14 @@ const (
 	pushRetryDelay = 50 * time.Millisecond
 )
 
-// When homes wrote both records, a merge keeps the one with the higher epoch and discards the other. The epochs in
-// a backup may come from another cluster, where they say nothing about which write was later. This file keeps a
-// restore from replacing newer data for that reason.
+// In a linearizable bucket, each record carries the epoch of the home node that wrote it. A merge keeps the
+// record with the higher epoch and discards the other. The epochs in a backup may come from another cluster,
+// where they say nothing about which write was later. The functions below keep a restore from replacing newer
+// data for that reason.
 
-// raiseEpochs raises this node's epochs to those of the records, and waits for the writes that its store has
-// accepted. A client's write is then either visible to [mustKeep], or has a higher epoch than the backup.
+// raiseEpochs raises this node's home epochs to those of the backup records, and waits for the writes that
+// the store has already accepted. Any client write is then either visible to [mustKeep], or has a higher
+// epoch than the backup.
 func (b backupService) raiseEpochs(ctx context.Context, records []admin.Late) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
@@ -244,18 +253,18 @@ func (b backupService) raiseEpochs(ctx context.Context, records []admin.Late) er
 	return b.replica.HeedHomes(ctx, epochs)
 }
 
-// mustKeep reports whether merging a saved record could discard something that the backup has never seen: a write,
-// the reply to a later request, or pending writes that may be committed.
+// mustKeep reports whether merging a record from a backup could discard something that the backup does not
+// contain: a write, the stored reply to a later request, or pending writes that may have been committed.
 func mustKeep(present, saved kv.Record) bool {
-	if present.Home == nil && saved.Home == nil { // the merge keeps concurrent writes
+	if present.Home == nil && saved.Home == nil { // without home nodes, a merge keeps concurrent writes
 		return false
 	}
 	return !saved.Clock.Dominates(present.Clock) || present.LastAnswered().After(saved.LastAnswered()) ||
 		len(present.Pending()) > 0 && kv.CompareVersions(present, saved) != 0
 }
 
-// dropOutdatedWrites removes the pending writes from a saved log record that would replace newer data when a home
-// applies them.
+// dropOutdatedWrites edits a log record from a backup. It removes the pending writes that would replace newer
+// data when the key's home node applies them.
 func (b backupService) dropOutdatedWrites(l *admin.Late) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
@@ -271,7 +280,7 @@ func (b backupService) dropOutdatedWrites(l *admin.Late) error {
 		if err != nil {
 			return err
 		}
-		// Release 0.3 also lists a write of the log record itself, which the caller has checked.
+		// Release 0.3 also lists a write of the log record itself. The caller has already checked that one.
 		if due.Of(l.Key) == l.Key || !mustKeep(present, saved) {
 			home.Due = append(home.Due, due)
 		}
@@ -280,18 +289,19 @@ func (b backupService) dropOutdatedWrites(l *admin.Late) error {
 	return nil
 }
 
-// restoreState says when this node last heard of a backup that is being restored, in milliseconds
-// since 1970; 0 if none is. The store keeps it: a node may start again meanwhile.
+// restoreState holds the time of the last activity of a backup restore, in Unix milliseconds, or 0 if no
+// restore is in progress. The time is also stored on disk, because the node may restart during a restore.
 type restoreState struct{ lastActive atomic.Int64 }
 
 const (
-	// restoreTimeout is how long a restore counts as under way after the last word of it. One that
-	// was interrupted may go on within that time.
+	// restoreTimeout is how long after its last activity a restore still counts as in progress. An
+	// interrupted restore can be resumed within that time.
 	restoreTimeout      = 24 * time.Hour
-	restoreSaveInterval = time.Minute // is how often at most that word is stored
+	restoreSaveInterval = time.Minute // minimum time between two writes of the activity time to disk
 )
 
-// inProgress reports whether a backup is being restored. The clock may have been set since.
+// inProgress reports whether a backup is being restored. It uses the absolute time difference, because the
+// clock may have jumped backward.
 func (r *restoreState) inProgress(now time.Time) bool {
 	lastActive := r.lastActive.Load()
 	return lastActive != 0 && now.Sub(time.UnixMilli(lastActive)).Abs() < restoreTimeout
@@ -302,12 +312,13 @@ func (c *Core) openRestore() error {
 	if err != nil {
 		return fmt.Errorf("load when a backup was restored: %w", err)
 	}
-	lastActive, _ := binary.Uvarint(stored) // 0 if there is none
+	lastActive, _ := binary.Uvarint(stored) // yields 0 if nothing is stored
 	c.restore.lastActive.Store(int64(lastActive))
 	return nil
 }
 
-// Restoring implements [api.Backups].
+// Restoring records that a restore is active, or that it is over. Tombstone garbage collection is suspended
+// while a restore is active.
 func (b backupService) Restoring(over bool) error {
 	now, wasRestoring := b.world.Now(), b.restore.inProgress(b.world.Now())
 	lastActive := now.UnixMilli()

@@ -12,8 +12,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestRestoreStateSurvivesRestart: a node that starts again while a backup is restored still removes no
-// deletes for good.
+// A node that restarts while a backup is being restored keeps tombstone garbage collection suspended.
 func TestRestoreStateSurvivesRestart(t *testing.T) {
 	disk := memory.New()
 	withCore := func(fn func(c *Core)) {
@@ -46,8 +45,7 @@ type noCluster struct{ membership.Binder }
 
 func (noCluster) Cluster() (ring.ClusterID, bool) { return ring.ClusterID{}, false }
 
-// TestRestoreTimesOut: a restore that never came to its end holds up nothing for ever, whatever
-// happened to the clock.
+// An abandoned restore does not suspend garbage collection forever, even if the clock has jumped.
 func TestRestoreTimesOut(t *testing.T) {
 	var r restoreState
 	now := time.Now()

@@ -10,20 +10,20 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// maxSiblingKeys is how many keys with several values a node remembers.
+// maxSiblingKeys is the number of keys with siblings that a node remembers.
 const maxSiblingKeys = 1000
 
-// siblingTracker remembers the keys of this node that got several values, the last ones. The zero several
-// is ready, and safe for concurrent use.
+// siblingTracker remembers the most recent local keys that were stored with siblings, so that the console can
+// list them. The zero value is empty, and safe for concurrent use.
 type siblingTracker struct {
 	mu    sync.Mutex
-	since map[kv.Key]time.Time // when that was
-	order []kv.Key             // in which they came; a ring once it is full
-	next  int                  // in order: the oldest, whose place is taken next
+	since map[kv.Key]time.Time // when each key was last stored with siblings
+	order []kv.Key             // the keys in order of arrival; a ring buffer once it is full
+	next  int                  // index in order of the oldest key, which is evicted next
 }
 
-// noteRecord notes a record that the store is about to commit. It costs next to nothing where the key
-// has one value.
+// noteRecord remembers the key of a record that the store is about to commit, if the record has siblings. It
+// is very cheap for a record with one value.
 func (s *siblingTracker) noteRecord(key kv.Key, r kv.Record, now func() time.Time) {
 	if len(r.Live) < 2 || key.Kind != 0 {
 		return
@@ -62,17 +62,18 @@ func (s *siblingTracker) copyKeys() map[kv.Key]time.Time {
 	return maps.Clone(s.since)
 }
 
-// list returns the keys that still have several values, as clients see them.
+// KeysWithSiblings returns the recently written local keys for which a read would still return several
+// values.
 func (c *Core) KeysWithSiblings() []schema.Several {
 	out, now := []schema.Several{}, c.world.Clock.Time()
 	for key, at := range c.siblings.copyKeys() {
 		properties, err := c.lookUpBucket(key.Bucket)
 		if err != nil || properties.Policy() == bucket.LWW {
-			continue // readers are shown one
+			continue // under last write wins, readers see only one value
 		}
 		r, err := c.store.Get(kv.Slot{Partition: uint16(c.PartitionOf(key)), Key: key})
 		if err != nil {
-			continue // a read of the key says why
+			continue // a read of the key will report the error
 		}
 		if values, _ := r.Visible(now); len(values) > 1 {
 			out = append(out, schema.Several{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})

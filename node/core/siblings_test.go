@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A node remembers a bounded number of keys, the last ones.
+// The tracker holds a bounded number of keys, and keeps the most recent ones.
 func TestSiblingTrackerEvictsOldest(t *testing.T) {
 	var s siblingTracker
 	r := kv.Record{}

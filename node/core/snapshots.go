@@ -16,25 +16,33 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A backup must show each group of a bucket with homes as it was at one moment. A group lies in one partition, so the
-// backup compares and reads that partition in one snapshot of one replica's store.
+// In a linearizable bucket, a backup must show each group (a set of keys that change atomically) as it was at
+// one instant. A group lies in one partition, so the backup compares and reads that partition in one snapshot
+// of one replica's store.
 //
-// Not every state of a replica will do, because repairs and other homes deliver records in any order. The node first
-// merges what the other replicas hold, and then takes the snapshot. The snapshot is settled if the merge has reached a
-// quorum, and no home but this node has changed the store since the merge began:
+// Not every state of a replica is usable, because repairs and other home nodes deliver records in any order.
+// The node first merges the records of the other replicas, and then takes the snapshot. The snapshot is
+// consistent, or settled, if the merge has reached a quorum, and no home node except this one has changed the
+// store since the merge began:
 //
-//   - A record that the store had before the merge depends only on changes that a quorum had by then, in a log record
-//     or in data records. The merge has fetched those.
-//   - This node's own steps reach its store in order, and the log record lists a step until all of it is applied.
+//   - A record that the store had before the merge depends only on changes that a quorum had by then, in a
+//     log record or in data records. The merge has fetched those.
+//   - This node's own atomic changes reach its store in order, and the log record lists a change until all of
+//     it is applied.
 //
-// Backups read at the first replica that responds. That is normally the home, so client writes do not unsettle a snapshot.
-// Otherwise the backup command discards the snapshot, and asks again until the fault is over.
+// Backups read from the first replica that responds. That is normally the home, so client writes do not
+// unsettle a snapshot. Otherwise the backup command discards the snapshot, and retries until the fault is
+// over.
 
 const (
-	snapshotAttempts = 5 // after that many, an unsettled snapshot is returned and marked
-	// snapshotIdleTime is how long an unused snapshot is kept. The command may wait five minutes for an object store.
+	// snapshotAttempts is the number of attempts after which an inconsistent snapshot is returned, marked as
+	// unsettled.
+	snapshotAttempts = 5
+	// snapshotIdleTime is how long an unused snapshot is kept. The backup command may wait five minutes for
+	// an object store.
 	snapshotIdleTime = 10 * time.Minute
-	maxSnapshots     = 8192 // a backup needs one for up to 64 partitions
+	// maxSnapshots limits the open snapshots. A backup needs one snapshot for every 64 partitions or fewer.
+	maxSnapshots = 8192
 )
 
 var (
@@ -46,7 +54,8 @@ var (
 	}
 )
 
-// Snapshot implements [api.Backups].
+// Snapshot takes snapshots of the partitions for a backup, and retries those that are not consistent. It
+// returns the Merkle tree and the snapshot id of each partition.
 func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
 	settled := make(map[uint16]backup.Look)
 	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
@@ -80,10 +89,11 @@ func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]bac
 	return out, nil
 }
 
-// Release implements [api.Backups].
+// Release frees a snapshot that a backup has finished reading.
 func (b backupService) Release(snapshot uint64) { b.snapshots.release(snapshot) }
 
-// takeSnapshot merges partitions from their other replicas, takes a snapshot, and checks in which partitions it is settled.
+// takeSnapshot merges partitions from their other replicas and takes a snapshot. It marks the partitions in
+// which the snapshot may be inconsistent as unsettled.
 func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Look, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
@@ -109,7 +119,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 			looks[i].Unsettled, looks[i].NoQuorum = true, true
 			continue
 		}
-		if b.replica.HomeNumber(p) == 0 { // no home has ever written to it
+		if b.replica.HomeNumber(p) == 0 { // no home node has ever written to the partition
 			continue
 		}
 		if looks[i].Unsettled, err = changedByOtherHome(ctx, before, after, p, oldTrees[i].Diff(&trees[i]), epochs[i]); err != nil {
@@ -120,7 +130,7 @@ func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*
 	return after, looks, nil
 }
 
-// homedReplicaCounts returns every n with which a bucket with homes may have been written.
+// homedReplicaCounts returns every replication factor with which a linearizable bucket may have been written.
 func (b backupService) homedReplicaCounts() []int {
 	var counts bucket.Widths
 	for _, e := range b.bucketTable.Current().All() {
@@ -131,8 +141,9 @@ func (b backupService) homedReplicaCounts() []int {
 	return counts.All()
 }
 
-// mergedQuorum reports whether a merge that missed some nodes has reached a member of every majority of a partition's
-// replicas, for each n and in each active layout. This node's own store does not count while it recovers from data loss.
+// mergedQuorum reports whether a merge that missed some nodes has still reached a member of every majority of
+// the partition's replicas, for each replication factor and each active layout. This node's own store does
+// not count while it recovers from data loss.
 func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
@@ -152,8 +163,8 @@ func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, misse
 	return true
 }
 
-// changedByOtherHome reports whether the leaves have gained a record between two snapshots that a home wrote in another
-// epoch than the given one.
+// changedByOtherHome reports whether a record in the given leaves has changed between two snapshots, and was
+// written by a home node with a different epoch than the given one.
 func changedByOtherHome(
 	ctx context.Context, before, after *storage.Snapshot, partition uint16, leaves []uint8, epoch uint64,
 ) (bool, error) {
@@ -163,7 +174,8 @@ func changedByOtherHome(
 			return ctx.Err()
 		}
 		old, err := before.Digest(kv.Slot{Partition: partition, Key: key})
-		if err == nil && old != digest || errors.Is(err, storage.ErrCorrupt) { // the merge may have repaired it
+		// a record that was corrupt may have been repaired by the merge
+		if err == nil && old != digest || errors.Is(err, storage.ErrCorrupt) {
 			return errChanged
 		}
 		return errors.Join(err, ctx.Err())
@@ -178,7 +190,7 @@ func changedByOtherHome(
 	return false, nil
 }
 
-// scanSnapshot reads leaves from the snapshot that want names.
+// scanSnapshot reads a range of Merkle tree leaves from the snapshot with the id want.Snapshot.
 func (b backupService) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	snapshot, ok := b.snapshots.acquire(want.Snapshot)
 	if !ok {
@@ -189,7 +201,7 @@ func (b backupService) scanSnapshot(ctx context.Context, want backup.Want, first
 		for i := 0; i < len(values) && err == nil; i++ {
 			values[i], err = snapshot.Value(kv.Slot{Partition: uint16(want.Partition), Key: key}, r.Live[i])
 		}
-		if err != nil { // the disk has lost a value, which another replica may have
+		if err != nil { // the local disk has lost a value, but another replica may have it
 			if values, err = b.readValues(ctx, key, r); err != nil {
 				return err
 			}
@@ -198,7 +210,8 @@ func (b backupService) scanSnapshot(ctx context.Context, want backup.Want, first
 	})
 }
 
-// snapshotTable holds the snapshots that backups are reading, by id. The zero value is empty, and safe for concurrent use.
+// snapshotTable holds the snapshots that backups are reading, by id. The zero value is empty, and safe for
+// concurrent use.
 type snapshotTable struct {
 	mu   sync.Mutex
 	open map[uint64]openSnapshot
@@ -206,10 +219,11 @@ type snapshotTable struct {
 
 type openSnapshot struct {
 	snapshot *storage.Snapshot
-	expiry   *time.Timer // releases the snapshot of a backup that was killed
+	expiry   *time.Timer // releases the snapshot if the backup command was killed
 }
 
-// add takes over a snapshot and returns its id. Ids are random, so that none is valid after a restart.
+// add takes ownership of a snapshot and returns its id. Ids are random, so that an old id is not valid after
+// a restart.
 func (s *snapshotTable) add(snapshot *storage.Snapshot) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -225,7 +239,7 @@ func (s *snapshotTable) add(snapshot *storage.Snapshot) (uint64, error) {
 	return id, nil
 }
 
-// acquire returns a snapshot and postpones its expiry.
+// acquire returns the snapshot with the given id and postpones its expiry.
 func (s *snapshotTable) acquire(id uint64) (*storage.Snapshot, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -15,27 +15,27 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// tableSyncer keeps a table that merges the same on all nodes. The node that changes the table
-// tells all others. Besides, each node compares its table with that of another node, at its
-// start and every few seconds from then on.
+// tableSyncer replicates a mergeable table, such as the bucket table, to all nodes. The node that updates the
+// table sends it to all others. In addition, each node compares its table with another node's at startup and
+// every few seconds.
 type tableSyncer[T tablesync.Table[T]] struct {
 	*Core
 
-	name  string // the table is of
+	name  string // name of the table in log lines
 	table *membership.Shared[T]
 	send  func(context.Context, kv.NodeID, tablesync.Word[T]) (tablesync.Word[T], error)
 }
 
 const (
-	// syncTimeout bounds how long a change waits for a node that seems alive.
+	// syncTimeout limits how long a table sync waits for a node that appears to be alive.
 	syncTimeout = 2 * time.Second
-	// syncInterval is between two comparisons with other nodes. Who is back, or was out of
-	// reach, is noticed after livenessPollInterval, and comes at once.
+	// A node syncs a table with the next node every syncInterval. It checks every livenessPollInterval
+	// whether a node has come back up, and syncs with that node immediately.
 	syncInterval, livenessPollInterval = 10 * time.Second, time.Second
 )
 
-// knowsTables reports whether this node has heard what the others know. One that has just
-// come to the cluster has not.
+// knowsTables reports whether this node has ever received the cluster's bucket and access tables. It is false
+// for a node that has only just found the cluster.
 func (c *Core) knowsTables() bool {
 	if !c.tablesUnknown.Load() {
 		return true
@@ -47,8 +47,8 @@ func (c *Core) knowsTables() bool {
 	return true
 }
 
-// isFounder reports whether this node was there when its cluster was made: nobody can have
-// changed a table before, unless the node has lost its disk since.
+// isFounder reports whether this node is a member of the cluster's first layout and has kept its disk. Such a
+// node cannot have missed an earlier table update.
 func (c *Core) isFounder() bool {
 	newest := c.views.Current().Newest()
 	if newest == nil || newest.Version() > 1 || c.opts.Emptied {
@@ -58,10 +58,11 @@ func (c *Core) isFounder() bool {
 	return member
 }
 
-// Table returns what this node knows, at once.
+// Table returns this node's current copy of the table. It does not block.
 func (s tableSyncer[T]) Table() T { return s.table.Current() }
 
-// Told implements [peer.Told].
+// Told merges the table that another node has sent, and replies with this node's digest and any entries that
+// the sender lacks.
 func (s tableSyncer[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
 	if err := s.table.Learn(w.Table); err != nil {
 		return tablesync.Word[T]{}, err
@@ -69,7 +70,7 @@ func (s tableSyncer[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
 	return tablesync.Answer(s.table.Durable(), w), nil
 }
 
-// syncWith has another node and this one know the same, durably.
+// syncWith exchanges the table with another node, so that both have stored the same contents.
 func (s tableSyncer[T]) syncWith(ctx context.Context, with kv.NodeID) error {
 	known := s.table.Durable()
 	reply, err := s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest()})
@@ -90,7 +91,7 @@ func (s tableSyncer[T]) syncWith(ctx context.Context, with kv.NodeID) error {
 	return s.table.Learn(reply.Table)
 }
 
-// Run compares what this node knows with one other node after the other, until ctx ends.
+// Run syncs the table with the other nodes in round-robin order, until ctx is done.
 func (s tableSyncer[T]) Run(ctx context.Context) {
 	schedule := syncSchedule{last: s.id}
 	for deadline.Sleep(ctx, livenessPollInterval) == nil {
@@ -109,15 +110,15 @@ func (s tableSyncer[T]) Run(ctx context.Context) {
 	}
 }
 
-// syncSchedule says with whom a node compares next.
+// syncSchedule chooses the node with which a table is synced next.
 type syncSchedule struct {
 	last kv.NodeID
 	at   time.Time
-	down map[kv.NodeID]bool // who was not alive when the node looked last
+	down map[kv.NodeID]bool // nodes that were down at the last check
 }
 
-// nextPeer returns who is next of the others, which come by their ids: whoever is back, else the
-// one after the last, if it is time.
+// nextPeer returns the node to sync with, if a sync is due. A node that has just come back up goes first.
+// Otherwise it picks the next node in round-robin order, once per syncInterval. others must be sorted by id.
 func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool, now time.Time) (next ring.Member, due bool) {
 	if len(others) == 0 {
 		return next, false
@@ -130,7 +131,8 @@ func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool
 		case r.down[m.ID] && !due:
 			next, due = m, true
 		case r.down[m.ID]:
-			down[m.ID] = true // its turn comes when the node looks again
+			// Only one node is returned per call. Keep this one marked, so that a later call picks it.
+			down[m.ID] = true
 		}
 	}
 	r.down = down
@@ -148,13 +150,13 @@ func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool
 	return next, true
 }
 
-// syncResult says which of the other nodes have heard of something, by their names.
+// syncResult lists the names of the nodes with which a table sync succeeded and failed.
 type syncResult struct {
 	synced, failed []string
-	liveNodeFailed bool // some of the unheard are alive
+	liveNodeFailed bool // whether the sync failed with a node that appears to be alive
 }
 
-// syncAll has all others that are alive know what this node does.
+// syncAll syncs the table with all other live nodes.
 func (s tableSyncer[T]) syncAll(ctx context.Context) (h syncResult) {
 	for _, a := range CallOthers(ctx, s.Core, syncTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
 		return struct{}{}, s.syncWith(ctx, id)
@@ -170,7 +172,8 @@ func (s tableSyncer[T]) syncAll(ctx context.Context) (h syncResult) {
 	return h
 }
 
-// syncBeforeUpdate has this node hear what the others know, so that a change goes on behind that.
+// syncBeforeUpdate syncs the table with all live nodes, so that a following update is ordered after theirs.
+// It fails if the node has not joined a cluster.
 func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error) {
 	if s.pendingLayouts.Ahead().Newest() == nil {
 		return syncResult{}, &kv.Error{

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Nodes are compared with in turn, and who is back comes first.
+// A table is synced with the other nodes in round-robin order, and a node that has come back up goes first.
 func TestSyncSchedule(t *testing.T) {
 	now, down := time.Now(), map[kv.NodeID]bool{3: true}
 	alive := func(id kv.NodeID) bool { return !down[id] }
@@ -17,7 +17,7 @@ func TestSyncSchedule(t *testing.T) {
 	for _, c := range []struct {
 		after time.Duration
 		back  kv.NodeID
-		next  kv.NodeID // 0: nobody
+		next  kv.NodeID // 0 if no sync is due
 	}{
 		{0, 0, 3}, {time.Second, 0, 0}, {time.Second, 3, 3}, {time.Second, 0, 0}, {syncInterval, 0, 4}, {syncInterval, 0, 1}, {time.Second, 0, 0},
 	} {

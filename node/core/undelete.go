@@ -20,35 +20,36 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file finds the records of a backup that were deleted since, and restores them.
+// This file finds the records of a backup that were deleted after the backup was made, and restores them.
 //
-// Merging such a record does not help: a tombstone covers its versions, or did so before it was
-// garbage-collected. So the data is written again through the coordinator, as a client would write
-// it. No tombstone covers the new versions, which is why no repair and no returning replica can
-// delete them again. The writes carry no causal context or are exclusive, so they replace nothing.
+// Merging such a record does not help, because a tombstone covers its versions, or did so before it was
+// garbage-collected. So the data is written again through the coordinator, as a client would write it. No
+// tombstone covers the new versions, so neither a repair nor a returning replica can delete them again. The
+// writes either carry no causal context or succeed only if the key is absent, so they replace nothing.
 
 const (
-	undeleteWorkers = 16 // keys that one request restores concurrently
-	// Limits on one write of items. Each replica stores them atomically while other writes wait.
+	undeleteWorkers = 16 // number of keys that one request restores concurrently
+	// undeleteItems and undeleteBytes limit one write of collection items. Each replica stores the items
+	// atomically while other writes wait.
 	undeleteItems = 250
 	undeleteBytes = coordinator.MaxEditBytes / 4
-	// undeleteAttempts limits how often items are read again because clients write the same ones.
+	// undeleteAttempts limits the retries of a write of items that conflicts with concurrent client writes.
 	undeleteAttempts = 5
 )
 
-// currentValues is what the cluster shows of one record.
+// currentValues describes the values that a record has in the running cluster.
 type currentValues struct {
 	values    []kv.Version
 	seen      vclock.Clock
 	tombstone bool
 }
 
-// compareValues compares the record of a backup with the present one. If the fate is
-// [api.LateDeleted], it also returns the values to write again.
+// compareValues compares a record from a backup with the current values of its key. If the outcome is
+// [admin.LateDeleted], it also returns the values to write again.
 //
-// Under last write wins, a value is restored only if the key has none. With siblings, it is also
-// restored beside newer values, unless the cluster knows that it was overwritten. A counter is
-// never restored beside newer values, because increments would then go to only one of them.
+// Under last write wins, a value is restored only if the key has none. With siblings, it is also restored
+// beside newer values, unless the cluster knows that it was overwritten. A counter is never restored beside
+// newer values, because increments would then go to only one of them.
 func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.LateFate, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
@@ -61,7 +62,8 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
 	fate := admin.LateThere
 	var missing []kv.Version
-	// A counter is first among the visible values. It is written last, so that increments continue from it.
+	// Iterate backward because a counter is the first visible value. It must be written last, so that
+	// increments continue from it.
 	for _, v := range slices.Backward(saved) {
 		counter := !old.Holds(v.Dot)
 		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
@@ -79,7 +81,7 @@ func compareValues(policy bucket.Policy, old kv.Record, present currentValues, n
 	return fate, nil
 }
 
-// containsValue reports whether one of the values looks the same as v to a reader.
+// containsValue reports whether one of the values has the same content and metadata as v.
 func containsValue(values []kv.Version, v kv.Version) bool {
 	return slices.ContainsFunc(values, func(o kv.Version) bool {
 		a, b := &o.Value, &v.Value
@@ -87,9 +89,10 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 	})
 }
 
-// classifyRecord compares a record that is not merged with this replica's copy of its key.
+// classifyRecord returns the outcome for a backup record that cannot be merged, by comparing it with this
+// replica's copy of the key.
 func (b backupService) classifyRecord(l *admin.Late) (admin.LateFate, error) {
-	if l.Key.Kind == kv.ItemReceipt { // it holds no data of the client
+	if l.Key.Kind == kv.ItemReceipt { // a receipt only detects retries, and holds no client data
 		return admin.LateThere, nil
 	}
 	own, err := b.readLocal(l.Key.Own())
@@ -110,7 +113,8 @@ func (b backupService) classifyRecord(l *admin.Late) (admin.LateFate, error) {
 	if !backup.IsChain(l.Key) || !l.Record.Shows(0) {
 		return fate, nil
 	}
-	// The records of a list or a stream refer to one another, so it is restored whole or not at all.
+	// The records of a list or a stream refer to one another, so they are restored all together or not at
+	// all.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return admin.LateDeleted, nil
 	}
@@ -121,7 +125,7 @@ func (b backupService) classifyRecord(l *admin.Late) (admin.LateFate, error) {
 	return fate, err
 }
 
-// readLocal returns this replica's record of a key. A corrupt record counts as absent.
+// readLocal returns this replica's record of a key. It treats a corrupt record as absent.
 func (b backupService) readLocal(key kv.Key) (kv.Record, error) {
 	r, err := b.store.Get(b.slotOf(key))
 	if errors.Is(err, storage.ErrCorrupt) {
@@ -137,8 +141,8 @@ func (b backupService) policyOf(name string) bucket.Policy {
 	return bucket.Siblings
 }
 
-// undeleteRecords restores the records whose fate is [api.LateDeleted], and updates their fates. If one
-// record of a batch fails, all fail, so that the sender repeats the batch as a whole.
+// undeleteRecords restores the records whose outcome in fates is [admin.LateDeleted], and updates fates. If
+// one record of a batch fails, all of them fail, so that the sender repeats the whole batch.
 func (b backupService) undeleteRecords(ctx context.Context, records []admin.Late, fates []admin.Fate) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
@@ -158,10 +162,10 @@ func (b backupService) undeleteRecords(ctx context.Context, records []admin.Late
 		})
 		from = to
 	}
-	_ = workers.Wait() // errors are in the fates
+	_ = workers.Wait() // the workers report their errors in fates
 }
 
-// keyUndelete restores one batch of records of a key.
+// keyUndelete restores one batch of deleted records that all belong to the same key.
 type keyUndelete struct {
 	backupService
 
@@ -171,7 +175,7 @@ type keyUndelete struct {
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
-	kinds   []kv.ItemKind // that the key holds in the cluster
+	kinds   []kv.ItemKind // the kinds of data that the key currently holds in the cluster
 }
 
 var errChainWithoutBatch = errors.New("this starling command is too old to restore a deleted list or stream: " +
@@ -184,7 +188,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	if !slices.ContainsFunc(u.fates, func(f admin.Fate) bool { return f.What == admin.LateDeleted }) {
 		return nil
 	}
-	if u.batch = u.records[0].Batch; u.batch == nil { // release 0.3 does not describe the key
+	if u.batch = u.records[0].Batch; u.batch == nil { // the backup command of release 0.3 sends no description of the key
 		if backup.IsChain(u.records[0].Key) {
 			return errChainWithoutBatch
 		}
@@ -201,7 +205,7 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	return nil
 }
 
-// deletedPositions returns the positions of the deleted records whose keys match.
+// deletedPositions returns the indexes of the deleted records whose keys satisfy match.
 func (u *keyUndelete) deletedPositions(match func(kv.Key) bool) (positions []int) {
 	for i := range u.records {
 		if u.fates[i].What == admin.LateDeleted && match(u.records[i].Key) {
@@ -217,7 +221,7 @@ func (u *keyUndelete) setFate(fate admin.LateFate, positions ...int) {
 	}
 }
 
-// restoreChain restores the key's list or stream, if the key is empty.
+// restoreChain restores the key's list or stream, but only if the key is currently empty.
 func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	positions := u.deletedPositions(backup.IsChain)
 	if len(positions) == 0 {
@@ -236,7 +240,7 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	return err
 }
 
-// restoreKind restores the key's value, or the items of one collection.
+// restoreKind restores the items of one kind of collection, or the key's own value if kind is 0.
 func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err error) {
 	positions := u.deletedPositions(func(k kv.Key) bool { return k.Kind == kind })
 	if len(positions) == 0 {
@@ -246,7 +250,7 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	if u.kinds, err = u.coordinator.Stands(ctx, u.options, u.key); err != nil {
 		return err
 	}
-	// A Redis key that was created again with another type would end up with two types.
+	// Leave a Redis key alone that was created again with another type. It would end up with two types.
 	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.Held(k) }) {
 		u.setFate(admin.LateChanged, positions...)
 		return nil
@@ -265,8 +269,8 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	return nil
 }
 
-// writeOptions asks for a durable quorum of the replicas that a record had, or of the bucket's
-// replicas if the bucket has homes or at least as many.
+// writeOptions returns the options for rewriting a record: a synced quorum, with the record's old replication
+// factor. It uses the bucket's factor instead if that is at least as high, or if the bucket is linearizable.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.Homed || e.N >= o.N) {
@@ -275,7 +279,7 @@ func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	return o
 }
 
-// restoreValue restores the missing values of the key's own record.
+// restoreValue restores the missing values of the key itself, as opposed to its collection items.
 func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.LateFate, error) {
 	got, err := u.coordinator.Get(ctx, coordinator.Get{Options: u.options, Key: u.key, NoValues: true})
 	if err != nil {
@@ -295,7 +299,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.La
 	}
 	for _, v := range missing {
 		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
-		if v.Value.Expires != 0 && !u.holdsItems() { // the items would expire with the value
+		if v.Value.Expires != 0 && !u.holdsItems() { // a TTL would make the key's current items expire with the value
 			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
 		}
 		if _, err := u.coordinator.Put(ctx, put); err != nil {
@@ -305,14 +309,14 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.La
 	return admin.LateRestored, nil
 }
 
-// restoreOnlyValue restores a value under last write wins, unless a client writes the key first.
+// restoreOnlyValue restores a value in a last-write-wins bucket, unless a client writes the key first.
 func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.Late, v kv.Version) (admin.LateFate, error) {
 	op := coordinator.Op{
 		Verb: coordinator.VerbSet, Exclusive: true,
 		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
 	}
 	premise := coordinator.PremiseValue
-	if u.holdsItems() { // they keep their expiry
+	if u.holdsItems() { // the key's current items must keep their expiry
 		got, err := u.coordinator.Look(ctx, coordinator.Look{Options: u.options, Key: u.key, NoValues: true})
 		if err != nil {
 			return admin.LateFailed, err
@@ -330,7 +334,7 @@ func (u *keyUndelete) holdsItems() bool {
 	return slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return k != 0 })
 }
 
-// countFitting returns how many of the first records fit into one write.
+// countFitting returns how many records from the start of positions fit into one write.
 func (u *keyUndelete) countFitting(positions []int) int {
 	size := 0
 	for n, i := range positions {
@@ -342,7 +346,7 @@ func (u *keyUndelete) countFitting(positions []int) int {
 	return len(positions)
 }
 
-// restoreItems writes those of some items of one collection that the cluster lacks.
+// restoreItems writes the given items of one collection, skipping those that already exist in the cluster.
 func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 	kind := u.records[positions[0]].Key.Kind
 	for range undeleteAttempts {
@@ -354,7 +358,7 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
 			edit.Premise = coordinator.PremiseKind
 		}
-		if len(u.kinds) == 0 && u.batch.Expires != 0 { // a key that still exists keeps its present expiry
+		if len(u.kinds) == 0 && u.batch.Expires != 0 { // a key that still exists keeps its current expiry
 			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
 		}
 		switch _, err = u.coordinator.Edit(ctx, edit); {
@@ -373,8 +377,8 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: "clients keep writing the items that are being restored: run the restore again"}
 }
 
-// findMissingItems reads items from a quorum. It returns the positions of those that are missing,
-// with the operations that restore them, and sets the fate of the others.
+// findMissingItems reads the given items from a quorum. It returns the positions of the missing items and the
+// operations that restore them, and sets the outcome of all other items.
 func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (missing []int, ops []coordinator.Op, err error) {
 	look := coordinator.Look{Options: u.options, Key: u.key, NoValues: true}
 	for _, i := range positions {
@@ -398,7 +402,7 @@ func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (mi
 	return missing, ops, nil
 }
 
-// itemOp returns the operation that gives an item the value that it has in the backup.
+// itemOp returns the operation that sets an item to its value in the backup.
 func itemOp(l *admin.Late) coordinator.Op {
 	shown, v := coordinator.ShownOf(l.Key.Item, l.Record, bucket.LWW, 0)
 	if v.Value.External {
@@ -411,7 +415,8 @@ func itemOp(l *admin.Late) coordinator.Op {
 	return op
 }
 
-// valueBytes returns the bytes of one of a record's values. Decoding has checked that the record has them.
+// valueBytes returns the bytes of one value of a backup record. Decoding has already checked that the record
+// contains them.
 func valueBytes(l *admin.Late, v kv.Version) []byte {
 	if i := slices.IndexFunc(l.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {
 		return l.Blobs[i].Data

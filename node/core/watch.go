@@ -9,10 +9,10 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// watchAdapter reaches the nodes for the watchers at this node. It implements [watch.Nodes].
+// watchAdapter lets this node's change watchers reach all members. It implements [watch.Nodes].
 type watchAdapter struct{ *Core }
 
-// Members implements [watch.Nodes].
+// Members returns the ids of all members and joining nodes.
 func (w watchAdapter) Members() []kv.NodeID {
 	members := w.pendingLayouts.Ahead().Members()
 	ids := make([]kv.NodeID, len(members))
@@ -22,19 +22,19 @@ func (w watchAdapter) Members() []kv.NodeID {
 	return ids
 }
 
-// Partitions implements [watch.Nodes].
+// Partitions returns the number of partitions in the cluster.
 func (w watchAdapter) Partitions() int { return w.views.Current().Partitions() }
 
-// Partition implements [watch.Nodes].
+// Partition returns the partition of a key.
 func (w watchAdapter) Partition(key kv.Key) uint16 { return uint16(w.PartitionOf(key)) }
 
-// Owners implements [watch.Nodes].
+// Owners returns the replicas of a partition, by the bucket's replication factor.
 func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
-	properties, _ := w.lookUpBucket(bucket) // one that is not known has the defaults
+	properties, _ := w.lookUpBucket(bucket) // an unknown bucket has the default properties
 	return w.views.Current().Owners(ring.Partition(partition), cmp.Or(properties.N, w.opts.Defaults.N, 3))
 }
 
-// News implements [watch.Nodes].
+// News asks a member for its recent changes. A request to this node bypasses the network.
 func (w watchAdapter) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	if to == w.id {
 		return w.watches.News(ctx, req)
@@ -42,7 +42,7 @@ func (w watchAdapter) News(ctx context.Context, to kv.NodeID, req watch.NewsRequ
 	return w.client.News(ctx, to, req)
 }
 
-// Scan implements [watch.Nodes].
+// Scan asks a member to search its stored records for changes. A request to this node bypasses the network.
 func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	if to == w.id {
 		return w.watches.Scan(ctx, req)
@@ -50,14 +50,14 @@ func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequ
 	return w.client.Scan(ctx, to, req)
 }
 
-// CanWatch returns nil once all members can tell what changes.
+// CanWatch returns nil if all members can report changes to watchers.
 func (c *Core) CanWatch(ctx context.Context) error {
 	supported := c.schemaCapability(kv.SchemaTimes, "watchers")
 	supported.enable = c.store.Watched
 	return c.requireCapability(ctx, supported)
 }
 
-// Watch has take called with what changes in a bucket: see [watch.Watches.Follow].
+// Watch calls deliver with the changes in a bucket that follow the cursor. See [watch.Watches.Follow].
 func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error {
 	if err := c.CanWatch(ctx); err != nil {
 		return err
