@@ -50,8 +50,8 @@ func (n *Node) warnIfUnauthenticated() {
 	}
 	for _, l := range []net.Listener{n.listeners.client, n.listeners.admin} {
 		if at, ok := l.Addr().(*net.TCPAddr); ok && !at.IP.IsLoopback() {
-			n.log.Warn("whoever reaches this address can read and change everything: starling access close has the cluster ask for "+
-				"access tokens", zap.Stringer("address", at))
+			n.log.Warn("authentication is off, so anyone who can reach this address can read and change all data: "+
+				"run starling access close to require access tokens", zap.Stringer("address", at))
 		}
 	}
 }
@@ -112,7 +112,7 @@ func (n *Node) awaitAccessSync() {
 		if useStored := w.mayUseStoredTable(n.cfg.Repairs.Patience); useStored != n.usesStoredAccess.Load() {
 			n.usesStoredAccess.Store(useStored)
 			if useStored {
-				n.log.Warn("too few other nodes are there to tell who has access: this one goes by what it knew before it was away",
+				n.log.Warn("too few members are reachable to sync the access tokens: using the tokens stored before the restart",
 					zap.String("access", accessMode(n.gate)))
 			}
 		}
@@ -131,7 +131,7 @@ func (i inspector) describeAccess() (detail string, stale bool) {
 	case i.accessSynced.Load():
 		return accessMode(i.gate), false
 	case i.usesStoredAccess.Load():
-		return accessMode(i.gate) + ", as this node knew before it was away: too few others are there to tell", true
+		return accessMode(i.gate) + ", as stored before the restart: too few members are reachable to sync the access tokens", true
 	}
-	return "this node waits for the others to tell who has access", false
+	return "waiting to sync the access tokens with the other members", false
 }

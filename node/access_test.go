@@ -23,11 +23,12 @@ func TestTokensReachAllNodes(t *testing.T) {
 	nodes := startCluster(t, 3)
 	text, made, h, err := nodes[0].AccessAdmin().Create(ctx, access.Grant{Role: access.Write, Buckets: []string{"carts"}})
 	if err != nil || !slices.Equal(h.Known, []string{"n1", "n2", "n3"}) || len(h.Unheard) > 0 {
-		t.Fatalf("known to %v, unheard %v, %v", h.Known, h.Unheard, err)
+		t.Fatalf("Create: reached %v, missed %v, error %v; want all three nodes reached", h.Known, h.Unheard, err)
 	}
 	for _, n := range nodes {
-		if got, _ := loadTable(t, n, "access", access.Decode).Get(access.HashOf([]byte(text))); got.Name != made.Name || got.Role != access.Write {
-			t.Errorf("%s knows %+v", n.cfg.Name, got)
+		stored := loadTable(t, n, "access", access.Decode)
+		if got, _ := stored.Get(access.HashOf([]byte(text))); got.Name != made.Name || got.Role != access.Write {
+			t.Errorf("%s has stored the token as %+v", n.cfg.Name, got)
 		}
 	}
 
@@ -36,45 +37,45 @@ func TestTokensReachAllNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if h, err = nodes[1].AccessAdmin().Revoke(ctx, made.Name); err != nil || !slices.Equal(h.Unheard, []string{"n3"}) {
-		t.Errorf("revoked with n3 away: unheard %v, %v", h.Unheard, err)
+		t.Errorf("Revoke with n3 down: missed %v, error %v; want n3 missed", h.Unheard, err)
 	}
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
 	waitReady(t, back)
 	if left := back.AccessAdmin().Table().Tokens(time.Now()); len(left) > 0 {
-		t.Errorf("the node that was away lets in %+v", left)
+		t.Errorf("the restarted node still accepts %+v", left)
 	}
 	if _, err := back.AccessAdmin().Revoke(ctx, made.Name); !errors.Is(err, access.ErrUnknown) {
-		t.Errorf("revoked again: %v", err)
+		t.Errorf("second Revoke = %v, want ErrUnknown", err)
 	}
 
 	if h, err = back.AccessAdmin().Set(ctx, true); err != nil || len(h.Known) != 3 {
-		t.Errorf("closed: known to %v, %v", h.Known, err)
+		t.Errorf("turning authentication on: reached %v, error %v", h.Known, err)
 	}
 	for _, n := range []*Node{nodes[0], nodes[1], back} {
 		if !n.AccessAdmin().Table().Closed() {
-			t.Errorf("%s is open", n.cfg.Name)
+			t.Errorf("%s still has authentication off", n.cfg.Name)
 		}
 	}
 }
 
 func TestMayUseStoredTable(t *testing.T) {
 	const timeout = 10 * time.Second
-	for says, c := range map[string]struct {
+	for name, c := range map[string]struct {
 		accessWait
 
-		goes bool
+		want bool
 	}{
-		"it has just started":                  {accessWait{core.TableStatus{Known: true}, time.Second}, false},
-		"one tells, and more may":              {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, time.Second}, false},
-		"nobody is there":                      {accessWait{core.TableStatus{Known: true}, timeout}, true},
-		"too few are there, and one has told":  {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, timeout}, true},
-		"others are there and may tell":        {accessWait{core.TableStatus{Known: true, OthersAlive: true}, timeout}, false},
-		"it is new, and they are out of reach": {accessWait{core.TableStatus{OthersAlive: true}, 3 * timeout}, false},
-		"others are there, but out of reach":   {accessWait{core.TableStatus{Known: true, OthersAlive: true}, 3 * timeout}, true},
+		"just started":                    {accessWait{core.TableStatus{Known: true}, time.Second}, false},
+		"one sync, before the timeout":    {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, time.Second}, false},
+		"no other node is alive":          {accessWait{core.TableStatus{Known: true}, timeout}, true},
+		"one sync, after the timeout":     {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, timeout}, true},
+		"live nodes have not replied yet": {accessWait{core.TableStatus{Known: true, OthersAlive: true}, timeout}, false},
+		"new node that reaches no member": {accessWait{core.TableStatus{OthersAlive: true}, 3 * timeout}, false},
+		"live nodes stay unreachable":     {accessWait{core.TableStatus{Known: true, OthersAlive: true}, 3 * timeout}, true},
 	} {
-		if got := c.mayUseStoredTable(timeout); got != c.goes {
-			t.Errorf("%s: %t", says, got)
+		if got := c.mayUseStoredTable(timeout); got != c.want {
+			t.Errorf("%s: got %t, want %t", name, got, c.want)
 		}
 	}
 }
@@ -158,16 +159,17 @@ func TestLoneNodeUsesStoredAccessTable(t *testing.T) {
 	alone.Repairs.Patience = 200 * time.Millisecond
 	back := startNode(t, alone)
 	if status, body := getWithToken(t, back, "/cluster", text); status != http.StatusServiceUnavailable {
-		t.Errorf("at once: %d %s", status, body)
+		t.Errorf("right after the start: %d %s", status, body)
 	}
-	waitFor(t, "it goes by what it knew", func() bool {
+	waitFor(t, "the node uses its stored access table", func() bool {
 		status, _ := getWithToken(t, back, "/cluster", text)
 		return status == http.StatusOK
 	})
 	if status, _ := getWithToken(t, back, "/cluster", ""); status != http.StatusUnauthorized {
 		t.Errorf("without a token: %d", status)
 	}
-	if _, body := getWithToken(t, back, "/readyz?verbose", text); !strings.Contains(body, "[!] access: closed, as this node knew before") {
-		t.Errorf("it does not say so: %s", body)
+	_, body := getWithToken(t, back, "/readyz?verbose", text)
+	if !strings.Contains(body, "[!] access: closed, as stored before the restart") {
+		t.Errorf("/readyz does not warn about the stored table: %s", body)
 	}
 }

@@ -32,7 +32,7 @@ func TestAdminRequestsAreProxied(t *testing.T) {
 		}
 	}
 	if res := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
-		t.Errorf("clients ask for another node: %d %s", res.status, res.body)
+		t.Errorf("the client port forwarded an admin request: %d %s", res.status, res.body)
 	}
 	if err := nodes[1].Close(); err != nil {
 		t.Fatal(err)
@@ -57,6 +57,6 @@ func TestStoppedNonMemberIsForgotten(t *testing.T) {
 	}
 	waitFor(t, "the second node is forgotten", func() bool { return !cert("n2") })
 	if !cert("n1") {
-		t.Error("the member is forgotten too")
+		t.Error("the member is missing from /cluster too")
 	}
 }

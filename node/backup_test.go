@@ -129,7 +129,7 @@ func TestLastBackupIsKept(t *testing.T) {
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	if last, err := n.LastBackup(); last != nil || err != nil {
-		t.Errorf("before the first: %+v, %v", last, err)
+		t.Errorf("before the first backup: %+v, %v", last, err)
 	}
 	first := time.Now().Add(-24 * time.Hour).UTC()
 	for _, made := range []schema.BackupMade{
@@ -145,10 +145,10 @@ func TestLastBackupIsKept(t *testing.T) {
 	n = startNode(t, cfg)
 	last, err := n.LastBackup()
 	if err != nil || last == nil || last.Before == nil {
-		t.Fatalf("after a start: %+v, %v", last, err)
+		t.Fatalf("after a restart: %+v, %v", last, err)
 	}
 	if last.Whole || time.Since(last.Time).Abs() > time.Minute || !last.Before.Equal(first) {
-		t.Errorf("after a start: %+v, %v", last, err)
+		t.Errorf("after a restart: %+v, %v", last, err)
 	}
 	if err := n.Close(); err != nil {
 		t.Fatal(err)

@@ -43,21 +43,21 @@ func TestBucketChangesConverge(t *testing.T) {
 	}
 	changing.Wait()
 	if a, b := loadBuckets(t, nodes[0]), loadBuckets(t, nodes[1]); a.Digest() != b.Digest() || len(a.Names()) != 1 {
-		t.Errorf("they know different things: %+v and %+v", a, b)
+		t.Errorf("the bucket tables differ: %+v and %+v", a, b)
 	}
 	unheard, err := nodes[0].BucketAdmin().Put(ctx, "sessions", bucket.Change{Properties: bucket.Properties{TTL: time.Hour}})
 	if err != nil || !slices.Equal(unheard, []string{"n3"}) {
-		t.Errorf("with n3 away: unheard %v, %v", unheard, err)
+		t.Errorf("Put with n3 down: missed %v, error %v; want n3 missed", unheard, err)
 	}
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
 	waitReady(t, back)
 	if got, want := loadBuckets(t, back), loadBuckets(t, nodes[0]); got.Digest() != want.Digest() {
-		t.Errorf("the node that was away knows %v", got.Names())
+		t.Errorf("the restarted node has the buckets %v", got.Names())
 	}
 	unheard, err = back.BucketAdmin().Delete(ctx, "sessions", false)
 	if e := bucketAt(nodes[1], "sessions"); err != nil || len(unheard) > 0 || !e.Deleted {
-		t.Errorf("deleted: unheard %v, %v, the others know %+v", unheard, err, e)
+		t.Errorf("Delete: missed %v, error %v, entry on another node %+v", unheard, err, e)
 	}
 }
 
@@ -114,7 +114,7 @@ func TestMigration(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e := bucketAt(nodes[1], "carts"); len(e.Widths.All()) != 2 {
-		t.Errorf("reads count among %v", e.Widths.All())
+		t.Errorf("reads use the replication factors %v, want the old and the new one", e.Widths.All())
 	}
 	waitFor(t, "all values have the new n", func() bool {
 		for _, n := range nodes {
@@ -140,6 +140,6 @@ func TestMigration(t *testing.T) {
 		}
 	}
 	if least := size * (keys + 2); held["carts"] < least || held["other"] != 3*keys {
-		t.Errorf("held are %v, want %d of carts at least", held, least)
+		t.Errorf("record counts are %v, want at least %d in carts", held, least)
 	}
 }

@@ -147,17 +147,17 @@ func (c Config) withDefaults() (Config, error) {
 	case len(c.Secrets) == 0:
 		return c, configError("%w", secret.ErrNone)
 	case c.Name == "":
-		return c, configError("the node needs a name, the same one at every start")
+		return c, configError("the node needs a name, which must be the same at every start")
 	case c.Dir == "":
 		return c, configError("the node needs a data directory")
 	case c.MaxValue < 1 || c.MaxValue > MaxValueLimit:
-		return c, configError("largest value %d: use 1 to %d bytes", c.MaxValue, MaxValueLimit)
+		return c, configError("invalid maximum value size %d: use 1 to %d bytes", c.MaxValue, MaxValueLimit)
 	case c.Defaults.N < 1 || c.Defaults.N > kv.MaxN:
-		return c, configError("default n=%d: use 1 to %d", c.Defaults.N, kv.MaxN)
+		return c, configError("invalid default n=%d: use 1 to %d", c.Defaults.N, kv.MaxN)
 	case (c.TLSCert == "") != (c.TLSKey == ""):
-		return c, configError("a certificate and its key go together: give both, or neither")
+		return c, configError("only one of the TLS certificate and its key is set: give both, or neither")
 	case c.Defaults.Timeout < 0 || c.Defaults.Timeout > coordinator.MaxTimeout:
-		return c, configError("default timeout %v: use at most %v", c.Defaults.Timeout, coordinator.MaxTimeout)
+		return c, configError("invalid default timeout %v: use at most %v", c.Defaults.Timeout, coordinator.MaxTimeout)
 	}
 	if c.Redis.Listen != "" {
 		var err error
@@ -188,9 +188,9 @@ func (c Config) withAddresses() (Config, error) {
 	ip, err := netip.ParseAddr(c.AdvertiseHost)
 	switch {
 	case c.AdvertiseHost == "" || err == nil && ip.IsUnspecified():
-		return c, configError("peer address %q listens everywhere: say at which address others reach it (advertise-host)", c.Peer)
+		return c, configError("peer address %q listens on all interfaces: set advertise-host to an address that other nodes can reach", c.Peer)
 	case err != nil && strings.ContainsAny(c.AdvertiseHost, ":/ "):
-		return c, configError("advertised host %q: write a host alone, such as n1.example.org or 192.0.2.1", c.AdvertiseHost)
+		return c, configError("invalid advertised host %q: use a host without a port, such as n1.example.org or 192.0.2.1", c.AdvertiseHost)
 	}
 	c.advertisedPorts, err = parsePortMappings(c.AdvertisePorts, c.Listen, c.Peer, c.Gossip, c.Redis.Listen)
 	return c, err
@@ -204,7 +204,7 @@ const lookupTimeout = 5 * time.Second
 func checkAddress(setting, address, example string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err == nil {
-		if _, err = net.LookupPort("tcp", port); err == nil && port != "" { //nolint:noctx // it asks no network
+		if _, err = net.LookupPort("tcp", port); err == nil && port != "" { //nolint:noctx // a port lookup does not use the network
 			return nil
 		}
 	}
@@ -217,7 +217,7 @@ func checkAddress(setting, address, example string) error {
 	case address != "" && !strings.ContainsAny(address, ": /"):
 		example = net.JoinHostPort(address, examplePort)
 	}
-	return configError("%s address %q: write a host and a port, such as %s", setting, address, example)
+	return configError("invalid %s address %q: use a host and a port, such as %s", setting, address, example)
 }
 
 // parsePortMappings parses port mappings of the form EXTERNAL:LOCAL, for a node that listens on the given
@@ -226,7 +226,7 @@ func parsePortMappings(maps []string, addresses ...string) (map[string]string, e
 	var listened []string
 	for _, a := range addresses {
 		_, service, _ := net.SplitHostPort(a)                                     // the address was validated, or is empty
-		if port, err := net.LookupPort("tcp", service); err == nil && port != 0 { //nolint:noctx // it asks no network
+		if port, err := net.LookupPort("tcp", service); err == nil && port != 0 { //nolint:noctx // a port lookup does not use the network
 			listened = append(listened, strconv.Itoa(port))
 		}
 	}
@@ -236,13 +236,13 @@ func parsePortMappings(maps []string, addresses ...string) (map[string]string, e
 		number, err := strconv.ParseUint(reached, 10, 16)
 		switch {
 		case err != nil || number == 0 || port == "":
-			return nil, configError("advertised port %q: write the port that others use, and the one on which the node listens, "+
+			return nil, configError("invalid advertised port %q: give the external port and the port on which the node listens, "+
 				"such as 18701:8701", m)
 		case !slices.Contains(listened, port):
 			return nil, configError("advertised port %q: the node does not listen on port %s: use one of %s after the colon",
 				m, port, strings.Join(listened, ", "))
 		case mapped[port] != "":
-			return nil, configError("advertised port %q: port %s is reached at %s, too: name one", m, port, mapped[port])
+			return nil, configError("advertised port %q: port %s is already mapped to %s: give only one mapping", m, port, mapped[port])
 		}
 		mapped[port] = reached
 	}
@@ -279,7 +279,7 @@ func (n *Node) resolveHosts() error {
 		return nil
 	}
 	if _, err := netip.ParseAddr(n.cfg.AdvertiseHost); err != nil && !gossip.Addr().IsLoopback() {
-		n.log.Warn("the advertised host is an address that only this machine reaches: name another one if the others are elsewhere",
+		n.log.Warn("the advertised host resolves to a loopback address: set --advertise-host if other nodes run on other machines",
 			zap.String("host", n.cfg.AdvertiseHost), zap.Stringer("address", n.cfg.advertiseIP))
 	}
 	return nil

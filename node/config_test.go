@@ -53,7 +53,7 @@ func TestAdvertisedPorts(t *testing.T) {
 	for maps, want := range map[string]string{
 		"": "8701 8901 9001", "18701:8701 19001:9001": "18701 8901 19001", "8901:8701 8701:8901": "8901 8701 9001",
 		"18701": "such as 18701:8701", "x:8701": "such as 18701:8701", "0:8701": "such as 18701:8701", "70000:8701": "such as 18701:8701",
-		"18801:8801": "use one of 8701, 8901, 9001 after the colon", "1:8701 2:8701": "reached at 1, too",
+		"18801:8801": "use one of 8701, 8901, 9001 after the colon", "1:8701 2:8701": "already mapped to 1",
 	} {
 		cfg.AdvertisePorts = strings.Fields(maps)
 		got, err := cfg.withDefaults()
@@ -84,11 +84,11 @@ func TestHostNamesInAddresses(t *testing.T) {
 	waitReady(t, second)
 	for _, n := range []*Node{first, second} {
 		if !strings.HasPrefix(n.ClientURL(), "http://localhost:") || !strings.HasPrefix(n.peerAddress(), "127.0.0.1:") {
-			t.Errorf("clients find %s at %s, nodes at %s", n.cfg.Name, n.ClientURL(), n.peerAddress())
+			t.Errorf("%s advertises %s to clients and %s to nodes", n.cfg.Name, n.ClientURL(), n.peerAddress())
 		}
 	}
 	res := doRequest(t, http.MethodPut, second.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
 	if res.status != http.StatusNoContent {
-		t.Errorf("a write to both: %d %s", res.status, res.body)
+		t.Errorf("write to both nodes: %d %s", res.status, res.body)
 	}
 }

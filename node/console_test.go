@@ -61,10 +61,10 @@ func TestHistoryKeepsAnHour(t *testing.T) {
 		t.Errorf("%d samples, from %v to %v", len(got.At), got.At[0], got.At[samplesPerHour-1])
 	}
 	if s := fmt.Sprint(got.Reads[0], got.Writes[0], got.Refused[0]); s != "[0 0 0 2] [] 1" {
-		t.Errorf("a sample tells %s", s)
+		t.Errorf("the first interval is %s", s)
 	}
 	if later := h.History(5 * (all - 3)); len(later.At) != 2 {
-		t.Errorf("after a time: %v", later.At)
+		t.Errorf("History with a start time returned %v, want 2 samples", later.At)
 	}
 }
 

@@ -322,7 +322,9 @@ func (d *lossDetector) checkCopies(ctx context.Context) {
 
 // classifyPartitions marks a partition as lost if no replica has an intact copy. It marks it as intact if
 // some replica has one and this node has finished catching up. It reports whether it changed the record.
-func (d *lossDetector) classifyPartitions(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState) (changed bool) {
+func (d *lossDetector) classifyPartitions(
+	r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState,
+) (changed bool) {
 	n, lost := d.node, 0
 	for _, p := range partitions {
 		var states []copyState

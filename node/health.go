@@ -96,7 +96,8 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	if m, shared := n.findNamesake(); shared && !n.isMemberOrJoining() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}
-	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }) {
+	lacksNode := func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }
+	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), lacksNode) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
 	// After a power failure every node may lack its last unsynced writes, and none can finish catching up
@@ -113,11 +114,11 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 func describeAdmission(admitted bool, st recovery.Stats) string {
 	switch {
 	case st.Pending:
-		return "the disk was set back: what it holds is put into quarantine"
+		return "the disk was rolled back: moving its records to quarantine"
 	case !admitted:
-		return "waits until enough members know of this start"
+		return "waiting for enough members to confirm this start"
 	case st.Fallen > 0:
-		return fmt.Sprintf("%d partitions are not counted yet: %v", st.Fallen, st.Cause)
+		return fmt.Sprintf("reads do not count this node in %d partitions yet: %v", st.Fallen, st.Cause)
 	}
 	return ""
 }
@@ -171,11 +172,11 @@ func (n *Node) readyMessage() string {
 	case member:
 		return "ready, member of cluster "
 	case n.sharesName && n.Options().JoinManual:
-		return "ready, takes the place of the member of its name when an operator orders it: cluster "
+		return "ready, will replace the member of the same name on an operator's request: cluster "
 	case n.sharesName:
-		return "ready, takes the place of the member of its name once that is down: cluster "
+		return "ready, will replace the member of the same name once it is down: cluster "
 	case n.Options().JoinManual:
-		return "ready, joins when an operator orders it: cluster "
+		return "ready, will join on an operator's request: cluster "
 	}
-	return "ready, joins once all members are up: cluster "
+	return "ready, will join once all members are up: cluster "
 }

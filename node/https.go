@@ -58,9 +58,9 @@ func (n *Node) watchCertificate() {
 		state, good := n.certificate.State()
 		switch {
 		case wasGood && !good:
-			n.log.Warn("the certificate for HTTPS needs care", zap.String("certificate", state), doctor.Certificate.Field())
+			n.log.Warn("the TLS certificate needs attention", zap.String("certificate", state), doctor.Certificate.Field())
 		case good && !wasGood:
-			n.log.Info("the certificate for HTTPS is good again", zap.String("certificate", state))
+			n.log.Info("the TLS certificate is valid again", zap.String("certificate", state))
 		}
 		wasGood = good
 	}

@@ -14,11 +14,11 @@ func TestLagOfIdleMachine(t *testing.T) {
 		defer cancel()
 		s.run(ctx)
 		if s.isHigh() || s.lag.Load() != 0 {
-			t.Errorf("late by %v where timers are never late", time.Duration(s.lag.Load()))
+			t.Errorf("lag = %v in virtual time, want 0", time.Duration(s.lag.Load()))
 		}
 		s.lag.Store(int64(10 * time.Millisecond))
 		if !s.isHigh() {
-			t.Error("timers that are late by 10 ms are no strain")
+			t.Error("a lag of 10 ms does not count as high")
 		}
 	})
 }
@@ -35,18 +35,18 @@ func TestLagMeterSleepsWhenUnused(t *testing.T) {
 		s.lag.Store(int64(before))
 		time.Sleep(time.Minute)
 		if late := s.averageLag(); late != before {
-			t.Errorf("%v after a minute in which nobody asked", late)
+			t.Errorf("lag changed to %v although the meter should have been asleep", late)
 		}
 		time.Sleep(2 * lagSampleInterval)
 		if late := s.averageLag(); late >= before {
-			t.Errorf("%v, nothing was measured", late)
+			t.Errorf("lag is still %v: the meter did not wake up", late)
 		}
 		for range 1000 {
 			time.Sleep(lagSampleInterval)
 			s.averageLag()
 		}
 		if late := s.averageLag(); late > time.Millisecond {
-			t.Errorf("%v after ten seconds on an idle machine", late)
+			t.Errorf("lag = %v after ten seconds on an idle machine", late)
 		}
 	})
 }

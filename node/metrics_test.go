@@ -67,7 +67,7 @@ func TestMetricNames(t *testing.T) {
 	for _, file := range []string{"grafana.json", "alerts.yml"} {
 		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(readDeployFile(t, file), -1) {
 			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(name, "_bucket")+" ") {
-				t.Errorf("deploy/%s names %s, which no node has", file, name)
+				t.Errorf("deploy/%s uses the metric %s, which does not exist", file, name)
 			}
 		}
 	}
@@ -76,7 +76,7 @@ func TestMetricNames(t *testing.T) {
 		`starling_hints_owed{target="n2"} 0`, `starling_reap_missing{member="n3"} 0`, `starling_reap_waiting_seconds 0`,
 	} {
 		if !strings.Contains(res.body, line+"\n") {
-			t.Errorf("no %s", line)
+			t.Errorf("the metrics lack %s", line)
 		}
 	}
 	if problems, err := promlint.New(strings.NewReader(res.body)).Lint(); err != nil || len(problems) > 0 {

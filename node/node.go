@@ -89,7 +89,7 @@ type Node struct {
 	listeners listeners
 	closers   []func() error // functions that Close calls, in reverse order
 
-	running  context.Context //nolint:containedctx // ends when Close begins
+	running  context.Context //nolint:containedctx // cancelled when Close begins
 	cancel   context.CancelFunc
 	serving  sync.WaitGroup
 	ready    chan struct{} // closed when the node first becomes ready
@@ -110,7 +110,8 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	for _, step := range []func() error{
-		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.openLossDetector, n.loadSecretUse, n.startGossip, n.connectPeers, n.startServers,
+		n.initTLS, n.resolveHosts, n.openListeners, n.openStore, n.openLossDetector, n.loadSecretUse,
+		n.startGossip, n.connectPeers, n.startServers,
 	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, n.Close())
@@ -183,9 +184,9 @@ func (n *Node) openListeners() error {
 		}
 		ln, err := new(net.ListenConfig).Listen(n.running, "tcp", l.address)
 		if err != nil {
-			remedy := "stop what uses it, or choose another"
+			remedy := "stop the process that uses the port, or choose another port"
 			if errors.Is(err, syscall.EADDRNOTAVAIL) {
-				remedy = "this machine has no such address: use one of its own, or 0.0.0.0 for all"
+				remedy = "this machine has no such address: use a local address, or 0.0.0.0 for all interfaces"
 			}
 			return fmt.Errorf("%s address %s: %w: %s", l.what, l.address, err, remedy)
 		}
@@ -386,6 +387,6 @@ type watchService struct{ *Node }
 func (w watchService) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(w.running, cancel)() //nolint:contextcheck // it also ends with the node
+	defer context.AfterFunc(w.running, cancel)() //nolint:contextcheck // the watch must also end when the node stops
 	return w.Core.Watch(ctx, q, from, take)
 }

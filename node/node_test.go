@@ -141,7 +141,8 @@ func TestClusterServes(t *testing.T) {
 	if both.status != http.StatusMultipleChoices {
 		t.Fatalf("two blind writes: %d %s", both.status, both.body)
 	}
-	put := doRequest(t, http.MethodPut, url(3, "ann", ""), map[string]string{context: both.header.Get(context)}, strings.NewReader("milk, eggs"))
+	put := doRequest(t, http.MethodPut, url(3, "ann", ""), map[string]string{context: both.header.Get(context)},
+		strings.NewReader("milk, eggs"))
 	if put.status != http.StatusNoContent {
 		t.Fatalf("resolve: %d %s", put.status, put.body)
 	}
@@ -159,7 +160,8 @@ func TestClusterServes(t *testing.T) {
 	if del.status != http.StatusNoContent {
 		t.Fatalf("delete: %d %s", del.status, del.body)
 	}
-	if gone := doRequest(t, http.MethodGet, url(1, "ann", ""), nil, nil); gone.status != http.StatusNotFound || gone.header.Get(context) == "" {
+	gone := doRequest(t, http.MethodGet, url(1, "ann", ""), nil, nil)
+	if gone.status != http.StatusNotFound || gone.header.Get(context) == "" {
 		t.Fatalf("deleted key: %d %s, token %q", gone.status, gone.body, gone.header.Get(context))
 	}
 	res := doRequest(t, http.MethodPut, url(0, "all", "?n=4&w=4"), nil, strings.NewReader("x"))
@@ -222,13 +224,13 @@ func TestStartRefuses(t *testing.T) {
 		change func(*Config)
 		want   string
 	}{
-		"port in use":          {func(c *Config) { c.Listen = running.listeners.client.Addr().String() }, "address already in use"},
-		"directory in use":     {func(c *Config) { c.Dir, c.Name = running.cfg.Dir, running.cfg.Name }, "in use"},
-		"short secret":         {func(c *Config) { c.Secrets = secret.Set{c.Secrets[0][:8]} }, "secret"},
-		"no name":              {func(c *Config) { c.Name = "" }, "needs a name"},
-		"no directory":         {func(c *Config) { c.Dir = "" }, "data directory"},
-		"listening everywhere": {func(c *Config) { c.Peer, c.AdvertiseHost = "0.0.0.0:0", "" }, "advertise-host"},
-		"huge values":          {func(c *Config) { c.MaxValue = 1 << 30 }, "largest value"},
+		"port in use":                 {func(c *Config) { c.Listen = running.listeners.client.Addr().String() }, "address already in use"},
+		"directory in use":            {func(c *Config) { c.Dir, c.Name = running.cfg.Dir, running.cfg.Name }, "in use"},
+		"short secret":                {func(c *Config) { c.Secrets = secret.Set{c.Secrets[0][:8]} }, "secret"},
+		"no name":                     {func(c *Config) { c.Name = "" }, "needs a name"},
+		"no directory":                {func(c *Config) { c.Dir = "" }, "data directory"},
+		"listening on all interfaces": {func(c *Config) { c.Peer, c.AdvertiseHost = "0.0.0.0:0", "" }, "advertise-host"},
+		"huge values":                 {func(c *Config) { c.MaxValue = 1 << 30 }, "maximum value size"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := base
@@ -236,7 +238,7 @@ func TestStartRefuses(t *testing.T) {
 			n, err := Start(t.Context(), cfg, zaptest.NewLogger(t, zaptest.Level(zap.ErrorLevel)))
 			if err == nil {
 				_ = n.Close()
-				t.Fatal("started")
+				t.Fatal("Start succeeded, want an error")
 			}
 			if !strings.Contains(err.Error(), c.want) {
 				t.Errorf("error %q does not say %q", err, c.want)
@@ -257,7 +259,7 @@ func TestTakenName(t *testing.T) {
 	select {
 	case err := <-ended:
 		if err == nil || !strings.Contains(err.Error(), "belongs to node") {
-			t.Errorf("ended with %v", err)
+			t.Errorf("the second node exited with %v, want a name conflict", err)
 		}
 	case <-time.After(20 * time.Second):
 		t.Error("still running after 20 s")
@@ -294,7 +296,7 @@ func waitFor(t *testing.T, what string, holds func() bool) {
 	for !holds() {
 		select {
 		case <-ctx.Done():
-			t.Fatal("not in time: ", what)
+			t.Fatal("timed out waiting until ", what)
 		case <-poll.C:
 		}
 	}
@@ -379,7 +381,7 @@ func TestItemsOverHTTPOnRealNodes(t *testing.T) {
 	deadline := time.Now().Add(10 * time.Second)
 	for ask(1, "PUT", "/kv/lock/job?exclusive=true", "you") != "204 " {
 		if time.Now().After(deadline) {
-			t.Fatal("the lock does not end")
+			t.Fatal("the lock does not expire")
 		}
 	}
 }

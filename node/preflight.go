@@ -30,7 +30,8 @@ func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding
 	n.secrets.ordered.Store(&cfg.Secrets)
 	n.running, n.cancel = context.WithCancel(ctx)
 	var found []doctor.Finding
-	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }} {
+	checkDir := func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }
+	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, checkDir} {
 		if err := step(); err != nil {
 			found = append(found, cannotStart(err))
 		}
@@ -61,7 +62,7 @@ func (n *Node) checkDiskSpace() []doctor.Finding {
 	}
 	f := doctor.Finding{
 		Level: doctor.Warn, Row: doctor.DiskFull, Remedy: doctor.MoreSpace,
-		Text: fmt.Sprintf("%s are free on the disk of %s, and below %s writes are refused",
+		Text: fmt.Sprintf("only %s are free on the disk of %s, and writes are rejected below %s",
 			humanize.Bytes(free), n.cfg.Dir, humanize.Bytes(o.LowWater)),
 	}
 	if free < o.LowWater {
@@ -91,18 +92,19 @@ func (n *Node) checkSeeds() (found []doctor.Finding) {
 			notStarted = append(notStarted, seed)
 		case errors.Is(err, membership.ErrNoPacket):
 			found = append(found, doctor.Finding{
-				Level: doctor.Fail, Row: doctor.NotReached, Text: fmt.Sprintf("the seed %s takes connections, and answers no packets", seed),
-				Remedy: fmt.Sprintf("open UDP there and at %s, both ways; or give both nodes the same secret", n.advertisedGossip()),
+				Level: doctor.Fail, Row: doctor.NotReached,
+				Text:   fmt.Sprintf("the seed %s accepts TCP connections but does not respond over UDP", seed),
+				Remedy: fmt.Sprintf("allow UDP in both directions between the seed and %s, or give both nodes the same secret", n.advertisedGossip()),
 			})
 		default:
 			found = append(found, doctor.Finding{
-				Level: doctor.Warn, Row: doctor.NotReached, Text: fmt.Sprintf("the seed %s does not answer (%v)", seed, err),
-				Remedy: "start its machine, and open the port for TCP and UDP",
+				Level: doctor.Warn, Row: doctor.NotReached, Text: fmt.Sprintf("the seed %s does not respond (%v)", seed, err),
+				Remedy: "start the seed's machine, and open the port for TCP and UDP",
 			})
 		}
 	}
 	if len(responding) > 0 {
-		found = append(found, doctor.Finding{Text: "seeds that answer: " + strings.Join(responding, ", ")})
+		found = append(found, doctor.Finding{Text: "seeds that respond: " + strings.Join(responding, ", ")})
 	}
 	if len(notStarted) > 0 {
 		found = append(found, doctor.Finding{Text: "seeds where no node runs yet: " + strings.Join(notStarted, ", ")})

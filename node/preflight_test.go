@@ -28,15 +28,15 @@ func TestPreflightChecksSeeds(t *testing.T) {
 		t.Errorf("%v, want %q", found, text)
 		return doctor.Finding{}, false
 	}
-	if f, ok := find("seeds that answer: " + cfg.Seeds[0]); ok && f.Level != doctor.OK {
+	if f, ok := find("seeds that respond: " + cfg.Seeds[0]); ok && f.Level != doctor.OK {
 		t.Errorf("%v", f)
 	}
 	cfg.Secrets = secret.Set{bytes.Repeat([]byte{8}, 32)}
-	if f, ok := find(cfg.Seeds[0] + " takes connections, and answers no packets"); ok && f.Level != doctor.Fail {
+	if f, ok := find(cfg.Seeds[0] + " accepts TCP connections but does not respond over UDP"); ok && f.Level != doctor.Fail {
 		t.Errorf("%v", f)
 	}
 	if peers := n.gossip.Peers(); len(peers) != 1 {
-		t.Errorf("the seed knows %v", peers)
+		t.Errorf("the seed has registered other nodes: %v", peers)
 	}
 	for reason, refused := range n.gossip.Stats().Refused {
 		if refused > 0 {

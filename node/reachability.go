@@ -121,11 +121,11 @@ func (c *inboundProber) recordRound(why string, failed int) {
 	switch {
 	case why == "" && before != "":
 		c.diagnosis.Store(nil)
-		c.log.Info("the other nodes reach this one again")
+		c.log.Info("the other nodes can reach this node again")
 	case failed >= maxFailedRounds:
 		c.diagnosis.Store(&why)
 		if before == "" {
-			c.log.Error("the other nodes do not reach this one", zap.String("why", why), doctor.NotReached.Field())
+			c.log.Error("the other nodes cannot reach this node", zap.String("why", why), doctor.NotReached.Field())
 		}
 	}
 }
@@ -161,9 +161,9 @@ func (c *inboundProber) runRound() (asked, replied int, why string) {
 // diagnoseResults returns a message for the operator if a majority of the nodes could not call back, and ""
 // otherwise.
 func (c *inboundProber) diagnoseResults(asked int, replies []callBackResult) string {
-	const text = "%d of %d other nodes do not reach this one at %s, the address that it advertises for %s (%s): " +
-		"after a crash and a start at a new address this passes within about ten seconds; otherwise " +
-		"set --advertise-host to the address of this machine that they can reach, have --%s (%s) listen there, and open its port"
+	const text = "%d of %d other nodes cannot reach this node at %s, the address that it advertises for %s (%s): " +
+		"after a crash and a restart at a new address, this resolves itself within about ten seconds; otherwise " +
+		"set --advertise-host to an address of this machine that they can reach, make --%s (%s) listen on it, and open the port"
 	if n, why := majorityFailure(asked, replies, func(a callBackResult) string { return a.peer }); n > 0 {
 		return fmt.Sprintf(text, n, asked, c.peerAddress(), "its peers", why, "peer", c.listeners.peer.Addr())
 	}
@@ -195,7 +195,7 @@ func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
 	case <-ctx.Done():
 		return a, ctx.Err()
 	case <-grace.C:
-		a.gossip = "another process answers there"
+		a.gossip = "a different process responds at that address"
 	}
 	return a, nil
 }
@@ -215,7 +215,7 @@ func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 		select {
 		case c.semaphore <- struct{}{}:
 		default:
-			req.Refuse("enough others are being called back")
+			req.Refuse("too many call back requests are in progress")
 			return
 		}
 		c.serving.Go(func() {

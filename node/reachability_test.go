@@ -16,13 +16,13 @@ func TestMajorityDecidesWhetherANodeIsReached(t *testing.T) {
 		replies []callBackResult
 		failed  int
 	}{
-		{"nobody was asked", 0, nil, 0},
-		{"nobody answered", 3, nil, 0},
-		{"the only other one fails", 1, []callBackResult{refused}, 1},
-		{"one of two is cut off", 2, []callBackResult{refused, reached}, 0},
+		{"no other nodes", 0, nil, 0},
+		{"no replies", 3, nil, 0},
+		{"the only other node fails", 1, []callBackResult{refused}, 1},
+		{"one of two fails", 2, []callBackResult{refused, reached}, 0},
 		{"one fails, and the other is silent", 2, []callBackResult{refused}, 0},
-		{"two of three", 3, []callBackResult{refused, reached, refused}, 2},
-		{"two of four", 4, []callBackResult{refused, reached, refused, reached}, 0},
+		{"two of three fail", 3, []callBackResult{refused, reached, refused}, 2},
+		{"two of four fail", 4, []callBackResult{refused, reached, refused, reached}, 0},
 	}
 	for _, tt := range tests {
 		failed, why := majorityFailure(tt.asked, tt.replies, func(a callBackResult) string { return a.peer })
@@ -41,7 +41,7 @@ func TestCallBackEncoding(t *testing.T) {
 		t.Errorf("token %d, %v", token, err)
 	}
 	if _, err := decodeCallBackRequest([]byte{1}); err == nil {
-		t.Error("a short request was read")
+		t.Error("a truncated request was accepted")
 	}
 }
 
@@ -68,7 +68,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 	defer cancel()
 	poll := time.NewTicker(50 * time.Millisecond)
 	defer poll.Stop()
-	const want = "[-] reached: 2 of 2 other nodes do not reach this one at 127.0.0.9:"
+	const want = "[-] reached: 2 of 2 other nodes cannot reach this node at 127.0.0.9:"
 	for {
 		// Use the admin URL, because the advertised client URL is wrong too.
 		res := doRequest(t, http.MethodGet, nodes[2].AdminURL()+"/readyz", nil, nil)
@@ -78,7 +78,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 		}
 		select {
 		case <-ctx.Done():
-			t.Fatalf("the node does not know that it is not reached: %d %s", res.status, res.body)
+			t.Fatalf("the node does not report that it is unreachable: %d %s", res.status, res.body)
 		case <-poll.C:
 		}
 	}

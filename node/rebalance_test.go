@@ -30,11 +30,11 @@ func TestNewcomer(t *testing.T) {
 		n := startNode(t, cfg)
 		waitReady(t, n)
 		if !manual {
-			waitFor(t, "it is a member", func() bool { _, is := n.Views().Current().Member(n.ID()); return is })
+			waitFor(t, "the new node is a member", func() bool { _, is := n.Views().Current().Member(n.ID()); return is })
 			continue
 		}
 		if _, member := n.Views().Current().Member(n.ID()); member {
-			t.Error("it is a member")
+			t.Error("the node joined despite JoinManual")
 		}
 		var newcomers []ring.Member
 		waitFor(t, "the members know the newcomer", func() bool {
@@ -84,14 +84,14 @@ func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 		}
 		return false
 	}
-	waitFor(t, "it has copied the record", hasRecords)
+	waitFor(t, "the joining node has copied the record", hasRecords)
 	if err := nodes[0].Views().Change(func(v ring.View) (ring.View, error) { return v.Withdraw(next) }); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "it holds nothing", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
+	waitFor(t, "the copy is in quarantine", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
 	waitReady(t, n)
 	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
-		t.Errorf("through that node: %+v", got)
+		t.Errorf("read through the non-member: %+v", got)
 	}
 }
 
@@ -135,7 +135,7 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	waitUntil(t, "nobody holds what it does not own", func() bool {
+	waitFor(t, "no node holds unowned records", func() bool {
 		held, surplus := uint64(0), uint64(0)
 		for _, n := range nodes {
 			if len(n.Views().Durable().Retired()) == 0 {
@@ -163,9 +163,9 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 		dropped += n.RepairStats().Cleanup.Dropped
 	}
 	if dropped == 0 {
-		t.Error("no record had to go")
+		t.Error("no record was moved")
 	}
-	waitUntil(t, "deletes are reaped", func() bool {
+	waitFor(t, "the tombstones are garbage-collected", func() bool {
 		for _, n := range nodes {
 			for p := range uint16(partitions) {
 				if n.Store().CountBelow(p, 255) > 0 {
@@ -198,23 +198,23 @@ func TestRemovedNodeComesBack(t *testing.T) {
 
 	why := startAndAwaitExit(t, cfg)
 	if !errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "quarantine") {
-		t.Errorf("it ended with: %v", why)
+		t.Errorf("the removed node exited with %v, want ErrGone", why)
 	}
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	if n.ID() == former || n.ID() == 0 {
-		t.Errorf("it is %v still", n.ID())
+		t.Errorf("the restarted node has the id %v, want a new one", n.ID())
 	}
-	waitFor(t, "what it held is in quarantine", func() bool { return n.Quarantine().Len() == 1 })
+	waitFor(t, "the old record is in quarantine", func() bool { return n.Quarantine().Len() == 1 })
 	if became, removed := resolveQuarantined(t, n, "restore", listQuarantine(t, n)["ann"]); became != quarantine.There || !removed {
-		t.Errorf("restoring what the others have: %s, removed %t", became, removed)
+		t.Errorf("restoring a record that the others hold: %s, removed %t", became, removed)
 	}
 	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through the new node: %+v", got)
 	}
-	waitFor(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) })
+	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) })
 	if status, err := nodes[0].Consult(ctx, n.ID()); err != nil || status.Wants {
-		t.Errorf("it wants to join: %+v, %v", status, err)
+		t.Errorf("the new node must not join automatically: %+v, %v", status, err)
 	}
 }
 
@@ -231,14 +231,14 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	if why := nodes[2].Wait(); !errors.Is(why, transport.ErrGone) {
-		t.Errorf("it ended with: %v", why)
+		t.Errorf("the removed node exited with %v, want ErrGone", why)
 	}
 	if err := nodes[2].Close(); err != nil {
 		t.Error(err)
 	}
 	n := startNode(t, cfg)
 	waitReady(t, n)
-	waitFor(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
+	waitFor(t, "the members see the new node", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
 }
 
 // A new node may reuse the name of a removed node. The removed node's data directory is not lost, because it
@@ -261,26 +261,26 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	if err := nodes[0].Propose(ctx, ring.Prospect{Proposed: layout, Gone: []kv.NodeID{nodes[2].ID()}}, false); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "no layout names it", func() bool { return len(nodes[0].Views().Durable().Members()) == 2 })
+	waitFor(t, "no layout lists the removed node", func() bool { return len(nodes[0].Views().Durable().Members()) == 2 })
 	next := former
 	next.Dir = t.TempDir()
 	waitReady(t, startNode(t, next))
-	waitUntil(t, "the former one hears that it is gone", func() bool {
+	waitFor(t, "the old node learns of its removal", func() bool {
 		why := startAndAwaitExit(t, former)
 		// gossip may detect the name conflict first
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") {
-			t.Fatalf("the former one ended with: %v", why)
+			t.Fatalf("the old node exited with %v", why)
 		}
 		// A process may learn of its removal while it is exiting because of the name conflict. Its next start
 		// then has a new id.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {
-		t.Errorf("the new one of the same name ended with: %v", why)
+		t.Errorf("under a new id and the old name, the node exited with %v", why)
 	}
 	former.Name = "n9"
 	n := startNode(t, former)
-	waitUntil(t, "it is ready under another name", func() bool {
+	waitFor(t, "the node is ready under another name", func() bool {
 		got := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
 		// A node that exits because of a name conflict does not announce that. The others may list it as
 		// alive under the old name for a while, which makes it exit again.

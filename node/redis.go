@@ -37,7 +37,7 @@ func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
 	registry.MustRegister(
 		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "starling_redis_commands_total", Help: "Commands from Redis clients."},
 			func() float64 { return float64(s.Commands()) }),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections", Help: "Connections of Redis clients."},
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections", Help: "Open connections of Redis clients."},
 			func() float64 { return float64(s.OpenConnections()) }))
 	for i, code := range resp.FailureCodes {
 		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{

@@ -73,7 +73,7 @@ func TestKeyspaceNotifications(t *testing.T) {
 	sub := c.PSubscribe(ctx, "__keyspace@0__:*")
 	defer sub.Close()
 	messages := sub.Channel()
-	waitUntil(t, "the database is watched", func() bool {
+	waitFor(t, "the database is watched", func() bool {
 		runRedis(t, nodes[1], "INCR probe")
 		return len(messages) > 0
 	})
@@ -125,7 +125,7 @@ func (k *keyEvents) awaitEvents(events ...string) {
 			case m := <-k.messages:
 				k.seen = append(k.seen, m.Channel[strings.IndexByte(m.Channel, ':')+1:]+" "+m.Payload)
 			case <-timeout:
-				k.t.Fatalf("%q did not come; got %q", want, k.seen)
+				k.t.Fatalf("%q did not arrive; got %q", want, k.seen)
 			}
 		}
 	}
@@ -161,7 +161,7 @@ func inDatabase(t *testing.T, n *Node, db int) func(commands ...string) {
 // only briefly for the watch to start.
 func (k *keyEvents) awaitWatched(run func(...string)) {
 	k.t.Helper()
-	waitUntil(k.t, "the database is watched", func() bool {
+	waitFor(k.t, "the database is watched", func() bool {
 		run("INCR probe")
 		return len(k.messages) > 0
 	})

@@ -59,7 +59,7 @@ func TestScriptsAreSerialized(t *testing.T) {
 	}
 	clients.Wait()
 	if got := runRedis(t, nodes[1], "GET n"); got != "60" {
-		t.Errorf("60 scripts have counted to %s", got)
+		t.Errorf("the counter is %s after 60 scripts", got)
 	}
 }
 

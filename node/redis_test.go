@@ -112,7 +112,7 @@ func TestWatchCounts(t *testing.T) {
 	}
 	clients.Wait()
 	if got := runRedis(t, nodes[1], "GET n"); got != "120" {
-		t.Errorf("120 transactions have counted to %s", got)
+		t.Errorf("the counter is %s after 120 transactions", got)
 	}
 }
 
@@ -191,7 +191,7 @@ func blockOnList(t *testing.T, n *Node, list string) *blockedClient {
 	if err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the client waits", func() bool {
+	waitFor(t, "the client is blocked", func() bool {
 		conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
 		if err != nil {
 			return false
@@ -230,7 +230,7 @@ func listHomedAt(t *testing.T, n *Node) string {
 			return name
 		}
 	}
-	t.Fatal("the node is the home of nothing")
+	t.Fatal("found no key whose home is this node")
 	return ""
 }
 
@@ -275,10 +275,10 @@ func TestCloseWithBlockedClients(t *testing.T) {
 		t.Error(err)
 	}
 	if took := time.Since(begun); took > drainTimeout/2 {
-		t.Error("the node ended after", took)
+		t.Error("Close took", took)
 	}
 	if line, err := c.in.ReadString('\n'); err == nil {
-		t.Error("the client was answered", line)
+		t.Error("the blocked client received a reply:", line)
 	}
 }
 
@@ -306,7 +306,7 @@ func TestBlockedClientsSurviveFailover(t *testing.T) {
 	if err := home.Close(); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "all wait at the next home", func() bool { return nodes[0].waits.Len()+nodes[2].waits.Len() == 3 })
+	waitFor(t, "all clients are queued at the new home", func() bool { return nodes[0].waits.Len()+nodes[2].waits.Len() == 3 })
 	runRedis(t, nodes[2], "RPUSH %s a", list)
 	if got := first.readElement(t); got != "a" {
 		t.Error("at the next home the first client got", got)
@@ -323,7 +323,7 @@ func TestBlockedClientsSurviveFailover(t *testing.T) {
 		return nodes[0].Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: list}) == again.ID()
 	})
 	for _, from := range []*Node{nodes[0], again} {
-		waitFor(t, "the push is answered", func() bool { return runRedis(t, from, "RPUSH %s b", list)[0] == ':' })
+		waitFor(t, "RPUSH succeeds", func() bool { return runRedis(t, from, "RPUSH %s b", list)[0] == ':' })
 	}
 	if got := second.readElement(t) + third.readElement(t); got != "bb" {
 		t.Error("at the first home the clients got", got)
@@ -362,13 +362,13 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 	}
 	runRedis(t, home, "RPUSH %s job", list)
 	if got := pop(); got != "$3" {
-		t.Error("the client that kept its place in the line got", got)
+		t.Error("the client that stayed in the queue got", got)
 	}
 
 	runRedis(t, home, "DEL %s", list)
 	blockOnList(t, nodes[0], list)
 	runRedis(t, home, "RPUSH %s job", list)
 	if got := runRedis(t, nodes[2], "BLPOP %s 0.01", list); got != "*2" {
-		t.Error("the client behind one that cannot be called got", got)
+		t.Error("the client queued behind an unreachable one got", got)
 	}
 }

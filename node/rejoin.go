@@ -23,20 +23,20 @@ import (
 
 // ErrHolderAlive means that this node's name is in use by another node that is not a member and still appears
 // to be alive. That node may have been stopped only a moment ago.
-var ErrHolderAlive = errors.New("the node that has the name still seems to be alive: its name is free once it is down")
+var ErrHolderAlive = errors.New("another node with this name still appears to be alive: the name becomes free once that node is down")
 
 // quitWithRemedy makes Wait return because the other nodes reject this process. It adds the remedy to the
 // error.
 func (n *Node) quitWithRemedy(why error) {
-	remedy := "stop that one first; or, if %s is a copy of its data directory, start this node with an empty one and another name"
+	remedy := "stop the other process first; if %s is a copy of its data directory, start this node with an empty directory and another name"
 	if errors.Is(why, recovery.ErrReplaced) {
-		remedy = "%s never serves as this node again: start the node with the later directory, " +
+		remedy = "%s can never be used for this node again: start the node with the newer directory, " +
 			"or, if that is lost too, with an empty one and --rejoin-empty"
 	}
 	if errors.Is(why, transport.ErrGone) {
-		remedy = "started again it is a new node: what %s holds goes into quarantine, and starling cluster join has it join"
+		remedy = "after a restart it is a new node: the records in %s go to quarantine, and starling cluster join adds it to the cluster"
 	}
-	n.gossip.Yield(fmt.Errorf("node %s ends: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
+	n.gossip.Yield(fmt.Errorf("node %s is exiting: %w; "+remedy, n.cfg.Name, why, n.cfg.Dir))
 }
 
 // takeOverError stops a node that cannot replace the member of the same name by a layout change.
@@ -47,7 +47,7 @@ type takeOverError struct {
 }
 
 func (e *takeOverError) Error() string {
-	return fmt.Sprintf("this node goes on as node %s, whose data directory was lost: %s", e.id, e.why)
+	return fmt.Sprintf("this node takes over the id of node %s, whose data directory was lost: %s", e.id, e.why)
 }
 
 // Rejoin prepares a restart after the node has stopped because another node has its name. failed is the error
@@ -67,11 +67,11 @@ func (n *Node) Rejoin(failed error) error {
 	case !mustTakeOver && (!n.cfg.RejoinEmpty || !ok || conflict.ID == conflict.HeldBy):
 		return failed
 	case !n.wasEmpty:
-		return fmt.Errorf("%w: %s is not empty, and only an empty directory can take the place of another", failed, n.cfg.Dir)
+		return fmt.Errorf("%w: %s is not empty, and only an empty directory can replace a lost one", failed, n.cfg.Dir)
 	case !mustTakeOver && conflict.Alive:
 		return fmt.Errorf("%w: %w", ErrHolderAlive, failed)
 	case !mustTakeOver && n.cfg.mayShareName():
-		n.log.Info("the data directory is empty: this node is to replace the member of its name", zap.Stringer("member", conflict.HeldBy))
+		n.log.Info("the data directory is empty: this node will replace the member of the same name", zap.Stringer("member", conflict.HeldBy))
 		return nil
 	case !mustTakeOver:
 		takeOver = &takeOverError{conflict.HeldBy, "its name is too long for two nodes to share it"}
@@ -80,7 +80,7 @@ func (n *Node) Rejoin(failed error) error {
 	if err != nil {
 		return err
 	}
-	n.log.Info("the data directory was empty: this node goes on as the member of its name, and fetches what it lost",
+	n.log.Info("the data directory was empty: this node takes over the id of the member of the same name and fetches its data",
 		zap.Stringer("id", takeOver.id), zap.String("why", takeOver.why))
 	return errors.Join(dir.TakeOver(takeOver.id), dir.Close())
 }
@@ -166,13 +166,13 @@ func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down
 	}
 	switch {
 	case len(k.View.Ahead(k.Prospect).Active()) > 1:
-		return takeOverID, "another change of the layout is under way"
+		return takeOverID, "another rebalancing is in progress"
 	case otherDown != "" && down < replaceTimeout:
 		return replaceLater, ""
 	case otherDown != "":
 		return takeOverID, otherDown + " is down, too"
 	case 2*responding <= len(members):
-		return takeOverID, fmt.Sprintf("%d of %d members answer, and more than half must agree to replace one", responding, len(members))
+		return takeOverID, fmt.Sprintf("only %d of %d members respond, and a replacement needs a majority", responding, len(members))
 	}
 	return replaceWithNewID, ""
 }
@@ -237,12 +237,12 @@ func (s *replacer) tryReplace(ctx context.Context) error {
 			s.refusedSince = time.Time{}
 			return nil
 		}
-		s.logOnce("the members do not replace the lost one yet", zap.Error(err))
+		s.logOnce("the members have not accepted the replacement yet", zap.Error(err))
 		if s.refusedSince.IsZero() {
 			s.refusedSince = time.Now()
 		}
 		if time.Since(s.refusedSince) > replaceTimeout {
-			mode, why = takeOverID, "the members do not replace it: "+err.Error()
+			mode, why = takeOverID, "the members rejected the replacement: "+err.Error()
 		}
 	}
 	if mode == takeOverID && ctx.Err() == nil {
@@ -260,7 +260,7 @@ func (s *replacer) findLostMember() (ring.Member, bool) {
 	// A node that sees no other node cannot know whether the member is alive.
 	if s.gossip.Alive(m.ID) || s.gossip.Alone() {
 		s.downSince = time.Time{}
-		s.logOnce("waiting until the other nodes see that the member of this name is down", zap.Stringer("member", m.ID))
+		s.logOnce("waiting until the other nodes see that the member of the same name is down", zap.Stringer("member", m.ID))
 		return m, false
 	}
 	if s.downSince.IsZero() {
@@ -285,10 +285,10 @@ func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known
 		return err
 	}
 	if !slices.Contains(plan.Lost, lost.Name) {
-		s.logOnce("a member reaches the member of this name", zap.String("member", known.All[at].Name))
+		s.logOnce("another member can still reach the member of the same name", zap.String("member", known.All[at].Name))
 		return nil
 	}
-	s.log.Info("the members replace the lost member of this name by this node", zap.Stringer("lost", lost.ID), zap.String("plan", plan.Title))
+	s.log.Info("replacing the lost member of the same name with this node", zap.Stringer("lost", lost.ID), zap.String("plan", plan.Title))
 	return s.callAdminAPI(ctx, known.All[at].ID, http.MethodPost, target+"&basis="+plan.Basis, nil)
 }
 

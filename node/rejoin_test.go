@@ -30,7 +30,7 @@ func startWithTakenName(t *testing.T, cfg Config) (*Node, error) {
 	}
 	failed := n.Wait()
 	if _, ok := errors.AsType[*membership.IdentityError](failed); !ok {
-		t.Errorf("the node ended with %v", failed)
+		t.Errorf("the node exited with %v, want a name conflict", failed)
 	}
 	return n, errors.Join(failed, n.Close())
 }
@@ -66,20 +66,21 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 	waitFor(t, "the others see both nodes of that name", func() bool {
 		return nodes[0].gossip.Alive(n.ID()) && nodes[0].gossip.Alive(nodes[2].ID()) && n.gossip.Alive(nodes[2].ID())
 	})
-	if err := (&replacer{changeService: changeService{n}}).tryReplace(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].TakesPart() {
-		t.Errorf("the place of a live member is taken: %v", err)
+	r := replacer{changeService: changeService{n}}
+	if err := r.tryReplace(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].TakesPart() {
+		t.Errorf("a live member was replaced: %v", err)
 	}
 
 	former := nodes[2].cfg
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "it is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
+	waitFor(t, "the new node is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
 	if held, _, err := n.Replica().Holds(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
-		t.Errorf("it holds %+v, %v", held, err)
+		t.Errorf("the replacement holds %+v, error %v", held, err)
 	}
 	if why := startAndAwaitExit(t, former); !errors.Is(why, transport.ErrGone) {
-		t.Errorf("the lost directory came back: %v", why)
+		t.Errorf("the replaced directory exited with %v, want ErrGone", why)
 	}
 
 	cfg := n.cfg
@@ -89,7 +90,7 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 	}
 	again := startNode(t, cfg)
 	waitReady(t, again)
-	waitFor(t, "it is known under its name", func() bool { return nodes[0].gossip.Alive(again.ID()) && isMember(again, nodes[1]) })
+	waitFor(t, "the replacement is a live member", func() bool { return nodes[0].gossip.Alive(again.ID()) && isMember(again, nodes[1]) })
 }
 
 // A replacement node often listens on the address of the lost member. It must not call the member there,
@@ -99,7 +100,7 @@ func TestReplacementDoesNotCallItself(t *testing.T) {
 	nodes := startCluster(t, 3)
 	lost, at := nodes[2].ID(), nodes[2].peerAddress()
 	if where, known := nodes[0].resolvePeer(lost); !known || where != at {
-		t.Errorf("a member is at %q, %v", where, known)
+		t.Errorf("resolvePeer of a member = %q, %v", where, known)
 	}
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
@@ -125,10 +126,10 @@ func startAndAwaitExit(t *testing.T, cfg Config) error {
 	select {
 	case err = <-why:
 	case <-time.After(30 * time.Second):
-		t.Error("two processes are one node")
+		t.Error("the process is still running after 30 s")
 	}
 	if _, member := n.Views().Current().Member(n.ID()); member && n.TakesPart() {
-		t.Error("the process took part")
+		t.Error("the process was admitted as a member")
 	}
 	return errors.Join(err, n.Close())
 }
@@ -150,7 +151,7 @@ func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 		t.Errorf("a copied directory: %v", err)
 	}
 	if !nodes[2].TakesPart() || !nodes[0].gossip.Alive(nodes[2].ID()) {
-		t.Error("the node that runs did not stay")
+		t.Error("the original node was displaced by its copy")
 	}
 
 	former := testConfig(t, 2, 3, seeds)
@@ -190,7 +191,7 @@ func TestRejoinRefuses(t *testing.T) {
 		t.Errorf("a directory with records: %v", err)
 	}
 	if err := n.Rejoin(os.ErrClosed); !errors.Is(err, os.ErrClosed) {
-		t.Errorf("another end: %v", err)
+		t.Errorf("an unrelated error: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(n.cfg.Dir, "STARLING")); err != nil {
 		t.Error(err)
@@ -239,15 +240,15 @@ func TestChooseReplaceMode(t *testing.T) {
 		want               replaceMode
 		why                string
 	}{
-		{name: "it alone is down", members: 3, lost: "n3", replacements: "n3", want: replaceWithNewID},
-		{name: "it is not down", members: 3, replacements: "n3", want: replaceLater},
-		{name: "another one is down, too", members: 5, lost: "n3 n4", replacements: "n3", want: replaceLater},
-		{name: "and stays down", members: 5, lost: "n3 n4", replacements: "n3", down: time.Minute, want: takeOverID, why: "n4 is down"},
-		{name: "another new node comes, too", members: 5, lost: "n3 n4", replacements: "n3 n4", want: replaceWithNewID},
-		{name: "another new node comes first", members: 5, lost: "n2 n3", replacements: "n2 n3", want: replaceLater},
-		{name: "half of them were lost", members: 4, lost: "n3 n4", replacements: "n3 n4", want: takeOverID, why: "2 of 4 members answer"},
+		{name: "only the lost member is down", members: 3, lost: "n3", replacements: "n3", want: replaceWithNewID},
+		{name: "the member is not down", members: 3, replacements: "n3", want: replaceLater},
+		{name: "another member is down too", members: 5, lost: "n3 n4", replacements: "n3", want: replaceLater},
+		{name: "another stays down", members: 5, lost: "n3 n4", replacements: "n3", down: time.Minute, want: takeOverID, why: "n4 is down"},
+		{name: "another replacement goes second", members: 5, lost: "n3 n4", replacements: "n3 n4", want: replaceWithNewID},
+		{name: "another replacement goes first", members: 5, lost: "n2 n3", replacements: "n2 n3", want: replaceLater},
+		{name: "half are lost", members: 4, lost: "n3 n4", replacements: "n3 n4", want: takeOverID, why: "2 of 4 members respond"},
 		{
-			name: "during a change", members: 3, lost: "n3", replacements: "n3", want: takeOverID, why: "under way",
+			name: "during a rebalancing", members: 3, lost: "n3", replacements: "n3", want: takeOverID, why: "in progress",
 			change: func(k *rebalance.Known) {
 				next, err := k.View.Succeed(k.View.Newest().Members()[:2])
 				if err != nil {

@@ -44,7 +44,7 @@ func (m *repairService) Repairs() schema.RepairState {
 	}
 	var err error
 	if out.Backup, err = m.LastBackup(); err != nil {
-		m.log.Warn("operators are not told of the last backup", zap.Error(err))
+		m.log.Warn("could not load the time of the last backup", zap.Error(err))
 	}
 	if st.Fallen > 0 {
 		out.Standing.Cause = st.Cause.String()
@@ -133,7 +133,7 @@ func (m *repairService) Repair(s admin.Selection) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.run != nil && !m.run.Ended {
-		return &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way: wait for its end", RetryAfter: time.Second}
+		return &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is already in progress: wait for it to finish", RetryAfter: time.Second}
 	}
 	m.run = &schema.RepairRun{Began: time.Now().UTC()}
 	m.serving.Go(func() { m.runRepair(m.running, sel) })

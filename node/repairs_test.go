@@ -36,7 +36,7 @@ func TestQuarantineIsListed(t *testing.T) {
 		}
 	}
 	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 3 {
-		t.Fatalf("%d put away, %v", moved, err)
+		t.Fatalf("%d records were quarantined, error %v", moved, err)
 	}
 	scrapeUntil(t, n, "starling_quarantine_records 3\n")
 
@@ -75,7 +75,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	}
 	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
 	if !strings.Contains(res.body, "maybe_deleted") {
-		t.Errorf("after a round of reaping: %s", res.body)
+		t.Errorf("after a garbage collection round: %s", res.body)
 	}
 	res = doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/k1?values=true", nil, nil)
 	if !strings.Contains(res.body, `"record":null`) || !strings.Contains(res.body, `"quarantine":{`) || len(res.body) < len(large) {
@@ -148,7 +148,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	decide("restore", all)
 	left := listed()
 	if len(all) != 11 || len(left) != 2 || left[0].Item+left[1].Item != "city" || left[0].Key == left[1].Key {
-		t.Errorf("of %d records are left: %+v; want an end and a field that was set since", len(all), left)
+		t.Errorf("%d records were quarantined and %+v remain; want an expiry and an overwritten field", len(all), left)
 	}
 	decide("discard", left)
 	if left = listed(); len(left) > 0 {
@@ -212,20 +212,6 @@ func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (
 	return quarantine.Fate(strings.Join(parts, " ")), out.Removed
 }
 
-// waitUntil polls until done returns true, and fails the test after 30 seconds.
-func waitUntil(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	poll := time.NewTicker(20 * time.Millisecond)
-	defer poll.Stop()
-	for end := time.After(30 * time.Second); !done(); {
-		select {
-		case <-poll.C:
-		case <-end:
-			t.Fatalf("after 30 s still not: %s", what)
-		}
-	}
-}
-
 // TestRestoreFromQuarantine rolls a node's disk back to before several rounds of tombstone garbage
 // collection. The old records go to quarantine, from where an operator can restore or discard them.
 func TestRestoreFromQuarantine(t *testing.T) {
@@ -248,7 +234,7 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	}
 	reaped := func(key string) {
 		t.Helper()
-		waitUntil(t, key+" is reaped", func() bool {
+		waitFor(t, key+" is garbage-collected", func() bool {
 			return !slices.ContainsFunc(nodes, func(n *Node) bool {
 				return !strings.Contains(doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/"+key, nil, nil).body, `"record":null`)
 			})
@@ -290,14 +276,14 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	nodes[held] = startNode(t, cfgs[held])
 	waitReady(t, nodes[held])
 	n2 := nodes[held]
-	waitUntil(t, "four records stay in quarantine, and no delete of what is gone", func() bool {
+	waitFor(t, "exactly four records, none of them a tombstone, remain in quarantine", func() bool {
 		all := slices.Collect(maps.Values(listQuarantine(t, n2)))
 		return len(all) == 4 && !slices.ContainsFunc(all, func(r quarantineEntry) bool { return r.Why != string(quarantine.MaybeDeleted) })
 	})
 	all := listQuarantine(t, n2)
 
 	if became, removed := resolveQuarantined(t, n2, "restore", all["only"]); became != quarantine.Restored || !removed {
-		t.Errorf("what nobody else has: %s, removed=%v", became, removed)
+		t.Errorf("restoring a key that no other node has: %s, removed=%v", became, removed)
 	}
 	got := doRequest(t, http.MethodGet, url("only", "?r=3"), nil, nil)
 	if got.body != large || got.header.Get("Content-Type") != "image/x-cat" || got.header.Get("X-Starling-Meta-Name") != "Tom" {
@@ -306,7 +292,7 @@ func TestRestoreFromQuarantine(t *testing.T) {
 	was, _ := time.Parse(time.RFC3339, expires)
 	is, err := time.Parse(time.RFC3339, got.header.Get("X-Starling-Expires"))
 	if d := is.Sub(was).Abs(); err != nil || d > time.Second {
-		t.Errorf("it expired at %s, and restored at %s", expires, got.header.Get("X-Starling-Expires"))
+		t.Errorf("the expiry was %s, and is %s after the restore", expires, got.header.Get("X-Starling-Expires"))
 	}
 
 	if became, removed := resolveQuarantined(t, n2, "restore", all["beside"]); became != quarantine.Restored || !removed {
@@ -325,13 +311,13 @@ func TestRestoreFromQuarantine(t *testing.T) {
 		}
 	}
 	if became, removed := resolveQuarantined(t, n2, "discard", all["unwanted"]); became != quarantine.Discarded || !removed {
-		t.Errorf("what nobody wants: %s, removed=%v", became, removed)
+		t.Errorf("discarding a record: %s, removed=%v", became, removed)
 	}
 	if rest := listQuarantine(t, n2); len(rest) > 0 {
 		t.Errorf("left in quarantine: %v", rest)
 	}
 	scrapeUntil(t, n2, "starling_quarantine_records 0\n")
-	waitUntil(t, "the partition is forgotten", func() bool {
+	waitFor(t, "the quarantine has deleted its metadata for the partition", func() bool {
 		note, err := n2.Store().GetMeta("standing/quarantine/0000")
 		return err == nil && note == nil
 	})
@@ -398,14 +384,12 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
 	n := nodes[0]
-	if res := doRequest(t, http.MethodPut, n.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
-		t.Fatalf("%d %s", res.status, res.body)
-	}
+	putValue(t, n, "b/k?n=2&w=2", "milk")
 	if err := nodes[1].Close(); err != nil {
 		t.Fatal(err)
 	}
 	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
-		t.Fatalf("%d put away, %v", moved, err)
+		t.Fatalf("%d records were quarantined, error %v", moved, err)
 	}
 	k := listQuarantine(t, n)["k"]
 	refused := func(why, key, hash string, status int, want string) {
@@ -417,11 +401,11 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 			}
 		}
 		if again := listQuarantine(t, n)["k"]; again.Hash != k.Hash {
-			t.Fatalf("%s: it changed", why)
+			t.Fatalf("%s: the quarantined record changed", why)
 		}
 	}
-	refused("what is not there", "x", k.Hash, http.StatusNotFound, "see starling quarantine")
-	refused("another record", "k", "0123456789abcdef", http.StatusPreconditionFailed, "list it again")
+	refused("a missing record", "x", k.Hash, http.StatusNotFound, "see starling quarantine")
+	refused("a wrong hash", "k", "0123456789abcdef", http.StatusPreconditionFailed, "list it again")
 
 	target := n.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
 	res := doRequest(t, http.MethodPost, target, nil, nil)
@@ -431,7 +415,7 @@ func TestQuarantineRequestsRefused(t *testing.T) {
 	if err := n.Standing().Fall(recovery.CauseSetBack); err != nil {
 		t.Fatal(err)
 	}
-	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
+	refused("a record that awaits review", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
 }
 
 // failingRequests makes the quarantine's reads fail while failing is set.
@@ -443,7 +427,7 @@ type failingRequests struct {
 
 func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error) {
 	if d.failing.Load() {
-		return coordinator.Got{}, errors.New("nobody answers")
+		return coordinator.Got{}, errors.New("no replica responds")
 	}
 	return d.Requests.Get(ctx, req)
 }
@@ -471,7 +455,7 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	}
 	for _, n := range []*Node{n1, n2} {
 		if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
-			t.Fatalf("%d put away, %v", moved, err)
+			t.Fatalf("%d records were quarantined, error %v", moved, err)
 		}
 	}
 	failing.Store(false)
@@ -485,11 +469,12 @@ func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 		t.Fatal(err)
 	}
 	target := n1.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
-	if res = doRequest(t, http.MethodPost, target, nil, nil); res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
-		t.Fatalf("while an owner stores nothing: %d %s", res.status, res.body)
+	res = doRequest(t, http.MethodPost, target, nil, nil)
+	if res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
+		t.Fatalf("while a replica's store is blocked: %d %s", res.status, res.body)
 	}
 	if listQuarantine(t, n1)["k"] != k {
-		t.Error("it was removed without a quorum")
+		t.Error("the record left quarantine without a quorum")
 	}
 	free()
 	for _, n := range []*Node{n1, n2} {
@@ -517,20 +502,22 @@ func TestExpiredKeysAreReaped(t *testing.T) {
 		}
 	}
 	milk := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: "milk"}}
-	logins := coordinator.Op{Verb: coordinator.VerbAdd, Item: coordinator.Item{Kind: kv.ItemHash, Name: "logins"}, Amount: kv.Number{Whole: 1}}
+	logins := coordinator.Op{
+		Verb: coordinator.VerbAdd, Item: coordinator.Item{Kind: kv.ItemHash, Name: "logins"}, Amount: kv.Number{Whole: 1},
+	}
 	visits := coordinator.Op{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}
-	for _, name := range []string{"ends", "cleared"} {
+	for _, name := range []string{"expired", "cleared"} {
 		edit(name, milk, logins)
 		edit(name, visits)
 	}
-	if _, err := nodes[1].Coordinator().Expire(t.Context(), under("ends"), time.Second); err != nil {
+	if _, err := nodes[1].Coordinator().Expire(t.Context(), under("expired"), time.Second); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := nodes[2].Coordinator().Clear(t.Context(), under("cleared"), kv.ItemSet, kv.ItemHash, 0); err != nil || n != 3 {
 		t.Fatalf("cleared %d, %v", n, err)
 	}
 	for _, n := range nodes {
-		waitUntil(t, "nothing is left", func() bool {
+		waitFor(t, "no record is left", func() bool {
 			left := 0
 			err := n.Store().ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
 			return err == nil && left == 0

@@ -59,7 +59,7 @@ func (n *Node) loadSecretUse() error {
 	defer n.secrets.mu.Unlock()
 	if len(stored) > 0 {
 		if err := json.Unmarshal(stored, &n.secrets.use); err != nil {
-			return fmt.Errorf("what is stored of the secrets in use: %w", err)
+			return fmt.Errorf("decode the stored state of the secrets: %w", err)
 		}
 	}
 	ordered := n.secrets.use.Order(n.secrets.listed)
@@ -69,18 +69,19 @@ func (n *Node) loadSecretUse() error {
 
 // watchSecrets reloads the secret file and applies its changes, until the node closes.
 func (n *Node) watchSecrets() {
-	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()}, func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
+	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()},
+		func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
 	n.serving.Go(func() { file.Run(n.running, secretsPollInterval) })
 	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPollInterval) {
 		read := file.Last()
 		if waited := file.Silent(); waited > fileReadTimeout {
-			read.problem = fmt.Sprintf("%s has not been read for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
+			read.problem = fmt.Sprintf("reading %s has been blocked for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
 		}
 		if n.secrets.setProblem(read.problem) {
-			n.log.Warn("the file with the secret needs care", zap.String("problem", read.problem))
+			n.log.Warn("the secret file needs attention", zap.String("problem", read.problem))
 		}
 		if err := n.rotateSecrets(read.listed); err != nil {
-			n.log.Error("the secrets in use are not those of the file", zap.Error(err))
+			n.log.Error("could not apply the secrets from the secret file", zap.Error(err))
 		}
 		if !n.gossip.Alone() {
 			reached = time.Now()
@@ -95,7 +96,7 @@ type secretFile struct {
 	problem string // why the current file is being ignored; empty if it is valid
 }
 
-const staysInUse = "the secrets that it listed before stay in use"
+const staysInUse = "the previous secrets stay in use"
 
 // reload reads the secret file again. It keeps the previous secrets if the file is invalid. It skips a pipe,
 // which was drained when the node started.
@@ -169,7 +170,7 @@ func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
 	if err := n.gossip.Use(ordered); err != nil {
 		return err
 	}
-	n.log.Info("secrets of the cluster", zap.String("used", next.Now), zap.Int("known", len(ordered)))
+	n.log.Info("applied the cluster secrets", zap.String("used", next.Now), zap.Int("known", len(ordered)))
 	n.secrets.mu.Lock()
 	defer n.secrets.mu.Unlock()
 	n.secrets.listed, n.secrets.use = listed, next
@@ -190,17 +191,18 @@ func (n *Node) tryOtherSecrets(alone time.Duration) {
 	known := n.currentSecrets()
 	if offset := int(alone/secretTryInterval) % len(known); len(known) > 1 && alone >= secretTryInterval {
 		if err := n.gossip.Use(slices.Concat(known[offset:], known[:offset])); err != nil {
-			n.log.Error("cannot try another secret", zap.Error(err))
+			n.log.Error("could not switch gossip to another secret", zap.Error(err))
 		}
 	}
 }
 
 // anyNodeLacks reports whether some other node has not confirmed that it accepts the secret.
 func (n *Node) anyNodeLacks(key []byte) bool {
-	replies := core.CallOthers(n.running, n.Core, secretsQueryTimeout, func(ctx context.Context, id kv.NodeID) (reply schema.Secrets, err error) {
+	query := func(ctx context.Context, id kv.NodeID) (reply schema.Secrets, err error) {
 		err = n.callAdminAPI(ctx, id, http.MethodGet, "/secrets", &reply)
 		return reply, err
-	})
+	}
+	replies := core.CallOthers(n.running, n.Core, secretsQueryTimeout, query)
 	return slices.ContainsFunc(replies, func(a core.Reply[schema.Secrets]) bool {
 		return a.Err != nil || !a.Value.Knows(secret.Fingerprint(key))
 	})

@@ -32,18 +32,18 @@ func TestSecretsFollowTheFile(t *testing.T) {
 	result := func() string { return (inspector{n}).Secrets().Problem }
 
 	write("no secret")
-	waitUntil(t, "a file without a secret is told of", func() bool { return strings.Contains(result(), "stay in use") })
+	waitFor(t, "the invalid file is reported", func() bool { return strings.Contains(result(), "stay in use") })
 	both := write(next, old)
-	waitUntil(t, "the next secret is used", func() bool { return n.currentSecrets().Equal(both) && result() == "" })
+	waitFor(t, "the next secret is used", func() bool { return n.currentSecrets().Equal(both) && result() == "" })
 	if _, err := n.tokenKeyring().Open(sealed, "b", "k"); err != nil {
-		t.Errorf("what the old secret signed: %v", err)
+		t.Errorf("a token signed with the old secret is rejected: %v", err)
 	}
 	if s := (inspector{n}).Secrets().Secrets; len(s) != 2 || !s[0].Used || s[1].Until == nil {
-		t.Errorf("told: %+v", s)
+		t.Errorf("reported secrets: %+v", s)
 	}
 	last := write(next)
-	waitUntil(t, "the old one is gone", func() bool { return n.currentSecrets().Equal(last) })
+	waitFor(t, "the old secret is dropped", func() bool { return n.currentSecrets().Equal(last) })
 	if _, err := n.tokenKeyring().Open(sealed, "b", "k"); err == nil {
-		t.Error("what the old secret signed is good after it")
+		t.Error("a token signed with the dropped secret is still accepted")
 	}
 }

@@ -63,10 +63,9 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 		return errors.Join(err, engine.Close())
 	}
 	world := core.World{
-		Engine: engine, Binder: dirBinder{n.dir}, Now: time.Now, Clock: core.NewClock(time.Now), Random: randomUint64, OSBoot: readBootID(), Log: n.log,
+		Engine: engine, Binder: dirBinder{n.dir}, Now: time.Now, Clock: core.NewClock(time.Now), Random: randomUint64,
+		OSBoot: readBootID(), Log: n.log, Overloaded: n.lag.isHigh, SchedulerLag: n.lag.averageLag, Quit: n.quitWithRemedy,
 	}
-	world.Overloaded, world.SchedulerLag = n.lag.isHigh, n.lag.averageLag
-	world.Quit = n.quitWithRemedy
 	identity := n.dir.Identity()
 	var formerID kv.NodeID
 	if identity.Renewed {
@@ -86,11 +85,11 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 // newCache returns a record cache of the given size in bytes, or nil if size is 0.
 func newCache(size int) (engine.Cache, error) {
 	if size == 0 {
-		return nil, nil //nolint:nilnil // a store without a cache is one of its settings
+		return nil, nil //nolint:nilnil // a store without a cache is a valid configuration
 	}
 	c, err := recordcache.New(size)
 	if err != nil {
-		return nil, fmt.Errorf("record cache: %w: give it less", err)
+		return nil, fmt.Errorf("record cache: %w: choose a smaller size", err)
 	}
 	return c, nil
 }
@@ -115,7 +114,7 @@ func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
 		o.LowWater = watermark.Watermark(disk, reserve)
 	case requested < minimum:
 		o.LowWater, o.FactWater = minimum, requested/2
-		n.log.Warn("min-free is raised: with less the storage engine can run out of space, which ends the process",
+		n.log.Warn("raised min-free, because with less the storage engine could run out of space and crash the process",
 			zap.Uint64("asked", requested), zap.Uint64("used", minimum))
 	default:
 		o.LowWater = requested
@@ -130,7 +129,7 @@ func (n *Node) reopenAsNewNode(options badgerengine.Options, store storage.Optio
 	if err := n.dir.Renew(randomUint64); err != nil {
 		return err
 	}
-	n.log.Warn("the data directory is of a node that is gone for good: it becomes that of a new one, and what it holds goes into quarantine",
+	n.log.Warn("the data directory belongs to a node that has left the cluster: starting as a new node and moving its records to quarantine",
 		zap.Stringer("former", former), zap.Stringer("id", n.dir.Identity().Node))
 	return n.openCore(options, store)
 }

@@ -64,14 +64,14 @@ func TestDamagedLog(t *testing.T) {
 		rollBackDataDir(t, nodes[2], killed)
 		nodes[2] = startNode(t, cfgs[2])
 		if fallen := nodes[2].Standing().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
-			t.Errorf("damaged: %v, fallen: %v", damaged, fallen)
+			t.Errorf("log damaged: %v, data loss detected: %v", damaged, fallen)
 		}
 		waitReady(t, nodes[2])
-		waitUntil(t, "the node counts", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
+		waitFor(t, "the node is in sync", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
 		for i := range (round + 1) * keys {
 			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
 			if res := doRequest(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {
-				t.Fatalf("damaged: %v: key %d is gone: %s", damaged, i, res.body)
+				t.Fatalf("damaged: %v: key %d is missing: %s", damaged, i, res.body)
 			}
 		}
 	}

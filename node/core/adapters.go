@@ -148,7 +148,8 @@ func (d suspectLeaves) Doubted(partition uint16, leaf uint8) bool {
 // damage is not cleared by mistake.
 func (d suspectLeaves) Trust(partition uint16, leaf uint8) {
 	if err := d.store.Trust(partition, leaf); err != nil {
-		d.world.Log.Debug("a healed leaf will be healed again after a restart", zap.Uint16("partition", partition), zap.Error(err))
+		d.world.Log.Debug("could not record that a leaf was repaired; it will be repaired again after a restart",
+			zap.Uint16("partition", partition), zap.Error(err))
 	}
 	d.ledger.Trust(partition, leaf)
 }

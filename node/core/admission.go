@@ -183,10 +183,10 @@ func (a *admission) Run(ctx context.Context) {
 				a.open.Store(true)
 				continue
 			}
-			a.core.world.Log.Warn("the reap numbers of the others could not be stored; trying again", zap.Error(err))
+			a.core.world.Log.Warn("could not store the reap numbers of the other members; retrying", zap.Error(err))
 		case a.needsReapNumbers():
 			if err := a.syncReapNumbers(ctx); err != nil {
-				a.core.world.Log.Debug("not all members have told their reap numbers; asking again", zap.Error(err))
+				a.core.world.Log.Debug("could not fetch the reap numbers of all members; retrying", zap.Error(err))
 				poll = time.After(reapSyncRetryDelay)
 			}
 		}
@@ -226,7 +226,7 @@ func (c *Core) checkLostWrites() error {
 		if end == engine.EndWhole || end == engine.EndGap && !sameBoot {
 			return nil
 		}
-		c.world.Log.Error("the disk lost what this node had stored last: it does not count for reads until it has that from the others",
+		c.world.Log.Error("the disk has lost recent writes: reads do not count this node until it has caught up from the other replicas",
 			zap.Bool("same_boot", sameBoot))
 		return c.ledger.Fall(recovery.CauseUnsynced)
 	})

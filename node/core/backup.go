@@ -24,8 +24,8 @@ import (
 type backupService struct{ *Core }
 
 // errNotOwned tells the backup command to read the partition from another node.
-var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node does not own the partition any more, " +
-	"or not yet: ask one that the layout names"}
+var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node is not a replica of the partition: " +
+	"use a node that the current layout lists for it"}
 
 // ownsAll reports whether this node is a replica of all the given partitions.
 func (b backupService) ownsAll(partitions []uint16) bool {
@@ -163,7 +163,7 @@ func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first,
 
 // errOverwritten means that a large value, which is stored outside its record, was replaced after the record
 // was read.
-var errOverwritten = errors.New("the value was replaced")
+var errOverwritten = errors.New("the value was overwritten")
 
 func (b backupService) slotOf(key kv.Key) kv.Slot {
 	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
@@ -241,11 +241,11 @@ func (c *Core) LastBackup() (*schema.BackupMade, error) {
 
 func decodeLastBackup(stored []byte) (*schema.BackupMade, error) {
 	if len(stored) == 0 {
-		return nil, nil //nolint:nilnil // none was made
+		return nil, nil //nolint:nilnil // no backup has been reported
 	}
 	made := new(schema.BackupMade)
 	if err := json.Unmarshal(stored, made); err != nil {
-		return nil, fmt.Errorf("what is stored of the last backup cannot be read: %w", err)
+		return nil, fmt.Errorf("decode the stored time of the last backup: %w", err)
 	}
 	return made, nil
 }

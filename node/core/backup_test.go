@@ -12,7 +12,7 @@ func TestPacer(t *testing.T) {
 		t.Helper()
 		now = now.Add(after)
 		if got := p.nextPause(now, time.Millisecond, late); got != want {
-			t.Errorf("a rest of %v, want %v", got, want)
+			t.Errorf("pause = %v, want %v", got, want)
 		}
 	}
 	step(0, 0, 0) // no clients, so no pause
@@ -30,6 +30,6 @@ func TestPacer(t *testing.T) {
 	step(time.Second, time.Microsecond, time.Millisecond)
 	step(time.Second, 0, 0)
 	if got := p.nextPause(now, time.Minute, 1); got != maxPause {
-		t.Errorf("a rest of %v after a minute of work", got)
+		t.Errorf("pause after a minute of work = %v, want maxPause", got)
 	}
 }

@@ -14,7 +14,7 @@ import (
 type bucketAdmin struct{ tableSyncer[bucket.Table] }
 
 func newBucketAdmin(c *Core) bucketAdmin {
-	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "properties of buckets", table: c.bucketTable, send: c.client.TellBuckets}}
+	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "bucket properties", table: c.bucketTable, send: c.client.TellBuckets}}
 }
 
 // lookUpBucket returns the properties of a bucket. It fails with a retryable error while a new node has not
@@ -24,7 +24,7 @@ func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
 	if !c.knowsTables() {
 		return bucket.Entry{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "this node is new and has not heard yet which properties buckets have: ask another, or try again in a moment",
+			Message: "this node is new and has not received the bucket properties yet: use another node, or try again in a moment",
 		}
 	}
 	if !c.world.Clock.Runs() {

@@ -52,7 +52,7 @@ func (c *Core) allowItems(ctx context.Context) error {
 	if !c.world.Clock.Runs() {
 		return errClockNotSynced
 	}
-	return c.requireCapability(ctx, c.schemaCapability(kv.SchemaItems, "counters, sets, hashes and ends"))
+	return c.requireCapability(ctx, c.schemaCapability(kv.SchemaItems, "counters, sets, hashes and expiry times"))
 }
 
 // allowLists returns nil if all members can store lists and streams.
@@ -119,7 +119,7 @@ func (c *Core) requireCapability(ctx context.Context, a capability) error {
 			return a.markEnabled()
 		case refusal != nil, err != nil && a.presumed:
 		case err != nil:
-			refusal = a.notReadyError("%s does not say whether it can (%v): start it; or, if its disk is lost: starling cluster remove %s",
+			refusal = a.notReadyError("%s did not respond (%v): start it, or run starling cluster remove %s if its disk is lost",
 				m.Name, err, m.Name)
 		case !supported:
 			refusal = a.notReadyError("%s runs an older release: upgrade it", m.Name)
@@ -147,7 +147,7 @@ func (a capability) queryMember(ctx context.Context, member kv.NodeID) (supporte
 
 func (a capability) markEnabled() error {
 	if err := a.enable(); err != nil {
-		return a.notReadyError("this node could not record that all members can: %v", err)
+		return a.notReadyError("this node could not record that they do: %v", err)
 	}
 	return nil
 }
@@ -155,7 +155,7 @@ func (a capability) markEnabled() error {
 func (a capability) notReadyError(format string, args ...any) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: a.feature + " are taken once all members can: " + fmt.Sprintf(format, args...),
+		Message: a.feature + " are accepted only when all members support them: " + fmt.Sprintf(format, args...),
 	}
 }
 

@@ -117,7 +117,7 @@ func (c *Core) countHeldForOthers() uint64 {
 	if count += c.repairs.cleaner.Surplus(); count > 0 {
 		return count
 	}
-	errFound := errors.New("there is one")
+	errFound := errors.New("found a record")
 	targets, err := c.store.HintTargets()
 	if err == nil {
 		err = c.store.ScanQuarantineAfter(0, kv.Key{}, func(kv.Slot, kv.Record) error { return errFound })

@@ -34,7 +34,7 @@ const (
 // system clock only.
 var errClockNotSynced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "this node has started and has not compared its clock with others yet: ask another, or try again in a moment",
+	Message: "this node has just started and has not synchronized its clock yet: use another node, or try again in a moment",
 }
 
 // NewClock returns the hybrid logical clock of a node. It reads the system clock now only once, and then
@@ -153,7 +153,7 @@ func DescribeClockOffsets(off map[string]time.Duration) string {
 	if len(all) == 0 {
 		return ""
 	}
-	return strings.Join(all, ", ") + ": set it, and have NTP keep it right"
+	return strings.Join(all, ", ") + ": correct the clock and synchronize it with NTP"
 }
 
 // Run synchronizes the clock periodically, and immediately after a jump of the system clock, until ctx is
@@ -174,7 +174,7 @@ func (c *clockSync) Run(ctx context.Context) {
 				continue
 			}
 			if err := c.readPeerClocks(ctx, m.ID); err != nil {
-				c.core.world.Log.Debug("a clock was not read", zap.String("of", m.Name), zap.Error(err))
+				c.core.world.Log.Debug("could not read the clock of a member", zap.String("of", m.Name), zap.Error(err))
 			}
 		}
 		if len(members) > 0 && (c.core.admission.Ready() || c.hasMajority(members) || time.Since(begun) > clockQuorumTimeout) {

@@ -134,7 +134,7 @@ type Core struct {
 	lastView       ring.View  // the view that recordDepartures processed last
 
 	running  sync.WaitGroup  // the goroutines that Connect started
-	stopping context.Context //nolint:containedctx // ends when Close begins
+	stopping context.Context //nolint:containedctx // cancelled when Close begins
 	stop     context.CancelFunc
 }
 
@@ -144,7 +144,7 @@ type Core struct {
 func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.Random, o.Storage.Now = forkRandom(w.Random), w.Now
 	o.Storage.Failed = func(err error) {
-		w.Log.Error("the node takes no more writes", zap.Error(err), doctor.DiskFailed.Field())
+		w.Log.Error("the disk has failed: this node no longer accepts writes", zap.Error(err), doctor.DiskFailed.Field())
 	}
 	if o.Scripts == nil {
 		o.Scripts = lua.NewCache()
@@ -188,7 +188,8 @@ func (c *Core) openViews() (err error) {
 		return err
 	}
 	c.lastView = c.views.Durable()
-	if c.pendingLayouts, err = membership.OpenProspects(metadataEntry{c.metadata(), metadataPendingLayout}, c.views); err == nil && c.pendingLayouts.Gone(c.id) {
+	c.pendingLayouts, err = membership.OpenProspects(metadataEntry{c.metadata(), metadataPendingLayout}, c.views)
+	if err == nil && c.pendingLayouts.Gone(c.id) {
 		err = errGone
 	}
 	if err == nil {
@@ -203,12 +204,12 @@ func (c *Core) openViews() (err error) {
 func (c *Core) openTables() (err error) {
 	c.tablesUnknown.Store(c.views.Current().Newest() == nil)
 	all := func(t bucket.Table) bucket.Table { return t }
-	c.bucketTable, err = membership.OpenShared("the properties of buckets", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
+	c.bucketTable, err = membership.OpenShared("the bucket properties", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
 	if err != nil {
 		return err
 	}
 	dropExpired := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
-	c.accessTable, err = membership.OpenShared("who has access", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
+	c.accessTable, err = membership.OpenShared("the access tokens", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
 	if err != nil || !c.opts.RequireAuth || c.accessTable.Current().Order() != (access.Order{}) {
 		return err
 	}
@@ -269,9 +270,9 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Member: func(id kv.NodeID) bool { _, is := c.pendingLayouts.Ahead().Member(id); return is },
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
-		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock, Typed: c.allowItems, Rows: c.allowLists,
-		Large: c.allowLarge,
-		Turn:  c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
+		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock,
+		Typed: c.allowItems, Rows: c.allowLists, Large: c.allowLarge,
+		Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)
 	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
@@ -281,8 +282,8 @@ func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transp
 		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Nudges: c.client,
 		Announcements: c.ledger, Exchanges: c.repairs.responder, ReapRounds: c.repairs.reapMember,
 		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
-		Late: c.schedulerLag, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits, Clocks: c.clockSync.localClocks,
-		News: c.watches,
+		Late: c.schedulerLag, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits,
+		Clocks: c.clockSync.localClocks, News: c.watches,
 	})
 	if err := c.store.Damaged(c.repairs.exchanger.Suspect); err != nil {
 		return err
@@ -304,8 +305,8 @@ func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 // PendingLayouts returns the holder of the proposed layout and of the list of nodes that have left the cluster.
 func (c *Core) PendingLayouts() *membership.Prospects { return c.pendingLayouts }
 
-// Registered is like [Core.TakesPart], but is also false while a joining node still has to learn the reap numbers (the progress of tombstone
-// garbage collection) of all members.
+// Registered is like [Core.IsAdmitted], but is also false while a joining node still has to learn the reap
+// numbers (the progress of tombstone garbage collection) of all members.
 func (c *Core) Registered() bool { return c.admission.Registered() }
 
 // Coordinator returns the coordinator, which executes client requests. It is nil before Connect.
@@ -375,7 +376,7 @@ func (c *Core) recordCleanClose() {
 		return
 	}
 	if err := c.ledger.CleanClose(); err != nil {
-		c.world.Log.Info("the end of the node was not recorded", zap.Error(err))
+		c.world.Log.Info("could not record the clean shutdown", zap.Error(err))
 	}
 }
 

@@ -41,7 +41,7 @@ func (c *Core) otherNodes() []ring.Member {
 const maxConcurrentCalls = 16
 
 // errNodeDown is the error for a node that was not called because the failure detector considers it down.
-var errNodeDown = errors.New("the node does not seem alive")
+var errNodeDown = errors.New("the node appears to be down")
 
 // Reply is the result of a call to one other node: a value or an error.
 type Reply[T any] struct {

@@ -49,7 +49,7 @@ func (m *migration) Run(ctx context.Context) {
 	for deadline.Sleep(ctx, min(syncInterval, m.drainPeriod())) == nil {
 		for _, name := range m.bucketTable.Durable().Mixed() {
 			if err := m.advanceBucket(ctx, name); err != nil && ctx.Err() == nil {
-				m.world.Log.Info("the values of a bucket have not all been brought to its new n; trying again",
+				m.world.Log.Info("could not migrate a bucket to its new n; retrying",
 					zap.String("bucket", name), zap.Error(err))
 			}
 		}
@@ -121,7 +121,7 @@ func (m *migration) migrateBucket(ctx context.Context, name string, n int) error
 	if err := m.replica.Sync(ctx); err != nil {
 		return err
 	}
-	m.world.Log.Info("what this node holds of a bucket has its new n", zap.String("bucket", name), zap.Int("n", n),
+	m.world.Log.Info("migrated this node's records of a bucket to its new n", zap.String("bucket", name), zap.Int("n", n),
 		zap.Int("raised", raised), zap.Duration("took", time.Since(begun)))
 	return nil
 }
@@ -156,7 +156,7 @@ func (m *migration) mergePage(ctx context.Context, page []kv.Parcel) error {
 		return nil
 	}
 	none := func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
-		return nil, fmt.Errorf("value %v of %v is gone", v.Dot, key)
+		return nil, fmt.Errorf("value %v of %v no longer exists", v.Dot, key)
 	}
 	errs := m.replica.MergeParcels(ctx, m.views.Current().Digest(), page, none)
 	return errors.Join(errs...)

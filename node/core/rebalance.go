@@ -152,7 +152,7 @@ func (s rebalancerAdapter) Admit(ctx context.Context, newcomers []ring.Member) e
 }
 
 // errMinority rejects a layout change that a majority of the members has not acknowledged.
-var errMinority = errors.New("half of the members or fewer can be reached, and the others might be changing the layout too")
+var errMinority = errors.New("no majority of the members is reachable, and the others might be changing the layout too")
 
 // Propose sends a proposed layout and a list of removed nodes to all members. The proposal is accepted once a
 // majority of the remaining members has stored it. Otherwise Propose withdraws it and returns an error. If
@@ -184,7 +184,8 @@ func (c *Core) Propose(ctx context.Context, p ring.Prospect, minority bool) erro
 		c.repairs.rebalancer.Ask(ctx, members)
 		return nil
 	}
-	return errors.Join(fmt.Errorf("%d of %d members know of the proposal: %w", len(acks), len(members), errMinority), c.withdrawProposal(p.Proposed))
+	err := fmt.Errorf("%d of %d members acknowledged the proposal: %w", len(acks), len(members), errMinority)
+	return errors.Join(err, c.withdrawProposal(p.Proposed))
 }
 
 // withdrawProposal cancels a proposed layout, unless that layout has become active. A member can tell
@@ -233,10 +234,10 @@ func (c *Core) recordDepartures() {
 	gone := rebalance.Dropped(before, now)
 	_, was := before.Member(c.id)
 	if _, is := now.Member(c.id); is && !was && before.Newest() != nil {
-		c.world.Log.Info("this node is a member now", zap.Uint64("layout", now.Newest().Version()))
+		c.world.Log.Info("this node is now a member", zap.Uint64("layout", now.Newest().Version()))
 	}
 	if err := c.pendingLayouts.Learn(ring.Prospect{Gone: gone}); err != nil {
-		c.world.Log.Error("who left the cluster could not be stored: another member knows it too")
+		c.world.Log.Error("could not record which nodes have left the cluster; the other members record them too")
 	}
 }
 
@@ -254,7 +255,7 @@ func (c *Core) onLayoutChange() {
 
 // errRemovesSelf rejects a change request that removes the node that received it. That node would exit before
 // it could pass the request on.
-var errRemovesSelf = errors.New("this node would be gone at once, and cannot tell the others: give the order to another node, with --endpoint")
+var errRemovesSelf = errors.New("a node cannot remove itself: send the request to another node with --endpoint")
 
 // ApplyPlan starts the rebalancing that a plan describes, by proposing it to the members. It fails if too few
 // members acknowledge the proposal, or if a concurrent proposal wins.
@@ -273,12 +274,12 @@ func (c *Core) Carry(ctx context.Context, p rebalance.Plan) error {
 	if next == nil || view.Knows(next.Hash()) || pending.Proposed != nil && pending.Proposed.Hash() == next.Hash() {
 		return nil
 	}
-	return errors.New("another order came at the same moment, and is carried out: see starling cluster")
+	return errors.New("a concurrent change request took precedence: run starling cluster to see it")
 }
 
 // errNotMember rejects a change request at a node outside the cluster. Rebalancing does not wait for such a
 // node, so its state may be out of date.
-var errNotMember = errors.New("this node is no member, and may not know how far the change is: give the order to a member, with --endpoint")
+var errNotMember = errors.New("this node is not a member, so its state may be outdated: send the request to a member with --endpoint")
 
 // updateView applies the plan's changes to the active layouts, if it has any. It stores the plan's proposed
 // layout first, for the reason given at [layoutHolder.Learn].
@@ -339,7 +340,7 @@ func (c *Core) Rebalancing() *schema.Change {
 		out.InForce = append(out.InForce, l.Version())
 	}
 	if out.What == "" {
-		out.What = fmt.Sprintf("layout %d is taken back", next.Version()-1)
+		out.What = fmt.Sprintf("layout %d is rolled back", next.Version()-1)
 	}
 	switch {
 	case len(view.Active()) > 1:
@@ -357,7 +358,8 @@ func (c *Core) Rebalancing() *schema.Change {
 		if w.Reason == rebalance.Paused {
 			continue
 		}
-		out.Waits = append(out.Waits, schema.Wait{Node: c.NodeName(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})
+		seconds := w.For.Round(time.Millisecond).Seconds()
+		out.Waits = append(out.Waits, schema.Wait{Node: c.NodeName(w.Node), Why: w.Reason.String(), Seconds: seconds})
 	}
 	return out
 }

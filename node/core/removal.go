@@ -19,7 +19,7 @@ import (
 // errGone ends the process of a node that has left the cluster, was removed, or whose join was cancelled. The
 // node's id is never used again, but its data directory can start as a new node.
 
-var errGone = fmt.Errorf("%w: it left the cluster or was removed, or its joining was cancelled", transport.ErrGone)
+var errGone = fmt.Errorf("%w: it left the cluster, was removed, or its join was cancelled", transport.ErrGone)
 
 // handleRejection interprets an error with which a member has permanently rejected this process's handshake.
 // It records that the node was removed, or translates the rejection into an error of package recovery. It
@@ -37,9 +37,9 @@ func (c *Core) handleRejection(ctx context.Context, by kv.NodeID, err error) err
 		}
 		return err
 	case refused.Reason == transport.ReasonNotAdmitted:
-		return fmt.Errorf("%w, says node %v", recovery.ErrReplaced, by)
+		return fmt.Errorf("%w, according to node %v", recovery.ErrReplaced, by)
 	case refused.Reason == transport.ReasonOtherProcess:
-		return fmt.Errorf("%w, says node %v: %s", recovery.ErrOtherProcess, by, refused.Text)
+		return fmt.Errorf("%w, according to node %v: %s", recovery.ErrOtherProcess, by, refused.Text)
 	}
 	return err
 }
@@ -68,7 +68,7 @@ func (c *Core) Admit(h transport.Hello) error {
 	return nil
 }
 
-var errReplaced = errors.New("its data directory was replaced: another one took its place with --rejoin-empty, and has the node's data now")
+var errReplaced = errors.New("its data directory was replaced: another directory took over with --rejoin-empty and now holds its data")
 
 func (c *Core) quitIfGone() {
 	if c.pendingLayouts.Gone(c.id) {
@@ -81,12 +81,13 @@ func (c *Core) quitIfGone() {
 // garbage collection does not include it, so its copies could bring deleted values back if it joined later.
 func (c *Core) quarantineIfNotJoining() {
 	ahead := c.pendingLayouts.Ahead()
-	if _, member := ahead.Member(c.id); member || c.pendingLayouts.Gone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().Pending {
+	_, member := ahead.Member(c.id)
+	if member || c.pendingLayouts.Gone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().Pending {
 		return
 	}
-	c.world.Log.Info("this node is not to be a member any more: what it has copied goes into quarantine")
+	c.world.Log.Info("this node's join was cancelled: moving the records that it copied to quarantine")
 	if err := c.ledger.Renew(); err != nil {
-		c.world.Log.Error("what was copied cannot be put into quarantine", zap.Error(err))
+		c.world.Log.Error("could not move the copied records to quarantine", zap.Error(err))
 	}
 }
 
@@ -121,7 +122,7 @@ func (r *rivalFinder) wake() { notify.Set(r.wakeup) }
 
 // errRival rejects layouts from the losing side of a network partition, after both sides have removed each
 // other.
-var errRival = errors.New("the two nodes have removed each other, and the other one has to end")
+var errRival = errors.New("the two nodes have removed each other, and the sender must exit")
 
 const (
 	rivalContactInterval = 5 * time.Second
@@ -188,7 +189,7 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 	if known.IsGone(rival) {
 		return nil
 	}
-	c.world.Log.Warn("a smaller side of the cluster had removed this node: the nodes of that side are gone, and come back as new ones",
+	c.world.Log.Warn("a smaller part of the cluster had removed this node: its nodes are removed instead, and must rejoin as new nodes",
 		zap.Stringer("node", rival), zap.Int("nodes", len(by)))
 	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
@@ -197,16 +198,17 @@ func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []k
 // of a network partition had removed other nodes without a majority. That side may have lost, and the
 // directory now starts as a new node of the winning side.
 func (c *Core) forgetMinorityLayouts() error {
-	stored, err := metadataEntry{c.metadata(), metadataPendingLayout}.Load()
+	entry := metadataEntry{c.metadata(), metadataPendingLayout}
+	stored, err := entry.Load()
 	if err != nil || len(stored) == 0 {
 		return err
 	}
 	known, err := ring.DecodeProspect(stored)
 	if err != nil || len(known.Few) == 0 {
-		return nil //nolint:nilerr // who opens the prospects says what is wrong with them
+		return nil //nolint:nilerr // openViews decodes the same entry and reports the error
 	}
 	if err := c.metadata().Update(func([]byte) ([]byte, error) { return nil, nil }); err != nil {
 		return err
 	}
-	return metadataEntry{c.metadata(), metadataPendingLayout}.Update(func([]byte) ([]byte, error) { return known.Repented(c.opts.FormerID).Append(nil), nil })
+	return entry.Update(func([]byte) ([]byte, error) { return known.Repented(c.opts.FormerID).Append(nil), nil })
 }

@@ -93,7 +93,8 @@ func (c *Core) initRepairs() {
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.pendingLayouts.Compared, Node: adapter, Doubts: suspectLeaves{c},
 		Peers: c.client, Mover: c.client,
-		Pressure: c.IsBusy, Replaying: c.isReplayingHints, Late: c.schedulerLag, Now: time.Now, Random: c.world.Random, Log: log.Named("antientropy"),
+		Pressure: c.IsBusy, Replaying: c.isReplayingHints, Late: c.schedulerLag, Now: time.Now, Random: c.world.Random,
+		Log:   log.Named("antientropy"),
 		Every: o.Exchange, SecondLook: o.SecondLook, Scrub: o.Scrub,
 	})
 	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
@@ -110,11 +111,12 @@ func (c *Core) initRepairs() {
 	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	r.reaper = reap.New(reap.Config{
 		Rules: o.Reap, Self: c.id, Local: adapter, Peers: reapPeers{c.client, c.id, r.reapMember, c.replica.HomeNumber},
-		View: adapter.View, Starts: adapter.StartsDigest, Latest: adapter.isLastWriteWins, Now: c.world.Clock.Passed, Random: forkRandom(c.world.Random),
-		Log: log.Named("reap"), Every: o.ReapEvery,
+		View: adapter.View, Starts: adapter.StartsDigest, Latest: adapter.isLastWriteWins, Now: c.world.Clock.Passed,
+		Random: forkRandom(c.world.Random), Log: log.Named("reap"), Every: o.ReapEvery,
 	})
 	r.cleaner = cleanup.New(cleanup.Config{
-		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter}, Pressure: c.IsBusy, Late: c.schedulerLag, Log: log.Named("handover"),
+		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter},
+		Pressure: c.IsBusy, Late: c.schedulerLag, Log: log.Named("handover"),
 	})
 	r.rebalancer = rebalance.NewSteward(rebalance.StewardConfig{
 		Self: c.id, Layouts: rebalancerAdapter{layoutService{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),

@@ -77,7 +77,7 @@ type testCluster struct {
 	t     testing.TB
 	view  ring.View
 	nodes []*testNode
-	ctx   context.Context //nolint:containedctx // of all calls of a test
+	ctx   context.Context //nolint:containedctx // shared by all calls of a test
 }
 
 // View and Learn implement [peer.Views].
@@ -120,7 +120,8 @@ func (m *testCluster) startNode(net *transporttest.Network, id kv.NodeID) *testN
 		m.t.Fatal(err)
 	}
 	n.Replica, err = replica.New(replica.Config{
-		Self: id, Store: n.store, View: m.View, Ahead: m.View, Sync: true, Standing: n.ledger, Suspect: func(uint16, uint8) {}, Log: zap.NewNop(),
+		Self: id, Store: n.store, View: m.View, Ahead: m.View, Sync: true, Standing: n.ledger, Suspect: func(uint16, uint8) {},
+		Log: zap.NewNop(),
 	})
 	if err != nil {
 		m.t.Fatal(err)
@@ -232,11 +233,11 @@ func TestPullWholePartition(t *testing.T) {
 	third := m.nodes[2]
 	held, err := third.client.Pull(m.ctx, 1, keys, false)
 	if err != nil || slices.Contains(held, false) {
-		t.Errorf("by keys: %v", err)
+		t.Errorf("pull by keys: %v", err)
 	}
 	m.checkEqual(full, third, keys...)
 	if !slices.Equal(full.store.Trees(0), third.store.Trees(0)) || !slices.Equal(full.store.Trees(0), empty.store.Trees(0)) {
-		t.Error("their trees differ")
+		t.Error("the Merkle trees differ")
 	}
 }
 
@@ -268,12 +269,12 @@ func TestPullRaisesSourceReapNumber(t *testing.T) {
 			}
 			if unregistered {
 				if rec, _, err := puller.Holds(keys[0]); source.Number(0) != 0 || err != nil || !rec.Absent() {
-					t.Errorf("leaves %v: the number of the source is %d, %v was taken, %v", leaves, source.Number(0), rec, err)
+					t.Errorf("leaves %v: the source's reap number is %d, the puller stored %v, %v", leaves, source.Number(0), rec, err)
 				}
 				continue
 			}
 			if source.Number(0) != 7 {
-				t.Errorf("leaves %v: the number of the source is %d", leaves, source.Number(0))
+				t.Errorf("leaves %v: the source's reap number is %d, want 7", leaves, source.Number(0))
 			}
 			m.checkEqual(source, puller, keys...)
 		}
@@ -320,7 +321,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 		t.Error(err)
 	}
 	if !puller.ledger.Doubted(0, key.Leaf()) {
-		t.Error("that a record was lost is not known")
+		t.Error("the leaf of the corrupt record is not marked as suspect")
 	}
 	// When the source's record is corrupt, the pull must not report the key as up to date.
 	m.corruptRecord(source, key)
@@ -328,7 +329,7 @@ func TestPullRepairsCorruptRecord(t *testing.T) {
 		t.Errorf("held %v, %v", held, err)
 	}
 	if _, _, err := puller.client.PullLeaves(m.ctx, 1, 0, []uint8{key.Leaf()}); err == nil {
-		t.Error("all of a leaf that cannot be read is held")
+		t.Error("pulling a leaf with a corrupt record succeeded")
 	}
 }
 
@@ -353,16 +354,16 @@ func TestPullValue(t *testing.T) {
 		return dots
 	}
 	if got := lost(); len(got) != 1 {
-		t.Fatalf("lost are %v", got)
+		t.Fatalf("lost values: %v, want one", got)
 	}
 	v := held.Live[0]
 	for _, id := range []kv.NodeID{2, 3} { // node 2 is the damaged node itself, and node 3 is empty
 		if err := broken.client.PullValue(m.ctx, id, key, v); err == nil || len(lost()) != 1 {
-			t.Errorf("node %v gave it", id)
+			t.Errorf("node %v supplied a value that it does not hold", id)
 		}
 	}
 	if err := broken.client.PullValue(m.ctx, 1, key, v); err != nil || len(lost()) != 0 {
-		t.Errorf("%v, lost are %v", err, lost())
+		t.Errorf("PullValue: %v; lost values: %v", err, lost())
 	}
 	m.checkEqual(whole, broken, key)
 }
@@ -436,12 +437,12 @@ func TestRepairRequests(t *testing.T) {
 		held, _, _, err := c.client.Nudge(m.ctx, 2, 0, []kv.Key{key}, fallback)
 		rec, _, holdsErr := b.Holds(key)
 		if err := errors.Join(err, holdsErr); err != nil || !held[0] || rec.Absent() == fallback {
-			t.Errorf("stand-in %v: held %v, %v, holds %v", fallback, held, err, rec)
+			t.Errorf("fallback %v: held %v, error %v, stored record %v", fallback, held, err, rec)
 		}
 	}
 	// A node can also pull from its own fallback records, if it is a replica of the key.
 	if held, _, _, err := c.client.Nudge(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
-		t.Errorf("of itself: held %v, %v", held, err)
+		t.Errorf("pull from itself: held %v, %v", held, err)
 	}
 }
 

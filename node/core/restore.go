@@ -117,7 +117,7 @@ func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, f
 			// Garbage collection ran in the meantime. Any number other than the current one signals that.
 			fates[i] = b.decideFate(records[i], stale.Number+1)
 		case errors.Is(err, message.ErrNotOwner):
-			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("a replica for n=%d is down: restore again when all nodes are up",
 				records[i].Record.NMax)}
 		case err != nil:
 			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
@@ -186,7 +186,7 @@ func (b backupService) replicateRestored(ctx context.Context, records []admin.La
 	for _, i := range merged {
 		if 2*held[i] <= len(owners[i]) {
 			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf(
-				"%d of %d owners have it yet, and reads may miss it: see starling status, and restore again", held[i], len(owners[i]))}
+				"only %d of %d replicas have the record, so reads may miss it: check starling status and restore again", held[i], len(owners[i]))}
 		}
 	}
 }
@@ -310,7 +310,7 @@ func (r *restoreState) inProgress(now time.Time) bool {
 func (c *Core) openRestore() error {
 	stored, err := c.store.GetMeta(metadataRestore)
 	if err != nil {
-		return fmt.Errorf("load when a backup was restored: %w", err)
+		return fmt.Errorf("load the state of the last restore: %w", err)
 	}
 	lastActive, _ := binary.Uvarint(stored) // yields 0 if nothing is stored
 	c.restore.lastActive.Store(int64(lastActive))
@@ -331,10 +331,11 @@ func (b backupService) Restoring(over bool) error {
 	b.restore.lastActive.Store(lastActive)
 	switch {
 	case over:
-		b.world.Log.Info("the restore of a backup is over: deletes and expired values are removed for good again")
+		b.world.Log.Info("the restore has finished: garbage collection of tombstones and expired values resumes")
 	case !wasRestoring:
-		b.world.Log.Info("a backup is being restored: until that is over no deletes and expired values are removed for good",
+		b.world.Log.Info("a backup is being restored: garbage collection of tombstones and expired values is suspended",
 			zap.Duration("at_most", restoreTimeout))
 	}
-	return b.metadata().updateEntry(metadataRestore, func([]byte) ([]byte, error) { return binary.AppendUvarint(nil, uint64(lastActive)), nil })
+	encoded := binary.AppendUvarint(nil, uint64(lastActive))
+	return b.UpdateMetadata(metadataRestore, func([]byte) ([]byte, error) { return encoded, nil })
 }

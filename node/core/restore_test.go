@@ -60,7 +60,7 @@ func TestRestoreTimesOut(t *testing.T) {
 		{now.AddDate(1, 0, 0), false},
 	} {
 		if r.lastActive.Store(c.lastActive.UnixMilli()); r.inProgress(now) != c.want {
-			t.Errorf("heard %v from now: want %v", c.lastActive.Sub(now), c.want)
+			t.Errorf("last activity %v from now: want in progress = %v", c.lastActive.Sub(now), c.want)
 		}
 	}
 }

@@ -20,6 +20,6 @@ func TestSiblingTrackerEvictsOldest(t *testing.T) {
 	_, last := all[kv.Key{Bucket: "b", Name: strconv.Itoa(3*maxSiblingKeys - 1)}]
 	_, first := all[kv.Key{Bucket: "b", Name: strconv.Itoa(2 * maxSiblingKeys)}]
 	if len(all) != maxSiblingKeys || !first || !last {
-		t.Errorf("%d keys, the first that should be there %v, the last %v", len(all), first, last)
+		t.Errorf("%d keys are tracked; oldest expected key present: %v, newest: %v", len(all), first, last)
 	}
 }

@@ -100,11 +100,11 @@ func (s tableSyncer[T]) Run(ctx context.Context) {
 			continue
 		}
 		if err := s.table.Tidy(); err != nil {
-			s.world.Log.Debug("a table was not tidied", zap.String("of", s.name), zap.Error(err))
+			s.world.Log.Debug("could not remove expired entries from a table", zap.String("of", s.name), zap.Error(err))
 		}
 		callCtx, cancel := context.WithTimeout(ctx, syncTimeout)
 		if err := s.syncWith(callCtx, m.ID); err != nil {
-			s.world.Log.Debug("a table was not compared", zap.String("of", s.name), zap.String("with", m.Name), zap.Error(err))
+			s.world.Log.Debug("could not sync a table", zap.String("of", s.name), zap.String("with", m.Name), zap.Error(err))
 		}
 		cancel()
 	}
@@ -178,7 +178,7 @@ func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error
 	if s.pendingLayouts.Ahead().Newest() == nil {
 		return syncResult{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-			Message: "this node does not belong to a cluster yet: ask another, or see /readyz?verbose",
+			Message: "this node has not joined a cluster yet: use another node, or see /readyz?verbose",
 		}
 	}
 	return s.syncAll(ctx), nil
