@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// What an exchange costs by itself: nodes whose records are numbers in memory,
-// joined by calls that encode and decode every message. The records moved are
-// counted as the 200 bytes or so that one of 100 bytes takes on its way.
+// This benchmark measures the cost of the exchange protocol itself. Records are only digests in memory, and
+// every message is encoded and decoded. Each transferred record is counted as about 200 bytes, the wire size
+// of a record with a 100-byte value.
 
 const (
 	costPartitions = 1024
@@ -25,7 +25,7 @@ const (
 	costRecord     = 200
 )
 
-// healthyNode is that of a node in good standing.
+// healthyNode stubs out sync tracking and scrubbing for a node that is in sync and undamaged.
 type healthyNode struct{}
 
 func (healthyNode) Registered() bool { return true }
@@ -43,22 +43,21 @@ func (healthyNode) Doubt(uint16, uint8)                                         
 func (healthyNode) Trust(uint16, uint8)                                              {}
 func (healthyNode) Doubted(uint16, uint8) bool                                       { return false }
 
-// benchNode is a node that holds the same keys as all others, and of each a
-// digest.
+// benchNode is an in-memory node that stores only a digest per key. All nodes have the same keys.
 type benchNode struct {
 	healthyNode
 
 	id        kv.NodeID
 	view      ring.View
-	keys      [][]kv.Key // by partition and leaf
+	keys      [][]kv.Key // indexed by partition*merkle.Leaves + leaf
 	others    map[kv.NodeID]*benchNode
 	responder *Responder
 	x         *Exchanger
 
 	mu      sync.Mutex
-	digests map[kv.Key]uint64 // those that are not the usual
+	digests map[kv.Key]uint64 // digests that override defaultDigest
 	trees   []merkle.Tree
-	moved   int // bytes
+	moved   int // bytes of records pulled
 }
 
 func defaultDigest(k kv.Key) uint64 { return k.Hash() * 0x9e3779b97f4a7c15 }
@@ -203,8 +202,8 @@ func newBenchNodes(b *testing.B) []*benchNode {
 	return list
 }
 
-// runCycle has every node exchange once with every other, and returns the bytes of
-// messages and of records moved.
+// runCycle runs one exchange from every node to every other node. It returns the bytes of comparison messages
+// and of transferred records.
 func runCycle(b *testing.B, nodes []*benchNode) (compared, moved int) {
 	b.Helper()
 	for _, n := range nodes {
@@ -224,9 +223,8 @@ func runCycle(b *testing.B, nodes []*benchNode) (compared, moved int) {
 	return compared, moved
 }
 
-// BenchmarkCycle measures one exchange of all 1024 partitions among all pairs of
-// three nodes that hold 1,000,000 keys each, both ways. ns/op is CPU time: no
-// call waits.
+// BenchmarkCycle measures one exchange of all 1024 partitions in each direction between all pairs of three
+// nodes, with 1,000,000 keys each. No call blocks, so ns/op is CPU time.
 func BenchmarkCycle(b *testing.B) {
 	nodes := newBenchNodes(b)
 	for _, differ := range []int{0, 100, 10_000} {

@@ -14,18 +14,18 @@ import (
 // messageVersion is the first byte of every message.
 const messageVersion = 1
 
-// Bounds of messages. What is sent stays far below them.
+// Limits that the decoders enforce. Senders stay far below them.
 const (
-	maxPartitions  = 1 << 12 // that one request compares
-	maxSummaries   = 1 << 13 // that one request asks for: 1 MiB
-	maxParts       = 1 << 12 // of one request
-	maxDigests     = 1 << 16 // of one part
-	maxBits        = 24      // of a part: 2^24 slices of a leaf
-	maxClockActors = 16      // actors of a clock that travels with a key
+	maxPartitions  = 1 << 12 // partitions in one request
+	maxSummaries   = 1 << 13 // tree summaries in one request; the reply then takes 1 MiB
+	maxParts       = 1 << 12 // leaves or leaf slices in one request
+	maxDigests     = 1 << 16 // digests listed for one leaf or leaf slice
+	maxBits        = 24      // a leaf is split into at most 2^24 slices
+	maxClockActors = 16      // actors in a vector clock that is sent with a key
 )
 
-// Append appends the encoding of r. Partitions are told by their distance; those
-// of which the node has nothing take a byte.
+// Append appends the encoding of r to dst. Each partition is encoded as its distance from the previous one,
+// so an empty partition usually takes one byte.
 func (r CompareRequest) Append(dst []byte) []byte {
 	dst = append(appendFence(dst, r.Fence), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Roots)))
@@ -39,7 +39,7 @@ func (r CompareRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeCompareRequest reads what [CompareRequest.Append] writes.
+// DecodeCompareRequest decodes the output of [CompareRequest.Append].
 func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	rd := wire.NewReader(b)
 	r := CompareRequest{Fence: readFence(rd), Window: readWindow(rd)}
@@ -58,8 +58,8 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	return r, closeMessage(rd, "compare request")
 }
 
-// appendPartitionGap appends how far a partition is from the least that may be next, and
-// a flag.
+// appendPartitionGap appends one varint that holds a flag and the distance of partition from *next, the
+// lowest partition that may follow. It advances *next past partition.
 func appendPartitionGap(dst []byte, next *uint64, partition uint16, flag bool) []byte {
 	step := (uint64(partition) - *next) << 1
 	if flag {
@@ -79,7 +79,7 @@ func readPartitionGap(rd *wire.Reader, next *uint64) (partition uint16, flag boo
 	return uint16(p), step&1 == 1
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r CompareReply) Append(dst []byte) []byte {
 	dst = append(appendReplyHeader(dst, r.Refusal, r.Starts), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Behind)))
@@ -100,7 +100,7 @@ func (r CompareReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeCompareReply reads what [CompareReply.Append] writes.
+// DecodeCompareReply decodes the output of [CompareReply.Append].
 func DecodeCompareReply(b []byte) (CompareReply, error) {
 	rd := wire.NewReader(b)
 	var r CompareReply
@@ -134,7 +134,7 @@ func readPartitionDiff(rd *wire.Reader, next *uint64, w Window) PartitionDiff {
 	return d
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r ChildrenRequest) Append(dst []byte) []byte {
 	dst = append(appendFence(dst, r.Fence), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Trees)))
@@ -146,7 +146,7 @@ func (r ChildrenRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeChildrenRequest reads what [ChildrenRequest.Append] writes.
+// DecodeChildrenRequest decodes the output of [ChildrenRequest.Append].
 func DecodeChildrenRequest(b []byte) (ChildrenRequest, error) {
 	rd := wire.NewReader(b)
 	r := ChildrenRequest{Fence: readFence(rd), Window: readWindow(rd)}
@@ -163,7 +163,7 @@ func DecodeChildrenRequest(b []byte) (ChildrenRequest, error) {
 	return r, closeMessage(rd, "children request")
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r ChildrenReply) Append(dst []byte) []byte {
 	dst = append(appendReplyHeader(dst, r.Refusal, r.Starts), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Children)))
@@ -173,7 +173,7 @@ func (r ChildrenReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeChildrenReply reads what [ChildrenReply.Append] writes.
+// DecodeChildrenReply decodes the output of [ChildrenReply.Append].
 func DecodeChildrenReply(b []byte) (ChildrenReply, error) {
 	rd := wire.NewReader(b)
 	var r ChildrenReply
@@ -186,7 +186,7 @@ func DecodeChildrenReply(b []byte) (ChildrenReply, error) {
 	return r, closeMessage(rd, "children reply")
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r KeysRequest) Append(dst []byte) []byte {
 	dst = wire.AppendBool(appendFence(dst, r.Fence), r.Held)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Parts)))
@@ -200,7 +200,7 @@ func (r KeysRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeKeysRequest reads what [KeysRequest.Append] writes.
+// DecodeKeysRequest decodes the output of [KeysRequest.Append].
 func DecodeKeysRequest(b []byte) (KeysRequest, error) {
 	rd := wire.NewReader(b)
 	r := KeysRequest{Fence: readFence(rd), Held: rd.Bool()}
@@ -220,7 +220,7 @@ func DecodeKeysRequest(b []byte) (KeysRequest, error) {
 	return r, closeMessage(rd, "keys request")
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r KeysReply) Append(dst []byte) []byte {
 	dst = appendReplyHeader(dst, r.Refusal, r.Starts)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Parts)))
@@ -238,7 +238,7 @@ func (r KeysReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeKeysReply reads what [KeysReply.Append] writes.
+// DecodeKeysReply decodes the output of [KeysReply.Append].
 func DecodeKeysReply(b []byte) (KeysReply, error) {
 	rd := wire.NewReader(b)
 	var r KeysReply
@@ -267,16 +267,16 @@ func readPartDiff(rd *wire.Reader) PartDiff {
 	return c
 }
 
-// entryOverhead is the least that an entry takes in a message beside its key:
-// the digest and three lengths.
+// entryOverhead is the minimum encoded size of an [Entry], not counting its key: the digest and three
+// lengths.
 const entryOverhead = 8 + 3
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r SlicesRequest) Append(dst []byte) []byte {
 	return appendPart(appendFence(dst, r.Fence), r.Part)
 }
 
-// DecodeSlicesRequest reads what [SlicesRequest.Append] writes.
+// DecodeSlicesRequest decodes the output of [SlicesRequest.Append].
 func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
 	rd := wire.NewReader(b)
 	r := SlicesRequest{Fence: readFence(rd), Part: readPart(rd)}
@@ -286,7 +286,7 @@ func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
 	return r, closeMessage(rd, "slices request")
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r SlicesReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(appendReplyHeader(dst, r.Refusal, r.Starts), uint64(len(r.Sums)))
 	for _, s := range r.Sums {
@@ -295,7 +295,7 @@ func (r SlicesReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeSlicesReply reads what [SlicesReply.Append] writes.
+// DecodeSlicesReply decodes the output of [SlicesReply.Append].
 func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	rd := wire.NewReader(b)
 	var r SlicesReply
@@ -307,11 +307,11 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	return r, closeMessage(rd, "slices reply")
 }
 
-// fallbackOverhead is the least that a kept record takes in a message beside its key: the
-// target, the partition, n_max and the digest.
+// fallbackOverhead is the minimum encoded size of a [FallbackRecord], not counting its key: target,
+// partition, n_max and digest.
 const fallbackOverhead = 8 + 2 + 1 + 8
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r KeptRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, messageVersion), uint64(len(r.Partitions)))
 	next := uint64(0)
@@ -325,7 +325,7 @@ func (r KeptRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeKeptRequest reads what [KeptRequest.Append] writes.
+// DecodeFallbackRequest decodes the output of [FallbackRequest.Append].
 func DecodeKeptRequest(b []byte) (KeptRequest, error) {
 	rd := wire.NewReader(b)
 	readMessageVersion(rd)
@@ -344,7 +344,7 @@ func DecodeKeptRequest(b []byte) (KeptRequest, error) {
 	return r, closeMessage(rd, "request for kept records")
 }
 
-// Append appends the encoding of r.
+// Append appends the encoding of r to dst.
 func (r KeptReply) Append(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendBool(append(dst, messageVersion), r.More), r.Damaged)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Records)))
@@ -354,7 +354,7 @@ func (r KeptReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeKeptReply reads what [KeptReply.Append] writes.
+// DecodeFallbackReply decodes the output of [FallbackReply.Append].
 func DecodeKeptReply(b []byte) (KeptReply, error) {
 	rd := wire.NewReader(b)
 	readMessageVersion(rd)
@@ -436,7 +436,8 @@ func readWindow(rd *wire.Reader) Window {
 	return w
 }
 
-// appendSummary leaves out the nodes that are zero.
+// appendSummary appends a bitmap of the non-zero hashes in s, followed by the bits of those hashes that w
+// selects.
 func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
 	dst = binary.BigEndian.AppendUint16(dst, indexesToMask(s.Diff(merkle.Summary{})))
 	for _, n := range s {

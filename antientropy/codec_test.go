@@ -23,7 +23,7 @@ var update = flag.Bool("update", false, "write the golden files of this version"
 
 type message interface{ Append(dst []byte) []byte }
 
-// decoders are the messages by name, with a decoder that hides the type.
+// decoders maps each message name to its decoder.
 var decoders = map[string]func([]byte) (message, error){
 	"compare-request":  func(b []byte) (message, error) { return asMessage(DecodeCompareRequest(b)) },
 	"compare-reply":    func(b []byte) (message, error) { return asMessage(DecodeCompareReply(b)) },
@@ -39,8 +39,8 @@ var decoders = map[string]func([]byte) (message, error){
 
 func asMessage[M message](m M, err error) (message, error) { return m, err }
 
-// samples are one typical message of each kind. Their encodings are golden:
-// nodes of two versions talk to each other.
+// samples holds one typical message of each kind. Their encodings are compared with golden files, because
+// nodes of different versions must understand each other.
 var samples = map[string]message{
 	"compare-request": CompareRequest{
 		Fence:  Fence{View: 0xfedcba9876543210, HashVersion: 1},
@@ -173,7 +173,7 @@ func TestLargestMessagesPass(t *testing.T) {
 	})
 }
 
-// longClock is a reply with a clock of more actors than may travel.
+// longClock encodes a KeysReply whose vector clock has more than maxClockActors actors.
 type longClock struct{}
 
 func (longClock) Append(dst []byte) []byte {
@@ -182,10 +182,11 @@ func (longClock) Append(dst []byte) []byte {
 		c[i] = vclock.Dot{Actor: vclock.Actor(i + 1), Counter: 1}
 	}
 	reply := KeysReply{Parts: []PartDiff{{Extra: []Entry{{Key: keyAt(1), Clock: c}}}}}.Append(dst)
-	return vclock.AppendClock(reply[:len(reply)-1], c) // in place of the clock that Append left out
+	return vclock.AppendClock(reply[:len(reply)-1], c) // replaces the clock that Append omitted
 }
 
-// FuzzDecode holds that whatever is taken has one encoding: the one received.
+// FuzzDecode checks that the encoding is canonical: every accepted message encodes to the bytes that it was
+// decoded from.
 func FuzzDecode(f *testing.F) {
 	for i, name := range sortedNames() {
 		f.Add(uint8(i), samples[name].Append(nil))

@@ -17,11 +17,10 @@ var (
 	runs     = flag.Int("runs", int(trials.Of(150)), "how many random runs to make")
 )
 
-// TestReplicasConverge runs random clusters through random histories: writes
-// with any n that reach any of their owners at any time, some never; lost,
-// refused and slow calls, busy nodes, nodes cut off and emptied, two layouts at
-// a time. The fakes check at every step that nothing is moved to a node that
-// does not own it and that no merge from a source is claimed that was not one.
+// TestReplicasConverge runs random histories on random clusters, and checks that the replicas end up equal.
+// Writes use any n and reach each replica immediately, late or never. The faults include lost, refused and
+// slow calls, busy nodes, network partitions, wiped disks and two active layouts. At every step, the fakes
+// check that no record moves to a node that does not own it, and that every recorded merge was complete.
 func TestReplicasConverge(t *testing.T) {
 	first, last := uint64(1), uint64(*runs)
 	if *seedFlag != 0 {
@@ -53,7 +52,7 @@ func firstDifference(a, b string) string {
 	return "one goes on after the other ends"
 }
 
-// randomRun returns what was sent.
+// randomRun runs the random history for seed, and returns the trace of all messages sent.
 func randomRun(t *testing.T, seed uint64) (trace string) {
 	t.Helper()
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -69,10 +68,10 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 		})
 		for range 100 + r.IntN(200) {
 			h.step()
-			c.wait(time.Duration(r.IntN(1e9))) // hardly ever to the tick of a node
+			c.wait(time.Duration(r.IntN(1e9))) // rarely coincides with a node's timers
 		}
 		h.clearFaults()
-		c.wait(2*(30+8)*time.Second + 10*time.Second) // two cycles, and what was put off before
+		c.wait(2*(30+8)*time.Second + 10*time.Second) // two cycles, plus time for postponed exchanges
 		c.mustAgree("two cycles after the faults ended")
 		for _, n := range c.nodes {
 			if n.pendingPartitions() > 0 || n.suspectCount() > 0 {
@@ -84,12 +83,12 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 	return trace
 }
 
-// history is a random one.
+// history applies random writes and faults to a cluster.
 type history struct {
 	*cluster
 	*rand.Rand
 
-	delayed []func() // copies that are still on their way
+	delayed []func() // replica writes that have not been delivered yet
 }
 
 func (h *history) addLayout() {
@@ -98,7 +97,7 @@ func (h *history) addLayout() {
 	for i, m := range old.Members() {
 		m.Weight = 1 + uint32(h.IntN(5))
 		if i == 0 && len(h.nodes) > 2 {
-			m.Weight = 0 // it leaves
+			m.Weight = 0 // this member leaves the cluster
 		}
 		members = append(members, m)
 	}
@@ -133,8 +132,8 @@ func (h *history) step() {
 	}
 }
 
-// wipeRandomNode empties a node, if all others are whole: what only it held is lost then
-// to the whole cluster, which is no divergence.
+// wipeRandomNode wipes the disk of a random node, unless any node is still catching up. Records that only the
+// wiped node had are lost everywhere, which does not count as divergence.
 func (h *history) wipeRandomNode() {
 	for _, n := range h.nodes {
 		if n.pendingPartitions() > 0 {
@@ -144,7 +143,7 @@ func (h *history) wipeRandomNode() {
 	h.randomNode().wipeDisk()
 }
 
-// corruptRandomRecord takes a record away behind the back of the node.
+// corruptRandomRecord damages or deletes a random record without updating the node's trees.
 func (h *history) corruptRandomRecord() {
 	n, k := h.randomNode(), keyAt(h.IntN(100))
 	if !n.get(k).Absent() && n.pendingPartitions() == 0 {
@@ -153,7 +152,7 @@ func (h *history) corruptRandomRecord() {
 	}
 }
 
-// write puts a value at one owner and gives it to others, now, later or never.
+// write stores a value on one replica, and delivers it to each other replica immediately, later or never.
 func (h *history) write() {
 	k, n := keyAt(h.IntN(100)), uint8(1+h.IntN(5))
 	owners := h.ownersOf(k, n)
@@ -173,8 +172,8 @@ func (h *history) write() {
 	}
 }
 
-// receiveWrite merges what a coordinator sends, unless the record there is damaged: a
-// store takes no update of that but by repair.
+// receiveWrite merges a record sent by a coordinator. Like the real store, it ignores the write if the local
+// record is damaged: only a repair may replace that.
 func (n *node) receiveWrite(k kv.Key, r kv.Record) {
 	if !n.isDamaged(k) {
 		n.merge(k, r)

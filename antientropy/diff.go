@@ -10,23 +10,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Everything here is pure: from what two nodes said of their trees and leaves,
-// where they differ.
+// This file computes where two replicas differ, given their tree hashes and key listings. It performs no I/O.
 
-// leafDiff is a leaf in which the trees of this node and its peer differ.
+// leafDiff is a Merkle leaf that differs between this node and the peer.
 type leafDiff struct {
 	sharedPartition
 
 	leaf        uint8
-	localCount  int // records here, when the site was found
-	remoteCount int // about as many are at the peer
+	localCount  int // number of local records in the leaf when the trees were compared
+	remoteCount int // estimated number of the peer's records in the leaf
 }
 
-// partRecords is how many records a listing holds at most, if their number is
-// as it was when the site was found; four times as many fit into a message.
+// partRecords is the intended maximum of records in one listing. A message can hold four times as many, which
+// leaves room for a leaf that grows after the trees were compared.
 const partRecords = maxDigests / 4
 
-// splitIntoRanges cuts the site into what can be listed at once.
+// splitIntoRanges splits the leaf into key ranges that each fit into one listing.
 func (s leafDiff) splitIntoRanges() []keyRange {
 	records := max(s.localCount, s.remoteCount)
 	slicing := uint8(0)
@@ -41,24 +40,24 @@ func (s leafDiff) splitIntoRanges() []keyRange {
 	return out
 }
 
-// treeDiff is one partition on its way down the trees.
+// treeDiff holds the state of the top-down comparison of one partition's Merkle trees.
 type treeDiff struct {
 	sharedPartition
 
 	window Window
-	count  uint64         // of the peer's records
-	local  merkle.Tree    // of this node, as of when the peer was compared with
-	remote merkle.Summary // the nodes beneath the peer's root
-	inner  []uint8        // where they differ from this node's
+	count  uint64         // number of the peer's records in the partition
+	local  merkle.Tree    // the local tree at the time when the roots were compared
+	remote merkle.Summary // the peer's hashes of the inner nodes below the root
+	inner  []uint8        // indexes of the inner nodes that differ
 }
 
-// newTreeDiff compares the nodes beneath the roots.
+// newTreeDiff compares the inner nodes of the local tree with those that the peer sent in d.
 func newTreeDiff(s sharedPartition, w Window, mine merkle.Tree, d PartitionDiff) *treeDiff {
 	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: mine, remote: d.Inner, inner: w.applyMask(mine.Inner()).Diff(d.Inner)}
 }
 
-// nonEmptyLeaves returns the leaves, rising, that are not empty at the peer, as far as
-// the inner nodes tell, as if all were empty here.
+// nonEmptyLeaves returns, in ascending order, all leaves below the peer's non-empty inner nodes. It assumes
+// that the local tree is empty.
 func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
@@ -69,11 +68,11 @@ func (c *treeDiff) nonEmptyLeaves() []leafDiff {
 	return diffs
 }
 
-// recordsPerLeaf is how many records the peer has in a leaf, about.
+// recordsPerLeaf returns the average number of records in one of the peer's leaves, rounded up.
 func (c *treeDiff) recordsPerLeaf() int { return int((c.count + merkle.Leaves - 1) / merkle.Leaves) }
 
-// differingLeaves returns the leaves that differ, rising, given the peer's children of
-// the inner nodes that differ, in their order.
+// differingLeaves returns the leaves that differ, in ascending order. children holds the peer's leaf hashes
+// for each inner node in c.inner.
 func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 	var out []leafDiff
 	for n, i := range c.inner {
@@ -85,8 +84,8 @@ func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
 	return out
 }
 
-// batchOfTrees returns of how many of the partitions one message asks for the
-// leaves: at least one.
+// batchOfTrees returns how many of the leading partitions in list fit into one [ChildrenRequest]. The result
+// is at least 1.
 func batchOfTrees(list []*treeDiff) int {
 	asked := 0
 	for i, c := range list {
@@ -97,8 +96,8 @@ func batchOfTrees(list []*treeDiff) int {
 	return len(list)
 }
 
-// batchOfLeaves returns how many of the sites one call streams, which is to bring so many
-// records: at least one.
+// batchOfLeaves returns how many of the leading leaves can be streamed by one call without exceeding most
+// records. The result is at least 1.
 func batchOfLeaves(diffs []leafDiff, most int) int {
 	records := 0
 	for i, s := range diffs {
@@ -109,8 +108,7 @@ func batchOfLeaves(diffs []leafDiff, most int) int {
 	return len(diffs)
 }
 
-// countSamePartition returns how many of the sites, from the first on, are in its
-// partition.
+// countSamePartition returns how many of the leading leaves belong to the same partition as the first.
 func countSamePartition(diffs []leafDiff) int {
 	for i, s := range diffs {
 		if s.partition != diffs[0].partition {
@@ -120,9 +118,8 @@ func countSamePartition(diffs []leafDiff) int {
 	return len(diffs)
 }
 
-// newListing is what is told of entries, which are sorted. One that has outgrown a
-// message is cut: what is not told of seems to differ, is pulled, and is found
-// to be held.
+// newListing returns the digests of own, which must be sorted by digest. It truncates a listing that is too
+// long for a message. That is safe: the omitted records appear to differ, and pulling them changes nothing.
 func newListing(p Part, own []Entry) Listing {
 	own = own[:min(len(own), maxDigests)]
 	l := Listing{Part: p, Digests: make([]uint64, len(own))}
@@ -136,28 +133,28 @@ func compareEntries(a, b Entry) int {
 	return cmp.Or(cmp.Compare(a.Digest, b.Digest), a.Key.Compare(b.Key))
 }
 
-// keyDiff is a key whose records differ.
+// keyDiff is a key whose local and remote records differ.
 type keyDiff struct {
-	at           keyRange // where its digests were compared
+	at           keyRange // the key range in which the difference was found
 	key          kv.Key
-	localDigest  uint64 // digest of this node's record; zero: it has none
-	remoteDigest uint64 // of the peer's; zero: it has none, or did not say
+	localDigest  uint64 // digest of the local record; zero if there is none
+	remoteDigest uint64 // digest of the peer's record; zero if the peer reported none
 
-	localClock, remoteClock vclock.Clock // none: not known
+	localClock, remoteClock vclock.Clock // vector clocks of the two records; empty if unknown
 
-	pulled bool // this node holds all that the peer does
-	pushed bool // the peer holds all that this node does
+	pulled bool // the local record includes the peer's record
+	pushed bool // the peer's record includes the local record
 }
 
-// keyRange is a part in which keys are compared.
+// keyRange is a leaf, or a slice of a leaf, that is compared key by key.
 type keyRange struct {
 	part    Part
-	minN    uint8 // the smallest n_max that is compared
-	records int   // how many it held, about, on the side that has more
+	minN    uint8 // records with a smaller n_max (replication factor) are not compared
+	records int   // estimated number of records on the node that has more
 }
 
-// newKeyDiffs returns the keys in which own, sorted by digest, differs from what
-// the peer says of its records, sorted by key.
+// newKeyDiffs returns the keys that differ in one key range, sorted by key. own holds the local entries,
+// sorted by digest, and c is the peer's reply to their listing.
 func newKeyDiffs(at keyRange, own []Entry, c PartDiff) []keyDiff {
 	out := make([]keyDiff, 0, len(c.Unknown)+len(c.Extra))
 	for _, i := range c.Unknown {
@@ -172,7 +169,7 @@ func newKeyDiffs(at keyRange, own []Entry, c PartDiff) []keyDiff {
 	return combineSameKeys(out)
 }
 
-// combineSameKeys makes one of two neighbours that speak of one key.
+// combineSameKeys merges adjacent elements of list that have the same key.
 func combineSameKeys(list []keyDiff) []keyDiff {
 	out := list[:0]
 	for _, d := range list {
@@ -185,7 +182,8 @@ func combineSameKeys(list []keyDiff) []keyDiff {
 	return out
 }
 
-// combineWith returns what d and e, one from each side, say of the key together.
+// combineWith merges two differences for the same key, of which one describes the local record and the other
+// the peer's.
 func (d keyDiff) combineWith(e keyDiff) keyDiff {
 	if e.localDigest != 0 {
 		d.localDigest, d.localClock = e.localDigest, e.localClock
@@ -196,15 +194,15 @@ func (d keyDiff) combineWith(e keyDiff) keyDiff {
 	return d
 }
 
-// peerIsBehind reports that the peer has, by the clocks, seen nothing that this node
-// has not: there is nothing to take. Should it hold more all the same, as a
-// larger n_max, its record differs still when it was given this node's.
+// peerIsBehind reports whether the local vector clock strictly dominates the peer's, so that there is nothing
+// to pull. If the peer's record has something extra anyway, such as a larger n_max, the records still differ
+// after the push and a later exchange finds that.
 func (d keyDiff) peerIsBehind() bool {
 	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
 
-// batchOfRanges returns how many of the places fit into one message, which is to list so many
-// records: at least one.
+// batchOfRanges returns how many of the leading key ranges fit into a message that lists up to most records.
+// The result is at least 1.
 func batchOfRanges(list []keyRange, most int) int {
 	records := 0
 	for i, p := range list {
@@ -215,7 +213,7 @@ func batchOfRanges(list []keyRange, most int) int {
 	return len(list)
 }
 
-// withLocalRecord returns the discord as it is when this node holds that record of the key.
+// withLocalRecord returns a copy of d in which r is the local record.
 func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 	d.localDigest, d.localClock = digest, r.Clock
 	if r.Absent() || r.NMax < d.at.minN {
@@ -225,11 +223,11 @@ func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
 	return d
 }
 
-// lookupCost is what it costs to look up one record, in records that are scanned.
+// lookupCost is the cost of one point lookup, measured in scanned records.
 const lookupCost = 16
 
-// batchForLookup returns how many discords, from the first on, are in its leaf, if that is
-// so large that it is cheaper to look them up than to scan it, and else zero.
+// batchForLookup returns how many of the leading keys are in the same leaf as the first, if looking them up
+// is cheaper than scanning that leaf. Otherwise it returns 0.
 func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
@@ -241,8 +239,7 @@ func batchForLookup(list []keyDiff) int {
 	return n
 }
 
-// batchForScan returns how many of the discords are looked up by one scan: all of some
-// places.
+// batchForScan returns how many of the leading keys to reread with one scan. It never splits a key range.
 func batchForScan(list []keyDiff) int {
 	places := rangesOf(list[:batchOfKeyDiffs(list)])
 	last := places[batchOfRanges(places, listRecords)-1]
@@ -253,9 +250,9 @@ func batchForScan(list []keyDiff) int {
 	return n
 }
 
-// stillDiffers reports whether the records differ still, when d.here is what this node
-// holds by now and held tells of digests whether the peer holds them: it holds
-// what it held before, and not what is here.
+// stillDiffers reports whether the difference has persisted: the peer still has its earlier record and does
+// not have the local one. d.localDigest must be up to date, and held reports whether the peer now has a given
+// digest.
 func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
 	if d.localDigest == 0 && d.remoteDigest == 0 || d.localDigest == d.remoteDigest {
 		return false
@@ -263,7 +260,7 @@ func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
 	return (d.remoteDigest == 0 || held(d.remoteDigest)) && (d.localDigest == 0 || !held(d.localDigest))
 }
 
-// rangesOf returns where the discords are, in their order.
+// rangesOf returns the key ranges of the elements of list, in order and without consecutive duplicates.
 func rangesOf(list []keyDiff) []keyRange {
 	var out []keyRange
 	for i, d := range list {
@@ -274,7 +271,7 @@ func rangesOf(list []keyDiff) []keyRange {
 	return out
 }
 
-// probeListings returns the digests of both sides, place by place.
+// probeListings returns one listing per key range, with the local and remote digests of its differing keys.
 func probeListings(list []keyDiff) []Listing {
 	var out []Listing
 	for i, d := range list {
@@ -294,8 +291,8 @@ func probeListings(list []keyDiff) []Listing {
 	return out
 }
 
-// batchOfKeyDiffs returns how many of the discords one message asks about again:
-// all of some places, and at least those of one.
+// batchOfKeyDiffs returns how many of the leading keys to recheck in one message. It never splits a key
+// range, and includes at least one.
 func batchOfKeyDiffs(list []keyDiff) int {
 	places := 1
 	for i := 1; i < len(list); i++ {

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// leafOfKeys is a leaf as a map, which every key belongs to.
+// leafOfKeys is a fake [Local] that maps keys to digests. It treats all keys as part of the same leaf.
 type leafOfKeys map[kv.Key]uint64
 
 func (l leafOfKeys) Tree(uint16, uint8) (t merkle.Tree) { return t }
@@ -42,16 +42,16 @@ func (l leafOfKeys) entries(p Part) []Entry {
 func drawLeaf(t *rapid.T, name string) leafOfKeys {
 	return rapid.MapOf(
 		rapid.Custom(func(t *rapid.T) kv.Key { return keyAt(rapid.IntRange(0, 40).Draw(t, "key")) }),
-		rapid.Uint64Range(1, 3), // digests of different keys may be equal here: the worst case
+		rapid.Uint64Range(1, 3), // a small range, so that both leaves often have the same digest for a key
 	).Draw(t, name)
 }
 
-// TestKeyDiffsMatchLeaves has two leaves compared as an exchange does, in
-// any number of slices, and holds the result against the leaves themselves.
+// TestKeyDiffsMatchLeaves compares two random leaves as an exchange does, with a random number of slices. It
+// checks that exactly the differing keys are found.
 func TestKeyDiffsMatchLeaves(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		mine, theirs := drawLeaf(t, "mine"), drawLeaf(t, "theirs")
-		for k := range mine { // each digest speaks of its key, as real ones do
+		for k := range mine { // makes each digest depend on its key, as real digests do
 			mine[k] += 10 * uint64(len(k.Name)) * k.Hash()
 		}
 		for k := range theirs {
@@ -109,7 +109,7 @@ func TestStillDiffers(t *testing.T) {
 	for _, c := range []struct {
 		what        string
 		here, there uint64
-		held        []uint64 // by the peer, by now
+		held        []uint64 // digests that the peer has at the recheck
 		lasts       bool
 	}{
 		{"nothing changed", 1, 2, []uint64{2}, true},

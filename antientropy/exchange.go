@@ -15,71 +15,73 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Sizes of what is asked for at once. They keep a message at some hundred
-// kilobytes, and what is found between two looks at some megabytes.
+// Batch sizes. They limit a message to a few hundred kilobytes, and the differences that wait for a recheck
+// to a few megabytes.
 const (
-	compareBatch     = 1 << 10 // partitions compared by one message
-	childrenBatch    = 1 << 11 // inner nodes asked for by one message
-	listRecords      = 1 << 14 // records listed by one message
-	listParts        = 1 << 10 // parts listed by one message
-	maxKeyDiffs      = 1 << 15 // discords found before they are looked at again
-	pullKeys         = 256     // keys pulled, or nudged about, by one call
-	streamRecords    = 1 << 14 // records, about, that one call streams
-	throttledRecords = 1 << 9  // records listed by one message, or streamed, where rests follow
+	compareBatch     = 1 << 10 // partitions compared in one message
+	childrenBatch    = 1 << 11 // inner tree nodes requested in one message
+	listRecords      = 1 << 14 // records listed in one message
+	listParts        = 1 << 10 // leaves or leaf slices listed in one message
+	maxKeyDiffs      = 1 << 15 // differing keys collected before they are rechecked and repaired
+	pullKeys         = 256     // keys in one pull or one repair request
+	streamRecords    = 1 << 14 // approximate number of records streamed by one call
+	throttledRecords = 1 << 9  // records listed or streamed by one call while the throttle inserts pauses
 )
 
-// syncResult is what an exchange found out about a partition.
+// syncResult is the result of an exchange for one partition.
 type syncResult uint8
 
-// The verdicts, from good to bad: a partition has the worst of its leaves.
+// The results are ordered from best to worst. A partition gets the worst result of any of its leaves.
 const (
-	resultEqual      syncResult = iota // nothing differed, writes under way apart
-	resultRepaired                     // all that differed was merged on both sides
-	resultSkipped                      // it differs, and is not for this exchange: the peer comes for it itself, say
-	resultUnfinished                   // it may differ still
+	resultEqual    syncResult = iota // the replicas were equal, except for writes in flight
+	resultRepaired                   // every difference was merged on both sides
+	// The replicas differ, but this exchange leaves them alone, for example because the peer is about to pull
+	// the partition.
+	resultSkipped
+	resultUnfinished // the replicas may still differ
 )
 
-// errHintsInFlight says that hints are on their way: what was found to differ may have
-// been healed by now, and is found anew once they have come.
+// errHintsInFlight interrupts an exchange while hinted handoff is running. The hints may repair the
+// differences found so far, so the exchange compares again after they have been delivered.
 var errHintsInFlight = errors.New("hints are on their way")
 
-// errRestarted ends an exchange with a peer that started again meanwhile.
+// errRestarted aborts an exchange if the peer restarts during it.
 var errRestarted = errors.New("the peer was restarted during the exchange")
 
-// exchange is one conversation with one peer over at most [compareBatch]
-// partitions. It is used by one goroutine.
+// exchange compares at most [compareBatch] partitions with one peer and repairs the differences. It is not
+// safe for concurrent use.
 type exchange struct {
 	*Exchanger
 
 	peer      kv.NodeID
 	ownership *ownershipMap
-	shares    []sharedPartition // by partition
-	// catchUp is set where this node has to become whole: it takes all that
-	// differs at the first look, and gives nothing.
+	shares    []sharedPartition // the partitions to compare, in ascending order
+	// catchUp is set if this node must merge the partitions from the peer, for example after data loss. It
+	// then pulls every difference without a recheck, and pushes nothing.
 	catchUp   bool
-	rootsOnly bool   // find out only which are the same
-	bucket    string // heal only keys of this one; "": all
+	rootsOnly bool   // compare only the tree roots, and repair nothing
+	bucket    string // repair only keys of this bucket; empty means all buckets
 	window    Window
 
-	hintDeadline   time.Time    // until when hints are waited for
-	differed       []uint16     // partitions whose roots were not the same, rising
-	results        []syncResult // of the shares; final when run returns
-	partialResults []syncResult // of the shares that differed, so far
-	peerStarts     uint64       // the number of the peer's start, once met
+	hintDeadline   time.Time    // when the exchange stops waiting for hinted handoff
+	differed       []uint16     // partitions whose tree roots differed, in ascending order
+	results        []syncResult // one result per element of shares; final when run returns
+	partialResults []syncResult // the worst result so far for each element of shares that differed
+	peerStarts     uint64       // the peer's start number in its first reply
 	hasPeerStarts  bool
 	stats          exchangeStats
 	scratch        []byte
 }
 
-// exchangeStats is what an exchange counted.
+// exchangeStats holds the counters of one exchange.
 type exchangeStats struct {
-	differ, repaired uint64 // keys
-	records, bytes   uint64 // streamed by leaves
-	comparedBytes    uint64 // bytes of messages that compare, both ways
+	differ, repaired uint64 // numbers of keys that differed and that were repaired
+	records, bytes   uint64 // data streamed as whole leaves
+	comparedBytes    uint64 // size of the comparison requests and replies
 }
 
-// run compares the shares and heals them. What verdicts says by then holds also
-// if it fails.
+// run compares the partitions with the peer and repairs the differences. e.results is valid even if run
+// returns an error.
 func (e *exchange) run(ctx context.Context) error {
 	e.results = make([]syncResult, len(e.shares))
 	for i := range e.results {
@@ -91,7 +93,7 @@ func (e *exchange) run(ctx context.Context) error {
 	}
 	list, err := e.compareAndRepair(ctx)
 	if err == nil && e.catchUp && len(list) > 0 {
-		_, err = e.requestRoots(ctx) // tells whether the peer started again meanwhile
+		_, err = e.requestRoots(ctx) // only to detect whether the peer has restarted
 	}
 	if err != nil {
 		return err
@@ -103,8 +105,8 @@ func (e *exchange) run(ctx context.Context) error {
 	return nil
 }
 
-// compareAndRepair heals the partitions that differ, and returns them. Whatever
-// hints bring meanwhile is left to them, for as long as between two exchanges.
+// compareAndRepair repairs the partitions that differ and returns them. If hinted handoff is running, it
+// waits for the hints and compares again, for at most [Config.Interval] in total.
 func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	for e.hintDeadline = time.Now().Add(e.Every); ; {
 		e.partialResults, e.differed = make([]syncResult, len(e.shares)), nil
@@ -126,8 +128,8 @@ func (e *exchange) compareAndRepair(ctx context.Context) ([]*treeDiff, error) {
 	}
 }
 
-// checkHints returns errHintsInFlight while hints are waited for. Who has to become whole
-// waits for none.
+// checkHints returns errHintsInFlight if the exchange should wait for hinted handoff. A catch-up exchange
+// never waits.
 func (e *exchange) checkHints() error {
 	if !e.catchUp && e.Replaying() && time.Now().Before(e.hintDeadline) {
 		return errHintsInFlight
@@ -135,8 +137,8 @@ func (e *exchange) checkHints() error {
 	return nil
 }
 
-// compareRoots returns the partitions that differ and are to be healed; the verdict
-// on the others is final.
+// compareRoots compares the tree roots with the peer and returns the partitions to repair. It sets the final
+// result of all other partitions.
 func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	reply, err := e.requestRoots(ctx)
 	if err != nil {
@@ -154,7 +156,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 		}
 		mine := e.Node.Tree(d.Partition, e.shares[i].minN)
 		if e.catchUp && d.Count == 0 {
-			continue // there is nothing to take
+			continue // the peer has no records to pull
 		}
 		if _, comes := slices.BinarySearch(reply.Behind, d.Partition); comes && e.peerGoesFirst(d.Partition, mine.Count(), d.Count) {
 			e.results[i] = resultSkipped
@@ -166,9 +168,9 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 	return list, nil
 }
 
-// peerGoesFirst reports whether a peer that is about to merge a partition from this node is to do
-// so first, by how many records the two hold. Of two nodes that both have to become whole
-// one goes on.
+// peerGoesFirst reports whether this node should skip a partition that the peer is about to merge from it. If
+// both nodes are catching up, the record counts and the order in which they became replicas decide, so that
+// one of the two always proceeds.
 func (e *exchange) peerGoesFirst(partition uint16, localCount, remoteCount uint64) bool {
 	switch {
 	case !e.catchUp || remoteCount < localCount/2:
@@ -198,7 +200,8 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 	return reply, err
 }
 
-// repairPartitions begins with those of which this node has nothing.
+// repairPartitions repairs the given partitions. It starts with the locally empty partitions, which it
+// streams.
 func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error {
 	var partly []*treeDiff
 	var listed []keyRange
@@ -233,7 +236,8 @@ func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error
 	return nil
 }
 
-// diffLeaves finds the leaves that differ.
+// diffLeaves requests the peer's leaf hashes below the inner nodes that differ, and returns the leaves that
+// differ.
 func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff, error) {
 	req := ChildrenRequest{Fence: e.newFence(), Window: e.window}
 	asked := 0
@@ -243,7 +247,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 			asked += len(c.inner)
 		}
 	}
-	if asked == 0 { // they became the same
+	if asked == 0 { // the trees have become equal since the roots were compared
 		return nil, nil
 	}
 	reply, err := callPeer(ctx, e, e.Peers.Children, req)
@@ -265,8 +269,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 	return diffs, nil
 }
 
-// repairLeaves streams the leaves that are empty here and compares the keys of
-// the others.
+// repairLeaves streams the leaves that are locally empty, and compares the other leaves key by key.
 func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	var listed []keyRange
 	for len(diffs) > 0 {
@@ -292,9 +295,9 @@ func (e *exchange) repairLeaves(ctx context.Context, diffs []leafDiff) error {
 	return e.repairRanges(ctx, listed)
 }
 
-// streamLeaves pulls all records of leaves of one partition. What cannot be streamed,
-// because the peer cannot read some record of it, or because only one bucket is
-// wanted, is to be listed.
+// streamLeaves pulls all records of the given leaves, which belong to one partition. It returns the key
+// ranges that must be compared key by key instead, because streaming them failed or because only one bucket
+// is being repaired. Streaming fails if the peer cannot read one of the records.
 func (e *exchange) streamLeaves(ctx context.Context, diffs []leafDiff) (listed []keyRange, err error) {
 	for len(diffs) > 0 {
 		n := batchOfLeaves(diffs, e.batchLimit(streamRecords))
@@ -324,14 +327,14 @@ func (e *exchange) streamBatch(ctx context.Context, diffs []leafDiff) error {
 	})
 }
 
-// noteResult makes the verdict on a partition that differs no better than v.
+// noteResult sets the partial result of a partition to v, unless it is already worse.
 func (e *exchange) noteResult(partition uint16, v syncResult) {
 	if i := e.shareIndex(partition); i >= 0 {
 		e.partialResults[i] = max(e.partialResults[i], v)
 	}
 }
 
-// shareIndex returns the place of a partition among the shares, -1 if it is none.
+// shareIndex returns the index of partition in e.shares, or -1 if it is not there.
 func (e *exchange) shareIndex(partition uint16) int {
 	if i, ok := findShare(e.shares, partition); ok {
 		return i
@@ -339,8 +342,8 @@ func (e *exchange) shareIndex(partition uint16) int {
 	return -1
 }
 
-// checkReply checks that the peer takes part, and that it is the one of the replies
-// before.
+// checkReply returns an error if the peer refused the request, or if it has restarted since its previous
+// reply.
 func (e *exchange) checkReply(r Refusal, starts uint64) error {
 	if err := r.Err(); err != nil {
 		return err
@@ -356,24 +359,25 @@ func (e *exchange) newFence() Fence {
 	return Fence{View: e.ownership.digest, HashVersion: merkle.HashVersion}
 }
 
-// A leaf that holds a large collection is not listed as a whole because one of its
-// records differs: both nodes first sum up the digests in slices of it, and list those
-// of which the sums differ.
+// A leaf that holds a large collection is too expensive to list when only a few of its records differ. Both
+// nodes therefore first compute the XOR of the digests in each slice of the leaf, and list only the slices
+// that differ.
 
 const (
-	largeLeafRecords = 1 << 10 // in a leaf, from which on it is summed up
-	sliceRecords     = 1 << 7  // about, in a slice
+	largeLeafRecords = 1 << 10 // leaves with at least this many records are compared by slices first
+	sliceRecords     = 1 << 7  // approximate number of records per slice
 )
 
-// sliceBits is how a site of that many records is cut, in bits.
+// sliceBits returns the base-2 logarithm of the number of slices to split the leaf into.
 func (s leafDiff) sliceBits() uint8 {
 	return min(maxSummedBits, uint8(bits.Len(uint(max(s.localCount, s.remoteCount)/sliceRecords))))
 }
 
-// maxSummedBits bounds the sums of one reply, to 512 KiB.
+// maxSummedBits limits the number of slices, so that a [SlicesReply] takes at most 512 KiB.
 const maxSummedBits = 16
 
-// differingRanges returns what is to be listed of a site.
+// differingRanges returns the key ranges of a leaf that must be compared key by key. For a large leaf, it
+// first compares slice sums with the peer and returns only the slices that differ.
 func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange, error) {
 	if max(s.localCount, s.remoteCount) < largeLeafRecords {
 		return s.splitIntoRanges(), nil
@@ -410,7 +414,7 @@ func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange,
 	return out, nil
 }
 
-// repairRanges compares the keys at the places and heals those that differ.
+// repairRanges compares the given key ranges with the peer, key by key, and repairs the keys that differ.
 func (e *exchange) repairRanges(ctx context.Context, list []keyRange) error {
 	for len(list) > 0 {
 		found, rest, err := e.diffKeys(ctx, list, maxKeyDiffs)
@@ -430,8 +434,8 @@ func (e *exchange) repairRanges(ctx context.Context, list []keyRange) error {
 	return nil
 }
 
-// recheckAndRepair heals what still differs after a while: the rest were writes under
-// way.
+// recheckAndRepair waits for [Config.RecheckDelay] and then repairs the keys that still differ. The other
+// differences were writes in flight.
 func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	if len(list) == 0 {
 		return nil
@@ -459,7 +463,8 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	return e.repairBothWays(ctx, e.filterBucket(lasting))
 }
 
-// recheckDigests asks which of the digests of both sides the peer holds by now.
+// recheckDigests sends the peer the local and remote digests of the keys that differed. The returned function
+// reports whether the peer now has a given digest.
 func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uint64) bool, error) {
 	parts := probeListings(list)
 	reply, err := e.requestKeys(ctx, true, parts)
@@ -477,7 +482,7 @@ func (e *exchange) recheckDigests(ctx context.Context, list []keyDiff) (func(uin
 	return func(digest uint64) bool { return !unknown[digest] }, nil
 }
 
-// requestKeys asks about listings and returns an answer for each.
+// requestKeys sends a [KeysRequest] to the peer and returns one [PartDiff] per listing.
 func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []Listing) ([]PartDiff, error) {
 	reply, err := callPeer(ctx, e, e.Peers.Keys, KeysRequest{Fence: e.newFence(), Held: probeOnly, Parts: parts})
 	if err == nil {
@@ -489,7 +494,8 @@ func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []List
 	return reply.Parts, err
 }
 
-// filterBucket leaves out the keys of which nobody asked that they be healed.
+// filterBucket removes the keys outside e.bucket from list, and marks their partitions as skipped. It removes
+// nothing if e.bucket is empty.
 func (e *exchange) filterBucket(list []keyDiff) []keyDiff {
 	return slices.DeleteFunc(list, func(d keyDiff) bool {
 		if e.bucket == "" || d.key.Bucket == e.bucket {
@@ -500,8 +506,8 @@ func (e *exchange) filterBucket(list []keyDiff) []keyDiff {
 	})
 }
 
-// diffKeys asks the peer which keys differ, place by place until enough are found;
-// rest are the places that are left.
+// diffKeys compares key ranges with the peer until it has found at least enough differing keys. It returns
+// those keys and the ranges that it has not compared yet.
 func (e *exchange) diffKeys(ctx context.Context, list []keyRange, enough int) (found []keyDiff, rest []keyRange, err error) {
 	for len(list) > 0 && len(found) < enough {
 		if err := e.checkHints(); err != nil {
@@ -544,7 +550,8 @@ func (e *exchange) diffKeysBatch(ctx context.Context, list []keyRange) ([]keyDif
 	return found, nil
 }
 
-// localEntries returns what this node holds at each place, by digest.
+// localEntries returns the local entries of each key range, sorted by digest. It schedules a check of any
+// damaged leaf.
 func (e *exchange) localEntries(list []keyRange) (own [][]Entry, failed error) {
 	own = make([][]Entry, len(list))
 	scanRanges(e.Node, list, func(i int, held []Entry, err error) {

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// One item of a large collection differs: the nodes do not list the others to find it.
+// TestLargeLeavesAreNotListed checks that finding one differing item of a large collection does not list all
+// the other items.
 func TestLargeLeavesAreNotListed(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
@@ -31,13 +32,14 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 		if bytes := after - before; bytes > 64<<10 {
 			t.Errorf("%d bytes of messages to find one item of %d", bytes, items)
 		}
-		if scans := (c.scanned.Load() - scanned) / items; scans > 11 { // five for each of two pairs
+		if scans := (c.scanned.Load() - scanned) / items; scans > 11 { // five scans for each of the two pairs of nodes that differ
 			t.Errorf("the leaf was read %d times", scans)
 		}
 	})
 }
 
-// Many items of a large collection differ: the leaf is not read once for each of its slices.
+// TestLargeLeavesAreReadOnce checks that a leaf is not scanned once per slice when many items of a large
+// collection differ.
 func TestLargeLeavesAreReadOnce(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}

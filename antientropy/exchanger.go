@@ -17,16 +17,16 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// How many partitions this node takes from a source in one exchange to become whole.
-// Several exchanges with it are under way at once.
+// These constants limit the partitions in one catch-up exchange. Several such exchanges with the same peer
+// run concurrently.
 const (
-	emptyBatch    = 2   // where it has nothing yet
-	nonEmptyBatch = 256 // where little may differ
+	emptyBatch    = 2   // for partitions that are locally empty
+	nonEmptyBatch = 256 // for partitions that have local records, and so probably differ little
 )
 
-// Config is what an [Exchanger] is made of. The ports, Self, View, Now, Random
-// and Log are required; a zero elsewhere stands for the default. Ports and
-// functions other than Random are safe for concurrent use.
+// Config configures an [Exchanger]. The interfaces, Self, View, Now, Random and Log are required. For all
+// other fields, the zero value selects the default. All interfaces and functions except Random must be safe
+// for concurrent use.
 type Config struct {
 	Self   kv.NodeID
 	View   func() ring.View
@@ -34,39 +34,37 @@ type Config struct {
 	Doubts SuspectLeaves
 	Peers  Peers
 	Mover  Mover
-	// Pressure reports whether clients keep this node's store so busy that
-	// repairs should give way; at once. Nil: never.
+	// StoreBusy reports whether client requests keep the local store so busy that repairs should pause. It
+	// must not block. If it is nil, repairs never pause.
 	Pressure func() bool
-	// Replaying reports whether hints are on their way from or to this node, which
-	// need not be found by comparing; at once. Nil: never.
+	// Replaying reports whether hinted handoff from or to this node is running. Exchanges need not search for
+	// the writes that the hints will deliver. It must not block, and may be nil.
 	Replaying func() bool
-	// Late returns, at once, how late timers of this node are, 0 while it has no
-	// clients. Nil: it never has.
+	// SchedulerLag returns how late timers fire on this node, or 0 if the node has no clients. It must not
+	// block. If it is nil, the lag is always 0.
 	Late func() time.Duration
 	Now  func() time.Time
-	// Random returns 64 random bits. It is called by [New] only, once.
+	// Random returns 64 random bits. [New] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
 
-	// Every is the time between two exchanges with one peer, give or take a
-	// quarter. Default 30 s.
+	// Interval is the time between two exchanges with the same peer, with 25% jitter. The default is 30 s.
 	Every time.Duration
-	// ShortInterval is how long after a peer came back, or after something was healed,
-	// they exchange again. Default 1 s.
+	// ShortInterval is the delay of the next exchange after a peer reconnects or a difference was repaired.
+	// The default is 1 s.
 	ShortInterval time.Duration
-	// SecondLook is how long a difference has to last to be more than a write
-	// under way. Default 1 s.
+	// RecheckDelay is how long a difference must persist before it is repaired. A shorter difference is
+	// assumed to be a write in flight. The default is 1 s.
 	SecondLook time.Duration
-	// Scrub is how long one walk over all leaves of this node takes. Default 24 h.
+	// ScrubPeriod is the duration of one scrub of all local Merkle leaves. The default is 24 h.
 	Scrub time.Duration
-	// Timeout is the deadline of one call; one that moves records has six times
-	// as long. Default 5 s.
+	// Timeout limits one call to a peer. Calls that transfer records get six times as long. The default is 5
+	// s.
 	Timeout time.Duration
-	// MaxPeers bounds the peers with which exchanges are under way. Default 4.
+	// MaxPeers limits the number of peers with which exchanges run concurrently. The default is 4.
 	MaxPeers int
-	// Streams bounds the exchanges with one peer while this node takes from it
-	// what it needs to be in good standing: the syncs of the one cover for the work
-	// of the others. Default 8.
+	// Streams limits the concurrent catch-up exchanges with one peer. While one of them waits for the disk to
+	// sync, the others keep working. The default is 8.
 	Streams int
 }
 
@@ -91,8 +89,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Exchanger keeps what this node holds identical with what the other owners
-// hold. Its methods are safe for concurrent use.
+// Exchanger schedules and runs the anti-entropy exchanges of one node, which keep its partitions identical to
+// the other replicas. It also scrubs the local disk. Its methods are safe for concurrent use.
 type Exchanger struct {
 	Config
 
@@ -103,22 +101,21 @@ type Exchanger struct {
 	collector  statsCollector
 	scrubber   scrubber
 
-	repairLock chan struct{} // one slot: holds a token while a repair runs
-	wake       chan struct{} // holds a token while there is something in the inbox
+	repairLock chan struct{} // a semaphore of size 1, held while Repair runs
+	wake       chan struct{} // signals Run that the inbox is not empty
 
 	mu    sync.Mutex
 	inbox inbox
 }
 
-// inbox is what waits for the goroutine that schedules.
+// inbox holds the events that the scheduling goroutine has not processed yet.
 type inbox struct {
-	marks    map[kv.NodeID][]uint16 // rising
+	marks    map[kv.NodeID][]uint16 // partitions known to differ, per peer, in ascending order
 	outcomes []outcome
 	suspects []leafID
 }
 
-// New returns an exchanger. It does nothing by itself until [Exchanger.Run] is
-// called.
+// New returns an Exchanger. It does no background work until [Exchanger.Run] is called.
 func New(c Config) *Exchanger {
 	c = c.withDefaults()
 	x := &Exchanger{Config: c, seed: c.Random(), wake: make(chan struct{}, 1), repairLock: make(chan struct{}, 1), throttle: newThrottle()}
@@ -127,9 +124,8 @@ func New(c Config) *Exchanger {
 	return x
 }
 
-// Mark asks for an exchange of a partition with a node as soon as that can be
-// reached: the node is known to have missed something. Marks of what the two do
-// not share are dropped.
+// MarkDivergent records that target has missed a write to partition. The partition is exchanged as soon as
+// target is reachable. The call has no effect if the two nodes do not share the partition.
 func (x *Exchanger) Mark(target kv.NodeID, partition uint16) {
 	x.postToInbox(func(in *inbox) {
 		if in.marks == nil {
@@ -146,8 +142,8 @@ func (x *Exchanger) postToInbox(add func(*inbox)) {
 	notify.Set(x.wake)
 }
 
-// Run exchanges until the context ends, and returns when all that it began has
-// ended. It is called once.
+// Run schedules exchanges and scrubs the disk until ctx is canceled. It returns after all of its goroutines
+// have finished. It must be called only once.
 func (x *Exchanger) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -173,12 +169,12 @@ func (x *Exchanger) Run(ctx context.Context) {
 	}
 }
 
-// coalesceDelay is for how long news are gathered: of exchanges that end together,
-// with one commit, all have ended when it is decided what comes next.
+// coalesceDelay is how long Run waits after a wake-up. Exchanges that the same commit completes have then all
+// finished before Run plans the next tasks.
 const coalesceDelay = time.Millisecond
 
-// waitFor returns when there is something new, after d, or when the context
-// ends: what is to be done follows from the state then, not from the reason.
+// waitFor blocks until wake is signaled, d has passed, or ctx is canceled. It does not report which happened,
+// because callers decide what to do from their current state.
 func waitFor(ctx context.Context, wake <-chan struct{}, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -189,7 +185,7 @@ func waitFor(ctx context.Context, wake <-chan struct{}, d time.Duration) {
 	}
 }
 
-// planTasks brings the schedule up to date and returns the tasks to begin.
+// planTasks applies the current view and the inbox to the schedule, and returns the tasks to start.
 func (x *Exchanger) planTasks(s *schedule) []task {
 	now, view := x.Now(), x.View()
 	ownership := x.ownerships.forView(view)
@@ -233,12 +229,13 @@ func (x *Exchanger) planTasks(s *schedule) []task {
 	return tasks
 }
 
-// runTask runs one task. An eager one finds out first which partitions differ.
+// runTask runs one task and returns its outcome. A catch-up task first compares all tree roots, and then
+// pulls the partitions that differ in concurrent streams.
 func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	o := newOutcome(t)
 	o.err = x.runStripe(ctx, o, compareBatch, 0, 1)
 	if t.catchUp && o.err == nil {
-		var nonEmpty, empty []uint16 // what is here of it
+		var nonEmpty, empty []uint16 // partitions with and without local records
 		for _, p := range o.partitionsWith(resultUnfinished) {
 			s := o.shares[o.shareIndex(p)]
 			if _, count := x.Node.Summary(p, s.minN); count > 0 {
@@ -254,8 +251,9 @@ func (x *Exchanger) runTask(ctx context.Context, t task) outcome {
 	return o
 }
 
-// runStreams deals exchanges of an eager task, each of size partitions, to streams. Each
-// goes on until it fails: none depends on how far another is, so that a run replays.
+// runStreams splits the partitions of a catch-up task into exchanges of size partitions, and distributes them
+// over concurrent streams. A stream stops only at its own first error. No stream depends on the progress of
+// another, which keeps simulations deterministic.
 func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint16, size int) error {
 	t := o.task
 	t.shares, t.knownToDiffer = pickShares(o.shares, partitions), true
@@ -272,14 +270,17 @@ func (x *Exchanger) runStreams(ctx context.Context, o outcome, partitions []uint
 	return errors.Join(errs...)
 }
 
-// runStripe runs every so many of the exchanges of a task, each of size partitions.
+// runStripe splits the partitions of a task into exchanges of size partitions. It runs the exchanges numbered
+// first, first+stride and so on, and stops at the first error.
 func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, stride int) error {
 	for i := first * size; i < len(o.shares); i += stride * size {
 		end := min(i+size, len(o.shares))
 		e := &exchange{
 			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end], catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
 		}
-		if o.knownToDiffer && first == 0 { // for all streams: two equal questions at one moment, and a run would not replay
+		// Only the first stream samples the lag. Identical requests at the same instant would make
+		// simulations nondeterministic.
+		if o.knownToDiffer && first == 0 {
 			x.sampleLag(ctx, o.peer)
 		}
 		err := x.runExchange(ctx, e)
@@ -291,8 +292,8 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 	return nil
 }
 
-// sampleLag has the pace follow what the clients of this node and of a source feel. A source
-// that does not say, as of an older release, is left out.
+// sampleLag passes the scheduler lag of this node or of source, whichever is greater, to the throttle. It
+// does nothing if source does not report its lag, for example because it runs an older release.
 func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	_ = withTimeout(ctx, x.Timeout, func(ctx context.Context) error {
 		lag, err := x.Peers.Late(ctx, source)
@@ -303,7 +304,8 @@ func (x *Exchanger) sampleLag(ctx context.Context, source kv.NodeID) {
 	})
 }
 
-// runExchange runs one exchange and keeps what came of it.
+// runExchange runs one exchange, adds it to the statistics, and records the partitions that it merged
+// completely.
 func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	began, pending := x.Now(), x.pendingMerges(e)
 	err := e.run(ctx)
@@ -313,7 +315,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	}
 	for _, o := range pending {
 		if e.rootsOnly {
-			e.results[e.shareIndex(o.partition)] = resultUnfinished // it takes a fact each, which the streams store at once
+			// Each merge needs its own metadata write. Leave those to the streams, which write concurrently.
+			e.results[e.shareIndex(o.partition)] = resultUnfinished
 		} else if e.results[e.shareIndex(o.partition)] <= resultRepaired {
 			err = errors.Join(err, x.Node.Merged(o.partition, e.peer, e.peerStarts, o.epoch))
 		}
@@ -328,8 +331,8 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	return err
 }
 
-// copyHomeEpochs has this node heed the homes that the source heeds, in all partitions that count as merged
-// from it now.
+// copyHomeEpochs copies the peer's home epochs for all partitions that the catch-up exchange e has merged
+// completely. See [SyncTracker.CopyHomeEpochs].
 func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	var merged []uint16
 	for i, s := range e.shares {
@@ -343,14 +346,15 @@ func (x *Exchanger) copyHomeEpochs(ctx context.Context, e *exchange) error {
 	return withTimeout(ctx, x.Timeout, func(ctx context.Context) error { return x.Node.Heed(ctx, e.peer, merged) })
 }
 
-// pendingMerge is a partition that an exchange merges from a source.
+// pendingMerge is a partition that must be merged from a peer, with the number of the data loss that made it
+// necessary.
 type pendingMerge struct {
 	partition uint16
 	epoch     uint64
 }
 
-// pendingMerges returns of which partitions an exchange that is to begin is the merge
-// that is missing.
+// pendingMerges returns the partitions of e that this node must still merge from e's peer because of a data
+// loss. It is called before the exchange starts.
 func (x *Exchanger) pendingMerges(e *exchange) []pendingMerge {
 	if !e.catchUp {
 		return nil

@@ -16,7 +16,7 @@ import (
 func TestMissedWritesAreRepaired(t *testing.T) {
 	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
-		time.Sleep(5 * time.Second) // the first exchanges find nothing
+		time.Sleep(5 * time.Second) // the first exchanges find no differences
 		if n := c.count("children"); n > 0 {
 			t.Errorf("identical replicas went down their trees %d times", n)
 		}
@@ -37,7 +37,7 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 func TestWritesInFlightAreNotRepaired(t *testing.T) {
 	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
-		for range 200 { // each write takes half a second to get to the last owner
+		for range 200 { // each write takes half a second to reach the other replicas
 			time.Sleep(time.Second)
 			k := keys[c.nodes[0].random.IntN(len(keys))]
 			owners := c.ownersOf(k, 3)
@@ -79,7 +79,7 @@ func TestEmptiedNodeIsStreamed(t *testing.T) {
 	})
 }
 
-// However busy the others are, a node becomes whole.
+// TestCopyingEndsUnderLoad checks that a node finishes catching up even at the slowest throttle level.
 func TestCopyingEndsUnderLoad(t *testing.T) {
 	withCluster(t, 1, 3, 64, func(c *cluster) {
 		c.load(2000, 3)
@@ -102,7 +102,7 @@ func TestPeerThatCatchesUpIsLeftAlone(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(100, 2)
 		time.Sleep(5 * time.Second)
-		c.nodes[0].wipeDisk() // and will notice in a moment
+		c.nodes[0].wipeDisk() // the node has not started to catch up yet
 		e := &exchange{Exchanger: c.nodes[1].x, peer: 1}
 		e.ownership = e.ownerships.forView(c.nodes[1].View())
 		e.shares = e.ownership.sharedWith(1)
@@ -138,7 +138,7 @@ func TestCatchUpNeedsAllSources(t *testing.T) {
 func TestAllNodesLoseData(t *testing.T) {
 	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
-		for _, n := range c.nodes { // each keeps what it has, as after a power cut
+		for _, n := range c.nodes { // every node loses part of its data, as after a power failure
 			records := n.snapshot()
 			n.wipeDisk()
 			for i, k := range keys {
@@ -180,8 +180,8 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 		}
 		c.nodes[0].write(k, 3, nil)
 		c.nodes[0].x.Mark(3, c.nodes[0].partition(k))
-		c.nodes[0].x.Mark(99, 0)  // nobody
-		c.nodes[0].x.Mark(3, 999) // nowhere
+		c.nodes[0].x.Mark(99, 0)  // an unknown node
+		c.nodes[0].x.Mark(3, 999) // an unknown partition
 		time.Sleep(1100 * time.Millisecond)
 		if !c.nodes[2].get(k).Covers(c.nodes[0].get(k)) {
 			t.Error("a marked partition was not healed at once")
@@ -242,7 +242,7 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 				c.nodes[0].write(keyAt(i), 2, nil)
 			}
 		}
-		for i := range 500 { // no leaf is empty on either side
+		for i := range 500 { // ensures that no leaf is empty on only one node, so nothing is streamed
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}
 		refusals := 0
@@ -283,7 +283,7 @@ func TestRepairsYieldToClients(t *testing.T) {
 	withCluster(t, 1, 2, 4, func(c *cluster) {
 		pressed := 0
 		c.nodes[0].x.Pressure = func() bool { pressed++; return true }
-		c.nodes[1].setIsolated(true) // its own exchanges would heal it
+		c.nodes[1].setIsolated(true) // otherwise this node's own exchanges would repair the difference
 		c.load(10, 2)
 		c.nodes[1].write(keyAt(1), 2, nil)
 		e := &exchange{Exchanger: c.nodes[0].x}
@@ -294,8 +294,8 @@ func TestRepairsYieldToClients(t *testing.T) {
 	})
 }
 
-// What hints bring is not looked for, leaf by leaf, when it has long come. Hints
-// that never end hold nothing up for ever.
+// TestHintsAreWaitedFor checks that an exchange does not list keys to find writes that hinted handoff is
+// delivering, and that it waits for hints only for a limited time.
 func TestHintsAreWaitedFor(t *testing.T) {
 	for name, lasting := range map[string]time.Duration{"for a while": 3 * time.Second, "without end": time.Hour} {
 		t.Run(name, func(t *testing.T) {
@@ -383,7 +383,8 @@ func TestEmptyLeavesAreStreamed(t *testing.T) {
 	})
 }
 
-// TestMergeIsNotCutShort has a source tell more keys than a message holds.
+// TestMergeIsNotCutShort checks that a merge completes when the source has more extra keys than fit into one
+// reply.
 func TestMergeIsNotCutShort(t *testing.T) {
 	withCluster(t, 1, 2, 1, func(c *cluster) {
 		c.load(1500, 2)
@@ -392,11 +393,11 @@ func TestMergeIsNotCutShort(t *testing.T) {
 		for i := range 2500 {
 			c.nodes[1].write(kv.Key{Bucket: "b", Name: fmt.Sprint(i, long)}, 2, nil)
 		}
-		c.nodes[0].wipeDisk() // which has most of it on its disk still
+		c.nodes[0].wipeDisk() // the loop below gives the node its earlier records back
 		for i := range 1500 {
 			c.nodes[0].merge(keyAt(i), kept[keyAt(i)])
 		}
-		time.Sleep(20 * time.Second) // a merge that is claimed is checked
+		time.Sleep(20 * time.Second) // the fake node verifies every merge that is recorded
 		if c.nodes[0].pendingPartitions() > 0 {
 			t.Error("the merge did not come to an end")
 		}
@@ -420,7 +421,7 @@ func TestRepairRequestsGiveUpOnBusyPeer(t *testing.T) {
 	})
 }
 
-// simulateRestartOf has the exchange believe that it began before the peer's last start.
+// simulateRestartOf makes the exchange behave as if peer had restarted since its first reply.
 func (e *exchange) simulateRestartOf(peer *node) {
 	e.peerStarts, e.hasPeerStarts = peer.Starts()-1, true
 }
@@ -439,7 +440,7 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 				if n.get(keys[5]).Absent() {
 					t.Error("what a read found to be rotten was not healed at once")
 				}
-				time.Sleep(2 * time.Hour) // two walks
+				time.Sleep(2 * time.Hour) // two scrub periods
 				c.mustAgree("after the scrub")
 				s := n.x.Stats().Scrub
 				if n.suspectCount() > 0 || n.rebuilt < 2 || s.Damaged < 2 || s.Leaves < 2*4*256 {
@@ -450,13 +451,13 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 	}
 }
 
-// What is lost of values is fetched from whoever has it, at once where a read
-// noticed; what nobody can give now is tried again.
+// TestLostValuesAreFetched checks that lost external values are fetched from any replica that has them,
+// immediately if a read noticed the loss. A value that no replica can supply is retried later.
 func TestLostValuesAreFetched(t *testing.T) {
 	withCluster(t, 1, 3, 4, func(c *cluster) {
 		keys := c.load(100, 3)
 		n := c.nodes[0]
-		for _, other := range c.nodes[1:] { // of the last one nobody has the value
+		for _, other := range c.nodes[1:] { // no replica has the value of keys[7]
 			other.setLost(keys[7], true)
 		}
 		c.nodes[1].setLost(keys[5], true)
@@ -468,7 +469,7 @@ func TestLostValuesAreFetched(t *testing.T) {
 		if n.lacksValue(keys[5]) {
 			t.Error("what a read found to be lost was not fetched at once")
 		}
-		time.Sleep(time.Hour + time.Minute) // a walk
+		time.Sleep(time.Hour + time.Minute) // one scrub period
 		s := n.x.Stats().Scrub
 		if n.lacksValue(keys[6]) || !n.lacksValue(keys[7]) || s.Values < 100 || s.ValuesHealed != 2 || s.ValuesLost < 3 || s.Damaged > 0 {
 			t.Errorf("%+v", s)
@@ -562,7 +563,7 @@ func TestRunStopsItsGoroutines(t *testing.T) {
 	withCluster(t, 1, 3, 16, func(c *cluster) {
 		c.load(300, 3)
 		c.nodes[0].wipeDisk()
-		time.Sleep(1003 * time.Millisecond) // amid everything
+		time.Sleep(1003 * time.Millisecond) // the catch-up is now in progress
 		ended := make(chan struct{})
 		go func() {
 			c.stop()
@@ -602,7 +603,7 @@ func TestRepairOfASelection(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		n := c.nodes[0]
 		in := func(bucket string, i int) kv.Key { return kv.Key{Bucket: bucket, Name: keyAt(i).Name} }
-		for i := range 50 { // some replace a record, some fall into leaves that are empty elsewhere
+		for i := range 50 { // some writes update existing keys, and others land in leaves that are empty on the peers
 			n.write(in("b", i), 3, nil)
 			n.write(in("other", i), 3, nil)
 			c.nodes[1].write(in("other", 100+i), 3, nil)

@@ -25,34 +25,32 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// The cluster of this file lives in memory and in virtual time: every node has
-// an Exchanger and a Responder of its own, and messages between them are
-// encoded, take a few milliseconds, and have the faults that a test asks for.
-// What happens to a message follows from the seed and from the message, so that
-// a run replays.
+// cluster is a fake cluster that runs in memory and in virtual time. Every node has its own Exchanger and
+// Responder. Messages are encoded, take a few milliseconds, and suffer the faults that the test configures.
+// The delay and faults of a message depend only on the seed and the message, so runs are reproducible.
 type cluster struct {
 	t     *testing.T
 	seed  uint64
 	began time.Time
-	nodes []*node // by id
+	nodes []*node // sorted by node ID
 	stop  context.CancelFunc
 	ended sync.WaitGroup
 
 	mu    sync.Mutex
 	fault faultRates
-	seen  map[string]uint64 // messages so far, by what they are
+	seen  map[string]uint64 // how often each distinct message has been sent
 	trace []string
-	calls map[string]int // by kind
+	calls map[string]int // number of messages of each kind
 	hooks map[string]func()
 
-	scanned atomic.Int64 // records, by all nodes
+	scanned atomic.Int64 // number of records scanned by all nodes
 }
 
-// faultRates is what is wrong with the network, each as one of so many messages;
-// zero: never.
+// faultRates configures network faults. A value of n affects one message in n on average, and zero disables
+// the fault.
 type faultRates struct {
 	refused, lostRequest, lostReply, busy uint64
-	partial                               uint64 // of some keys nothing can be had
+	partial                               uint64 // a pull fails for every second key
 }
 
 var (
@@ -64,7 +62,7 @@ func busyError(pause time.Duration) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: "busy", RetryAfter: pause}
 }
 
-// withCluster runs fn on a cluster of so many nodes in a bubble of virtual time.
+// withCluster runs fn on a new cluster of size nodes, inside a synctest bubble.
 func withCluster(t *testing.T, seed uint64, size, partitions int, fn func(c *cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -87,11 +85,11 @@ func newCluster(t *testing.T, seed uint64, size, partitions int) *cluster {
 	for _, n := range c.nodes {
 		c.ended.Go(func() { n.x.Run(ctx) })
 	}
-	synctest.Wait() // what they do at first does not race with the test
+	synctest.Wait() // lets the nodes start up before the test runs
 	return c
 }
 
-// layoutOf has the nodes 1 to size.
+// layoutOf returns a layout whose members are the nodes 1 to size.
 func layoutOf(tb testing.TB, version uint64, prev *ring.Layout, partitions, size int) *ring.Layout {
 	tb.Helper()
 	members := make([]ring.Member, size)
@@ -118,11 +116,11 @@ func viewOf(tb testing.TB, layouts ...*ring.Layout) ring.View {
 	return v
 }
 
-// The network.
+// The following methods implement the fake network.
 
 func (c *cluster) node(id kv.NodeID) *node { return c.nodes[id-1] }
 
-// hook has fn called once, before the next message of that kind is served.
+// hook arranges for fn to be called once, just before the next message of the given kind is served.
 func (c *cluster) hook(kind string, fn func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -160,14 +158,15 @@ func (n *node) isIsolated() bool {
 // Connected implements [Peers].
 func (n *node) Connected(id kv.NodeID) bool { return !n.isIsolated() && !n.c.node(id).isIsolated() }
 
-// messagePlan is what becomes of one message.
+// messagePlan holds the faults and delays of one message. A fault field is 1 if that fault occurs.
 type messagePlan struct {
 	faultRates
 
 	delay, back time.Duration
 }
 
-// planMessage depends on nothing but the seed, the message, and how often it was sent.
+// planMessage traces a message and chooses its faults and delays. They depend only on the seed, the message,
+// and how often it has been sent.
 func (c *cluster) planMessage(from, to kv.NodeID, kind string, body []byte) messagePlan {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -196,12 +195,12 @@ func (c *cluster) planMessage(from, to kv.NodeID, kind string, body []byte) mess
 	}
 }
 
-// call has serve run on the other node, if the message gets there.
+// call simulates a remote call. It runs serve on the destination node, unless a fault drops the request.
 func (n *node) call(ctx context.Context, to kv.NodeID, kind string, body []byte, serve func(*node) error) error {
 	return n.callWith(ctx, to, kind, body, new(messagePlan), serve)
 }
 
-// callWith does so, and tells serve what else is to happen.
+// callWith is like call, but stores the planned faults in f so that serve can read them.
 func (n *node) callWith(
 	ctx context.Context, to kv.NodeID, kind string, body []byte, f *messagePlan, serve func(*node) error,
 ) error {
@@ -236,7 +235,8 @@ func (n *node) callWith(
 	return nil
 }
 
-// roundTrip carries a message that compares, encoded both ways.
+// roundTrip sends a comparison request to another node. It encodes and decodes both the request and the
+// reply.
 func roundTrip[Q, A message](
 	ctx context.Context, n *node, to kv.NodeID, kind string, req Q,
 	decodeQ func([]byte) (Q, error), serve func(*Responder, kv.NodeID, Q) (A, error), decodeA func([]byte) (A, error),
@@ -258,7 +258,8 @@ func roundTrip[Q, A message](
 	return reply, err
 }
 
-// peers are the calls of a node, apart from what the Responder answers to them.
+// peers implements [Peers] for a node. It is a separate type because the node's embedded Responder has
+// methods with the same names.
 type peers struct{ *node }
 
 func (n peers) Compare(ctx context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error) {
@@ -343,7 +344,7 @@ func (n *node) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16,
 	return len(keys), 100 * len(keys), damage
 }
 
-// Nudge implements [Mover].
+// RequestRepair implements [Mover].
 func (n *node) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	held := make([]bool, len(keys))
 	var room int
@@ -361,7 +362,7 @@ func (n *node) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ b
 	return held, room, pause, err
 }
 
-// What a test asks of the whole.
+// The following methods inspect and populate the whole cluster.
 
 func (c *cluster) count(kind string) int {
 	c.mu.Lock()
@@ -369,7 +370,7 @@ func (c *cluster) count(kind string) int {
 	return c.calls[kind]
 }
 
-// sortedTrace returns what was sent, in the order of time and then of names.
+// sortedTrace returns one line per message sent, sorted by time and then by text.
 func (c *cluster) sortedTrace() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -377,8 +378,8 @@ func (c *cluster) sortedTrace() string {
 	return strings.Join(c.trace, "\n")
 }
 
-// divergentKeys returns the keys that an owner lacks or holds otherwise than
-// another.
+// divergentKeys describes every replica whose record differs from the merge of all replicas, and every record
+// that is stored on a node that does not own it.
 func (c *cluster) divergentKeys() []string {
 	whole := make(map[kv.Key]kv.Record)
 	for _, n := range c.nodes {
@@ -387,7 +388,7 @@ func (c *cluster) divergentKeys() []string {
 		}
 	}
 	var out []string
-	for k, r := range whole { // sorted below
+	for k, r := range whole { // the output is sorted below
 		for _, n := range c.nodes {
 			got := n.get(k)
 			switch {
@@ -409,12 +410,12 @@ func (c *cluster) mustAgree(when string) {
 	}
 }
 
-// wait lets virtual time pass.
+// wait advances virtual time by d.
 func (c *cluster) wait(d time.Duration) { time.Sleep(d) }
 
 func keyAt(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprint("key", i)} }
 
-// load writes so many keys to n owners each.
+// load writes the given number of keys, each to n replicas, and returns the keys.
 func (c *cluster) load(keys, n int) []kv.Key {
 	list := make([]kv.Key, 0, keys)
 	for i := range keys {
@@ -425,7 +426,7 @@ func (c *cluster) load(keys, n int) []kv.Key {
 	return list
 }
 
-// writeReplicated writes the key at its first owner and gives it to all the others.
+// writeReplicated writes a key on its first replica and copies the record to the other replicas.
 func (c *cluster) writeReplicated(k kv.Key, n uint8) {
 	owners := c.ownersOf(k, n)
 	r := owners[0].write(k, n, nil)
@@ -434,7 +435,7 @@ func (c *cluster) writeReplicated(k kv.Key, n uint8) {
 	}
 }
 
-// ownersOf returns the owners of a key, the first of the newest layout first.
+// ownersOf returns the n replicas of a key in each active layout, starting with the newest layout.
 func (c *cluster) ownersOf(k kv.Key, n uint8) []*node {
 	var out []*node
 	v := c.nodes[0].View()

@@ -17,34 +17,34 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// node is one of the nodes.
+// node is a fake node with an in-memory store, a real Exchanger and a real Responder.
 type node struct {
 	*Responder
 
 	c      *cluster
 	id     kv.NodeID
 	x      *Exchanger
-	random *rand.Rand // of the test's goroutine
+	random *rand.Rand // used only by the test goroutine
 
 	mu           sync.Mutex
 	view         ring.View
-	isolated     bool // nobody reaches it, and it reaches nobody
-	unregistered bool // not registered
+	isolated     bool // the node is partitioned from all other nodes
+	unregistered bool // the node's start has not been registered with its peers
 	starts       uint64
 	session      uint64
 	records      map[kv.Key]kv.Record
-	leaves       map[leafID][]kv.Key // sorted
+	leaves       map[leafID][]kv.Key // the sorted keys of each leaf
 	trees        map[merkle.ID]*merkle.Tree
 	damaged      map[kv.Key]bool
-	valueless    map[kv.Key]bool // the values of these are lost
+	valueless    map[kv.Key]bool // keys whose external values are lost
 	suspects     map[leafID]bool
-	sources      map[uint16][]kv.NodeID             // still to be merged
-	expected     map[kv.NodeID]map[kv.Key]kv.Record // what the others held when this node fell
+	sources      map[uint16][]kv.NodeID             // replicas still to be merged, per partition
+	expected     map[kv.NodeID]map[kv.Key]kv.Record // the records of every node when this node was wiped
 	rebuilt      int
-	capacity     func() (room int, pause time.Duration) // for nudges
+	capacity     func() (room int, pause time.Duration) // the capacity to report in reply to a repair request
 	pulledKeys   int
 	streamed     int
-	lag          time.Duration // of the others
+	lag          time.Duration // the scheduler lag that peers report to this node
 	fallback     map[kv.Slot]kv.Record
 }
 
@@ -64,7 +64,7 @@ func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	return n
 }
 
-// View is what the node knows of the layouts.
+// View returns the node's current view of the layouts.
 func (n *node) View() ring.View {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -79,7 +79,7 @@ func (n *node) setView(v ring.View) {
 
 func (n *node) partition(k kv.Key) uint16 { return uint16(n.view.Active()[0].Partition(k.Hash())) }
 
-// owns reports whether a node is to hold a record of the key with that n_max.
+// owns reports whether node id should store a record of key k with the given n_max (replication factor).
 func owns(v ring.View, k kv.Key, nmax uint8, id kv.NodeID) bool {
 	return slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool {
 		owners := l.Owners(l.Partition(k.Hash()))
@@ -87,7 +87,7 @@ func owns(v ring.View, k kv.Key, nmax uint8, id kv.NodeID) bool {
 	})
 }
 
-// What the node holds.
+// The following methods implement the node's in-memory store.
 
 func (n *node) resetStore() {
 	n.records = make(map[kv.Key]kv.Record)
@@ -98,7 +98,7 @@ func (n *node) resetStore() {
 	n.session++
 }
 
-// set replaces a record; the caller holds the lock.
+// set replaces a record and updates the trees. The caller must hold n.mu.
 func (n *node) set(k kv.Key, r kv.Record) {
 	before, held := n.records[k]
 	if held && !n.damaged[k] {
@@ -124,7 +124,7 @@ func (n *node) tree(k kv.Key, nmax uint8) *merkle.Tree {
 
 func digestOf(k kv.Key, r kv.Record) uint64 { return kv.Digest(k, kv.AppendRecord(nil, r)) }
 
-// write puts a value here alone and returns the record.
+// write stores a new value on this node only, and returns the resulting record.
 func (n *node) write(k kv.Key, nmax uint8, seen vclock.Clock) kv.Record {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -137,7 +137,7 @@ func (n *node) write(k kv.Key, nmax uint8, seen vclock.Clock) kv.Record {
 	return r
 }
 
-// merge takes a record that came from elsewhere.
+// merge merges a record from another node. It fails the test if this node does not own the record.
 func (n *node) merge(k kv.Key, r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -146,7 +146,7 @@ func (n *node) merge(k kv.Key, r kv.Record) {
 		return
 	}
 	if n.damaged[k] {
-		n.set(k, kv.Record{}.Merge(r)) // without the actor of another node
+		n.set(k, kv.Record{}.Merge(r)) // merging into an empty record drops the sender's local actor
 	} else if now := n.records[k]; !now.Covers(r) {
 		n.set(k, now.Merge(r))
 	}
@@ -173,7 +173,7 @@ func (n *node) recordCount() int {
 	return len(n.records) - len(n.damaged)
 }
 
-// snapshot returns all that can be read.
+// snapshot returns a copy of all undamaged records.
 func (n *node) snapshot() map[kv.Key]kv.Record {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -235,7 +235,7 @@ func (n *node) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
 	return n.records[k], digestOf(k, n.records[k]), nil
 }
 
-// storeFallback puts a record on the shelf for an owner.
+// storeFallback stores a fallback record on behalf of the replica target.
 func (n *node) storeFallback(target kv.NodeID, k kv.Key, r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -277,7 +277,7 @@ func (n *node) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn fun
 	return nil
 }
 
-// fallbackRecord returns what the node keeps of a key for others.
+// fallbackRecord returns the merge of all fallback records that the node stores for k.
 func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -289,9 +289,9 @@ func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 	return r
 }
 
-// corruptRecord damages a record, or loses it without a trace in the trees.
+// corruptRecord makes a record unreadable, or deletes it if lost is set. It does not update the trees.
 func (n *node) corruptRecord(k kv.Key, lost bool) {
-	for _, o := range n.c.nodes { // nobody can get it from here any more
+	for _, o := range n.c.nodes { // other nodes are not expected to merge the record from this node
 		o.mu.Lock()
 		delete(o.expected[n.id], k)
 		o.mu.Unlock()
@@ -307,8 +307,7 @@ func (n *node) corruptRecord(k kv.Key, lost bool) {
 	delete(n.records, k)
 }
 
-// leaf returns what the records that can be read make of a leaf; the caller
-// holds the lock.
+// leaf computes a Merkle leaf from the undamaged records. The caller must hold n.mu.
 func (n *node) leaf(id leafID, nmax uint8) merkle.Leaf {
 	var l merkle.Leaf
 	for _, k := range n.leaves[id] {
@@ -327,7 +326,7 @@ func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	if slices.ContainsFunc(n.leaves[id], func(k kv.Key) bool { return n.damaged[k] }) {
 		return kv.ErrDamaged
 	}
-	for tree, t := range n.trees { // any difference will do
+	for tree, t := range n.trees { // any mismatch gives the same result, so the order does not matter
 		if tree.Partition == partition && t[leaf] != n.leaf(id, tree.NMax) {
 			return kv.ErrDamaged
 		}
@@ -342,7 +341,7 @@ func (n *node) Patrol(time.Duration, func(uint16, uint8)) error { return nil }
 func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for tree, t := range n.trees { // each by itself
+	for tree, t := range n.trees { // the iteration order does not matter
 		if tree.Partition == partition {
 			t[leaf] = n.leaf(leafID{partition, leaf}, tree.NMax)
 		}
@@ -352,7 +351,7 @@ func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
 	return nil
 }
 
-// CheckValues implements [ValueChecker]. Every record has one value outside.
+// CheckValues implements [ValueChecker]. It treats every record as having one external value.
 func (n *node) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (int, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -420,7 +419,7 @@ func (n *node) suspectCount() int {
 	return len(n.suspects)
 }
 
-// Starts implements the count of starts.
+// Starts returns the number of times that the node has started.
 func (n *node) Starts() uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -442,9 +441,11 @@ func (n *node) Sources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint6
 	return left, n.starts
 }
 
-// Merged implements [SyncTracker]. It checks that it is true.
+// CopyHomeEpochs implements [SyncTracker].
 func (n *node) Heed(context.Context, kv.NodeID, []uint16) error { return nil }
 
+// RecordMerge implements [SyncTracker]. It fails the test if the node lacks a record that it should have
+// merged from source.
 func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
 	if starts != n.c.node(source).Starts() {
 		return errors.New("another start of the source")
@@ -463,8 +464,8 @@ func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) 
 	return nil
 }
 
-// snapshotSources remembers what all nodes hold now: of each source the node will have
-// to hold as much when it says that it merged from it.
+// snapshotSources saves the current records of all nodes. When this node later records a merge from a source,
+// it must have at least the saved records of that source.
 func (n *node) snapshotSources() {
 	promised := make(map[kv.NodeID]map[kv.Key]kv.Record)
 	for _, o := range n.c.nodes {
@@ -475,7 +476,7 @@ func (n *node) snapshotSources() {
 	n.expected = promised
 }
 
-// setCapacity says how a node answers to nudges.
+// setCapacity sets the capacity and the pause that the node reports in reply to repair requests.
 func (n *node) setCapacity(room func() (keys int, pause time.Duration)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -488,10 +489,11 @@ func (n *node) currentCapacity() (keys int, pause time.Duration) {
 	return n.capacity()
 }
 
-// wipeDisk empties the node, which knows that and has to merge all again.
+// wipeDisk simulates a restart with an empty disk. The node must then merge all of its partitions from the
+// other replicas.
 func (n *node) wipeDisk() {
 	n.snapshotSources()
-	for _, o := range n.c.nodes { // nobody can get it from here any more
+	for _, o := range n.c.nodes { // other nodes are not expected to merge the wiped records
 		o.mu.Lock()
 		delete(o.expected, n.id)
 		o.mu.Unlock()
@@ -512,7 +514,7 @@ func (n *node) pendingPartitions() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	open := 0
-	for _, left := range n.sources { // a count, in whatever order
+	for _, left := range n.sources { // only counts, so the iteration order does not matter
 		if len(left) > 0 {
 			open++
 		}

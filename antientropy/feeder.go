@@ -15,50 +15,54 @@ import (
 )
 
 const (
-	// feedInterval is for how long news are gathered: a key that is written often is fetched once.
+	// feedInterval is how long changed keys are collected before they are sent, so that a hot key is pulled
+	// only once per interval.
 	feedInterval = 100 * time.Millisecond
-	// feedKeys is how many keys are named at once, and maxQueuedKeys how many wait for a node.
+	// feedKeys limits the keys in one repair request. maxQueuedKeys limits the keys queued for one node.
 	feedKeys      = 512
 	maxQueuedKeys = 16 * feedKeys
-	// feedTimeout bounds one call.
+	// feedTimeout limits the duration of one repair request.
 	feedTimeout = 5 * time.Second
 )
 
-// Feeder keeps those up to date who have copied partitions from this node while a layout is
-// proposed: requests do not reach them yet, so it has them fetch what clients write. Then
-// little is left to find by comparing. Nothing depends on it: what it does not tell, or what
-// is not fetched, is found so. It is safe for concurrent use.
+// Feeder keeps future replicas up to date during rebalancing. While a layout is only proposed, client writes
+// do not reach its new replicas. The Feeder therefore asks each node that copies a partition from this node,
+// called a follower, to pull the keys that clients write.
+//
+// This is only an optimization that leaves less work for exchanges, which find any key that the Feeder
+// misses. A Feeder is safe for concurrent use.
 type Feeder struct {
-	// View returns the view by which nodes compare what they hold.
+	// View returns the view of the layouts that anti-entropy uses.
 	View func() ring.View
-	// RequestRepair has a node fetch keys from this one.
+	// RequestRepair asks the node to to pull keys from this node.
 	RequestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error
 
-	active   atomic.Bool // somebody copies
+	active   atomic.Bool // true while there is at least one follower
 	keysSent atomic.Uint64
 	wake     chan struct{}
 
 	mu        sync.Mutex
-	view      uint64 // the digest of the view under which they copy
+	view      uint64 // digest of the view under which the followers were added
 	followers map[uint16][]kv.NodeID
 	queues    map[kv.NodeID]keyQueue
 }
 
-// keyQueue are keys that were written, in their order.
+// keyQueue holds changed keys in the order of their first change, without duplicates.
 type keyQueue struct {
 	keys   []kv.Key
 	queued map[kv.Key]struct{}
 }
 
-// NewFeeder returns a feeder with those ports. Run it.
+// NewFeeder returns a Feeder. It sends nothing until [Feeder.Run] is called.
 func NewFeeder(view func() ring.View, requestRepair func(ctx context.Context, to kv.NodeID, keys []kv.Key) error) *Feeder {
 	return &Feeder{View: view, RequestRepair: requestRepair, wake: make(chan struct{}, 1)}
 }
 
-// Told returns how many keys nodes were told to fetch.
+// KeysSent returns the number of keys that followers were asked to pull.
 func (f *Feeder) Told() uint64 { return f.keysSent.Load() }
 
-// Copies notes that a node begins to copy a partition from this one.
+// AddFollower records that node id has started to copy a partition from this node. It has no effect unless
+// the node gains records of that partition in a proposed layout.
 func (f *Feeder) Copies(id kv.NodeID, partition uint16) {
 	v := f.View()
 	if !onlyProposed(v) || !gainsRecords(v, ring.Partition(partition), id) {
@@ -76,8 +80,8 @@ func (f *Feeder) Copies(id kv.NodeID, partition uint16) {
 	notify.Set(f.wake)
 }
 
-// Changed notes that a record of this node changes. It costs next to nothing while nobody
-// copies.
+// NoteChange queues a changed key for the followers of its partition. Without followers it costs one atomic
+// load.
 func (f *Feeder) Changed(partition uint16, key kv.Key) {
 	if !f.active.Load() {
 		return
@@ -98,7 +102,7 @@ func (f *Feeder) Changed(partition uint16, key kv.Key) {
 	}
 }
 
-// Run tells what is new until ctx ends.
+// Run sends the queued keys to the followers until ctx is canceled.
 func (f *Feeder) Run(ctx context.Context) {
 	for {
 		select {
@@ -118,7 +122,8 @@ func (f *Feeder) Run(ctx context.Context) {
 	}
 }
 
-// takeQueues returns what is to be told, and whether anybody still copies.
+// takeQueues removes and returns the queued keys. If the view has changed, it drops all followers and returns
+// false.
 func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	now := f.View().Digest()
 	f.mu.Lock()
@@ -132,7 +137,7 @@ func (f *Feeder) takeQueues() (all map[kv.NodeID]keyQueue, active bool) {
 	return all, true
 }
 
-// sendKeys has a node fetch keys, until it fails to.
+// sendKeys asks node id to pull keys, in batches. It drops the remaining keys after the first error.
 func (f *Feeder) sendKeys(ctx context.Context, id kv.NodeID, keys []kv.Key) {
 	for some := range slices.Chunk(keys, feedKeys) {
 		err := withTimeout(ctx, feedTimeout, func(ctx context.Context) error { return f.RequestRepair(ctx, id, some) })

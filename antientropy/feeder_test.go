@@ -14,13 +14,13 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// feederHarness is a feeder of a node with two members, to which a third one comes.
+// feederHarness runs a Feeder in a two-node cluster that node 3 is joining.
 type feederHarness struct {
 	*Feeder
 
 	t       *testing.T
 	now     atomic.Pointer[ring.View]
-	fetched []kv.Key // by the third one
+	fetched []kv.Key // keys that node 3 was asked to pull
 	err     error
 }
 
@@ -53,7 +53,7 @@ func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three rin
 	})
 }
 
-// write changes numbered keys of a partition, and waits until they have been told.
+// write reports changes of the keys numbered from to to-1, and waits until the Feeder has sent them.
 func (n *feederHarness) write(partition uint16, from, to int) {
 	for i := from; i < to; i++ {
 		n.Changed(partition, kv.Key{Name: strconv.Itoa(i)})
@@ -62,8 +62,8 @@ func (n *feederHarness) write(partition uint16, from, to int) {
 	synctest.Wait()
 }
 
-// TestFeeder: who copies hears of what is written to what it copies, each key once in a
-// while, and of nothing once the layout is one.
+// TestFeeder checks that a follower receives the changed keys of the partitions that it copies, each at most
+// once per interval. It receives nothing before a layout is proposed, or after the layout is adopted.
 func TestFeeder(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, three ring.View) {
 		n.write(0, 0, 5)
@@ -74,7 +74,7 @@ func TestFeeder(t *testing.T) {
 		}
 		n.now.Store(&proposed)
 		n.Copies(3, 0)
-		n.Copies(2, 1) // it owns that anyway
+		n.Copies(2, 1) // node 2 already owns this partition, so it does not become a follower
 		n.write(1, 0, 5)
 		n.Changed(0, kv.Key{Name: "7"})
 		n.write(0, 7, 9)
@@ -90,7 +90,8 @@ func TestFeeder(t *testing.T) {
 	})
 }
 
-// TestFeederIsBounded: what a node does not take is forgotten, comparisons find it.
+// TestFeederIsBounded checks that the Feeder drops keys when the queue is full or a request fails. Exchanges
+// find those keys later.
 func TestFeederIsBounded(t *testing.T) {
 	withFeeder(t, func(n *feederHarness, _, proposed, _ ring.View) {
 		n.now.Store(&proposed)

@@ -13,16 +13,17 @@ import (
 )
 
 const (
-	// mergeAttempts is how often a partition is merged from one owner where clients write to it.
+	// mergeAttempts limits how often a partition is merged from one replica if client writes keep the merge
+	// from completing.
 	mergeAttempts = 3
-	// mergeTimeout is after which time an owner that fails is not asked again.
+	// mergeTimeout limits how long mergeFromPeer retries a failing replica.
 	mergeTimeout = 30 * time.Second
 )
 
-// Gather merges partitions from all their other owners, as becoming whole does, and from
-// their stand-ins: every write that was acknowledged before, this node holds when it returns.
-// missed are the nodes of which that is not sure, because they could not be asked. Partitions
-// that this node does not own are passed over.
+// MergeFromAll merges the given partitions from all other replicas and from all fallback nodes. When it
+// returns, this node has every write that was acknowledged before the call, except possibly writes stored
+// only on the nodes in missed. missed lists, per partition, the nodes that could not be merged. Partitions
+// that this node does not own are ignored.
 func (x *Exchanger) Gather(ctx context.Context, partitions []uint16) (missed map[uint16][]kv.NodeID, err error) {
 	if !x.Node.Registered() {
 		return nil, ErrUnregistered
@@ -30,7 +31,8 @@ func (x *Exchanger) Gather(ctx context.Context, partitions []uint16) (missed map
 	partitions = slices.Clone(partitions)
 	slices.Sort(partitions)
 	partitions = slices.Compact(partitions)
-	// Stand-ins first: what they give to an owner meanwhile is found there.
+	// Merge from fallback nodes first. A record that they hand off in the meantime is then found on its
+	// replica.
 	missed = x.mergeFallback(ctx, partitions)
 	peers := x.ownerships.forView(x.View()).peers
 	open := make([][]uint16, len(peers))
@@ -45,7 +47,7 @@ func (x *Exchanger) Gather(ctx context.Context, partitions []uint16) (missed map
 	return missed, ctx.Err()
 }
 
-// runParallel calls fn with the numbers below n, all at once, and waits.
+// runParallel calls fn(0) to fn(n-1) concurrently and waits for all calls to return.
 func runParallel(n int, fn func(i int)) {
 	var running sync.WaitGroup
 	for i := range n {
@@ -54,8 +56,8 @@ func runParallel(n int, fn func(i int)) {
 	running.Wait()
 }
 
-// mergeFromPeer merges what this node shares with one peer of some partitions, and returns those of
-// which it could not. Who is busy, or goes by other layouts for a moment, is asked again.
+// mergeFromPeer merges the given partitions from one peer, if the two nodes share them. It returns the
+// partitions that it could not merge. It retries if the peer is busy or briefly has a different view.
 func (x *Exchanger) mergeFromPeer(ctx context.Context, peer kv.NodeID, partitions []uint16) []uint16 {
 	for end, attempts := time.Now().Add(mergeTimeout), 0; ; {
 		ownership := x.ownerships.forView(x.View())
@@ -85,8 +87,9 @@ func partitionsOf(shares []sharedPartition) []uint16 {
 	return out
 }
 
-// mergeFallback merges what the stand-ins of the partitions' owners keep, and returns from whom
-// that was not possible, by partition. A write that no owner has heard of is there alone.
+// mergeFallback merges the fallback records of the given partitions from all members. It returns, per
+// partition, the members for which that failed. This step is needed because a sloppy write may exist only on
+// fallback nodes.
 func (x *Exchanger) mergeFallback(ctx context.Context, partitions []uint16) map[uint16][]kv.NodeID {
 	members := x.View().Members()
 	lost := make([][]uint16, len(members))
@@ -100,8 +103,8 @@ func (x *Exchanger) mergeFallback(ctx context.Context, partitions []uint16) map[
 	return missed
 }
 
-// mergeFallbackFrom merges what one node keeps, and returns the partitions of which it could not
-// do so with all.
+// mergeFallbackFrom merges the fallback records that one node stores. It returns the partitions that it could
+// not merge completely.
 func (x *Exchanger) mergeFallbackFrom(ctx context.Context, from kv.NodeID, partitions []uint16) (lost []uint16) {
 	e := &exchange{Exchanger: x, peer: from, catchUp: true}
 	for req := (KeptRequest{Partitions: partitions}); ; {
@@ -135,7 +138,7 @@ func (e *exchange) requestFallbackPage(ctx context.Context, req KeptRequest) (Ke
 	return reply, err
 }
 
-// filterMissing returns those of the records that this node owns and does not hold as they are.
+// filterMissing returns the records in list that this node owns but does not store with the same digest.
 func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	view := x.View()
 	return slices.DeleteFunc(list, func(k FallbackRecord) bool {
@@ -148,8 +151,8 @@ func (x *Exchanger) filterMissing(list []FallbackRecord) []FallbackRecord {
 	})
 }
 
-// pullFallback pulls records, and returns lost with the partitions of those that this node does
-// not hold then.
+// pullFallback pulls a batch of fallback records. It adds the partition of each record that failed to lost,
+// and returns lost.
 func (e *exchange) pullFallback(ctx context.Context, group []FallbackRecord, lost []uint16) []uint16 {
 	keys := make([]kv.Key, len(group))
 	for i, k := range group {

@@ -9,18 +9,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// writeToFallback has a write of a key be held by a stand-in alone, and returns it.
+// writeToFallback creates a write of k that exists only on the fallback node by, and returns its record.
 func (c *cluster) writeToFallback(k kv.Key, by *node, n uint8) kv.Record {
 	owners := c.ownersOf(k, n)
 	r := owners[0].write(k, n, nil)
 	by.storeFallback(owners[0].id, k, r)
 	owners[0].mu.Lock()
 	defer owners[0].mu.Unlock()
-	owners[0].set(k, kv.Record{NMax: n}) // as if it had never heard of it
+	owners[0].set(k, kv.Record{NMax: n}) // the replica forgets the write
 	return r
 }
 
-// fallbackFor returns a node that does not own the key.
+// fallbackFor returns a node that is not a replica of k.
 func (c *cluster) fallbackFor(k kv.Key) *node {
 	owners := c.ownersOf(k, 3)
 	return c.nodes[slices.IndexFunc(c.nodes, func(n *node) bool { return !slices.Contains(owners, n) })]
@@ -59,7 +59,8 @@ func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
 	})
 }
 
-// TestMergeFromAllWaitsForMatchingViews: for a moment nodes know other layouts. Nobody is away then.
+// TestMergeFromAllWaitsForMatchingViews checks that a peer is not reported as missed just because its view
+// differs briefly.
 func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		k := keyAt(1)
@@ -82,7 +83,8 @@ func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
 	})
 }
 
-// TestFallbackPagination: what does not fit into one message comes with the next.
+// TestFallbackPagination checks that fallback records which do not fit into one reply are returned on later
+// pages.
 func TestFallbackPagination(t *testing.T) {
 	withCluster(t, 1, 5, 8, func(c *cluster) {
 		n := c.nodes[0]

@@ -8,27 +8,26 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Local is what this node holds as an owner, hints apart. It is safe for
-// concurrent use and answers without waiting for writes.
+// Local reads the records that this node stores as a replica, which excludes fallback records. It must be
+// safe for concurrent use, and must not wait for writes.
 type Local interface {
-	// Tree returns the hash tree of all records of a partition with at least that
-	// n_max, as of one moment: were there a moment between the trees of two n_max,
-	// a record that grows from one into the other could be missed.
+	// Tree returns the Merkle tree over all records of a partition whose n_max is at least the given value.
+	// The tree must be an atomic snapshot. The store has one tree per n_max, and reading those one after
+	// another could miss a record whose n_max grows in between.
 	Tree(partition uint16, least uint8) merkle.Tree
-	// Summary returns the nodes beneath the root of that tree and how many records it has,
-	// at next to no cost if the partition did not change since it was asked for last.
+	// Summary returns the inner node hashes and the record count of the tree that Tree would return. It is
+	// very cheap if the partition has not changed since the last call.
 	Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64)
-	// ScanOutlines calls fn with every record of leaves, from first to last, that can be read, and with
-	// its digest; NMax and Clock are all that r needs to have. An error of fn ends the scan, and the
-	// error of ScanOutlines matches it. If records were left out because they are damaged, the error
-	// matches [kv.ErrDamaged].
+	// ScanOutlines calls fn with each readable record in the leaves first to last, and with its digest. Only
+	// NMax and Clock of r need to be set. If fn returns an error, the scan stops and returns an error that
+	// matches it. If damaged records were skipped, the error matches [kv.ErrDamaged].
 	ScanOutlines(partition uint16, first, last uint8, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Lookup returns one record, absent if there is none, and its digest. If it cannot be
-	// read, the error matches [kv.ErrDamaged].
+	// Lookup returns the record of a key and its digest. If the key does not exist, the record is absent. If
+	// the record is unreadable, the error matches [kv.ErrDamaged].
 	Lookup(partition uint16, key kv.Key) (r kv.Record, digest uint64, err error)
 }
 
-// Node is the node whose replicas an [Exchanger] keeps like those of others.
+// Node combines the interfaces through which an [Exchanger] accesses the local node.
 type Node interface {
 	Local
 	FallbackStore
@@ -37,98 +36,98 @@ type Node interface {
 	SyncTracker
 }
 
-// LeafChecker checks the trees of this node against its records.
+// LeafChecker verifies the local Merkle trees against the stored records.
 type LeafChecker interface {
-	// CheckLeaf reads a leaf and compares it with its trees: nil, [kv.ErrDamaged],
-	// or another error that says nothing about the leaf.
+	// CheckLeaf reads the records of a leaf and compares them with the trees. It returns [kv.ErrDamaged] if
+	// they do not match or cannot be read. Any other error means that the check could not be made.
 	CheckLeaf(partition uint16, leaf uint8) error
-	// RebuildLeaf makes the trees follow the records that can be read; done is
-	// called once, when that is stored or with the reason that it is not.
+	// RebuildLeaf recomputes a leaf of the trees from its readable records. It calls done once, when the
+	// result is stored or has failed.
 	RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
-	// Patrol checks a part of the files beneath, so that each is read once in a
-	// time if it is called every second, and repairs what it can. It calls lost with
-	// leaves that are not in order.
+	// CheckFiles checks the next portion of the storage files and repairs what it can. If it is called once
+	// per second, it reads each file once per the given period. It calls lost for each damaged leaf.
 	Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error
 }
 
-// ValueChecker looks after what the records of this node keep outside: a record says
-// of such a value what it must be, and so whether it can be read well.
+// ValueChecker verifies and repairs external values, which are large values stored outside their records. A
+// record holds the length and checksum of each such value.
 type ValueChecker interface {
-	// CheckValues reads the values of the records of a leaf, and calls lost with
-	// those that are damaged or missing; checked is how many it read.
+	// CheckValues reads the external values of the records in a leaf, and calls lost for each one that is
+	// damaged or missing. It returns the number of values checked.
 	CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (checked int, err error)
-	// PullValue fetches a value that another node holds, and stores it in place of
-	// what this disk has of it. The context carries a deadline.
+	// PullValue fetches an external value from another node and replaces the local copy. ctx has a deadline.
 	PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error
 }
 
-// SuspectLeaves are the leaves of this disk of which records may be missing: that a
-// key of theirs is not found here proves nothing. They are forgotten when the
-// process ends.
+// SuspectLeaves is the set of local Merkle leaves that may have lost records. If a key in a suspect leaf is
+// not found here, it may still exist on other replicas. The set does not survive a restart.
 type SuspectLeaves interface {
 	Doubt(partition uint16, leaf uint8)
-	// Doubted reports whether a leaf is doubted, whoever said so.
+	// Doubted reports whether a leaf is suspect, no matter which component marked it.
 	Doubted(partition uint16, leaf uint8) bool
-	// Trust ends a doubt: the leaf was merged from every other owner since.
+	// ClearSuspect removes a leaf from the set, after it has been merged from every other replica.
 	Trust(partition uint16, leaf uint8)
 }
 
-// SyncTracker knows what this node has still to merge before it is in good standing.
+// SyncTracker tracks which partitions this node must merge from other replicas to be in sync again after data
+// loss.
 type SyncTracker interface {
-	// Registered reports whether enough peers know of this start of the node; before
-	// that nothing is merged into it.
+	// Registered reports whether enough peers have recorded this node's current start. Until then, no records
+	// may be merged into the node.
 	Registered() bool
-	// Sources returns which of the owners of a partition this node has still to
-	// merge it from, none if it is in good standing, and the number of the fall
-	// that this makes up for.
+	// PendingSources returns the owners from which this node must still merge a partition, or nil if the
+	// partition is in sync. epoch is the number of the data loss that the merges make up for.
 	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
-	// Merged says that all is stored here durably that a source held of the
-	// partition when a merge began. starts is the number of the source's start then,
-	// and epoch the number of the fall that Sources had returned before.
+	// RecordMerge records that everything source had in the partition when the merge began is now durable
+	// here. starts is the start number that source had then, and epoch is the value that PendingSources
+	// returned before the merge.
 	Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error
-	// Heed has this node heed the homes of keys that a source of a merge heeds, in these partitions. An emptied owner
-	// has forgotten them, and a new owner never heard of them: both would store for a former home.
+	// CopyHomeEpochs copies the home epochs of the given partitions from source. A key's home is the replica
+	// that orders its writes, and the epochs fence off former homes. A new replica, or one with a wiped disk,
+	// does not know them and would accept writes from a former home.
 	Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
-// Peers asks other nodes about what they hold. Every context carries a
-// deadline. A reply with a [Refusal] is no error.
+// Peers sends comparison requests to other nodes. Every ctx has a deadline. A [Refusal] is returned in the
+// reply, not as an error.
 type Peers interface {
 	Compare(ctx context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error)
 	Children(ctx context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error)
 	Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error)
 	Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error)
-	// Kept asks which records the node keeps as a stand-in. One that does not know the
-	// question answers with an error.
+	// ListFallback requests a page of the node's fallback records. It returns an error if the node does not
+	// support the request.
 	Kept(ctx context.Context, to kv.NodeID, req KeptRequest) (KeptReply, error)
-	// Late returns how late timers of the node are, 0 while it has no clients.
+	// SchedulerLag returns how late timers fire on the node, or 0 if the node has no clients.
 	Late(ctx context.Context, to kv.NodeID) (time.Duration, error)
-	// Connected reports whether a connection to the node stands, without waiting.
+	// Connected reports whether there is an open connection to the node. It must not block.
 	Connected(id kv.NodeID) bool
 }
 
-// Mover moves records between nodes. Whoever receives them asks for them and
-// merges them in its own serial order. Every context carries a deadline. That a
-// node is busy is a [*kv.Error] with [kv.CodeOverloaded] and a pause.
+// Mover transfers records between nodes. The receiver always pulls the records, and merges them in the commit
+// order of its own store. Every ctx has a deadline. A busy node returns a [*kv.Error] with
+// [kv.CodeOverloaded] and a retry delay.
 type Mover interface {
-	// Pull merges the records of keys that another node holds into this one's,
-	// and says of each key whether this node now holds durably all that the
-	// other does.
+	// Pull fetches the records of keys from another node and merges them into the local ones. If fallback is
+	// set, that node's fallback records are included. held reports, per key, whether this node now durably
+	// has everything that the other node has.
 	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
-	// PullLeaves does so with all records of some leaves that this node owns;
-	// without an error all of them are held durably.
+	// PullLeaves fetches and merges all records in the given leaves that this node owns. If it succeeds, all
+	// of them are durable here.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
-	// Nudge asks the node to, to pull the keys from the node from: held as for
-	// Pull; room is how many keys it would take next, none until pause is over.
+	// RequestRepair asks the node to to pull keys from the node from. held has the same meaning as for Pull.
+	// room is the number of keys that the node accepts in the next request. If room is 0, the caller should
+	// wait for pause.
 	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, room int, pause time.Duration, err error)
 }
 
-// FallbackStore are the records that a node keeps as the stand-in of owners. It is safe for
-// concurrent use.
+// FallbackStore reads the records that this node stores as a fallback node, on behalf of replicas that were
+// unreachable. It must be safe for concurrent use.
 type FallbackStore interface {
-	// KeptFor returns, sorted, the owners for which there may be some; at once.
+	// FallbackTargets returns the sorted IDs of the replicas for which fallback records may exist. It must
+	// not block.
 	KeptFor() []kv.NodeID
-	// ScanKept calls fn with those of a partition for one owner, in the same order each
-	// time, from behind the key after on. The rest is as of [Local.ScanOutlines].
+	// ScanFallback calls fn for each fallback record of the given replica and partition. The order is stable,
+	// and the scan starts after the key after. Errors are handled as in [Local.ScanOutlines].
 	ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
 }

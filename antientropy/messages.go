@@ -8,27 +8,29 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fence begins every request: two nodes can compare what they hold only if they
-// agree on who owns what and on how it is hashed.
+// Fence is the header of every comparison request. Two nodes can compare their data only if they agree on the
+// layouts and on the hash function.
 type Fence struct {
-	View        uint64 // [ring.View.Digest] of the asking node
-	HashVersion uint8  // [merkle.HashVersion] of the asking node
+	View        uint64 // the sender's [ring.View.Digest]
+	HashVersion uint8  // the sender's [merkle.HashVersion]
 }
 
-// Window is which bits of the nodes beneath a root are compared: all of them, or
-// one of four windows of sixteen. Of two nodes that differ at least one window
-// does, and hardly ever does one not: an exchange that comes again with the next
-// window costs a third, and by the fourth time it has seen every difference.
+// Window selects which bits of the hashes below a tree root are compared: all 64, or one of four groups of
+// 16.
+//
+// A 16-bit window cuts the bytes sent to a third. Two different hashes almost always differ in any given
+// window, and always in at least one. Successive exchanges rotate through the windows, so every difference is
+// found by the fourth exchange.
 type Window uint8
 
-// AllBits is the window of all bits; 1 to 4 are the others, the low bits first.
+// AllBits selects all 64 bits. The windows 1 to 4 select 16 bits each, starting with the lowest.
 const (
 	AllBits Window = 0
 
 	windowCount = 4
 )
 
-// applyMask returns what is seen of the nodes.
+// applyMask returns s with all bits outside the window set to zero.
 func (w Window) applyMask(s merkle.Summary) merkle.Summary {
 	if w != AllBits {
 		for i := range s {
@@ -40,27 +42,27 @@ func (w Window) applyMask(s merkle.Summary) merkle.Summary {
 
 func (w Window) bitOffset() int { return 16 * (int(w) - 1) }
 
-// Refusal is why a node does not take part in an exchange, zero if it does.
-// Nothing is broken: the exchange is put off.
+// Refusal is the reason why a node declines an exchange, or zero if it accepts. A refusal is temporary: the
+// requester postpones the exchange.
 type Refusal uint8
 
-// The refusals. Values are part of the messages.
+// These values are part of the wire format.
 const (
-	RefusedView         Refusal = 1 // the nodes know different layouts
-	RefusedHashVersion  Refusal = 2 // the nodes hash differently: one is to be upgraded
-	RefusedUnregistered Refusal = 3 // the asked node does not know yet whether its disk is its own
+	RefusedView         Refusal = 1 // the nodes have different views of the layouts
+	RefusedHashVersion  Refusal = 2 // the nodes use different hash versions, so one needs an upgrade
+	RefusedUnregistered Refusal = 3 // the responder has just started and has not ruled out a rollback of its disk
 
 	lastRefusal = RefusedUnregistered
 )
 
-// The errors that refusals stand for. Each says what has to happen first.
+// These errors correspond to the [Refusal] values.
 var (
 	ErrView         = errors.New("the nodes know different layouts: they compare once they agree")
 	ErrHashVersion  = errors.New("the nodes hash their trees differently: they compare once both run the same version")
 	ErrUnregistered = errors.New("the node has just started: it takes part once its peers know of that")
 )
 
-// Err returns the error that the refusal stands for, nil if there is none.
+// Err returns the error that corresponds to r, or nil if r is zero.
 func (r Refusal) Err() error {
 	switch r {
 	case RefusedView:
@@ -73,66 +75,64 @@ func (r Refusal) Err() error {
 	return nil
 }
 
-// CompareRequest asks in which partitions the records differ that both nodes
-// own.
+// CompareRequest sends the Merkle roots of partitions that both nodes own, and asks which of them differ.
 type CompareRequest struct {
 	Fence  Fence
-	Window Window // for the reply
-	Roots  []Root // by partition
+	Window Window // the hash bits to include in the reply
+	Roots  []Root // sorted by partition
 }
 
-// Root stands for the records of a partition that two nodes share.
+// Root is the Merkle root over the records of a partition that both nodes own.
 type Root struct {
 	Partition uint16
-	Node      merkle.Node // zero: there are none
+	Node      merkle.Node // zero if there are no such records
 }
 
-// CompareReply answers a [CompareRequest].
+// CompareReply is the reply to a [CompareRequest].
 type CompareReply struct {
 	Refusal Refusal
-	// Starts is the number of the start that the node has registered. If it differs
-	// from one reply to the next, the disk may be another.
+	// Starts is the responder's start number, which grows with every restart. If it changes between two
+	// replies, the second may come from a different disk.
 	Starts uint64
 	Window Window
-	// Behind are the partitions that the answering node itself has still to
-	// merge from the asking one before it is in good standing, in rising order.
-	// It will come for them, so that they need no pushing.
+	// Behind lists, in ascending order, the partitions that the responder must still merge from the
+	// requester. The responder will pull them itself, so the requester need not push them.
 	Behind []uint16
-	// Differ are the partitions that differ, by number.
+	// Differ lists the partitions whose roots differ, in ascending order.
 	Differ []PartitionDiff
 }
 
-// PartitionDiff is a partition as the answering node has it.
+// PartitionDiff describes the responder's tree of a partition whose root differs.
 type PartitionDiff struct {
 	Partition uint16
-	Count     uint64         // records
-	Inner     merkle.Summary // the nodes beneath the root, through the window
+	Count     uint64         // number of records in the tree
+	Inner     merkle.Summary // hashes of the inner nodes below the root, masked by the window
 }
 
-// ChildrenRequest asks for the leaves beneath inner nodes that differ.
+// ChildrenRequest requests the leaf hashes below the inner tree nodes that differ.
 type ChildrenRequest struct {
 	Fence  Fence
-	Window Window       // for the reply
-	Trees  []InnerNodes // by partition
+	Window Window       // the hash bits to include in the reply
+	Trees  []InnerNodes // sorted by partition
 }
 
-// InnerNodes are some of the nodes beneath the root of a partition.
+// InnerNodes selects some of the inner nodes of one partition's Merkle tree.
 type InnerNodes struct {
 	Partition uint16
-	Inner     []uint8 // rising, at least one, each below [merkle.Fanout]
+	Inner     []uint8 // ascending indexes below [merkle.Fanout]; never empty
 }
 
-// ChildrenReply answers a [ChildrenRequest]: the children of each inner node,
-// in the order in which they were asked for.
+// ChildrenReply is the reply to a [ChildrenRequest]. It holds the leaf hashes of each requested inner node,
+// in request order.
 type ChildrenReply struct {
 	Refusal  Refusal
 	Starts   uint64
 	Window   Window
-	Children []merkle.Summary // through the window
+	Children []merkle.Summary // masked by the window
 }
 
-// Part is a leaf, or a slice of one that holds too many keys for one message:
-// of 2^Bits slices the one whose number is Index, by the hash of the key.
+// Part identifies a Merkle leaf, or one slice of a leaf that has too many keys for one message. The leaf is
+// split into 2^Bits slices by key hash, and Index selects one of them.
 type Part struct {
 	Partition uint16
 	Leaf      uint8
@@ -140,94 +140,92 @@ type Part struct {
 	Index     uint32
 }
 
-// containsKey reports whether a key of the leaf belongs to the part. Partition and leaf
-// take the two ends of a hash, the slice the middle of [kv.Key.Spread], so that the
-// items of one key fall into all slices.
+// containsKey reports whether k, a key of the part's leaf, belongs to the part. The partition and the leaf
+// use the two ends of the key's hash. The slice uses the middle bits of [kv.Key.Spread], so that the items of
+// one collection spread over all slices.
 func (p Part) containsKey(k kv.Key) bool {
 	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }
 
-// KeysRequest asks which keys differ in parts of the key space.
+// KeysRequest sends the record digests of some leaves or leaf slices, and asks which keys differ.
 type KeysRequest struct {
 	Fence Fence
-	// Held asks only which of the digests the other node holds, whoever told of
-	// them; otherwise they are all that the asking node holds of the parts.
+	// ProbeOnly asks only which of the listed digests the responder has. If it is false, each listing holds
+	// all of the sender's records in that part, and the responder also returns its unlisted records.
 	Held  bool
 	Parts []Listing
 }
 
-// Listing is digests of records of a part, rising. No key needs to travel for a
-// record that both nodes have.
+// Listing holds digests of the records in a [Part], in ascending order. Sending digests avoids sending the
+// keys of records that are equal on both nodes.
 type Listing struct {
 	Part    Part
 	Digests []uint64
 }
 
-// KeysReply answers a [KeysRequest], part by part in the same order.
+// KeysReply is the reply to a [KeysRequest]. It holds one [PartDiff] per listing, in request order.
 type KeysReply struct {
 	Refusal Refusal
 	Starts  uint64
 	Parts   []PartDiff
 }
 
-// PartDiff is how the answering node's part differs from the listing.
+// PartDiff describes how the responder's records in a [Part] differ from a [Listing].
 type PartDiff struct {
-	// Unknown are the places, rising, in the listing of digests of which the
-	// answering node holds no record.
+	// Unknown holds the ascending indexes of the listed digests that the responder does not have.
 	Unknown []uint32
-	// Extra are the records of the answering node whose digests are not in the
-	// listing, if they were asked for.
+	// Extra holds the responder's records whose digests were not listed. It is empty if the request was only
+	// a probe.
 	Extra []Entry
-	// Truncated says that there are more of them than the message holds.
+	// Truncated is set if Extra is incomplete because the reply was full.
 	Truncated bool
 }
 
-// Entry is a key and what its record is known by.
+// Entry describes a record by its key, digest and vector clock.
 type Entry struct {
 	Key    kv.Key
 	Digest uint64
-	// Clock tells which of two records is newer. It is left out, and both sides
-	// take what the other has, if it has more than [maxClockActors] actors.
+	// Clock shows which of two records is newer. It is omitted if it has more than [maxClockActors] actors,
+	// and then both nodes pull the other's record.
 	Clock vclock.Clock
 }
 
-// errBadMessage is wrapped by the errors of requests that no node of this
-// version sends.
+// errBadMessage is wrapped by the errors for messages that a correct node of this version never sends.
 var errBadMessage = errors.New("a message of anti-entropy that makes no sense")
 
-// SlicesRequest asks for the sums of all slices of a leaf.
+// SlicesRequest requests the XOR of the record digests in each slice of a large leaf.
 type SlicesRequest struct {
 	Fence Fence
-	Part  Part // its index says nothing
+	Part  Part // the leaf and the number of slices; Index must be zero
 }
 
-// SlicesReply answers a [SlicesRequest]. A node of a release that does not know it has
-// no sums.
+// SlicesReply is the reply to a [SlicesRequest]. Sums is empty if the peer's release does not support the
+// request.
 type SlicesReply struct {
 	Refusal Refusal
 	Starts  uint64
-	Sums    []uint64 // the XOR of the digests, by index
+	Sums    []uint64 // XOR of the record digests in each slice
 }
 
-// KeptRequest asks which records a node keeps as the stand-in of owners.
+// FallbackRequest requests one page of the records that a node stores as a fallback for other replicas.
 type KeptRequest struct {
-	Partitions []uint16 // rising
-	After      kv.Slot  // the last record of the page before; zero: from the beginning
+	Partitions []uint16 // in ascending order
+	After      kv.Slot  // last record of the previous page; zero for the first page
 }
 
-// KeptReply is a page of them.
+// FallbackReply is the reply to a [FallbackRequest]. It holds one page of records.
 type KeptReply struct {
 	Records []FallbackRecord
-	More    bool // there are some behind the last one
-	Damaged bool // some cannot be read
+	More    bool // another page follows
+	Damaged bool // some records could not be read
 }
 
-// FallbackRecord is what a kept record is known by.
+// FallbackRecord identifies one version of a fallback record, without its contents.
 type FallbackRecord struct {
 	Slot   kv.Slot
 	NMax   uint8
 	Digest uint64
 }
 
-// sliceIndex returns the index of the slice that a key of the part's leaf lies in.
+// sliceIndex returns the index of the slice that contains k, a key of the part's leaf.
 func (p Part) sliceIndex(k kv.Key) uint32 { return uint32(k.Spread()>>8) & (1<<p.Bits - 1) }

@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A record with n_max lives on the first n_max owners of its partition, in
-// every active layout. So two nodes share all trees of a partition from some
-// n_max on, and none below: that of the one who stands further back.
+// A record is stored on the first n_max owners of its partition in every active layout, where n_max is its
+// largest replication factor. Two nodes therefore share exactly the records whose n_max is large enough to
+// include the node that comes later in the owner list.
 
-// ownerRank returns the first place, from 0, that the node has among the owners of
-// a partition in any active layout.
+// ownerRank returns the lowest zero-based position of a node in the partition's owner list across all active
+// layouts. It returns false if the node is not an owner.
 func ownerRank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	first := -1
 	for _, l := range v.Active() {
@@ -25,8 +25,8 @@ func ownerRank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	return first, first >= 0
 }
 
-// gainsRecords reports whether a node comes to own records of a partition by the layout that is
-// proposed, else by the newest one.
+// gainsRecords reports whether a node must store additional records of a partition under the proposed layout,
+// or under the newest layout if none is proposed.
 func gainsRecords(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	newest := cmp.Or(v.Proposed(), v.Newest())
 	next := slices.Index(newest.Owners(p), id)
@@ -36,38 +36,39 @@ func gainsRecords(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	})
 }
 
-// minSharedNInView returns the smallest n_max of which both nodes hold the records of
-// a partition; they hold those of every larger one, too.
+// minSharedNInView returns the smallest n_max for which both nodes store the records of a partition. They
+// also share all records with a larger n_max. It returns false if the nodes share nothing.
 func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, bool) {
 	i, mine := ownerRank(v, p, a)
 	j, theirs := ownerRank(v, p, b)
 	return uint8(max(i, j) + 1), mine && theirs && a != b
 }
 
-// sharedPartition is a partition that this node shares with a peer.
+// peerPartition identifies a partition that this node shares with a particular peer.
 type sharedPartition struct {
 	partition uint16
-	minN      uint8 // the smallest n_max whose records both hold
+	minN      uint8 // smallest n_max (replication factor) of the records that both nodes store
 }
 
 // ownedPartition is a partition that this node owns.
 type ownedPartition struct {
 	partition uint16
-	owners    []kv.NodeID // of all active layouts, the newest first, no node twice
+	owners    []kv.NodeID // owners in all active layouts, newest layout first, without duplicates
 }
 
-// ownershipMap is what follows from a view for one node. It never changes.
+// ownershipMap lists the partitions that one node owns under a view, and the peers that it shares them with.
+// It is immutable.
 type ownershipMap struct {
 	self   kv.NodeID
 	digest uint64
-	owned  []ownedPartition // by partition
-	peers  []peerShares     // by id
+	owned  []ownedPartition // sorted by partition
+	peers  []peerShares     // sorted by node ID
 }
 
-// peerShares is a node with which this one shares partitions.
+// peerShares lists the partitions that this node shares with one peer.
 type peerShares struct {
 	id     kv.NodeID
-	shares []sharedPartition // by partition
+	shares []sharedPartition // sorted by partition
 }
 
 func newOwnershipMap(v ring.View, self kv.NodeID) *ownershipMap {
@@ -99,7 +100,7 @@ func (t *ownershipMap) findPeer(id kv.NodeID) (int, bool) {
 	return slices.BinarySearchFunc(t.peers, id, func(n peerShares, id kv.NodeID) int { return cmp.Compare(n.id, id) })
 }
 
-// sharedWith returns what this node shares with the peer, by partition.
+// sharedWith returns the partitions that this node shares with a peer, in ascending order.
 func (t *ownershipMap) sharedWith(id kv.NodeID) []sharedPartition {
 	if i, ok := t.findPeer(id); ok {
 		return t.peers[i].shares
@@ -107,8 +108,8 @@ func (t *ownershipMap) sharedWith(id kv.NodeID) []sharedPartition {
 	return nil
 }
 
-// minSharedN returns the smallest n_max of which this node shares the records of a
-// partition with the peer.
+// minSharedN returns the smallest n_max of the records that this node shares with a peer in a partition. It
+// returns false if they do not share the partition.
 func (t *ownershipMap) minSharedN(id kv.NodeID, partition uint16) (uint8, bool) {
 	shares := t.sharedWith(id)
 	i, ok := findShare(shares, partition)
@@ -122,7 +123,7 @@ func findShare(shares []sharedPartition, partition uint16) (int, bool) {
 	return slices.BinarySearchFunc(shares, partition, func(s sharedPartition, p uint16) int { return cmp.Compare(s.partition, p) })
 }
 
-// ownersOf returns the owners of a partition that this node owns, else none.
+// ownersOf returns the owners of a partition, or nil if this node is not one of them.
 func (t *ownershipMap) ownersOf(partition uint16) []kv.NodeID {
 	i, ok := slices.BinarySearchFunc(t.owned, partition, func(h ownedPartition, p uint16) int { return cmp.Compare(h.partition, p) })
 	if !ok {
@@ -131,7 +132,7 @@ func (t *ownershipMap) ownersOf(partition uint16) []kv.NodeID {
 	return t.owned[i].owners
 }
 
-// ownershipCache keeps the territory of the last view that it was asked about.
+// ownershipCache caches the ownership map of the most recently used view.
 type ownershipCache struct {
 	self kv.NodeID
 	last atomic.Pointer[ownershipMap]

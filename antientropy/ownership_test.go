@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// drawView draws one or two active layouts of up to eight nodes.
+// drawView draws a view with one or two active layouts of up to eight nodes.
 func drawView(t *rapid.T) ring.View {
 	var v ring.View
 	var prev *ring.Layout
@@ -33,7 +33,8 @@ func drawView(t *rapid.T) ring.View {
 	return v
 }
 
-// ownsPartition is the definition: among the first nmax owners of a layout.
+// ownsPartition is the reference definition of ownership. It reports whether id is among the first nmax
+// owners of p in any active layout.
 func ownsPartition(v ring.View, p ring.Partition, nmax int, id kv.NodeID) bool {
 	return slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool {
 		owners := l.Owners(p)
@@ -41,8 +42,8 @@ func ownsPartition(v ring.View, p ring.Partition, nmax int, id kv.NodeID) bool {
 	})
 }
 
-// TestSharesAreWhatBothOwn compares a territory with the definition, for every
-// partition, pair of nodes and n_max.
+// TestSharesAreWhatBothOwn compares an ownershipMap with the reference definition, for every partition, peer
+// and n_max.
 func TestSharesAreWhatBothOwn(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v := drawView(t)
@@ -65,7 +66,7 @@ func TestSharesAreWhatBothOwn(t *testing.T) {
 	})
 }
 
-// TestSharesAreMutual holds that both sides of an exchange see the same shares.
+// TestSharesAreMutual checks that both sides of an exchange compute the same shared partitions.
 func TestSharesAreMutual(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v := drawView(t)

@@ -9,41 +9,43 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Selection says what to repair. The zero Selection is all that this node owns,
-// with all other owners.
+// Selection restricts a manual repair. The zero value selects all partitions that this node owns, and all of
+// their replicas.
 type Selection struct {
-	Bucket    string    // heal only the keys of this one; "": of all
-	Partition *uint16   // only this one; nil: all
-	Node      kv.NodeID // only with this one; zero: with all
+	Bucket    string    // repair only keys of this bucket; empty means all buckets
+	Partition *uint16   // repair only this partition; nil means all partitions
+	Node      kv.NodeID // compare only with this peer; zero means all peers
 }
 
-// Progress is how far a repair is.
+// Progress reports the progress of a manual repair.
 type Progress struct {
-	Peer        kv.NodeID // with which it has just exchanged
-	Done, Total int       // partitions times peers, compared and to be; Total grows when some are looked at again
-	Differ      uint64    // keys that were found to differ
-	Healed      uint64    // of these, the ones that are the same now
-	Streamed    uint64    // records that came as whole leaves
+	Peer kv.NodeID // the peer of the latest exchange
+	// Done and Total count pairs of partition and peer. Total grows when partitions are compared a second
+	// time.
+	Done, Total int
+	Differ      uint64 // number of keys that differed
+	Healed      uint64 // number of differing keys that are now equal
+	Streamed    uint64 // number of records streamed as whole leaves
 }
 
-// ErrNothingSelected is the error of a repair of what this node does not own or
-// does not share with the node selected.
+// ErrNothingSelected is returned by [Exchanger.Repair] if this node shares none of the selected partitions
+// with a selected peer.
 var ErrNothingSelected = errors.New("this node shares nothing of that with another: ask one of the owners")
 
-// RepairError says with which peers a repair was not done.
+// RepairError lists the peers with which a manual repair failed.
 type RepairError struct{ Peers []PeerError }
 
-// PeerError is what kept partitions from being compared with a peer.
+// PeerError describes why a manual repair with one peer failed.
 type PeerError struct {
 	Peer       kv.NodeID
-	Partitions int // that were not compared, or differ still
+	Partitions int // number of partitions that were not compared or still differ
 	Err        error
 }
 
 // Error implements error.
 func (e *RepairError) Error() string { return errors.Join(e.Unwrap()...).Error() }
 
-// Unwrap returns what [errors.Is] and [errors.As] look through.
+// Unwrap returns one [*PeerError] per failed peer.
 func (e *RepairError) Unwrap() []error {
 	out := make([]error, len(e.Peers))
 	for i := range e.Peers {
@@ -57,14 +59,15 @@ func (e *PeerError) Error() string {
 	return fmt.Sprintf("node %v, %d partitions: %v", e.Peer, e.Partitions, e.Err)
 }
 
-// Unwrap returns what kept them from it.
+// Unwrap returns the underlying error.
 func (e *PeerError) Unwrap() error { return e.Err }
 
-// Repair exchanges what is selected with its other owners now, one after the
-// other, and once more with all of them where something differed: what one
-// owner held, all of them hold then. It returns when that is done, and a
-// [*RepairError] names the peers with which it was not. progress is called after
-// each step. Only one repair runs at a time; others wait.
+// Repair runs anti-entropy on the selected partitions immediately, and returns when it is done. It exchanges
+// with each peer in turn. It then exchanges the partitions that differed with all peers again, so that a
+// record found on one replica reaches all of them.
+//
+// Repair calls progress after each exchange. If it fails with some peers, it returns a [*RepairError]. Only
+// one repair runs at a time, and concurrent calls wait.
 func (x *Exchanger) Repair(ctx context.Context, sel Selection, progress func(Progress)) error {
 	select {
 	case x.repairLock <- struct{}{}:
@@ -81,7 +84,7 @@ func (x *Exchanger) Repair(ctx context.Context, sel Selection, progress func(Pro
 		return ErrNothingSelected
 	}
 	r.runRound(ctx, list, 1)
-	r.failed = nil // what failed in the first round is tried again
+	r.failed = nil // the second round retries the failures of the first
 	r.runRound(ctx, r.changedShares(list), AllBits)
 	if len(r.failed) > 0 {
 		return &RepairError{r.failed}
@@ -89,7 +92,7 @@ func (x *Exchanger) Repair(ctx context.Context, sel Selection, progress func(Pro
 	return nil
 }
 
-// manualRepair is one call of Repair.
+// manualRepair holds the state of one call to [Exchanger.Repair].
 type manualRepair struct {
 	*Exchanger
 
@@ -97,11 +100,11 @@ type manualRepair struct {
 	bucket    string
 	progress  func(Progress)
 	status    Progress
-	changed   []uint16    // rising: where not all was the same
-	failed    []PeerError // each peer once
+	changed   []uint16    // partitions that differed or were not finished, in ascending order
+	failed    []PeerError // at most one error per peer
 }
 
-// selectShares returns the shares to exchange, by peer.
+// selectShares returns the shared partitions that sel selects, grouped by peer.
 func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
 	var out []peerShares
 	for _, n := range ownership.peers {
@@ -118,7 +121,7 @@ func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
 	return out
 }
 
-// changedShares returns those of the shares where something differed with some peer.
+// changedShares returns list, reduced to the partitions that differed with at least one peer.
 func (r *manualRepair) changedShares(list []peerShares) []peerShares {
 	var out []peerShares
 	for _, n := range list {
@@ -144,7 +147,8 @@ func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window
 func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
 	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
 	err := r.runExchange(ctx, e)
-	for _, p := range e.differed { // also where nothing was seen through the window
+	// The roots differed, so compare again even if the 16-bit window showed no difference below them.
+	for _, p := range e.differed {
 		r.changed = insertSorted(r.changed, p)
 	}
 	open := 0
@@ -167,7 +171,7 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 	r.progress(r.status)
 }
 
-// recordFailure notes the first error with a peer.
+// recordFailure adds failed partitions to the count for peer. It keeps only the first error of each peer.
 func (r *manualRepair) recordFailure(peer kv.NodeID, partitions int, err error) {
 	if last := len(r.failed) - 1; last >= 0 && r.failed[last].Peer == peer {
 		r.failed[last].Partitions += partitions

@@ -12,42 +12,41 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// maxExtraBytes bounds the entries of one [KeysReply].
+// maxExtraBytes limits the total size of the entries in one [KeysReply].
 const maxExtraBytes = 4 << 20
 
-// ResponderConfig is what a [Responder] is made of. All of it is required and
-// safe for concurrent use.
+// ResponderConfig configures a [Responder]. All fields are required and must be safe for concurrent use.
 type ResponderConfig struct {
 	Self   kv.NodeID
 	View   func() ring.View
 	Local  Local
 	Shelf  FallbackStore
 	Ledger SyncTracker
-	// Starts is the count of starts under which this node is registered.
+	// Starts returns this node's start number, which grows with every restart.
 	Starts func() uint64
-	// Lacks reports whether this node has still to merge a partition from an owner
-	// since it went by the view with that digest. See [Exchanger.Lacks].
+	// NeedsMerge reports whether rebalancing still requires this node to merge a partition from the given
+	// replica. See [Exchanger.NeedsMerge].
 	Lacks func(digest uint64, partition uint16, from kv.NodeID) bool
-	// Suspect is told of leaves that turned out to be damaged; it returns at
-	// once. See [Exchanger.Suspect].
+	// ScheduleCheck is called for each leaf in which damage is found. It must not block. See
+	// [Exchanger.ScheduleCheck].
 	Suspect func(partition uint16, leaf uint8)
 }
 
-// Responder answers what other nodes ask in their exchanges. It changes
-// nothing, waits for nothing but its disk, and is safe for concurrent use.
+// Responder serves the anti-entropy requests of other nodes. It changes no data, waits only for the local
+// disk, and is safe for concurrent use.
 type Responder struct {
 	ResponderConfig
 
 	ownerships ownershipCache
 }
 
-// NewResponder returns the responder of a node.
+// NewResponder returns a Responder with the given configuration.
 func NewResponder(c ResponderConfig) *Responder {
 	return &Responder{ResponderConfig: c, ownerships: ownershipCache{self: c.Self}}
 }
 
-// checkFence returns what this node shares with others under the view of the fence,
-// or why it does not take part.
+// checkFence returns the current ownership map if this node can serve a request with fence f. Otherwise it
+// returns the reason for refusing.
 func (r *Responder) checkFence(f Fence) (*ownershipMap, Refusal) {
 	v := r.View()
 	switch {
@@ -61,8 +60,7 @@ func (r *Responder) checkFence(f Fence) (*ownershipMap, Refusal) {
 	return r.ownerships.forView(v), 0
 }
 
-// Compare answers in which partitions the records differ that this node shares
-// with the asking one.
+// Compare compares the requester's Merkle roots with the local ones, and returns the partitions that differ.
 func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, error) {
 	ownership, refusal := r.checkFence(req.Fence)
 	reply := CompareReply{Refusal: refusal, Starts: r.Starts(), Window: req.Window}
@@ -92,7 +90,7 @@ func notShared(from kv.NodeID, partition uint16) error {
 	return fmt.Errorf("%w: node %v asks for records of partition %d that it does not share", errBadMessage, from, partition)
 }
 
-// Children answers with the leaves beneath inner nodes.
+// Children returns the leaf hashes below the requested inner tree nodes.
 func (r *Responder) Children(from kv.NodeID, req ChildrenRequest) (ChildrenReply, error) {
 	ownership, refusal := r.checkFence(req.Fence)
 	reply := ChildrenReply{Refusal: refusal, Starts: r.Starts(), Window: req.Window}
@@ -112,7 +110,7 @@ func (r *Responder) Children(from kv.NodeID, req ChildrenRequest) (ChildrenReply
 	return reply, nil
 }
 
-// Keys answers how the records of this node differ from those listed.
+// Keys compares the listed digests with the local records and returns the differences.
 func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	ownership, refusal := r.checkFence(req.Fence)
 	reply := KeysReply{Refusal: refusal, Starts: r.Starts()}
@@ -123,7 +121,8 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	for i, l := range req.Parts {
 		least, ok := ownership.minSharedN(from, l.Part.Partition)
 		if req.Held {
-			least = 0 // whoever gives up records that it does not own asks, too
+			// A former replica also probes before it drops its records, and it shares nothing with this node.
+			least = 0
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)
 		}
@@ -133,7 +132,7 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	var failed error
 	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
-			r.Suspect(list[i].part.Partition, list[i].part.Leaf) // the rest of the leaf can be compared all the same
+			r.Suspect(list[i].part.Partition, list[i].part.Leaf) // the readable records of the leaf are still compared
 			err = nil
 		}
 		failed = cmp.Or(failed, err)
@@ -145,8 +144,9 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	return reply, nil
 }
 
-// diffPart compares what is held of a part with a listing of it; room is how many bytes
-// of entries the reply has left. known: what is not listed is not asked for.
+// diffPart compares the local entries of a part with the requester's listing. bytesLeft is the space left in
+// the reply, and is reduced by each entry that is added. If probeOnly is set, unlisted entries are not
+// returned.
 func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff {
 	var c PartDiff
 	found := make([]bool, len(l.Digests))
@@ -172,7 +172,7 @@ func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff 
 	return c
 }
 
-// Slices answers with the sums of the slices of a leaf.
+// Slices returns the XOR of the record digests in each slice of the requested leaf.
 func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, error) {
 	ownership, refusal := r.checkFence(req.Fence)
 	reply := SlicesReply{Refusal: refusal, Starts: r.Starts()}
@@ -185,17 +185,17 @@ func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, erro
 	}
 	var err error
 	if reply.Sums, err = sumSlices(r.Local, req.Part, least); err != nil {
-		r.Suspect(req.Part.Partition, req.Part.Leaf) // what can be read is compared all the same
+		r.Suspect(req.Part.Partition, req.Part.Leaf) // the readable records are still compared
 	}
 	return reply, nil
 }
 
-// fallbackPageBytes is about how many bytes of keys one [KeptReply] has.
+// fallbackPageBytes is the approximate maximum size of a [FallbackReply].
 const fallbackPageBytes = 1 << 20
 
 var errPageFull = errors.New("the page is full")
 
-// Kept answers which records this node keeps for others.
+// ListFallback returns one page of the records that this node stores as a fallback for other replicas.
 func (r *Responder) Kept(_ kv.NodeID, req KeptRequest) (KeptReply, error) {
 	return listFallback(r.Shelf, req)
 }

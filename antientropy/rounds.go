@@ -11,36 +11,40 @@ import (
 )
 
 const (
-	// shortRound is how long a round may take at most after which the layout that is
-	// proposed may be one: what is written meanwhile is all that the owners lack then.
+	// shortRound is the longest merge round after which a proposed layout may be adopted. The new replicas
+	// then lack only the writes made during that round.
 	shortRound = 3 * time.Second
-	// roundInterval is between two rounds while a layout is proposed.
+	// roundInterval is the pause between merge rounds once this node is ready for a proposed layout.
 	roundInterval = 5 * time.Second
-	// gentlePeriod is for how long owners merge once more at a pace that clients hardly feel.
-	// All of them begin at one moment.
+	// gentlePeriod is how long the final merge round stays throttled after a layout is adopted. All replicas
+	// start that round at the same time, which clients would otherwise notice.
 	gentlePeriod = 4 * time.Second
 )
 
-// mergeRounds see to it that this node merges each partition that it owns from every other
-// owner once the layout has changed. While a layout is only proposed, the node merges
-// what it would come to own from one of them, again and again, since requests do not reach
-// it there. What the others hold besides comes once the layout is one.
-// What was merged under one view says nothing under another. It is safe for
-// concurrent use.
+// mergeRounds tracks the merges that a layout change requires of this node.
+//
+// While a layout is only proposed, client writes do not reach its new replicas. The node then merges each
+// partition that it gains from one existing replica, in repeated rounds. Once the layout is active, the node
+// runs one final round, in which it merges every partition that it owns from every other replica.
+//
+// Merges made under one view do not count under another. mergeRounds is safe for concurrent use.
 type mergeRounds struct {
-	mu           sync.Mutex
-	digest       uint64
-	proposed     bool // and a single layout in force
-	owned        int
-	pending      map[uint16][]kv.NodeID // the owners that are still to be merged, by partition
-	gained       map[uint16]bool        // partitions that the node comes to own by the proposal
-	newOwners    map[uint16][]kv.NodeID // who comes to own a partition that the node had before, by the newest layout
-	began        time.Time              // the present round, or the next one if nothing is left
-	lastDuration time.Duration          // the round before, 0 if there was none
+	mu       sync.Mutex
+	digest   uint64
+	proposed bool // a layout is proposed, and only one layout is active
+	owned    int
+	pending  map[uint16][]kv.NodeID // replicas still to be merged in this round, per partition
+	gained   map[uint16]bool        // partitions that this node gains in the proposed layout
+	// newOwners holds the replicas that the newest layout adds, for each partition that this node already
+	// owned.
+	newOwners    map[uint16][]kv.NodeID
+	began        time.Time     // start of the current round, or of the next one if nothing is pending
+	lastDuration time.Duration // duration of the previous round; 0 if there was none
 	synced       bool
 }
 
-// updateView makes the rounds follow the view, to which land belongs.
+// updateView starts a new round if the view has changed, or if the next round for a proposed layout is due.
+// ownership must be derived from v.
 func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershipMap) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -53,7 +57,7 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	}
 	r.began, r.pending, r.gained, r.newOwners = now, make(map[uint16][]kv.NodeID), make(map[uint16]bool), make(map[uint16][]kv.NodeID)
 	if len(v.Active()) == 1 {
-		r.synced = true // nobody comes to own anything
+		r.synced = true // no layout change is in progress
 		return
 	}
 	for _, o := range ownership.owned {
@@ -74,12 +78,11 @@ func (r *mergeRounds) updateView(now time.Time, v ring.View, ownership *ownershi
 	r.finishIfDone(now)
 }
 
-// onlyProposed reports whether a layout is proposed, and a single one in force.
+// onlyProposed reports whether v consists of one active layout and one proposed layout.
 func onlyProposed(v ring.View) bool { return v.Proposed() != nil && len(v.Active()) == 2 }
 
-// recordMerge notes that all was merged which a source held of a partition after both
-// nodes went by the view of that digest. It returns how long the round took if that
-// ends it.
+// recordMerge records that a partition was merged completely from source, while both nodes used the view with
+// the given digest. It returns the duration of the round so far, and whether this merge completed the round.
 func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16, source kv.NodeID) (took time.Duration, roundDone bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -95,8 +98,9 @@ func (r *mergeRounds) recordMerge(now time.Time, digest uint64, partition uint16
 	return took, len(r.pending) == 0
 }
 
-// finishIfDone ends the round if nothing is left. The caller holds mu. On a busy node no
-// round is brisk: then it is enough that the rounds do not get shorter any more.
+// finishIfDone completes the round if no merge is pending. For a proposed layout, the node is ready after a
+// short round. A busy node never has one, so it is also ready once the rounds stop halving in length. The
+// caller must hold mu.
 func (r *mergeRounds) finishIfDone(now time.Time) {
 	if len(r.pending) > 0 {
 		return
@@ -109,16 +113,16 @@ func (r *mergeRounds) finishIfDone(now time.Time) {
 	}
 }
 
-// pendingSources returns the owners from which a partition is still to be merged.
+// pendingSources returns the replicas from which a partition must still be merged in this round.
 func (r *mergeRounds) pendingSources(partition uint16) []kv.NodeID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.pending[partition])
 }
 
-// mustHurry reports whether this node has to be fast: while it catches up with what clients
-// wrote during its copy, as it has to be faster than they are, and where several layouts
-// have been in force for a while, since requests need quorums in each of them.
+// mustHurry reports whether merging must run without pauses. That is the case in two situations. After the
+// initial copy, the node must catch up faster than clients write. And once several layouts have been active
+// for gentlePeriod, the change should finish soon, because requests need a quorum in each layout.
 func (r *mergeRounds) mustHurry(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -128,42 +132,43 @@ func (r *mergeRounds) mustHurry(now time.Time) bool {
 	return len(r.pending) > 0 && now.Sub(r.began) > gentlePeriod
 }
 
-// blocksRetirement reports whether several layouts are in force until something is merged.
+// blocksRetirement reports whether several layouts are active, and the older ones cannot retire until this
+// node has finished its merges.
 func (r *mergeRounds) blocksRetirement() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return !r.proposed && len(r.pending) > 0
 }
 
-// isNewOwner reports whether an owner of a partition came later than this node. It has copied
-// what others held a moment ago: merged before it has caught up, it would give back what
-// was replaced since.
+// isNewOwner reports whether owner became a replica of the partition later than this node. Such a replica
+// holds a slightly stale copy. Merging from it before it has caught up would only fetch records that have
+// since been replaced.
 func (r *mergeRounds) isNewOwner(partition uint16, owner kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Contains(r.newOwners[partition], owner)
 }
 
-// needsMerge reports whether a partition is still to be merged from an owner, be it in a later
-// round.
+// needsMerge reports whether a partition must still be merged from the given replica, in this round or a
+// later one.
 func (r *mergeRounds) needsMerge(digest uint64, partition uint16, from kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.digest == digest && (r.gained[partition] || slices.Contains(r.pending[partition], from))
 }
 
-// MergeStatus is how far this node is with merging what it owns from all other owners,
-// since it went by a view.
+// MergeStatus reports this node's progress with the merges that a layout change requires.
 type MergeStatus struct {
-	// Synced says that it has done so, while a layout is proposed a moment ago.
+	// Synced is true once all required merges are done. For a proposed layout, it means that the last round
+	// left this node only slightly behind.
 	Synced bool
-	// Behind counts the partitions of which something is still to be merged, of
-	// Partitions.
+	// Behind is the number of partitions with pending merges. Partitions is the number of partitions that
+	// this node owns.
 	Behind, Partitions int
 }
 
-// Change returns how far this node is under the view with that digest. Under another
-// one than it goes by, nothing is done yet.
+// MergeStatus returns the merge progress under the view with the given digest. If this node uses a different
+// view, the result shows no progress.
 func (x *Exchanger) Change(digest uint64) MergeStatus {
 	r := &x.rounds
 	r.mu.Lock()
@@ -178,11 +183,11 @@ func (x *Exchanger) Change(digest uint64) MergeStatus {
 	return c
 }
 
-// Lacks reports whether this node has still to merge a partition from an owner, since
-// it went by the view with that digest.
+// NeedsMerge reports whether the view with the given digest still requires this node to merge a partition
+// from the given replica.
 func (x *Exchanger) Lacks(digest uint64, partition uint16, from kv.NodeID) bool {
 	return x.rounds.needsMerge(digest, partition, from)
 }
 
-// Wake has the exchanger look at once what there is to do: the view has changed.
+// Wake makes the Exchanger plan its work again immediately. Call it when the view has changed.
 func (x *Exchanger) Wake() { notify.Set(x.wake) }

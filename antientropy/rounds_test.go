@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// nextLayout returns the view with a layout of members that follows all others.
+// nextLayout returns a layout with the given number of members that succeeds all layouts in v.
 func nextLayout(t *testing.T, v ring.View, members int) *ring.Layout {
 	t.Helper()
 	next, err := v.Succeed(layoutOf(t, 1, nil, v.Partitions(), members).Members())
@@ -20,7 +20,7 @@ func nextLayout(t *testing.T, v ring.View, members int) *ring.Layout {
 	return next
 }
 
-// mergeAll notes that a node has merged all from some of the others.
+// mergeAll records that every owned partition was merged from each of the given nodes.
 func (r *mergeRounds) mergeAll(now time.Time, ownership *ownershipMap, from ...kv.NodeID) {
 	for _, o := range ownership.owned {
 		for _, id := range from {
@@ -102,8 +102,8 @@ func TestRounds(t *testing.T) {
 	expect("all others are gone", true)
 }
 
-// Who had a partition before merges it last from those who come to own it: they catch up
-// with it first.
+// TestNewOwnersAreMergedLast checks that an existing replica merges from new replicas last, so that they can
+// catch up with it first.
 func TestNewOwnersAreMergedLast(t *testing.T) {
 	two := viewOf(t, layoutOf(t, 1, nil, 8, 2))
 	adopted, err := two.With(nextLayout(t, two, 4))
@@ -134,9 +134,9 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 	}
 }
 
-// TestSyncedIsTrue: nodes learn of a new layout one after the other, while those that
-// have not yet take writes of which nobody else hears. Whoever says that it has merged
-// all has what each owner held when that one learnt of it.
+// TestSyncedIsTrue lets nodes learn of a new layout one by one. Until a node learns of it, the node accepts
+// writes that reach no other replica. A node that reports Synced must have every record that any replica had
+// when that replica learned of the layout.
 func TestSyncedIsTrue(t *testing.T) {
 	for seed := range trials.Of(60) {
 		r := rand.New(rand.NewPCG(seed, 1))
@@ -155,7 +155,7 @@ func TestSyncedIsTrue(t *testing.T) {
 			for len(held) < size {
 				n, k, nmax := c.nodes[r.IntN(size)], keyAt(r.IntN(100)), uint8(1+r.IntN(size))
 				if r.IntN(2) == 0 {
-					n = c.nodes[0] // it has far more than others
+					n = c.nodes[0] // this node gets far more writes than the others
 				}
 				switch _, learnt := held[n.id]; {
 				case learnt:
@@ -169,7 +169,7 @@ func TestSyncedIsTrue(t *testing.T) {
 				c.checkSynced(seed, after, held)
 			}
 			c.setFaults(faultRates{})
-			c.wait(2 * time.Minute) // a call that was lost just before takes 30 s to fail, and the next try comes as much later
+			c.wait(2 * time.Minute) // a call lost just now takes 30 s to time out, and the retry comes another 30 s later
 			if synced := c.checkSynced(seed, after, held); synced != size {
 				c.t.Errorf("seed %d: %d of %d nodes are synced in the end", seed, synced, size)
 			}
@@ -177,7 +177,8 @@ func TestSyncedIsTrue(t *testing.T) {
 	}
 }
 
-// checkSynced returns how many nodes say that they have merged all that was held.
+// checkSynced verifies that each node which reports Synced has its share of the records in held. It returns
+// the number of such nodes.
 func (c *cluster) checkSynced(seed uint64, v ring.View, held map[kv.NodeID]map[kv.Key]kv.Record) (synced int) {
 	for _, n := range c.nodes {
 		if !n.x.Change(v.Digest()).Synced {

@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	// maxScanGap is how many records a scan rather reads in vain than to be followed by
-	// another one: to begin one costs as much.
+	// maxScanGap is the number of unwanted records that a scan may read between two wanted leaves. Starting a
+	// new scan costs about as much.
 	maxScanGap = 16
-	// maxScanRecords bounds what is read of several leaves, in records.
+	// maxScanRecords limits the records that one scan over several leaves reads.
 	maxScanRecords = 4096
-	// yieldEvery is how many records are read, or trees compared, before others get the
-	// processor: a request changes hands some ten times, and each time it would wait for as
-	// long as this goes on.
+	// yieldEvery is the number of records read, or trees compared, between calls to runtime.Gosched. A client
+	// request passes between goroutines about ten times, and could otherwise wait behind a whole scan each
+	// time.
 	yieldEvery = 32
 )
 
-// scanRanges calls fn with what this node holds at each place, in their order. An error
-// says that records were left out. Leaves that lie close together are read by one scan.
+// scanRanges calls fn with the local entries of each key range, in order. A non-nil err means that the
+// entries are incomplete. Leaves that are close together are read by a single scan.
 func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err error)) {
 	for i := 0; i < len(list); {
 		n := 1
@@ -31,7 +31,7 @@ func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err e
 		}
 		held, err := scanAdjacent(local, list[i:i+n])
 		for at := range held {
-			if err != nil && n > 1 && list[i].part.Bits == 0 { // alone, each tells whether it is the damaged one
+			if err != nil && n > 1 && list[i].part.Bits == 0 { // rescan each leaf separately to find the damaged one
 				alone, err := scanAdjacent(local, list[i+at:i+at+1])
 				fn(i+at, alone[0], err)
 				continue
@@ -42,8 +42,8 @@ func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err e
 	}
 }
 
-// scanAdjacent returns what this node holds at each place; if there are several, they are
-// whole leaves of one partition, or slices of one leaf, rising.
+// scanAdjacent reads the local entries of each key range with a single scan. Multiple ranges must be in
+// ascending order, and must be either whole leaves of one partition or slices of one leaf.
 func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 	held = make([][]Entry, len(list))
 	first, last := list[0].part, list[len(list)-1].part
@@ -68,8 +68,8 @@ func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 	return held, err
 }
 
-// countAdjacent returns how many of the places one scan reads: whole leaves of one
-// partition, rising, with few records between them, or slices of one leaf.
+// countAdjacent returns how many of the leading key ranges one scan should read. They are either ascending
+// leaves of one partition with few records between them, or slices of one leaf.
 func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	if list[0].part.Bits > 0 {
 		return countAdjacentSlices(list)
@@ -92,7 +92,7 @@ func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	return n
 }
 
-// countAdjacentSlices returns how many of the places are rising slices of one leaf.
+// countAdjacentSlices returns how many of the leading key ranges are ascending slices of the same leaf.
 func countAdjacentSlices(list []keyRange) int {
 	n := 1
 	for ; n < len(list); n++ {
@@ -104,7 +104,7 @@ func countAdjacentSlices(list []keyRange) int {
 	return n
 }
 
-// sumSlices returns the XOR of the digests in each slice of a leaf.
+// sumSlices returns the XOR of the record digests in each slice of a leaf.
 func sumSlices(local Local, part Part, least uint8) ([]uint64, error) {
 	out := make([]uint64, 1<<part.Bits)
 	read := 0

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// scanCounter counts those of a node.
+// scanCounter wraps a node and counts its calls of ScanOutlines.
 type scanCounter struct {
 	*node
 
@@ -22,7 +22,8 @@ func (s *scanCounter) ScanOutlines(partition uint16, first, last uint8, fn func(
 	return s.node.ScanOutlines(partition, first, last, fn)
 }
 
-// However many leaves one scan reads, each place gets what is its own.
+// TestAdjacentRangesShareAScan checks that adjacent leaves are read by few scans, and that each leaf still
+// gets exactly its own entries and errors.
 func TestAdjacentRangesShareAScan(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		c.load(4000, 3)

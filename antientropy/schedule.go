@@ -9,56 +9,58 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// schedule decides with whom to exchange what, and when. It is pure: the time
-// and what is known of the peers are given, and one goroutine uses it.
+// schedule decides which partitions to exchange with which peer, and when. It performs no I/O: the caller
+// passes in the time and the state of the peers. It is not safe for concurrent use.
 type schedule struct {
 	interval, shortInterval time.Duration
 	parallel                int
 	seed                    uint64
 
 	ownership  *ownershipMap
-	peers      []*peerPlan // as in land
+	peers      []*peerPlan // in the same order as ownership.peers
 	suspects   []*suspectLeaf
-	running    int // ordinary exchanges
-	catchingUp int // those by which this node becomes whole
+	running    int // number of regular tasks in progress
+	catchingUp int // number of catch-up tasks in progress
 }
 
-// peerPlan is what is due with one peer.
+// peerPlan is the scheduling state for one peer.
 type peerPlan struct {
 	peerShares
 
 	connected bool
-	// regular exchanges give way to requests, and take long on a busy node. Those by
-	// which this node becomes whole have a pace of their own, so that they never wait
-	// for the others.
+	// Regular and catch-up exchanges are tracked separately. Regular exchanges yield to client requests and
+	// can take long on a busy node, and catching up must not wait for them.
 	regular, catchUp backoffState
 
-	due       time.Time // of the next exchange of all shares
-	marks     []uint16  // rising: to be exchanged at once
-	recheck   []uint16  // rising: to be looked at again
+	due       time.Time // when all shared partitions are next exchanged
+	marks     []uint16  // partitions to exchange immediately, in ascending order
+	recheck   []uint16  // partitions to compare again at recheckAt, in ascending order
 	recheckAt time.Time
-	rechecks  int    // of looking again, in a row
-	exchanges int    // how often it was compared with
-	random    uint64 // its own, so that the order of events among peers does not matter
+	rechecks  int // number of consecutive rechecks
+	exchanges int // number of regular tasks so far; selects the hash window
+	// random is the jitter state. Each peer has its own, so that the order of events across peers does not
+	// affect it.
+	random uint64
 }
 
-// backoffState is how exchanges of one kind with a peer follow one another.
+// backoffState controls when the next exchange of one kind, regular or catch-up, may start with a peer.
 type backoffState struct {
 	running   bool
-	failures  int       // in a row
-	waits     int       // in a row, for a peer that copies from here first
-	notBefore time.Time // while it fails, or waits
+	failures  int       // number of consecutive failures
+	waits     int       // number of consecutive waits for the peer to copy from this node first
+	notBefore time.Time // earliest start of the next exchange after a failure or a wait
 }
 
 func (p *backoffState) isReady(now time.Time) bool { return !now.Before(p.notBefore) }
 
-// isWaitingForPeer reports whether it was put off because the peer copies from this node first.
+// isWaitingForPeer reports whether the next exchange is postponed because the peer is copying from this node
+// first.
 func (p *backoffState) isWaitingForPeer(now time.Time) bool { return p.waits > 0 && !p.isReady(now) }
 
-// resetBackoff forgets failures.
+// resetBackoff clears all failures and waits, so that the next exchange may start immediately.
 func (p *backoffState) resetBackoff(now time.Time) { p.failures, p.waits, p.notBefore = 0, 0, now }
 
-// addJitter returns a random time from three to five quarters of the one given.
+// addJitter returns a random duration between 75% and 125% of d.
 func (p *peerPlan) addJitter(d time.Duration) time.Duration {
 	p.random += 0x9e3779b97f4a7c15
 	x := p.random // the finalizer of splitmix64 (Steele and others, 2014)
@@ -68,15 +70,15 @@ func (p *peerPlan) addJitter(d time.Duration) time.Duration {
 	return d - d/4 + time.Duration(x%uint64(d/2+1))
 }
 
-// suspectLeaf is a leaf of this disk that has lost records, and the owners from which
-// it was not merged since.
+// suspectLeaf is a local Merkle leaf that has lost records. from lists the replicas from which it must still
+// be merged.
 type suspectLeaf struct {
 	partition uint16
 	leaf      uint8
 	from      []kv.NodeID
 }
 
-// updateOwnership makes the schedule follow the layouts and reports whether they changed.
+// updateOwnership adapts the schedule to a new ownership map. It reports whether the map has changed.
 func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool {
 	if s.ownership != nil && s.ownership.digest == ownership.digest {
 		return false
@@ -101,7 +103,7 @@ func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool 
 	return true
 }
 
-// planFor returns the peer's plan, nil if nothing is shared with it any more.
+// planFor returns the plan for a peer, or nil if this node shares no partition with it.
 func (s *schedule) planFor(id kv.NodeID) *peerPlan {
 	i, ok := s.ownership.findPeer(id)
 	if !ok {
@@ -110,7 +112,7 @@ func (s *schedule) planFor(id kv.NodeID) *peerPlan {
 	return s.peers[i]
 }
 
-// markDivergent asks for an exchange of partitions as soon as the peer can be reached.
+// markDivergent schedules an exchange of the given partitions as soon as the peer is reachable.
 func (s *schedule) markDivergent(id kv.NodeID, partitions []uint16) {
 	p := s.planFor(id)
 	if p == nil {
@@ -121,14 +123,14 @@ func (s *schedule) markDivergent(id kv.NodeID, partitions []uint16) {
 	}
 }
 
-// addSuspect asks that the leaf be merged from every other owner.
+// addSuspect schedules a merge of the leaf from every other replica.
 func (s *schedule) addSuspect(self kv.NodeID, partition uint16, leaf uint8) {
 	from := slices.DeleteFunc(slices.Clone(s.ownership.ownersOf(partition)), func(id kv.NodeID) bool { return id == self })
 	s.suspects = append(s.suspects, &suspectLeaf{partition, leaf, from})
 }
 
-// takeRepairedSuspects forgets the doubts that are ended, and returns the leaves that
-// nobody doubts any longer.
+// takeRepairedSuspects removes the suspect entries that have been merged from all replicas. It returns their
+// leaves, except those for which another entry is still pending.
 func (s *schedule) takeRepairedSuspects() []leafID {
 	var over []leafID
 	s.suspects = slices.DeleteFunc(s.suspects, func(d *suspectLeaf) bool {
@@ -142,8 +144,8 @@ func (s *schedule) takeRepairedSuspects() []leafID {
 	})
 }
 
-// nextTasks returns the tasks to begin now, the most urgent first. sources says from
-// which owners a partition has still to be merged.
+// nextTasks returns the tasks to start now, most urgent first. sources returns the replicas from which a
+// partition must still be merged.
 func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sources func(ownedPartition) []kv.NodeID) []task {
 	for _, p := range s.peers {
 		p.setConnected(now, connected(p.id), s.shortInterval)
@@ -155,7 +157,7 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	})
 	tasks, catchingUp := s.catchUpTasks(now, byUrgency, wanted)
 	if catchingUp {
-		return tasks // others would move the same records
+		return tasks // regular exchanges would transfer the same records as the catch-up
 	}
 	for _, p := range byUrgency {
 		if s.running >= s.parallel {
@@ -173,8 +175,8 @@ func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sour
 	return tasks
 }
 
-// catchUpTasks returns the tasks by which this node becomes whole, and whether a peer gives what
-// is wanted, or does so once it has copied from here.
+// catchUpTasks returns the catch-up tasks to start now. inProgress reports whether a peer is supplying
+// missing data without failures, or will do so after it has copied from this node.
 func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]
@@ -188,8 +190,8 @@ func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.
 	return tasks, inProgress
 }
 
-// setConnected notes whether the peer is connected. One that was away missed writes:
-// it is met soon.
+// setConnected records whether the peer is connected. A peer that reconnects has missed writes, so its next
+// exchange is scheduled soon.
 func (p *peerPlan) setConnected(now time.Time, connected bool, soon time.Duration) {
 	if connected && !p.connected {
 		p.due = now.Add(p.addJitter(soon))
@@ -203,7 +205,8 @@ func (p *peerPlan) resetBackoff(now time.Time) {
 	p.catchUp.resetBackoff(now)
 }
 
-// priorityRank orders peers: first whom this node needs to be whole, then marks.
+// priorityRank returns the peer's priority, where lower is more urgent. Catch-up sources come first, then
+// peers with partitions that are known to differ.
 func (p *peerPlan) priorityRank(wanted map[kv.NodeID][]sharedPartition) int {
 	switch {
 	case len(wanted[p.id]) > 0:
@@ -214,11 +217,11 @@ func (p *peerPlan) priorityRank(wanted map[kv.NodeID][]sharedPartition) int {
 	return 2
 }
 
-// assignSources returns what this node needs to become whole, by the peer to take it
-// from: each partition from one source at a time, the first in the order of
-// owners that can be reached.
+// assignSources returns the partitions that this node must catch up on, grouped by the peer to pull them
+// from. Each partition gets one source at a time: the first pending replica that is reachable and not backing
+// off.
 func (s *schedule) assignSources(now time.Time, sources func(ownedPartition) []kv.NodeID) map[kv.NodeID][]sharedPartition {
-	wanted := make(map[kv.NodeID][]sharedPartition) // looked up only, never walked
+	wanted := make(map[kv.NodeID][]sharedPartition) // never iterated, so map order cannot affect the schedule
 	for _, h := range s.ownership.owned {
 		left := sources(h)
 		for _, d := range s.suspects {
@@ -240,7 +243,7 @@ func (s *schedule) assignSources(now time.Time, sources func(ownedPartition) []k
 	return wanted
 }
 
-// taskFor returns what is due with a peer now, besides what this node needs.
+// taskFor returns the regular task that is due with a peer, if there is one.
 func (s *schedule) taskFor(now time.Time, p *peerPlan) (task, bool) {
 	t := task{peer: p.id, ownership: s.ownership}
 	switch {
@@ -270,14 +273,15 @@ func (s *schedule) suspectsFor(id kv.NodeID, shares []sharedPartition) []*suspec
 	return out
 }
 
-// isIdle reports whether nothing is due but the regular exchanges.
+// isIdle reports whether no task is running, all peers are connected, and only the periodic exchanges are
+// scheduled.
 func (s *schedule) isIdle() bool {
 	return s.running+s.catchingUp == 0 && len(s.suspects) == 0 && !slices.ContainsFunc(s.peers, func(p *peerPlan) bool {
 		return !p.connected || p.regular.failures+p.catchUp.failures > 0 || len(p.marks) > 0 || len(p.recheck) > 0
 	})
 }
 
-// finishTask notes how a task ended.
+// finishTask updates the schedule with the outcome of a task.
 func (s *schedule) finishTask(now time.Time, o outcome) {
 	if o.catchUp {
 		s.catchingUp--
@@ -301,7 +305,7 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 	p.regular.running = false
 	unsettled := o.partitionsWith(resultRepaired, resultUnfinished)
 	switch {
-	case o.ownership.digest != s.ownership.digest: // all is compared soon, see survey
+	case o.ownership.digest != s.ownership.digest: // the view has changed, and updateOwnership has scheduled a full exchange
 	case o.err != nil:
 		p.regular.backOff(now, p.addJitter, s)
 		for _, m := range unsettled {
@@ -315,14 +319,14 @@ func (s *schedule) finishTask(now time.Time, o outcome) {
 	}
 }
 
-// finishCatchUp notes how a task ended by which this node was to become whole.
+// finishCatchUp updates the backoff state with the outcome of a catch-up task.
 func (p *peerPlan) finishCatchUp(now time.Time, s *schedule, o outcome) {
 	switch {
-	case o.ownership.digest != s.ownership.digest: // it may begin anew
-	case errors.Is(o.err, ErrView): // the peer hears of the change in a moment
+	case o.ownership.digest != s.ownership.digest: // the view has changed, so the next task may start immediately
+	case errors.Is(o.err, ErrView): // the two nodes will agree on the view shortly
 		p.catchUp.notBefore = now.Add(p.addJitter(s.shortInterval / 4))
 	case o.err != nil || len(o.partitionsWith(resultUnfinished)) > 0:
-		p.catchUp.backOff(now, p.addJitter, s) // its sources are asked about again
+		p.catchUp.backOff(now, p.addJitter, s) // the unfinished partitions are assigned to sources again
 	default:
 		p.catchUp.failures = 0
 		if len(o.partitionsWith(resultSkipped)) == 0 {
@@ -334,7 +338,7 @@ func (p *peerPlan) finishCatchUp(now time.Time, s *schedule, o outcome) {
 	}
 }
 
-// partitionsWith returns the partitions of one of the verdicts, rising.
+// partitionsWith returns, in ascending order, the partitions that have one of the given results.
 func (o outcome) partitionsWith(results ...syncResult) []uint16 {
 	var out []uint16
 	for i, v := range o.results {
@@ -345,14 +349,16 @@ func (o outcome) partitionsWith(results ...syncResult) []uint16 {
 	return out
 }
 
-// backOff puts off what is due with the peer, longer after each failure.
+// backOff delays the next exchange after a failure. The delay doubles with each consecutive failure, up to
+// the regular interval.
 func (p *backoffState) backOff(now time.Time, jitter func(time.Duration) time.Duration, s *schedule) {
 	p.notBefore = now.Add(jitter(min(s.shortInterval<<min(p.failures, 16), s.interval)))
 	p.failures++
 }
 
-// scheduleRecheck has what was healed compared again soon, and less soon each time:
-// until nothing differs, or until it is time for all shares anyway.
+// scheduleRecheck schedules another comparison of partitions that were just repaired or left unfinished. The
+// delay doubles with each consecutive recheck. Rechecks stop when nothing differs, or when the delay reaches
+// the regular interval.
 func (p *peerPlan) scheduleRecheck(now time.Time, s *schedule, partitions []uint16) {
 	wait := s.shortInterval << min(p.rechecks, 16)
 	if wait >= s.interval {
@@ -363,7 +369,7 @@ func (p *peerPlan) scheduleRecheck(now time.Time, s *schedule, partitions []uint
 	p.recheck, p.recheckAt = partitions, now.Add(p.addJitter(wait))
 }
 
-// insertSorted adds a partition to a rising list that may hold it.
+// insertSorted inserts partition into the sorted list, unless it is already there.
 func insertSorted(list []uint16, partition uint16) []uint16 {
 	i, ok := slices.BinarySearch(list, partition)
 	if ok {
@@ -372,7 +378,7 @@ func insertSorted(list []uint16, partition uint16) []uint16 {
 	return slices.Insert(list, i, partition)
 }
 
-// pickShares returns the shares of the partitions; both are rising.
+// pickShares returns the elements of shares that belong to the given partitions. Both slices must be sorted.
 func pickShares(shares []sharedPartition, partitions []uint16) []sharedPartition {
 	out := make([]sharedPartition, 0, len(partitions))
 	for _, partition := range partitions {
@@ -383,7 +389,7 @@ func pickShares(shares []sharedPartition, partitions []uint16) []sharedPartition
 	return out
 }
 
-// appendMissing returns list and those ids of more that list does not have. It never changes list.
+// appendMissing returns list, followed by the IDs in more that list does not contain. It never modifies list.
 func appendMissing(list, more []kv.NodeID) []kv.NodeID {
 	list = slices.Clip(list)
 	for _, id := range more {
@@ -394,33 +400,33 @@ func appendMissing(list, more []kv.NodeID) []kv.NodeID {
 	return list
 }
 
-// task is an exchange that is due.
+// task describes the partitions to exchange with one peer. It runs as one or more exchanges.
 type task struct {
 	peer          kv.NodeID
-	ownership     *ownershipMap // of the view under which they are shared
+	ownership     *ownershipMap // the ownership map from which shares was taken
 	shares        []sharedPartition
-	catchUp       bool           // see exchange
-	knownToDiffer bool           // the shares are known to differ
-	isRecheck     bool           // it looks whether what was healed is
-	window        Window         // what it looks through
-	suspects      []*suspectLeaf // the doubts that it ends, as far as this peer goes
+	catchUp       bool           // only pull from the peer; see exchange.catchUp
+	knownToDiffer bool           // the tree roots of all partitions in shares are known to differ
+	isRecheck     bool           // the task verifies an earlier repair
+	window        Window         // the hash bits to compare
+	suspects      []*suspectLeaf // suspect leaves that this task merges from the peer
 }
 
-// outcome is how a task ended.
+// outcome is the result of a task.
 type outcome struct {
 	task
 
-	results []syncResult // of the shares
+	results []syncResult // one result per element of shares
 	err     error
 }
 
-// shareIndex returns the place of a partition among the shares.
+// shareIndex returns the index of partition in o.shares.
 func (o outcome) shareIndex(partition uint16) int {
 	i, _ := findShare(o.shares, partition)
 	return i
 }
 
-// sortOrder orders outcomes of one peer that come together.
+// sortOrder gives simultaneous outcomes for the same peer a deterministic order, with catch-up first.
 func (o outcome) sortOrder() int {
 	if o.catchUp {
 		return 0

@@ -9,8 +9,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// scheduleHarness is a schedule of node 1 among three, of eight partitions, and what it
-// is told.
+// scheduleHarness drives the schedule of node 1, in a cluster of three nodes and eight partitions.
 type scheduleHarness struct {
 	*schedule
 
@@ -30,14 +29,14 @@ func newScheduleHarness(t *testing.T) *scheduleHarness {
 	return p
 }
 
-// after returns what begins when so much time has passed.
+// after advances the clock by d and returns the tasks that start then.
 func (p *scheduleHarness) after(d time.Duration) []task {
 	p.now = p.now.Add(d)
 	return p.nextTasks(p.now, func(id kv.NodeID) bool { return !p.down[id] }, func(h ownedPartition) []kv.NodeID { return p.sources[h.partition] })
 }
 
-// runUntilIdle lets time pass and everything be found the same until nothing is due
-// before the next cycle.
+// runUntilIdle advances the clock and completes all tasks without differences, until nothing is due before
+// the next cycle.
 func (p *scheduleHarness) runUntilIdle() {
 	for range 4 {
 		p.finishAll(p.after(time.Second), resultEqual, nil)
@@ -90,7 +89,7 @@ func TestScheduleVisitsEveryPeerOnceACycle(t *testing.T) {
 		}
 		p.finishAll(tasks, resultEqual, nil)
 	}
-	for id := kv.NodeID(2); id <= 3; id++ { // every 22.5 to 37.5 s
+	for id := kv.NodeID(2); id <= 3; id++ { // each peer is due every 22.5 to 37.5 s
 		if met[id] < 16 || met[id] > 26 {
 			t.Errorf("%d exchanges with %v in ten minutes", met[id], id)
 		}
@@ -162,7 +161,7 @@ func TestScheduleRechecksRepairedPartitions(t *testing.T) {
 		t.Errorf("partitions that were healed: %v", got)
 	}
 	rounds := 1
-	for range 2 * 20 { // it is never the same
+	for range 2 * 20 { // every recheck finds another difference
 		p.finishAll(tasks, resultRepaired, nil)
 		tasks = p.after(500 * time.Millisecond)
 		rounds += len(tasks)
@@ -210,8 +209,9 @@ func TestCatchUpWaitsForNoOtherExchange(t *testing.T) {
 	p.expectPeers(p.after(time.Minute), "while that one gives")
 }
 
-// A peer that copies from this node first is asked again soon, and less often the longer
-// that takes. Nothing else is compared meanwhile: what differs is on its way.
+// TestPeerThatComesFirstIsAwaited checks that a peer which copies from this node first is retried soon, and
+// then less and less often. No regular exchange starts in the meantime, because the differing records are
+// already being transferred.
 func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 	p := newScheduleHarness(t)
 	p.runUntilIdle()
@@ -231,7 +231,7 @@ func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 	if asked[0] > 400*time.Millisecond || asked[9] < 700*time.Millisecond {
 		t.Errorf("asked again after %v", asked)
 	}
-	delete(p.sources, 0) // it is not needed any more
+	delete(p.sources, 0) // the partition needs no more catching up
 	p.expectPeers(p.after(30*time.Second), "then all are compared", 2, 3)
 }
 
@@ -265,7 +265,7 @@ func TestScheduleOfSuspectLeaves(t *testing.T) {
 	if !tasks[0].catchUp || len(tasks[0].suspects) != 1 {
 		t.Errorf("%+v", tasks[0])
 	}
-	p.addSuspect(1, 4, 201) // after the exchange began: it does not count for this
+	p.addSuspect(1, 4, 201) // the running task started earlier, so it does not count for this leaf
 	p.finishAll(tasks, resultEqual, nil)
 	if over := p.takeRepairedSuspects(); len(over) > 0 {
 		t.Errorf("ended by one owner of two: %v", over)
@@ -309,7 +309,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 	if !p.updateOwnership(p.now, newOwnershipMap(viewOf(t, two), 1)) || p.updateOwnership(p.now, p.ownership) {
 		t.Error("a change of layouts was not noticed, or one that was none")
 	}
-	p.finishAll(tasks, resultEqual, nil) // one of them with a node that is gone
+	p.finishAll(tasks, resultEqual, nil) // one of these tasks is with a node that has left
 	p.markDivergent(3, []uint16{1})
 	for range 5 {
 		tasks = p.after(time.Second)

@@ -14,34 +14,34 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Bounds of the scrub.
+// Timing and limits of the scrub.
 const (
-	scrubTick        = time.Second // leaves that are due are checked together
-	minCheckInterval = time.Minute // between two checks of a leaf under suspicion
-	maxQueuedChecks  = 1 << 12     // that wait; what is dropped is met by the walk
+	scrubTick        = time.Second // how often the scrub checks the leaves that are due
+	minCheckInterval = time.Minute // minimum time between two requested checks of the same leaf
+	maxQueuedChecks  = 1 << 12     // further requests are dropped, and left to the periodic scrub
 )
 
-// leafID names a leaf of all trees of a partition.
+// leafID identifies a Merkle leaf of a partition, across the partition's trees for all replication factors.
 type leafID struct {
 	partition uint16
 	leaf      uint8
 }
 
-// scrubber is the walk over this node's leaves, and the suspicions that send it
-// elsewhere.
+// scrubber holds the leaves that must be checked ahead of the periodic scrub.
 type scrubber struct {
-	wake chan struct{} // holds a token while there are suspects
+	wake chan struct{} // signals that a leaf was queued
 
 	mu      sync.Mutex
-	queue   []leafID             // in the order in which they came, each once
-	checked map[leafID]time.Time // suspects that were, in the last minute
+	queue   []leafID             // leaves waiting for a check, in arrival order and without duplicates
+	checked map[leafID]time.Time // when each leaf was checked on request, within the last minute
 }
 
-// Suspect has a leaf checked soon of which a record, or a value that a record
-// keeps outside, could not be read: if it is damaged, it is doubted, and healed
-// from the other owners; a value is fetched from one of them. It returns at once.
-// Damage that nobody can heal is met again and again: a leaf is checked once a
-// minute at most.
+// ScheduleCheck queues a leaf for a prompt check, because one of its records or external values could not be
+// read. It does not block.
+//
+// If the leaf is damaged, it is marked as suspect and repaired from the other replicas. A damaged value is
+// fetched from one of them. A leaf is checked at most once per minute, because unrepairable damage is
+// reported again and again.
 func (x *Exchanger) Suspect(partition uint16, leaf uint8) {
 	s, id := &x.scrubber, leafID{partition, leaf}
 	s.mu.Lock()
@@ -52,12 +52,12 @@ func (x *Exchanger) Suspect(partition uint16, leaf uint8) {
 	notify.Set(s.wake)
 }
 
-// takeDueChecks returns the suspects to check now.
+// takeDueChecks removes and returns the queued leaves that were not checked within the last minute.
 func (s *scrubber) takeDueChecks(now time.Time) []leafID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	recent := make(map[leafID]time.Time)
-	for id, at := range s.checked { // each by itself
+	for id, at := range s.checked { // the iteration order does not matter
 		if now.Sub(at) < minCheckInterval {
 			recent[id] = at
 		}
@@ -75,8 +75,8 @@ func (s *scrubber) takeDueChecks(now time.Time) []leafID {
 	return due
 }
 
-// runScrub walks over all leaves of this node, evenly over the time that one walk
-// may take, and checks suspects in between, and the files beneath.
+// runScrub checks all local leaves, spread evenly over [Config.ScrubPeriod], until ctx is canceled. In
+// between, it checks the queued leaves and the storage files.
 func (x *Exchanger) runScrub(ctx context.Context) {
 	walk := scrubWalk{began: x.Now(), period: x.Scrub}
 	for ctx.Err() == nil {
@@ -93,14 +93,14 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 	}
 }
 
-// scrubWalk is how far the scrub has come. It is pure.
+// scrubWalk tracks the position of the periodic scrub. It performs no I/O.
 type scrubWalk struct {
 	began  time.Time
 	period time.Duration
-	done   int // leaves of this round
+	done   int // number of leaves checked in the current period
 }
 
-// dueLeaves returns the leaves to check by now.
+// dueLeaves returns the leaves that have become due since the last call, and advances the walk past them.
 func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID {
 	all := len(holdings) * merkle.Leaves
 	share := float64(now.Sub(w.began)) / float64(w.period)
@@ -115,10 +115,9 @@ func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID
 	return out
 }
 
-// checkLeaf doubts a leaf that is not in order and has it healed, and one that is
-// doubted although it is in order by now: a write has taken the place of what was
-// damaged, and may lack what only that held. In one that is in order, it looks
-// after the values that its records keep outside.
+// checkLeaf verifies one leaf. A damaged leaf is marked as suspect, rebuilt, and scheduled for repair. An
+// intact leaf that is already suspect is also scheduled for repair, because a new write may have replaced the
+// damaged record without restoring its contents. For any other leaf, checkLeaf verifies the external values.
 func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	if ctx.Err() != nil {
 		return
@@ -145,8 +144,8 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 }
 
-// rebuildLeaf makes the trees say what can be read: only then an exchange finds
-// what is missing.
+// rebuildLeaf recomputes a leaf from its readable records and waits for the result. Only then do the trees
+// show the loss, so that an exchange can find the missing records.
 func (x *Exchanger) rebuildLeaf(ctx context.Context, id leafID) error {
 	done := make(chan error, 1)
 	if err := x.Node.RebuildLeaf(id.partition, id.leaf, func(err error) { done <- err }); err != nil {
@@ -160,16 +159,15 @@ func (x *Exchanger) rebuildLeaf(ctx context.Context, id leafID) error {
 	}
 }
 
-// lostValue is a value that a record refers to, and that this disk does not have
-// as it was.
+// lostValue identifies an external value that is damaged or missing on the local disk.
 type lostValue struct {
 	key     kv.Key
 	version kv.Version
 }
 
-// checkValues reads the values of a leaf and fetches those that the disk has
-// lost. Trees do not cover them: a record that is the same everywhere may lack
-// its value here. What no other owner gives is tried again as a suspect.
+// checkValues verifies the external values of a leaf, and fetches lost values from other replicas. Merkle
+// trees do not cover these values, so a record can be equal everywhere and still lack its value here. If a
+// value cannot be fetched, the leaf is queued for another check.
 func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	var lost []lostValue
 	checked, err := x.Node.CheckValues(id.partition, id.leaf, func(k kv.Key, v kv.Version) { lost = append(lost, lostValue{k, v}) })
@@ -194,10 +192,10 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	}
 }
 
-// errNoOwner says that there is nobody to ask for a value.
+// errNoOwner is returned if no other replica is available to fetch a value from.
 var errNoOwner = errors.New("no other owner is connected")
 
-// fetchValue asks the other owners, one after the other, until one gives it.
+// fetchValue tries the other connected replicas in turn until one of them supplies the value.
 func (x *Exchanger) fetchValue(ctx context.Context, partition uint16, v lostValue) error {
 	err := errNoOwner
 	for _, id := range x.ownerships.forView(x.View()).ownersOf(partition) {

@@ -7,61 +7,60 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Stats is what the exchanges that this node began have come to since the start.
+// Stats holds the counters of the exchanges that this node has initiated since it started.
 type Stats struct {
-	Exchanges uint64 // that came to an end, a partition with one peer each
-	Clean     uint64 // of these, the ones in which nothing differed
-	PutOff    uint64 // that were given up, to be tried again
-	// KeysDiffer counts keys that were found to differ for longer than a write
-	// takes, and KeysHealed those that both nodes were brought to agree on.
+	Exchanges uint64 // completed comparisons of one partition with one peer
+	Clean     uint64 // completed comparisons that found no difference
+	PutOff    uint64 // comparisons that were aborted and will be retried
+	// KeysDiffer counts the keys that differed, excluding writes in flight. KeysRepaired counts how many of
+	// those keys were made equal on both nodes.
 	KeysDiffer, KeysHealed uint64
-	// StreamedRecords and StreamedBytes came as whole leaves.
+	// StreamedRecords and StreamedBytes count the data that was pulled as whole leaves.
 	StreamedRecords, StreamedBytes uint64
-	// ComparedBytes is the length of the messages that compare, requests and
-	// replies; the records moved are not in it.
+	// ComparedBytes is the total size of comparison requests and replies. It does not include transferred
+	// records.
 	ComparedBytes uint64
-	// OldestClean is when the pair of partition and peer that was compared least
-	// recently was last found to be the same on both sides. A pair that was not
-	// since it came to be, or since the start, counts from then. Zero: this node
-	// shares nothing.
+	// OldestClean is the oldest time at which a partition was last found equal with a peer, over all pairs of
+	// partition and peer. A pair that was never found equal counts from when this node began to track it.
+	// OldestClean is zero if this node shares no partition.
 	OldestClean time.Time
-	// CatchUp is the way of this node back to good standing.
+	// CatchUp reports the progress of catching up after data loss or during rebalancing.
 	CatchUp CatchUp
 	Scrub   ScrubStats
 }
 
-// CatchUp says how far a node is that merges what it owns from the other
-// owners. Nothing is to be done if Done is Partitions.
+// CatchUp reports a node's progress in merging its partitions from the other replicas. Nothing is pending if
+// Done equals Partitions.
 type CatchUp struct {
-	Partitions int // owned
-	Done       int // of these, merged from every other owner
-	// Records and Bytes were streamed to get there since the start.
+	Partitions int // number of partitions that this node owns
+	Done       int // number of owned partitions with no pending merge
+	// Records and Bytes count the data that catch-up exchanges have streamed since the node started.
 	Records, Bytes uint64
 }
 
-// ScrubStats is what the walk over this node's own leaves has found.
+// ScrubStats holds the counters of the scrub of the local disk.
 type ScrubStats struct {
-	Leaves  uint64 // checked
-	Damaged uint64 // of these, not in order
-	// Values counts those read that records keep outside, ValuesLost those of them
-	// that were damaged or missing, and ValuesHealed those that were fetched anew.
+	Leaves  uint64 // number of Merkle leaves checked
+	Damaged uint64 // number of checks that found a damaged leaf
+	// Values counts the external values checked, ValuesLost those that were damaged or missing, and
+	// ValuesRepaired those that were fetched from another replica.
 	Values, ValuesLost, ValuesHealed uint64
 }
 
-// statsCollector collects the Stats.
+// statsCollector accumulates [Stats]. It is safe for concurrent use.
 type statsCollector struct {
 	mu    sync.Mutex
 	stats Stats
 	clean map[peerPartition]time.Time
 }
 
-// peerPartition is a partition that this node shares with a peer.
+// sharedPartition is a partition that both this node and a peer own.
 type peerPartition struct {
 	peer      kv.NodeID
 	partition uint16
 }
 
-// addExchange counts an exchange that began at a moment and may have failed.
+// addExchange adds the counters of a finished or failed exchange that started at began.
 func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -80,9 +79,9 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 		case v == resultUnfinished:
 			s.PutOff++
 			continue
-		case v == resultEqual && !e.catchUp: // an eager one does not look at what the peer lacks
+		case v == resultEqual && !e.catchUp: // a catch-up exchange does not check whether the peer lacks records
 			s.Clean++
-			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() { // still shared
+			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() { // the partition is still shared
 				c.clean[p] = began
 			}
 		}
@@ -90,7 +89,7 @@ func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	}
 }
 
-// setCatchUpProgress notes of how many partitions something has still to be merged.
+// setCatchUpProgress records how many partitions this node owns, and how many of them have pending merges.
 func (c *statsCollector) setCatchUpProgress(owned, behind int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -114,8 +113,8 @@ func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.stats.Scrub.ValuesHealed += uint64(repaired)
 }
 
-// updateOwnership drops the pairs that are not shared any more and begins to count for
-// those that are new.
+// updateOwnership stops tracking the pairs of peer and partition that are not in ownership, and starts
+// tracking the new pairs at now.
 func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -132,13 +131,13 @@ func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap)
 	c.clean = clean
 }
 
-// Stats returns the counts as of now.
+// Stats returns a snapshot of the counters.
 func (x *Exchanger) Stats() Stats {
 	c := &x.collector
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.stats
-	for _, at := range c.clean { // the minimum, in whatever order
+	for _, at := range c.clean { // finds the minimum, so the iteration order does not matter
 		if s.OldestClean.IsZero() || at.Before(s.OldestClean) {
 			s.OldestClean = at
 		}

@@ -7,43 +7,43 @@ import (
 	"time"
 )
 
-// speed is how fast a node copies what it needs to become whole.
+// speed is one throttle level for catch-up work.
 type speed struct {
-	concurrency int     // pieces of work
-	rest        float64 // after each piece, times as long as it took
+	concurrency int     // maximum number of concurrent batches
+	rest        float64 // pause after each batch, as a multiple of the batch's duration
 }
 
-// speeds go from the floor, by which copying ends however busy the nodes are, to the
-// ceiling. Most take one piece at a time: what clients feel is that their goroutines wait
-// for a processor behind many others.
+// speeds lists the throttle levels from slowest to fastest. Even the slowest makes progress, so copying
+// finishes however busy the nodes are. The lower levels run one batch at a time, because client latency
+// depends mainly on how many goroutines compete for the processors.
 var speeds = [...]speed{{1, 1}, {1, 0.5}, {1, 0}, {2, 0}, {4, 0}, {8, 0}, {math.MaxInt, 0}}
 
 const (
 	fullSpeed  = len(speeds) - 1
-	firstSpeed = 1 // once clients are met
-	// hurriedSpeed is the least with which a node works that hurries, see [rounds.mustHurry].
+	firstSpeed = 1 // the level to start at when clients first appear
+	// hurriedSpeed is the lowest level used while [mergeRounds.mustHurry] is true.
 	hurriedSpeed = 2
-	// busyStreams is how many exchanges with one peer are under way while there are clients.
+	// busyStreams limits the concurrent exchanges with one peer while there are clients.
 	busyStreams = 2
-	// highLag is from when on clients feel that nodes are busy, and lowLag up to
-	// when they do not: how late timers are there.
+	// The throttle slows down if the scheduler lag exceeds highLag, and speeds up if it stays below lowLag.
 	highLag, lowLag = 1200 * time.Microsecond, 800 * time.Microsecond
-	// speedInterval is how long a speed is tried.
+	// speedInterval is the minimum time between two adjustments of the speed.
 	speedInterval = 250 * time.Millisecond
-	// maxRest bounds how long nothing is copied after a piece that took long.
+	// maxRest limits the pause after a slow batch.
 	maxRest = time.Second
 )
 
-// regulator chooses the speed by what clients feel. It is pure.
+// regulator chooses the throttle level from the scheduler lag, a proxy for client latency. It performs no
+// I/O.
 type regulator struct {
 	speed   int
 	clients bool
-	since   time.Time     // when the speed was chosen
-	maxLag  time.Duration // the most that was told since
+	since   time.Time     // when the current level was chosen
+	maxLag  time.Duration // highest lag observed at the current level
 }
 
-// observeLag takes the word of a node that has clients on how late its timers are, or of one
-// that has none: 0.
+// observeLag records a sample of the scheduler lag, and adjusts the speed if an adjustment is due. A lag of 0
+// means that there are no clients.
 func (r *regulator) observeLag(now time.Time, lag time.Duration) {
 	r.maxLag = max(r.maxLag, lag)
 	switch {
@@ -67,14 +67,14 @@ func (r *regulator) setSpeed(now time.Time, speed int) {
 	r.speed, r.since, r.maxLag = min(max(speed, 0), fullSpeed), now, 0
 }
 
-// throttle has the pieces of work by which a node becomes whole take turns. It is safe
-// for concurrent use.
+// throttle limits the concurrency of catch-up batches and inserts pauses between them. It is safe for
+// concurrent use.
 type throttle struct {
 	mu        sync.Mutex
 	regulator regulator
 	working   int
-	next      time.Time     // when the next piece may begin
-	ended     chan struct{} // closed, and replaced, when a piece ends
+	next      time.Time     // end of the pause after the last batch
+	ended     chan struct{} // closed and replaced whenever a batch finishes
 }
 
 func newThrottle() *throttle {
@@ -87,15 +87,16 @@ func (t *throttle) observeLag(now time.Time, lag time.Duration) {
 	t.regulator.observeLag(now, lag)
 }
 
-// isResting reports whether there are rests between pieces, which are to be small then.
+// isResting reports whether the current level pauses between batches. Batches should then be small.
 func (t *throttle) isResting() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return speeds[t.regulator.speed].rest > 0
 }
 
-// streamLimit returns how many exchanges with one peer are to be under way. With clients their
-// work takes turns: fewer and larger ones have fewer calls to wait for.
+// streamLimit returns how many exchanges with one peer should run concurrently, up to most. While there are
+// clients, batches mostly run one at a time, so a few large exchanges are better: they wait for fewer round
+// trips.
 func (t *throttle) streamLimit(most int) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -105,7 +106,8 @@ func (t *throttle) streamLimit(most int) int {
 	return most
 }
 
-// run runs a piece of work when it is its turn, at no less than a speed.
+// run waits until the throttle admits another batch, and then calls work. It uses the level minSpeed if the
+// current level is slower.
 func (t *throttle) run(ctx context.Context, minSpeed int, work func() error) error {
 	for {
 		wait, ended := t.tryAcquire(time.Now(), minSpeed)
@@ -122,8 +124,8 @@ func (t *throttle) run(ctx context.Context, minSpeed int, work func() error) err
 	return work()
 }
 
-// tryAcquire takes a turn, or returns for how long there is none, and what tells of an end
-// that comes before.
+// tryAcquire admits a batch if possible, and then returns a nil channel. Otherwise it returns how long to
+// wait, and a channel that is closed if a running batch finishes earlier.
 func (t *throttle) tryAcquire(now time.Time, minSpeed int) (wait time.Duration, ended <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -10,21 +10,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Pacing. Who is asked too much says so; who asks waits, longer each time, and
-// in the end puts the exchange off.
+// These constants control pacing. An overloaded peer replies that it is busy. The requester then backs off
+// exponentially, and eventually postpones the exchange.
 const (
 	firstPause            = 50 * time.Millisecond
 	maxPause              = 2 * time.Second
-	maxBusyReplies        = 8  // refusals in a row
-	transferTimeoutFactor = 6  // of [Config.Timeout] has a call that moves records
-	maxYieldPauses        = 20 // of firstPause, before one call is made in spite of pressure
-	firstPushKeys         = 64 // keys, before the peer said how many it would take
+	maxBusyReplies        = 8  // consecutive busy replies before an exchange gives up
+	transferTimeoutFactor = 6  // a call that transfers records may take this many times [Config.Timeout]
+	maxYieldPauses        = 20 // pauses of firstPause before a call is made although the store is busy
+	firstPushKeys         = 64 // keys in the first repair request, before the peer has reported its capacity
 )
 
-// errBusy ends an exchange with a peer that takes nothing for a long time.
+// errBusy aborts an exchange if the peer keeps rejecting repair requests.
 var errBusy = errors.New("the peer is busy")
 
-// repairBothWays makes both nodes hold what either has of the keys.
+// repairBothWays merges the differing keys in both directions: it pulls the peer's records, and then asks the
+// peer to pull the local ones.
 func (e *exchange) repairBothWays(ctx context.Context, list []keyDiff) error {
 	e.stats.differ += uint64(len(list))
 	if err := e.pullRecords(ctx, list, func(d keyDiff) bool { return d.remoteDigest != 0 && !d.peerIsBehind() }); err != nil {
@@ -40,7 +41,7 @@ func (e *exchange) repairBothWays(ctx context.Context, list []keyDiff) error {
 	return nil
 }
 
-// repairLocal makes this node hold what the peer has of the keys.
+// repairLocal pulls the peer's records of the differing keys. It pushes nothing.
 func (e *exchange) repairLocal(ctx context.Context, list []keyDiff) error {
 	list = slices.DeleteFunc(list, func(d keyDiff) bool { return d.remoteDigest == 0 })
 	e.stats.differ += uint64(len(list))
@@ -48,13 +49,14 @@ func (e *exchange) repairLocal(ctx context.Context, list []keyDiff) error {
 		return err
 	}
 	for i := range list {
-		list[i].pushed = true // not asked for
+		list[i].pushed = true // a catch-up exchange does not have to push
 	}
 	e.recordResults(list)
 	return nil
 }
 
-// recordResults counts the keys that are the same on both sides now.
+// recordResults counts the keys that are now equal on both nodes, and updates the results of their
+// partitions.
 func (e *exchange) recordResults(list []keyDiff) {
 	for _, d := range list {
 		if d.pulled && d.pushed {
@@ -66,7 +68,8 @@ func (e *exchange) recordResults(list []keyDiff) {
 	}
 }
 
-// pullRecords takes what the peer has of the keys of which want holds.
+// pullRecords pulls the peer's records for the keys that want selects. It marks a key as pulled if the pull
+// succeeded or was not needed.
 func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(keyDiff) bool) error {
 	for i := range list {
 		list[i].pulled = !want(list[i])
@@ -88,8 +91,8 @@ func (e *exchange) pullRecords(ctx context.Context, list []keyDiff, want func(ke
 	return nil
 }
 
-// refreshLocal looks up what this node holds by now. If it is what the peer said
-// that it holds, the peer lacks nothing.
+// refreshLocal rereads the local record of each key in list. If its digest equals the peer's, the key does
+// not need to be pushed.
 func (e *exchange) refreshLocal(list []keyDiff) error {
 	for len(list) > 0 {
 		n, again := batchForLookup(list), e.refreshByLookup
@@ -104,7 +107,7 @@ func (e *exchange) refreshLocal(list []keyDiff) error {
 	return nil
 }
 
-// refreshByLookup refreshes one discord after the other.
+// refreshByLookup rereads the local records of list with one lookup per key.
 func (e *exchange) refreshByLookup(list []keyDiff) error {
 	for i, d := range list {
 		r, digest, err := e.Node.Lookup(d.at.part.Partition, d.key)
@@ -120,7 +123,7 @@ func (e *exchange) refreshByLookup(list []keyDiff) error {
 	return nil
 }
 
-// refreshByScan refreshes all discords of some places.
+// refreshByScan rereads the local records of list by scanning their key ranges.
 func (e *exchange) refreshByScan(list []keyDiff) error {
 	places := rangesOf(list)
 	own, err := e.localEntries(places)
@@ -139,7 +142,8 @@ func (e *exchange) refreshByScan(list []keyDiff) error {
 	return nil
 }
 
-// pushRecords has the peer pull what it lacks, as fast as it says that it can.
+// pushRecords asks the peer to pull the records that it lacks. The batch sizes and pauses follow the capacity
+// that the peer reports.
 func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 	wanted := selectDiffs(list, func(d keyDiff) bool { return !d.pushed && d.localDigest != 0 })
 	size, refusals := firstPushKeys, 0
@@ -177,7 +181,7 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 	return nil
 }
 
-// selectDiffs returns pointers to the discords of which want holds.
+// selectDiffs returns pointers to the elements of list for which want returns true.
 func selectDiffs(list []keyDiff, want func(keyDiff) bool) []*keyDiff {
 	var out []*keyDiff
 	for i := range list {
@@ -196,7 +200,8 @@ func keysOf(list []*keyDiff) []kv.Key {
 	return keys
 }
 
-// retryWhileBusy makes a call, again and again while the other side is busy.
+// retryWhileBusy calls do with a timeout. If the peer replies that it is busy, it backs off and retries, for
+// at most maxBusyReplies attempts.
 func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
 	for refusals := 1; ; refusals++ {
 		if err := e.yieldToClients(ctx); err != nil {
@@ -213,9 +218,8 @@ func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do
 	}
 }
 
-// yieldToClients waits, for a second at most, while clients keep this node's store busy.
-// An eager exchange does not: then it is its own streams that do, and what paces
-// them is the room that the store has.
+// yieldToClients waits for up to a second while clients keep the local store busy. A catch-up exchange does
+// not wait: its own streams keep the store busy, and the capacity of the store paces them.
 func (e *exchange) yieldToClients(ctx context.Context) error {
 	for i := 0; i < maxYieldPauses && !e.catchUp && e.Pressure(); i++ {
 		if err := deadline.Sleep(ctx, firstPause); err != nil {
@@ -225,7 +229,7 @@ func (e *exchange) yieldToClients(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// runThrottled runs a piece of the work by which this node becomes whole when it is its turn.
+// runThrottled calls work. In a catch-up exchange, it first waits until the throttle allows it.
 func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	if !e.catchUp {
 		return work()
@@ -237,8 +241,8 @@ func (e *exchange) runThrottled(ctx context.Context, work func() error) error {
 	return e.throttle.run(ctx, minSpeed, work)
 }
 
-// batchLimit returns how many records one piece of work is to concern, most if there are no
-// rests.
+// batchLimit returns the number of records for the next batch. That is most, or a smaller number while the
+// throttle pauses between batches.
 func (e *exchange) batchLimit(most int) int {
 	if e.catchUp && e.throttle.isResting() {
 		return throttledRecords
@@ -252,7 +256,8 @@ func withTimeout(ctx context.Context, timeout time.Duration, do func(context.Con
 	return do(ctx)
 }
 
-// busyDelay reports whether an error says that a node is busy, and for how long.
+// busyDelay reports whether err means that a node is overloaded, and returns the delay that the node asked
+// for.
 func busyDelay(err error) (time.Duration, bool) {
 	kvErr, ok := errors.AsType[*kv.Error](err)
 	if !ok || kvErr.Code != kv.CodeOverloaded {
@@ -261,13 +266,14 @@ func busyDelay(err error) (time.Duration, bool) {
 	return kvErr.RetryAfter, true
 }
 
-// backoffDelay returns how long to wait after so many refusals in a row, the last
-// of which asked for a pause.
+// backoffDelay returns how long to wait after the given number of consecutive busy replies. asked is the
+// delay that the last reply requested.
 func backoffDelay(refusals int, asked time.Duration) time.Duration {
 	return min(max(asked, firstPause<<(refusals-1)), maxPause)
 }
 
-// callPeer makes one call that compares, and counts its bytes.
+// callPeer sends one comparison request to the peer, and adds the sizes of the request and the reply to the
+// statistics.
 func callPeer[Q, A interface{ Append(dst []byte) []byte }](
 	ctx context.Context, e *exchange, call func(context.Context, kv.NodeID, Q) (A, error), req Q,
 ) (A, error) {

@@ -19,8 +19,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The world of these tests is one node with a store in memory, and peers that do
-// what the test says.
+// These tests run one node with an in-memory store, and fake peers whose behavior each test configures.
 const self = kv.NodeID(1)
 
 type world struct {
@@ -36,38 +35,38 @@ type world struct {
 	ownersDigest uint64
 	peers        map[kv.NodeID]*peer
 	marks        []mark
-	busy         error         // of every submission
-	failed       error         // of every commit
-	disk         time.Duration // of every commit
+	busy         error         // if set, SubmitMissed returns this error
+	failed       error         // if set, every commit fails with this error
+	disk         time.Duration // duration of every commit
 	scans        int
 	requests     []sentRequest
 	seed         uint64
-	edits        uint64 // entries written
-	edited       uint64 // of these, at the last look
+	edits        uint64 // number of hints written
+	edited       uint64 // value of edits at the last call of takeWrites
 }
 
-// peer is what another node is like.
+// peer configures the behavior of a fake node.
 type peer struct {
 	down     bool
 	err      error
-	capacity int               // 0: no limit
-	pause    time.Duration     // if set, it is busy
-	slow     time.Duration     // every nudge takes so long
-	refuse   func(kv.Key) bool // keys that it cannot take
-	holds    map[kv.Key]uint64 // what it has fetched: the digest of the record
-	onPull   func(key kv.Key)  // before a key is fetched
+	capacity int               // keys accepted per request; 0 means no limit
+	pause    time.Duration     // if set, the peer is busy and asks for this delay
+	slow     time.Duration     // duration of every repair request
+	refuse   func(kv.Key) bool // selects the keys that the peer fails to pull
+	holds    map[kv.Key]uint64 // digest of each record that the peer has pulled
+	onPull   func(key kv.Key)  // called before each key is pulled
 }
 
 type sentRequest struct {
-	at       time.Duration // since the begin of the test
+	at       time.Duration // time since the test started
 	to       kv.NodeID
 	keys     int
 	fallback bool
 }
 
-var epoch = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // of synctest bubbles
+var epoch = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // start time of every synctest bubble
 
-// withWorld runs fn beside a running log and replayer.
+// withWorld runs fn in a synctest bubble, with a running Log and Replayer.
 func withWorld(t *testing.T, fn func(w *world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -91,7 +90,7 @@ func newWorld(t *testing.T) *world {
 	return w
 }
 
-// start begins a life of the node, and returns what ends it.
+// start starts a new Log and Replayer on the existing store, and returns a function that stops them.
 func (w *world) start() (stop func()) {
 	w.seed++
 	random := rand.New(rand.NewPCG(w.seed, 0))
@@ -119,7 +118,7 @@ func (w *world) lock() (unlock func()) {
 	return w.mu.Unlock
 }
 
-// peer changes what a node is like.
+// peer calls change with the configuration of node id, while holding the lock.
 func (w *world) peer(id kv.NodeID, change func(p *peer)) {
 	defer w.lock()()
 	change(w.peers[id])
@@ -129,7 +128,7 @@ func key(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprintf("k%d", i)}
 
 func partition(k kv.Key) uint16 { return uint16(k.Hash() % 4) }
 
-// write makes another version of the record in a slot, on three nodes.
+// write stores a new version of k with n=3. If target is not 0, it writes the fallback record for that node.
 func (w *world) write(target kv.NodeID, k kv.Key) {
 	defer w.lock()()
 	slot := kv.Slot{Target: target, Partition: partition(k), Key: k}
@@ -137,13 +136,14 @@ func (w *world) write(target kv.NodeID, k kv.Key) {
 	w.slots[slot], _ = w.slots[slot].Put(kv.Sibling{Kind: kv.KindValue, N: 3}, w.slots[slot].Clock, 1, mint, time.Time{})
 }
 
-// miss writes a key, and has the target miss it.
+// miss writes k locally and records a hint for target.
 func (w *world) miss(target kv.NodeID, k kv.Key) {
 	w.write(0, k)
 	w.log.Missed(target, partition(k), k)
 }
 
-// localDigest is the digest of what this node would give to whoever asks for k.
+// localDigest returns the digest of the record that a peer would get by pulling k. The caller must hold the
+// lock.
 func (w *world) localDigest(k kv.Key, fallback bool) uint64 {
 	var r kv.Record
 	for _, target := range []kv.NodeID{0, 2, 3, 4, 5, 6} {
@@ -163,7 +163,7 @@ func (w *world) backlog(target kv.NodeID) Owed {
 	return Owed{Target: target}
 }
 
-// setLimits sets those of the log.
+// setLimits sets the Log's size limits per target and in total.
 func (w *world) setLimits(target, total int64) {
 	w.log.mu.Lock()
 	defer w.log.mu.Unlock()
@@ -175,7 +175,7 @@ func (w *world) slowDisk(d time.Duration) {
 	w.disk = d
 }
 
-// setOwners gives all partitions other owners.
+// setOwners sets the owners of all partitions.
 func (w *world) setOwners(owners ...kv.NodeID) {
 	defer w.lock()()
 	for p := range uint16(4) {
@@ -184,7 +184,7 @@ func (w *world) setOwners(owners ...kv.NodeID) {
 	w.ownersDigest++
 }
 
-// takeScans is how many scans there were since the last look.
+// takeScans returns the number of hint scans since the previous call.
 func (w *world) takeScans() int {
 	defer w.lock()()
 	n := w.scans
@@ -192,7 +192,7 @@ func (w *world) takeScans() int {
 	return n
 }
 
-// takeWrites is how many entries were written since the last look.
+// takeWrites returns the number of hints written since the previous call.
 func (w *world) takeWrites() uint64 {
 	defer w.lock()()
 	n := w.edits - w.edited
@@ -200,7 +200,7 @@ func (w *world) takeWrites() uint64 {
 	return n
 }
 
-// takeRequests are the nudges since the last look.
+// takeRequests returns the repair requests sent since the previous call.
 func (w *world) takeRequests() []sentRequest {
 	defer w.lock()()
 	list := w.requests
@@ -208,7 +208,7 @@ func (w *world) takeRequests() []sentRequest {
 	return list
 }
 
-// takeMarks are the marks since the last look.
+// takeMarks returns the partitions marked for anti-entropy since the previous call.
 func (w *world) takeMarks() []mark {
 	defer w.lock()()
 	list := w.marks
@@ -216,7 +216,7 @@ func (w *world) takeMarks() []mark {
 	return list
 }
 
-// fallbackCount is how many records are kept for owners.
+// fallbackCount returns the number of stored fallback records.
 func (w *world) fallbackCount() (n int) {
 	defer w.lock()()
 	for slot := range w.slots {
@@ -227,13 +227,13 @@ func (w *world) fallbackCount() (n int) {
 	return n
 }
 
-// fetched is what a peer holds.
+// fetched returns the digests of the records that a peer has pulled.
 func (w *world) fetched(id kv.NodeID) map[kv.Key]uint64 {
 	defer w.lock()()
 	return maps.Clone(w.peers[id].holds)
 }
 
-// entries are the missed writes that the store has for a target.
+// entries returns the stored hints for target, sorted.
 func (w *world) entries(target kv.NodeID) (list []Missed) {
 	defer w.lock()()
 	for _, m := range w.missed {
@@ -245,7 +245,7 @@ func (w *world) entries(target kv.NodeID) (list []Missed) {
 	return list
 }
 
-// What follows is the world as the parts know it.
+// The following methods implement the interfaces that the Log and the Replayer use.
 
 func (w *world) SubmitMissed(add, remove []Missed, done func([]bool, error)) error {
 	defer w.lock()()

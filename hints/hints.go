@@ -1,17 +1,19 @@
-// Package hints is hinted handoff: what a node knows that others have missed,
-// and how they get it.
+// Package hints implements hinted handoff, which delivers writes to replicas that missed them. The replica
+// that missed a write is called the target. A node stores two kinds of entries for a target:
 //
-// An owner of a key that did not confirm a write is noted by the coordinator,
-// which owns the record anyway: the hint is the key, not the record, and hints
-// of one key are one hint. A [Log] keeps them under limits. Where a write was
-// sloppy, the stand-in of an owner keeps the whole record for it, under no limit:
-// that is data, which the write's quorum may count. It is written by node/replica.
+//   - A hint is only a key. The coordinator of a write is itself a replica, so it already has the record. All
+//     missed writes of one key share one hint. A [Log] stores hints up to a size limit, and leaves any excess
+//     to anti-entropy.
+//   - A fallback record is a whole record, which a sloppy write stored on a fallback node in place of the
+//     target. The write's quorum may depend on it, so no size limit applies. Package node/replica writes
+//     these records.
 //
-// A [Replayer] hands over both. It moves no records: it nudges a target, which
-// then fetches the keys by itself and so takes what it has room for, as it is
-// then. A hint goes once its target has confirmed that it holds the record,
-// durably; a kept record, if it has not changed since. Both follow their keys to the
-// present owners.
+// A [Replayer] delivers both kinds. It does not send records. It sends the target a repair request, and the
+// target pulls the current records at its own pace.
+//
+// A hint is removed only after its target has confirmed that the record is durable. The same holds for a
+// fallback record, which in addition must not have changed since it was read. If the target stops being a
+// replica of the key, the entry is delivered to the current replicas instead.
 package hints
 
 import (
@@ -22,78 +24,76 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// StandIns returns the nodes that may take the place of an owner out of reach,
-// the first choice first: those of the preference list that neither count as
-// owners of the request nor were taken down. All nodes walk the list in the
-// same order (DeCandia and others, "Dynamo", 2007, section 4.6), so that a
-// sloppy read asks the nodes that a sloppy write has chosen.
+// FallbackNodes returns the nodes of the preference list that may substitute for an unreachable replica, best
+// choice first. excluded must reject the request's own replicas and the nodes that an operator took down. All
+// nodes walk the list in the same order (DeCandia et al., "Dynamo", 2007, section 4.6), so a sloppy read
+// queries the nodes that a sloppy write chose.
 func StandIns(preference []kv.NodeID, excluded func(kv.NodeID) bool) []kv.NodeID {
 	return slices.DeleteFunc(slices.Clone(preference), excluded)
 }
 
-// Missed says that Target, an owner of a key, has not confirmed a write of it.
-// It is a hint without the record, which this node has: replay lets the target
-// fetch it as it is then, so that hints of one key coalesce by themselves.
+// Missed is a hint: it records that the replica Target did not acknowledge a write of Key. It does not
+// contain the record, which this node stores anyway. The target pulls the record as it is at replay time, so
+// one hint covers all missed writes of a key.
 type Missed struct {
 	Target    kv.NodeID
 	Partition uint16
 	Key       kv.Key
-	Since     time.Time // of the first write missed, to the millisecond
-	// Edition is drawn by the store whenever the entry is written, and is as a
-	// scan found it. To remove an entry that was written again since, and so has
-	// another, does nothing.
+	Since     time.Time // time of the first missed write, with millisecond precision
+	// Edition is assigned by the store on every write of the hint, and is returned by scans. Removing a hint
+	// has no effect if the stored Edition differs, which means that the hint was rewritten after the scan.
 	Edition uint64
 }
 
-// Store keeps what was missed, in one serial order.
+// Store stores hints, and applies all changes in a single serial order.
 type Store interface {
-	// SubmitMissed adds entries, which replace those that are there already, and
-	// then removes others. If it returns nil, done is called once, in the serial
-	// order, and told of each of remove whether it was. done must return at once.
+	// SubmitMissed stores the hints in add, replacing existing ones, and then removes the hints in remove. If
+	// it returns nil, it calls done exactly once, in commit order. removed[i] reports whether remove[i] was
+	// removed. done must not block.
 	SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error
-	// ScanMissed calls fn with the entries for one target, in the same order
-	// each time, until fn returns an error, which it returns as it is.
+	// ScanMissed calls fn for each hint of target, in a stable order. If fn returns an error, the scan stops
+	// and returns that error unwrapped.
 	ScanMissed(target kv.NodeID, fn func(Missed) error) error
-	// MissedTargets returns, sorted, the targets that have entries.
+	// MissedTargets returns the sorted IDs of all targets that have hints.
 	MissedTargets() ([]kv.NodeID, error)
-	// Get returns what a slot holds, the zero Record if that is nothing.
+	// Get returns the record in a slot, or the zero Record if the slot is empty.
 	Get(slot kv.Slot) (kv.Record, error)
 }
 
-// KeptRecords are the records that this node keeps as the stand-in of owners.
-// They are data: an acknowledged write may count this node among the w that have
-// it.
+// FallbackStore holds the records that this node stores in place of unreachable replicas. They must not be
+// lost: an acknowledged write may have counted this node toward its write quorum.
 type KeptRecords interface {
-	// HintTargets returns, sorted, the owners for which records are kept.
+	// HintTargets returns the sorted IDs of the replicas for which fallback records exist.
 	HintTargets() ([]kv.NodeID, error)
-	// ScanHints calls fn with the records for one owner, in the same order each
-	// time, until fn returns an error, which it returns as it is.
+	// ScanHints calls fn for each fallback record of target, in a stable order. If fn returns an error, the
+	// scan stops and returns that error unwrapped.
 	ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error
-	// DropHint removes a record if its digest is still that, and else leaves it.
-	// If it returns nil, done is called once. done must return at once.
+	// DropHint removes a fallback record, but only if it still has the given digest. If it returns nil, it
+	// calls done exactly once. done must not block.
 	DropHint(slot kv.Slot, digest uint64, done func(error)) error
 }
 
-// Peers reaches the other nodes.
+// Peers sends repair requests to other nodes.
 type Peers interface {
-	// Connected reports whether a connection to the node stands, without
-	// waiting. It does to this node itself.
+	// Connected reports whether there is an open connection to the node, and is always true for this node. It
+	// must not block.
 	Connected(id kv.NodeID) bool
-	// Nudge asks one node to fetch keys from another and to merge them into what
-	// it holds. standIn says that the source keeps some of them for
-	// others; where both are this node, it takes these as its own. held says of
-	// each key whether it holds it then, durably; room is how many keys it would
-	// take next, and pause when, if that is none. That it is busy is a
-	// [*kv.Error] of [kv.CodeOverloaded] with a pause.
+	// RequestRepair asks the node to to pull keys from the node from and merge them. If fallback is set, the
+	// source's fallback records are included. If both nodes are this node, it merges its fallback records
+	// into its own records.
+	//
+	// held reports, per key, whether the result is durable. room is the number of keys that the node accepts
+	// in the next request. If room is 0, the caller should wait for pause. A busy node may instead return a
+	// [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, capacity int, pause time.Duration, err error)
 }
 
-// Ownership tells who owns what at present.
+// Ownership reports the current replicas of each partition.
 type Ownership interface {
-	// Owners returns the first n owners of a partition in every active layout,
-	// each once. n may exceed their number.
+	// Owners returns the first n owners of a partition in every active layout, without duplicates. n may
+	// exceed the number of owners.
 	Owners(partition uint16, n int) []kv.NodeID
-	// Digest stands for all that Owners goes by.
+	// Digest returns a value that changes whenever the results of Owners may have changed.
 	Digest() uint64
 }

@@ -18,64 +18,61 @@ import (
 
 const (
 	flushInterval = 50 * time.Millisecond
-	flushLen      = 1000    // as many entries are flushed at once, and without waiting
-	queueLen      = 1 << 14 // entries in memory
+	flushLen      = 1000    // maximum hints per flush; a full batch is flushed without delay
+	queueLen      = 1 << 14 // maximum hints queued in memory
 )
 
-// The limits of a [Log] that is given none.
+// These are the default size limits of a [Log].
 const (
 	DefaultTargetBytes = 64 << 20
 	DefaultTotalBytes  = 256 << 20
 )
 
-// LogConfig says what a [Log] works with. All fields are needed, but for the
-// limits.
+// LogConfig configures a [Log]. All fields are required except the limits.
 type LogConfig struct {
 	Store Store
-	// Mark has a partition compared with the target soon: hints for it were
-	// dropped. It must return at once.
+	// MarkDivergent schedules anti-entropy for a partition with target, because hints for that partition were
+	// dropped. It must not block.
 	Mark func(target kv.NodeID, partition uint16)
-	// TargetBytes and TotalBytes bound the entries for one target and for all,
-	// in bytes as stored, and about; 0: the defaults. In memory an entry takes 20
-	// to 40 bytes, less than half as much.
+	// TargetBytes and TotalBytes limit the approximate size on disk of the hints for one target and for all
+	// targets. Zero selects the default. Each hint also takes 20 to 40 bytes of memory, less than half of its
+	// size on disk.
 	TargetBytes, TotalBytes int64
 	Now                     func() time.Time
 	Log                     *zap.Logger
 }
 
-// Log notes which owners missed which writes. It gathers entries in memory and
-// gives them to the store in batches: what a crash takes with it, the last
-// moments before it, is left to anti-entropy. It is safe for concurrent use.
+// Log records which replicas missed writes to which keys. It queues hints in memory and writes them to the
+// store in batches. Hints that a crash loses from the queue are left to anti-entropy. A Log is safe for
+// concurrent use.
 //
-// At a limit an entry is dropped, counted, and its partition marked: the hint is
-// only the quicker of two ways to heal, and no write waits or fails for it.
+// When a limit is reached, the Log drops the hint, counts it, and marks its partition for anti-entropy. Hints
+// are only the faster of the two ways to repair, so a write never waits or fails because of them.
 //
-// An entry that the store holds stands for later writes of its key too, and is
-// written again only while a replay may remove it, having read it before such a
-// write.
+// A stored hint also covers later writes to its key. It is rewritten only during a replay, because the replay
+// may have read it before the later write and would then remove it.
 type Log struct {
 	cfg       LogConfig
-	wake      chan struct{} // there is something to flush
-	full      chan struct{} // so much that it does not wait for more
-	newTarget chan struct{} // a target is owed something that was owed nothing
-	loaded    chan struct{} // closed once what the store holds is counted
-	seed      maphash.Seed  // of ids
+	wake      chan struct{} // signals that there is something to flush
+	full      chan struct{} // signals that a full batch is queued
+	newTarget chan struct{} // signals that the first hint for a target was stored
+	loaded    chan struct{} // closed once the stored hints have been counted at startup
+	seed      maphash.Seed  // hash seed for entry IDs
 
 	mu        sync.Mutex
-	queued    map[entryID]struct{} // the entries of queue
-	queue     []Missed             // in the order of their arrival, each once
-	unflushed usageTable           // what queue will add to stored, at most
+	queued    map[entryID]struct{} // IDs of the hints in queue
+	queue     []Missed             // hints waiting to be stored, in arrival order and without duplicates
+	unflushed usageTable           // upper bound on how much the queued hints will add to stored
 	stored    usageTable
-	since     map[entryID]int64      // of each entry that the store holds, in Unix milliseconds
-	replays   map[kv.NodeID]struct{} // the targets whose entries a replay may remove
+	since     map[entryID]int64      // time of the first missed write for each stored hint, in Unix milliseconds
+	replays   map[kv.NodeID]struct{} // targets whose hints are being replayed, and so may be removed
 	dropped   map[kv.NodeID]uint64
 	marks     map[mark]struct{}
-	storeErr  error // of the store, when it was given entries last
+	storeErr  error // error of the last write to the store, or nil if it succeeded
 }
 
-// entryID names an entry: a hash of target and key. Two entries with one id, which no
-// client can arrange, would be taken for one, and the second left to
-// anti-entropy.
+// entryID identifies a hint by a seeded hash of its target and key. Clients cannot force a collision. If one
+// occurs, the second hint is lost and its write is left to anti-entropy.
 type entryID uint64
 
 func (l *Log) idOf(target kv.NodeID, key kv.Key) entryID {
@@ -92,7 +89,7 @@ type mark struct {
 	partition uint16
 }
 
-// NewLog returns a log of what the store holds. Run it.
+// NewLog returns a Log backed by cfg.Store. It stores nothing until [Log.Run] is called.
 func NewLog(cfg LogConfig) *Log {
 	cfg.TargetBytes = cmp.Or(cfg.TargetBytes, DefaultTargetBytes)
 	cfg.TotalBytes = cmp.Or(cfg.TotalBytes, DefaultTotalBytes)
@@ -104,8 +101,7 @@ func NewLog(cfg LogConfig) *Log {
 	}
 }
 
-// Missed notes that target has not confirmed a write of the key. It returns at
-// once.
+// Missed records that target did not acknowledge a write of key. It does not block.
 func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	at := l.idOf(target, key)
 	l.mu.Lock()
@@ -127,7 +123,8 @@ func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	}
 }
 
-// isCovered reports whether an entry is there, or will be, that no replay has read.
+// isCovered reports whether an existing hint already covers a new missed write. That is true if the hint is
+// queued, or if it is stored and no replay can have read it.
 func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	if _, queued := l.queued[at]; queued {
 		return true
@@ -137,8 +134,8 @@ func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	return stored && !replayed
 }
 
-// hasCapacity reports whether there is room for m. Until the store confirms them,
-// entries count as new, also where they coalesce with older ones.
+// hasCapacity reports whether m fits within the size limits. A queued hint counts as new until it is
+// committed, even if it will replace a stored one.
 func (l *Log) hasCapacity(m Missed) bool {
 	n := entrySize(m.Key)
 	return l.stored.byTarget[m.Target].Bytes+l.unflushed.byTarget[m.Target].Bytes+n <= l.cfg.TargetBytes &&
@@ -151,8 +148,8 @@ func (l *Log) dropEntry(m Missed) {
 	notify.Set(l.wake)
 }
 
-// Run gives the entries to the store until ctx ends, and then those that are
-// left.
+// Run writes queued hints to the store until ctx is canceled. It flushes the remaining hints before it
+// returns.
 func (l *Log) Run(ctx context.Context) {
 	l.loadUsage(ctx)
 	for ctx.Err() == nil {
@@ -167,7 +164,7 @@ func (l *Log) Run(ctx context.Context) {
 	l.flush()
 }
 
-// awaitBatch waits for more entries to flush with the first.
+// awaitBatch waits for more hints to flush together, until flushInterval has passed or a batch is full.
 func (l *Log) awaitBatch(ctx context.Context) {
 	timer := time.NewTimer(flushInterval)
 	defer timer.Stop()
@@ -178,7 +175,7 @@ func (l *Log) awaitBatch(ctx context.Context) {
 	}
 }
 
-// loadUsage learns how much the store holds.
+// loadUsage scans the stored hints at startup to initialize l.stored and l.since.
 func (l *Log) loadUsage(ctx context.Context) {
 	defer close(l.loaded)
 	var found usageTable
@@ -199,7 +196,7 @@ func (l *Log) loadUsage(ctx context.Context) {
 	l.stored, l.since = found, since
 }
 
-// flush gives what is queued to the store, as long as that takes it.
+// flush writes the queued hints to the store, until the queue is empty or a write fails.
 func (l *Log) flush() {
 	for more := true; more; {
 		var batch []Missed
@@ -213,9 +210,9 @@ func (l *Log) flush() {
 	}
 }
 
-// takeBatch takes the first entries out of the queue: who misses another write from
-// now on is noted again, for these may be replayed before that is committed. Of
-// an entry that is in the store the time stays.
+// takeBatch removes the next batch of hints from the queue. A write missed after this point gets a new hint,
+// because the batch may be replayed before that write is committed. A hint that is already stored keeps its
+// original time.
 func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -239,8 +236,8 @@ func compareMissed(a, b Missed) int {
 	)
 }
 
-// requeueBatch queues again what the store did not take. The queue is bounded by
-// itself: while the store takes nothing, it fills.
+// requeueBatch puts a batch back into the queue after the store rejected it. The queue stays bounded, because
+// Missed drops new hints while it is full.
 func (l *Log) requeueBatch(batch []Missed, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -260,8 +257,8 @@ func (l *Log) requeueBatch(batch []Missed, err error) {
 	}
 }
 
-// submitAndWait has the store add and remove entries, and returns once that is done.
-// What is added was counted as growth before.
+// submitAndWait adds and removes hints in the store, and waits for the commit. The added hints must already
+// be counted in l.unflushed.
 func (l *Log) submitAndWait(add, remove []Missed) error {
 	done := make(chan error, 1)
 	err := l.cfg.Store.SubmitMissed(add, remove, func(removed []bool, err error) {
@@ -276,8 +273,7 @@ func (l *Log) submitAndWait(add, remove []Missed) error {
 	return <-done
 }
 
-// recordCommit counts what the store has changed. It is called in the order of the
-// changes.
+// recordCommit updates the usage tables after the store has committed a change. It is called in commit order.
 func (l *Log) recordCommit(add, remove []Missed, removed []bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -302,9 +298,9 @@ func (l *Log) recordCommit(add, remove []Missed, removed []bool) {
 	}
 }
 
-// beginReplay marks the target of a replay before its entries are read, and rests takes the mark
-// away once the replay removes no more of them. Meanwhile a missed write gets a new entry even
-// if the store has one: the replay may remove the old one.
+// beginReplay must be called before a replay reads the hints of target, and endReplay after the replay has
+// removed the last of them. In between, a missed write gets a new hint even if one is stored, because the
+// replay may remove the stored one.
 func (l *Log) beginReplay(target kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -317,8 +313,8 @@ func (l *Log) endReplay(target kv.NodeID) {
 	delete(l.replays, target)
 }
 
-// replaceEntries removes entries that are no longer owed, and adds those that take the
-// place of some. These are under no limit.
+// replaceEntries removes delivered or redirected hints, and adds the hints that replace the redirected ones.
+// The size limits do not apply to the added hints.
 func (l *Log) replaceEntries(add, remove []Missed) error {
 	l.addUnflushed(add)
 	err := l.submitAndWait(add, remove)
@@ -340,7 +336,7 @@ func (l *Log) addUnflushed(add []Missed) {
 	}
 }
 
-// reportMarks has the partitions compared of which hints were dropped.
+// reportMarks schedules anti-entropy for every partition in which hints were dropped.
 func (l *Log) reportMarks() {
 	l.mu.Lock()
 	marks := slices.SortedFunc(maps.Keys(l.marks), func(a, b mark) int {
@@ -353,16 +349,16 @@ func (l *Log) reportMarks() {
 	}
 }
 
-// Owed returns, for each target, how much it has missed, and Dropped how many
-// hints for it were dropped since the start.
+// snapshotUsage returns, per target, the usage of the stored hints and the number of hints dropped since the
+// node started.
 func (l *Log) snapshotUsage() (usage map[kv.NodeID]Amount, dropped map[kv.NodeID]uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return maps.Clone(l.stored.byTarget), maps.Clone(l.dropped)
 }
 
-// setOldest corrects the time of the target's oldest entry, after a pass that began
-// at begun and left nothing older than oldest, which is zero if it left nothing.
+// setOldest updates the time of the target's oldest hint after a replay pass that started at begun. oldest is
+// the time of the oldest hint that the pass left behind, or zero if it left none.
 func (l *Log) setOldest(target kv.NodeID, oldest, begun time.Time) {
 	if oldest.IsZero() || begun.Before(oldest) {
 		oldest = begun
@@ -372,24 +368,24 @@ func (l *Log) setOldest(target kv.NodeID, oldest, begun time.Time) {
 	l.stored.setOldest(target, oldest)
 }
 
-// sortedTargets lists whoever is owed something, sorted.
+// sortedTargets returns the sorted IDs of all targets that have hints.
 func (l *Log) sortedTargets() []kv.NodeID {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.stored.sortedTargets()
 }
 
-// Amount is how much of something a node keeps for a target.
+// Usage describes the hints or the fallback records that this node stores for one target.
 type Amount struct {
 	Count  int
-	Bytes  int64     // as stored, about
-	Oldest time.Time // about, and never too late; zero if there is nothing
+	Bytes  int64     // approximate size on disk
+	Oldest time.Time // creation time of the oldest entry, or somewhat earlier; zero if Count is 0
 }
 
-// entryOverhead is about what the store needs for an entry beside its key.
+// entryOverhead is the approximate size of a stored entry, not counting its key.
 const entryOverhead = 64
 
-// entrySize is about how many bytes an entry takes in the store.
+// entrySize returns the approximate size of the stored entry for key.
 func entrySize(key kv.Key) int64 { return int64(key.Size() + entryOverhead) }
 
 func (a *Amount) addEntry(bytes int64, since time.Time) {
@@ -400,10 +396,10 @@ func (a *Amount) addEntry(bytes int64, since time.Time) {
 	}
 }
 
-// usageTable is how much each target is owed. Its zero value is empty.
+// usageTable tracks the number and size of the hints for each target. The zero value is an empty table.
 type usageTable struct {
 	byTarget map[kv.NodeID]Amount
-	total    int64 // bytes
+	total    int64 // bytes for all targets
 }
 
 func (a *usageTable) addEntry(m Missed) {
@@ -416,7 +412,7 @@ func (a *usageTable) addEntry(m Missed) {
 	a.total += entrySize(m.Key)
 }
 
-// removeEntry takes out one of the entries that were added.
+// removeEntry undoes an earlier call of addEntry for m.
 func (a *usageTable) removeEntry(m Missed) {
 	amount := a.byTarget[m.Target]
 	amount.Count--
@@ -429,7 +425,7 @@ func (a *usageTable) removeEntry(m Missed) {
 	delete(a.byTarget, m.Target)
 }
 
-// setOldest corrects the time of the oldest entry of a target.
+// setOldest updates the time of a target's oldest hint, if the target has any hints.
 func (a *usageTable) setOldest(target kv.NodeID, oldest time.Time) {
 	if amount, ok := a.byTarget[target]; ok {
 		amount.Oldest = oldest
@@ -437,5 +433,5 @@ func (a *usageTable) setOldest(target kv.NodeID, oldest time.Time) {
 	}
 }
 
-// sortedTargets lists whoever is owed something, sorted.
+// sortedTargets returns the sorted IDs of all targets that have stored hints.
 func (a *usageTable) sortedTargets() []kv.NodeID { return slices.Sorted(maps.Keys(a.byTarget)) }

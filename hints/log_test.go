@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What was missed is in the store soon, once for each key and target, and with
-// the time of the first. It is written again only while a replay may remove it.
+// TestLogStoresEachHintOnce checks that a hint is stored once per key and target, with the time of the first
+// missed write. It is rewritten only during a replay.
 func TestLogStoresEachHintOnce(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -44,7 +44,8 @@ func TestLogStoresEachHintOnce(t *testing.T) {
 	})
 }
 
-// Many entries do not wait for the tick, nor does the end.
+// TestLogFlushes checks that a full batch is flushed without delay, and that the queue is flushed at
+// shutdown.
 func TestLogFlushes(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -69,8 +70,8 @@ func TestLogFlushes(t *testing.T) {
 	})
 }
 
-// While the store takes nothing, entries wait; once there are too many, the
-// newest are dropped, and their partitions marked. The caller never waits.
+// TestLogWithoutStore checks that hints stay queued while the store fails. When the queue is full, new hints
+// are dropped and their partitions are marked for anti-entropy. The caller never blocks.
 func TestLogWithoutStore(t *testing.T) {
 	for _, refusal := range []bool{true, false} {
 		withWorld(t, func(w *world) {
@@ -110,8 +111,8 @@ func TestLogWithoutStore(t *testing.T) {
 	}
 }
 
-// At a limit hints are dropped, counted, and their partitions marked once a
-// round; room comes back as they are replayed.
+// TestLogLimits checks that hints beyond a size limit are dropped and counted, and that their partitions are
+// marked once per flush. Replaying hints frees capacity.
 func TestLogLimits(t *testing.T) {
 	withWorld(t, func(w *world) {
 		for _, id := range []kv.NodeID{2, 3, 4} {
@@ -123,11 +124,11 @@ func TestLogLimits(t *testing.T) {
 			for i := range n {
 				w.miss(target, key(100+i))
 			}
-			time.Sleep(2 * flushInterval) // and so, again, to between two flushes
+			time.Sleep(2 * flushInterval) // wakes up halfway between two flushes again
 		}
 		most := int(w.log.cfg.TargetBytes / each)
 		fill(2, 900)
-		fill(2, 900) // the same
+		fill(2, 900) // the same keys, which must not add hints
 		if o := w.backlog(2); o.Missed.Count != 900 || o.Dropped != 0 {
 			t.Errorf("coalescing: %+v", o)
 		}
@@ -141,8 +142,8 @@ func TestLogLimits(t *testing.T) {
 		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
-		// The log flushes while it is filled, once for each flushLen entries at most, beside
-		// the last time and a look at what a flush before has taken already.
+		// Each flush marks partitions in ascending order. The Log flushes at most once per flushLen hints,
+		// plus once at the end and once for a wake-up whose hints an earlier flush has already taken.
 		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {
 			if marks[i].partition <= marks[i-1].partition {
@@ -165,9 +166,8 @@ func TestLogLimits(t *testing.T) {
 	})
 }
 
-// The log against a model that is a set: what the store holds is what was
-// missed, but for what was dropped and what was removed, and the counts are
-// exact. A crash forgets at most what was not flushed.
+// TestLogModel compares the Log with a set. The store must contain exactly the hints that were added and not
+// removed, also across restarts, and the usage counts must be exact.
 func TestLogModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		ops := rapid.SliceOfN(rapid.IntRange(0, 99), 1, 60).Draw(rt, "ops")
@@ -197,7 +197,7 @@ func TestLogModel(t *testing.T) {
 					for i := range 7 {
 						delete(model, entryKey{target, key(i)})
 					}
-				case op < 90: // an entry of which more was missed since is not removed
+				case op < 90: // a hint whose key is missed again during the replay must survive
 					time.Sleep(flushInterval * 2)
 					w.log.beginReplay(target)
 					seen := w.entries(target)
@@ -242,8 +242,8 @@ func TestLogModel(t *testing.T) {
 	})
 }
 
-// What a client write pays for an owner that is away: the queue is emptied as
-// often as it is full.
+// BenchmarkMissed measures the cost that a down replica adds to a client write. The queue is emptied whenever
+// it holds a full batch.
 func BenchmarkMissed(b *testing.B) {
 	l := NewLog(LogConfig{Now: time.Now, Log: zap.NewNop(), Mark: func(kv.NodeID, uint16) {}})
 	keys := make([]kv.Key, queueLen)

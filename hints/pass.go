@@ -13,40 +13,40 @@ import (
 )
 
 const (
-	pageLen        = 1 << 14 // debts in memory per target
-	pageBytes      = 4 << 20 // of these
-	firstBatchKeys = 64      // keys that a target is asked to take before it has said how many
+	pageLen        = 1 << 14 // maximum entries held in memory per target
+	pageBytes      = 4 << 20 // maximum total size of the entries in one page
+	firstBatchKeys = 64      // keys in the first repair request, before the target has reported its capacity
 	maxBatchKeys   = 1 << 10
 	requestTimeout = 10 * time.Second
-	minBusyWait    = 10 * time.Millisecond // for a target that is busy
+	minBusyWait    = 10 * time.Millisecond // minimum delay before a busy target is retried
 	maxBusyWait    = 30 * time.Second
 )
 
-// pass is one walk over what a target is owed of one kind. It is used by one
-// goroutine at a time. Whoever drops it calls end.
+// pass is one iteration over the hints, or over the fallback records, of one target. It runs in steps, and
+// only one goroutine may use it at a time. A caller that abandons a pass must call releasePage.
 type pass struct {
 	*Replayer
 
 	target     kv.NodeID
-	fallback   bool // kept for the target; otherwise writes that it missed
-	targetDown bool // the target is not asked: only what it owns no longer moves
+	fallback   bool // the pass covers fallback records rather than hints
+	targetDown bool // the target is unreachable, so only entries for keys that it does not own are redirected
 
 	begun           time.Time
-	capacity        int     // keys that the target takes next
-	page            []entry // read, and not tried yet
-	lastPage        bool    // nothing comes after the page
-	remaining       Amount  // what was tried and stays: the next page begins after so many
-	removed         int     // what is no longer owed
-	damaged         bool    // some could not be read
-	undelivered     bool    // an owner did not take a kept record
-	includeFallback bool    // kept records may be among what the target is told to fetch
+	capacity        int     // number of keys that the target accepts in the next request
+	page            []entry // entries that were read but not yet sent
+	lastPage        bool    // no entries follow the current page
+	remaining       Amount  // entries that were visited and stay stored; the next page skips that many
+	removed         int     // number of entries removed so far
+	damaged         bool    // some entries could not be read
+	undelivered     bool    // a replica failed to pull a fallback record
+	includeFallback bool    // repair requests must ask the target to pull fallback records too
 }
 
-// stepResult is how a turn ended.
+// stepResult is the result of one step of a pass.
 type stepResult struct {
-	passDone bool          // the pass is
-	progress bool          // something is no longer owed
-	wait     time.Duration // what the target asks for
+	passDone bool          // the pass is complete
+	progress bool          // the step removed at least one entry
+	wait     time.Duration // the delay that a busy target asked for
 	err      error
 }
 
@@ -54,7 +54,7 @@ func (r *Replayer) newPass(target kv.NodeID, fallback, targetDown bool) *pass {
 	return &pass{Replayer: r, target: target, fallback: fallback, targetDown: targetDown, begun: r.cfg.Now(), capacity: firstBatchKeys}
 }
 
-// runStep tries as much as the target takes at once.
+// runStep delivers one batch, of as many entries as the target accepts in one request.
 func (p *pass) runStep(ctx context.Context) stepResult {
 	if len(p.page) == 0 && !p.lastPage {
 		if err := p.readPage(ctx); err != nil {
@@ -78,7 +78,8 @@ func (p *pass) runStep(ctx context.Context) stepResult {
 	return stepResult{passDone: over, progress: p.removed > before, wait: wait, err: err}
 }
 
-// releasePage forgets what was read.
+// releasePage discards the current page. For a pass over hints, it also tells the Log that the replay has
+// ended.
 func (p *pass) releasePage() {
 	p.page = nil
 	if !p.fallback {
@@ -88,8 +89,8 @@ func (p *pass) releasePage() {
 
 var errPageFull = errors.New("the page is full")
 
-// readPage reads the next page. What stays of those before is at the beginning of
-// what the scan finds.
+// readPage reads the next page of entries. Delivered entries have been removed from the store, so it only has
+// to skip the entries that earlier pages left behind.
 func (p *pass) readPage(ctx context.Context) error {
 	if !p.fallback {
 		p.cfg.Hints.beginReplay(p.target)
@@ -112,7 +113,7 @@ func (p *pass) readPage(ctx context.Context) error {
 		return nil
 	}
 	err := p.scanEntries(visit)
-	// Asked after the scan: a kept record that the page refers to was there before.
+	// Check this after the scan, so that any fallback record that a hint in the page refers to is seen.
 	p.includeFallback = p.fallback || p.hasFallbackRecords()
 	if errors.Is(err, errPageFull) {
 		return nil
@@ -145,17 +146,17 @@ func fallbackEntry(slot kv.Slot, r kv.Record) entry {
 	return d
 }
 
-// keepEntry notes that d was tried, or need not be, and is still owed.
+// keepEntry records that d stays in the store after this pass.
 func (p *pass) keepEntry(d entry) { p.remaining.addEntry(d.bytes, d.Since) }
 
-// deliverBatch has a batch fetched by whom it is owed to, and removes what these hold
-// then. It returns how long the target asks to be left alone.
+// deliverBatch asks the responsible replicas to pull a batch, and removes the entries that they confirm. It
+// returns the delay that the target asked for, if it is busy.
 func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Duration, err error) {
 	if len(batch) == 0 {
 		return 0, nil
 	}
 	requests, misrouted := routeBatch(batch, p.cfg.Places.Owners)
-	lacking := make([]int, len(batch)) // by debt: how many do not hold it yet
+	lacking := make([]int, len(batch)) // per entry, the number of replicas that have not confirmed it
 	for _, a := range requests {
 		for _, i := range a.entries {
 			lacking[i]++
@@ -163,7 +164,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	}
 	for i, d := range batch {
 		if d.fallback && lacking[i] == 0 {
-			lacking[i] = 1 // its owners are gone, and no layout has named others yet
+			lacking[i] = 1 // the key has no replicas until a new layout names some, so keep the record
 		}
 	}
 	for _, a := range requests {
@@ -183,7 +184,7 @@ func (p *pass) deliverBatch(ctx context.Context, batch []entry) (wait time.Durat
 	return wait, p.applyReplies(batch, lacking, misrouted, wait > 0)
 }
 
-// hasFallbackRecords reports whether this node may keep records for anyone.
+// hasFallbackRecords reports whether this node may store fallback records for any target.
 func (p *pass) hasFallbackRecords() bool {
 	targets, err := p.cfg.Kept.HintTargets()
 	return len(targets) > 0 || err != nil
@@ -191,8 +192,8 @@ func (p *pass) hasFallbackRecords() bool {
 
 var errBadReply = errors.New("the answer to a nudge is not about the keys that were asked")
 
-// requestRepair asks one node, and heeds for how many keys the target says that it has
-// room, or how long it is busy.
+// requestRepair sends one repair request, and reports which keys the node confirmed. If the node is busy, it
+// returns how long to wait. Otherwise, if the node is the target, it updates p.capacity.
 func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry) (held []bool, wait time.Duration, err error) {
 	if !p.cfg.Peers.Connected(a.to) {
 		return nil, 0, fmt.Errorf("node %v is not connected", a.to)
@@ -220,9 +221,9 @@ func (p *pass) requestRepair(ctx context.Context, a repairRequest, batch []entry
 	return held, 0, nil
 }
 
-// applyReplies removes what nobody lacks. Of the rest, what a busy target was
-// asked to take is tried again in this pass; missed writes that it owns no longer
-// are redirected; all else stays.
+// applyReplies processes the results of a batch. Confirmed entries are removed. If the target was busy,
+// unconfirmed entries are retried in this pass. Hints for keys that the target does not own are redirected.
+// All other entries stay in the store.
 func (p *pass) applyReplies(batch []entry, lacking, misrouted []int, busy bool) error {
 	var held, toRedirect, again []entry
 	for i, d := range batch {
@@ -247,8 +248,7 @@ func (p *pass) applyReplies(batch []entry, lacking, misrouted []int, busy bool) 
 	return p.dropMissed(held, toRedirect)
 }
 
-// dropFallback removes the kept records that their owners hold now, unless they have
-// changed since they were read.
+// dropFallback removes the delivered fallback records, except any that changed after they were read.
 func (p *pass) dropFallback(delivered []entry) error {
 	done := make(chan error, len(delivered))
 	var errs []error
@@ -272,8 +272,8 @@ func (p *pass) dropFallback(delivered []entry) error {
 	return err
 }
 
-// dropMissed removes the missed writes that the target holds now, and has the
-// others fetched by the present owners, where the target is none of these.
+// dropMissed removes the hints in held, which the target has confirmed. It redirects each hint in toRedirect
+// to the key's current replicas, unless the target is still one of them.
 func (p *pass) dropMissed(held, toRedirect []entry) error {
 	var add, remove []Missed
 	for _, d := range held {
@@ -299,8 +299,9 @@ func (p *pass) dropMissed(held, toRedirect []entry) error {
 	return nil
 }
 
-// redirectHint redirects a missed write to the present owners of its key. They are as
-// many as the record asks for; without a record nothing is owed.
+// redirectHint returns the hints that replace m for the key's current replicas, or keep if m must stay. The
+// number of replicas comes from the local record. Without a local record there is nothing to deliver, and m
+// is dropped.
 func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	n := 0
 	for _, target := range []kv.NodeID{0, m.Target} {
@@ -316,7 +317,7 @@ func (p *pass) redirectHint(m Missed) (replacements []Missed, keep bool) {
 	return redirectToOwners(m, p.cfg.Places.Owners(m.Partition, n), p.cfg.Self)
 }
 
-// publishUsage makes known what a pass has left.
+// publishUsage updates the statistics with the entries that a finished pass left in the store.
 func (p *pass) publishUsage() {
 	if !p.fallback {
 		p.cfg.Hints.setOldest(p.target, p.remaining.Oldest, p.begun)
@@ -329,27 +330,25 @@ func (p *pass) publishUsage() {
 	}
 }
 
-// entry is one thing that a target is owed: a write that it missed, or a record
-// that this node keeps as its stand-in.
+// entry is one item to deliver to a target: either a hint or a fallback record.
 type entry struct {
 	Missed
 
 	fallback bool
-	digest   uint64 // of the kept record
-	n        int    // the kept record's n_max
-	bytes    int64  // as stored, about
+	digest   uint64 // digest of the fallback record
+	n        int    // replication factor (n_max) of the fallback record
+	bytes    int64  // approximate size on disk
 }
 
-// repairRequest is what one node is asked to fetch: debts, by their place in a batch.
+// repairRequest lists the entries that one node is asked to pull, as indexes into a batch.
 type repairRequest struct {
 	to      kv.NodeID
 	entries []int
 }
 
-// routeBatch says who must hold what before it is no longer owed, each node once and
-// in the order of the batch. Of a missed write that is the target, of a kept
-// record the owner for which it was made, or, once that owns the key no longer, every
-// present owner. strays are missed writes of keys that the target owns no longer.
+// routeBatch groups a batch into one repair request per node, in batch order. An entry normally goes to its
+// target. If the target does not own the key, a fallback record goes to all current replicas instead, and the
+// index of a hint is returned in misrouted.
 func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID) (requests []repairRequest, misrouted []int) {
 	for i, d := range batch {
 		takers := []kv.NodeID{d.Target}
@@ -367,8 +366,8 @@ func routeBatch(batch []entry, owners func(partition uint16, n int) []kv.NodeID)
 	return requests, misrouted
 }
 
-// targetIsOwner reports whether the target of d is an owner of its key at present, as far
-// as d tells: only a kept record tells how many owners its key has.
+// targetIsOwner reports whether the target of d is currently a replica of its key. A hint does not record the
+// replication factor, so the largest possible one is assumed for it.
 func targetIsOwner(d entry, owners func(partition uint16, n int) []kv.NodeID) bool {
 	n := kv.MaxN
 	if d.fallback {
@@ -386,8 +385,8 @@ func addToRequest(requests []repairRequest, to kv.NodeID, index int) []repairReq
 	return requests
 }
 
-// redirectToOwners is what takes the place of a missed write: one for each present owner
-// but this node, or nil if the target still is one of them, or there are none yet.
+// redirectToOwners returns one replacement for m per current replica, except for this node. It returns keep
+// instead if the target is still a replica, or if the key has no replicas yet.
 func redirectToOwners(m Missed, owners []kv.NodeID, self kv.NodeID) (replacements []Missed, keep bool) {
 	if slices.Contains(owners, m.Target) || len(owners) == 0 {
 		return nil, true

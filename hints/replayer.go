@@ -16,62 +16,61 @@ import (
 )
 
 const (
-	sweepInterval        = 500 * time.Millisecond // between looks for who is owed something
-	fallbackScanInterval = 5 * time.Second        // between looks for whom records are kept
-	rerouteInterval      = 5 * time.Minute        // between looks for what a target away owns no longer
-	minBackoff           = 250 * time.Millisecond // after the first failure; doubles
+	sweepInterval        = 500 * time.Millisecond // how often to look for targets that have hints
+	fallbackScanInterval = 5 * time.Second        // how often to look for targets that have fallback records
+	rerouteInterval      = 5 * time.Minute        // how often to check whether a down target still owns the keys stored for it
+	minBackoff           = 250 * time.Millisecond // delay after the first failure; doubles with each further failure
 	maxBackoff           = 15 * time.Second
-	workers              = 8 // targets served at a time
+	workers              = 8 // maximum number of targets served concurrently
 )
 
-// ReplayConfig says what a [Replayer] works with. All fields are needed.
+// ReplayConfig configures a [Replayer]. All fields are required.
 type ReplayConfig struct {
 	Self   kv.NodeID
-	Hints  *Log // of what was missed; it must run, too
+	Hints  *Log // the hint log; its Run method must be running too
 	Store  Store
 	Kept   KeptRecords
 	Peers  Peers
 	Places Ownership
 	Now    func() time.Time
-	Random func() uint64 // called by one goroutine
+	Random func() uint64 // called by only one goroutine
 	Log    *zap.Logger
 }
 
-// Replayer gives owners what they missed and what was kept in their place, each
-// as soon as it can be reached, as fast as it grants. Targets are served
-// independently, each by one goroutine at a time. What is owed is in the store,
-// so that a restart of either side changes nothing.
+// Replayer delivers hints and fallback records to their targets. It starts as soon as a target is reachable,
+// and sends as fast as the target allows. Targets are served independently, each by one goroutine at a time.
+// All pending entries are in the store, so replay resumes after a restart of either node.
 type Replayer struct {
 	cfg                          ReplayConfig
 	replayed, redirected, failed atomic.Uint64
-	lastProgress                 atomic.Int64 // when a turn made progress, in nanoseconds of Unix time
+	lastProgress                 atomic.Int64 // when an entry was last delivered or redirected, in Unix nanoseconds
 
 	mu            sync.Mutex
-	fallbackUsage map[kv.NodeID]Amount // as of the last look
+	fallbackUsage map[kv.NodeID]Amount // fallback records per target, as of the last pass
 }
 
-// NewReplayer returns a replayer. Run it.
+// NewReplayer returns a Replayer. It delivers nothing until [Replayer.Run] is called.
 func NewReplayer(cfg ReplayConfig) *Replayer {
 	return &Replayer{cfg: cfg, fallbackUsage: make(map[kv.NodeID]Amount)}
 }
 
-// Owed is what this node keeps for another.
+// Backlog describes the hints and fallback records that wait for one target.
 type Owed struct {
 	Target  kv.NodeID
-	Missed  Amount // keys of which the target missed a write
-	Kept    Amount // records kept in its place, as of the last look
-	Dropped uint64 // hints for it that were dropped at a limit, since the start
+	Missed  Amount // hints, one for each key that the target missed a write to
+	Kept    Amount // fallback records, as of the last pass
+	Dropped uint64 // hints dropped at a size limit since the node started
 }
 
-// Stats are what is owed, by target, and counts since the start.
+// Stats holds the current backlog of each target, and totals since the node started.
 type Stats struct {
 	Owed       []Owed // sorted by target
-	Replayed   uint64 // hints and kept records delivered to their targets
-	Redirected uint64 // those that went to the present owners instead
-	Failed     uint64 // turns that failed
+	Replayed   uint64 // hints and fallback records that were delivered
+	Redirected uint64 // hints that were redirected to a key's current replicas
+	Failed     uint64 // replay steps that failed
 }
 
-// Stats returns what is owed at the moment.
+// Stats returns a snapshot of the backlogs and counters.
 func (r *Replayer) Stats() Stats {
 	missed, dropped := r.cfg.Hints.snapshotUsage()
 	r.mu.Lock()
@@ -85,11 +84,11 @@ func (r *Replayer) Stats() Stats {
 	return s
 }
 
-// Progress returns when a target last took something that it is owed; zero Unix
-// time if none has since the start.
+// LastProgress returns when an entry was last delivered or redirected. It returns the Unix epoch if that has
+// not happened since the node started.
 func (r *Replayer) Progress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
 
-// Run serves the targets until ctx ends, and what it began has ended.
+// Run replays entries until ctx is canceled. It returns after all steps in progress have finished.
 func (r *Replayer) Run(ctx context.Context) {
 	select {
 	case <-r.cfg.Hints.loaded:
@@ -117,55 +116,56 @@ func (r *Replayer) Run(ctx context.Context) {
 	}
 }
 
-// target is whoever is owed something.
+// target is the replay state of a node for which hints or fallback records are stored.
 type target struct {
 	id            kv.NodeID
-	due           time.Time // of the next turn
-	busy          bool      // a turn is under way
-	down          bool      // cannot be reached
-	pass          *pass     // nil between two
-	pendingPasses []bool    // passes that are still to be made; true: over kept records
-	stuck         bool      // something stayed
-	undelivered   bool      // of that, something that another node owns
+	due           time.Time // when the next step may start
+	busy          bool      // a step is running
+	down          bool      // the target is unreachable
+	pass          *pass     // the current pass; nil between passes
+	pendingPasses []bool    // passes still to run: true for fallback records, false for hints
+	stuck         bool      // a pass left entries in the store
+	undelivered   bool      // a pass left fallback records that a replica failed to pull
 	backoff       time.Duration
 	result        stepResult
-	random        *rand.Rand // its own, so that the order of turns that end at once does not matter
+	// random is separate for each target, so that the order of simultaneous steps does not affect the jitter.
+	random *rand.Rand
 
-	routed   uint64 // the digest of the places that the last pass without it went by
+	routed   uint64 // ownership digest at the last pass that ran while the target was down
 	routedAt time.Time
 }
 
-// schedule is the state of a running [Replayer], all of its one goroutine.
+// schedule is the state of a running [Replayer]. Only the goroutine in Run uses it.
 type schedule struct {
 	*Replayer
 
 	targets         map[kv.NodeID]*target
-	fallbackTargets []kv.NodeID // as of the last look
+	fallbackTargets []kv.NodeID // targets with fallback records, as of the last scan
 	sweepAt         time.Time
-	sweepScheduled  bool // sweepAt was set for somebody who is owed something
+	sweepScheduled  bool // sweepSoon has already been called since the last sweep
 	fallbackScanAt  time.Time
-	active          int // turns under way
+	active          int // number of steps in progress
 	finished        chan *target
 	running         sync.WaitGroup
 }
 
-// withJitter returns a time between half of d and one and a half.
+// withJitter returns a duration between 50% and 150% of d.
 func withJitter(d time.Duration, random uint64) time.Duration {
 	return d/2 + time.Duration(random%uint64(d))
 }
 
-// delayBy leaves the target alone for about d.
+// delayBy schedules the target's next step about d from now.
 func (t *target) delayBy(now time.Time, d time.Duration) {
 	t.due = now.Add(withJitter(d, t.random.Uint64()))
 }
 
-// backOff leaves the target alone for a while, and longer each time.
+// backOff delays the target's next step. The delay doubles with each call, up to limit.
 func (t *target) backOff(now time.Time, limit time.Duration) {
 	t.backoff = min(max(2*t.backoff, minBackoff), limit)
 	t.delayBy(now, t.backoff)
 }
 
-// sweepTargets looks for new targets, when it is time.
+// sweepTargets looks for new targets with hints or fallback records, if a sweep is due.
 func (s *schedule) sweepTargets(now time.Time) {
 	if now.Before(s.sweepAt) {
 		return
@@ -184,14 +184,14 @@ func (s *schedule) sweepTargets(now time.Time) {
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.fallbackScanAt // while nobody is owed anything
+	s.sweepAt = s.fallbackScanAt // without targets, only the next scan for fallback records is needed
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
 }
 
-// sweepSoon has targets looked for in about sweepInterval, once for all that is owed
-// until then: what is drawn must not depend on how many wake-ups that took.
+// sweepSoon schedules a sweep in about sweepInterval. Further calls before that sweep do nothing, so that the
+// number of random draws does not depend on the number of wake-ups.
 func (s *schedule) sweepSoon(now time.Time) {
 	if s.sweepScheduled {
 		return
@@ -202,14 +202,14 @@ func (s *schedule) sweepSoon(now time.Time) {
 	}
 }
 
-// targetsByDue lists the targets, those that waited longest first.
+// targetsByDue returns the targets sorted by due time, earliest first.
 func (s *schedule) targetsByDue() []*target {
 	return slices.SortedFunc(maps.Values(s.targets), func(a, b *target) int {
 		return cmp.Or(a.due.Compare(b.due), cmp.Compare(a.id, b.id))
 	})
 }
 
-// startDueSteps begins the turns that are due.
+// startDueSteps starts a step for each target that is due, up to the worker limit.
 func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	for _, t := range s.targetsByDue() {
 		if t.busy || t.due.After(now) || s.active == workers || !s.prepareStep(t, now) {
@@ -224,7 +224,7 @@ func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
 	}
 }
 
-// prepareStep reports whether there is something to do for t, which is then set up.
+// prepareStep reports whether there is work for t. If so, t.pass is ready for its next step.
 func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	down := !s.cfg.Peers.Connected(t.id)
 	if t.down != down {
@@ -242,7 +242,8 @@ func (s *schedule) prepareStep(t *target, now time.Time) bool {
 	return true
 }
 
-// planPasses chooses the passes to be made for t, if it is time for any.
+// planPasses chooses the next passes for t, and reports whether there are any. For a down target, it plans
+// passes only if the ownership has changed or rerouteInterval has passed.
 func (s *schedule) planPasses(t *target, now time.Time) bool {
 	digest := s.cfg.Places.Digest()
 	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
@@ -259,8 +260,8 @@ func (s *schedule) planPasses(t *target, now time.Time) bool {
 	return len(t.pendingPasses) > 0
 }
 
-// passesFor are the passes to be made for a target: kept records are data and go
-// first.
+// passesFor returns the passes that a target needs. Fallback records come first, because they may be the only
+// copies of acknowledged writes.
 func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	if slices.Contains(s.fallbackTargets, id) {
 		stages = append(stages, true)
@@ -271,7 +272,7 @@ func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
 	return stages
 }
 
-// finishStep takes the outcome of a turn.
+// finishStep processes the result of a step and schedules the target's next one.
 func (s *schedule) finishStep(t *target) {
 	t.busy = false
 	s.active--
@@ -292,7 +293,7 @@ func (s *schedule) finishStep(t *target) {
 	}
 }
 
-// finishPass ends a pass.
+// finishPass schedules the next work for a target after a pass, or forgets the target if nothing is left.
 func (s *schedule) finishPass(t *target, now time.Time) {
 	left := t.pass.remaining.Count > 0 || t.pass.damaged
 	if t.pass.fallback && !left {
@@ -303,7 +304,7 @@ func (s *schedule) finishPass(t *target, now time.Time) {
 	switch {
 	case len(t.pendingPasses) > 0:
 		t.due = now
-	case t.down && t.undelivered: // a change of the layout may wait for it
+	case t.down && t.undelivered: // rebalancing may be waiting for these fallback records, so retry sooner
 		t.routedAt = time.Time{}
 		t.backOff(now, rerouteInterval)
 	case t.down && t.stuck:
@@ -315,7 +316,7 @@ func (s *schedule) finishPass(t *target, now time.Time) {
 	}
 }
 
-// nextWakeup is when there is something to do that no turn announces.
+// nextWakeup returns when the next sweep or step is due. Steps that finish wake Run by themselves.
 func (s *schedule) nextWakeup() time.Time {
 	next := s.sweepAt
 	for _, t := range s.targetsByDue() {

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// converged reports whether a peer has fetched so many keys as they are here.
+// converged reports whether a peer has pulled the current records of the keys 0 to keys-1.
 func (w *world) converged(id kv.NodeID, keys int) bool {
 	defer w.lock()()
 	for i := range keys {
@@ -24,7 +24,8 @@ func (w *world) converged(id kv.NodeID, keys int) bool {
 	return true
 }
 
-// A target that comes back soon has all that it missed, and nothing is owed.
+// TestReplay checks that a target receives all missed writes soon after it reconnects, and that its hints are
+// then removed.
 func TestReplay(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -55,7 +56,7 @@ func TestReplay(t *testing.T) {
 	})
 }
 
-// The target says how much it takes, and when it takes nothing.
+// TestReplayIsPaced checks that replay follows the batch size and the delays that the target asks for.
 func TestReplayIsPaced(t *testing.T) {
 	for name, busy := range map[string]func(p *peer){
 		"by its answer":  func(p *peer) { p.pause = time.Second },
@@ -86,8 +87,8 @@ func TestReplayIsPaced(t *testing.T) {
 	}
 }
 
-// A write that is missed while its key is being fetched stays owed, however the
-// moments fall.
+// TestWriteMissedDuringReplay checks that a write which is missed while its key is being pulled is still
+// delivered, for a range of timings.
 func TestWriteMissedDuringReplay(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.slowDisk(3 * time.Millisecond)
@@ -112,12 +113,12 @@ func TestWriteMissedDuringReplay(t *testing.T) {
 	})
 }
 
-// Between two replays, however the last one ended, a key that is missed again is
-// not written again.
+// TestWriteMissedBetweenReplays checks that a stored hint is not rewritten between two replays, however the
+// first replay ended.
 func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
-		away bool // afterwards
+		away bool // whether the target is down after the replay
 	}{
 		"failed":           {func(p *peer) { p.err = errors.New("disk") }, false},
 		"left keys behind": {func(p *peer) { p.refuse = func(kv.Key) bool { return true } }, false},
@@ -143,8 +144,8 @@ func TestWriteMissedBetweenReplays(t *testing.T) {
 	}
 }
 
-// Targets do not wait for one another, and one that fails is left alone for
-// longer and longer.
+// TestTargetsAreIndependent checks that a slow target does not delay other targets, and that retries of a
+// failing target back off.
 func TestTargetsAreIndependent(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.slow = time.Minute })
@@ -172,11 +173,11 @@ func TestTargetsAreIndependent(t *testing.T) {
 	})
 }
 
-// Keys that a target cannot take do not keep it from the others, and are tried
-// again now and then.
+// TestRejectedKeysAreRetried checks that keys which a target fails to pull do not block its other keys, and
+// are retried periodically.
 func TestRejectedKeysAreRetried(t *testing.T) {
 	withWorld(t, func(w *world) {
-		bad := func(k kv.Key) bool { return len(k.Name) == 2 } // k0 to k9
+		bad := func(k kv.Key) bool { return len(k.Name) == 2 } // matches the keys k0 to k9
 		w.peer(2, func(p *peer) { p.down, p.refuse, p.capacity = true, bad, 7 })
 		const keys = 500
 		for i := range keys {
@@ -201,7 +202,7 @@ func TestRejectedKeysAreRetried(t *testing.T) {
 	})
 }
 
-// More than fits a page.
+// TestPages replays more hints than fit into one page.
 func TestPages(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.setLimits(1<<30, 1<<30)
@@ -226,7 +227,8 @@ func TestPages(t *testing.T) {
 	})
 }
 
-// What is owed is known to a new life of the node, and of the target.
+// TestReplayAfterRestart checks that hints and fallback records survive restarts, including a restart during
+// replay.
 func TestReplayAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -244,7 +246,7 @@ func TestReplayAfterRestart(t *testing.T) {
 		}
 		w.peer(2, func(p *peer) { p.down, p.slow = false, 100*time.Millisecond })
 		time.Sleep(sweepInterval)
-		stop() // in the middle of it
+		stop() // stops in the middle of the replay
 		stop = w.start()
 		time.Sleep(10 * time.Second)
 		if !w.converged(2, 100) || len(w.fetched(2)) != 101 || w.backlog(2) != (Owed{Target: 2}) {
@@ -254,8 +256,8 @@ func TestReplayAfterRestart(t *testing.T) {
 	})
 }
 
-// Writes missed by a node that owns their keys no longer go to the present
-// owners, also if it is away; what this node has nothing of is forgotten.
+// TestRedirected checks that hints for a former replica go to the current replicas, even while the former
+// replica is down. A hint without a local record is dropped.
 func TestRedirected(t *testing.T) {
 	for _, away := range []bool{true, false} {
 		withWorld(t, func(w *world) {
@@ -263,7 +265,7 @@ func TestRedirected(t *testing.T) {
 			for i := range 20 {
 				w.miss(3, key(i))
 			}
-			w.log.Missed(3, partition(key(20)), key(20)) // nobody has it here
+			w.log.Missed(3, partition(key(20)), key(20)) // a hint without a local record
 			time.Sleep(time.Second)
 			w.setOwners(1, 2, 4, 5)
 			w.peer(3, func(p *peer) { p.down = away })
@@ -283,7 +285,8 @@ func TestRedirected(t *testing.T) {
 	}
 }
 
-// A target on the wide list that does not own the key is told by the record.
+// TestRedirectedBeyondN checks that a hint is redirected if its target owns the partition, but is not among
+// the first n owners that the record needs.
 func TestRedirectedBeyondN(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(4, func(p *peer) { p.refuse = func(kv.Key) bool { return true } })
@@ -296,7 +299,8 @@ func TestRedirectedBeyondN(t *testing.T) {
 	})
 }
 
-// A kept record goes once its owner holds it, and no earlier.
+// TestFallbackRecords checks that a fallback record is removed when its target has confirmed it, and no
+// earlier.
 func TestFallbackRecords(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.down = true })
@@ -325,8 +329,8 @@ func TestFallbackRecords(t *testing.T) {
 	})
 }
 
-// A kept record that changed while it was handed over stays until that is handed over,
-// too.
+// TestFallbackRecordThatChanges checks that a fallback record which changes during handoff is kept until the
+// new version has been delivered too.
 func TestFallbackRecordThatChanges(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.write(2, key(0))
@@ -355,8 +359,8 @@ func TestFallbackRecordThatChanges(t *testing.T) {
 	})
 }
 
-// Records kept for a node that owns their keys no longer go to all present owners, and
-// stay until all hold them; this node may be one.
+// TestFallbackRecordsRedirected checks that fallback records for a former replica go to all current replicas,
+// which may include this node. The records are kept until every replica has them.
 func TestFallbackRecordsRedirected(t *testing.T) {
 	for _, away := range []bool{true, false} {
 		withWorld(t, func(w *world) {
@@ -374,7 +378,7 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			}
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
-			time.Sleep(2 * time.Minute) // about as long as it was away
+			time.Sleep(2 * time.Minute) // the backoff has grown to about the length of the outage
 			if w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
 				t.Errorf("away %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
@@ -387,8 +391,8 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 	}
 }
 
-// What is kept for an owner that is gone stays while no layout names another one: it may
-// be the only copy.
+// TestFallbackRecordsWithoutOwner checks that a fallback record is kept while its key has no replicas,
+// because it may be the only copy.
 func TestFallbackRecordsWithoutOwner(t *testing.T) {
 	withWorld(t, func(w *world) {
 		w.peer(3, func(p *peer) { p.down = true })
@@ -406,8 +410,8 @@ func TestFallbackRecordsWithoutOwner(t *testing.T) {
 	})
 }
 
-// Whatever the faults, once they end all is handed over; and one seed is one
-// history.
+// TestReplayModel applies random writes and faults. It checks that everything is delivered once the faults
+// end, and that the same input produces the same requests.
 func TestReplayModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		ops := rapid.SliceOfN(rapid.IntRange(0, 999), 1, 80).Draw(rt, "ops")
@@ -438,7 +442,7 @@ func TestReplayModel(t *testing.T) {
 						stop()
 						stop = w.start()
 					}
-					synctest.Wait() // else it is chance what the next one meets
+					synctest.Wait() // lets goroutines settle, so that the next operation is deterministic
 				}
 				for id := kv.NodeID(2); id < 4; id++ {
 					w.peer(id, func(p *peer) { p.down, p.pause, p.refuse = false, 0, nil })

@@ -8,12 +8,12 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// ErrVersion says that the tree or the deltas were made with another [HashVersion]. They
-// are to be made anew from the records.
+// ErrVersion is returned when a tree or deltas were encoded with a different [HashVersion]. The caller must
+// rebuild the tree from the records.
 var ErrVersion = errors.New("hash tree of another version")
 
-// MaxDeltaBytes and MaxDeltasHeader bound [AppendDeltas]: n deltas take at most
-// MaxDeltasHeader + n*MaxDeltaBytes bytes.
+// MaxDeltaBytes and MaxDeltasHeader bound the output of [AppendDeltas]: n deltas take at most MaxDeltasHeader
+// + n*MaxDeltaBytes bytes.
 const (
 	MaxDeltaBytes   = 2 + 1 + 1 + 8 + binary.MaxVarintLen32
 	MaxDeltasHeader = 1 + binary.MaxVarintLen32
@@ -21,12 +21,13 @@ const (
 
 const (
 	minDeltaBytes = 2 + 1 + 1 + 8 + 1
-	maxDeltas     = 1 << 24 // far above what is ever written at once
+	maxDeltas     = 1 << 24 // decoding limit, far above the size of any real batch
 	bitmapBytes   = Leaves / 8
 )
 
-// AppendDeltas appends the encoding of deltas: [HashVersion] u8, their number,
-// then of each partition u16, n u8, leaf u8, sum u64 and count (zigzag varint).
+// AppendDeltas appends the encoding of deltas to dst. The format is [HashVersion] (u8) and the number of
+// deltas (varint). Each delta follows as partition (u16), NMax (u8), leaf (u8), sum (u64) and count (zigzag
+// varint).
 func AppendDeltas(dst []byte, deltas []Delta) []byte {
 	dst = append(dst, HashVersion)
 	dst = binary.AppendUvarint(dst, uint64(len(deltas)))
@@ -39,7 +40,7 @@ func AppendDeltas(dst []byte, deltas []Delta) []byte {
 	return dst
 }
 
-// DecodeDeltas reads what [AppendDeltas] writes and refuses anything else.
+// DecodeDeltas decodes the output of [AppendDeltas]. It returns an error for any other input.
 func DecodeDeltas(b []byte) ([]Delta, error) {
 	r := wire.NewReader(b)
 	readVersion(r)
@@ -77,9 +78,9 @@ func readUint32(r *wire.Reader) uint32 {
 	return uint32(v)
 }
 
-// AppendTree appends the encoding of a tree: [HashVersion] u8, a bitmap of the
-// leaves that are not empty, the first leaf in the lowest bit of the first
-// byte, then of each of these sum u64 and count (varint).
+// AppendTree appends the encoding of t to dst. The format is [HashVersion] (u8) and a bitmap of the non-empty
+// leaves, with leaf 0 in the lowest bit of the first byte. Each non-empty leaf follows as sum (u64) and count
+// (varint).
 func AppendTree(dst []byte, t *Tree) []byte {
 	dst = append(dst, HashVersion)
 	bitmap := len(dst)
@@ -95,7 +96,7 @@ func AppendTree(dst []byte, t *Tree) []byte {
 	return dst
 }
 
-// DecodeTree reads what [AppendTree] writes and refuses anything else.
+// DecodeTree decodes the output of [AppendTree]. It returns an error for any other input.
 func DecodeTree(b []byte) (Tree, error) {
 	var t Tree
 	r := wire.NewReader(b)

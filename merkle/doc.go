@@ -1,15 +1,12 @@
-// Package merkle holds hash trees over the records of a partition and tells
-// where two of them differ.
+// Package merkle implements Merkle trees over the records of a partition, and finds where two trees differ.
 //
-// A tree has [Leaves] leaves beneath [Fanout] inner nodes beneath the root. A
-// leaf is the XOR of the digests of its records and their number, so that one
-// changed record is one small change of one leaf, whatever the leaf holds, and
-// changes commute. Everything above the leaves is computed when it is asked
-// for, which takes about a microsecond for a whole tree.
+// Every tree has the same shape: a root, [Fanout] inner nodes and [Leaves] leaves. A leaf holds the number of
+// its records and the XOR of their digests. Changing a record is therefore a constant-time update of one
+// leaf, and updates commute. Only the leaves are stored. The hashes above them are computed on demand, which
+// takes about a microsecond for a whole tree.
 //
-// The idea of comparing replicas top-down by hash trees is Merkle's (1987), its
-// use in stores of this kind Dynamo's (DeCandia and others, 2007, section 4.7);
-// sets hashed by XOR are Bellare and Micciancio's (1997), whose warning that a
-// chosen member can be made to cancel others holds here too: digests must be of
-// what clients cannot choose.
+// Comparing replicas top-down with hash trees is due to Merkle (1987), and its use in key-value stores to
+// Dynamo (DeCandia et al., 2007, section 4.7). Hashing a set with XOR is due to Bellare and Micciancio
+// (1997). Their warning applies here: a chosen element can cancel others, so clients must not be able to
+// choose the digests.
 package merkle

@@ -7,23 +7,23 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// The shape of every tree: Leaves = Fanout * Fanout.
+// Every tree has Fanout inner nodes with Fanout leaves each, so Leaves = Fanout * Fanout.
 const (
 	Leaves = 256
 	Fanout = 16
 )
 
-// HashVersion names how digests and nodes are made. Nodes of different versions
-// say nothing about one another.
+// HashVersion identifies how record digests and node hashes are computed. Hashes of different versions cannot
+// be compared.
 const HashVersion = 1
 
-// Leaf stands for a set of records.
+// Leaf summarizes a set of records.
 type Leaf struct {
-	Sum   uint64 // the XOR of their digests
-	Count uint32 // how many there are
+	Sum   uint64 // XOR of the records' digests
+	Count uint32 // number of records
 }
 
-// Node returns the hash of the leaf, zero for an empty one.
+// Node returns the hash of the leaf, or zero if the leaf is empty.
 func (l Leaf) Node() Node {
 	if l == (Leaf{}) {
 		return 0
@@ -31,7 +31,7 @@ func (l Leaf) Node() Node {
 	return nonZeroNode(mixBits(mixBits(l.Sum) + uint64(l.Count)))
 }
 
-// mixBits is the finalizer of splitmix64 (Steele and others, 2014), a permutation.
+// mixBits is the splitmix64 finalizer (Steele et al., 2014). It is a bijection.
 func mixBits(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
@@ -39,16 +39,15 @@ func mixBits(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// Node is the hash of a leaf, of an inner node or of a whole tree. It is zero
-// if and only if there is nothing beneath.
+// Node is the hash of a leaf, an inner node or a whole tree. It is zero if and only if that subtree is empty.
 type Node uint64
 
 func nonZeroNode(hash uint64) Node { return Node(max(1, hash)) }
 
-// Summary holds the nodes of the children of one node, in their order.
+// Summary holds the hashes of the children of one tree node, in order.
 type Summary [Fanout]Node
 
-// Node returns the hash of the node whose children these are.
+// Node returns the hash of the parent of the children in s.
 func (s Summary) Node() Node {
 	if s == (Summary{}) {
 		return 0
@@ -60,7 +59,7 @@ func (s Summary) Node() Node {
 	return nonZeroNode(xxhash.Sum64(b[:]))
 }
 
-// Diff returns the places, ascending, at which the summaries differ.
+// Diff returns the indexes at which s and o differ, in ascending order.
 func (s Summary) Diff(o Summary) []uint8 {
 	var places []uint8
 	for i := range s {
@@ -71,13 +70,13 @@ func (s Summary) Diff(o Summary) []uint8 {
 	return places
 }
 
-// Tree is the leaves of a tree. The zero Tree is empty. It is 4 KiB large.
+// Tree is a Merkle tree, represented by its leaves. The zero value is an empty tree. A Tree takes 4 KiB.
 type Tree [Leaves]Leaf
 
 // Root returns the hash of the whole tree.
 func (t *Tree) Root() Node { return t.Inner().Node() }
 
-// Inner returns the nodes beneath the root.
+// Inner returns the hashes of the inner nodes, which are the children of the root.
 func (t *Tree) Inner() Summary {
 	var s Summary
 	for i := range s {
@@ -86,8 +85,8 @@ func (t *Tree) Inner() Summary {
 	return s
 }
 
-// Children returns the nodes of the leaves beneath an inner node, which are
-// those from inner*[Fanout] on. The inner node is one below Fanout.
+// Children returns the hashes of the [Fanout] leaves below an inner node, starting at leaf inner*Fanout.
+// inner must be less than Fanout.
 func (t *Tree) Children(inner uint8) Summary {
 	var s Summary
 	for i := range s {
@@ -105,15 +104,14 @@ func (t *Tree) Count() uint64 {
 	return n
 }
 
-// Add makes the tree that of its own records and of those of o, of which it has
-// none.
+// Add adds the records of o to t. The two trees must have no record in common.
 func (t *Tree) Add(o *Tree) {
 	for i, l := range o {
 		t[i] = Leaf{Sum: t[i].Sum ^ l.Sum, Count: t[i].Count + l.Count}
 	}
 }
 
-// Diff returns the leaves, ascending, that differ between the trees.
+// Diff returns the indexes of the leaves that differ between t and o, in ascending order.
 func (t *Tree) Diff(o *Tree) []uint8 {
 	var leaves []uint8
 	for i := range t {
@@ -124,52 +122,51 @@ func (t *Tree) Diff(o *Tree) []uint8 {
 	return leaves
 }
 
-// Apply makes the change d, whose Tree is not looked at.
+// Apply applies d to the tree. It ignores d.Tree.
 func (t *Tree) Apply(d Delta) { t[d.Leaf] = t[d.Leaf].Apply(d) }
 
-// Apply returns the leaf after the change d.
+// Apply returns the result of applying d to the leaf.
 func (l Leaf) Apply(d Delta) Leaf {
 	return Leaf{Sum: l.Sum ^ d.Sum, Count: l.Count + uint32(d.Count)}
 }
 
-// ID names a tree: that of the records of a partition whose largest n ever
-// asked for is NMax.
+// ID identifies a tree. A partition has one tree for each value of NMax, the largest replication factor that
+// a record was ever written with.
 type ID struct {
 	Partition uint16
 	NMax      uint8
 }
 
-// Compare orders trees by partition, then by n.
+// Compare orders IDs by partition, then by NMax.
 func (id ID) Compare(o ID) int {
 	return cmp.Or(cmp.Compare(id.Partition, o.Partition), cmp.Compare(id.NMax, o.NMax))
 }
 
-// Delta is the change of one leaf of one tree. Deltas commute: the same ones
-// applied in any order give the same trees. One without Sum and Count changes
-// nothing; it says that records of the leaf were touched.
+// Delta is a change to one leaf of one tree. Deltas commute: applying them in any order gives the same trees.
+// A Delta whose Sum and Count are zero changes nothing, and only notes that records in the leaf were touched.
 type Delta struct {
 	Tree  ID
 	Leaf  uint8
-	Sum   uint64 // XOR of the digests of what left and what came
-	Count int32  // how many records more
+	Sum   uint64 // XOR of the digests of all added and removed records
+	Count int32  // change in the number of records
 }
 
-// Added is the delta of a record that came into a leaf.
+// Added returns the delta for adding a record with the given digest to a leaf.
 func Added(id ID, leaf uint8, digest uint64) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: digest, Count: 1}
 }
 
-// Removed is the delta of a record that left a leaf.
+// Removed returns the delta for removing a record with the given digest from a leaf.
 func Removed(id ID, leaf uint8, digest uint64) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: digest, Count: -1}
 }
 
-// Replaced is the delta of a record that took the place of another.
+// Replaced returns the delta for changing a record's digest from before to after.
 func Replaced(id ID, leaf uint8, before, after uint64) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before ^ after}
 }
 
-// Between is the delta that turns the leaf before into the leaf after.
+// Between returns the delta that turns the leaf before into the leaf after.
 func Between(id ID, leaf uint8, before, after Leaf) Delta {
 	return Delta{Tree: id, Leaf: leaf, Sum: before.Sum ^ after.Sum, Count: int32(after.Count - before.Count)}
 }

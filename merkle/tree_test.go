@@ -36,7 +36,8 @@ func TestEmptyNodesAreZero(t *testing.T) {
 	})
 }
 
-// What came and left again leaves nothing, whatever the order.
+// TestDeltasCommute checks that adding, replacing and removing records leaves a tree unchanged, in any order
+// of the deltas.
 func TestDeltasCommute(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tree := drawTree(t)
@@ -67,7 +68,7 @@ func TestBetween(t *testing.T) {
 	})
 }
 
-// The sum of two trees is the tree of the records of both.
+// TestAdd checks that the sum of two trees equals the tree of all their records.
 func TestAdd(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var all, a, b Tree
@@ -87,8 +88,7 @@ func TestAdd(t *testing.T) {
 	})
 }
 
-// Going down from the root along what differs finds exactly the leaves that a
-// comparison of all leaves finds.
+// TestDiffTopDown checks that a top-down comparison finds the same leaves as comparing all leaves directly.
 func TestDiffTopDown(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a := drawTree(t)
@@ -110,7 +110,7 @@ func TestDiffTopDown(t *testing.T) {
 	})
 }
 
-// Nodes depend on every leaf, on its place, and on sum and count apart.
+// TestNodesTellApart checks that the root depends on every leaf's position, sum and count.
 func TestNodesTellApart(t *testing.T) {
 	seen := map[Node]Tree{}
 	note := func(tree Tree) {
@@ -135,7 +135,7 @@ func treeWithLeaf(leaf int, l Leaf) Tree {
 	return tree
 }
 
-// Trees of one version must have the same hashes for ever.
+// TestHashesAreFixed checks golden hashes, which must never change within one HashVersion.
 func TestHashesAreFixed(t *testing.T) {
 	tree := Tree{0: {Sum: 1, Count: 1}, 255: {Sum: 0xfedcba9876543210, Count: 7}}
 	if got := tree[255].Node(); got != goldenLeaf {

@@ -1,10 +1,9 @@
-// Package readrepair repairs what reads find to differ.
+// Package readrepair repairs replicas that a read found to be inconsistent.
 //
-// A read answers first, and then says that the answers of its owners differed. A
-// moment later, when writes that were under way have arrived, a [Repairer] asks
-// all owners of the key what they hold. Whoever still lacks something is nudged to
-// fetch it from those that have it; no record goes through this node.
+// The read first responds to its client, and then reports the key to a [Repairer]. The Repairer waits briefly
+// for writes in flight, and then reads the key from all of its replicas. It asks each stale replica to pull
+// the key from the replicas that are up to date. The records do not pass through this node.
 //
-// It never fails or slows a read: what is too much is dropped, and left to the
-// next read or to anti-entropy.
+// Read repair never fails or delays a read. If too many keys are queued, further keys are dropped and left to
+// a later read or to anti-entropy. A key is never repaired by two goroutines at once.
 package readrepair

@@ -6,25 +6,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Reply is what an owner answered when it was asked for a key.
+// Reply is one replica's reply to a read of a key.
 type Reply struct {
 	From   kv.NodeID
 	Record kv.Record
-	// Standing says that the owner is in good standing, Reap under which number
-	// of the key's partition the record was read.
+	// InSync is false while the replica is catching up after data loss. ReapNumber is the latest round of
+	// tombstone garbage collection that the replica had applied to the key's partition.
 	Standing bool
 	Reap     uint64
 }
 
-// Repair says that an owner lacks what others hold.
+// Repair tells one stale replica, Target, where to pull a key from.
 type Repair struct {
 	Target  kv.NodeID
-	Sources []kv.NodeID // from which it gets all, in this order
+	Sources []kv.NodeID // replicas to pull from, in order; together they have everything that Target lacks
 }
 
-// planRepairs says who is behind, in the order of the replies, and from whom each gets
-// what it lacks: from one that has it all, if there is one. replies are of
-// different owners.
+// planRepairs returns one Repair for each stale replica, in the order of replies. If some replica has the
+// complete record, each Repair has a single source. Each reply must come from a different replica.
 func planRepairs(replies []Reply) []Repair {
 	replies = slices.DeleteFunc(slices.Clone(replies), maybeRolledBack(replies))
 	var merged kv.Record
@@ -38,7 +37,7 @@ func planRepairs(replies []Reply) []Repair {
 			continue
 		}
 		if len(complete) > 0 {
-			// Those that are behind are spread over those that have it all.
+			// Spread the stale replicas evenly over the complete ones.
 			from := complete[len(repairs)%len(complete)]
 			repairs = append(repairs, Repair{Target: r.From, Sources: []kv.NodeID{from.From}})
 			continue
@@ -48,9 +47,9 @@ func planRepairs(replies []Reply) []Repair {
 	return repairs
 }
 
-// maybeRolledBack tells the replies that may be of a disk that was set back: of an owner
-// that is not in good standing and knows of fewer rounds of reaping than one
-// that is. They may hold what was reaped.
+// maybeRolledBack returns a predicate for the replies that may come from a rolled-back disk. Such a replica
+// is out of sync, and has seen fewer rounds of tombstone garbage collection than a replica that is in sync.
+// Repairing from it could resurrect deleted values.
 func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {
@@ -61,8 +60,8 @@ func maybeRolledBack(replies []Reply) func(Reply) bool {
 	return func(r Reply) bool { return !r.Standing && r.Reap < highest }
 }
 
-// pickSources are replies that together hold what r lacks, each something that those
-// before it do not.
+// pickSources returns replicas that together have everything that r lacks. Each of them adds something that
+// the earlier ones do not have.
 func pickSources(r Reply, replies []Reply) (from []kv.NodeID) {
 	known := r.Record
 	for _, other := range replies {

@@ -12,8 +12,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// recordOf is a record that has seen the writes of some actors, none of which had
-// seen another.
+// recordOf returns a record with one concurrent write by each of the given actors.
 func recordOf(actors ...vclock.Actor) (r kv.Record) {
 	for _, a := range actors {
 		var one kv.Record
@@ -64,8 +63,8 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// Who does as planned, in any order, ends up with all of it; and nobody fetches
-// without need, or from itself.
+// TestPlanIsEnough checks that every replica has the complete record after the planned repairs, in any order.
+// No replica may pull from itself, or from a source that adds nothing.
 func TestPlanIsEnough(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(0, 6).Draw(t, "owners")

@@ -15,78 +15,77 @@ import (
 )
 
 const (
-	recheckDelay  = 100 * time.Millisecond // for writes that the read overtook
+	recheckDelay  = 100 * time.Millisecond // gives writes in flight time to reach all replicas
 	queueLen      = 4096
-	workers       = 8 // keys repaired at a time
+	workers       = 8 // maximum number of keys repaired concurrently
 	surveyTimeout = 2 * time.Second
 	repairTimeout = 5 * time.Second
 )
 
-// Owners tells what the owners of a key hold.
+// Owners reads a key from all of its replicas.
 type Owners interface {
-	// Survey asks the first n owners of a key in every active layout. Those that
-	// do not answer in time are left out.
+	// Survey reads key from its first n replicas in every active layout. It omits the replicas that do not
+	// reply in time.
 	Survey(ctx context.Context, key kv.Key, n int) ([]Reply, error)
 }
 
-// Peers has nodes fetch what they lack.
+// Peers sends repair requests to other nodes.
 type Peers interface {
-	// Nudge asks one node to fetch keys from another and to merge them into what
-	// it holds. held says of each key whether it holds it then, durably. A node
-	// that is busy has no room, or refuses.
+	// RequestRepair asks the node to to pull keys from the node from and merge them. held reports, per key,
+	// whether the result is durable on that node. A busy node returns an error, or a room of 0.
 	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)
 }
 
-// Config says what a [Repairer] works with. All fields are needed.
+// Config configures a [Repairer]. All fields are required.
 type Config struct {
 	Owners Owners
 	Peers  Peers
 	Log    *zap.Logger
 }
 
-// Repairer repairs the keys of which it is told, each soon after and by one
-// goroutine at a time. It is safe for concurrent use.
+// Repairer repairs keys in the background, shortly after they are passed to [Repairer.Enqueue]. Only one
+// goroutine works on a key at a time. A Repairer is safe for concurrent use.
 type Repairer struct {
 	cfg  Config
 	wake chan struct{}
 
 	mu    sync.Mutex
-	queue []queuedKey // in the order in which they are due
+	queue []queuedKey // sorted by due time
 	keys  map[kv.Key]*keyState
 
 	dropped, surveys, behind, repaired, failed atomic.Uint64
 }
 
-// queuedKey is a key that is to be looked at.
+// queuedKey is a key that waits for a repair.
 type queuedKey struct {
 	key kv.Key
 	due time.Time
 }
 
-// keyState is that of a key which is in the queue, under repair, or both.
+// keyState is the state of a key that is queued, being repaired, or both.
 type keyState struct {
-	n      int // the most owners of a read that differed, since the last look
+	n      int // largest number of replicas passed to Enqueue since the key was queued
 	queued bool
 	busy   bool
 }
 
-// Stats are counts since the start, but for the first.
+// Stats holds the counters of a [Repairer]. All except Waiting are totals since the node started.
 type Stats struct {
-	Waiting int    // keys to be looked at, at the moment
-	Dropped uint64 // keys left alone because too many were waiting
-	Surveys uint64 // keys whose owners were asked
-	Behind  uint64 // owners that lacked something then
-	Healed  uint64 // of these, owners that have it now
-	Failed  uint64 // owners that have not, and keys whose owners could not be asked
+	Waiting int    // number of keys waiting for a repair
+	Dropped uint64 // keys dropped because the queue was full
+	Surveys uint64 // keys that were read from all of their replicas
+	Behind  uint64 // stale replicas found
+	Healed  uint64 // stale replicas that were repaired
+	Failed  uint64 // failed repairs, plus keys whose replicas could not be read
 }
 
-// New returns a repairer. Run it.
+// New returns a Repairer. It repairs nothing until [Repairer.Run] is called.
 func New(cfg Config) *Repairer {
 	return &Repairer{cfg: cfg, wake: make(chan struct{}, 1), keys: make(map[kv.Key]*keyState)}
 }
 
-// Stats returns the counts so far.
+// Stats returns a snapshot of the counters.
 func (r *Repairer) Stats() Stats {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -96,8 +95,8 @@ func (r *Repairer) Stats() Stats {
 	}
 }
 
-// Behind has the first n owners of a key compared: a read of so many was given
-// answers that differ. It returns at once.
+// Enqueue schedules a repair of the first n replicas of key, after a read found that they differ. It does not
+// block.
 func (r *Repairer) Behind(key kv.Key, n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -123,7 +122,7 @@ func (r *Repairer) Behind(key kv.Key, n int) {
 
 func (r *Repairer) wakeUp() { notify.Set(r.wake) }
 
-// Run repairs until ctx ends, and what it began has ended.
+// Run repairs queued keys until ctx is canceled. It returns after all repairs in progress have finished.
 func (r *Repairer) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -157,11 +156,11 @@ func (r *Repairer) Run(ctx context.Context) {
 	}
 }
 
-// idleWait is the pause when nothing is due: news wake the repairer.
+// idleWait is how long Run sleeps when the queue is empty. Enqueue wakes it earlier.
 const idleWait = time.Minute
 
-// nextDue takes the next key out of the queue if one is due; else n is 0, and the
-// next will be due after wait. One that is under repair waits once more.
+// nextDue removes and returns the next key that is due. If none is due, n is 0 and wait is the time until the
+// next one. A key that is still being repaired is queued again.
 func (r *Repairer) nextDue(now time.Time) (key kv.Key, n int, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -192,8 +191,7 @@ func (r *Repairer) finishKey(key kv.Key) {
 	delete(r.keys, key)
 }
 
-// repairKey asks the owners of a key, and has those that are behind fetch what they
-// lack.
+// repairKey reads a key from its replicas, and asks each stale replica to pull it.
 func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 	replies, err := r.surveyReplicas(ctx, key, n)
 	if err != nil {
@@ -213,7 +211,8 @@ func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 	}
 }
 
-// surveyReplicas asks n owners, and more if the record is for more.
+// surveyReplicas reads key from n replicas. If a record turns out to have a larger replication factor, it
+// reads again from that many.
 func (r *Repairer) surveyReplicas(ctx context.Context, key kv.Key, n int) (replies []Reply, err error) {
 	r.surveys.Add(1)
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
@@ -233,7 +232,7 @@ func (r *Repairer) surveyReplicas(ctx context.Context, key kv.Key, n int) (repli
 	return replies, nil
 }
 
-// repairReplica has one owner fetch a key from each source.
+// repairReplica asks one stale replica to pull key from each of its sources.
 func (r *Repairer) repairReplica(ctx context.Context, key kv.Key, p Repair) error {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()

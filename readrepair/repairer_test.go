@@ -17,18 +17,18 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// world is a cluster whose nodes hold records, and do as they are told.
+// world is a fake cluster that stores records in memory and serves the Repairer's requests.
 type world struct {
 	*Repairer
 
 	mu          sync.Mutex
 	holds       map[kv.NodeID]map[kv.Key]kv.Record
 	surveys     []survey
-	inFlight    map[kv.Key]int // surveys and nudges under way
-	maxInFlight int            // keys at once
-	slow        time.Duration  // every call
-	failing     error          // of surveys
-	busy        kv.NodeID      // takes nothing
+	inFlight    map[kv.Key]int // number of calls in progress, per key
+	maxInFlight int            // highest number of keys with calls in progress at the same time
+	slow        time.Duration  // duration of every call
+	failing     error          // if set, Survey returns this error
+	busy        kv.NodeID      // this node rejects all repair requests
 }
 
 type survey struct {
@@ -61,14 +61,15 @@ func withRepairer(t *testing.T, fn func(w *world)) {
 
 func key(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprintf("k%d", i)} }
 
-// locked does fn while nobody looks.
+// locked calls fn with w.mu held.
 func (w *world) locked(fn func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	fn()
 }
 
-// beginCall counts what is under way.
+// beginCall records a call in progress for k, and sleeps for w.slow. It panics if two calls for the same key
+// overlap.
 func (w *world) beginCall(k kv.Key) (endCall func()) {
 	w.locked(func() {
 		w.inFlight[k]++
@@ -128,8 +129,8 @@ func (w *world) expect(t *testing.T, want Stats) {
 	}
 }
 
-// A key is looked at a while after the read, once for all reads that come till
-// then, and healed wherever it is behind.
+// TestRepair checks that repeated reports of a key lead to one delayed survey, and that every stale replica
+// is repaired.
 func TestRepair(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() {
@@ -154,13 +155,14 @@ func TestRepair(t *testing.T) {
 			}
 		}
 		w.expect(t, Stats{Surveys: 1, Behind: 3, Healed: 3})
-		w.Behind(key(1), 3) // nothing differs any more
+		w.Behind(key(1), 3) // the replicas are equal now
 		time.Sleep(2 * recheckDelay)
 		w.expect(t, Stats{Surveys: 2, Behind: 3, Healed: 3})
 	})
 }
 
-// A record that is for more owners than the read asked is repaired on all.
+// TestRepairOfWideRecord checks that a record is repaired on all of its replicas, even if the read used a
+// smaller n.
 func TestRepairOfWideRecord(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() {
@@ -179,8 +181,8 @@ func TestRepairOfWideRecord(t *testing.T) {
 	})
 }
 
-// A key of which more is heard while it is repaired is looked at once more
-// afterwards, and never twice at once; some keys are repaired at a time.
+// TestSingleFlight checks that a key reported during its repair is repaired again afterwards, but never
+// concurrently. Different keys are repaired in parallel, up to the worker limit.
 func TestSingleFlight(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() { w.slow = time.Second })
@@ -201,7 +203,7 @@ func TestSingleFlight(t *testing.T) {
 	})
 }
 
-// What is too much is dropped; the reader never waits.
+// TestQueueIsBounded checks that keys are dropped when the queue is full, and that the caller never blocks.
 func TestQueueIsBounded(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		for i := range queueLen + 5 {
@@ -216,7 +218,7 @@ func TestQueueIsBounded(t *testing.T) {
 	})
 }
 
-// What fails is counted, and left to the next read.
+// TestRepairFails checks that failures are counted and not retried.
 func TestRepairFails(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() { w.failing = errors.New("no layout") })
@@ -233,7 +235,7 @@ func TestRepairFails(t *testing.T) {
 	})
 }
 
-// The end waits for what is under way, which it cuts short.
+// TestRepairEnds checks that Run cancels the repairs in progress and waits for them before it returns.
 func TestRepairEnds(t *testing.T) {
 	withRepairer(t, func(w *world) {
 		w.locked(func() { w.slow = time.Minute })

@@ -15,101 +15,100 @@ import (
 )
 
 const (
-	// announceTimeout bounds one announcement, the sync of its receiver included.
+	// announceTimeout limits one announcement, including the receiver's disk sync.
 	announceTimeout = 2 * time.Second
-	// maxAnnouncing bounds the announcements under way.
+	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 16
-	// minRetryDelay and maxRetryDelay bound the pause after an attempt that failed. It
-	// doubles each time, less up to a half by chance.
+	// minRetryDelay and maxRetryDelay bound the delay after a failed attempt. The delay doubles with each
+	// failure, and jitter shortens it by up to half.
 	minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 2 * time.Second
-	// reviewInterval is how soon a change of the layouts is noticed that nobody told
-	// of by [Ledger.Review], and the first write after a rest.
+	// reviewInterval is the longest time that the Announcer sleeps. It bounds how late the Announcer notices
+	// the first write after an idle period, or a layout change without a call of [Tracker.WakeAnnouncer].
 	reviewInterval = time.Second
-	// rivalTimeout is how long a member may go on taking a process that has vanished
-	// with its host for this node, and more.
+	// rivalTimeout is how long members must report another process with this node's ID before this process
+	// exits. It is longer than a connection from a vanished host can appear to be alive.
 	rivalTimeout = 8 * time.Second
 )
 
-// Errors of [KeeperConfig].Announce by which a member turns this process away.
+// [AnnouncerConfig].Announce returns these errors if a member rejects this process.
 var (
-	// ErrReplaced: the member has heard of a later data directory of this node.
+	// ErrReplaced means that the member knows of a newer data directory for this node.
 	ErrReplaced = errors.New("another data directory has taken the place of this one")
-	// ErrOtherProcess: the member is connected to another process of this node.
+	// ErrOtherProcess means that the member is connected to another process with this node's ID.
 	ErrOtherProcess = errors.New("another process runs as this node")
 )
 
-// KeeperConfig is what a [Keeper] is made of. All of it is required.
+// AnnouncerConfig configures an [Announcer]. All fields are required.
 type KeeperConfig struct {
 	Ledger *Ledger
-	// Announce tells a member and returns its answer. It is called by several
-	// goroutines at once, never twice at once for one member, and returns soon
-	// after its context ends.
+	// Announce sends an announcement to a member and returns the reply. It is called concurrently, but never
+	// twice at once for the same member. It must return soon after ctx is canceled.
 	Announce func(ctx context.Context, to kv.NodeID, a Announcement) (Known, error)
-	// Connected reports, at once, whether a connection to a member stands. A member
-	// that was cut off is told again: it may take another process for this node now.
+	// Connected reports whether there is an open connection to a member. It must not block. A disconnected
+	// member gets a new announcement, because it may have accepted another process with this node's ID.
 	Connected func(kv.NodeID) bool
-	// Quit is called, perhaps again and again, when this process must end: its
-	// directory was replaced, or another process is this node. It returns at once.
+	// Quit is called if this process must exit, because its data directory was replaced or another process
+	// has its node ID. It may be called repeatedly, and must not block.
 	Quit func(why error)
-	// OnSetBack is called when the disk turns out to have been set back, while
-	// the node is not registered. It moves all that the disk holds into
-	// quarantine, raises the count of starts durably beyond
-	// beyond, and returns it. If it fails, or the node ends meanwhile, it is
-	// called again, after a restart too.
+	// OnRollback is called when a disk rollback is detected, while the node is unregistered. It must move all
+	// records to quarantine, durably raise the start number above beyond, and return the new number. If it
+	// fails or the process exits, it is called again, even after a restart.
 	OnSetBack func(ctx context.Context, beyond uint64) (starts uint64, err error)
-	// Chapter is how often at most a new chapter begins. A disk that is set back
-	// by less than about that may go unnoticed, and by more if of the chapters
-	// that it lost only members heard that are away when it comes back: a
-	// chapter counts as begun when it is on this disk, and is told to each member
-	// as soon as that can be reached. Acknowledged counts what the node has
-	// acknowledged: no chapter begins while it stays the same.
+	// CheckpointInterval is the minimum time between two checkpoints. A rollback by less than about this long
+	// may go undetected. So may a longer one, if all members that stored the lost checkpoints are down when
+	// the node restarts. A checkpoint takes effect once it is on the local disk, and is announced to each
+	// member when that member is reachable.
+	//
+	// Acknowledged returns a counter of the node's acknowledgements. No checkpoint is taken while the counter
+	// is unchanged.
 	Chapter      time.Duration
 	Acknowledged func() uint64
-	// Patience is how long a node that has started waits for enough members to
-	// be sure that its disk was not set back, see [HasStartQuorum], before [HasMajority] of
-	// them suffice. Zero: for ever.
+	// RegisterTimeout is how long a starting node waits for [HasStartQuorum], which rules out a rollback.
+	// After that, the weaker [HasMajority] suffices. Zero means no timeout.
 	Patience time.Duration
-	// Random returns 64 random bits. It is called once, by NewKeeper.
+	// Random returns 64 random bits. [NewAnnouncer] calls it once.
 	Random func() uint64
 	Log    *zap.Logger
 }
 
-// Keeper sees to it that the members of the cluster know how far this node has
-// come, and with it that the node is registered. One goroutine runs it.
+// Announcer announces this node's starts and checkpoints to the other members. It registers the node once
+// enough members have stored its start, and handles a rollback if a member detects one. Only the goroutine in
+// Run uses its state.
 type Keeper struct {
 	KeeperConfig
 
 	salt     uint64
-	digest   uint64 // of the view that the members are of
+	digest   uint64 // digest of the view from which ids was taken
 	ids      []kv.NodeID
-	members  map[kv.NodeID]*member // by those ids
+	members  map[kv.NodeID]*member // the state of each member in ids
 	inFlight int
-	results  chan announceResult // has room for all that are under way
+	results  chan announceResult // buffered for all announcements in flight
 	calls    sync.WaitGroup
 
-	lost               Position // the furthest that the disk is known to have lost
-	quarantineFailures int      // attempts at putting the disk's records away that failed
+	lost               Position // the latest position that the disk is known to have lost
+	quarantineFailures int      // number of failed attempts to move the records to quarantine
 	retryAt            time.Time
 
-	began        time.Time // when the start did, as far as others can tell
-	checkpointAt time.Time // when the chapter began
-	acknowledged uint64    // then
-	failing      bool      // the ledger cannot be written
-	rivalErr     error     // another process outlasts this one, in the words of a member
+	began        time.Time // when the Announcer began to announce the current start
+	checkpointAt time.Time // time of the latest checkpoint
+	acknowledged uint64    // value of Acknowledged at the latest checkpoint
+	failing      bool      // the last write of the history failed
+	rivalErr     error     // a member's error, once it has reported a rival process for rivalTimeout
 }
 
-// member is what the keeper knows of another node.
+// member is the Announcer's state for one other node.
 type member struct {
-	stored Position // what it said it stored
-	by     Start    // in which of its starts
-	// remembers says that it knew of a position that is surely past, or was lost.
-	// Who did not has never heard of this node, or its own disk was emptied since.
+	stored Position // the latest position that the member has confirmed storing
+	by     Start    // the member's own start at the time of that confirmation
+	// remembers is set if the member knew an earlier position of this node, either a registered or a lost
+	// one. Otherwise the member cannot detect a rollback: it has never seen this node, or its own disk was
+	// wiped.
 	remembers bool
-	// rivalSince is since when the member takes another process for this node, without
-	// a break; zero: it does not.
+	// rivalSince is the time since which the member has continuously reported another process with this
+	// node's ID. It is zero if the member reports none.
 	rivalSince time.Time
 	inFlight   bool
-	failures   int // in a row
+	failures   int // number of consecutive failed announcements
 	next       time.Time
 }
 
@@ -120,16 +119,16 @@ type announceResult struct {
 	err       error
 }
 
-// NewKeeper returns a keeper that does nothing before Run.
+// NewAnnouncer returns an Announcer. It does nothing until [Announcer.Run] is called.
 func NewKeeper(c KeeperConfig) *Keeper {
 	return &Keeper{KeeperConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing)}
 }
 
-// Run keeps the node registered until ctx ends and everything that it began has
-// ended.
+// Run announces the node and keeps it registered until ctx is canceled. It returns after all announcements in
+// flight have finished.
 //
-// Each turn looks at all there is to do. What it does is a function of that, not
-// of what woke it up: of two events at the same moment either may be the first.
+// Each iteration decides what to do from the current state, not from the event that woke it. The order of
+// simultaneous events therefore does not matter.
 func (k *Keeper) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer k.calls.Wait()
@@ -143,7 +142,7 @@ func (k *Keeper) Run(ctx context.Context) {
 			k.updateRegistration(now)
 			k.announceToMembers(ctx, now)
 		}
-		if len(k.results) > 0 { // a select would choose at random, and a simulation could not repeat its runs
+		if len(k.results) > 0 { // handled before the select, whose random choice would make simulations nondeterministic
 			k.handleResult(<-k.results)
 			continue
 		}
@@ -159,12 +158,12 @@ func (k *Keeper) Run(ctx context.Context) {
 	}
 }
 
-// wakeDelay is how long the keeper leaves the store to whoever woke it up: what belongs to one
-// piece of news is stored together.
+// wakeDelay is how long the Announcer waits after it is woken, so that the waker can finish its related
+// writes to the store first.
 const wakeDelay = 500 * time.Microsecond
 
-// ensureQuarantined reports whether the disk is one to go on with: if it was set back, once
-// what it held is in quarantine.
+// ensureQuarantined reports whether the node may continue with its disk. After a rollback it first tries to
+// move all records to quarantine, and returns false until that succeeds.
 func (k *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
 	if !k.Ledger.isQuarantinePending() {
 		return true
@@ -192,12 +191,14 @@ func (k *Keeper) quarantineDisk(ctx context.Context) error {
 	return k.Ledger.resumeAfterRollback(k.lost, starts)
 }
 
-// updateRegistration brings the members, the chapter and the registration up to date.
+// updateRegistration refreshes the member list, decides whether the node is registered, and takes a
+// checkpoint if one is due.
 func (k *Keeper) updateRegistration(now time.Time) {
 	view, pendingView := k.Ledger.config.View(), k.Ledger.config.Ahead()
 	if pendingView.Digest() != k.digest {
 		k.digest = pendingView.Digest()
-		k.setMembers(otherMembers(pendingView, k.Ledger.config.Self)) // newcomers know of the starts before they count
+		// includes joining nodes, which must know of this start before they count
+		k.setMembers(otherMembers(pendingView, k.Ledger.config.Self))
 	}
 	start, wasRegistered := k.Ledger.Start(), k.Ledger.Registered()
 	byQuorum := k.hasQuorum(view, start, now)
@@ -214,8 +215,9 @@ func (k *Keeper) updateRegistration(now time.Time) {
 	k.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
-// recordProgress stores a change of the registration, or else begins a chapter if one is due. was and
-// is say whether the node took part and whether it may now. sure is false if only an operator says so.
+// recordProgress stores a change of the registration, or else takes a checkpoint if one is due. wasRegistered
+// and registered are the old and the new state. byQuorum is false if the node is registered only because an
+// operator confirmed its start.
 func (k *Keeper) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
@@ -235,7 +237,7 @@ func (k *Keeper) recordProgress(now time.Time, start Start, wasRegistered, regis
 	}
 }
 
-// storedBy returns who is known to have stored a start.
+// storedBy returns a predicate that reports whether a member has confirmed storing start.
 func (k *Keeper) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
 		m := k.members[id]
@@ -243,7 +245,7 @@ func (k *Keeper) storedBy(start Start) func(kv.NodeID) bool {
 	}
 }
 
-// hasQuorum reports whether enough members know of this start.
+// hasQuorum reports whether enough members have stored start for the node to be registered.
 func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 	self, wasRegistered, stored := k.Ledger.config.Self, k.Ledger.Registered(), k.storedBy(start)
 	vouched := func(id kv.NodeID) bool { return stored(id) && k.members[id].remembers }
@@ -252,7 +254,7 @@ func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 		return true
 	}
 	if wasRegistered && KeepsStartQuorum(view, self, stored) {
-		return true // it is known for this start that the disk was not set back
+		return true // a rollback has already been ruled out for this start
 	}
 	if k.hasRival() || k.Patience == 0 || now.Sub(k.began) < k.Patience || !HasMajority(view, self, stored) {
 		return false
@@ -264,7 +266,7 @@ func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 }
 
 // isConfirmed reports whether the node may take part because an operator confirmed this start. The
-// operator speaks only for the members that cannot be reached: all others must have stored it.
+// confirmation replaces only the unreachable members. All other members must have stored the start.
 func (k *Keeper) isConfirmed(start Start) bool {
 	if k.Ledger.confirmed.Load() != start.Number || k.hasRival() {
 		return false
@@ -275,7 +277,7 @@ func (k *Keeper) isConfirmed(start Start) bool {
 	})
 }
 
-// hasRival reports whether a member takes another process for this node.
+// hasRival reports whether any member is connected to another process with this node's ID.
 func (k *Keeper) hasRival() bool {
 	return slices.ContainsFunc(k.ids, func(id kv.NodeID) bool { return !k.members[id].rivalSince.IsZero() })
 }
@@ -284,7 +286,8 @@ func not(is func(kv.NodeID) bool) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return !is(id) }
 }
 
-// setMembers makes ids, in ascending order, the members.
+// setMembers replaces the member list with ids, which must be sorted. It keeps the state of the members that
+// stay.
 func (k *Keeper) setMembers(ids []kv.NodeID) {
 	old := k.members
 	k.ids, k.members = ids, make(map[kv.NodeID]*member, len(ids))
@@ -295,8 +298,8 @@ func (k *Keeper) setMembers(ids []kv.NodeID) {
 	}
 }
 
-// logStoreError logs the first of a row of failures. Whatever failed is tried again at
-// the next turn.
+// logStoreError logs err, unless it is nil or the previous write failed too. The next iteration of Run
+// retries the write.
 func (k *Keeper) logStoreError(err error) {
 	if err != nil && !k.failing {
 		k.Log.Error("the node's own history could not be stored; trying again", zap.Error(err))
@@ -304,7 +307,7 @@ func (k *Keeper) logStoreError(err error) {
 	k.failing = err != nil
 }
 
-// announceToMembers tells those members that do not know of the tip of the history.
+// announceToMembers starts an announcement to each member that needs one and is not backing off.
 func (k *Keeper) announceToMembers(ctx context.Context, now time.Time) {
 	for _, id := range k.ids {
 		if m := k.members[id]; k.inFlight < maxAnnouncing && !m.inFlight && k.needsAnnouncement(id) && !now.Before(m.next) {
@@ -315,9 +318,8 @@ func (k *Keeper) announceToMembers(ctx context.Context, now time.Time) {
 	}
 }
 
-// needsAnnouncement reports whether a member is to be told: it has not stored the tip of the
-// history, or it has started again since, perhaps with an empty disk, or it was
-// out of reach.
+// needsAnnouncement reports whether a member must be sent the history. That is the case if it has not stored
+// the latest position, if it is disconnected, or if it has restarted and so may have an empty disk.
 func (k *Keeper) needsAnnouncement(id kv.NodeID) bool {
 	m := k.members[id]
 	return m.stored != k.Ledger.currentHistory().Tip() || k.Ledger.startsOf(id) > m.by.Number || !k.Connected(id)
@@ -333,12 +335,12 @@ func (k *Keeper) sendAnnouncement(ctx context.Context, id kv.NodeID) {
 	})
 }
 
-// handleResult draws the consequences of an answer.
+// handleResult processes the result of one announcement.
 func (k *Keeper) handleResult(a announceResult) {
 	k.inFlight--
 	m := k.members[a.from]
 	if m == nil {
-		return // a member no longer
+		return // the node has left the cluster
 	}
 	m.inFlight = false
 	k.trackRival(m, a)
@@ -358,10 +360,9 @@ func (k *Keeper) handleResult(a announceResult) {
 	m.failures++
 }
 
-// trackRival notes whether a member takes another process for this node. Any two
-// processes need a member in common to be registered, and that takes only one of
-// them at a time: the one that is not registered ends, once the other has outlasted
-// all that a member could take for it by mistake.
+// trackRival records whether a member reports another process with this node's ID. Any two registration
+// quorums share a member, and a member accepts only one process at a time, so at most one process is
+// registered. The other exits after rivalTimeout, which rules out a stale connection from a dead process.
 func (k *Keeper) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
@@ -374,7 +375,7 @@ func (k *Keeper) trackRival(m *member, a announceResult) {
 	}
 }
 
-// handleRollback is called when a member remembers what the disk does not.
+// handleRollback records a rollback, after a member reported a position that the local history lacks.
 func (k *Keeper) handleRollback(a announceResult) {
 	if a.reply.Remembered.compare(k.lost) > 0 {
 		k.lost = a.reply.Remembered
@@ -392,7 +393,7 @@ func (k *Keeper) handleRollback(a announceResult) {
 	k.logStoreError(k.Ledger.recordRollback())
 }
 
-// nextWakeup returns when there is something to do if nothing happens.
+// nextWakeup returns when Run must next wake up if no event occurs.
 func (k *Keeper) nextWakeup(now time.Time) time.Time {
 	next := now.Add(reviewInterval)
 	if k.Ledger.isQuarantinePending() {
@@ -411,8 +412,8 @@ func (k *Keeper) nextWakeup(now time.Time) time.Time {
 	return next
 }
 
-// retryDelay returns how long to wait after so many failures. It is a function of
-// its arguments, so that no order of answers changes it.
+// retryDelay returns how long to wait after the given number of failures. Its jitter is derived from the
+// arguments, so the order of replies cannot affect it.
 func (k *Keeper) retryDelay(id kv.NodeID, failures int) time.Duration {
 	limit := min(minRetryDelay<<min(failures, 10), maxRetryDelay)
 	return limit - time.Duration(rand.NewPCG(k.salt^uint64(id), uint64(failures)).Uint64()%uint64(limit/2))

@@ -23,30 +23,30 @@ var errDown = errors.New("connection refused")
 const (
 	latency            = time.Millisecond
 	checkpointInterval = 10 * time.Second
-	// soon is enough for a node to register with members that are up.
+	// soon is long enough for a node to register with the members that are up.
 	soon = reviewInterval + maxRetryDelay + 10*latency
 )
 
-// cluster is a number of keepers in a bubble, without anything else.
+// cluster is a fake cluster in a synctest bubble. Each node runs only a Tracker and an Announcer.
 type cluster struct {
 	t     *testing.T
 	view  atomic.Pointer[ring.View]
-	ahead atomic.Pointer[ring.View] // nil: the same
+	ahead atomic.Pointer[ring.View] // the pending view; nil means that it equals view
 	nodes map[kv.NodeID]*machine
 
 	mu          sync.Mutex
 	blocked     map[[2]kv.NodeID]bool
 	trace       []string
-	busy        map[kv.NodeID]int // announcements under way
+	busy        map[kv.NodeID]int // announcements in flight, per sender
 	maxInFlight int
-	accepts     map[kv.NodeID]*machine // which process of node 1 a member talks to; nil: any
+	accepts     map[kv.NodeID]*machine // the process of node 1 that each member accepts; nil accepts any
 }
 
-// machine is a node over all its starts.
+// machine is one fake node. It persists across the node's restarts.
 type machine struct {
 	id     kv.NodeID
 	disk   *disk
-	up     atomic.Pointer[Ledger] // nil while it is down
+	up     atomic.Pointer[Ledger] // nil while the node is down
 	acked  atomic.Uint64
 	starts uint64
 	stop   func()
@@ -66,7 +66,7 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func (c *cluster) learn(v ring.View) { c.view.Store(&v) }
 
-// pendingView is the view in force, unless a change of it is under way.
+// pendingView returns the pending view if a layout change is in progress, and otherwise the current view.
 func (c *cluster) pendingView() ring.View {
 	if ahead := c.ahead.Load(); ahead != nil {
 		return *ahead
@@ -74,7 +74,7 @@ func (c *cluster) pendingView() ring.View {
 	return *c.view.Load()
 }
 
-// add adds machines up to number n.
+// add adds machines until the cluster has n.
 func (c *cluster) add(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -128,7 +128,7 @@ func (c *cluster) startOne(m *machine) {
 	}
 }
 
-// raiseStarts is what a node with nothing to put away does about a set-back.
+// raiseStarts is the OnRollback handler of a node without records. It only raises the start number.
 func (m *machine) raiseStarts(beyond uint64) (uint64, error) {
 	m.disk.raiseStarts(beyond + 1)
 	return beyond + 1, nil
@@ -156,7 +156,7 @@ func (c *cluster) setBlocked(cut bool, links ...[2]kv.NodeID) {
 	}
 }
 
-// announce carries an announcement there and its answer back.
+// announce delivers an announcement over the fake network and returns the reply.
 func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announcement) (Known, error) {
 	c.mu.Lock()
 	c.trace = append(c.trace, fmt.Sprintf("%v %d->%d %v", time.Now().UnixMicro(), from, to, a.History.Tip()))
@@ -198,7 +198,7 @@ func (c *cluster) connected(from, to kv.NodeID) bool {
 	return c.nodes[to].up.Load() != nil && !c.blocked[[2]kv.NodeID{from, to}]
 }
 
-// traced returns the announcements so far whose line in the trace holds part.
+// traced returns the lines of the announcement trace that contain part.
 func (c *cluster) traced(part string) (lines []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -210,7 +210,7 @@ func (c *cluster) traced(part string) (lines []string) {
 	return lines
 }
 
-// expectRegistered checks who is.
+// expectRegistered checks that exactly the given nodes are running and registered.
 func (c *cluster) expectRegistered(want ...kv.NodeID) {
 	c.t.Helper()
 	var got []kv.NodeID
@@ -224,7 +224,7 @@ func (c *cluster) expectRegistered(want ...kv.NodeID) {
 	}
 }
 
-// expectAgreement checks that all nodes remember of all what these say of themselves.
+// expectAgreement checks that every node has stored the latest position of every other node.
 func (c *cluster) expectAgreement() {
 	c.t.Helper()
 	for _, id := range upTo(len(c.nodes)) {
@@ -240,7 +240,7 @@ func (c *cluster) expectAgreement() {
 	}
 }
 
-// withCluster runs a story of n nodes that are all registered at its beginning.
+// withCluster starts n nodes in a synctest bubble, waits until all are registered, and calls story.
 func withCluster(t *testing.T, n int, story func(*cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -260,7 +260,7 @@ func TestAClusterStarts(t *testing.T) {
 			if c.maxInFlight > maxAnnouncing {
 				t.Errorf("%d nodes: %d announcements under way at once", n, c.maxInFlight)
 			}
-			c.stop() // a blackout
+			c.stop() // all nodes go down at once
 			c.start(upTo(n)...)
 			time.Sleep(20 * latency)
 			c.expectRegistered(upTo(n)...)
@@ -273,8 +273,8 @@ func TestAClusterStarts(t *testing.T) {
 	}
 }
 
-// TestRegistrationWaitsForQuorum: a node waits for members that are out of reach, silent
-// or down, and registers soon after enough of them are back.
+// TestRegistrationWaitsForQuorum checks that a node stays unregistered while a needed member is down or
+// unresponsive, and registers soon after that member returns.
 func TestRegistrationWaitsForQuorum(t *testing.T) {
 	for name, keep := range map[string]func(c *cluster, away bool){
 		"down": func(c *cluster, away bool) {
@@ -291,7 +291,7 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 				keep(c, true)
 				c.kill(1)
 				c.start(1)
-				time.Sleep(time.Minute) // its witness is away, the other is not enough
+				time.Sleep(time.Minute) // the witness, node 2, is unreachable, and node 3 is not a quorum
 				if c.nodes[1].up.Load().Registered() {
 					t.Fatal("registered with one of two")
 				}
@@ -304,7 +304,7 @@ func TestRegistrationWaitsForQuorum(t *testing.T) {
 	}
 }
 
-// TestTheWitnessIsEnough: of three nodes one may be down.
+// TestTheWitnessIsEnough checks that one of three nodes can register with only its witness.
 func TestTheWitnessIsEnough(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 3)
@@ -314,8 +314,8 @@ func TestTheWitnessIsEnough(t *testing.T) {
 	})
 }
 
-// TestLayouts: a node registers when it learns a first layout, and is registered
-// in a new one only with enough of its members; these are told.
+// TestLayouts checks that a node registers once it learns its first layout. In a layout that does not descend
+// from the first, it needs a quorum again, and announces itself to the new members.
 func TestLayouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -331,7 +331,7 @@ func TestLayouts(t *testing.T) {
 		c.add(6)
 		c.learn(viewOf(t, upTo(3), upTo(6)))
 		time.Sleep(2 * reviewInterval)
-		c.expectRegistered() // two of five others
+		c.expectRegistered() // only two of the five other members have stored each start
 		c.start(4, 5, 6)
 		time.Sleep(soon)
 		c.expectRegistered(upTo(6)...)
@@ -339,9 +339,9 @@ func TestLayouts(t *testing.T) {
 	})
 }
 
-// TestDeadNewcomers take nothing from a healthy node: neither while their layout is
-// proposed nor once it is in force. No older layout may retire before they know of the
-// node's start.
+// TestDeadNewcomers checks that new members which are down do not unregister a healthy node, whether their
+// layout is proposed or active. The node is not settled, so no older layout may retire, until they have
+// stored its start.
 func TestDeadNewcomers(t *testing.T) {
 	withCluster(t, 1, func(c *cluster) {
 		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
@@ -371,19 +371,19 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		c.expectRegistered(1) // whose witness it is, and not the other way round
+		c.expectRegistered(1) // node 2 is the witness of node 1, but node 1 is not the witness of node 2
 		c.kill(2)
 		time.Sleep(time.Minute)
 		c.expectRegistered(1)
 	})
 }
 
-// TestMembersThatLeft are told nothing more.
+// TestMembersThatLeft checks that a node stops announcing to a member that has left the cluster.
 func TestMembersThatLeft(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(3)
 		c.nodes[1].acked.Add(1)
-		time.Sleep(2 * checkpointInterval) // 3 is told in vain, again and again
+		time.Sleep(2 * checkpointInterval) // announcements to node 3 keep failing
 		two, err := c.view.Load().With(viewOf(t, upTo(3), upTo(2)).Active()[0])
 		noError(t, err)
 		two, err = two.Retire(c.view.Load().Active()[0].Hash())
@@ -399,7 +399,8 @@ func TestMembersThatLeft(t *testing.T) {
 	})
 }
 
-// TestRetryDelay double up to the most, and differ from node to node.
+// TestRetryDelay checks that the retry delay doubles up to its maximum, and that its jitter differs between
+// members.
 func TestRetryDelay(t *testing.T) {
 	k := NewKeeper(KeeperConfig{Random: func() uint64 { return 77 }})
 	seen := make(map[time.Duration]bool)
@@ -420,12 +421,12 @@ func TestRetryDelay(t *testing.T) {
 	}
 }
 
-// TestRollbackIsDetected: a disk that was emptied or holds an earlier start is noticed, and
-// the node goes on as one that has fallen and started more often.
+// TestRollbackIsDetected checks that a wiped or rolled-back disk is detected. The node must record a data
+// loss and continue with a higher start number.
 func TestRollbackIsDetected(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		prepare func(*cluster) *disk // what the disk of 1 will be
+		prepare func(*cluster) *disk // returns the disk that node 1 restarts with
 	}{
 		{"emptied", func(*cluster) *disk { return newDisk() }},
 		{"an earlier start", func(c *cluster) *disk {
@@ -477,7 +478,8 @@ func TestRollbackIsDetected(t *testing.T) {
 	}
 }
 
-// TestRollbackSinceLastCheckpoint is what cannot be seen: see DESIGN.md.
+// TestRollbackSinceLastCheckpoint shows a known limit: a rollback that loses no checkpoint goes undetected.
+// See DESIGN.md.
 func TestRollbackSinceLastCheckpoint(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		old := c.nodes[1].disk.clone()
@@ -491,7 +493,8 @@ func TestRollbackSinceLastCheckpoint(t *testing.T) {
 	})
 }
 
-// TestUnannouncedStartsHideNoRollback do not hide that the disk was set back.
+// TestUnannouncedStartsHideNoRollback checks that a rollback is detected even if the node then restarts
+// several times without reaching any member.
 func TestUnannouncedStartsHideNoRollback(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		m, old := c.nodes[1], c.nodes[1].disk.clone()
@@ -515,8 +518,8 @@ func TestUnannouncedStartsHideNoRollback(t *testing.T) {
 	})
 }
 
-// TestQuarantineIsRetried: if it fails it is tried again, and if the node ends
-// meanwhile the next start does it before it tells anybody of itself.
+// TestQuarantineIsRetried checks that moving records to quarantine is retried after a failure. If the node
+// restarts in between, it must finish the move before it sends any announcement.
 func TestQuarantineIsRetried(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		m := c.nodes[1]
@@ -534,7 +537,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 			if early := c.traced(" 1->")[before:]; len(early) > 0 {
 				t.Errorf("announced before it was whole: %q", early)
 			}
-			m.onRollback = m.raiseStarts // once more, when the others say again what was lost
+			m.onRollback = m.raiseStarts // the handler runs again when the members report the lost position again
 			return m.raiseStarts(beyond)
 		}
 		c.start(1)
@@ -546,7 +549,8 @@ func TestQuarantineIsRetried(t *testing.T) {
 	})
 }
 
-// TestAMemberThatForgot is told again: by nodes that have long registered.
+// TestAMemberThatForgot checks that registered nodes announce themselves again to a member whose disk was
+// wiped.
 func TestAMemberThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(2)
@@ -558,15 +562,14 @@ func TestAMemberThatForgot(t *testing.T) {
 	})
 }
 
-// TestAWitnessThatForgot: a member that was emptied itself, and has not heard of a
-// node since, cannot say that the node's disk is as it was, though it is the
-// witness. The other member can.
+// TestAWitnessThatForgot checks that a witness whose own disk was wiped does not count toward a start quorum.
+// The node must wait for the other member, which then detects its rollback.
 func TestAWitnessThatForgot(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 2)
 		c.nodes[1].disk, c.nodes[2].disk = newDisk(), newDisk()
 		c.start(2)
-		time.Sleep(soon) // it falls, and registers with 3
+		time.Sleep(soon) // node 2 records its data loss and registers with node 3
 		c.setBlocked(true, [2]kv.NodeID{1, 3})
 		c.start(1)
 		time.Sleep(time.Minute)
@@ -580,7 +583,7 @@ func TestAWitnessThatForgot(t *testing.T) {
 	})
 }
 
-// TestCheckpoints begin while something is acknowledged, and not otherwise.
+// TestCheckpoints checks that a node takes checkpoints only while it acknowledges writes.
 func TestCheckpoints(t *testing.T) {
 	withCluster(t, 3, func(c *cluster) {
 		at := func(want uint64) {
@@ -605,7 +608,7 @@ func TestCheckpoints(t *testing.T) {
 	})
 }
 
-// TestADiskThatFails keeps a node from registering, and not for ever.
+// TestADiskThatFails checks that failing metadata writes prevent registration only until the disk recovers.
 func TestADiskThatFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -614,7 +617,7 @@ func TestADiskThatFails(t *testing.T) {
 		c.nodes[1].disk.failUpdates("history")
 		c.nodes[3].disk.failUpdates("lives")
 		time.Sleep(time.Minute)
-		c.expectRegistered(3) // 2 has 3 for its witness, which cannot remember it
+		c.expectRegistered(3) // node 2 cannot register, because its witness, node 3, cannot store its start
 		c.nodes[1].disk.failUpdates("")
 		c.nodes[3].disk.failUpdates("")
 		time.Sleep(soon)
@@ -622,8 +625,8 @@ func TestADiskThatFails(t *testing.T) {
 	})
 }
 
-// TestAnnouncersAreDeterministic: the same story gives the same announcements at the same
-// times.
+// TestAnnouncersAreDeterministic checks that the same scenario always produces the same announcements at the
+// same times.
 func TestAnnouncersAreDeterministic(t *testing.T) {
 	run := func() (trace []string) {
 		withCluster(t, 5, func(c *cluster) {
@@ -637,7 +640,7 @@ func TestAnnouncersAreDeterministic(t *testing.T) {
 			time.Sleep(time.Minute)
 			trace = c.traced("")
 		})
-		slices.Sort(trace) // of two at the same moment either may be the first
+		slices.Sort(trace) // simultaneous announcements may be traced in either order
 		return trace
 	}
 	first := run()
@@ -648,8 +651,8 @@ func TestAnnouncersAreDeterministic(t *testing.T) {
 	}
 }
 
-// TestOperatorConfirmsAStart: with half of the members down, a restarted node takes part only once
-// an operator confirms that start. The members that return find nothing wrong with it.
+// TestOperatorConfirmsAStart checks that, with half of the members down, a restarted node registers only
+// after an operator confirms its start. The members that return must not report a rollback.
 func TestOperatorConfirmsAStart(t *testing.T) {
 	withCluster(t, 6, func(c *cluster) {
 		c.kill(4, 5, 6)
@@ -674,8 +677,8 @@ func TestOperatorConfirmsAStart(t *testing.T) {
 	})
 }
 
-// TestConfirmationHidesNoRollback: an operator confirms a start although the disk was rolled back.
-// Any member that knows of the lost start still detects that, at once or when it returns.
+// TestConfirmationHidesNoRollback lets an operator confirm a start although the disk was rolled back. A
+// member that stored the lost start must still detect the rollback, immediately or when it returns.
 func TestConfirmationHidesNoRollback(t *testing.T) {
 	for name, knownNearby := range map[string]bool{"a reachable member knows": true, "only the other zone knows": false} {
 		t.Run(name, func(t *testing.T) {

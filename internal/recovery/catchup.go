@@ -7,26 +7,26 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// catchup is what a fallen node has merged of one partition since it fell. It
-// is a value: operations return new ones.
+// catchup records the replicas from which one partition has been merged since the node's last data loss. It
+// is a value type: its operations return modified copies.
 type catchup struct {
-	epoch uint64 // of the fall that it makes up for
-	// complete is set once the partition was merged from all owners that it had in
-	// any active layout: then no owner of later is needed. Others are forgotten.
+	epoch uint64 // number of the data loss that these merges make up for
+	// complete is set once the partition has been merged from all of its owners in every active layout.
+	// Owners that are added later need not be merged, and merged is cleared.
 	complete bool
-	merged   []source // by ascending id
+	merged   []source // sorted by node ID
 }
 
-// source is an owner whose records of the partition were merged.
+// source is a replica from which the partition has been merged.
 type source struct {
 	id     kv.NodeID
-	starts uint64 // of the source when they were
-	// final is set once the partition counted for some n with this source among
-	// the owners: then it does not matter if the source starts again.
+	starts uint64 // the source's start number at the time of the merge
+	// final is set once this merge has helped to bring the partition in sync for some replication factor.
+	// From then on, a restart of the source does not invalidate the merge.
 	final bool
 }
 
-// withSource returns c with a source merged.
+// withSource returns a copy of c that includes a merge from node id at the given start number.
 func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	c.merged = slices.Clone(c.merged)
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
@@ -39,9 +39,9 @@ func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	return c
 }
 
-// pendingSources returns those of owners other than self that are still to be merged:
-// never merged, or merged before they started again, since when their disk may be
-// another. starts tells how often a node is known to have started.
+// pendingSources returns the owners, other than self, that must still be merged. An owner is pending if it
+// was never merged, or if it has restarted since the merge and so may have a different disk. starts returns a
+// node's latest known start number.
 func (c catchup) pendingSources(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
 	var out []kv.NodeID
 	for _, id := range owners {
@@ -60,10 +60,9 @@ func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
 	return found && (c.merged[i].final || c.merged[i].starts >= starts(id))
 }
 
-// markFinal returns c after a look at which n can be served. Once the first n
-// owners in every active layout are merged, the partition counts for that n, and
-// these sources are final. owners are the owner lists of the partition, one for
-// each active layout.
+// markFinal returns a copy of c in which sources are marked final. The partition is in sync for a replication
+// factor n once the first n owners of every active layout are merged, and those owners are then final. owners
+// holds the partition's owner list for each active layout.
 func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.NodeID) uint64) catchup {
 	most := 0
 	for _, list := range owners {
@@ -94,7 +93,8 @@ func (c catchup) setFinal(ids []kv.NodeID) {
 	}
 }
 
-// mergeWith returns what either has recorded of one epoch; of two, the later one.
+// mergeWith returns the union of c and o if they belong to the same data loss. Otherwise it returns the one
+// for the later data loss.
 func (c catchup) mergeWith(o catchup) catchup {
 	switch {
 	case c.epoch > o.epoch || c.epoch == o.epoch && c.complete:

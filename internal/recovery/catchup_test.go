@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestCatchup merges a partition with the owners 1 to 5 of one layout for node
-// 1, step by step, and looks for which n it counts.
+// TestCatchup merges a partition with owners 1 to 5 into node 1, one source at a time. After each step it
+// checks for which replication factors the partition is in sync.
 func TestCatchup(t *testing.T) {
 	owners := upTo(5)
 	heard := map[kv.NodeID]uint64{}
@@ -30,17 +30,17 @@ func TestCatchup(t *testing.T) {
 	}
 	merge := func(id kv.NodeID, at uint64) { c = c.withSource(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
 
-	counts(1) // there is no other owner
+	counts(1) // with n=1 there is no other replica
 	merge(3, 1)
 	counts(1)
-	heard[3] = 2 // before it was of use
+	heard[3] = 2 // node 3 restarts before its merge became final
 	merge(2, 1)
 	counts(1, 2)
 	merge(3, 1)
-	counts(1, 2) // it was read before it started again
+	counts(1, 2) // this merge is from before node 3 restarted
 	merge(3, 2)
 	counts(1, 2, 3)
-	heard[2], heard[3] = 5, 5 // too late to matter
+	heard[2], heard[3] = 5, 5 // these restarts do not matter, because both merges are final
 	counts(1, 2, 3)
 	merge(5, 0)
 	counts(1, 2, 3)
@@ -51,7 +51,8 @@ func TestCatchup(t *testing.T) {
 	}
 }
 
-// TestCatchupNeedsAllLayouts: the first n owners of each active layout.
+// TestCatchupNeedsAllLayouts checks that merges become final only when the first n owners of every active
+// layout are merged.
 func TestCatchupNeedsAllLayouts(t *testing.T) {
 	none := func(kv.NodeID) uint64 { return 0 }
 	layouts := [][]kv.NodeID{{1, 2, 3}, {4, 1, 2}}
@@ -68,9 +69,9 @@ func TestCatchupNeedsAllLayouts(t *testing.T) {
 	}
 }
 
-// TestCatchupIsLatched compares catchup with the dumb way: a source is good if
-// it was merged since it started, and for ever once all that some n asks for
-// were good together.
+// TestCatchupIsLatched compares catchup with a simple model. In the model, a source is valid if it was merged
+// after its latest start. It stays valid forever once the first n owners, including it, were all valid at the
+// same time.
 func TestCatchupIsLatched(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		owners := rapid.Permutation(upTo(rapid.IntRange(1, 5).Draw(t, "owners"))).Draw(t, "order")

@@ -10,10 +10,10 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Cause says why a node fell.
+// Cause is the reason for a data loss.
 type Cause uint8
 
-// String returns the cause as a word.
+// String returns the name of the cause. The admin API reports these names, and programs match them.
 func (c Cause) String() string {
 	switch c {
 	case 0:
@@ -26,28 +26,28 @@ func (c Cause) String() string {
 	return fmt.Sprintf("Cause(%d)", uint8(c))
 }
 
-// The causes of a fall.
+// These values are part of the disk format.
 const (
-	CauseSetBack  Cause = 1 // the disk was emptied, or holds an earlier state
-	CauseUnsynced Cause = 2 // acknowledged writes are gone: not synced before a power cut, or in a damaged log
+	CauseSetBack  Cause = 1 // the disk was wiped or rolled back to an earlier state
+	CauseUnsynced Cause = 2 // acknowledged writes were lost in a power failure or in a damaged log
 )
 
-// dataLoss is the last fall of a node; the zero fall is that of one that never fell.
+// dataLoss describes a node's latest data loss. The zero value means that the node has never lost data.
 type dataLoss struct {
-	epoch uint64 // counts the falls
+	epoch uint64 // number of data losses so far
 	cause Cause
 	since time.Time
-	// pending is set while what the disk holds is not all in quarantine.
+	// pending is set until all records of a rolled-back disk have been moved to quarantine.
 	pending bool
 }
 
-// ErrStaleMerge is matched by the error of [Ledger.Merged] for a merge that began
-// before the last fall: what it brought may be in quarantine now.
+// ErrStaleMerge is wrapped by the error of [Tracker.RecordMerge] if the merge began before the latest data
+// loss. The merged records may have been moved to quarantine since.
 var ErrStaleMerge = errors.New("the node fell since the merge began: merge again")
 
-// Fall records durably that the disk may have forgotten what the node had
-// acknowledged: from now on it counts in no partition until it has merged it
-// anew. Merges that are under way will not count.
+// RecordDataLoss durably records that the disk may have lost acknowledged writes. The node is then out of
+// sync in every partition until it has merged that partition again. Merges that are already in progress do
+// not count.
 func (l *Ledger) Fall(cause Cause) error { return l.recordDataLoss(cause, false) }
 
 func (l *Ledger) recordDataLoss(cause Cause, pending bool) error {
@@ -63,7 +63,7 @@ func (l *Ledger) storeDataLoss(next dataLoss) error {
 	err := l.config.Facts.Update(keyDataLoss, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
-			return old, err // a later fall was faster
+			return old, err // a later data loss has already been stored
 		}
 		return encodeDataLoss(next), err
 	})
@@ -73,9 +73,9 @@ func (l *Ledger) storeDataLoss(next dataLoss) error {
 	return nil
 }
 
-// Standing reports whether what this node holds of a partition counts for reads
-// that ask these owners: the first n of each active layout. For who is gone nobody
-// waits. It has nothing to do with [Ledger.Registered], which a read asks beside it.
+// Standing reports whether this node's copy of a partition is in sync, and so counts toward a read quorum.
+// owners are the replicas that the read uses: the first n owners of each active layout. Permanently removed
+// nodes are ignored. A read must also check [Tracker.Registered].
 func (l *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
 	if !l.hasLostData.Load() {
 		return true
@@ -85,12 +85,13 @@ func (l *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
 	return l.inSyncLocked(partition, owners)
 }
 
-// inSyncLocked is Standing for a node that fell. The caller holds mu.
+// inSyncLocked reports whether no merge of the partition from owners is pending. The caller must hold mu.
 func (l *Ledger) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
 	return len(l.pendingSourcesLocked(partition, owners)) == 0
 }
 
-// pendingSourcesLocked returns which of owners are still to be merged. The caller holds mu.
+// pendingSourcesLocked returns the owners that must still be merged, ignoring permanently removed nodes. The
+// caller must hold mu.
 func (l *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
 	view := l.config.View()
 	return slices.DeleteFunc(l.catchup[partition].pendingSources(l.config.Self, owners, l.startsOfLocked), func(id kv.NodeID) bool {
@@ -99,9 +100,9 @@ func (l *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv
 	})
 }
 
-// Sources returns which of owners are still to be merged before the partition
-// counts for reads that ask them, in their order, and the number of the fall
-// that this makes up for, which [Ledger.Merged] wants to know.
+// PendingSources returns the elements of owners from which the partition must still be merged to be in sync,
+// in their original order. epoch is the number of the latest data loss, and must be passed to
+// [Tracker.RecordMerge].
 func (l *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	if !l.hasLostData.Load() {
 		return nil, 0
@@ -111,14 +112,13 @@ func (l *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.Nod
 	return l.pendingSourcesLocked(partition, owners), l.lastLoss.epoch
 }
 
-// Merged records durably that everything which a source held of a partition was
-// merged, by a merge that began when Sources returned epoch and the source had
-// started so often. Once the node has merged what suffices for some n, it counts
-// for that n for good, whatever becomes of its sources. The error matches
-// [ErrStaleMerge] if the merge does not count.
+// RecordMerge durably records that a partition was merged completely from the node from. starts is that
+// node's start number, and epoch the result of PendingSources, both from when the merge began. Once the
+// merges suffice for some replication factor, the partition stays in sync for it even if the sources restart.
+// If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
 func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
-		return nil // it had not fallen
+		return nil // the node had no data loss to make up for
 	}
 	name := partitionKey(prefixMerged, partition)
 	owners := l.ownersByLayout(partition)
@@ -151,7 +151,7 @@ func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) 
 	return nil
 }
 
-// ownersByLayout returns the owners of a partition in each active layout.
+// ownersByLayout returns the partition's owner list for each active layout.
 func (l *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
 	v := l.config.View()
 	if int(partition) >= v.Partitions() {
@@ -160,24 +160,23 @@ func (l *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
 	return v.OwnersByLayout(ring.Partition(partition), kv.MaxN)
 }
 
-// recordRollback lets the node fall because its disk was set back. It is registered no
-// longer, and will be pending until resume.
+// recordRollback records a data loss caused by a disk rollback, and unregisters the node. Quarantine stays
+// pending until resumeAfterRollback is called.
 func (l *Ledger) recordRollback() error {
 	l.registered.Store(false)
 	return l.recordDataLoss(CauseSetBack, true)
 }
 
-// isQuarantinePending reports whether the disk was set back and not all that it holds is in
-// quarantine yet.
+// isQuarantinePending reports whether the disk was rolled back and its records are not all in quarantine yet.
 func (l *Ledger) isQuarantinePending() bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.lastLoss.pending
 }
 
-// resumeAfterRollback goes on with a disk that was set back once all that it held is in
-// quarantine: as one that was emptied, and with a start of a higher number than the
-// one that was lost.
+// resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
+// quarantine. It adds the lost position to the history, followed by a new start numbered starts. That number
+// must be higher than any earlier or lost start.
 func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: l.config.Start.Nonce}
 	err := l.updateHistory(func(h History) (History, error) {
@@ -205,10 +204,10 @@ func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	return nil
 }
 
-// Doubt says that a leaf of a partition may lack records that the node had, or parts
-// of them: no read of it counts until [Ledger.Trust]. Doubts
-// are kept in memory: until the damage is hidden it is found again after a
-// restart, and whoever hides it keeps that durable.
+// Doubt marks a Merkle leaf as suspect, because it may have lost records or parts of them. Reads of the leaf
+// do not count toward a quorum until [Tracker.ClearSuspect] is called. The mark is kept only in memory. After
+// a restart the damage is detected again, and any code that hides the damage must store the suspicion durably
+// itself.
 func (l *Ledger) Doubt(partition uint16, number uint8) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -216,7 +215,7 @@ func (l *Ledger) Doubt(partition uint16, number uint8) {
 	l.suspectCount.Store(int64(len(l.suspects)))
 }
 
-// Trust ends a doubt, once the leaf was compared with all other owners.
+// ClearSuspect removes the suspect mark of a leaf, after the leaf has been compared with all other replicas.
 func (l *Ledger) Trust(partition uint16, number uint8) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -224,7 +223,7 @@ func (l *Ledger) Trust(partition uint16, number uint8) {
 	l.suspectCount.Store(int64(len(l.suspects)))
 }
 
-// Doubted reports whether a leaf is in doubt.
+// Doubted reports whether a Merkle leaf is marked as suspect of having lost records.
 func (l *Ledger) Doubted(partition uint16, number uint8) bool {
 	if l.suspectCount.Load() == 0 {
 		return false
@@ -235,24 +234,24 @@ func (l *Ledger) Doubted(partition uint16, number uint8) bool {
 	return found
 }
 
-// Doubts returns how many leaves are in doubt.
+// Doubts returns the number of Merkle leaves that are marked as suspect.
 func (l *Ledger) Doubts() int { return int(l.suspectCount.Load()) }
 
-// Stats is the standing of a node, for metrics.
+// Stats describes a node's registration and recovery state, for metrics.
 type Stats struct {
 	Registered bool
 	Start      Start
-	Falls      uint64    // ever
-	Cause      Cause     // of the last fall
-	Since      time.Time // of the last fall; zero if there was none
-	Pending    bool      // the disk was set back and is being put into quarantine
-	// Partitions counts those that the node owns in some active layout, and
-	// Fallen those of them that do not count for reads which ask all owners.
+	Falls      uint64    // number of data losses in the lifetime of the node
+	Cause      Cause     // cause of the latest data loss
+	Since      time.Time // time of the latest data loss; zero if there was none
+	Pending    bool      // the records of a rolled-back disk are being moved to quarantine
+	// Partitions is the number of partitions that the node owns in any active layout. OutOfSync is how many
+	// of them must still be merged from at least one other owner.
 	Partitions, Fallen int
-	Doubted            int // leaves
+	Doubted            int // number of Merkle leaves that may have lost records
 }
 
-// Stats returns the standing of the node. It walks over all partitions.
+// Stats returns the node's recovery state. It iterates over all partitions.
 func (l *Ledger) Stats() Stats {
 	owned, outOfSync := l.countPartitions()
 	l.mu.RLock()
@@ -264,15 +263,15 @@ func (l *Ledger) Stats() Stats {
 	}
 }
 
-// LastFall returns how often the disk was found to lack data, and the cause of the last time.
-// Unlike [Ledger.Stats] it takes constant time.
+// LastDataLoss returns the number of data losses so far, and the cause of the latest. Unlike [Tracker.Stats],
+// it takes constant time.
 func (l *Ledger) LastFall() (count uint64, cause Cause) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.lastLoss.epoch, l.lastLoss.cause
 }
 
-// FallenIn returns the partitions that [Stats.Fallen] counts, in order.
+// OutOfSyncPartitions returns the partitions that [Stats.OutOfSync] counts, in ascending order.
 func (l *Ledger) FallenIn() []int {
 	if !l.hasLostData.Load() {
 		return nil

@@ -1,14 +1,21 @@
-// Package recovery knows how often a node has started, and whether what its disk
-// holds may be counted by readers.
+// Package recovery detects when a node's disk has lost acknowledged data, and tracks the node's progress
+// until it is in sync again.
 //
-// A node that starts tells the others its [History]. Those remember how far
-// they have heard of it; one that remembers more than the node itself shows
-// that the node's disk was emptied or set back, see [CheckHistory]. Until enough
-// others have stored the history, see [HasStartQuorum], the node takes part in
-// nothing. A node whose disk forgot something has fallen: it does not count in
-// a partition until it has merged the partition from the other owners.
+// A wiped or rolled-back disk cannot detect its own loss, so other nodes do. A start is one run of a node's
+// process. At each start the node announces its [History] of starts, and every other member stores the latest
+// [Position] in it. If a member remembers a position that the history lacks, the disk has lost data: see
+// [CheckHistory].
 //
-// The rules are pure values; [Ledger] keeps them durable, [Keeper] tells the
-// others. What a disk holds that was set back is for package quarantine.
-// DESIGN.md says why it is done so, what it costs, and what it cannot see.
+// These invariants hold:
+//
+//   - A position is durable on the node's own disk before it is announced.
+//   - A node neither stores nor confirms anything until its start is registered, which means that enough
+//     other members have stored it: see [HasStartQuorum].
+//   - After a data loss, a node does not count toward read quorums for a partition until it has merged that
+//     partition from the other replicas.
+//   - A data directory that has been replaced never counts again: see [Generation].
+//
+// The rules are pure functions. The [Tracker] stores their state durably, and the [Announcer] sends the
+// announcements. Package quarantine handles the records of a rolled-back disk. DESIGN.md explains the design,
+// its costs and its limits.
 package recovery

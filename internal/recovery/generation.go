@@ -9,18 +9,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Tenure orders the data directories that a node has had, one after the other.
-// The first one has 0. One that took the place of another has the count of starts
-// that it went on with, which is beyond all that the others knew of the earlier
-// one. Whoever has heard of a later tenure has nothing to do with an earlier one.
+// Generation orders the successive data directories of one node. The first directory has generation 0. A
+// replacement uses the start number that it continues with, which is higher than any start that other members
+// know from the previous directory. A member that has seen a generation rejects all lower ones.
 type Tenure uint64
 
-// PendingGeneration is the tenure of a directory that takes the place of another, until it
-// has registered: it comes after all that anybody has heard of.
+// PendingGeneration is the generation of a replacement directory until it has registered. It is higher than
+// any other generation.
 const PendingGeneration Tenure = math.MaxUint64
 
-// Succeed says that the directory, which is empty, takes the place of the node's
-// former one: what that held is lost, and it never counts again.
+// ReplaceDirectory records that this empty data directory replaces the node's previous one. The data of the
+// previous directory counts as lost, and members will reject that directory permanently.
 func (l *Ledger) Succeed() error {
 	if err := l.storeGeneration(PendingGeneration); err != nil {
 		return err
@@ -28,11 +27,12 @@ func (l *Ledger) Succeed() error {
 	return l.Fall(CauseSetBack)
 }
 
-// Renew says that the directory was that of another node, which is gone for good: all
-// that it holds goes into quarantine before this node takes part in anything.
+// AdoptDirectory records that this data directory belonged to another node, which was permanently removed.
+// All of its records are moved to quarantine before this node takes part in the cluster.
 func (l *Ledger) Renew() error { return l.recordRollback() }
 
-// storeGeneration is called before the ledger is in use.
+// storeGeneration durably sets the directory's generation. It may be called only before the Tracker is
+// shared.
 func (l *Ledger) storeGeneration(t Tenure) error {
 	err := l.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(t), nil })
 	if err != nil {
@@ -42,8 +42,8 @@ func (l *Ledger) storeGeneration(t Tenure) error {
 	return nil
 }
 
-// loadGeneration fixes the tenure of a directory that came with an earlier start and has
-// registered: it is the highest number of a start that others can have heard of.
+// loadGeneration loads the directory's generation. If it is still pending although an earlier start has
+// registered, it is set to the latest start number that other members can know.
 func (l *Ledger) loadGeneration() (err error) {
 	if l.generation, err = loadValue(l.config.Facts, keyGeneration, decodeGeneration); err != nil || l.generation != PendingGeneration {
 		return err
@@ -55,7 +55,7 @@ func (l *Ledger) loadGeneration() (err error) {
 	return l.storeGeneration(Tenure(h.Tip().Start.Number))
 }
 
-// Tenure returns that of the node's data directory.
+// Generation returns the generation of the node's data directory.
 func (l *Ledger) Tenure() Tenure {
 	if l.generation != PendingGeneration {
 		return l.generation
@@ -66,15 +66,15 @@ func (l *Ledger) Tenure() Tenure {
 	return PendingGeneration
 }
 
-// Replaced reports whether another directory has taken the place of the one with
-// which a node presents itself.
+// IsReplaced reports whether node id is known to have a newer data directory than generation t.
 func (l *Ledger) Replaced(id kv.NodeID, t Tenure) bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return t < l.generations[id]
 }
 
-// recordGeneration remembers, durably, which directory a node has now.
+// recordGeneration durably stores the generation of the announcing node's data directory, if it is higher
+// than the known one.
 func (l *Ledger) recordGeneration(a Announcement) error {
 	t := a.Tenure
 	if t == PendingGeneration {
@@ -112,7 +112,7 @@ func (l *Ledger) loadGenerations() error {
 	})
 }
 
-// The encoding of a tenure: version, and 8 bytes.
+// encodeGeneration encodes t as the version byte followed by 8 bytes.
 func encodeGeneration(t Tenure) []byte {
 	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(t))
 }

@@ -9,14 +9,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// announceTo has one node hear of another, over a connection made now.
+// announceTo delivers an announcement from one Tracker to another, with the sender's current generation.
 func announceTo(t *testing.T, to, from *Ledger) (Known, error) {
 	t.Helper()
 	return to.Announced(Announcement{From: from.config.Self, History: from.currentHistory(), Tenure: from.Tenure()})
 }
 
-// replaceDirectory has an empty directory take the place of a node's and register with the
-// others, which has it go on beyond the starts of the one before.
+// replaceDirectory starts node 1 on the empty replacement disk d, and registers it with others. The node
+// continues with a start number above those of its previous directory.
 func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *Ledger {
 	t.Helper()
 	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
@@ -41,20 +41,19 @@ func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *L
 	return l
 }
 
-// TestReplacedForEver: of the directories that a node has had one after the other,
-// only the last one is heard, also after all members have started again; and its
-// backups are not taken for another directory.
+// TestReplacedForEver checks that members accept only the latest data directory of a node, even after they
+// all restart. A backup of a directory has the same generation as that directory.
 func TestReplacedForEver(t *testing.T) {
 	view := viewOf(t, upTo(3))
-	disks := []*disk{newDisk(), newDisk(), newDisk()} // of node 1, one after the other
-	memory := []*disk{newDisk(), newDisk()}           // of nodes 2 and 3
+	disks := []*disk{newDisk(), newDisk(), newDisk()} // the successive data directories of node 1
+	memory := []*disk{newDisk(), newDisk()}           // the disks of nodes 2 and 3
 	others := []*Ledger{openTracker(t, memory[0], 2, view, 21, ""), openTracker(t, memory[1], 3, view, 31, "")}
 
 	first := openTracker(t, disks[0], 1, view, 11, "")
 	if _, err := announceTo(t, others[0], first); err != nil || first.Tenure() != 0 {
 		t.Fatalf("the first directory: tenure %d, %v", first.Tenure(), err)
 	}
-	second := replaceDirectory(t, disks[1], 12, others[0]) // 3 is away
+	second := replaceDirectory(t, disks[1], 12, others[0]) // node 3 is down
 	backup := disks[1].clone()
 	third := replaceDirectory(t, disks[2], 13, others...)
 	if second.Tenure() <= 0 || third.Tenure() <= second.Tenure() || third.Tenure() >= PendingGeneration {
@@ -84,7 +83,8 @@ func TestReplacedForEver(t *testing.T) {
 	}
 }
 
-// TestTenureStaysWithTheFacts: whatever of this cannot be stored is no answer.
+// TestGenerationIsDurableFirst checks that an announcement fails if the member cannot store the sender's
+// generation.
 func TestGenerationIsDurableFirst(t *testing.T) {
 	view := viewOf(t, upTo(2))
 	l, d := openTracker(t, newDisk(), 1, view, 1, ""), newDisk()
@@ -100,8 +100,8 @@ func TestGenerationIsDurableFirst(t *testing.T) {
 	}
 }
 
-// startRival starts a second process of node 1, while members take the first one for
-// the node. Members of first talk to that one, all others to the second.
+// startRival starts a second process for node 1 on a copy of its disk. The members listed in first accept
+// only the original process, and all others only the new one.
 func startRival(t *testing.T, c *cluster, first ...kv.NodeID) (one, two *machine) {
 	t.Helper()
 	one = c.nodes[1]
@@ -120,8 +120,8 @@ func startRival(t *testing.T, c *cluster, first ...kv.NodeID) (one, two *machine
 	return one, two
 }
 
-// TestTheLaterProcessExits: of two processes of one node the one that runs stays,
-// and takes no notice.
+// TestTheLaterProcessExits checks that a second process with the same node ID exits, and that the running
+// process is unaffected.
 func TestTheLaterProcessExits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -145,8 +145,8 @@ func TestTheLaterProcessExits(t *testing.T) {
 	})
 }
 
-// TestOneOfTwoStays: if each of two processes has a part of the members, as after a
-// cut, the one with enough of them stays, and the other one ends.
+// TestOneOfTwoStays splits the members between two processes of one node, as after a network partition. The
+// process with a quorum must keep running, and the other must exit.
 func TestOneOfTwoStays(t *testing.T) {
 	for _, witness := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestOneOfTwoStays(t *testing.T) {
 			defer c.stop()
 			c.start(1, 2, 3)
 			time.Sleep(soon)
-			first := kv.NodeID(2) // the witness of 1
+			first := kv.NodeID(2) // node 2 is the witness of node 1
 			if !witness {
 				first = 3
 			}

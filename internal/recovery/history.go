@@ -5,13 +5,13 @@ import (
 	"slices"
 )
 
-// Start is one run of a node's process. The zero Start is none.
+// Start identifies one run of a node's process. The zero value means no start.
 type Start struct {
-	// Number counts the starts of the node's disk, this one included. It is
-	// durable before another node hears of the start.
+	// Number counts the starts on this disk, including this one. It is durable before it is announced to
+	// other nodes.
 	Number uint64
-	// Nonce is drawn anew by every process: a disk that was set back counts to
-	// the same number again, but not under the same nonce.
+	// Nonce is chosen randomly by each process. A rolled-back disk reuses start numbers, and the nonce tells
+	// those starts apart.
 	Nonce uint64
 }
 
@@ -20,42 +20,39 @@ func (s Start) compare(t Start) int {
 	return cmp.Or(cmp.Compare(s.Number, t.Number), cmp.Compare(s.Nonce, t.Nonce))
 }
 
-// Position is how far a node has come: the time after a start is cut into
-// chapters, from 0, so that a disk which is set back to an earlier moment of the
-// same start is noticed too. The zero Position is that of a node never heard of.
+// Position is a point in a node's history: a start, and a checkpoint number within that start, counted from
+// 0. Checkpoints make it possible to detect a rollback to an earlier time of the same start. The zero
+// Position means that the node has never announced itself.
 type Position struct {
 	Start      Start
 	Checkpoint uint64
 }
 
-// compare orders the positions of one past: by start, then by chapter.
+// compare orders positions of the same history by start number, then by checkpoint.
 func (p Position) compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxRecent bounds the positions in a history since the last start that
-// registered. Beyond it the oldest is forgotten; if another node still remembers
-// that one, this node is taken for one that was set back, which costs it a
-// catch-up.
+// maxRecent limits the length of [History.Recent]. Beyond it, the oldest position is dropped. If another node
+// still remembers that position, it reports a false rollback, which costs this node a catch-up.
 const maxRecent = 64
 
-// History is the past that a disk remembers. Every position in it was durable
-// on the disk before another node heard of it. So a position of which another
-// node has heard, and which is not in it, was lost by the disk.
+// History is the sequence of starts and checkpoints that a disk remembers. Every position is durable on the
+// disk before it is announced. So if another node remembers a position that the History does not contain, the
+// disk has lost data.
 //
-// Histories are values: operations return new ones.
+// History is a value type: its operations return modified copies.
 type History struct {
-	// Sure is the last position of the last start that registered. All that comes
-	// before it is past, whoever remembers it: what had registered, the members
-	// that were enough for Sure had found out.
+	// Base is the last position of the latest registered start. All earlier positions count as part of the
+	// history: if a registered one had been lost, the quorum that registered Base would have detected it.
 	Sure Position
-	// Recent are the starts after it, which are not known to have registered, and
-	// the positions that the disk lost and has answered for by falling. They are in
-	// the order of their starts; the last one is the present start.
+	// Recent holds the starts after Base, which are not known to have been registered, and the lost positions
+	// for which a data loss has been recorded. It is sorted by start, and its last element is the current
+	// start.
 	Recent []Position
 }
 
-// Tip returns the last position, which is that of the present start.
+// Tip returns the latest position, which belongs to the current start.
 func (h History) Tip() Position {
 	if n := len(h.Recent); n > 0 {
 		return h.Recent[n-1]
@@ -63,22 +60,22 @@ func (h History) Tip() Position {
 	return h.Sure
 }
 
-// Contains reports whether p is in the past of the disk.
+// Contains reports whether p is part of the history.
 func (h History) Contains(p Position) bool {
 	return p.compare(h.Sure) <= 0 ||
 		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
-// InBase reports whether p is a position up to which the past is sure.
+// InBase reports whether p is a non-zero position at or before h.Base.
 func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Sure) <= 0 }
 
-// withStart returns the history with a new start.
+// withStart returns a copy of h with the new start s.
 func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
 
-// withRegistration returns the history once its last start has registered.
+// withRegistration returns the history after its latest start has been registered: the tip becomes the base.
 func (h History) withRegistration() History { return History{Sure: h.Tip()} }
 
-// withCheckpoint returns the history with a new chapter of its last start.
+// withCheckpoint returns a copy of h with a new checkpoint in its latest start.
 func (h History) withCheckpoint() History {
 	if n := len(h.Recent); n > 0 {
 		h.Recent = slices.Clone(h.Recent)
@@ -89,10 +86,9 @@ func (h History) withCheckpoint() History {
 	return h
 }
 
-// withRollback returns the history of a disk that lost lost, has been emptied for it,
-// and goes on as s, whose number is higher than that of lost. What else it lost is
-// not answered for with it: that may be from another copy of the disk, which has
-// started less often.
+// withRollback returns the history after a rollback has been handled. It adds the position lost, and the new
+// start s, whose number must be higher. Only that exact position is added. Lower positions may come from
+// another copy of the disk, and their loss must still be detected.
 func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
 		h = h.withPosition(lost)
@@ -111,12 +107,13 @@ func (h History) withPosition(p Position) History {
 	return History{Sure: h.Sure, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
-// CheckHistory compares the position that this node remembers of another node with the history
-// that the other node sends. If the history contains the position, Remember returns the newest
-// position of the history and true. Otherwise the other node's disk was emptied, set back or
-// copied: Remember returns the old position and false. The position stays as it is until the
-// other node has fallen and answered for it: to forget it before would destroy the evidence if
-// the answer were lost.
+// CheckHistory compares the position that this node remembers for another node with the history that the
+// other node announced. If the history contains the position, CheckHistory returns the history's tip and
+// true.
+//
+// Otherwise the other node's disk was wiped, rolled back or copied, and CheckHistory returns the old position
+// and false. The old position must be kept until the other node has added it to its history. If it were
+// overwritten and the reply got lost, the evidence would be gone.
 func CheckHistory(remembered Position, announced History) (Position, bool) {
 	if !announced.Contains(remembered) {
 		return remembered, false

@@ -9,7 +9,7 @@ func at(starts, nonce, chapter uint64) Position {
 	return Position{Start: Start{Number: starts, Nonce: nonce}, Checkpoint: chapter}
 }
 
-// TestCheckHistory tells a member that remembers something a history.
+// TestCheckHistory checks announced histories against various remembered positions.
 func TestCheckHistory(t *testing.T) {
 	fresh := History{Recent: []Position{at(1, 10, 0)}}
 	announced := History{Sure: at(4, 40, 2), Recent: []Position{at(5, 50, 0), at(6, 60, 0)}}

@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestMain makes more random runs the default here: they cost little. Flags on
-// the command line still win.
+// TestMain raises the default number of random runs, because they are cheap in this package. Command-line
+// flags override the default.
 func TestMain(m *testing.M) {
 	if err := flag.Set("rapid.checks", "5000"); err != nil {
 		panic(err)
@@ -31,17 +31,17 @@ func TestMain(m *testing.M) {
 
 var errDisk = errors.New("no such luck")
 
-// disk keeps facts in memory.
+// disk is an in-memory [MetadataStore].
 type disk struct {
 	mu     sync.Mutex
 	values map[string][]byte
-	broken string // updates of facts whose names begin with it fail; all if "*"
+	broken string // updates fail for names with this prefix; "*" matches all names
 	writes int
 }
 
 func newDisk() *disk { return &disk{values: make(map[string][]byte)} }
 
-// clone returns a copy of the disk as it is.
+// clone returns a snapshot of the disk.
 func (d *disk) clone() *disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -95,7 +95,7 @@ func (d *disk) Scan(prefix string, fn func(string, []byte) error) error {
 	return nil
 }
 
-// starts stands for the count that the store keeps.
+// starts returns the start number, which a real node keeps in its store.
 func (d *disk) starts() uint64 {
 	b, _ := d.Get("starts")
 	n, _ := strconv.ParseUint(string(b), 10, 64)
@@ -132,7 +132,7 @@ func membersOf(ids []kv.NodeID) []ring.Member {
 	return members
 }
 
-// nextLayout returns the layout of some members that follows all active ones of v.
+// nextLayout returns a layout with the given members that succeeds all active layouts of v.
 func nextLayout(t rapid.TB, v ring.View, ids []kv.NodeID) *ring.Layout {
 	t.Helper()
 	l, err := v.Succeed(membersOf(ids))
@@ -142,7 +142,7 @@ func nextLayout(t rapid.TB, v ring.View, ids []kv.NodeID) *ring.Layout {
 	return l
 }
 
-// withLayout returns v with another active layout.
+// withLayout returns v with l added as an active layout.
 func withLayout(t rapid.TB, v ring.View, l *ring.Layout) ring.View {
 	t.Helper()
 	next, err := v.With(l)
@@ -161,7 +161,7 @@ func upTo(n int) []kv.NodeID {
 	return ids
 }
 
-// openTracker begins a start of node id on d.
+// openTracker simulates a start of node id on d, and returns its Tracker.
 func openTracker(t rapid.TB, d *disk, id kv.NodeID, v ring.View, nonce uint64, boot string) *Ledger {
 	t.Helper()
 	d.raiseStarts(d.starts() + 1)

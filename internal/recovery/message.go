@@ -9,29 +9,29 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Announcement is what a node tells each member when it starts, and again when
-// a chapter of its start begins.
+// Announcement is the message that a node sends to every other member when it starts, and again after each
+// checkpoint.
 type Announcement struct {
 	From    kv.NodeID
-	History History // not empty
-	// Tenure is that of the connection on which the announcement came: it does not
-	// travel with it.
+	History History // the sender's history; never empty
+	// Generation identifies the sender's data directory. It is not encoded in the message: the receiver takes
+	// it from the connection.
 	Tenure Tenure
 }
 
-// Known is a member's answer to an announcement.
+// AnnounceReply is a member's reply to an [Announcement].
 type Known struct {
-	// Stored says that the tip of the announced history is stored durably.
-	// Otherwise the history does not explain what the member remembers.
+	// Stored is true if the member has durably stored the tip of the announced history. It is false if the
+	// history lacks the position that the member remembers.
 	Stored bool
-	// Remembered is what the member remembered before the announcement.
+	// Remembered is the position that the member had stored before this announcement.
 	Remembered Position
-	// By is the present start of the member, so that one that came back with an
-	// empty disk is told again.
+	// By is the member's own current start. The sender announces again when the member restarts, because its
+	// disk may then be empty.
 	By Start
 }
 
-// The encodings of messages and facts begin with their version.
+// encodingVersion is the first byte of every message and metadata value.
 const encodingVersion = 1
 
 // Append appends the encoding of the announcement to dst:
@@ -45,7 +45,7 @@ func (a Announcement) Append(dst []byte) []byte {
 	return appendHistory(dst, a.History)
 }
 
-// DecodeAnnouncement reads what [Announcement.Append] writes, and nothing else.
+// DecodeAnnouncement decodes the output of [Announcement.Append]. It returns an error for any other input.
 func DecodeAnnouncement(b []byte) (Announcement, error) {
 	r := newReader(b)
 	a := Announcement{From: readID(r), History: readHistory(r)}
@@ -58,18 +58,18 @@ func DecodeAnnouncement(b []byte) (Announcement, error) {
 	return a, nil
 }
 
-// Append appends the encoding of the answer to dst:
+// Append appends the encoding of the reply to dst:
 //
 //	byte      version of the encoding, 1
 //	bool      Stored
 //	position  Remembered
-//	start      By
+//	start     By
 func (k Known) Append(dst []byte) []byte {
 	dst = wire.AppendBool(append(dst, encodingVersion), k.Stored)
 	return appendStart(appendPosition(dst, k.Remembered), k.By)
 }
 
-// DecodeKnown reads what [Known.Append] writes, and nothing else.
+// DecodeAnnounceReply decodes the output of [AnnounceReply.Append]. It returns an error for any other input.
 func DecodeKnown(b []byte) (Known, error) {
 	r := newReader(b)
 	k := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
@@ -79,7 +79,7 @@ func DecodeKnown(b []byte) (Known, error) {
 	return k, nil
 }
 
-// newReader returns a reader of what follows the version.
+// newReader checks the version byte of b, and returns a reader for the remaining bytes.
 func newReader(b []byte) *wire.Reader {
 	r := wire.NewReader(b)
 	if v := r.Byte(); v != encodingVersion && r.Err() == nil {
@@ -88,7 +88,7 @@ func newReader(b []byte) *wire.Reader {
 	return r
 }
 
-// appendHistory appends Sure, and then a varint count of positions and each.
+// appendHistory appends h.Base, the length of h.Recent as a varint, and each position in h.Recent.
 func appendHistory(dst []byte, h History) []byte {
 	dst = appendPosition(dst, h.Sure)
 	dst = binary.AppendUvarint(dst, uint64(len(h.Recent)))
@@ -115,7 +115,7 @@ func readHistory(r *wire.Reader) History {
 	return h
 }
 
-// appendPosition appends the start, and then the chapter as a varint.
+// appendPosition appends the start, and then the checkpoint number as a varint.
 func appendPosition(dst []byte, p Position) []byte {
 	return binary.AppendUvarint(appendStart(dst, p.Start), p.Checkpoint)
 }
@@ -128,7 +128,7 @@ func readPosition(r *wire.Reader) Position {
 	return p
 }
 
-// positionBytes is the least length of an encoded position.
+// positionBytes is the minimum size of an encoded position.
 const positionBytes = 10
 
 // appendStart appends the number as a varint, and then the nonce in 8 bytes.
@@ -144,7 +144,7 @@ func readStart(r *wire.Reader) Start {
 	return s
 }
 
-// readCount reads a varint that can be counted up from.
+// readCount reads a varint counter. It rejects values above MaxInt64, so that incrementing cannot overflow.
 func readCount(r *wire.Reader) uint64 {
 	v := r.Uvarint()
 	if v > math.MaxInt64 {
@@ -153,7 +153,7 @@ func readCount(r *wire.Reader) uint64 {
 	return v
 }
 
-// readID reads the id of a node.
+// readID reads a node ID, and rejects the reserved IDs.
 func readID(r *wire.Reader) kv.NodeID {
 	id := kv.NodeID(r.Uint64())
 	if id == 0 || id == kv.Quarantine {

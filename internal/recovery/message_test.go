@@ -92,7 +92,8 @@ func FuzzDecodeAnnounceReply(f *testing.F) {
 	})
 }
 
-// FuzzDecodeMetadata gives the same bytes to the decoders of all facts.
+// FuzzDecodeMetadata passes the same bytes to the metadata decoders, and checks that each accepted input
+// encodes to the same bytes.
 func FuzzDecodeMetadata(f *testing.F) {
 	for _, a := range announcements {
 		f.Add(encodeHistory(a.History))

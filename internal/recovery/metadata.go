@@ -12,32 +12,31 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// MetadataStore keeps small values durable beside the records of a node, in one order
-// with its writes. It is safe for concurrent use.
+// MetadataStore stores small named values durably, in the same commit order as the node's records. It must be
+// safe for concurrent use.
 type MetadataStore interface {
-	// Get returns the fact of the given name, nil if there is none.
+	// Get returns the value with the given name, or nil if there is none.
 	Get(name string) ([]byte, error)
-	// Update calls fn at most once, alone of all updates, with the fact as it
-	// is, and stores what it returns; nil removes the fact. It returns when that
-	// is synced. If fn fails, nothing is stored and its error comes back. An
-	// error after fn succeeded leaves open what is stored.
+	// Update atomically replaces a value with the result of fn, and returns after the change is synced. It
+	// calls fn at most once, and never concurrently with another update. A nil result deletes the value. If
+	// fn fails, Update stores nothing and returns that error. After any other error, the new value may or may
+	// not be stored.
 	Update(name string, fn func(old []byte) ([]byte, error)) error
-	// Scan calls fn with every fact whose name begins with prefix, in the order
-	// of names.
+	// Scan calls fn for each value whose name starts with prefix, in name order.
 	Scan(prefix string, fn func(name string, value []byte) error) error
 }
 
-// The names of the facts.
+// These are the names of the metadata entries. They are part of the disk format.
 const (
-	keyHistory    = "history"  // the node's own past
-	keyDataLoss   = "fall"     // the last fall
-	keyUnsynced   = "unsynced" // the operating-system boot in which unsynced writes were acknowledged
-	keyBoot       = "boot"     // the operating-system boot in which the node last started
-	keyGeneration = "tenure"   // of this directory; none: it is the node's first
+	keyHistory    = "history"  // this node's History
+	keyDataLoss   = "fall"     // this node's latest data loss
+	keyUnsynced   = "unsynced" // the OS boot in which unsynced writes were acknowledged
+	keyBoot       = "boot"     // the OS boot in which the node last started
+	keyGeneration = "tenure"   // generation of this data directory; absent for the node's first directory
 
-	prefixMerged      = "merged/"  // and the partition: what was merged of it since the last fall
-	prefixOthers      = "lives/"   // and a node: how far that one was heard of
-	prefixGenerations = "tenures/" // and a node: which of its directories was heard of last
+	prefixMerged      = "merged/"  // followed by a partition: its catch-up progress since the last data loss
+	prefixOthers      = "lives/"   // followed by a node ID: that node's last announced position
+	prefixGenerations = "tenures/" // followed by a node ID: that node's latest known directory generation
 )
 
 func partitionKey(prefix string, partition uint16) string {
@@ -53,8 +52,8 @@ func positionKey(id kv.NodeID) string { return prefixOthers + id.String() }
 
 func generationKey(id kv.NodeID) string { return prefixGenerations + id.String() }
 
-// The encoding of a fall: version, epoch as a varint, byte cause, Unix
-// milliseconds in 8 bytes, bool pending.
+// encodeDataLoss encodes f as version (byte), epoch (varint), cause (byte), time (Unix milliseconds, 8 bytes)
+// and pending (bool).
 func encodeDataLoss(f dataLoss) []byte {
 	dst := binary.AppendUvarint([]byte{encodingVersion}, f.epoch)
 	dst = binary.BigEndian.AppendUint64(append(dst, byte(f.cause)), uint64(f.since.UnixMilli()))
@@ -70,8 +69,8 @@ func decodeDataLoss(b []byte) (dataLoss, error) {
 	return f, r.Close()
 }
 
-// The encoding of a catchup: version, epoch as a varint, bool whole, varint
-// count of sources, and each: id in 8 bytes, starts as a varint, bool final.
+// encodeCatchup encodes c as version (byte), epoch (varint), complete (bool) and the number of sources
+// (varint). Each source follows as ID (8 bytes), start number (varint) and final (bool).
 func encodeCatchup(c catchup) []byte {
 	dst := binary.AppendUvarint([]byte{encodingVersion}, c.epoch)
 	dst = binary.AppendUvarint(wire.AppendBool(dst, c.complete), uint64(len(c.merged)))
@@ -82,7 +81,7 @@ func encodeCatchup(c catchup) []byte {
 	return dst
 }
 
-// maxSources is more than a partition has owners in all layouts ever.
+// maxSources is an upper bound on the owners of a partition across all active layouts.
 const maxSources = ring.MaxOwners * ring.MaxActive
 
 func decodeCatchup(b []byte) (catchup, error) {
@@ -117,7 +116,7 @@ func decodePosition(b []byte) (Position, error) {
 	return p, r.Close()
 }
 
-// loadValue returns a fact, the zero T if there is none.
+// loadValue reads and decodes a metadata entry. It returns the zero T if the entry does not exist.
 func loadValue[T any](f MetadataStore, name string, decode func([]byte) (T, error)) (T, error) {
 	var zero T
 	b, err := f.Get(name)
@@ -127,7 +126,7 @@ func loadValue[T any](f MetadataStore, name string, decode func([]byte) (T, erro
 	return decodeValue(name, b, decode)
 }
 
-// decodeValue returns the fact that b encodes, the zero T if b is nil.
+// decodeValue decodes b, the value of the metadata entry name. It returns the zero T if b is nil.
 func decodeValue[T any](name string, b []byte, decode func([]byte) (T, error)) (T, error) {
 	var zero T
 	if b == nil {

@@ -11,31 +11,31 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// model is one node whose disk may be set back, to and fro, among others whose
-// disks are well. It does, one step after the other, what the keepers do with
-// the real ledgers; when each step comes, and what is lost on the way, is chance.
+// model is a randomized model of one node whose disk may be replaced by any of its snapshots, among members
+// with reliable disks. It uses real Trackers and performs the Announcer's steps one at a time. The order of
+// the steps and the loss of messages are random.
 type model struct {
 	*rapid.T
 
-	view   ring.View               // of the members
-	known  ring.View               // of the node
-	former map[kv.NodeID]ring.View // of who is a member no longer
-	alone  bool                    // the node registered when it knew of no other, and has been since
+	view   ring.View               // the view of the current members
+	known  ring.View               // the view of the node under test
+	former map[kv.NodeID]ring.View // the last view of each former member
+	alone  bool                    // the node has been registered ever since it believed it was the only member
 	clock  int
 	nonces uint64
 
 	ledger *Ledger
 	disk   *disk
-	lost   bool                   // the disk lacks what enough members had stored, and the node has not fallen for it
-	stored map[kv.NodeID]Position // that the others said, in this start
+	lost   bool                   // the disk lacks a position that a quorum had stored, and no data loss is recorded yet
+	stored map[kv.NodeID]Position // the position that each member has confirmed during this start
 
 	others    map[kv.NodeID]*Ledger
 	disks     map[kv.NodeID]*disk
 	sent      []Announcement
 	snapshots []snapshot
 
-	enough   Position // the last that enough of the others have stored
-	enoughAt int      // and when
+	enough   Position // the latest position that a quorum has stored
+	enoughAt int      // the value of clock when a quorum stored that position
 }
 
 type snapshot struct {
@@ -44,9 +44,9 @@ type snapshot struct {
 	lost bool
 }
 
-// TestNoRollbackGoesUnnoticed: a disk that is set back to before enough members
-// had stored a position does not register before the node has fallen for it, and
-// a node does not fall for where its disk has been.
+// TestNoRollbackGoesUnnoticed checks two properties. If a disk loses a position that a quorum had stored, the
+// node does not register until it has recorded a data loss. And the node never records a data loss for a
+// position that its disk did reach.
 func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, rapid.IntRange(1, 6).Draw(t, "members"))
@@ -59,7 +59,7 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"start":          step(m.start),
 			"announce":       step(m.announce),
-			"announce again": step(m.announce), // twice as often
+			"announce again": step(m.announce), // listed twice to make announcements twice as likely
 			"repeat":         step(m.repeat),
 			"other starts":   step(func() { m.startOther(m.drawOther()) }),
 			"turn":           step(m.checkpoint),
@@ -72,13 +72,13 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	})
 }
 
-// TestLastMemberIsAlone: once all others have left, nobody is asked who would know that
-// the disk was set back, also if the node tells one that left of its start because it has
-// not heard of that.
+// TestLastMemberIsAlone checks that a node does not wait for former members to rule out a rollback once all
+// other members have left. This holds even if it announced a start to a member without knowing that it had
+// left.
 func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
-		m.clock++ // since the snapshot
+		m.clock++ // makes the following steps later than the first snapshot
 		m.addLayout([]kv.NodeID{1})
 		m.announceTo(2, true)
 		m.retire()
@@ -92,7 +92,7 @@ func TestLastMemberIsAlone(t *testing.T) {
 	})
 }
 
-// newModel returns one whose node and its first peers are the members.
+// newModel returns a model in which the nodes 1 to members form the cluster. Node 1 is the node under test.
 func newModel(t *rapid.T, members int) *model {
 	m := &model{
 		T: t, disk: newDisk(), stored: make(map[kv.NodeID]Position), snapshots: []snapshot{{disk: newDisk()}},
@@ -118,7 +118,7 @@ func (m *model) nonce() uint64 {
 	return m.nonces
 }
 
-// modelNodes is how many nodes there are, members or not.
+// modelNodes is the total number of nodes, including those that are not members.
 const modelNodes = 7
 
 func (m *model) start() {
@@ -127,7 +127,7 @@ func (m *model) start() {
 	m.alone = false
 	b, err := m.disk.Get("view")
 	m.check(err)
-	if m.known, err = ring.DecodeView(b); err != nil { // it has none, and hears of one from somebody
+	if m.known, err = ring.DecodeView(b); err != nil { // without a stored view, the node learns one from a random other node
 		m.known = ring.View{}
 		m.learn(m.viewOf(m.drawOther()))
 	}
@@ -138,12 +138,12 @@ func (m *model) start() {
 	m.register()
 }
 
-// recordPosition keeps on the disk that it came to the tip of its history.
+// recordPosition appends the tip of the history to a test-only list on the disk.
 func (m *model) recordPosition() {
 	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
 
-// pastPositions returns where the disk has been. That is more than a history keeps.
+// pastPositions returns every position that the disk has reached, including those that a History drops.
 func (m *model) pastPositions() (all []Position) {
 	b, err := m.disk.Get("been")
 	m.check(err)
@@ -153,12 +153,12 @@ func (m *model) pastPositions() (all []Position) {
 	return all
 }
 
-// drawOther draws one of the others.
+// drawOther draws the ID of a random node other than node 1.
 func (m *model) drawOther() kv.NodeID {
 	return kv.NodeID(rapid.IntRange(2, modelNodes).Draw(m.T, "whom"))
 }
 
-// viewOf returns what another node knows of the layouts.
+// viewOf returns another node's view of the layouts.
 func (m *model) viewOf(id kv.NodeID) ring.View {
 	if v, left := m.former[id]; left {
 		return v
@@ -166,7 +166,7 @@ func (m *model) viewOf(id kv.NodeID) ring.View {
 	return m.view
 }
 
-// learn has the node learn a view, durably.
+// learn merges v into the view of the node under test, and stores the result on its disk.
 func (m *model) learn(v ring.View) {
 	var err error
 	m.known, err = m.known.Merge(v)
@@ -174,7 +174,7 @@ func (m *model) learn(v ring.View) {
 	m.check(m.disk.Update("view", func([]byte) ([]byte, error) { return m.known.Append(nil), nil }))
 }
 
-// addRandomLayout makes another layout, in which the node stays and others come and go.
+// addRandomLayout adds a layout that consists of node 1 and a random set of other nodes.
 func (m *model) addRandomLayout() {
 	if len(m.view.Active()) > 2 {
 		m.Skip("enough layouts")
@@ -192,8 +192,8 @@ func (m *model) addLayout(members []kv.NodeID) {
 	m.view = withLayout(m, m.view, nextLayout(m, m.view, members))
 }
 
-// retire retires all layouts but the newest, if the node says that it is settled. Who is
-// a member no longer need not hear of it.
+// retire retires all layouts except the newest, provided that the node's start has a quorum in all of them.
+// Members that leave keep their old view.
 func (m *model) retire() {
 	start := m.ledger.Start()
 	if m.known.Digest() != m.view.Digest() || !m.ledger.Registered() || !HasStartQuorum(m.view, 1, m.hasStored(start)) {
@@ -212,18 +212,18 @@ func (m *model) retire() {
 	}
 	switch {
 	case len(m.view.Members()) == 1:
-		m.enough, m.enoughAt = Position{}, 0 // nobody is left who would know
+		m.enough, m.enoughAt = Position{}, 0 // no member is left that could detect a rollback
 	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
-		m.enough.Checkpoint = 0 // a chapter waits for nobody
+		m.enough.Checkpoint = 0 // retiring waits only for starts to be stored, not for checkpoints
 	}
 }
 
-// hasStored returns who said that it has stored a start.
+// hasStored returns a predicate that reports whether a member has confirmed storing start.
 func (m *model) hasStored(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.stored[id].Start == start }
 }
 
-// remembers returns who remembers a position of the node.
+// remembers returns a predicate that reports whether a member has stored p as the position of node 1.
 func (m *model) remembers(p Position) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return m.others[id].others[1] == p }
 }
@@ -240,7 +240,7 @@ func (m *model) announce() {
 	m.announceTo(to, rapid.IntRange(0, 3).Draw(m.T, "answer lost if 0") > 0)
 }
 
-// announceTo announces the node to a member, whose answer it hears or not.
+// announceTo sends the node's history to a member. If hears is false, the reply is lost.
 func (m *model) announceTo(to kv.NodeID, hears bool) {
 	a := Announcement{From: 1, History: m.ledger.currentHistory()}
 	m.sent = append(m.sent, a)
@@ -258,9 +258,9 @@ func (m *model) announceTo(to kv.NodeID, hears bool) {
 	}
 }
 
-// noteEnough looks whether enough of the others have stored where the node is,
-// whether or not it has heard of it: enough by all that it would know then. Who is a
-// member no longer will not be asked.
+// noteEnough updates m.enough if a quorum has stored the node's latest position, even if the replies were
+// lost. It uses the view that the node would have after receiving those replies. Former members do not count,
+// because later starts do not announce to them.
 func (m *model) noteEnough() {
 	tip := m.ledger.currentHistory().Tip()
 	view := m.known
@@ -280,7 +280,7 @@ func (m *model) noteEnough() {
 	}
 }
 
-// repeat delivers a late copy of an announcement, whose answer nobody awaits.
+// repeat delivers a delayed duplicate of an earlier announcement, and discards the reply.
 func (m *model) repeat() {
 	to := m.drawOther()
 	if len(m.sent) > 0 {
@@ -300,8 +300,8 @@ func (m *model) register() {
 	}
 }
 
-// handleRollback is what the keeper does about an answer. The node may crash before it
-// has answered for all.
+// handleRollback does what the Announcer does when a member reports a lost position. The node may crash
+// before it has added that position to its history.
 func (m *model) handleRollback(lost Position) {
 	if m.ledger.currentHistory().Contains(lost) {
 		return
@@ -325,8 +325,8 @@ func (m *model) resume(lost Position) {
 	m.recordPosition()
 }
 
-// checkpointConfirmed begins a chapter as a node does that takes part only on an operator's confirmation,
-// be that right or wrong. It must neither hide a rollback nor look like one.
+// checkpointConfirmed takes a checkpoint without being registered, as a node does after an operator confirms
+// its start, rightly or wrongly. That must neither hide a rollback nor cause a false one.
 func (m *model) checkpointConfirmed() {
 	m.check(m.ledger.addCheckpoint())
 	m.recordPosition()
@@ -345,7 +345,7 @@ func (m *model) snapshot() {
 
 func (m *model) rollBack() { m.restore(rapid.SampledFrom(m.snapshots).Draw(m.T, "snapshot")) }
 
-// restore makes the disk what it was.
+// restore rolls the disk back to snapshot s and restarts the node.
 func (m *model) restore(s snapshot) {
 	m.disk = s.disk.clone()
 	m.lost = s.lost || m.enoughAt > s.at && !slices.Contains(m.pastPositions(), m.enough)

@@ -7,31 +7,28 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// HasStartQuorum reports whether enough members have stored the present start of
-// self, in each of the active layouts of v; never if there is none. stored says
-// which members have, and remembered an earlier one: a member that was emptied
-// itself, or is new, cannot tell a node that was set back from a new one.
+// HasStartQuorum reports whether enough members have stored the current start of self, in every active layout
+// of v. It returns false if v has no layout. stored should be true only for members that also remembered an
+// earlier start, because a new or wiped member cannot tell a rolled-back node from a new one.
 //
-// Enough are more than half of the members other than self. Any two such sets
-// have a member in common, so whoever was enough for a start that registered has
-// one among those that are asked after it. Self cannot be that one: it is its
-// memory that is in doubt. If the others are even in number, half of them are
-// enough too if [witnessOf] is among them; of two halves, only one has it.
+// A quorum is more than half of the members other than self. Any two quorums then share a member, so every
+// start is checked by a member that stored the previous registered start. Self does not count, because its
+// own disk is in question. Exactly half of the other members also suffice if they include the witness (see
+// [witnessOf]), since only one of two disjoint halves can contain it.
 func HasStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Active(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// KeepsStartQuorum reports whether a start that has registered still counts: enough members
-// know of it in each layout from which the others descend. A layout that was made
-// since may name members that are away, and takes nothing from a healthy node.
+// KeepsStartQuorum reports whether a start that is already registered stays registered. It requires a quorum
+// only in the root layouts, from which the other active layouts descend. A newer layout may name members that
+// are down, and that must not unregister a healthy node.
 func KeepsStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// HasMajority reports whether self and the members that have stored its present start
-// are more than half of all, in each layout from which the others descend. It is what
-// a node goes by that waits in vain for [HasStartQuorum]: the members that would know
-// of another start may all be among those that it cannot reach.
+// HasMajority reports whether self and the members that have stored its current start form a majority in
+// every root layout of v. A node falls back on this rule if [HasStartQuorum] times out. The rule is weaker,
+// because all members that could detect a rollback may be unreachable.
 func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool {
 		know := 0
@@ -44,8 +41,8 @@ func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool 
 	})
 }
 
-// inEachLayout reports whether holds does of the members of each layout of v, by ascending
-// id and without those that are gone; never if there is no layout.
+// inEachLayout reports whether holds is true for the members of every given layout. It passes the members
+// sorted by ID, without permanently removed nodes. It returns false if there are no layouts.
 func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) bool {
 	for _, l := range layouts {
 		var members []kv.NodeID
@@ -61,7 +58,7 @@ func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) b
 	return len(layouts) > 0
 }
 
-// hasQuorumOf is the rule for one layout, whose members come by ascending id.
+// hasQuorumOf applies the rule of [HasStartQuorum] to one layout. members must be sorted by ID.
 func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	others, yes := 0, 0
 	for _, id := range members {
@@ -76,9 +73,8 @@ func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) boo
 	return 2*yes > others || 2*yes == others && (others == 0 || stored(witnessOf(members, self)))
 }
 
-// witnessOf returns the member that breaks a tie between the others of self: the
-// one with the next larger id, after the largest the smallest. Ids are random,
-// so that no node is the witness of many.
+// witnessOf returns the member that breaks a tie in the start quorum of self. It is the member with the next
+// higher ID, wrapping around to the lowest. IDs are random, so no node is the witness of many others.
 func witnessOf(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	i, found := slices.BinarySearch(members, self)
 	if found {
@@ -87,7 +83,7 @@ func witnessOf(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	return members[i%len(members)]
 }
 
-// otherMembers returns the members of all active layouts but self, by ascending id.
+// otherMembers returns the members of all active layouts except self, sorted by ID.
 func otherMembers(v ring.View, self kv.NodeID) []kv.NodeID {
 	var ids []kv.NodeID
 	for _, m := range v.Members() {

@@ -38,7 +38,8 @@ func TestHasMajority(t *testing.T) {
 }
 
 func TestHasStartQuorum(t *testing.T) {
-	// The witness of 1 is 2, that of 2 is 3, and that of the largest is 1.
+	// The witness of node 1 is node 2, the witness of node 2 is node 3, and the witness of the highest ID is
+	// node 1.
 	for _, c := range []struct {
 		name    string
 		layouts [][]kv.NodeID
@@ -78,8 +79,8 @@ func TestHasStartQuorum(t *testing.T) {
 	}
 }
 
-// TestKeepsStartQuorum: once registered, a node goes by the layouts from which the others
-// descend, and by no one who is gone.
+// TestKeepsStartQuorum checks that a registered node needs a quorum only in the root layouts, and that
+// permanently removed nodes do not count.
 func TestKeepsStartQuorum(t *testing.T) {
 	alone := viewOf(t, []kv.NodeID{1})
 	joined := withLayout(t, alone, nextLayout(t, alone, upTo(3)))
@@ -113,8 +114,8 @@ func TestKeepsStartQuorum(t *testing.T) {
 	}
 }
 
-// TestStartQuorumsIntersect: of any two sets of members that are enough, there is
-// one in both, and it is not the node itself. And all of the others are enough.
+// TestStartQuorumsIntersect checks that any two start quorums share a member other than the node itself, and
+// that all other members together form a quorum.
 func TestStartQuorumsIntersect(t *testing.T) {
 	for size := 1; size <= 8; size++ {
 		members := upTo(size)

@@ -16,61 +16,59 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// LedgerConfig is what a [Ledger] is opened with. All of it is required, OSBoot
-// excepted.
+// TrackerConfig configures a [Tracker]. All fields are required except OSBoot.
 type LedgerConfig struct {
 	Self  kv.NodeID
 	Facts MetadataStore
-	// Start is that of this process: its count of starts is durable already.
+	// Start identifies the current process. Its number must already be durable.
 	Start Start
-	// OSBoot names this boot of the operating system. Empty: unknown, and then
-	// every start is taken for one of a new boot.
+	// OSBoot identifies the current boot of the operating system. If it is empty, every start is assumed to
+	// follow a reboot.
 	OSBoot string
-	// View returns the layouts by which requests go at the moment, and Ahead those by
-	// which replicas are repaired: in both, who is gone for good is no member. They are
-	// safe for concurrent use and return at once.
+	// View returns the layouts that requests currently use. PendingView returns the layouts that repairs use,
+	// which include a proposed layout. Neither lists permanently removed nodes as members. Both must be safe
+	// for concurrent use and must not block.
 	View, Ahead func() ring.View
-	// Now is the wall clock. It is safe for concurrent use.
+	// Now returns the wall-clock time. It must be safe for concurrent use.
 	Now func() time.Time
 }
 
-// Ledger is what a node knows durably of its own starts and of those of the
-// others. It is safe for concurrent use.
+// Tracker holds a node's durable recovery state: its own history, the positions that other nodes have
+// announced, and its catch-up progress after data loss. It is safe for concurrent use.
 //
-// [Ledger.Registered], [Ledger.Standing] and [Ledger.Doubted] are asked for
-// every read: they never wait for the disk. What changes the ledger is durable
-// before it is seen, with one exception on the safe side: a fall is seen first.
+// Every read calls [Tracker.Registered], [Tracker.Standing] and [Tracker.Doubted], so these methods never
+// wait for the disk. A change becomes visible only after it is durable. The exception is a data loss, which
+// is visible immediately because that is the safe side.
 type Ledger struct {
 	config LedgerConfig
 
 	registered   atomic.Bool
-	confirmed    atomic.Uint64 // the number of the start that an operator confirmed
-	settled      atomic.Uint64 // digest of the view ahead in which enough know of this start
-	hasLostData  atomic.Bool   // ever
-	suspectCount atomic.Int64  // the size of doubts
-	unsynced     atomic.Bool   // the fact is stored
+	confirmed    atomic.Uint64 // the start number that an operator confirmed
+	settled      atomic.Uint64 // digest of the pending view in which this start has a quorum; 0 if there is none
+	hasLostData  atomic.Bool   // true if the node has ever lost data
+	suspectCount atomic.Int64  // len(suspects), readable without the lock
+	unsynced     atomic.Bool   // the marker for unsynced writes is on disk
 	wake         chan struct{}
-	generation   Tenure // as stored; it changes only before the ledger is in use
+	generation   Tenure // the stored generation; changes only before the Tracker is shared
 
-	mu          sync.RWMutex // held for moments only, never over a wait
+	mu          sync.RWMutex // never held across disk I/O or any other wait
 	history     History
 	lastLoss    dataLoss
-	catchup     map[uint16]catchup     // of the fall's epoch
-	others      map[kv.NodeID]Position // how far the others were heard of
-	generations map[kv.NodeID]Tenure   // which of their directories was heard of last
+	catchup     map[uint16]catchup     // per partition, the progress since the latest data loss
+	others      map[kv.NodeID]Position // the latest stored position of each other node
+	generations map[kv.NodeID]Tenure   // the latest known data directory generation of each other node
 	suspects    map[leaf]struct{}
 }
 
-// leaf is one leaf of a partition's trees.
+// leaf identifies a leaf of a partition's Merkle trees.
 type leaf struct {
 	partition uint16
 	leaf      uint8
 }
 
-// Open reads what the facts say, stores the new start of the node, and
-// lets the node fall if the operating system ended with acknowledged writes
-// that were not synced. It fails if the facts cannot be read, are damaged, or
-// cannot be stored.
+// Open loads the recovery state and stores the node's new start. It records a data loss if the operating
+// system went down while acknowledged writes were unsynced. It fails if the metadata is unreadable, damaged,
+// or cannot be written.
 func Open(c LedgerConfig) (*Ledger, error) {
 	l := &Ledger{
 		config: c, wake: make(chan struct{}, 1),
@@ -128,7 +126,7 @@ func (l *Ledger) recordStart() error {
 	})
 }
 
-// updateHistory changes the history. Only one goroutine at a time does.
+// updateHistory durably replaces the history with the result of change. It must not be called concurrently.
 func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 	var next History
 	err := l.config.Facts.Update(keyHistory, func(old []byte) ([]byte, error) {
@@ -150,29 +148,29 @@ func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 	return nil
 }
 
-// Start returns the present start of the node.
+// Start returns the node's current start.
 func (l *Ledger) Start() Start { return l.currentHistory().Tip().Start }
 
-// Registered reports whether enough members know of this start, see the function
-// [HasStartQuorum]. Until then the node must take no record and confirm nothing.
+// Registered reports whether enough members have stored the current start: see [HasStartQuorum]. Until then,
+// the node must not accept records or confirm anything.
 func (l *Ledger) Registered() bool { return l.registered.Load() }
 
-// Settled reports whether enough members know of this start in each layout of the view
-// ahead with that digest. Then an older layout may retire: should the disk be set back,
-// the members of the newer one notice.
+// Settled reports whether the current start has a quorum in every layout of the pending view with the given
+// digest. Only then may an older layout retire, because the members of the newer layout can now detect a
+// rollback.
 func (l *Ledger) Settled(digest uint64) bool {
 	return digest != 0 && l.Registered() && l.settled.Load() == digest
 }
 
-// currentHistory returns the history of the node.
+// currentHistory returns the node's history.
 func (l *Ledger) currentHistory() History {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.history
 }
 
-// setRegistered says whether enough members know of this start. The first time after
-// each start, that is durable before it is seen, so that the history does not grow.
+// setRegistered sets whether the node is registered. The first registration of each start is stored before it
+// becomes visible. That collapses the history to its tip, which keeps it from growing.
 func (l *Ledger) setRegistered(enough bool) error {
 	if enough && len(l.currentHistory().Recent) > 0 {
 		if err := l.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
@@ -183,22 +181,22 @@ func (l *Ledger) setRegistered(enough bool) error {
 	return nil
 }
 
-// addCheckpoint begins a new chapter of the present start.
+// addCheckpoint durably adds a checkpoint to the current start.
 func (l *Ledger) addCheckpoint() error {
 	return l.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
 
-// ConfirmStart records an operator's statement that the disk was not rolled back, so that the node
-// takes part once every member that it can reach has stored this start. The statement is not
-// durable, and it does not make the history sure: if it was wrong, a member that remembers what the
-// disk lost still detects the rollback when it returns.
+// ConfirmStart records an operator's statement that the disk was not rolled back. The node then takes part
+// once every reachable member has stored this start. The confirmation is not durable, and does not advance
+// [History.Base]. So if the operator was wrong, a member that remembers a lost position still detects the
+// rollback when it returns.
 func (l *Ledger) ConfirmStart() {
 	l.confirmed.Store(l.Start().Number)
 	l.Review()
 }
 
-// StartsDigest returns a digest of how often nodes are known to have started, this
-// one included: the same on nodes that have heard of the same starts.
+// StartsDigest returns a digest of the latest known start numbers of the nodes in ids, which may include this
+// node. Two nodes that know the same starts get the same digest.
 func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -213,16 +211,16 @@ func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 	return xxhash.Sum64(b)
 }
 
-// startsOf returns how often a node is known to have started.
+// startsOf returns the latest known start number of another node.
 func (l *Ledger) startsOf(id kv.NodeID) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.startsOfLocked(id)
 }
 
-// Announced remembers how far another node has come, durably, and answers with
-// what was remembered before. It serves other nodes whatever the standing of
-// this one, so that a whole cluster can start.
+// HandleAnnouncement checks another node's history, durably stores its latest position, and replies with the
+// position stored before. It works even while this node is unregistered or out of sync, so that a whole
+// cluster can start.
 func (l *Ledger) Announced(a Announcement) (Known, error) {
 	if a.From == l.config.Self {
 		return Known{}, fmt.Errorf("node %v announces itself to itself: another process uses its id", a.From)
@@ -249,12 +247,12 @@ func (l *Ledger) Announced(a Announcement) (Known, error) {
 			return Known{}, err
 		}
 	}
-	l.cachePosition(a.From, after) // last: the keeper, once awake, may store something too
+	l.cachePosition(a.From, after) // must come last: it wakes the Announcer, which may write to the store too
 	return Known{Stored: stored, Remembered: before, By: l.Start()}, nil
 }
 
-// cachePosition notes what is durably remembered of a node, and wakes the keeper if that
-// one started again.
+// cachePosition updates the in-memory copy of a node's stored position. It wakes the Announcer if that node
+// has restarted.
 func (l *Ledger) cachePosition(id kv.NodeID, p Position) {
 	l.mu.Lock()
 	old := l.others[id]
@@ -267,15 +265,16 @@ func (l *Ledger) cachePosition(id kv.NodeID, p Position) {
 	}
 }
 
-// Review wakes the keeper: a node started again, or the layouts changed.
+// WakeAnnouncer makes the [Announcer] reevaluate its state. Call it when a node has restarted or the layouts
+// have changed.
 func (l *Ledger) Review() { notify.Set(l.wake) }
 
-// startsOfLocked returns how often a node is known to have started. The caller holds mu.
+// startsOfLocked returns the latest known start number of another node. The caller must hold mu.
 func (l *Ledger) startsOfLocked(id kv.NodeID) uint64 { return l.others[id].Start.Number }
 
-// BeforeUnsynced must have returned without an error before a write is
-// acknowledged that is not synced. It waits for the disk the first time after
-// a start, and is cheap from then on.
+// BeforeUnsynced must return nil before the node acknowledges a write that is not synced. The first call
+// after a start writes a marker to disk, by which the next start detects a possible loss. Later calls are
+// cheap.
 func (l *Ledger) BeforeUnsynced() error {
 	if l.unsynced.Load() {
 		return nil
@@ -290,9 +289,9 @@ func (l *Ledger) BeforeUnsynced() error {
 	return nil
 }
 
-// CleanClose says that everything acknowledged is synced. Nothing may be
-// acknowledged while it runs or later. As a fact is synced with all that was
-// committed before it, nothing else is left to do then but to close the store.
+// CleanClose records that all acknowledged writes are synced. The node must not acknowledge anything during
+// or after the call. Its metadata write also syncs all earlier commits, so the caller only has to close the
+// store afterwards.
 func (l *Ledger) CleanClose() error {
 	l.registered.Store(false)
 	l.unsynced.Store(false)
@@ -306,9 +305,8 @@ func (l *Ledger) forgetUnsynced() error {
 	return l.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
 }
 
-// checkUnsynced lets the node fall if it acknowledged unsynced writes after an
-// earlier start, and the operating system has been booted since. What the disk
-// still has is good, so nothing is put into quarantine.
+// checkUnsynced records a data loss if an earlier start acknowledged unsynced writes and the operating system
+// has rebooted since. The records that survived are valid, so they are not quarantined.
 func (l *Ledger) checkUnsynced() error {
 	b, err := l.config.Facts.Get(keyUnsynced)
 	switch {
@@ -317,16 +315,16 @@ func (l *Ledger) checkUnsynced() error {
 	case b[0] != encodingVersion:
 		return fmt.Errorf("the fact %q has version %d, this node knows %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
 	case l.config.OSBoot != "" && string(b[1:]) == l.config.OSBoot:
-		l.unsynced.Store(true) // they may be unsynced still
+		l.unsynced.Store(true) // the earlier writes may still be unsynced
 		return nil
 	}
-	// First the fall: a crash in between must not lose it.
+	// Record the data loss before removing the marker, so that a crash in between cannot hide it.
 	return errors.Join(l.Fall(CauseUnsynced), l.forgetUnsynced())
 }
 
-// SameBoot reports whether the node last started in this boot of the operating system,
-// which it notes for the next start. Then no power cut came between: all that was
-// written is there, synced or not, unless the disk was damaged.
+// SameBoot reports whether the node's previous start was in the current boot of the operating system, and
+// records the current boot for the next start. If the boot is the same, there was no power failure in
+// between. Even unsynced writes have then survived, unless the disk is damaged.
 func (l *Ledger) SameBoot() (bool, error) {
 	if l.config.OSBoot == "" {
 		return false, nil

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestAnnouncedIsRemembered: what a member has answered survives its restart.
+// TestAnnouncedIsRemembered checks that the positions a member has stored survive its restart.
 func TestAnnouncedIsRemembered(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -31,8 +31,8 @@ func TestAnnouncedIsRemembered(t *testing.T) {
 	announced(History{Recent: []Position{at(1, 21, 3), at(2, 22, 0)}}, Known{Stored: true, Remembered: at(1, 21, 3)})
 }
 
-// TestStartsDigest: nodes agree on the starts of all once each has heard of the others, and
-// not while one has not.
+// TestStartsDigest checks that two nodes have the same digest only after each has received the other's
+// announcement.
 func TestStartsDigest(t *testing.T) {
 	v, ids := viewOf(t, upTo(2)), []kv.NodeID{1, 2}
 	one, two := openTracker(t, newDisk(), 1, v, 11, ""), openTracker(t, newDisk(), 2, v, 21, "")
@@ -69,8 +69,8 @@ func TestAnnouncedNeedsTheDisk(t *testing.T) {
 	}
 }
 
-// TestDataLossAndCatchUp: a fallen node counts for n again once it has merged from
-// the first n owners, also after a restart.
+// TestDataLossAndCatchUp checks that a partition is in sync again once it has been merged from the other
+// replicas, and that this progress survives restarts.
 func TestDataLossAndCatchUp(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -101,7 +101,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 		counts(false)
 		noError(t, l.Merged(5, id, 1, epoch))
 		if i == 0 {
-			l = openTracker(t, d, 1, v, 12, "") // remembers the fall and the first source
+			l = openTracker(t, d, 1, v, 12, "") // the data loss and the first merge must survive this restart
 		}
 	}
 	counts(true)
@@ -122,7 +122,8 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	}
 }
 
-// TestMergesFromBeforeDataLossDoNotCount: what they brought was put away.
+// TestMergesFromBeforeDataLossDoNotCount checks that a merge which began before a rollback is rejected,
+// because its records were moved to quarantine.
 func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")
@@ -137,8 +138,8 @@ func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	}
 }
 
-// TestDataLossTakesEffectImmediately: if it cannot be stored, the node does not count all the
-// same.
+// TestDataLossTakesEffectImmediately checks that the node is out of sync even if the data loss cannot be
+// stored.
 func TestDataLossTakesEffectImmediately(t *testing.T) {
 	d := newDisk()
 	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
@@ -151,12 +152,12 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 	}
 }
 
-// TestSourcesThatStartAgain: a source is merged again if it started again before
-// the partition counted, and not if it did so later.
+// TestSourcesThatStartAgain checks that a source must be merged again if it restarts before the partition is
+// in sync, but not if it restarts afterwards.
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
 	l := openTracker(t, d, 1, v, 11, "")
-	var p uint16 // a partition in which 2 is of no use without 3
+	var p uint16 // a partition in which node 3 precedes node 2, so a merge from node 2 is not final without node 3
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++
 	}
@@ -188,14 +189,14 @@ func TestSourcesThatStartAgain(t *testing.T) {
 	}
 }
 
-// TestUnsyncedWrites starts a node after starts that acknowledged unsynced
-// writes, or did not, and ended in one way or another.
+// TestUnsyncedWrites checks when a start records a data loss, depending on unsynced writes, clean shutdown
+// and reboot.
 func TestUnsyncedWrites(t *testing.T) {
 	for _, c := range []struct {
 		name        string
 		unsynced    bool
 		clean       bool
-		first, then string // boots of the operating system
+		first, then string // OS boot IDs of the first start and of the later starts
 		falls       bool
 	}{
 		{"kill, same boot", true, false, "a", "a", false},
@@ -215,7 +216,7 @@ func TestUnsyncedWrites(t *testing.T) {
 			if c.clean {
 				noError(t, l.CleanClose())
 			}
-			for range 2 { // the second time nothing new happened
+			for range 2 { // the second start must not record another data loss
 				l = openTracker(t, d, 1, v, 12, c.then)
 			}
 			if got := l.Stats(); (got.Falls == 1) != c.falls || c.falls && (got.Cause != CauseUnsynced || got.Pending) {
@@ -225,8 +226,8 @@ func TestUnsyncedWrites(t *testing.T) {
 	}
 }
 
-// TestUnsyncedIsNotedOnce: each start that acknowledges unsynced writes pays for
-// one update, and a kill leaves the note for the next start.
+// TestUnsyncedIsNotedOnce checks that the marker for unsynced writes is written once per start, and survives
+// when the process is killed.
 func TestUnsyncedIsNotedOnce(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "a")
@@ -265,7 +266,8 @@ func TestSuspectLeaves(t *testing.T) {
 	}
 }
 
-// TestOpenRefuses damaged facts, naming them, and starts that do not fit.
+// TestOpenRefuses checks that Open rejects damaged metadata with an error that names the entry, and rejects a
+// start number that does not fit the history.
 func TestOpenRefuses(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
 	l := openTracker(t, d, 1, v, 11, "")

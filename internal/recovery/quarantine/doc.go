@@ -1,10 +1,12 @@
-// Package quarantine keeps what the disk of a node held when it was set back to
-// an earlier state, until it is known what of that still counts.
+// Package quarantine holds the records of a rolled-back disk until it is known which of them are still valid.
 //
-// Since that earlier state, values may have been deleted, and the deletes been
-// reaped everywhere else: served or sent, they would come back. But the disk may
-// also hold the only copy of something. So its records are put away, neither
-// served nor discarded. Once the node has merged what all other owners hold, each
-// record is judged: it goes, it is merged again, or it stays for a person to
-// restore or discard.
+// Since the state that the disk was rolled back to, values may have been deleted and their tombstones
+// garbage-collected (reaped) on all other nodes. Serving or replicating the old records would resurrect those
+// values. But the disk may also hold the only copy of a write. Its records are therefore moved to quarantine,
+// where they are neither served nor discarded.
+//
+// Once the node has merged a partition from all other replicas, it reviews each quarantined record. The
+// record is dropped if the replicas already know it, and merged back if no tombstones were collected in the
+// meantime. Otherwise it stays until an operator restores or discards it. While any member has a record in
+// quarantine, no tombstone of that key is collected.
 package quarantine

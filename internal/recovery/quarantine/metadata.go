@@ -11,36 +11,34 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// MetadataStore keeps small values durable beside the records of a node, in one order
-// with its writes. It is safe for concurrent use.
+// MetadataStore stores small named values durably, in the same commit order as the node's records. It must be
+// safe for concurrent use.
 type MetadataStore interface {
-	// Get returns the fact of the given name, nil if there is none.
+	// Get returns the value with the given name, or nil if there is none.
 	Get(name string) ([]byte, error)
-	// Update calls fn at most once, alone of all updates, with the fact as it
-	// is, and stores what it returns; nil removes the fact. It returns when that
-	// is synced. If fn fails, nothing is stored and its error comes back.
+	// Update atomically replaces a value with the result of fn, and returns after the change is synced. It
+	// calls fn at most once, and never concurrently with another update. A nil result deletes the value. If
+	// fn fails, Update stores nothing and returns that error.
 	Update(name string, fn func(old []byte) ([]byte, error)) error
-	// Scan calls fn with every fact whose name begins with prefix, in the order
-	// of names.
+	// Scan calls fn for each value whose name starts with prefix, in name order.
 	Scan(prefix string, fn func(name string, value []byte) error) error
 }
 
-// partitionInfo is what is known of the records in quarantine of a partition.
+// partitionInfo is the stored metadata of a partition that has records in quarantine.
 type partitionInfo struct {
-	// reapNumber is the reap number that the partition had when records were put
-	// away, the lowest if that was at several times.
+	// reapNumber is the partition's round of tombstone garbage collection when its records were quarantined.
+	// If that happened several times, it is the lowest such number.
 	reapNumber uint64
-	// since is when the first of them were; zero: unknown.
+	// since is when the first records were quarantined, or zero if that is unknown.
 	since time.Time
 }
 
-// keyPrefix begins the names of the facts that keep notes: the partition follows
-// as four hexadecimal digits.
+// keyPrefix starts the metadata name of each partitionInfo. The partition follows as four hexadecimal digits.
 const keyPrefix = "quarantine/"
 
 func metadataKey(partition uint16) string { return fmt.Sprintf("%s%04x", keyPrefix, partition) }
 
-// loadPartitionInfo returns the note of a partition, and whether there is one.
+// loadPartitionInfo returns the stored partitionInfo of a partition, and whether it exists.
 func loadPartitionInfo(f MetadataStore, partition uint16) (n partitionInfo, ok bool, err error) {
 	name := metadataKey(partition)
 	b, err := f.Get(name)
@@ -58,7 +56,7 @@ func wrapDamaged(name string, err error) error {
 	return fmt.Errorf("the fact %q is damaged (%w): %s", name, err, kv.KeepDirectory)
 }
 
-// listPartitions returns those that have a note, by ascending number.
+// listPartitions returns the partitions that have a stored partitionInfo, in ascending order.
 func listPartitions(f MetadataStore) ([]uint16, error) {
 	var out []uint16
 	err := f.Scan(keyPrefix, func(name string, _ []byte) error {
@@ -69,9 +67,8 @@ func listPartitions(f MetadataStore) ([]uint16, error) {
 	return out, err
 }
 
-// encodingVersion is the version of the format of a note: the version, the reap number
-// as a varint, and Unix milliseconds in 8 bytes, which are left out where the
-// time is not known.
+// encodingVersion is the first byte of an encoded partitionInfo. The reap number follows as a varint, and
+// then the time as 8 bytes of Unix milliseconds. An unknown time is omitted.
 const encodingVersion = 1
 
 func encodePartitionInfo(n partitionInfo) []byte {

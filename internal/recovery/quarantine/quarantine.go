@@ -14,58 +14,57 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Records are those that the disk of a node holds. Methods that change them
-// return once that is synced.
+// Records gives access to the records on the node's disk. Methods that change records return after the change
+// is synced.
 type Records interface {
-	// Held calls fn with every record of the node and every hint that it holds
-	// for another, damaged ones too, none in quarantine. fn may put them away.
+	// ScanActive calls fn for the slot of every record outside quarantine, including fallback records and
+	// damaged records. fn may move them to quarantine.
 	Held(fn func(kv.Slot) error) error
-	// PutAway moves what the slots hold into the quarantine slots of their keys,
-	// each at once, merging it with what is there. A slot that is empty is left
-	// out; one that is damaged is removed: the other owners have the record.
+	// MoveToQuarantine moves the record in each slot to the quarantine slot of its key, atomically per
+	// record, and merges it with any record already there. Empty slots are skipped. Damaged records are
+	// deleted, because the other replicas have them.
 	PutAway(ctx context.Context, slots []kv.Slot) error
-	// Get returns what a slot holds.
+	// Get returns the record in a slot.
 	Get(slot kv.Slot) (kv.Record, error)
-	// Value returns the bytes of a sibling that a slot holds. The error matches
-	// [ErrDamaged] if the disk has lost them.
+	// Value returns the bytes of the sibling v of the record in a slot. The error matches [ErrDamaged] if the
+	// disk has lost them.
 	Value(slot kv.Slot, v kv.Version) ([]byte, error)
-	// Scan calls fn with every record in quarantine of a partition. fn may change
-	// them.
+	// Scan calls fn for every quarantined record of a partition. fn may modify the quarantine.
 	Scan(partition uint16, fn func(kv.Key, kv.Record) error) error
-	// ScanAfter calls fn with every record in quarantine, in the order of
-	// partitions and keys, that comes after the one of a slot, from the first if
-	// its key is zero.
+	// ScanAfter calls fn for every quarantined record that follows the slot after, ordered by partition and
+	// key. If the slot's key is zero, it starts at the first record.
 	ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error) error
-	// Decide carries out what judge decides on the records in quarantine of some keys,
-	// many in one step, given the node's own record and the reap number of the partition.
-	// It calls judge with the place of a key among keys, again if a step is repeated. It
-	// returns what was carried out: what the disk cannot read is kept.
+	// Decide calls decide for the quarantined record of each key and applies the verdicts, several per
+	// commit. decide receives the index in keys, the quarantined record, the node's current record, and the
+	// partition's reap number. It may be called again if a commit is retried. Decide returns the verdicts
+	// that it applied. Unreadable records are kept.
 	Decide(
 		ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, quarantined, present kv.Record, number uint64) Verdict,
 	) ([]Verdict, error)
-	// Discard removes a record from quarantine if it still has that digest.
-	// Otherwise the error matches [ErrChanged].
+	// Discard removes a record from quarantine if it still has the given digest. Otherwise the error matches
+	// [ErrChanged].
 	Discard(ctx context.Context, slot kv.Slot, digest uint64) error
-	// Number returns the reap number of a partition.
+	// ReapNumber returns the partition's current round of tombstone garbage collection.
 	Number(partition uint16) uint64
 }
 
-// The errors of [Records].
+// Implementations of [Records] return these errors.
 var (
 	ErrDamaged = errors.New("the disk has lost a value")
 	ErrChanged = errors.New("another record is in quarantine")
 )
 
-// SyncTracker says what a node has merged since its disk was set back.
+// SyncTracker reports the node's progress in catching up after a disk rollback.
 type SyncTracker interface {
-	// Registered reports whether the node takes part in its cluster.
+	// Registered reports whether enough members have stored the node's start for it to take part in the
+	// cluster.
 	Registered() bool
-	// Sources returns which owners of a partition are still to be merged, and the
-	// number of the fall that this makes up for.
+	// PendingSources returns the owners from which a partition must still be merged, and the number of the
+	// node's latest data loss.
 	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 }
 
-// Requests are those of a client of the cluster.
+// Requests performs reads and writes on the cluster, as a client would.
 type Requests interface {
 	Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error)
 	Put(ctx context.Context, req coordinator.Put) (coordinator.PutDone, error)
@@ -73,20 +72,21 @@ type Requests interface {
 	Edit(ctx context.Context, req coordinator.Edit) (coordinator.Edited, error)
 }
 
-// Config says what a [Quarantine] works with. All fields are needed.
+// Config configures a [Quarantine]. All fields are required.
 type Config struct {
 	Self     kv.NodeID
 	Records  Records
 	Facts    MetadataStore
 	Standing SyncTracker
 	Requests Requests
-	// Partition returns the partition of a key, and Owners its first n owners in
-	// every active layout.
+	// Partition returns the partition of a key. Owners returns the first n owners of a partition in every
+	// active layout.
 	Partition func(kv.Key) uint16
 	Owners    func(partition uint16, n int) []kv.NodeID
-	// Latest reports whether of each key of a bucket the latest value alone is shown.
+	// LastWriteWins reports whether a bucket shows only the latest value of each key, instead of all
+	// siblings.
 	Latest func(bucket string) bool
-	// Member reports whether the node is a member of its cluster.
+	// IsMember reports whether this node is a member of its cluster.
 	Member func() bool
 	// Name returns the name of a member.
 	Name   func(kv.NodeID) string
@@ -95,25 +95,24 @@ type Config struct {
 	Log    *zap.Logger
 }
 
-// Quarantine is that of one node. Its exported methods are safe for concurrent
-// use.
+// Quarantine manages the quarantined records of one node. Its exported methods are safe for concurrent use.
 type Quarantine struct {
 	Config
 
-	wake  chan struct{} // holds a token when there may be something new to judge
-	moves atomic.Uint64 // how often all of the disk was put away
-	held  atomic.Uint64 // records in quarantine
+	wake  chan struct{} // signals Run that there may be new records to review
+	moves atomic.Uint64 // incremented whenever records may have been added, which forces a recount
+	held  atomic.Uint64 // number of records in quarantine
 
 	mu           sync.Mutex
-	needsRecount map[uint16]struct{} // partitions from which records were taken since they were counted
+	needsRecount map[uint16]struct{} // partitions from which an operator removed records since the last count
 
-	operatorLock chan struct{} // held by who restores or discards a record, one at a time
-	// retryIDs are the write ids of restores that may have written something, by the
-	// digests of their records: what is tried again soon is the same write.
+	operatorLock chan struct{} // a semaphore of size 1, held during Restore and Discard
+	// retryIDs maps the digest of a record to the write ID of a restore whose outcome is unknown. A prompt
+	// retry reuses the ID, so that it counts as the same write.
 	retryIDs map[uint64]kv.WriteID
 }
 
-// New returns the quarantine of a node.
+// New returns a Quarantine. It reviews no records until [Quarantine.Run] is called.
 func New(c Config) *Quarantine {
 	return &Quarantine{
 		Config: c, wake: make(chan struct{}, 1), needsRecount: make(map[uint16]struct{}),
@@ -121,16 +120,15 @@ func New(c Config) *Quarantine {
 	}
 }
 
-// Len returns how many records are in quarantine.
+// Len returns the number of records in quarantine.
 func (q *Quarantine) Len() uint64 { return q.held.Load() }
 
-// batchLen is how many records are put away in one call.
+// batchLen is the number of records that are quarantined or reviewed in one call to the store.
 const batchLen = 256
 
-// PutAway moves all that the disk holds into quarantine and returns how many
-// records and hints that were. The reap number that a partition has then is
-// noted before the first of its records is moved. If it fails or is interrupted,
-// call it again.
+// QuarantineAll moves all records on the disk to quarantine, including fallback records, and returns their
+// number. It stores each partition's reap number before it moves the partition's first record. If it fails or
+// is interrupted, it must be called again.
 func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 	noted := make(map[uint16]bool)
 	batch := make([]kv.Slot, 0, batchLen)
@@ -168,9 +166,9 @@ func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 	return moved, nil
 }
 
-// recordPartitionInfo keeps the reap number of a partition, and the time, for what is put away. If the
-// partition has a note already, the lower reap number is kept. A lower number makes the
-// quarantine keep more records, never fewer.
+// recordPartitionInfo stores a partition's current reap number and the time. If the partition already has an
+// entry, the earlier time and the lower reap number are kept. A lower number makes the quarantine keep more
+// records, never fewer.
 func (q *Quarantine) recordPartitionInfo(partition uint16) error {
 	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.Number(partition), since: q.Now()}
 	return q.Facts.Update(name, func(old []byte) ([]byte, error) {
@@ -185,35 +183,36 @@ func (q *Quarantine) recordPartitionInfo(partition uint16) error {
 	})
 }
 
-// Reason says why a record is in quarantine still.
+// Reason explains why a record is still in quarantine.
 type Reason string
 
-// The reasons.
+// These values appear in the JSON of the admin API.
 const (
-	// Waits: the partition is not merged from all other owners yet; then the
-	// record is judged.
+	// AwaitingMerge means that the record will be reviewed automatically, once its partition has been merged
+	// from all other replicas.
 	Waits Reason = "waits"
-	// MaybeDeleted: nobody else has it, and deletes were reaped since: it may be a
-	// write that only this disk had, or one that was deleted.
+	// MaybeDeleted means that no other replica has the record, and tombstones have been garbage-collected
+	// since. It is either the only copy of a write or a value that was deleted.
 	MaybeDeleted Reason = "maybe_deleted"
-	// NotOwner: this node does not own it, so that it would be served by nobody here.
+	// NotOwner means that this node is not a replica of the record, so merging it here would not make it
+	// readable.
 	NotOwner Reason = "not_owner"
 )
 
-// Entry is a record in quarantine.
+// Entry describes a record in quarantine.
 type Entry struct {
 	kv.Slot
 
 	Record kv.Record
-	Since  time.Time // zero: unknown
+	Since  time.Time // when the record's partition was quarantined; zero if unknown
 	Why    Reason
 }
 
-// errPageFull ends a scan.
+// errPageFull stops the scan in List when the page is full.
 var errPageFull = errors.New("the page is full")
 
-// List returns up to limit of the records in quarantine that come after a slot,
-// from the first if it is zero, and whether there are more.
+// List returns up to limit quarantined records that follow the slot after, and reports whether there are
+// more. A zero slot starts at the first record.
 func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page []Entry, more bool, err error) {
 	err = q.Records.ScanAfter(after, func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {
@@ -248,8 +247,8 @@ func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 	return e, nil
 }
 
-// reasonFor says why a record is in quarantine still, beside the present one of its
-// key and with the reap number of the partition when it was put away.
+// reasonFor returns why a record is still in quarantine. present is the node's current record of the key, and
+// oldReapNumber is the partition's round of tombstone garbage collection when it was quarantined.
 func (q *Quarantine) reasonFor(slot kv.Slot, quarantined, present kv.Record, oldReapNumber uint64) Reason {
 	missing, _ := q.pendingSources(slot.Partition)
 	now := q.Records.Number(slot.Partition)

@@ -21,8 +21,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// record returns a record that was written by actor 1 count times, each time
-// replacing what was there, and holds the last value.
+// record returns a record that actor 1 has overwritten count times, with replication factor n.
 func record(count int, n uint8) (r kv.Record) {
 	for range count {
 		r, _ = r.Put(kv.Sibling{Kind: kv.KindValue, N: n}, r.Clock, 1, func() vclock.Actor { return 1 }, time.Time{})
@@ -30,10 +29,10 @@ func record(count int, n uint8) (r kv.Record) {
 	return r
 }
 
-// errDisk is that of a disk that broke down.
+// errDisk is the error of a failing fake disk.
 var errDisk = errors.New("the disk broke down")
 
-// fakeMetadata are those of a disk in memory; it breaks down while broken is set.
+// fakeMetadata is an in-memory [MetadataStore]. Its updates fail while broken is set.
 type fakeMetadata struct {
 	of     map[string][]byte
 	broken bool
@@ -71,19 +70,19 @@ func (f *fakeMetadata) Scan(prefix string, fn func(string, []byte) error) error 
 	return nil
 }
 
-// fakeRecords are records in memory. They implement [Records].
+// fakeRecords is an in-memory implementation of [Records].
 type fakeRecords struct {
 	records map[kv.Slot]kv.Record
 	numbers map[uint16]uint64
 	batches []int
-	fail    int // PutAway fails once so many batches are put away
+	fail    int // MoveToQuarantine fails after this many batches; -1 means never
 }
 
 func newFakeRecords() *fakeRecords {
 	return &fakeRecords{records: make(map[kv.Slot]kv.Record), numbers: make(map[uint16]uint64), fail: -1}
 }
 
-// slots returns those for which want holds, in the order of a disk.
+// slots returns the slots for which want returns true, in storage order.
 func (s *fakeRecords) slots(want func(kv.Slot) bool) []kv.Slot {
 	all := slices.DeleteFunc(slices.Collect(maps.Keys(s.records)), func(slot kv.Slot) bool { return !want(slot) })
 	slices.SortFunc(all, func(a, b kv.Slot) int {
@@ -92,7 +91,7 @@ func (s *fakeRecords) slots(want func(kv.Slot) bool) []kv.Slot {
 	return all
 }
 
-// Held implements [Records].
+// ScanActive implements [Records].
 func (s *fakeRecords) Held(fn func(kv.Slot) error) error {
 	for _, slot := range s.slots(func(slot kv.Slot) bool { return slot.Target != kv.Quarantine }) {
 		if err := fn(slot); err != nil {
@@ -102,7 +101,7 @@ func (s *fakeRecords) Held(fn func(kv.Slot) error) error {
 	return nil
 }
 
-// PutAway implements [Records].
+// MoveToQuarantine implements [Records].
 func (s *fakeRecords) PutAway(_ context.Context, slots []kv.Slot) error {
 	if len(s.batches) == s.fail {
 		return errDisk
@@ -133,7 +132,7 @@ func (s *fakeRecords) Scan(partition uint16, fn func(kv.Key, kv.Record) error) e
 	})
 }
 
-// ScanAfter implements [Records], from the first record alone.
+// ScanAfter implements [Records], but always starts at the first record.
 func (s *fakeRecords) ScanAfter(_ kv.Slot, fn func(kv.Slot, kv.Record) error) error {
 	for _, slot := range s.slots(func(slot kv.Slot) bool { return slot.Target == kv.Quarantine }) {
 		if err := fn(slot, s.records[slot]); err != nil {
@@ -168,7 +167,7 @@ func (s *fakeRecords) Decide(
 	return verdicts, nil
 }
 
-// Number implements [Records].
+// ReapNumber implements [Records].
 func (s *fakeRecords) Number(partition uint16) uint64 { return s.numbers[partition] }
 
 // put stores a record that was written count times.
@@ -176,7 +175,7 @@ func (s *fakeRecords) put(target kv.NodeID, partition uint16, name string, count
 	s.records[kv.Slot{Target: target, Partition: partition, Key: kv.Key{Bucket: "b", Name: name}}] = record(count, n)
 }
 
-// expectSlots checks where the records of a key are.
+// expectSlots checks that the records of a key are stored for exactly the given targets.
 func (s *fakeRecords) expectSlots(t *testing.T, name string, targets ...kv.NodeID) {
 	t.Helper()
 	got := s.slots(func(slot kv.Slot) bool { return slot.Key.Name == name })
@@ -185,7 +184,7 @@ func (s *fakeRecords) expectSlots(t *testing.T, name string, targets ...kv.NodeI
 	}
 }
 
-// syncedTracker is a node that has merged everything since its only fall.
+// syncedTracker is a [SyncTracker] for a node that has caught up after its only data loss.
 type syncedTracker struct{}
 
 // Registered implements [SyncTracker].
@@ -194,8 +193,8 @@ func (syncedTracker) Registered() bool { return true }
 // Sources implements [SyncTracker].
 func (syncedTracker) Sources(uint16, []kv.NodeID) (missing []kv.NodeID, epoch uint64) { return nil, 1 }
 
-// newTestQuarantine returns the quarantine of node 1, which is the last of three owners of
-// every partition.
+// newTestQuarantine returns the Quarantine of node 1, which is the last of the three owners of every
+// partition.
 func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
 	f := &fakeMetadata{of: make(map[string][]byte)}
 	return New(Config{
@@ -205,8 +204,8 @@ func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
 	}), f
 }
 
-// TestQuarantineAndRelease puts away what a disk holds, hints too, and releases a
-// partition after others have told what they know.
+// TestQuarantineAndRelease quarantines all records of a disk, including fallback records. It then reviews
+// partitions after simulating merges from other replicas.
 func TestQuarantineAndRelease(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -219,7 +218,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	s.put(0, last, "new", 2, 3)
 	s.put(2, last, "new", 3, 3)
 	s.put(0, last, "replaced here", 1, 3)
-	s.put(2, last, "held for another", 1, 1) // of n = 1, the node is no owner
+	s.put(2, last, "held for another", 1, 1) // with n=1, this node is not a replica
 
 	moved, err := q.PutAway(t.Context())
 	if err != nil || moved != 3*batchLen+5 || slices.Max(s.batches) > batchLen {
@@ -246,14 +245,15 @@ func TestQuarantineAndRelease(t *testing.T) {
 		t.Errorf("restored %+v, want record and hint merged", r)
 	}
 
-	s.numbers[other]++ // something was reaped meanwhile
+	s.numbers[other]++ // tombstones were garbage-collected in the meantime
 	got, err = q.releasePartition(t.Context(), other)
 	if want := (releaseCount{kept: 3 * batchLen}); err != nil || got != want {
 		t.Errorf("released %+v, %v; want %+v", got, err, want)
 	}
 }
 
-// TestReleaseEnds: once nothing is left, nothing is asked again.
+// TestReleaseEnds checks that a partition's metadata is deleted once its quarantine is empty, and that a
+// second review does nothing.
 func TestReleaseEnds(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -271,9 +271,8 @@ func TestReleaseEnds(t *testing.T) {
 	}
 }
 
-// TestQuarantineAllTwice: after an interruption the rest follows, and of two
-// numbers the lower one stays, so that nothing comes back which was reaped
-// between them.
+// TestQuarantineAllTwice checks that a second call finishes an interrupted one. The lower reap number must be
+// kept, so that values garbage-collected between the two calls are not resurrected.
 func TestQuarantineAllTwice(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -311,7 +310,8 @@ func TestQuarantineAllTwice(t *testing.T) {
 	}
 }
 
-// TestOneDecisionAtATime: while a record is restored or discarded, others wait.
+// TestOneDecisionAtATime checks that Restore and Discard return a retryable error while another such call is
+// in progress.
 func TestOneDecisionAtATime(t *testing.T) {
 	q, _ := newTestQuarantine(newFakeRecords())
 	q.operatorLock <- struct{}{}
@@ -323,14 +323,14 @@ func TestOneDecisionAtATime(t *testing.T) {
 	}
 }
 
-// fakeRequests are those of a cluster that has nothing but some values of each key, and answers
-// writes with errs, one after the other.
+// fakeRequests is a fake cluster that returns the same values for every key. Writes return the errors in
+// errs, in order.
 type fakeRequests struct {
 	values []coordinator.Value
-	got    coordinator.Got // with these values
+	got    coordinator.Got // the result of Get, apart from its values
 	errs   []error
 	ids    []kv.WriteID
-	ttl    time.Duration // of the last write
+	ttl    time.Duration // TTL of the last Put
 	looked coordinator.Looked
 	edits  []coordinator.Edit
 }
@@ -361,8 +361,7 @@ func (r *fakeRequests) Edit(_ context.Context, e coordinator.Edit) (coordinator.
 	return coordinator.Edited{}, r.errs[0]
 }
 
-// TestRestoreIsOneWrite: a restore of which it is not known whether it wrote is
-// the same write when it is tried again.
+// TestRestoreIsOneWrite checks that retrying a restore with an unknown outcome reuses its write ID.
 func TestRestoreIsOneWrite(t *testing.T) {
 	s := newFakeRecords()
 	q, _ := newTestQuarantine(s)
@@ -384,8 +383,7 @@ func TestRestoreIsOneWrite(t *testing.T) {
 	}
 }
 
-// TestRestoreKeepsLastWrite: where the latest value alone is shown, a restored one would take the place
-// of what was written since.
+// TestRestoreKeepsLastWrite checks that a restore does not hide a newer value in a last-write-wins bucket.
 func TestRestoreKeepsLastWrite(t *testing.T) {
 	at := func(stamp kv.HLC) kv.Version {
 		return kv.Version{Dot: vclock.Dot{Actor: vclock.Actor(stamp), Counter: 1}, Value: kv.Sibling{Kind: kv.KindValue, Stamp: stamp}}
@@ -402,7 +400,7 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 		{nil, nil, true, []Fate{Replaced, Restored}},
 		{[]kv.HLC{6}, nil, true, []Fate{Replaced, Restored}},
 		{[]kv.HLC{9}, nil, true, []Fate{Replaced, Replaced}},
-		{nil, met, true, []Fate{Replaced, Replaced}}, // written since it was read
+		{nil, met, true, []Fate{Replaced, Replaced}}, // another write arrives between the read and the restore
 		{[]kv.HLC{9}, nil, false, []Fate{Restored, Restored}},
 	} {
 		asked := &fakeRequests{errs: []error{tt.err, tt.err}}
@@ -418,14 +416,13 @@ func TestRestoreKeepsLastWrite(t *testing.T) {
 	}
 }
 
-// TestCheckWithOwners: what a node has in quarantine goes once a quorum of the owners of its key
-// has seen it, and stays if they cannot be asked. Those of one partition do not hold up
-// the others.
+// TestCheckWithOwners checks that a quarantined record is dropped once a quorum of its replicas has seen it,
+// and is kept if they cannot be read. A failure in one partition must not block the others.
 func TestCheckWithOwners(t *testing.T) {
 	s := newFakeRecords()
 	q, _ := newTestQuarantine(s)
 	q.Member = func() bool { return true }
-	s.put(0, 4, "seen", 1, 2) // of n = 2, the node is no owner
+	s.put(0, 4, "seen", 1, 2) // with n=2, this node is not a replica
 	s.put(0, 4, "unseen", 3, 2)
 	s.put(0, 4, "own", 1, 3)
 	s.put(0, 5, "away", 1, 3)
@@ -442,7 +439,7 @@ func TestCheckWithOwners(t *testing.T) {
 		if !asked || !errors.Is(err, errDisk) || known[4].records != 1 || known[5].records != 1 || q.Len() != 2 {
 			t.Errorf("%d: asked=%t, %v, %+v", i, asked, err, known)
 		}
-		cluster.seen = nil // only the one that failed is asked again
+		cluster.seen = nil // the second call should read only the partition that failed
 	}
 	s.expectSlots(t, "unseen", kv.Quarantine)
 	s.expectSlots(t, "away", kv.Quarantine)
@@ -453,8 +450,8 @@ func TestCheckWithOwners(t *testing.T) {
 	}
 }
 
-// TestKeyOwnedAfterReview: a key that the node came to own after it had judged the partition
-// leaves the quarantine as any other does.
+// TestKeyOwnedAfterReview checks that a record leaves quarantine normally if the node becomes its replica
+// after the partition was reviewed.
 func TestKeyOwnedAfterReview(t *testing.T) {
 	s := newFakeRecords()
 	q, f := newTestQuarantine(s)
@@ -484,17 +481,17 @@ func TestKeyOwnedAfterReview(t *testing.T) {
 	s.put(0, 4, "known", 2, 2)
 	look()
 	s.expectSlots(t, "known", 0)
-	s.expectSlots(t, "lost", 0) // nothing was reaped
+	s.expectSlots(t, "lost", 0) // merged back, because no tombstones were garbage-collected
 	if left, err := listPartitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
 		t.Errorf("%v are noted still, %v; %d records", left, err, q.Len())
 	}
 }
 
-// fakeOwners are those of a cluster that has seen some writes of each key.
+// fakeOwners is a fake cluster whose replicas have seen the same vector clock for every key.
 type fakeOwners struct {
 	seen       vclock.Clock
 	err        error
-	failingKey string // nobody answers for this key
+	failingKey string // reads of this key fail
 }
 
 // Get implements [Requests].
@@ -520,7 +517,7 @@ func (fakeOwners) Edit(context.Context, coordinator.Edit) (coordinator.Edited, e
 	return coordinator.Edited{}, errDisk
 }
 
-// FuzzPartitionInfo: what decodes is encoded to the same bytes.
+// FuzzPartitionInfo checks that every accepted input encodes to the same bytes.
 func FuzzPartitionInfo(f *testing.F) {
 	f.Add(encodePartitionInfo(partitionInfo{reapNumber: 77}))
 	f.Add(encodePartitionInfo(partitionInfo{reapNumber: 77, since: time.UnixMilli(1 << 40)}))

@@ -13,15 +13,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Outcome is what a person had done with a record in quarantine.
+// Outcome is the result of restoring or discarding a quarantined record.
 type Outcome struct {
-	Record kv.Record // as it was there
-	Became []Fate    // of each of Record.Live
-	// Removed says that the record is in quarantine no more.
+	Record kv.Record // the record as it was in quarantine
+	Became []Fate    // one result per sibling in Record.Live
+	// Removed is true if the record was removed from quarantine.
 	Removed bool
 }
 
-// selection is the record that a person chose.
+// selection is the quarantined record that an operator chose to restore or discard.
 type selection struct {
 	kv.Record
 
@@ -29,15 +29,15 @@ type selection struct {
 	digest uint64
 }
 
-// Restore writes again the values of the record in quarantine that has this key
-// and [kv.Record.Hash], as new writes that have seen nothing, each acknowledged by
-// a quorum of owners, unless the value is there already or was replaced. If any of
-// them lives then, the record is removed. Values that could not be written stay in
-// quarantine; restoring again skips the others. A [kv.Error] says what failed.
+// Restore writes the values of a quarantined record back to the cluster. key and hash, a [kv.Record.Hash],
+// identify the record. Each value becomes a new quorum write without causal context, unless it is already
+// present or was replaced. If any value is live afterwards, the record is removed from quarantine. It stays
+// if a value could not be written, and a retry skips the values already restored. Failures are returned as a
+// [kv.Error].
 //
-// A write that has seen nothing replaces nothing, whatever has become of its key.
-// Merging the old record would carry out again what that had replaced or deleted,
-// and let dots live that reaping rests on being gone.
+// A write without context replaces nothing, whatever has happened to its key. Merging the old record instead
+// would repeat its overwrites and deletes. It would also revive versions (dots) that tombstone garbage
+// collection assumes are gone.
 func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
 	err := q.withRecord(key, hash, func(c selection) (err error) {
@@ -47,8 +47,8 @@ func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outc
 	return out, err
 }
 
-// Discard removes the record in quarantine that has this key and
-// [kv.Record.Hash], values and all. A [kv.Error] says why it did not.
+// Discard permanently deletes a quarantined record with all of its values. key and hash, a [kv.Record.Hash],
+// identify the record. Failures are returned as a [kv.Error].
 func (q *Quarantine) Discard(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
 	err := q.withRecord(key, hash, func(c selection) error {
@@ -58,7 +58,8 @@ func (q *Quarantine) Discard(ctx context.Context, key kv.Key, hash string) (Outc
 	return out, err
 }
 
-// withRecord calls fn with the record that is meant, alone of all such calls.
+// withRecord calls fn with the quarantined record that key and hash identify. It fails if another call is in
+// progress.
 func (q *Quarantine) withRecord(key kv.Key, hash string, fn func(selection) error) error {
 	select {
 	case q.operatorLock <- struct{}{}:
@@ -81,8 +82,8 @@ func (q *Quarantine) withRecord(key kv.Key, hash string, fn func(selection) erro
 	return err
 }
 
-// findRecord returns the record that is meant. One that the node will judge by itself
-// is not to be touched: what it holds may come back from other owners.
+// findRecord returns the quarantined record that key and hash identify. It fails if the record still awaits
+// its automatic review, because its values may yet arrive from other replicas.
 func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 	c := selection{slot: kv.Slot{Target: kv.Quarantine, Partition: q.Partition(key), Key: key}}
 	var err error
@@ -106,7 +107,7 @@ func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 	return c, nil
 }
 
-// restoreRecord writes the values of c that do not live, and removes c once any does.
+// restoreRecord writes the values of c that are not live, and then removes c from quarantine if that is safe.
 func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, error) {
 	out, id := Outcome{Record: c.Record}, q.writeIDFor(c)
 	var err error
@@ -130,8 +131,8 @@ func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, e
 	return out, q.removeIfRestored(ctx, c, &out)
 }
 
-// writeIDFor returns the write id of a restore of c: that of the last one, if it may
-// have written something and its id is good for long enough.
+// writeIDFor returns the write ID for restoring c. It reuses the ID of an earlier attempt with an unknown
+// outcome, if that ID stays valid for long enough.
 func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	now := q.Now()
 	maps.DeleteFunc(q.retryIDs, func(_ uint64, id kv.WriteID) bool { return now.Sub(id.Issued()) > coordinator.WriteIDWindow/2 })
@@ -141,7 +142,8 @@ func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	return kv.NewWriteID(now, q.Random)
 }
 
-// removeIfRestored removes c if any of its values lives, and it holds no other that nobody has.
+// removeIfRestored removes c from quarantine if at least one of its values is live, and none is damaged or
+// conflicting.
 func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Outcome) error {
 	lives := slices.ContainsFunc(out.Became, func(f Fate) bool { return f == Restored || f == There })
 	if !lives || slices.Contains(out.Became, Damaged) || slices.Contains(out.Became, Beside) {
@@ -152,8 +154,8 @@ func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Out
 	return err
 }
 
-// removeRecord removes c from quarantine if it is still what it was. The node may have judged it
-// meanwhile, and removed it.
+// removeRecord removes c from quarantine, provided that it has not changed. It also succeeds if the automatic
+// review has removed c in the meantime.
 func (q *Quarantine) removeRecord(ctx context.Context, c selection) error {
 	err := q.Records.Discard(ctx, c.slot, c.digest)
 	if errors.Is(err, ErrChanged) {
@@ -168,7 +170,7 @@ func (q *Quarantine) removeRecord(ctx context.Context, c selection) error {
 	return err
 }
 
-// describeSources lists members by their names.
+// describeSources returns the part of an error message that names the members which the node is waiting for.
 func (q *Quarantine) describeSources(ids []kv.NodeID) string {
 	if len(ids) == 0 {
 		return "once enough of them know of its start"

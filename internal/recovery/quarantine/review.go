@@ -16,10 +16,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Wake says that more was merged from other owners, or put away.
+// Wake makes Run look for records to review. Call it after the node has merged partitions from other
+// replicas, or has quarantined records.
 func (q *Quarantine) Wake() { notify.Set(q.wake) }
 
-// markForRecount says that a record of a partition was taken out of quarantine.
+// markForRecount notes that a record was removed from a partition's quarantine, and wakes Run to count the
+// rest.
 func (q *Quarantine) markForRecount(partition uint16) {
 	q.mu.Lock()
 	q.needsRecount[partition] = struct{}{}
@@ -27,19 +29,19 @@ func (q *Quarantine) markForRecount(partition uint16) {
 	q.Wake()
 }
 
-// progress is how far the records in quarantine of a partition were looked at.
+// progress tracks the review of one partition's quarantined records.
 type progress struct {
 	records       uint64
-	moves         uint64      // as of when they were counted
-	reviewedEpoch uint64      // the fall after which they were judged; 0: not since the start
-	owners        []kv.NodeID // of the partition, when they were judged: the node may own more keys since
-	checkedOwners []kv.NodeID // the owners of the partition when the owners of its keys were asked
+	moves         uint64      // value of Quarantine.moves when the records were counted
+	reviewedEpoch uint64      // number of the data loss after which the records were reviewed; 0 if not yet reviewed
+	owners        []kv.NodeID // the partition's owners at that review; if they change, this node may own more keys
+	checkedOwners []kv.NodeID // the partition's owners when checkWithOwners last succeeded
 }
 
-// Run judges records until ctx ends: each partition once the node has merged what
-// the other owners hold of it, what is left of an earlier start first. What is
-// kept is judged again when the partition has other owners, or after the next start,
-// and its owners are asked from time to time.
+// Run reviews quarantined records until ctx is canceled, starting with any that an earlier process left. It
+// reviews a partition once the node has merged it from all other replicas. Records that are kept are reviewed
+// again when the partition's owners change and after a restart. They are also checked against their replicas
+// periodically.
 func (q *Quarantine) Run(ctx context.Context) {
 	q.moves.Add(1)
 	q.Wake()
@@ -67,7 +69,7 @@ func (q *Quarantine) Run(ctx context.Context) {
 	}
 }
 
-// releaseAll judges whatever can be judged, and notes in known how far it came.
+// releaseAll reviews every partition that is ready for it, and records its progress in known.
 func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) error {
 	noted, err := listPartitions(q.Facts)
 	if err != nil {
@@ -92,7 +94,7 @@ func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) 
 	return nil
 }
 
-// resetCounts has partitions counted again from which records were taken.
+// resetCounts invalidates the record counts of the partitions from which an operator removed records.
 func (q *Quarantine) resetCounts(known map[uint16]progress) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -104,7 +106,7 @@ func (q *Quarantine) resetCounts(known map[uint16]progress) {
 	clear(q.needsRecount)
 }
 
-// countRecords counts what is in quarantine of a partition, where more may have come.
+// countRecords counts the quarantined records of a partition, unless the count in state is still valid.
 func (q *Quarantine) countRecords(ctx context.Context, partition uint16, state progress) (progress, error) {
 	moves := q.moves.Load()
 	if state.moves >= moves {
@@ -119,12 +121,13 @@ func (q *Quarantine) countRecords(ctx context.Context, partition uint16, state p
 		return state, err
 	}
 	if state.moves = moves; state.records == 0 {
-		state.reviewedEpoch = 0 // so that the note of the partition is removed
+		state.reviewedEpoch = 0 // forces a review, which deletes the partition's metadata
 	}
 	return state, nil
 }
 
-// releaseDue judges what is in quarantine of a partition, where that is due.
+// releaseDue reviews the quarantined records of a partition, if the partition is in sync and was not yet
+// reviewed with its current owners.
 func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state progress) (progress, error) {
 	missing, epoch := q.pendingSources(partition)
 	owners := q.Owners(partition, kv.MaxN)
@@ -141,15 +144,14 @@ func (q *Quarantine) releaseDue(ctx context.Context, partition uint16, state pro
 	return state, nil
 }
 
-// ownsPartition reports whether the node is an owner of a partition. If not, it merges nothing
-// of it, and only the owners can tell what of the quarantine is known.
+// ownsPartition reports whether this node is an owner of a partition. If not, it never merges the partition,
+// and only the replicas can tell whether its quarantined records are known.
 func (q *Quarantine) ownsPartition(partition uint16) bool {
 	return slices.Contains(q.Owners(partition, kv.MaxN), q.Self)
 }
 
-// pendingSources returns the owners from which the node has still to merge a partition before
-// it judges what is in quarantine of it, and the number of the fall that this makes up
-// for.
+// pendingSources returns the replicas from which the node must merge a partition before it can review its
+// quarantined records. It also returns the number of the node's latest data loss.
 func (q *Quarantine) pendingSources(partition uint16) (from []kv.NodeID, epoch uint64) {
 	if !q.ownsPartition(partition) {
 		return nil, 0
@@ -157,11 +159,11 @@ func (q *Quarantine) pendingSources(partition uint16) (from []kv.NodeID, epoch u
 	return q.Standing.Sources(partition, q.Owners(partition, kv.MaxN))
 }
 
-// releaseCount counts what became of the records of a partition.
+// releaseCount counts the verdicts on the quarantined records of a partition.
 type releaseCount struct{ dropped, restored, kept int }
 
-// releasePartition judges the records in quarantine of a partition. The node must have
-// merged it from every other owner since they were put away.
+// releasePartition reviews all quarantined records of a partition. The node must have merged the partition
+// from every other replica since they were quarantined.
 func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (releaseCount, error) {
 	var out releaseCount
 	oldReapNumber, ok, err := loadPartitionInfo(q.Facts, partition)
@@ -180,8 +182,8 @@ func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (re
 	return out, nil
 }
 
-// forEachBatch calls fn with all records in quarantine of a partition, some at a time: each
-// decision is synced, which costs as much for one as for many.
+// forEachBatch calls fn with the quarantined records of a partition, in batches. Verdicts must be synced, and
+// a sync costs as much for one record as for many.
 func (q *Quarantine) forEachBatch(ctx context.Context, partition uint16, fn func([]kv.Key, []kv.Record) error) error {
 	var keys []kv.Key
 	var records []kv.Record
@@ -225,21 +227,21 @@ func (q *Quarantine) decideBatch(ctx context.Context, partition uint16, keys []k
 	return nil
 }
 
-// subtractHeld says that some records have left the quarantine.
+// subtractHeld reduces the count of quarantined records.
 func (q *Quarantine) subtractHeld(records int) { q.held.Add(-uint64(records)) }
 
-// Verdict says what becomes of a record in quarantine.
+// Verdict is the decision about a quarantined record: keep it, drop it, or merge it back.
 type Verdict = reap.Verdict
 
-// The verdicts: see [reap.Judge].
+// [reap.Judge] explains when each verdict applies.
 const (
 	Keep    = reap.Keep
 	Drop    = reap.Drop
 	Restore = reap.Restore
 )
 
-// decideLocally is [reap.Judge], but keeps what was held for another node: restored here, it
-// would be served by nobody.
+// decideLocally returns the verdict of [reap.Judge], except that it keeps a record that this node does not
+// own, such as a fallback record. If that were merged back here, no read would find it.
 func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, present kv.Record, oldReapNumber, now uint64) Verdict {
 	verdict := reap.Judge(key, quarantined, present, oldReapNumber, now)
 	if verdict == Restore && !slices.Contains(q.Owners(partition, int(max(quarantined.NMax, present.NMax))), q.Self) {
@@ -248,40 +250,40 @@ func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, pr
 	return verdict
 }
 
-// writeIDMaxAge is the age at which every coordinator refuses a write id, whatever the
-// clocks of two of them differ by.
+// writeIDMaxAge is the age at which every coordinator rejects a write ID, even allowing for clock skew.
 const writeIDMaxAge = 2 * coordinator.WriteIDWindow
 
-// decideByOwners decides on a record that this node cannot merge, beside what the owners of
-// its key have seen: it goes if they know it. A receipt also goes once it is old. Until then
-// the node may become an owner, and merge the increment: it needs the receipt with it, as
-// long as another attempt may come under the same write id.
+// decideByOwners decides about a quarantined record that this node cannot merge, given the clock that the
+// key's replicas have seen. The record is dropped if they know it.
+//
+// A receipt, which deduplicates retries of an increment, is also dropped once its write ID is too old to be
+// retried. Until then it is kept, because this node may become a replica and merge the increment.
 func decideByOwners(key kv.Key, quarantined, present kv.Record, now time.Time) Verdict {
 	_, id, receipt := key.Received()
 	spent := receipt && now.Sub(id.Issued()) > writeIDMaxAge
-	if spent || reap.Judge(key.Own(), quarantined, present, 0, 1) == Drop { // as if something was reaped: nothing is merged
+	if spent || reap.Judge(key.Own(), quarantined, present, 0, 1) == Drop { // different reap numbers rule out the verdict Restore
 		return Drop
 	}
 	return Keep
 }
 
-// A node merges nothing of keys that it does not own, and may not have merged yet what
-// it owns since the layout changed. Then its own records cannot tell whether what it has
-// in quarantine is known. The owners can. As long as a member has a record in quarantine,
-// no delete of its key is reaped.
+// A node does not merge keys that it does not own, and after a layout change it may not have merged its new
+// keys yet. Its own records then cannot show whether a quarantined record is still needed, so it reads the
+// key from its replicas instead. That is safe because no tombstone of a key is garbage-collected while a
+// member has the key in quarantine.
 
 const (
 	readTimeout     = 10 * time.Second
 	readConcurrency = 8
-	// minRecheckDelay is how long the node waits after an owner did not answer, and before it
-	// first asks again for what was not known: that may have been on its way between
-	// them. It waits twice as long each time, up to maxRecheckDelay.
+	// minRecheckDelay is the delay before the replicas are read again, after a read failed or left records in
+	// quarantine. Those records may have been in transit between replicas. While records remain, the delay
+	// doubles up to maxRecheckDelay.
 	minRecheckDelay, maxRecheckDelay = time.Minute, 24 * time.Hour
 )
 
-// checkWithOwners drops what the owners of its key know, in all partitions of which they were
-// not asked since they own them. It notes in known how far it came, and reports whether
-// it asked anybody. Partitions whose owners do not answer do not hold up the others.
+// checkWithOwners drops the quarantined records that their replicas already know. It skips the partitions
+// that were already checked with their current owners, and records its progress in known. It reports whether
+// it checked any partition. A failure in one partition does not stop the others.
 func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progress) (asked bool, err error) {
 	if !q.Standing.Registered() || !q.Member() {
 		return false, nil
@@ -317,8 +319,8 @@ func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progr
 	return asked, failed
 }
 
-// dropKnownToOwners drops what the owners know of a partition, and returns how many records that
-// were.
+// dropKnownToOwners drops the quarantined records of a partition that their replicas already know, and
+// returns their number.
 func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (dropped int, err error) {
 	err = q.forEachBatch(ctx, partition, func(keys []kv.Key, records []kv.Record) error {
 		present, err := q.readOwnerClocks(ctx, keys, records)
@@ -339,8 +341,8 @@ func (q *Quarantine) dropKnownToOwners(ctx context.Context, partition uint16) (d
 	return dropped, err
 }
 
-// readOwnerClocks asks the owners of some keys for what they have seen: a quorum of them, so
-// that no later read misses it.
+// readOwnerClocks returns, for each key, a record that holds only the vector clock seen by a quorum of its
+// replicas. It uses a monotonic read, so that no later read can miss those writes.
 func (q *Quarantine) readOwnerClocks(ctx context.Context, keys []kv.Key, records []kv.Record) ([]kv.Record, error) {
 	present := make([]kv.Record, len(keys))
 	var group errgroup.Group
@@ -359,7 +361,7 @@ func (q *Quarantine) readOwnerClocks(ctx context.Context, keys []kv.Key, records
 	return present, group.Wait()
 }
 
-// resetOwnerChecks has the owners asked again.
+// resetOwnerChecks makes the next call of checkWithOwners check all partitions again.
 func resetOwnerChecks(known map[uint16]progress) {
 	for p, state := range known {
 		state.checkedOwners = nil

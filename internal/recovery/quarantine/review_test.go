@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestDecideByOwners: what the owners do not know stays, but for receipts: no person is
-// asked about them.
+// TestDecideByOwners checks that records which the replicas do not know are kept. Old receipts of increments
+// are the exception, because an operator cannot decide about them.
 func TestDecideByOwners(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	value := kv.Key{Bucket: "b", Name: "k"}

@@ -14,35 +14,35 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fate says what became of a sibling of a record that a person had restored or
-// discarded.
+// SiblingResult describes what happened to one sibling of a record that an operator restored or discarded.
 type Fate string
 
-// The fates.
+// These values appear in the JSON of the admin API.
 const (
-	// Restored: it was written again, and a quorum of owners has it.
+	// Restored means that the value was written again, and a quorum of replicas has it.
 	Restored Fate = "restored"
-	// There: a quorum of owners holds it, or an equal value, already.
+	// AlreadyPresent means that a quorum of replicas already has the value, or an equal one.
 	There Fate = "there"
-	// Replaced: a write or delete that had seen it took its place.
+	// Replaced means that a later write or delete has superseded the value.
 	Replaced Fate = "replaced"
-	// Expired: its time to live has ended.
+	// Expired means that the value's TTL has run out.
 	Expired Fate = "expired"
-	// Deletion: it is a tombstone, which holds nothing to restore.
+	// Deletion means that the sibling is a tombstone, so there is nothing to restore.
 	Deletion Fate = "delete"
-	// Beside: another value is there, and only one can be. A person may set the one that is wanted.
+	// Conflicting means that the item or counter has a different value now, and can hold only one. The
+	// operator can set the wanted value by hand.
 	Beside Fate = "beside"
-	// Nothing: it is the end of a key, or the receipt of an increment, which alone hold
-	// nothing to restore.
+	// NotRestorable means that the sibling is bookkeeping without a value of its own, such as a key's expiry
+	// or the receipt of an increment.
 	Nothing Fate = "nothing"
-	// Damaged: the disk has lost its bytes.
+	// Damaged means that the value cannot be read from the disk.
 	Damaged Fate = "damaged"
-	// Discarded: it is gone for good.
+	// Discarded means that the value was permanently deleted from quarantine.
 	Discarded Fate = "discarded"
 )
 
-// classifySibling says what restoring makes of a sibling of old, beside what a quorum holds
-// of its key. A value that nobody holds and nobody has seen is to be restored.
+// classifySibling decides what restoring does with v, a sibling of old, given the result of a quorum read of
+// its key. It returns Restored if v must be written, because the replicas neither hold it nor have seen it.
 func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.Time) Fate {
 	lives := func(o coordinator.Value) bool {
 		return o.Dot == v.Dot || !v.Value.WriteID.IsZero() && o.Value.WriteID == v.Value.WriteID
@@ -55,7 +55,8 @@ func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.
 		return Nothing
 	case slices.ContainsFunc(got.Values, lives):
 		return There
-	case seen(v.Dot), slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen): // with one attempt, all are replaced
+	// replacing one attempt at a write replaces all of its attempts
+	case seen(v.Dot), slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen):
 		return Replaced
 	case v.Value.Expires != 0 && timeLeft(v.Value, now) < coordinator.MinTTL:
 		return Expired
@@ -63,8 +64,8 @@ func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.
 	return Restored
 }
 
-// isEquivalent reports whether v need not be restored beside o, a present value of the key:
-// readers see the same in both, and o expires no earlier, differences of clocks apart.
+// isEquivalent reports whether the current value o makes restoring v unnecessary. That is the case if readers
+// cannot tell them apart, and o expires no earlier than v, allowing for clock skew.
 func isEquivalent(o, v coordinator.Value) bool {
 	lasts := o.Value.Expires == 0 || v.Value.Expires != 0 && v.Value.Expires-o.Value.Expires <= coordinator.MinTTL.Milliseconds()
 	return lasts && o.Value.ContentType == v.Value.ContentType && slices.Equal(o.Value.Meta, v.Value.Meta) && bytes.Equal(o.Data, v.Data)
@@ -72,21 +73,21 @@ func isEquivalent(o, v coordinator.Value) bool {
 
 func timeLeft(s kv.Sibling, now time.Time) time.Duration { return time.UnixMilli(s.Expires).Sub(now) }
 
-// Writer writes the values of old records as new ones, for a person who wants them back.
+// Writer writes the values of old records back to the cluster as new writes, on an operator's request.
 type Writer struct {
 	Requests Requests
 	Now      func() time.Time
-	// LastWriteWins says that of a key the latest value alone is shown: then none is written that is
-	// older than what is there, for it would take its place.
+	// LastWriteWins is set if the bucket shows only the latest value of each key. A value older than the
+	// current one is then not restored, because the new write would hide the current value.
 	LastWriteWins bool
-	// KeyRecord is the old record of the key itself, if an item is to be written: it may say when
-	// the key ends.
+	// KeyRecord is the old record of the key itself, when one of its collection items is restored. It may
+	// hold the key's expiry.
 	KeyRecord kv.Record
 }
 
-// Write writes the values of an old record of a key that do not live, as writes that have
-// seen nothing, and says of each sibling what became of it. value returns their bytes. The
-// same id again is the same write.
+// Write restores the values of old that are not live, as writes without causal context. It returns one result
+// per sibling. value returns the bytes of a sibling. Calling Write again with the same id retries the same
+// writes.
 func (w Writer) Write(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]Fate, error) {
@@ -126,8 +127,8 @@ func (w Writer) Write(
 	return results, err
 }
 
-// applyKeyExpiry returns the old record of a key with values that end when the key was told
-// to.
+// applyKeyExpiry returns old with the key's expiry copied to each of its values, if an expiry was set on the
+// key.
 func applyKeyExpiry(old kv.Record) kv.Record {
 	if old.Told() == 0 {
 		return old
@@ -142,8 +143,8 @@ func applyKeyExpiry(old kv.Record) kv.Record {
 	return old
 }
 
-// restoreValue writes a value that neither lives nor was seen, beside what a read returned, unless
-// an equal one is there, or one that would be hidden.
+// restoreValue writes a value that the replicas have never seen. It skips the write if the read result got
+// contains an equal value, or a newer value that the write would hide.
 func (w Writer) restoreValue(
 	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, got coordinator.Got,
 ) (Fate, error) {
@@ -156,18 +157,19 @@ func (w Writer) restoreValue(
 	err := w.putValue(ctx, key, old, v, id, w.writeCondition(got))
 	kvErr, _ := errors.AsType[*kv.Error](err)
 	if w.LastWriteWins && kvErr != nil && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
-		return Replaced, nil // meanwhile
+		return Replaced, nil // another value was written after the read
 	}
 	return Restored, err
 }
 
-// hasNewerValue reports whether a later value than v is there, or in the old record.
+// hasNewerValue reports whether old or the read result got contains a newer value than v.
 func hasNewerValue(old kv.Record, v kv.Version, got coordinator.Got) bool {
 	last, _ := old.Latest(0)
 	return last.Dot != v.Dot || slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return o.Value.Stamp >= v.Value.Stamp })
 }
 
-// writeCondition has a write that is to replace nothing later meet what was read.
+// writeCondition returns the precondition for restoring a value. In a last-write-wins bucket the key must be
+// unchanged since the read got, so that the restore cannot hide a newer value.
 func (w Writer) writeCondition(got coordinator.Got) coordinator.Condition {
 	switch {
 	case !w.LastWriteWins:
@@ -178,13 +180,13 @@ func (w Writer) writeCondition(got coordinator.Got) coordinator.Condition {
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// ensureOnQuorum returns once a quorum of the owners holds the values that a read has returned:
-// they may be of a write that was never acknowledged. The old record may have asked for
-// more owners than the key has now.
+// ensureOnQuorum returns once a quorum of replicas holds the values in got, which may come from a write that
+// was never acknowledged. It uses the replication factor of those values, because that of old may be larger
+// than the key's current one.
 func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.Got) error {
 	o := optionsOf(old)
 	o.N = 1
-	if len(got.Values) == 0 { // it is a counter
+	if len(got.Values) == 0 { // a counter has no values, only totals
 		o.N = int(old.NMax)
 	}
 	for _, v := range got.Values {
@@ -196,13 +198,13 @@ func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, g
 	return err
 }
 
-// optionsOf asks of all owners that the record had that a quorum answers and, since the old
-// copy may go, has on its disks what it acknowledges.
+// optionsOf returns quorum options for the replication factor of old. Writes must be synced, because the
+// quarantined copy may be deleted afterwards.
 func optionsOf(old kv.Record) coordinator.Options {
 	return coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 }
 
-// putValue writes v as a value that has seen nothing.
+// putValue writes v without causal context, so that it replaces no other value.
 func (w Writer) putValue(ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, c coordinator.Condition) error {
 	put := coordinator.Put{
 		Options: optionsOf(old), Key: key, Value: v.Data, ContentType: v.Value.ContentType, Meta: v.Value.Meta,
@@ -215,30 +217,30 @@ func (w Writer) putValue(ctx context.Context, key kv.Key, old kv.Record, v coord
 	return err
 }
 
-// writeIDOf names the write of one value among those that a restore writes.
+// writeIDOf derives the write ID of one restored value from the ID of the restore and the value's dot.
 func writeIDOf(restore kv.WriteID, dot vclock.Dot) kv.WriteID {
 	sum := xxhash.Sum64(vclock.AppendDot(restore[:], dot))
 	return kv.NewWriteID(restore.Issued(), func() uint64 { return sum })
 }
 
-// An item shows one value, and so does a counter: a second one beside it would take its
-// place, or be added to it. So what an old record shows is written only where nothing is.
+// A collection item or a counter has only one value. A second value would replace the first, or be added to
+// it. The value of such a record is therefore restored only if no current value exists.
 
-// isSingleValued reports whether a record shows one value at most, whatever its bucket says: that of
-// an item, or of a counter.
+// isSingleValued reports whether a record is a collection item or a counter. These have at most one visible
+// value, whatever the bucket's settings.
 func isSingleValued(key kv.Key, old kv.Record) bool {
 	return key.Kind != 0 || slices.ContainsFunc(old.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTotal })
 }
 
-// targetState is where the value of an old record is to be written again, as a quorum shows it.
+// targetState is the current state of the item or counter that is being restored, as read from a quorum.
 type targetState struct {
-	got           coordinator.Got // of the one record
+	got           coordinator.Got // the result of reading the record itself
 	current       coordinator.Shown
-	expiredBefore kv.HLC // what was stamped before has ended
-	keyEmpty      bool   // nothing at all stands under the key
+	expiredBefore kv.HLC // values with an earlier timestamp have expired
+	keyEmpty      bool   // the key has neither a value nor any collection
 }
 
-// readTarget asks a quorum for the place of a record.
+// readTarget reads the current state of an item or counter from a quorum.
 func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at targetState, err error) {
 	l := coordinator.Look{Options: optionsOf(old), Key: key.Own(), Kinds: true}
 	if key.Kind != 0 {
@@ -261,8 +263,8 @@ func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at t
 	return at, nil
 }
 
-// classifySibling says what restoring makes of a sibling of old in this place. id is that of the
-// restore.
+// classifySibling decides what restoring does with v, a sibling of old, given the current state. id is the
+// write ID of the restore.
 func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) Fate {
 	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue
@@ -287,15 +289,15 @@ func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID
 	return Beside
 }
 
-// hasSeen reports whether v, a sibling of old, or another attempt at its write was seen there.
+// hasSeen reports whether the replicas have seen v, a sibling of old, or another attempt at the same write.
 func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 	seen := at.got.Token.Seen.Covers
 	return seen(v.Dot) || slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen)
 }
 
-// containsValue reports whether v is part of what is shown there: itself, by an earlier attempt at
-// the restore, as an equal value, or in a total that went on from it. An equal number may be
-// the sum of other increments.
+// containsValue reports whether the current state already includes v. It may be there as the same version,
+// from an earlier attempt at the restore, as an equal value, or within a counter that has advanced from it.
+// For a counter an equal number is not enough, because it may be the sum of other increments.
 func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	if v.Value.Kind == kv.KindTotal {
 		if at.current.There && at.got.Token.Seen.Covers(v.Dot) {
@@ -308,7 +310,7 @@ func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	return slices.ContainsFunc(at.got.Values, func(o coordinator.Value) bool { return o.Dot == v.Dot || o.Value.WriteID == id })
 }
 
-// writeSingle is [Writer.Write] for a record that shows one value.
+// writeSingle implements [Writer.Write] for a collection item or a counter.
 func (w Writer) writeSingle(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]Fate, error) {
@@ -337,7 +339,8 @@ func (w Writer) writeSingle(
 	return results, err
 }
 
-// siblingsToRestore returns of an old record the siblings that are to be restored.
+// siblingsToRestore returns old, reduced to the siblings whose result is Restored and the sibling that holds
+// the rest of a long item name.
 func siblingsToRestore(old kv.Record, results []Fate) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
@@ -345,8 +348,8 @@ func siblingsToRestore(old kv.Record, results []Fate) kv.Record {
 	})
 }
 
-// writeIfAbsent writes what an old record shows where nothing is, and returns what became of it. The
-// first item under a key brings back when the key ends.
+// writeIfAbsent writes the visible value of old, provided that no current value exists, and returns the
+// result. Restoring the first item of an empty key also restores the key's expiry.
 func (w Writer) writeIfAbsent(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at targetState, value func(kv.Version) ([]byte, error),
 ) (Fate, error) {
@@ -372,7 +375,7 @@ func (w Writer) writeIfAbsent(
 		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.expiredBefore); added {
-		if n, _, err := old.Number(at.expiredBefore); err == nil { // else what was added does not show
+		if n, _, err := old.Number(at.expiredBefore); err == nil { // if the value is not a number, the increments are not visible
 			op.Value = []byte(n.String())
 		}
 	}
@@ -384,7 +387,7 @@ func (w Writer) writeIfAbsent(
 	}
 	_, err := w.Requests.Edit(ctx, coordinator.Edit{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})
 	if kvErr, ok := errors.AsType[*kv.Error](err); ok && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
-		return Beside, nil // since it was looked for
+		return Beside, nil // another value was written after readTarget
 	}
 	return Restored, err
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// TestClassifySibling: what a restore makes of a value follows from what lives, from what
-// has been seen, and from the clock.
+// TestClassifySibling checks the result for a sibling, depending on the live values, the writes that the
+// replicas have seen, and the time.
 func TestClassifySibling(t *testing.T) {
 	now := time.UnixMilli(1_000_000)
 	first, second, other := vclock.Dot{Actor: 1, Counter: 1}, vclock.Dot{Actor: 2, Counter: 1}, vclock.Dot{Actor: 3, Counter: 1}
@@ -58,8 +58,8 @@ func TestClassifySibling(t *testing.T) {
 	}
 }
 
-// TestIsEquivalent: only what a reader cannot tell from a value, and is shown for as
-// long, stands for it.
+// TestIsEquivalent checks that a current value is equivalent only if readers cannot tell it apart and it
+// expires no earlier.
 func TestIsEquivalent(t *testing.T) {
 	value := func(change func(*coordinator.Value)) coordinator.Value {
 		v := coordinator.Value{Data: []byte("milk")}
@@ -107,12 +107,12 @@ func TestWriteIDsOfARestore(t *testing.T) {
 	}
 }
 
-// authorAt returns who writes at a stamp, as an actor of that number.
+// authorAt returns a writer with the given timestamp, which is also used as its actor ID.
 func authorAt(stamp kv.HLC) kv.Author {
 	return kv.Author{N: 3, Stamp: stamp, Session: uint64(stamp), Mint: func() vclock.Actor { return vclock.Actor(stamp) }}
 }
 
-// field is an item that was set at a stamp.
+// field returns the record of a collection item that was set to value at the given timestamp.
 func field(stamp kv.HLC, value string) kv.Record {
 	s := kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: stamp, Length: uint64(len(value)), Inline: []byte(value)}
 	s.Checksum = kv.Checksum(s.Inline)
@@ -120,8 +120,8 @@ func field(stamp kv.HLC, value string) kv.Record {
 	return r
 }
 
-// TestWriteSingle: an item, and a counter, are written where nothing is, with all that they
-// showed; elsewhere nothing is written.
+// TestWriteSingle checks that an item or a counter is restored with its full visible value if no current
+// value exists, and that nothing is written otherwise.
 func TestWriteSingle(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "k"}
 	item := key.Of(kv.ItemHash, "f")
@@ -142,7 +142,7 @@ func TestWriteSingle(t *testing.T) {
 		seen     vclock.Clock
 		err      error
 		want     []Fate
-		written  string // empty: nothing
+		written  string // the value that must be written; empty if there must be no write
 		ops      int
 	}{
 		"nothing is there":             {key: item, old: field(5, "old"), want: []Fate{Restored}, written: "old", ops: 1},
@@ -186,7 +186,8 @@ func TestWriteSingle(t *testing.T) {
 	}
 }
 
-// TestWriteSingleFailures: what could not be read, or not be written for sure, is not given up.
+// TestWriteSingleFailures checks that a value that is unreadable, or whose write has an unknown outcome, is
+// not reported as successfully restored.
 func TestWriteSingleFailures(t *testing.T) {
 	item := kv.Key{Bucket: "b", Name: "k"}.Of(kv.ItemHash, "f")
 	asked := &fakeRequests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}}}
@@ -205,8 +206,8 @@ func TestWriteSingleFailures(t *testing.T) {
 	}
 }
 
-// TestValueExpiresWithItsKey: what was said of the end of a key holds for the value that comes
-// back, and no longer for one that has ended.
+// TestValueExpiresWithItsKey checks that a restored value inherits its key's expiry, and is not restored if
+// the key has already expired.
 func TestValueExpiresWithItsKey(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	for _, c := range []struct {
