@@ -341,7 +341,7 @@ func DecodeKeptRequest(b []byte) (KeptRequest, error) {
 	if rd.Bool() {
 		r.After = readSlot(rd)
 	}
-	return r, closeMessage(rd, "request for kept records")
+	return r, closeMessage(rd, "fallback request")
 }
 
 // Append appends the encoding of r to dst.
@@ -363,7 +363,7 @@ func DecodeKeptReply(b []byte) (KeptReply, error) {
 	for i := 0; i < cap(r.Records) && rd.Err() == nil; i++ {
 		r.Records = append(r.Records, FallbackRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})
 	}
-	return r, closeMessage(rd, "list of kept records")
+	return r, closeMessage(rd, "fallback reply")
 }
 
 func appendEntry(dst []byte, e Entry) []byte {
@@ -408,7 +408,7 @@ func readReplyHeader(rd *wire.Reader) (Refusal, uint64) {
 
 func readMessageVersion(rd *wire.Reader) {
 	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-		rd.Fail(fmt.Errorf("message version %d is not known", v))
+		rd.Fail(fmt.Errorf("unknown message version %d", v))
 	}
 }
 

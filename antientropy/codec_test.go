@@ -105,11 +105,11 @@ func TestMessagesAreEncodedAsBefore(t *testing.T) {
 		}
 		want, err := hex.DecodeString(strings.TrimSpace(string(text)))
 		if err != nil || !bytes.Equal(encoded, want) {
-			t.Errorf("%s is encoded as\n%x, not as\n%x (%v)", name, encoded, want, err)
+			t.Errorf("%s is encoded as\n%x, want\n%x (%v)", name, encoded, want, err)
 		}
 		back, err := decoders[name](want)
 		if err != nil || !reflect.DeepEqual(back, samples[name]) {
-			t.Errorf("%s was decoded as\n%+v, not as\n%+v (%v)", name, back, samples[name], err)
+			t.Errorf("%s was decoded as\n%+v, want\n%+v (%v)", name, back, samples[name], err)
 		}
 	}
 }
@@ -119,11 +119,11 @@ func TestTruncatedMessagesAreRejected(t *testing.T) {
 		encoded := samples[name].Append(nil)
 		for i := range encoded {
 			if _, err := decoders[name](encoded[:i]); err == nil {
-				t.Errorf("%s, cut to %d of %d bytes, was taken", name, i, len(encoded))
+				t.Errorf("%s, truncated to %d of %d bytes, was accepted", name, i, len(encoded))
 			}
 		}
 		if _, err := decoders[name](append(encoded, 0)); err == nil {
-			t.Errorf("%s with a byte after its end was taken", name)
+			t.Errorf("%s with a trailing byte was accepted", name)
 		}
 	}
 }
@@ -133,27 +133,27 @@ func TestInvalidMessagesAreRejected(t *testing.T) {
 		kind string
 		msg  message
 	}{
-		"partitions fall":  {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {1, 1}}}},
-		"partition twice":  {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {2, 1}}}},
-		"unknown window":   {"compare-request", CompareRequest{Window: windowCount + 1}},
-		"a clock too long": {"keys-reply", longClock{}},
-		"unknown refusal":  {"compare-reply", CompareReply{Refusal: lastRefusal + 1}},
-		"behind twice":     {"compare-reply", CompareReply{Behind: []uint16{4, 4}}},
-		"difference twice": {"compare-reply", CompareReply{Differ: []PartitionDiff{{Partition: 4}, {Partition: 4}}}},
-		"no inner nodes":   {"children-request", ChildrenRequest{Trees: []InnerNodes{{Partition: 1}}}},
-		"inner tree twice": {"children-request", ChildrenRequest{Trees: []InnerNodes{{1, []uint8{1}}, {1, []uint8{2}}}}},
-		"digests fall":     {"keys-request", KeysRequest{Parts: []Listing{{Digests: []uint64{2, 1}}}}},
+		"unsorted partitions": {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {1, 1}}}},
+		"partition twice":     {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {2, 1}}}},
+		"unknown window":      {"compare-request", CompareRequest{Window: windowCount + 1}},
+		"a clock too long":    {"keys-reply", longClock{}},
+		"unknown refusal":     {"compare-reply", CompareReply{Refusal: lastRefusal + 1}},
+		"behind twice":        {"compare-reply", CompareReply{Behind: []uint16{4, 4}}},
+		"difference twice":    {"compare-reply", CompareReply{Differ: []PartitionDiff{{Partition: 4}, {Partition: 4}}}},
+		"no inner nodes":      {"children-request", ChildrenRequest{Trees: []InnerNodes{{Partition: 1}}}},
+		"inner tree twice":    {"children-request", ChildrenRequest{Trees: []InnerNodes{{1, []uint8{1}}, {1, []uint8{2}}}}},
+		"unsorted digests":    {"keys-request", KeysRequest{Parts: []Listing{{Digests: []uint64{2, 1}}}}},
 		"slice out of range": {"keys-request", KeysRequest{
 			Parts: []Listing{{Part: Part{Bits: 1, Index: 2}}},
 		}},
-		"too many slices": {"keys-request", KeysRequest{Parts: []Listing{{Part: Part{Bits: maxBits + 1}}}}},
-		"places fall":     {"keys-reply", KeysReply{Parts: []PartDiff{{Unknown: []uint32{2, 1}}}}},
-		"a key that is none": {"keys-reply", KeysReply{
+		"too many slices":  {"keys-request", KeysRequest{Parts: []Listing{{Part: Part{Bits: maxBits + 1}}}}},
+		"unsorted indexes": {"keys-reply", KeysReply{Parts: []PartDiff{{Unknown: []uint32{2, 1}}}}},
+		"an invalid key": {"keys-reply", KeysReply{
 			Parts: []PartDiff{{Extra: []Entry{{Key: kv.Key{Bucket: "b/c", Name: "k"}}}}},
 		}},
 	} {
 		if got, err := decoders[m.kind](m.msg.Append(nil)); err == nil {
-			t.Errorf("%s was taken as %+v", name, got)
+			t.Errorf("%s was accepted as %+v", name, got)
 		}
 	}
 }
@@ -205,11 +205,11 @@ func FuzzDecode(f *testing.F) {
 
 func TestRefusalsAreErrors(t *testing.T) {
 	if Refusal(0).Err() != nil {
-		t.Error("no refusal is an error")
+		t.Error("Refusal(0).Err() is not nil")
 	}
 	for r := RefusedView; r <= lastRefusal; r++ {
 		if r.Err() == nil {
-			t.Errorf("refusal %d is no error", r)
+			t.Errorf("Refusal(%d).Err() is nil", r)
 		}
 	}
 }

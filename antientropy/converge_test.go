@@ -13,7 +13,7 @@ import (
 )
 
 var (
-	seedFlag = flag.Uint64("seed", 0, "replay the random run of this seed alone")
+	seedFlag = flag.Uint64("seed", 0, "replay only the random run with this seed")
 	runs     = flag.Int("runs", int(trials.Of(150)), "how many random runs to make")
 )
 
@@ -49,7 +49,7 @@ func firstDifference(a, b string) string {
 			return a[from:min(len(a), i+200)] + "\n---\n" + b[from:min(len(b), i+200)]
 		}
 	}
-	return "one goes on after the other ends"
+	return "one trace is a prefix of the other"
 }
 
 // randomRun runs the random history for seed, and returns the trace of all messages sent.
@@ -75,7 +75,7 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 		c.mustAgree("two cycles after the faults ended")
 		for _, n := range c.nodes {
 			if n.pendingPartitions() > 0 || n.suspectCount() > 0 {
-				t.Errorf("node %v has not merged %d partitions, and doubts %d leaves", n.id, n.pendingPartitions(), n.suspectCount())
+				t.Errorf("node %v has %d unmerged partitions and %d suspect leaves", n.id, n.pendingPartitions(), n.suspectCount())
 			}
 		}
 		trace = c.sortedTrace()

@@ -98,7 +98,7 @@ func TestPartDiffIsTruncated(t *testing.T) {
 	room := 10 * (entryOverhead + len("b") + len("key10"))
 	c := diffPart(Listing{Digests: []uint64{1000}}, held, &room, false)
 	if !c.Truncated || len(c.Extra) < 9 || len(c.Extra) > 10 || !slices.Equal(c.Unknown, []uint32{0}) {
-		t.Errorf("%d entries, cut: %v, unknown: %v", len(c.Extra), c.Truncated, c.Unknown)
+		t.Errorf("%d entries, truncated: %v, unknown: %v", len(c.Extra), c.Truncated, c.Unknown)
 	}
 	if c = diffPart(Listing{Part: Part{Leaf: 1}}, held, &room, false); !c.Truncated || len(c.Extra) > 0 {
 		t.Errorf("the next part of a full message: %+v", c)
@@ -113,18 +113,18 @@ func TestStillDiffers(t *testing.T) {
 		lasts       bool
 	}{
 		{"nothing changed", 1, 2, []uint64{2}, true},
-		{"the peer got what is here", 1, 2, []uint64{1}, false},
-		{"this node got what is there", 2, 2, []uint64{2}, false},
+		{"the peer received the local record", 1, 2, []uint64{1}, false},
+		{"this node received the peer's record", 2, 2, []uint64{2}, false},
 		{"the peer got something else", 1, 2, nil, false},
-		{"the peer lacks it still", 1, 0, nil, true},
-		{"the peer has it now", 1, 0, []uint64{1}, false},
-		{"this node lacks it still", 0, 2, []uint64{2}, true},
-		{"this node lacks what the peer replaced", 0, 2, nil, false},
+		{"the peer still lacks the record", 1, 0, nil, true},
+		{"the peer has the record now", 1, 0, []uint64{1}, false},
+		{"this node still lacks the record", 0, 2, []uint64{2}, true},
+		{"the peer replaced a record that this node lacks", 0, 2, nil, false},
 		{"gone on both sides", 0, 0, nil, false},
 	} {
 		d := keyDiff{localDigest: c.here, remoteDigest: c.there}
 		if got := d.stillDiffers(func(digest uint64) bool { return slices.Contains(c.held, digest) }); got != c.lasts {
-			t.Errorf("%s: lasts is %v", c.what, got)
+			t.Errorf("%s: stillDiffers = %v", c.what, got)
 		}
 	}
 }
@@ -134,14 +134,14 @@ func TestProbeListings(t *testing.T) {
 	list := []keyDiff{{at: at(1), localDigest: 9, remoteDigest: 4}, {at: at(1), remoteDigest: 6}, {at: at(2), localDigest: 1}}
 	want := []Listing{{at(1).part, []uint64{4, 6, 9}}, {at(2).part, []uint64{1}}}
 	if got := probeListings(list); !reflect.DeepEqual(got, want) {
-		t.Errorf("%v is asked about as %v", list, got)
+		t.Errorf("probeListings(%v) = %v", list, got)
 	}
 	many := slices.Repeat(list, listParts)
 	if n := batchOfKeyDiffs(many); len(probeListings(many[:n])) != listParts || many[n-1].at == many[n].at {
-		t.Errorf("a message asks about %d of %d discords", n, len(many))
+		t.Errorf("a message rechecks %d of %d keys", n, len(many))
 	}
 	if n := batchOfKeyDiffs(list); n != len(list) {
-		t.Errorf("%d of %d discords in a message", n, len(list))
+		t.Errorf("%d of %d keys in a message", n, len(list))
 	}
 }
 
@@ -170,11 +170,11 @@ func TestMessagesAreFilled(t *testing.T) {
 		list[i].records = listRecords/2 + 1
 	}
 	if n := batchOfRanges(list, listRecords); n != 1 {
-		t.Errorf("%d parts in a message, each of more than half of what it holds", n)
+		t.Errorf("%d large parts in a message, want 1", n)
 	}
 	diffs := []leafDiff{{remoteCount: streamRecords}, {remoteCount: 1}, {remoteCount: 1}}
 	if n := batchOfLeaves(diffs, streamRecords); n != 1 {
-		t.Errorf("%d leaves in a stream of which the first fills it", n)
+		t.Errorf("%d leaves in a stream that the first leaf fills, want 1", n)
 	}
 	if n := batchOfLeaves(diffs[1:], streamRecords); n != 2 {
 		t.Errorf("%d of two small leaves in a stream", n)

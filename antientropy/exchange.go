@@ -43,10 +43,10 @@ const (
 
 // errHintsInFlight interrupts an exchange while hinted handoff is running. The hints may repair the
 // differences found so far, so the exchange compares again after they have been delivered.
-var errHintsInFlight = errors.New("hints are on their way")
+var errHintsInFlight = errors.New("hinted handoff is in progress")
 
 // errRestarted aborts an exchange if the peer restarts during it.
-var errRestarted = errors.New("the peer was restarted during the exchange")
+var errRestarted = errors.New("the peer restarted during the exchange")
 
 // exchange compares at most [compareBatch] partitions with one peer and repairs the differences. It is not
 // safe for concurrent use.
@@ -152,7 +152,7 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 		e.differed = append(e.differed, d.Partition)
 		i := e.shareIndex(d.Partition)
 		if i < 0 {
-			return nil, fmt.Errorf("%w: partition %d was not asked for", errBadMessage, d.Partition)
+			return nil, fmt.Errorf("%w: partition %d was not requested", errBadMessage, d.Partition)
 		}
 		mine := e.Node.Tree(d.Partition, e.shares[i].minN)
 		if e.catchUp && d.Count == 0 {
@@ -195,7 +195,7 @@ func (e *exchange) requestRoots(ctx context.Context) (CompareReply, error) {
 		err = e.checkReply(reply.Refusal, reply.Starts)
 	}
 	if err == nil && reply.Window != e.window {
-		err = fmt.Errorf("%w: window %d where %d was asked for", errBadMessage, reply.Window, e.window)
+		err = fmt.Errorf("%w: got window %d, requested %d", errBadMessage, reply.Window, e.window)
 	}
 	return reply, err
 }
@@ -255,7 +255,7 @@ func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff
 		err = e.checkReply(reply.Refusal, reply.Starts)
 	}
 	if err == nil && (len(reply.Children) != asked || reply.Window != e.window) {
-		err = fmt.Errorf("%w: other inner nodes than were asked for", errBadMessage)
+		err = fmt.Errorf("%w: the reply does not match the requested inner nodes", errBadMessage)
 	}
 	if err != nil {
 		return nil, err
@@ -402,7 +402,7 @@ func (e *exchange) differingRanges(ctx context.Context, s leafDiff) ([]keyRange,
 		return nil, err
 	}
 	if len(reply.Sums) != len(own) {
-		return nil, fmt.Errorf("%w: %d sums of %d slices", errBadMessage, len(reply.Sums), len(own))
+		return nil, fmt.Errorf("%w: got %d sums for %d slices", errBadMessage, len(reply.Sums), len(own))
 	}
 	var out []keyRange
 	for i := range own {
@@ -489,7 +489,7 @@ func (e *exchange) requestKeys(ctx context.Context, probeOnly bool, parts []List
 		err = e.checkReply(reply.Refusal, reply.Starts)
 	}
 	if err == nil && len(reply.Parts) != len(parts) {
-		err = fmt.Errorf("%w: %d parts where %d were asked for", errBadMessage, len(reply.Parts), len(parts))
+		err = fmt.Errorf("%w: got %d parts, requested %d", errBadMessage, len(reply.Parts), len(parts))
 	}
 	return reply.Parts, err
 }

@@ -27,7 +27,7 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 		c.mustAgree("after one item differed")
 		after := owners[0].x.Stats().ComparedBytes + owners[1].x.Stats().ComparedBytes + owners[2].x.Stats().ComparedBytes
 		if c.count("slices") == asked {
-			t.Error("nobody summed the leaf up")
+			t.Error("no node requested the slice sums of the leaf")
 		}
 		if bytes := after - before; bytes > 64<<10 {
 			t.Errorf("%d bytes of messages to find one item of %d", bytes, items)

@@ -324,7 +324,7 @@ func (x *Exchanger) runExchange(ctx context.Context, e *exchange) error {
 	for i, s := range e.shares {
 		if e.catchUp && e.results[i] <= resultRepaired {
 			if took, roundDone := x.rounds.recordMerge(x.Now(), e.ownership.digest, s.partition, e.peer); roundDone {
-				x.Log.Debug("merged all partitions from their other owners while the layout changes", zap.Duration("took", took))
+				x.Log.Debug("finished a merge round for the layout change", zap.Duration("took", took))
 			}
 		}
 	}
@@ -375,7 +375,7 @@ func (x *Exchanger) logOutcome(o outcome) {
 		zap.Int("healed", len(o.partitionsWith(resultRepaired))), zap.Int("unfinished", len(o.partitionsWith(resultUnfinished))),
 	}
 	if o.err != nil {
-		x.Log.Debug("an exchange with a peer was put off", append(fields, zap.Error(o.err))...)
+		x.Log.Debug("postponed an exchange with a peer", append(fields, zap.Error(o.err))...)
 		return
 	}
 	x.Log.Debug("exchanged with a peer", fields...)

@@ -18,7 +18,7 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 		keys := c.load(200, 3)
 		time.Sleep(5 * time.Second) // the first exchanges find no differences
 		if n := c.count("children"); n > 0 {
-			t.Errorf("identical replicas went down their trees %d times", n)
+			t.Errorf("identical replicas requested leaf hashes %d times", n)
 		}
 		c.nodes[1].write(keys[7], 3, nil)
 		c.nodes[0].write(keys[8], 3, nil)
@@ -47,10 +47,10 @@ func TestWritesInFlightAreNotRepaired(t *testing.T) {
 			owners[2].merge(k, r)
 		}
 		if c.count("keys") == 0 {
-			t.Error("no exchange met a write under way: the test shows nothing")
+			t.Error("no exchange saw a write in flight, so the test proves nothing")
 		}
-		if n := c.count("pull") + c.count("nudge"); n > 0 {
-			t.Errorf("%d times records were moved", n)
+		if n := c.count("pull") + c.count("repair"); n > 0 {
+			t.Errorf("records were transferred %d times, want 0", n)
 		}
 	})
 }
@@ -67,10 +67,10 @@ func TestEmptiedNodeIsStreamed(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.mustAgree("ten seconds after it came back")
 		if n := c.nodes[0].pendingPartitions(); n > 0 {
-			t.Errorf("%d partitions are not in good standing", n)
+			t.Errorf("%d partitions are out of sync", n)
 		}
 		if n := c.count("keys") - keys; n > 0 {
-			t.Errorf("%d listings of keys for a node that has none", n)
+			t.Errorf("keys were listed %d times for an empty node", n)
 		}
 		s := c.nodes[0].x.Stats()
 		if s.CatchUp.Partitions != 64 || s.CatchUp.Done != 64 || s.CatchUp.Records != 2000 || c.nodes[0].streamed != 2000 {
@@ -88,12 +88,12 @@ func TestCopyingEndsUnderLoad(t *testing.T) {
 		n.lag = time.Second
 		n.wipeDisk()
 		time.Sleep(time.Minute)
-		c.mustAgree("a minute after it fell")
+		c.mustAgree("a minute after the disk was wiped")
 		if owing := n.pendingPartitions(); owing > 0 {
-			t.Errorf("%d partitions are not in good standing", owing)
+			t.Errorf("%d partitions are out of sync", owing)
 		}
 		if speed := n.x.throttle.regulator.speed; speed != 0 {
-			t.Errorf("it copied at speed %d", speed)
+			t.Errorf("the node copied at speed %d, want 0", speed)
 		}
 	})
 }
@@ -109,8 +109,8 @@ func TestPeerThatCatchesUpIsLeftAlone(t *testing.T) {
 		if err := c.nodes[1].x.runExchange(c.t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
-		if n := c.count("children") + c.count("keys") + c.count("nudge"); n > 0 || slices.Max(e.results) != resultSkipped {
-			t.Errorf("%d messages to a node that is about to pull all, verdicts %v", n, e.results)
+		if n := c.count("children") + c.count("keys") + c.count("repair"); n > 0 || slices.Max(e.results) != resultSkipped {
+			t.Errorf("sent %d messages to a node that is about to catch up, results %v", n, e.results)
 		}
 	})
 }
@@ -122,7 +122,7 @@ func TestCatchUpNeedsAllSources(t *testing.T) {
 		c.nodes[0].wipeDisk()
 		time.Sleep(time.Minute)
 		if n := c.nodes[0].pendingPartitions(); n != 16 {
-			t.Errorf("%d of 16 partitions are known not to be merged from a dead owner", n)
+			t.Errorf("%d partitions are pending while a replica is down, want 16", n)
 		}
 		if s := c.nodes[0].x.Stats().CatchUp; s.Done != 0 || s.Records != 200 {
 			t.Errorf("%+v with one source of two", s)
@@ -130,7 +130,7 @@ func TestCatchUpNeedsAllSources(t *testing.T) {
 		c.nodes[2].setIsolated(false)
 		time.Sleep(5 * time.Second)
 		if n := c.nodes[0].pendingPartitions(); n != 0 {
-			t.Errorf("%d partitions are not merged though all owners are there", n)
+			t.Errorf("%d partitions are pending although all replicas are up", n)
 		}
 	})
 }
@@ -154,7 +154,7 @@ func TestAllNodesLoseData(t *testing.T) {
 		c.mustAgree("ten seconds later")
 		for _, n := range c.nodes {
 			if n.pendingPartitions() > 0 {
-				t.Errorf("node %v is not in good standing", n.id)
+				t.Errorf("node %v is out of sync", n.id)
 			}
 		}
 	})
@@ -172,11 +172,11 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 		if !c.nodes[1].get(k).Covers(c.nodes[0].get(k)) {
 			c.nodes[1].setIsolated(false)
 		} else {
-			t.Fatal("a node that nobody reaches was healed")
+			t.Fatal("an isolated node was repaired")
 		}
 		time.Sleep(3 * time.Second)
 		if !c.nodes[1].get(k).Covers(c.nodes[0].get(k)) {
-			t.Error("a marked partition was not healed when its target came back")
+			t.Error("a marked partition was not repaired when its target came back")
 		}
 		c.nodes[0].write(k, 3, nil)
 		c.nodes[0].x.Mark(3, c.nodes[0].partition(k))
@@ -184,7 +184,7 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 		c.nodes[0].x.Mark(3, 999) // an unknown partition
 		time.Sleep(1100 * time.Millisecond)
 		if !c.nodes[2].get(k).Covers(c.nodes[0].get(k)) {
-			t.Error("a marked partition was not healed at once")
+			t.Error("a marked partition was not repaired immediately")
 		}
 	})
 }
@@ -198,10 +198,10 @@ func TestViewMismatchPostponesExchange(t *testing.T) {
 		c.nodes[1].write(keys[3], 3, nil)
 		time.Sleep(time.Minute)
 		if n := c.count("pull"); n > 0 {
-			t.Errorf("%d pulls between nodes that do not agree on who owns what", n)
+			t.Errorf("%d pulls between nodes with different views", n)
 		}
 		if s := c.nodes[1].x.Stats(); s.PutOff == 0 || s.Clean > 0 {
-			t.Errorf("no exchange was put off: %+v", s)
+			t.Errorf("no exchange was postponed: %+v", s)
 		}
 		c.nodes[0].setView(after)
 		c.nodes[2].setView(after)
@@ -220,7 +220,7 @@ func TestUnregisteredNodesTakeNoPart(t *testing.T) {
 		c.nodes[1].write(k, 2, nil)
 		time.Sleep(time.Minute)
 		if n.recordCount() > 0 {
-			t.Error("a node that does not know whether its disk is its own took records")
+			t.Error("an unregistered node accepted records")
 		}
 		if err := n.x.Repair(c.t.Context(), Selection{}, func(Progress) {}); !errors.Is(err, ErrUnregistered) {
 			t.Errorf("repair: %v", err)
@@ -256,7 +256,7 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 		time.Sleep(time.Minute)
 		c.mustAgree("a minute later")
 		if refusals < 8 {
-			t.Errorf("%d nudges only", refusals)
+			t.Errorf("only %d repair requests, want at least 8", refusals)
 		}
 	})
 }
@@ -271,10 +271,10 @@ func TestBusyPeerPostponesExchange(t *testing.T) {
 		c.nodes[0].write(k, 2, nil)
 		c.nodes[1].write(k, 2, nil)
 		time.Sleep(2 * time.Minute)
-		c.mustAgree("by pulls alone")
-		nudges := c.count("nudge")
+		c.mustAgree("with only pulls")
+		nudges := c.count("repair")
 		if nudges == 0 || nudges > 100 {
-			t.Errorf("%d nudges to a node that has no room", nudges)
+			t.Errorf("%d repair requests to a busy node, want 1 to 100", nudges)
 		}
 	})
 }
@@ -289,7 +289,7 @@ func TestRepairsYieldToClients(t *testing.T) {
 		e := &exchange{Exchanger: c.nodes[0].x}
 		began := time.Now()
 		if err := e.yieldToClients(c.t.Context()); err != nil || time.Since(began) != time.Second {
-			t.Errorf("gave way for %v, %v", time.Since(began), err)
+			t.Errorf("yielded for %v, want 1s; error %v", time.Since(began), err)
 		}
 	})
 }
@@ -297,7 +297,7 @@ func TestRepairsYieldToClients(t *testing.T) {
 // TestHintsAreWaitedFor checks that an exchange does not list keys to find writes that hinted handoff is
 // delivering, and that it waits for hints only for a limited time.
 func TestHintsAreWaitedFor(t *testing.T) {
-	for name, lasting := range map[string]time.Duration{"for a while": 3 * time.Second, "without end": time.Hour} {
+	for name, lasting := range map[string]time.Duration{"for a while": 3 * time.Second, "forever": time.Hour} {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, 1, 2, 4, func(c *cluster) {
 				c.load(100, 2)
@@ -339,7 +339,7 @@ func TestSourceThatRestartsIsNotMerged(t *testing.T) {
 		e := &exchange{Exchanger: n.x, peer: 2, ownership: ownership, shares: ownership.sharedWith(2), catchUp: true}
 		e.simulateRestartOf(source)
 		if err := n.x.runExchange(c.t.Context(), e); !errors.Is(err, errRestarted) {
-			t.Errorf("an exchange with a source that fell meanwhile: %v", err)
+			t.Errorf("exchange with a source that restarted: %v, want errRestarted", err)
 		}
 	})
 }
@@ -354,7 +354,7 @@ func TestSourceThatRestartsAmidAStreamIsNotMerged(t *testing.T) {
 		ownership := n.x.ownerships.forView(n.View())
 		e := &exchange{Exchanger: n.x, peer: 2, ownership: ownership, shares: ownership.sharedWith(2), catchUp: true}
 		if err := n.x.runExchange(c.t.Context(), e); !errors.Is(err, errRestarted) {
-			t.Errorf("a stream from a source that was emptied meanwhile: %v", err)
+			t.Errorf("stream from a source that was wiped: %v, want errRestarted", err)
 		}
 	})
 }
@@ -374,12 +374,12 @@ func TestEmptyLeavesAreStreamed(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n := c.nodes[0].streamed; n < 40 || n > 60 {
-			t.Errorf("%d of 60 records were streamed, of which a few are in leaves that are not empty", n)
+			t.Errorf("%d records were streamed, want 40 to 60", n)
 		}
 		if wait := time.Since(began); wait < time.Second {
 			t.Errorf("keys of the other leaves were moved after %v", wait)
 		}
-		c.mustAgree("then")
+		c.mustAgree("afterwards")
 	})
 }
 
@@ -399,9 +399,9 @@ func TestMergeIsNotCutShort(t *testing.T) {
 		}
 		time.Sleep(20 * time.Second) // the fake node verifies every merge that is recorded
 		if c.nodes[0].pendingPartitions() > 0 {
-			t.Error("the merge did not come to an end")
+			t.Error("the merge did not finish")
 		}
-		c.mustAgree("then")
+		c.mustAgree("afterwards")
 	})
 }
 
@@ -416,7 +416,7 @@ func TestRepairRequestsGiveUpOnBusyPeer(t *testing.T) {
 		e.shares = e.ownership.sharedWith(2)
 		began := time.Now()
 		if err := c.nodes[0].x.runExchange(c.t.Context(), e); !errors.Is(err, errBusy) || time.Since(began) > 20*time.Second {
-			t.Errorf("a peer that never has room: %v after %v", err, time.Since(began))
+			t.Errorf("exchange with a peer that stays busy: %v after %v", err, time.Since(began))
 		}
 	})
 }
@@ -438,13 +438,13 @@ func TestDamagedLeafIsRepaired(t *testing.T) {
 				n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
 				time.Sleep(time.Second)
 				if n.get(keys[5]).Absent() {
-					t.Error("what a read found to be rotten was not healed at once")
+					t.Error("a damaged record that a read reported was not repaired immediately")
 				}
 				time.Sleep(2 * time.Hour) // two scrub periods
 				c.mustAgree("after the scrub")
 				s := n.x.Stats().Scrub
 				if n.suspectCount() > 0 || n.rebuilt < 2 || s.Damaged < 2 || s.Leaves < 2*4*256 {
-					t.Errorf("%d leaves are doubted, %d were rebuilt, %+v", n.suspectCount(), n.rebuilt, s)
+					t.Errorf("%d leaves are suspect, %d were rebuilt, %+v", n.suspectCount(), n.rebuilt, s)
 				}
 			})
 		})
@@ -467,7 +467,7 @@ func TestLostValuesAreFetched(t *testing.T) {
 		n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
 		time.Sleep(time.Second)
 		if n.lacksValue(keys[5]) {
-			t.Error("what a read found to be lost was not fetched at once")
+			t.Error("a lost value that a read reported was not fetched immediately")
 		}
 		time.Sleep(time.Hour + time.Minute) // one scrub period
 		s := n.x.Stats().Scrub
@@ -475,12 +475,12 @@ func TestLostValuesAreFetched(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		if most := uint64(3 + 62); s.ValuesLost > most {
-			t.Errorf("what nobody can give was looked for %d times", s.ValuesLost)
+			t.Errorf("an unavailable value was retried too often: %d losses counted", s.ValuesLost)
 		}
 		c.nodes[2].setLost(keys[7], false)
 		time.Sleep(2 * time.Minute)
 		if n.lacksValue(keys[7]) || n.suspectCount() > 0 {
-			t.Error("what somebody can give now was not fetched")
+			t.Error("the value was not fetched after it became available")
 		}
 	})
 }
@@ -494,12 +494,12 @@ func TestLeafStaysSuspectWhileReplicaIsDown(t *testing.T) {
 		n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
 		time.Sleep(time.Minute)
 		if n.get(keys[5]).Absent() || n.suspectCount() != 1 {
-			t.Errorf("%d leaves are doubted with one owner away", n.suspectCount())
+			t.Errorf("%d leaves are suspect with one replica down, want 1", n.suspectCount())
 		}
 		c.nodes[2].setIsolated(false)
 		time.Sleep(10 * time.Second)
 		if n.suspectCount() != 0 {
-			t.Error("the leaf was merged from all owners and is doubted still")
+			t.Error("the leaf is still suspect after it was merged from all replicas")
 		}
 	})
 }
@@ -530,7 +530,7 @@ func TestOldestClean(t *testing.T) {
 		c.nodes[1].setIsolated(true)
 		time.Sleep(10 * time.Minute)
 		if at := n.x.Stats().OldestClean; at.Before(began) || at.After(cutAt) {
-			t.Errorf("with a peer away since %v the oldest clean exchange was at %v", cutAt, at)
+			t.Errorf("with a peer down since %v the oldest clean exchange was at %v", cutAt, at)
 		}
 	})
 }
@@ -547,7 +547,7 @@ func TestOnlyEqualPartitionsCountAsClean(t *testing.T) {
 	c.addExchange(e, later.Add(time.Minute))
 	for p, want := range []time.Time{later, began, began, began} {
 		if got := c.clean[peerPartition{2, uint16(p)}]; !got.Equal(want) {
-			t.Errorf("after %v: clean at %v, not at %v", e.results[p], got, want)
+			t.Errorf("after result %v: clean at %v, want %v", e.results[p], got, want)
 		}
 	}
 	ownership.peers[0].shares = ownership.peers[0].shares[:1]
@@ -574,7 +574,7 @@ func TestRunStopsItsGoroutines(t *testing.T) {
 		select {
 		case <-ended:
 		case <-time.After(time.Second):
-			t.Error("Run goes on after its context ended")
+			t.Error("Run did not return after its context was canceled")
 		}
 	})
 }
@@ -627,18 +627,18 @@ func TestRepairOfASelection(t *testing.T) {
 		}
 		none := uint16(999)
 		if err := repair(Selection{Partition: &none}); !errors.Is(err, ErrNothingSelected) {
-			t.Errorf("repair of a partition that is not there: %v", err)
+			t.Errorf("repair of an unknown partition: %v", err)
 		}
 		c.nodes[1].setIsolated(true)
 		err := repair(Selection{Node: 2})
 		failed, _ := errors.AsType[*RepairError](err)
 		if !errors.Is(err, errRefused) || failed == nil || len(failed.Peers) != 1 || failed.Peers[0].Peer != 2 || failed.Peers[0].Partitions < 1 {
-			t.Errorf("repair with a node out of reach: %v", err)
+			t.Errorf("repair with an unreachable node: %v", err)
 		}
 		ctx, cancel := context.WithCancel(c.t.Context())
 		cancel()
 		if err := n.x.Repair(ctx, Selection{}, func(Progress) {}); !errors.Is(err, context.Canceled) {
-			t.Errorf("repair that was called off: %v", err)
+			t.Errorf("canceled repair: %v", err)
 		}
 	})
 }

@@ -279,7 +279,7 @@ func (n peers) Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (Sli
 }
 
 func (n peers) Kept(ctx context.Context, to kv.NodeID, req KeptRequest) (KeptReply, error) {
-	return roundTrip(ctx, n.node, to, "kept", req, DecodeKeptRequest, (*Responder).Kept, DecodeKeptReply)
+	return roundTrip(ctx, n.node, to, "fallback", req, DecodeKeptRequest, (*Responder).Kept, DecodeKeptReply)
 }
 
 func (n peers) Late(context.Context, kv.NodeID) (time.Duration, error) { return n.lag, nil }
@@ -349,7 +349,7 @@ func (n *node) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ b
 	held := make([]bool, len(keys))
 	var room int
 	var pause time.Duration
-	err := n.call(ctx, to, "nudge", fmt.Append(nil, keys), func(other *node) error {
+	err := n.call(ctx, to, "repair", fmt.Append(nil, keys), func(other *node) error {
 		if room, pause = other.currentCapacity(); room == 0 {
 			return nil
 		}

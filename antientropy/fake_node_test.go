@@ -448,10 +448,10 @@ func (n *node) Heed(context.Context, kv.NodeID, []uint16) error { return nil }
 // merged from source.
 func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
 	if starts != n.c.node(source).Starts() {
-		return errors.New("another start of the source")
+		return errors.New("the source has restarted")
 	}
 	if epoch != n.Starts() {
-		return errors.New("another fall")
+		return errors.New("the node has lost data again")
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()

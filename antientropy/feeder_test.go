@@ -37,7 +37,7 @@ func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three rin
 		n.now.Store(&two)
 		n.Feeder = NewFeeder(func() ring.View { return *n.now.Load() }, func(_ context.Context, to kv.NodeID, keys []kv.Key) error {
 			if to != 3 {
-				t.Errorf("node %v was told of keys", to)
+				t.Errorf("node %v received keys, want only node 3", to)
 			}
 			if n.err == nil {
 				n.fetched = append(n.fetched, keys...)
@@ -70,7 +70,7 @@ func TestFeeder(t *testing.T) {
 		n.Copies(3, 0)
 		n.write(0, 0, 5)
 		if len(n.fetched) > 0 {
-			t.Errorf("without a proposal %d keys were told", len(n.fetched))
+			t.Errorf("%d keys were sent without a proposed layout", len(n.fetched))
 		}
 		n.now.Store(&proposed)
 		n.Copies(3, 0)
@@ -79,13 +79,13 @@ func TestFeeder(t *testing.T) {
 		n.Changed(0, kv.Key{Name: "7"})
 		n.write(0, 7, 9)
 		if want := []kv.Key{{Name: "7"}, {Name: "8"}}; !slices.Equal(n.fetched, want) {
-			t.Errorf("told %v, want %v", n.fetched, want)
+			t.Errorf("sent %v, want %v", n.fetched, want)
 		}
 		n.now.Store(&three)
 		n.write(0, 0, 5)
 		n.write(0, 0, 5)
 		if n.Told() != 2 || n.active.Load() {
-			t.Errorf("%d keys told, and it goes on after the change: %t", n.Told(), n.active.Load())
+			t.Errorf("%d keys sent, want 2; still active after the change: %t", n.Told(), n.active.Load())
 		}
 	})
 }
@@ -98,14 +98,14 @@ func TestFeederIsBounded(t *testing.T) {
 		n.Copies(3, 0)
 		n.write(0, 0, 2*maxQueuedKeys)
 		if len(n.fetched) != maxQueuedKeys {
-			t.Errorf("%d keys told, want %d", len(n.fetched), maxQueuedKeys)
+			t.Errorf("%d keys sent, want %d", len(n.fetched), maxQueuedKeys)
 		}
-		n.err = errors.New("away")
+		n.err = errors.New("node is down")
 		n.write(0, 0, 5)
 		n.err, n.fetched = nil, nil
 		n.write(0, 5, 6)
 		if len(n.fetched) != 1 {
-			t.Errorf("%d keys told, want the newest", len(n.fetched))
+			t.Errorf("%d keys sent, want the newest", len(n.fetched))
 		}
 	})
 }

@@ -38,7 +38,7 @@ func TestMergeFromAllIncludesFallbackRecords(t *testing.T) {
 				t.Fatalf("missed %v, %v", missed, err)
 			}
 			if !second.get(k).Covers(r) {
-				t.Fatalf("%v is at a stand-in alone, and %v did not take it", k, second.id)
+				t.Fatalf("%v exists only on a fallback node, and %v did not merge it", k, second.id)
 			}
 		}
 	})
@@ -54,7 +54,7 @@ func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
 		p := owner.partition(k)
 		missed, err := owner.x.Gather(c.t.Context(), []uint16{p})
 		if err != nil || !slices.Equal(missed[p], []kv.NodeID{by.id}) {
-			t.Errorf("missed %v, %v; node %v is cut off", missed, err, by.id)
+			t.Errorf("missed %v, %v; want only the isolated node %v", missed, err, by.id)
 		}
 	})
 }

@@ -57,9 +57,9 @@ const (
 
 // These errors correspond to the [Refusal] values.
 var (
-	ErrView         = errors.New("the nodes know different layouts: they compare once they agree")
-	ErrHashVersion  = errors.New("the nodes hash their trees differently: they compare once both run the same version")
-	ErrUnregistered = errors.New("the node has just started: it takes part once its peers know of that")
+	ErrView         = errors.New("the nodes have different views of the layout: anti-entropy resumes once they agree")
+	ErrHashVersion  = errors.New("the nodes use different Merkle hash versions: run the same release on both")
+	ErrUnregistered = errors.New("the node has just started: retry once enough peers have registered its start")
 )
 
 // Err returns the error that corresponds to r, or nil if r is zero.
@@ -191,7 +191,7 @@ type Entry struct {
 }
 
 // errBadMessage is wrapped by the errors for messages that a correct node of this version never sends.
-var errBadMessage = errors.New("a message of anti-entropy that makes no sense")
+var errBadMessage = errors.New("invalid anti-entropy message")
 
 // SlicesRequest requests the XOR of the record digests in each slice of a large leaf.
 type SlicesRequest struct {

@@ -44,7 +44,7 @@ func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, boo
 	return uint8(max(i, j) + 1), mine && theirs && a != b
 }
 
-// peerPartition identifies a partition that this node shares with a particular peer.
+// sharedPartition is a partition that both this node and a peer own.
 type sharedPartition struct {
 	partition uint16
 	minN      uint8 // smallest n_max (replication factor) of the records that both nodes store

@@ -30,7 +30,7 @@ type Progress struct {
 
 // ErrNothingSelected is returned by [Exchanger.Repair] if this node shares none of the selected partitions
 // with a selected peer.
-var ErrNothingSelected = errors.New("this node shares nothing of that with another: ask one of the owners")
+var ErrNothingSelected = errors.New("this node shares none of the selected data with a peer: run the repair on one of its replicas")
 
 // RepairError lists the peers with which a manual repair failed.
 type RepairError struct{ Peers []PeerError }
@@ -159,7 +159,7 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 		}
 	}
 	if err == nil && open > 0 {
-		err = errors.New("they differ still: repair again")
+		err = errors.New("the replicas still differ: run the repair again")
 	}
 	if err != nil {
 		r.recordFailure(peer, open, err)

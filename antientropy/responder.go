@@ -87,7 +87,7 @@ func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, e
 }
 
 func notShared(from kv.NodeID, partition uint16) error {
-	return fmt.Errorf("%w: node %v asks for records of partition %d that it does not share", errBadMessage, from, partition)
+	return fmt.Errorf("%w: node %v requested partition %d, which it does not share with this node", errBadMessage, from, partition)
 }
 
 // Children returns the leaf hashes below the requested inner tree nodes.

@@ -55,22 +55,22 @@ func TestRounds(t *testing.T) {
 	begin(now, two, 1)
 	expect("one layout", true)
 	begin(now, proposed, 1)
-	expect("a proposal by which it comes to own nothing", true)
+	expect("a proposal in which the node gains nothing", true)
 
 	r = mergeRounds{}
 	ownership := begin(now, proposed, 3)
 	expect("a proposal", false)
 	r.mergeAll(after(time.Minute), ownership, 1)
-	expect("after a minute, in which much was written", false)
+	expect("after a round of one minute", false)
 	begin(after(time.Minute), proposed, 3)
 	r.mergeAll(after(time.Minute+20*time.Second), ownership, 1, 2)
-	expect("after a third of that", false)
+	expect("after a round a third as long", false)
 	begin(after(time.Minute+20*time.Second), proposed, 3)
 	r.mergeAll(after(time.Minute+35*time.Second), ownership, 1, 2)
-	expect("after hardly less: it gets no better", true)
+	expect("after a round that is barely shorter", true)
 	begin(after(2*time.Minute), proposed, 3)
 	if r.pendingSources(0) == nil {
-		t.Error("it is not compared again while the layout is proposed")
+		t.Error("no new round started while the layout is proposed")
 	}
 	r.mergeAll(after(2*time.Minute+time.Second), ownership, 1, 2)
 	expect("after a second", true)
@@ -78,22 +78,22 @@ func TestRounds(t *testing.T) {
 	before := ownership
 	ownership = begin(after(2*time.Minute), adopted, 1)
 	r.mergeAll(after(2*time.Minute), before, 2, 3)
-	expect("merged under the view before", false)
+	expect("merged under the previous view", false)
 	if !r.needsMerge(ownership.digest, 0, 3) || r.needsMerge(before.digest, 0, 3) {
-		t.Error("it does not say from whom it lacks something")
+		t.Error("needsMerge must be true only for the current view")
 	}
 	r.mergeAll(after(2*time.Minute), ownership, 2)
 	expect("without one of the owners", false)
 	r.mergeAll(after(3*time.Minute), ownership, 3)
-	expect("all, however long it took", true)
+	expect("merged from all replicas in a long round", true)
 	begin(after(time.Hour), adopted, 1)
 	if r.pendingSources(0) != nil {
-		t.Error("what is complete is compared again")
+		t.Error("a new round started after the final one")
 	}
 
 	third := adopted.Ahead(ring.Prospect{Proposed: nextLayout(t, adopted, 2)})
 	ownership = begin(after(time.Hour), third, 3)
-	expect("a layout that waits to retire, and a proposal by which it comes to own nothing", false)
+	expect("a layout that waits to retire, and a proposal in which the node gains nothing", false)
 	r.mergeAll(after(2*time.Hour), ownership, 1, 2)
 	expect("all", true)
 
@@ -122,12 +122,12 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 			for _, id := range sources {
 				isLate := r.isNewOwner(o.partition, id)
 				if want := !gainsRecords(adopted, ring.Partition(o.partition), self) && gainsRecords(adopted, ring.Partition(o.partition), id); isLate != want {
-					t.Errorf("to node %v, %v came late to partition %d: %t", self, id, o.partition, isLate)
+					t.Errorf("node %v: isNewOwner(%v) in partition %d = %t", self, id, o.partition, isLate)
 				}
 				if isLate {
 					late++
 				} else if late > 0 {
-					t.Errorf("node %v merges partition %d from %v, the late ones not last", self, o.partition, sources)
+					t.Errorf("node %v merges partition %d from %v, but new replicas must come last", self, o.partition, sources)
 				}
 			}
 		}
@@ -193,7 +193,7 @@ func (c *cluster) checkSynced(seed uint64, v ring.View, held map[kv.NodeID]map[k
 			}
 		}
 		if len(held) < len(c.nodes) {
-			c.t.Errorf("seed %d: node %v is synced, and not all know of the layout", seed, n.id)
+			c.t.Errorf("seed %d: node %v is synced, and some nodes do not know the layout", seed, n.id)
 		}
 	}
 	return synced

@@ -41,7 +41,7 @@ func TestAdjacentRangesShareAScan(t *testing.T) {
 			scanRanges(local, list, func(i int, held []Entry, err error) {
 				alone, same := scanAdjacent(c.nodes[0], list[i:i+1])
 				if !reflect.DeepEqual(held, alone[0]) || errors.Is(err, kv.ErrDamaged) != errors.Is(same, kv.ErrDamaged) {
-					t.Errorf("%d records at %+v, %v; alone %d, %v", len(held), list[i], err, len(alone[0]), same)
+					t.Errorf("%d records at %+v, %v; a separate scan gives %d, %v", len(held), list[i], err, len(alone[0]), same)
 				}
 				if err != nil {
 					damaged++

@@ -58,7 +58,7 @@ func (p *scheduleHarness) expectPeers(tasks []task, what string, peers ...kv.Nod
 	}
 	slices.Sort(got)
 	if !slices.Equal(got, peers) {
-		p.t.Errorf("%s: exchanges with %v, not with %v", what, got, peers)
+		p.t.Errorf("%s: exchanges with %v, want %v", what, got, peers)
 	}
 }
 
@@ -72,7 +72,7 @@ func TestScheduleOfACycle(t *testing.T) {
 			t.Errorf("%+v", task)
 		}
 	}
-	p.expectPeers(p.after(time.Minute), "while they are under way")
+	p.expectPeers(p.after(time.Minute), "while the tasks are running")
 	p.finishAll(tasks, resultEqual, nil)
 	p.expectPeers(p.after(0), "after a minute", 2, 3)
 }
@@ -118,7 +118,7 @@ func TestScheduleOfMarks(t *testing.T) {
 	p.after(0)
 	p.markDivergent(2, []uint16{5, 6, 99})
 	p.markDivergent(7, []uint16{5})
-	p.expectPeers(p.after(0), "marks of a peer that is away")
+	p.expectPeers(p.after(0), "marks for a peer that is down")
 	delete(p.down, 2)
 	tasks := p.after(0)
 	p.expectPeers(tasks, "marks", 2)
@@ -126,7 +126,7 @@ func TestScheduleOfMarks(t *testing.T) {
 		t.Errorf("marked partitions: %v", got)
 	}
 	p.finishAll(tasks, resultUnfinished, errRefused)
-	p.expectPeers(p.after(100*time.Millisecond), "a failure was just now")
+	p.expectPeers(p.after(100*time.Millisecond), "right after a failure")
 	tasks = p.after(1300 * time.Millisecond)
 	p.expectPeers(tasks, "again after a failure", 2)
 	p.finishAll(tasks, resultEqual, nil)
@@ -156,9 +156,9 @@ func TestScheduleRechecksRepairedPartitions(t *testing.T) {
 	o.results[3], o.results[4] = resultRepaired, resultSkipped
 	p.finishTask(p.now, o)
 	tasks = p.after(1300 * time.Millisecond)
-	p.expectPeers(tasks, "what was healed", 2)
+	p.expectPeers(tasks, "recheck after a repair", 2)
 	if got := tasks[0].shares; len(got) != 1 || got[0].partition != 3 {
-		t.Errorf("partitions that were healed: %v", got)
+		t.Errorf("rechecked partitions: %v", got)
 	}
 	rounds := 1
 	for range 2 * 20 { // every recheck finds another difference
@@ -167,7 +167,7 @@ func TestScheduleRechecksRepairedPartitions(t *testing.T) {
 		rounds += len(tasks)
 	}
 	if rounds < 3 || rounds > 5 {
-		t.Errorf("%d looks in 20 s at what never becomes the same", rounds)
+		t.Errorf("%d rechecks in 20 s of a partition that always differs", rounds)
 	}
 }
 
@@ -189,7 +189,7 @@ func TestScheduleOfCatchUp(t *testing.T) {
 	tasks = p.after(0)
 	p.expectPeers(tasks, "from the other source", 2)
 	p.finishAll(tasks, resultUnfinished, nil)
-	p.expectPeers(p.after(100*time.Millisecond), "a source did not give all")
+	p.expectPeers(p.after(100*time.Millisecond), "right after an unfinished merge")
 	p.expectPeers(p.after(1300*time.Millisecond), "again", 2)
 }
 
@@ -206,7 +206,7 @@ func TestCatchUpWaitsForNoOtherExchange(t *testing.T) {
 	p.sources = map[uint16][]kv.NodeID{1: {3}, 2: {3}}
 	p.finishAll(tasks, resultRepaired, nil)
 	p.expectPeers(p.after(time.Minute), "the second one, at once", 3)
-	p.expectPeers(p.after(time.Minute), "while that one gives")
+	p.expectPeers(p.after(time.Minute), "while that merge is running")
 }
 
 // TestPeerThatComesFirstIsAwaited checks that a peer which copies from this node first is retried soon, and
@@ -229,7 +229,7 @@ func TestPeerThatComesFirstIsAwaited(t *testing.T) {
 		}
 	}
 	if asked[0] > 400*time.Millisecond || asked[9] < 700*time.Millisecond {
-		t.Errorf("asked again after %v", asked)
+		t.Errorf("retried after %v", asked)
 	}
 	delete(p.sources, 0) // the partition needs no more catching up
 	p.expectPeers(p.after(30*time.Second), "then all are compared", 2, 3)
@@ -252,7 +252,7 @@ func TestCatchUpThatFailsLeavesRoomForTheRest(t *testing.T) {
 		}
 	}
 	if whole < 4 {
-		t.Errorf("%d exchanges in five minutes with a source from which one partition cannot be had", whole)
+		t.Errorf("%d exchanges in five minutes with a source that always fails to supply one partition", whole)
 	}
 }
 
@@ -268,17 +268,17 @@ func TestScheduleOfSuspectLeaves(t *testing.T) {
 	p.addSuspect(1, 4, 201) // the running task started earlier, so it does not count for this leaf
 	p.finishAll(tasks, resultEqual, nil)
 	if over := p.takeRepairedSuspects(); len(over) > 0 {
-		t.Errorf("ended by one owner of two: %v", over)
+		t.Errorf("cleared after merging one of two replicas: %v", over)
 	}
 	p.finishAll(p.after(0), resultUnfinished, nil)
 	if over := p.takeRepairedSuspects(); len(over) > 0 {
-		t.Errorf("ended by an owner that did not give all: %v", over)
+		t.Errorf("cleared after an unfinished merge: %v", over)
 	}
 	for range 4 {
 		p.finishAll(p.after(2*time.Second), resultRepaired, nil)
 	}
 	if over := p.takeRepairedSuspects(); len(over) != 2 || over[0].leaf != 200 || len(p.suspects) != 0 {
-		t.Errorf("ended by both owners: %v", over)
+		t.Errorf("cleared after merging both replicas: %v, want two leaves", over)
 	}
 }
 
@@ -291,7 +291,7 @@ func TestScheduleIsBounded(t *testing.T) {
 		t.Fatalf("%d exchanges at once", len(tasks))
 	}
 	if more := p.after(time.Second); len(more) > 0 {
-		t.Errorf("%d exchanges beside the one", len(more))
+		t.Errorf("%d more exchanges started beyond the limit", len(more))
 	}
 	p.finishAll(tasks, resultEqual, nil)
 	if more := p.after(0); len(more) != 1 || more[0].peer == tasks[0].peer {
@@ -307,7 +307,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 	one := layoutOf(t, 1, nil, 8, 3)
 	two := layoutOf(t, 2, one, 8, 2)
 	if !p.updateOwnership(p.now, newOwnershipMap(viewOf(t, two), 1)) || p.updateOwnership(p.now, p.ownership) {
-		t.Error("a change of layouts was not noticed, or one that was none")
+		t.Error("updateOwnership must report a change exactly once")
 	}
 	p.finishAll(tasks, resultEqual, nil) // one of these tasks is with a node that has left
 	p.markDivergent(3, []uint16{1})
@@ -319,7 +319,7 @@ func TestScheduleFollowsLayouts(t *testing.T) {
 		p.finishAll(tasks, resultEqual, nil)
 	}
 	if p.running != 0 || len(p.takeRepairedSuspects()) != 1 {
-		t.Errorf("%d tasks under way, doubts %v", p.running, p.suspects)
+		t.Errorf("%d tasks running, suspect leaves %v", p.running, p.suspects)
 	}
 }
 
@@ -339,16 +339,16 @@ func TestSuspectsAreCheckedOnceAMinute(t *testing.T) {
 	x.Suspect(1, 2)
 	x.Suspect(1, 3)
 	if list := x.scrubber.takeDueChecks(now.Add(5*time.Minute + time.Second)); len(list) != 1 || list[0].leaf != 3 {
-		t.Errorf("another leaf waits, too: %v", list)
+		t.Errorf("due leaves: %v, want only leaf 3", list)
 	}
 	if list := x.scrubber.takeDueChecks(now.Add(time.Hour)); len(list) != 1 || list[0].leaf != 2 {
-		t.Errorf("a suspicion was dropped: %v", list)
+		t.Errorf("a queued check was dropped: %v", list)
 	}
 	for i := range maxQueuedChecks + 10 {
 		x.Suspect(uint16(i), 2)
 	}
 	if list := x.scrubber.takeDueChecks(now.Add(2 * time.Hour)); len(list) != maxQueuedChecks {
-		t.Errorf("%d suspects wait", len(list))
+		t.Errorf("%d checks are queued, want maxQueuedChecks", len(list))
 	}
 }
 
@@ -370,7 +370,7 @@ func TestScrubVisitsEveryLeafOnceAPeriod(t *testing.T) {
 	}
 	for id, n := range met {
 		if n != 1 {
-			t.Errorf("leaf %v was met %d times", id, n)
+			t.Errorf("leaf %v was checked %d times", id, n)
 		}
 	}
 	if list := w.dueLeaves(begin.Add(time.Hour+time.Minute), nil); len(list) > 0 {

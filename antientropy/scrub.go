@@ -81,7 +81,7 @@ func (x *Exchanger) runScrub(ctx context.Context) {
 	walk := scrubWalk{began: x.Now(), period: x.Scrub}
 	for ctx.Err() == nil {
 		if err := x.Node.Patrol(x.Scrub, x.Suspect); err != nil {
-			x.Log.Error("files of the disk are damaged or cannot be read: see to the disk", zap.Error(err))
+			x.Log.Error("storage files are damaged or unreadable: see to the disk", zap.Error(err))
 		}
 		for _, id := range x.scrubber.takeDueChecks(x.Now()) {
 			x.checkLeaf(ctx, id)
@@ -133,13 +133,13 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 		x.checkValues(ctx, id)
 		return
 	case !errors.Is(err, kv.ErrDamaged):
-		x.Log.Warn("a leaf could not be checked", where...)
+		x.Log.Warn("failed to check a Merkle leaf", where...)
 		return
 	}
-	x.Log.Error("the disk has damaged or lost records; they are fetched from the other owners: see to the disk", where...)
+	x.Log.Error("records are damaged or missing, and will be fetched from other replicas: see to the disk", where...)
 	x.Doubts.Doubt(id.partition, id.leaf)
 	if err := x.rebuildLeaf(ctx, id); err != nil {
-		x.Log.Error("the hash tree of damaged records could not be rebuilt", append(where, zap.NamedError("rebuild", err))...)
+		x.Log.Error("failed to rebuild the Merkle tree of damaged records", append(where, zap.NamedError("rebuild", err))...)
 	}
 	x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 }
@@ -173,18 +173,18 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	checked, err := x.Node.CheckValues(id.partition, id.leaf, func(k kv.Key, v kv.Version) { lost = append(lost, lostValue{k, v}) })
 	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf)}
 	if err != nil {
-		x.Log.Warn("the values of a leaf could not be checked", append(where, zap.Error(err))...)
+		x.Log.Warn("failed to check the large values of a Merkle leaf", append(where, zap.Error(err))...)
 	}
 	repaired := 0
 	for _, v := range lost {
 		about := append(slices.Clone(where), zap.Stringer("key", v.key), zap.Stringer("dot", v.version.Dot))
 		if err := x.fetchValue(ctx, id.partition, v); err != nil {
-			x.Log.Error("the disk has lost a value, and no other owner could give it; it is tried again: see to the disk",
+			x.Log.Error("a value is damaged or missing, and no other replica could supply it; will retry: see to the disk",
 				append(about, zap.Error(err))...)
 			continue
 		}
 		repaired++
-		x.Log.Warn("the disk had lost a value; it was fetched from another owner: see to the disk", about...)
+		x.Log.Warn("a damaged or missing value was fetched from another replica: see to the disk", about...)
 	}
 	x.collector.addScrubbedValues(checked, len(lost), repaired)
 	if repaired < len(lost) && ctx.Err() == nil {
@@ -193,7 +193,7 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 }
 
 // errNoOwner is returned if no other replica is available to fetch a value from.
-var errNoOwner = errors.New("no other owner is connected")
+var errNoOwner = errors.New("no other replica is connected")
 
 // fetchValue tries the other connected replicas in turn until one of them supplies the value.
 func (x *Exchanger) fetchValue(ctx context.Context, partition uint16, v lostValue) error {

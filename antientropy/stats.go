@@ -54,7 +54,7 @@ type statsCollector struct {
 	clean map[peerPartition]time.Time
 }
 
-// sharedPartition is a partition that both this node and a peer own.
+// peerPartition identifies a partition that this node shares with a particular peer.
 type peerPartition struct {
 	peer      kv.NodeID
 	partition uint16

@@ -23,15 +23,15 @@ func TestSpeedFollowsSchedulerLag(t *testing.T) {
 	tell(9, 0)
 	expect("no clients", fullSpeed)
 	r.observeLag(now, 1)
-	expect("the first clients, who feel nothing", firstSpeed)
+	expect("first clients, low lag", firstSpeed)
 	tell(2, lowLag/2)
-	expect("they still feel nothing", firstSpeed+2)
+	expect("the lag stays low", firstSpeed+2)
 	tell(3, (lowLag+highLag)/2)
-	expect("they feel little", firstSpeed+2)
+	expect("medium lag", firstSpeed+2)
 	tell(1, 2*highLag)
-	expect("they feel much", firstSpeed+1)
+	expect("high lag", firstSpeed+1)
 	r.observeLag(now.Add(speedInterval/2), 2*highLag)
-	expect("a speed is given time", firstSpeed+1)
+	expect("too early for another adjustment", firstSpeed+1)
 	tell(1, 0)
 	expect("one node has clients, the other has none", firstSpeed)
 	tell(99, 2*highLag)
@@ -49,7 +49,7 @@ func TestThrottleLimitsConcurrency(t *testing.T) {
 	throttle := newThrottle()
 	for range 100 {
 		if _, ended := throttle.tryAcquire(now, 0); ended != nil {
-			t.Fatal("a piece waits although there are no clients")
+			t.Fatal("a batch waits although there are no clients")
 		}
 	}
 	for range 100 {
@@ -63,27 +63,27 @@ func TestThrottleLimitsConcurrency(t *testing.T) {
 		t.Errorf("%d streams with clients", n)
 	}
 	if _, ended := throttle.tryAcquire(now, 0); ended != nil {
-		t.Fatal("the first piece waits")
+		t.Fatal("the first batch waits")
 	}
 	_, ended := throttle.tryAcquire(now, 0)
 	if ended == nil {
-		t.Fatal("two pieces at once")
+		t.Fatal("two batches run concurrently")
 	}
 	later := now.Add(10 * time.Millisecond)
 	throttle.release(now, later)
 	select {
 	case <-ended:
 	default:
-		t.Error("nobody is told that a piece has ended")
+		t.Error("waiters were not woken when the batch finished")
 	}
 	if wait, ended := throttle.tryAcquire(later, 0); ended == nil || wait != 10*time.Millisecond {
-		t.Errorf("a rest of %v after a piece of 10 ms", wait)
+		t.Errorf("a pause of %v after a batch of 10 ms", wait)
 	}
 	if _, ended := throttle.tryAcquire(later.Add(10*time.Millisecond), 0); ended != nil {
-		t.Error("it rests for longer")
+		t.Error("the pause lasts longer than 10 ms")
 	}
 	throttle.release(now, now.Add(time.Hour))
 	if wait, _ := throttle.tryAcquire(now.Add(time.Hour), 0); wait != maxRest {
-		t.Errorf("a rest of %v", wait)
+		t.Errorf("a pause of %v, want maxRest", wait)
 	}
 }

@@ -362,7 +362,7 @@ func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fa
 	time.Sleep(p.slow)
 	switch {
 	case from != self:
-		return nil, 0, 0, errors.New("from whom?")
+		return nil, 0, 0, errors.New("the source must be this node")
 	case ctx.Err() != nil || p.down:
 		return nil, 0, 0, cmp.Or(ctx.Err(), errors.New("connection lost"))
 	case p.err != nil:

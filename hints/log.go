@@ -189,7 +189,7 @@ func (l *Log) loadUsage(ctx context.Context) {
 		}))
 	}
 	if err != nil && ctx.Err() == nil {
-		l.cfg.Log.Warn("some hints cannot be read; anti-entropy heals what they stood for", zap.Error(err))
+		l.cfg.Log.Warn("some hints are unreadable; anti-entropy will repair their keys", zap.Error(err))
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -242,7 +242,7 @@ func (l *Log) requeueBatch(batch []Missed, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.storeErr == nil {
-		l.cfg.Log.Warn("the store takes no hints; they wait in memory", zap.Error(err))
+		l.cfg.Log.Warn("failed to store hints; keeping them in memory", zap.Error(err))
 	}
 	l.storeErr = err
 	notify.Set(l.wake)

@@ -39,7 +39,7 @@ func TestLogStoresEachHintOnce(t *testing.T) {
 			t.Errorf("the store has %+v", got)
 		}
 		if o := w.backlog(2); o.Missed != (Amount{Count: 2, Bytes: entrySize(key(1)) + entrySize(key(2)), Oldest: begun}) || o.Dropped != 0 {
-			t.Errorf("owed %+v", o)
+			t.Errorf("backlog %+v", o)
 		}
 	})
 }
@@ -105,7 +105,7 @@ func TestLogWithoutStore(t *testing.T) {
 			w.log.mu.Lock()
 			defer w.log.mu.Unlock()
 			if w.log.unflushed.total != 0 {
-				t.Errorf("%d bytes are thought to be on their way", w.log.unflushed.total)
+				t.Errorf("%d bytes still count as unflushed", w.log.unflushed.total)
 			}
 		})
 	}
@@ -158,10 +158,10 @@ func TestLogLimits(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		fill(3, most)
 		if o := w.backlog(3); o.Dropped != before && o.Missed.Count <= 600 {
-			t.Errorf("there was no room again: %+v", o)
+			t.Errorf("replay did not free capacity: %+v", o)
 		}
 		if o := w.backlog(2); o.Missed.Count > 0 {
-			t.Errorf("%+v is still owed", o)
+			t.Errorf("backlog %+v, want none", o)
 		}
 	})
 }
@@ -231,7 +231,7 @@ func TestLogModel(t *testing.T) {
 				}
 				got := w.backlog(target).Missed
 				if got.Count != want.Count || got.Bytes != want.Bytes || got.Oldest.After(want.Oldest) {
-					rt.Errorf("owed to %v: %+v, in the store %+v", target, got, want)
+					rt.Errorf("backlog of %v: %+v, in the store %+v", target, got, want)
 				}
 			}
 			if len(model) > 0 {

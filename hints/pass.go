@@ -120,7 +120,7 @@ func (p *pass) readPage(ctx context.Context) error {
 	}
 	p.lastPage, p.damaged = true, err != nil
 	if err != nil && ctx.Err() == nil {
-		p.cfg.Log.Warn("some of what is owed to a node cannot be read", zap.Stringer("node", p.target), zap.Error(err))
+		p.cfg.Log.Warn("some hints or fallback records for a node are unreadable", zap.Stringer("node", p.target), zap.Error(err))
 	}
 	return ctx.Err()
 }
@@ -190,7 +190,7 @@ func (p *pass) hasFallbackRecords() bool {
 	return len(targets) > 0 || err != nil
 }
 
-var errBadReply = errors.New("the answer to a nudge is not about the keys that were asked")
+var errBadReply = errors.New("the reply to a repair request has the wrong number of keys")
 
 // requestRepair sends one repair request, and reports which keys the node confirmed. If the node is busy, it
 // returns how long to wait. Otherwise, if the node is the target, it updates p.capacity.

@@ -32,14 +32,14 @@ func TestRoute(t *testing.T) {
 		"copies for one beyond n": {
 			[]entry{copied(3, 2, 2), copied(3, 1, 2)}, []repairRequest{{5, []int{0}}, {4, []int{0}}, {3, []int{1}}}, nil,
 		},
-		"copies for a stranger": {
+		"copies for a non-owner": {
 			[]entry{copied(9, 1, 3), copied(9, 2, 1)}, []repairRequest{{2, []int{0}}, {3, []int{0}}, {4, []int{0}}, {5, []int{1}}}, nil,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			requests, misrouted := routeBatch(c.batch, owners)
 			if !reflect.DeepEqual(requests, c.requests) || !reflect.DeepEqual(misrouted, c.misrouted) {
-				t.Errorf("asks %+v, strays %v, want %+v, %v", requests, misrouted, c.requests, c.misrouted)
+				t.Errorf("requests %+v, misrouted %v, want %+v, %v", requests, misrouted, c.requests, c.misrouted)
 			}
 		})
 	}
@@ -53,16 +53,16 @@ func TestRedirect(t *testing.T) {
 		replacements []Missed
 		keep         bool
 	}{
-		"still an owner":      {[]kv.NodeID{2, 9}, nil, true},
-		"to others":           {[]kv.NodeID{2, 3}, []Missed{to(2), to(3)}, false},
-		"not to this node":    {[]kv.NodeID{2, self}, []Missed{to(2)}, false},
-		"nobody owns it yet":  {nil, nil, true},
-		"nobody else owns it": {[]kv.NodeID{self}, nil, false},
+		"still an owner":              {[]kv.NodeID{2, 9}, nil, true},
+		"to others":                   {[]kv.NodeID{2, 3}, []Missed{to(2), to(3)}, false},
+		"not to this node":            {[]kv.NodeID{2, self}, []Missed{to(2)}, false},
+		"no owners yet":               {nil, nil, true},
+		"this node is the only owner": {[]kv.NodeID{self}, nil, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			replacements, keep := redirectToOwners(m, c.owners, self)
 			if keep != c.keep || !reflect.DeepEqual(replacements, c.replacements) {
-				t.Errorf("%+v, stays %v", replacements, keep)
+				t.Errorf("replacements %+v, keep %v", replacements, keep)
 			}
 		})
 	}

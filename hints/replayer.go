@@ -284,7 +284,7 @@ func (s *schedule) finishStep(t *target) {
 	switch r := t.result; {
 	case r.err != nil:
 		s.failed.Add(1)
-		s.cfg.Log.Debug("a node did not take what it is owed", zap.Stringer("node", t.id), zap.Error(r.err))
+		s.cfg.Log.Debug("hinted handoff to a node failed", zap.Stringer("node", t.id), zap.Error(r.err))
 		t.backOff(now, maxBackoff)
 	case !r.passDone:
 		t.due = now.Add(r.wait)

@@ -35,22 +35,22 @@ func TestReplay(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		if n := w.takeRequests(); len(n) > 0 {
-			t.Errorf("a node that is away was asked: %v", n)
+			t.Errorf("requests were sent to a node that is down: %v", n)
 		}
 		w.peer(2, func(p *peer) { p.down = false })
 		time.Sleep(2 * sweepInterval)
 		if !w.converged(2, keys) {
-			t.Error("it has not fetched all")
+			t.Error("the target has not pulled all keys")
 		}
 		if o := w.backlog(2); o != (Owed{Target: 2}) || len(w.entries(2)) > 0 {
-			t.Errorf("%+v is still owed", o)
+			t.Errorf("backlog %+v, want none", o)
 		}
 		if s := w.replay.Stats(); s.Replayed != keys || s.Failed > 0 {
 			t.Errorf("%+v", s)
 		}
 		for i, n := range w.takeRequests() {
 			if limit := []int{firstBatchKeys, maxBatchKeys}[min(i, 1)]; n.to != 2 || n.fallback || n.keys > limit {
-				t.Errorf("nudge %d: %+v", i, n)
+				t.Errorf("request %d: %+v", i, n)
 			}
 		}
 	})
@@ -59,8 +59,8 @@ func TestReplay(t *testing.T) {
 // TestReplayIsPaced checks that replay follows the batch size and the delays that the target asks for.
 func TestReplayIsPaced(t *testing.T) {
 	for name, busy := range map[string]func(p *peer){
-		"by its answer":  func(p *peer) { p.pause = time.Second },
-		"by its refusal": func(p *peer) { p.err = &kv.Error{Code: kv.CodeOverloaded, RetryAfter: time.Second} },
+		"busy reply":       func(p *peer) { p.pause = time.Second },
+		"overloaded error": func(p *peer) { p.err = &kv.Error{Code: kv.CodeOverloaded, RetryAfter: time.Second} },
 	} {
 		t.Run(name, func(t *testing.T) {
 			withWorld(t, func(w *world) {
@@ -77,10 +77,10 @@ func TestReplayIsPaced(t *testing.T) {
 				w.peer(2, func(p *peer) { p.pause, p.err = 0, nil })
 				time.Sleep(1100 * time.Millisecond)
 				if n := len(w.takeRequests()); n != 1+(200-firstBatchKeys+9)/10 || !w.converged(2, 200) {
-					t.Errorf("%d nudges for 200 keys", n)
+					t.Errorf("%d requests for 200 keys", n)
 				}
 				if f := w.replay.Stats().Failed; f > 0 {
-					t.Errorf("%d turns count as failed", f)
+					t.Errorf("%d steps count as failed", f)
 				}
 			})
 		})
@@ -168,7 +168,7 @@ func TestTargetsAreIndependent(t *testing.T) {
 		w.takeRequests()
 		time.Sleep(3 * time.Minute)
 		if n := len(w.takeRequests()); n < 10 || n > 40 {
-			t.Errorf("%d nudges of failing nodes in 3 minutes", n)
+			t.Errorf("%d requests to failing nodes in 3 minutes", n)
 		}
 	})
 }
@@ -187,17 +187,17 @@ func TestRejectedKeysAreRetried(t *testing.T) {
 		w.peer(2, func(p *peer) { p.down = false })
 		time.Sleep(5 * time.Second)
 		if o := w.backlog(2); o.Missed.Count != 10 || w.converged(2, 10) {
-			t.Errorf("%+v is owed", o)
+			t.Errorf("unexpected backlog %+v", o)
 		}
 		w.takeRequests()
 		time.Sleep(10 * time.Minute)
 		if n := len(w.takeRequests()); n < 20 || n > 200 {
-			t.Errorf("keys that stay were tried %d times in 10 minutes", n)
+			t.Errorf("rejected keys were retried %d times in 10 minutes", n)
 		}
 		w.peer(2, func(p *peer) { p.refuse = nil })
 		time.Sleep(time.Minute)
 		if !w.converged(2, keys) || w.backlog(2).Missed.Count > 0 {
-			t.Errorf("%+v is owed", w.backlog(2))
+			t.Errorf("unexpected backlog %+v", w.backlog(2))
 		}
 	})
 }
@@ -272,7 +272,7 @@ func TestRedirected(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			for _, id := range []kv.NodeID{2, 4} {
 				if !w.converged(id, 20) {
-					t.Errorf("away %v: node %d has not fetched all", away, id)
+					t.Errorf("down %v: node %d has not pulled all keys", away, id)
 				}
 			}
 			if w.converged(5, 1) || len(w.fetched(3)) > 0 {
@@ -323,7 +323,7 @@ func TestFallbackRecords(t *testing.T) {
 		}
 		for _, n := range w.takeRequests() {
 			if !n.fallback {
-				t.Error("the kept records were not asked for")
+				t.Error("a request did not include fallback records")
 			}
 		}
 	})
@@ -354,7 +354,7 @@ func TestFallbackRecordThatChanges(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 		if w.fallbackCount() > 0 || w.fetched(2)[key(0)] != last {
-			t.Error("it was dropped before it was held")
+			t.Error("the fallback record was dropped before its last version was delivered")
 		}
 	})
 }
@@ -374,13 +374,13 @@ func TestFallbackRecordsRedirected(t *testing.T) {
 			w.peer(3, func(p *peer) { p.down = away })
 			time.Sleep(time.Minute)
 			if w.fallbackCount() != 20 {
-				t.Errorf("away %v: %d copies are left while an owner lacks them", away, w.fallbackCount())
+				t.Errorf("down %v: %d copies are left while an owner lacks them", away, w.fallbackCount())
 			}
 			want := w.fetched(2)[key(3)]
 			w.peer(4, func(p *peer) { p.down = false })
 			time.Sleep(2 * time.Minute) // the backoff has grown to about the length of the outage
 			if w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
-				t.Errorf("away %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
+				t.Errorf("down %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
 			for _, id := range []kv.NodeID{self, 2, 4} {
 				if got := w.fetched(id); len(got) != 20 || got[key(3)] != want {
@@ -400,7 +400,7 @@ func TestFallbackRecordsWithoutOwner(t *testing.T) {
 		w.setOwners()
 		time.Sleep(time.Minute)
 		if w.fallbackCount() != 1 {
-			t.Error("it was dropped, and nobody has it")
+			t.Error("the only copy of the record was dropped")
 		}
 		w.setOwners(2)
 		time.Sleep(2 * rerouteInterval)

@@ -10,7 +10,7 @@ import (
 
 // ErrVersion is returned when a tree or deltas were encoded with a different [HashVersion]. The caller must
 // rebuild the tree from the records.
-var ErrVersion = errors.New("hash tree of another version")
+var ErrVersion = errors.New("unsupported hash tree version")
 
 // MaxDeltaBytes and MaxDeltasHeader bound the output of [AppendDeltas]: n deltas take at most MaxDeltasHeader
 // + n*MaxDeltaBytes bytes.
@@ -60,7 +60,7 @@ func DecodeDeltas(b []byte) ([]Delta, error) {
 
 func readVersion(r *wire.Reader) {
 	if v := r.Byte(); r.Err() == nil && v != HashVersion {
-		r.Fail(fmt.Errorf("%w: %d, this one is %d", ErrVersion, v, HashVersion))
+		r.Fail(fmt.Errorf("%w: got %d, want %d", ErrVersion, v, HashVersion))
 	}
 }
 

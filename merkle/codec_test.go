@@ -48,16 +48,16 @@ func TestDecodeRefuses(t *testing.T) {
 		tree bool
 		want error
 	}{
-		{"tree of nothing", nil, true, wire.ErrShort},
+		{"empty input for a tree", nil, true, wire.ErrShort},
 		{"tree of another version", other(tree), true, ErrVersion},
-		{"tree cut", tree[:len(tree)-1], true, wire.ErrShort},
-		{"tree with more", append(bytes.Clone(tree), 0), true, wire.ErrTrailing},
+		{"truncated tree", tree[:len(tree)-1], true, wire.ErrShort},
+		{"tree with trailing bytes", append(bytes.Clone(tree), 0), true, wire.ErrTrailing},
 		{"tree with an empty leaf", empty, true, wire.ErrBadValue},
 		{"tree with a huge count", huge, true, wire.ErrBadValue},
-		{"deltas of nothing", nil, false, wire.ErrShort},
+		{"empty input for deltas", nil, false, wire.ErrShort},
 		{"deltas of another version", other(deltas), false, ErrVersion},
-		{"deltas cut", deltas[:len(deltas)-1], false, wire.ErrShort},
-		{"deltas with more", append(bytes.Clone(deltas), 0), false, wire.ErrTrailing},
+		{"truncated deltas", deltas[:len(deltas)-1], false, wire.ErrShort},
+		{"deltas with trailing bytes", append(bytes.Clone(deltas), 0), false, wire.ErrTrailing},
 		{"more deltas than bytes", []byte{HashVersion, 200, 1}, false, wire.ErrShort},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -83,7 +83,7 @@ func TestAdd(t *testing.T) {
 		}
 		a.Add(&b)
 		if a != all {
-			t.Fatal("trees added up to another than that of all records")
+			t.Fatal("the sum of the trees differs from the tree of all records")
 		}
 	})
 }
@@ -105,7 +105,7 @@ func TestDiffTopDown(t *testing.T) {
 			}
 		}
 		if want := a.Diff(&b); !slices.Equal(found, want) {
-			t.Fatalf("top-down finds the leaves %v, all compared are %v", found, want)
+			t.Fatalf("top-down finds the leaves %v, want %v", found, want)
 		}
 	})
 }
@@ -116,7 +116,7 @@ func TestNodesTellApart(t *testing.T) {
 	note := func(tree Tree) {
 		t.Helper()
 		if other, ok := seen[tree.Root()]; ok {
-			t.Fatalf("%v and %v have one root", tree, other)
+			t.Fatalf("%v and %v have the same root", tree, other)
 		}
 		seen[tree.Root()] = tree
 	}

@@ -196,14 +196,14 @@ func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
 	replies, err := r.surveyReplicas(ctx, key, n)
 	if err != nil {
 		r.failed.Add(1)
-		r.cfg.Log.Debug("the owners of a key that differs cannot be asked", zap.Stringer("key", key), zap.Error(err))
+		r.cfg.Log.Debug("read repair failed to read the replicas of a key", zap.Stringer("key", key), zap.Error(err))
 		return
 	}
 	for _, p := range planRepairs(replies) {
 		r.behind.Add(1)
 		if err := r.repairReplica(ctx, key, p); err != nil {
 			r.failed.Add(1)
-			r.cfg.Log.Debug("a replica that is behind was not repaired",
+			r.cfg.Log.Debug("failed to repair a stale replica",
 				zap.Stringer("key", key), zap.Stringer("node", p.Target), zap.Error(err))
 			continue
 		}
@@ -248,4 +248,4 @@ func (r *Repairer) repairReplica(ctx context.Context, key kv.Key, p Repair) erro
 	return nil
 }
 
-var errNotStored = errors.New("the node did not take it")
+var errNotStored = errors.New("the node did not store the record")

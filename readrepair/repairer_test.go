@@ -102,7 +102,7 @@ func (w *world) Survey(ctx context.Context, k kv.Key, n int) ([]Reply, error) {
 
 func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
 	if _, ok := ctx.Deadline(); !ok || fallback || len(keys) != 1 {
-		return nil, 0, 0, errors.New("a strange request")
+		return nil, 0, 0, errors.New("unexpected request")
 	}
 	defer w.beginCall(keys[0])()
 	w.mu.Lock()
@@ -142,11 +142,11 @@ func TestRepair(t *testing.T) {
 			time.Sleep(recheckDelay / 20)
 		}
 		if len(w.takeSurveys()) > 0 {
-			t.Error("the owners were asked while writes may be under way")
+			t.Error("the replicas were read before recheckDelay had passed")
 		}
 		time.Sleep(recheckDelay)
 		if got := w.takeSurveys(); len(got) != 1 || got[0] != (survey{key(1), 3, recheckDelay}) {
-			t.Errorf("asked %v", got)
+			t.Errorf("surveys: %v", got)
 		}
 		synctest.Wait()
 		for id := kv.NodeID(1); id < 4; id++ {
@@ -175,7 +175,7 @@ func TestRepairOfWideRecord(t *testing.T) {
 		w.Behind(key(1), 1)
 		time.Sleep(time.Second)
 		if got := w.takeSurveys(); len(got) != 2 || got[0].n != 3 || got[1].n != 5 {
-			t.Errorf("asked %v", got)
+			t.Errorf("surveys: %v", got)
 		}
 		w.expect(t, Stats{Surveys: 1, Behind: 4, Healed: 4})
 	})

@@ -33,9 +33,9 @@ const (
 // [AnnouncerConfig].Announce returns these errors if a member rejects this process.
 var (
 	// ErrReplaced means that the member knows of a newer data directory for this node.
-	ErrReplaced = errors.New("another data directory has taken the place of this one")
+	ErrReplaced = errors.New("this data directory has been replaced by another one")
 	// ErrOtherProcess means that the member is connected to another process with this node's ID.
-	ErrOtherProcess = errors.New("another process runs as this node")
+	ErrOtherProcess = errors.New("another process is running with this node's ID")
 )
 
 // AnnouncerConfig configures an [Announcer]. All fields are required.
@@ -173,7 +173,7 @@ func (k *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
 	}
 	err := k.quarantineDisk(ctx)
 	if err != nil {
-		k.Log.Error("what the disk held when it was set back could not be put into quarantine, the node stays out until it can",
+		k.Log.Error("failed to quarantine the records of a rolled-back disk; the node will not serve requests until a retry succeeds",
 			zap.Error(err))
 		k.retryAt = time.Now().Add(k.retryDelay(0, k.quarantineFailures))
 		k.quarantineFailures++
@@ -226,9 +226,9 @@ func (k *Keeper) recordProgress(now time.Time, start Start, wasRegistered, regis
 			zap.Uint64("starts", start.Number))
 	case registered != wasRegistered || byQuorum && len(k.Ledger.currentHistory().Recent) > 0:
 		k.logStoreError(k.Ledger.setRegistered(registered))
-		msg := "too few members know of this start of the node: it takes no part"
+		msg := "too few members have registered this node's start: the node does not take part in the cluster"
 		if registered {
-			msg = "enough members know of this start of the node: it takes part"
+			msg = "enough members have registered this node's start: the node takes part in the cluster"
 		}
 		k.Log.Info(msg, zap.Bool("registered", k.Ledger.Registered()), zap.Uint64("starts", start.Number))
 	case registered && now.Sub(k.checkpointAt) >= k.Chapter && k.acknowledged != k.Acknowledged():
@@ -260,7 +260,7 @@ func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 		return false
 	}
 	if !wasRegistered {
-		k.Log.Warn("the node takes part although members are away that would know if its disk had been set back")
+		k.Log.Warn("the node takes part in the cluster, although the members that could detect a rollback of its disk are unreachable")
 	}
 	return true
 }
@@ -302,7 +302,7 @@ func (k *Keeper) setMembers(ids []kv.NodeID) {
 // retries the write.
 func (k *Keeper) logStoreError(err error) {
 	if err != nil && !k.failing {
-		k.Log.Error("the node's own history could not be stored; trying again", zap.Error(err))
+		k.Log.Error("failed to store the node's start history; retrying", zap.Error(err))
 	}
 	k.failing = err != nil
 }
@@ -369,7 +369,7 @@ func (k *Keeper) trackRival(m *member, a announceResult) {
 		m.rivalSince = time.Time{}
 	case m.rivalSince.IsZero():
 		m.rivalSince, m.stored = time.Now(), Position{}
-		k.Log.Warn("a member takes another process for this node: one of the two will end", zap.Stringer("member", a.from), zap.Error(a.err))
+		k.Log.Warn("a member is connected to another process with this node's ID: one of the two will exit", zap.Stringer("member", a.from), zap.Error(a.err))
 	case time.Since(m.rivalSince) >= rivalTimeout:
 		k.rivalErr = a.err
 	}
@@ -383,10 +383,10 @@ func (k *Keeper) handleRollback(a announceResult) {
 	if k.Ledger.isQuarantinePending() {
 		return
 	}
-	level, text := zap.ErrorLevel, "the disk of this node was emptied or set back, or another process runs on a copy of it: "+
-		"what it holds goes into quarantine, and the node merges everything from the others before it counts again"
+	level, text := zap.ErrorLevel, "this node's disk was wiped or rolled back, or another process is running on a copy of it: "+
+		"its records go to quarantine, and the node must catch up from other replicas before it counts for reads"
 	if st := k.Ledger.Stats(); st.Cause == CauseSetBack && st.Fallen == st.Partitions {
-		level, text = zap.InfoLevel, "the others remember what was lost with the disk: the node merges it from them before it counts again"
+		level, text = zap.InfoLevel, "members confirm that the disk lost data: the node must catch up from other replicas before it counts for reads"
 	}
 	k.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.reply.Remembered.Start.Number),
 		zap.Uint64("remembers chapter", a.reply.Remembered.Checkpoint), zap.Uint64("starts", a.announced.Tip().Start.Number))

@@ -220,7 +220,7 @@ func (c *cluster) expectRegistered(want ...kv.NodeID) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		c.t.Fatalf("registered are %v, want %v", got, want)
+		c.t.Fatalf("registered nodes: %v, want %v", got, want)
 	}
 }
 
@@ -258,7 +258,7 @@ func TestAClusterStarts(t *testing.T) {
 		withCluster(t, n, func(c *cluster) {
 			c.expectAgreement()
 			if c.maxInFlight > maxAnnouncing {
-				t.Errorf("%d nodes: %d announcements under way at once", n, c.maxInFlight)
+				t.Errorf("%d nodes: %d concurrent announcements", n, c.maxInFlight)
 			}
 			c.stop() // all nodes go down at once
 			c.start(upTo(n)...)
@@ -346,7 +346,7 @@ func TestDeadNewcomers(t *testing.T) {
 	withCluster(t, 1, func(c *cluster) {
 		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
 		if !settled() {
-			t.Error("alone, and not settled")
+			t.Error("the only member is not settled")
 		}
 		c.add(3)
 		alone := *c.view.Load()
@@ -357,7 +357,7 @@ func TestDeadNewcomers(t *testing.T) {
 		time.Sleep(soon)
 		c.expectRegistered(upTo(3)...)
 		if !settled() {
-			t.Error("all know of the start, and it is not settled")
+			t.Error("all members have stored the start, but the node is not settled")
 		}
 
 		c.kill(2, 3)
@@ -393,7 +393,7 @@ func TestMembersThatLeft(t *testing.T) {
 		before := len(c.traced("->3"))
 		time.Sleep(time.Minute)
 		if got := len(c.traced("->3")); got != before {
-			t.Errorf("told %d times after it left", got-before)
+			t.Errorf("%d announcements to a member after it left", got-before)
 		}
 		c.expectRegistered(1, 2)
 	})
@@ -411,13 +411,13 @@ func TestRetryDelay(t *testing.T) {
 				t.Errorf("%v after %d failures, want %v to %v", got, failures, most/2, most)
 			}
 			if got != k.retryDelay(id, failures) {
-				t.Error("the pause depends on when it is asked for")
+				t.Error("retryDelay is not deterministic")
 			}
 			seen[got] = true
 		}
 	}
 	if len(seen) < 1900 {
-		t.Errorf("of 2000 pauses only %d differ", len(seen))
+		t.Errorf("only %d of 2000 delays are distinct", len(seen))
 	}
 }
 
@@ -436,7 +436,7 @@ func TestRollbackIsDetected(t *testing.T) {
 			time.Sleep(soon)
 			return old
 		}},
-		{"an earlier chapter", func(c *cluster) *disk {
+		{"an earlier checkpoint", func(c *cluster) *disk {
 			old := c.nodes[1].disk.clone()
 			c.nodes[1].acked.Add(1)
 			time.Sleep(checkpointInterval + soon)
@@ -451,7 +451,7 @@ func TestRollbackIsDetected(t *testing.T) {
 				m.disk = old
 				m.onRollback = func(beyond uint64) (uint64, error) {
 					if s := m.up.Load().Stats(); s.Registered || !s.Pending || s.Fallen != partitions {
-						t.Errorf("while its records are put away: %+v", s)
+						t.Errorf("while the records are moved to quarantine: %+v", s)
 					}
 					return m.raiseStarts(beyond)
 				}
@@ -465,13 +465,13 @@ func TestRollbackIsDetected(t *testing.T) {
 					Partitions: partitions, Fallen: partitions,
 				}
 				if s != want || s.Start.Number <= before.Number || m.rollbacks.Load() != 1 {
-					t.Errorf("%+v after %v, %d set-backs", s, before, m.rollbacks.Load())
+					t.Errorf("%+v after %v, %d rollbacks", s, before, m.rollbacks.Load())
 				}
 				cl.kill(1)
 				cl.start(1)
 				time.Sleep(soon)
 				if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 || m.rollbacks.Load() != 1 {
-					t.Errorf("another start: %+v, %d set-backs", s, m.rollbacks.Load())
+					t.Errorf("another start: %+v, %d rollbacks", s, m.rollbacks.Load())
 				}
 			})
 		})
@@ -535,7 +535,7 @@ func TestQuarantineIsRetried(t *testing.T) {
 		before := len(c.traced(" 1->"))
 		m.onRollback = func(beyond uint64) (uint64, error) {
 			if early := c.traced(" 1->")[before:]; len(early) > 0 {
-				t.Errorf("announced before it was whole: %q", early)
+				t.Errorf("announced before the quarantine was complete: %q", early)
 			}
 			m.onRollback = m.raiseStarts // the handler runs again when the members report the lost position again
 			return m.raiseStarts(beyond)
@@ -590,7 +590,7 @@ func TestCheckpoints(t *testing.T) {
 			t.Helper()
 			c.expectAgreement()
 			if got := c.nodes[1].up.Load().currentHistory().Tip().Checkpoint; got != want {
-				t.Errorf("chapter %d, want %d", got, want)
+				t.Errorf("checkpoint %d, want %d", got, want)
 			}
 		}
 		before := len(c.traced(""))

@@ -25,7 +25,7 @@ func TestCatchup(t *testing.T) {
 			}
 		}
 		if !slices.Equal(got, want) {
-			t.Fatalf("counts for n in %v, want %v", got, want)
+			t.Fatalf("in sync for n in %v, want %v", got, want)
 		}
 	}
 	merge := func(id kv.NodeID, at uint64) { c = c.withSource(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
@@ -47,7 +47,7 @@ func TestCatchup(t *testing.T) {
 	merge(4, 0)
 	counts(1, 2, 3, 4, 5)
 	if !c.complete || c.pendingSources(1, []kv.NodeID{1, 8, 9}, starts) != nil {
-		t.Error("later owners are asked for, though it was merged from all there were")
+		t.Error("new owners are pending although the partition was merged from all earlier owners")
 	}
 }
 
@@ -65,7 +65,7 @@ func TestCatchupNeedsAllLayouts(t *testing.T) {
 		t.Errorf("%+v, want %v final", c, want)
 	}
 	if c = c.withSource(3, 1).markFinal(1, layouts, none); !c.complete {
-		t.Errorf("%+v, want all of it", c)
+		t.Errorf("%+v, want complete", c)
 	}
 }
 
@@ -96,7 +96,7 @@ func TestCatchupIsLatched(t *testing.T) {
 					final[id] = final[id] || all
 				}
 				if got := c.pendingSources(1, owners[:n+1], starts) == nil; got != all {
-					t.Fatalf("counts for n = %d: %v, want %v: %+v", n+1, got, all, c)
+					t.Fatalf("in sync for n = %d: %v, want %v: %+v", n+1, got, all, c)
 				}
 			}
 		}
@@ -109,8 +109,8 @@ func TestCatchupMergeWith(t *testing.T) {
 		name       string
 		a, b, want catchup
 	}{
-		{"of two epochs the later", old, catchup{epoch: 2}.withSource(3, 1), catchup{epoch: 2}.withSource(3, 1)},
-		{"whole stays", whole, catchup{epoch: 2}.withSource(3, 1), whole},
+		{"the later epoch wins", old, catchup{epoch: 2}.withSource(3, 1), catchup{epoch: 2}.withSource(3, 1)},
+		{"complete stays complete", whole, catchup{epoch: 2}.withSource(3, 1), whole},
 		{"sources", old, catchup{epoch: 1}.withSource(3, 4), catchup{epoch: 1}.withSource(2, 1).withSource(3, 4)},
 		{"the later starts", old, catchup{epoch: 1}.withSource(2, 7), catchup{epoch: 1}.withSource(2, 7)},
 		{"final", old, catchup{epoch: 1, merged: []source{{2, 1, true}}}, catchup{epoch: 1, merged: []source{{2, 1, true}}}},

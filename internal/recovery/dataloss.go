@@ -43,7 +43,7 @@ type dataLoss struct {
 
 // ErrStaleMerge is wrapped by the error of [Tracker.RecordMerge] if the merge began before the latest data
 // loss. The merged records may have been moved to quarantine since.
-var ErrStaleMerge = errors.New("the node fell since the merge began: merge again")
+var ErrStaleMerge = errors.New("the node lost data after the merge began: merge again")
 
 // RecordDataLoss durably records that the disk may have lost acknowledged writes. The node is then out of
 // sync in every partition until it has merged that partition again. Merges that are already in progress do
@@ -68,7 +68,7 @@ func (l *Ledger) storeDataLoss(next dataLoss) error {
 		return encodeDataLoss(next), err
 	})
 	if err != nil {
-		return fmt.Errorf("store the fall of the node: %w", err)
+		return fmt.Errorf("record the node's data loss: %w", err)
 	}
 	return nil
 }
@@ -181,7 +181,7 @@ func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: l.config.Start.Nonce}
 	err := l.updateHistory(func(h History) (History, error) {
 		if starts <= h.Tip().Start.Number || starts <= lost.Start.Number {
-			return h, fmt.Errorf("the starts of a disk that was set back must be raised beyond %d, they are %d",
+			return h, fmt.Errorf("after a rollback the start number must be above %d, but it is %d",
 				max(h.Tip().Start.Number, lost.Start.Number), starts)
 		}
 		return h.withRollback(lost, start), nil

@@ -36,7 +36,7 @@ func (l *Ledger) Renew() error { return l.recordRollback() }
 func (l *Ledger) storeGeneration(t Tenure) error {
 	err := l.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(t), nil })
 	if err != nil {
-		return fmt.Errorf("store the tenure of the data directory: %w", err)
+		return fmt.Errorf("store the generation of the data directory: %w", err)
 	}
 	l.generation = t
 	return nil
@@ -93,7 +93,7 @@ func (l *Ledger) recordGeneration(a Announcement) error {
 		return encodeGeneration(t), err
 	})
 	if err != nil {
-		return fmt.Errorf("remember which directory node %v has: %w", a.From, err)
+		return fmt.Errorf("store the directory generation of node %v: %w", a.From, err)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -105,7 +105,7 @@ func (l *Ledger) loadGenerations() error {
 	return l.config.Facts.Scan(prefixGenerations, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixGenerations):])
 		if err != nil {
-			return fmt.Errorf("fact %q: %w", name, err)
+			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
 		l.generations[id], err = decodeValue(name, value, decodeGeneration)
 		return err

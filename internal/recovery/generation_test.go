@@ -22,7 +22,7 @@ func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *L
 	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
 	noError(t, l.Succeed())
 	if l.Tenure() != PendingGeneration {
-		t.Fatalf("a directory that arrives has tenure %d", l.Tenure())
+		t.Fatalf("a replacement directory has generation %d", l.Tenure())
 	}
 	for _, o := range others {
 		known, err := announceTo(t, o, l)
@@ -51,13 +51,13 @@ func TestReplacedForEver(t *testing.T) {
 
 	first := openTracker(t, disks[0], 1, view, 11, "")
 	if _, err := announceTo(t, others[0], first); err != nil || first.Tenure() != 0 {
-		t.Fatalf("the first directory: tenure %d, %v", first.Tenure(), err)
+		t.Fatalf("the first directory: generation %d, %v", first.Tenure(), err)
 	}
 	second := replaceDirectory(t, disks[1], 12, others[0]) // node 3 is down
 	backup := disks[1].clone()
 	third := replaceDirectory(t, disks[2], 13, others...)
 	if second.Tenure() <= 0 || third.Tenure() <= second.Tenure() || third.Tenure() >= PendingGeneration {
-		t.Fatalf("tenures 0, %d, %d", second.Tenure(), third.Tenure())
+		t.Fatalf("generations 0, %d, %d", second.Tenure(), third.Tenure())
 	}
 	for _, start := range []string{"in the same start", "after all have started again"} {
 		for i, d := range disks {
@@ -65,7 +65,7 @@ func TestReplacedForEver(t *testing.T) {
 			for _, o := range others {
 				_, err := announceTo(t, o, again)
 				if replaced := i < 2; errors.Is(err, ErrReplaced) != replaced || o.Replaced(1, again.Tenure()) != replaced {
-					t.Errorf("%s, directory %d told node %v: %v", start, i, o.config.Self, err)
+					t.Errorf("%s, directory %d announced to node %v: %v", start, i, o.config.Self, err)
 				}
 			}
 		}
@@ -92,11 +92,11 @@ func TestGenerationIsDurableFirst(t *testing.T) {
 	o := openTracker(t, d, 2, view, 2, "")
 	d.failUpdates(prefixGenerations)
 	if known, err := announceTo(t, o, l); err == nil || known.Stored {
-		t.Fatalf("stored without the tenure: %+v", known)
+		t.Fatalf("stored without the generation: %+v", known)
 	}
 	d.failUpdates("")
 	if known, err := announceTo(t, o, l); err != nil || !known.Stored || !o.Replaced(1, 0) {
-		t.Fatalf("told again: %+v, %v", known, err)
+		t.Fatalf("second announcement: %+v, %v", known, err)
 	}
 }
 
@@ -132,11 +132,11 @@ func TestTheLaterProcessExits(t *testing.T) {
 		defer func() { two.stop() }()
 		time.Sleep(rivalTimeout - time.Second)
 		if two.quits.Load() != 0 {
-			t.Error("it did not wait for what a vanished host leaves behind")
+			t.Error("the second process exited before rivalTimeout")
 		}
 		time.Sleep(time.Second + 2*maxRetryDelay)
 		if two.quits.Load() == 0 || two.up.Load().Registered() || two.rollbacks.Load() != 0 {
-			t.Errorf("the second process: quits=%d registered=%v set back %d times",
+			t.Errorf("the second process: quits=%d registered=%v rollbacks=%d",
 				two.quits.Load(), two.up.Load().Registered(), two.rollbacks.Load())
 		}
 		if one.quits.Load() != 0 || !one.up.Load().Registered() {
@@ -162,7 +162,7 @@ func TestOneOfTwoStays(t *testing.T) {
 			defer func() { two.stop() }()
 			time.Sleep(rivalTimeout + 4*maxRetryDelay)
 			if (one.quits.Load() == 0) != witness || (two.quits.Load() == 0) == witness {
-				t.Errorf("the first has the witness: %v; ends: %d and %d", witness, one.quits.Load(), two.quits.Load())
+				t.Errorf("the first has the witness: %v; exits: %d and %d", witness, one.quits.Load(), two.quits.Load())
 			}
 		})
 	}

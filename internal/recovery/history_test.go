@@ -25,20 +25,20 @@ func TestCheckHistory(t *testing.T) {
 		{"an empty disk", at(3, 30, 0), fresh, at(3, 30, 0), false},
 		{"an empty disk that started once, as before", at(1, 99, 0), fresh, at(1, 99, 0), false},
 		{"the next start", at(4, 40, 2), announced, at(6, 60, 0), true},
-		{"a member that was away", at(2, 20, 0), announced, at(6, 60, 0), true},
-		{"one that heard of an attempt to start", at(5, 50, 0), announced, at(6, 60, 0), true},
+		{"a member that was down", at(2, 20, 0), announced, at(6, 60, 0), true},
+		{"a member that stored an unregistered start", at(5, 50, 0), announced, at(6, 60, 0), true},
 		{"the same attempt on another disk", at(5, 51, 0), announced, at(5, 51, 0), false},
 		{"the attempt registered, and the disk forgot", at(5, 50, 1), announced, at(5, 50, 1), false},
-		{"a later chapter", at(4, 40, 3), announced, at(4, 40, 3), false},
+		{"a later checkpoint", at(4, 40, 3), announced, at(4, 40, 3), false},
 		{"a later start", at(7, 70, 0), announced, at(7, 70, 0), false},
-		{"a late copy of what was told in the chapter before", at(4, 40, 2), History{Sure: at(4, 40, 1)}, at(4, 40, 2), false},
-		{"a chapter that was lost and answered for", at(5, 50, 3), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(6, 60, 0), true},
-		{"the chapter after it", at(5, 50, 4), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(5, 50, 4), false},
-		{"a new chapter", at(4, 40, 1), History{Sure: at(4, 40, 2)}, at(4, 40, 2), true},
+		{"a delayed announcement of the previous checkpoint", at(4, 40, 2), History{Sure: at(4, 40, 1)}, at(4, 40, 2), false},
+		{"a lost checkpoint that was recorded", at(5, 50, 3), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(6, 60, 0), true},
+		{"the checkpoint after it", at(5, 50, 4), History{Recent: []Position{at(5, 50, 3), at(6, 60, 0)}}, at(5, 50, 4), false},
+		{"a new checkpoint", at(4, 40, 1), History{Sure: at(4, 40, 2)}, at(4, 40, 2), true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if got, ok := CheckHistory(c.remembered, c.announced); got != c.want || ok != c.ok {
-				t.Errorf("remembers %v, explained %v; want %v, %v", got, ok, c.want, c.ok)
+				t.Errorf("CheckHistory = %v, %v; want %v, %v", got, ok, c.want, c.ok)
 			}
 		})
 	}
@@ -56,14 +56,14 @@ func TestHistory(t *testing.T) {
 	same("the first start", one, Position{}, at(1, 10, 0))
 	two := one.withStart(Start{2, 20})
 	same("a start before the last registered", two, Position{}, at(1, 10, 0), at(2, 20, 0))
-	same("which leaves the other history as it was", one, Position{}, at(1, 10, 0))
+	same("the original history is unchanged", one, Position{}, at(1, 10, 0))
 	three := two.withRegistration().withCheckpoint()
 	same("registered", two.withRegistration(), at(2, 20, 0))
-	same("a new chapter", three, at(2, 20, 1))
+	same("a new checkpoint", three, at(2, 20, 1))
 	same("registered again", three.withRegistration(), at(2, 20, 1))
 	same("lost a start", two.withRollback(at(5, 50, 3), Start{6, 60}), Position{}, at(1, 10, 0), at(2, 20, 0), at(5, 50, 3), at(6, 60, 0))
 	same("lost an attempt", two.withRollback(at(1, 11, 0), Start{3, 20}), Position{}, at(1, 10, 0), at(1, 11, 0), at(2, 20, 0), at(3, 20, 0))
-	same("lost chapters", three.withRollback(at(2, 20, 7), Start{3, 20}), at(2, 20, 1), at(2, 20, 7), at(3, 20, 0))
+	same("lost checkpoints", three.withRollback(at(2, 20, 7), Start{3, 20}), at(2, 20, 1), at(2, 20, 7), at(3, 20, 0))
 	same("nothing known to be lost", three.withRollback(Position{}, Start{3, 20}), at(2, 20, 1), at(3, 20, 0))
 }
 

@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-var errDisk = errors.New("no such luck")
+var errDisk = errors.New("disk failure")
 
 // disk is an in-memory [MetadataStore].
 type disk struct {

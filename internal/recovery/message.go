@@ -74,7 +74,7 @@ func DecodeKnown(b []byte) (Known, error) {
 	r := newReader(b)
 	k := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
 	if err := r.Close(); err != nil {
-		return Known{}, fmt.Errorf("decode the answer to an announcement: %w", err)
+		return Known{}, fmt.Errorf("decode announcement reply: %w", err)
 	}
 	return k, nil
 }
@@ -83,7 +83,7 @@ func DecodeKnown(b []byte) (Known, error) {
 func newReader(b []byte) *wire.Reader {
 	r := wire.NewReader(b)
 	if v := r.Byte(); v != encodingVersion && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
+		r.Fail(fmt.Errorf("%w: format version %d, expected %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
 	}
 	return r
 }

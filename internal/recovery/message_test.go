@@ -47,26 +47,26 @@ func manyStarts(n int) (many []Position) {
 func TestDecodersRefuse(t *testing.T) {
 	good := announcements[2].Append(nil)
 	for name, b := range map[string][]byte{
-		"nothing":               {},
-		"another version":       append([]byte{encodingVersion + 1}, good[1:]...),
-		"no sender":             Announcement{History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
-		"the quarantine":        Announcement{From: kv.Quarantine, History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
-		"no history":            Announcement{From: 1}.Append(nil),
-		"starts out of order":   Announcement{From: 1, History: History{Recent: []Position{at(2, 2, 0), at(2, 1, 0)}}}.Append(nil),
-		"an end before sure":    Announcement{From: 1, History: History{Sure: at(5, 1, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a nonce without start": Announcement{From: 1, History: History{Sure: at(0, 1, 0), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a chapter of no start": Announcement{From: 1, History: History{Sure: at(0, 0, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
-		"starts out of reach":   Announcement{From: 1, History: History{Sure: at(math.MaxUint64, 0, 0)}}.Append(nil),
-		"too many starts":       Announcement{From: 1, History: History{Recent: manyStarts(maxRecent + 1)}}.Append(nil),
-		"bytes after the end":   append(bytes.Clone(good), 0),
-		"a truncated announced": good[:len(good)-1],
+		"nothing":                    {},
+		"another version":            append([]byte{encodingVersion + 1}, good[1:]...),
+		"no sender":                  Announcement{History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
+		"the quarantine":             Announcement{From: kv.Quarantine, History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
+		"no history":                 Announcement{From: 1}.Append(nil),
+		"starts out of order":        Announcement{From: 1, History: History{Recent: []Position{at(2, 2, 0), at(2, 1, 0)}}}.Append(nil),
+		"tip before the base":        Announcement{From: 1, History: History{Sure: at(5, 1, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a nonce without start":      Announcement{From: 1, History: History{Sure: at(0, 1, 0), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a checkpoint without start": Announcement{From: 1, History: History{Sure: at(0, 0, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"start number too large":     Announcement{From: 1, History: History{Sure: at(math.MaxUint64, 0, 0)}}.Append(nil),
+		"too many starts":            Announcement{From: 1, History: History{Recent: manyStarts(maxRecent + 1)}}.Append(nil),
+		"bytes after the end":        append(bytes.Clone(good), 0),
+		"truncated":                  good[:len(good)-1],
 	} {
 		if a, err := DecodeAnnouncement(b); err == nil {
 			t.Errorf("%s: became %v", name, a)
 		}
 	}
 	if k, err := DecodeKnown(append(replies[1].Append(nil), 0)); !errors.Is(err, wire.ErrTrailing) {
-		t.Errorf("bytes after the answer: %v, %v", k, err)
+		t.Errorf("bytes after the reply: %v, %v", k, err)
 	}
 }
 

@@ -134,7 +134,7 @@ func decodeValue[T any](name string, b []byte, decode func([]byte) (T, error)) (
 	}
 	v, err := decode(b)
 	if err != nil {
-		return zero, fmt.Errorf("the fact %q is damaged (%w): %s", name, err, kv.KeepDirectory)
+		return zero, fmt.Errorf("metadata entry %q is damaged (%w): %s", name, err, kv.KeepDirectory)
 	}
 	return v, nil
 }

@@ -57,17 +57,17 @@ func TestNoRollbackGoesUnnoticed(t *testing.T) {
 			}
 		}
 		t.Repeat(map[string]func(*rapid.T){
-			"start":          step(m.start),
-			"announce":       step(m.announce),
-			"announce again": step(m.announce), // listed twice to make announcements twice as likely
-			"repeat":         step(m.repeat),
-			"other starts":   step(func() { m.startOther(m.drawOther()) }),
-			"turn":           step(m.checkpoint),
-			"confirmed turn": step(m.checkpointConfirmed),
-			"snapshot":       step(m.snapshot),
-			"set back":       step(m.rollBack),
-			"new layout":     step(m.addRandomLayout),
-			"retire":         step(m.retire),
+			"start":                step(m.start),
+			"announce":             step(m.announce),
+			"announce again":       step(m.announce), // listed twice to make announcements twice as likely
+			"repeat":               step(m.repeat),
+			"other starts":         step(func() { m.startOther(m.drawOther()) }),
+			"checkpoint":           step(m.checkpoint),
+			"confirmed checkpoint": step(m.checkpointConfirmed),
+			"snapshot":             step(m.snapshot),
+			"rollback":             step(m.rollBack),
+			"new layout":           step(m.addRandomLayout),
+			"retire":               step(m.retire),
 		})
 	})
 }
@@ -87,7 +87,7 @@ func TestLastMemberIsAlone(t *testing.T) {
 		m.restore(m.snapshots[0])
 		m.announceTo(3, true)
 		if !m.ledger.Registered() {
-			t.Fatal("the node waits for somebody")
+			t.Fatal("the node did not register")
 		}
 	})
 }
@@ -237,7 +237,7 @@ func (m *model) announce() {
 	if _, member := m.known.Member(to); !member {
 		m.Skip("no member")
 	}
-	m.announceTo(to, rapid.IntRange(0, 3).Draw(m.T, "answer lost if 0") > 0)
+	m.announceTo(to, rapid.IntRange(0, 3).Draw(m.T, "reply lost if 0") > 0)
 }
 
 // announceTo sends the node's history to a member. If hears is false, the reply is lost.
@@ -296,7 +296,7 @@ func (m *model) register() {
 	m.alone = enough && (m.alone || len(m.known.Members()) == 1)
 	m.check(m.ledger.setRegistered(enough))
 	if enough && m.lost && !m.alone {
-		m.Fatalf("registered at %v, but the disk was set back and the node did not fall", m.ledger.currentHistory().Tip())
+		m.Fatalf("registered at %v, but the disk was rolled back and no data loss was recorded", m.ledger.currentHistory().Tip())
 	}
 }
 
@@ -307,7 +307,7 @@ func (m *model) handleRollback(lost Position) {
 		return
 	}
 	if slices.Contains(m.pastPositions(), lost) {
-		m.Fatalf("the node fell for %v, where its disk has been; its history is %v", lost, m.ledger.currentHistory())
+		m.Fatalf("data loss reported for %v, which the disk did reach; its history is %v", lost, m.ledger.currentHistory())
 	}
 	m.check(m.ledger.recordRollback())
 	clear(m.stored)

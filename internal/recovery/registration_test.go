@@ -22,7 +22,7 @@ func TestHasMajority(t *testing.T) {
 		{"two of three, whoever it is", [][]kv.NodeID{{1, 2, 3}}, []kv.NodeID{3}, true},
 		{"half of four", [][]kv.NodeID{upTo(4)}, []kv.NodeID{3}, false},
 		{"three of five", [][]kv.NodeID{upTo(5)}, []kv.NodeID{4, 5}, true},
-		{"strangers do not count", [][]kv.NodeID{{1, 2}}, []kv.NodeID{7, 8}, false},
+		{"non-members do not count", [][]kv.NodeID{{1, 2}}, []kv.NodeID{7, 8}, false},
 		{"in one layout of two", [][]kv.NodeID{{1, 2, 3}, {1, 4, 5}}, []kv.NodeID{2}, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -60,7 +60,7 @@ func TestHasStartQuorum(t *testing.T) {
 		{"one of five, half with the witness", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{3, 5}, true},
 		{"one of five, half without", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{1, 5}, false},
 		{"one of five, itself does not count", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{1, 2, 5}, false},
-		{"strangers do not count", [][]kv.NodeID{{1, 2}}, 1, []kv.NodeID{7, 8, 9}, false},
+		{"non-members do not count", [][]kv.NodeID{{1, 2}}, 1, []kv.NodeID{7, 8, 9}, false},
 		{"enough in one layout of two", [][]kv.NodeID{{1, 2}, {1, 3, 4}}, 1, []kv.NodeID{2, 4}, false},
 		{"enough in both", [][]kv.NodeID{{1, 2}, {1, 3, 4}}, 1, []kv.NodeID{2, 3}, true},
 		{"no member, half", [][]kv.NodeID{{2, 3}}, 1, []kv.NodeID{3}, false},

@@ -79,7 +79,7 @@ func Open(c LedgerConfig) (*Ledger, error) {
 		l.loadDataLoss, l.loadOthers, l.loadGenerations, l.loadCatchup, l.loadGeneration, l.checkUnsynced, l.recordStart,
 	} {
 		if err := step(); err != nil {
-			return nil, fmt.Errorf("open the ledger of standing: %w", err)
+			return nil, fmt.Errorf("load the recovery state: %w", err)
 		}
 	}
 	return l, nil
@@ -95,7 +95,7 @@ func (l *Ledger) loadOthers() error {
 	return l.config.Facts.Scan(prefixOthers, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixOthers):])
 		if err != nil {
-			return fmt.Errorf("fact %q: %w", name, err)
+			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
 		l.others[id], err = decodeValue(name, value, decodePosition)
 		return err
@@ -106,7 +106,7 @@ func (l *Ledger) loadCatchup() error {
 	return l.config.Facts.Scan(prefixMerged, func(name string, value []byte) error {
 		p, err := partitionOf(prefixMerged, name)
 		if err != nil {
-			return fmt.Errorf("fact %q: %w", name, err)
+			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
 		c, err := decodeValue(name, value, decodeCatchup)
 		if c.epoch == l.lastLoss.epoch {
@@ -119,7 +119,7 @@ func (l *Ledger) loadCatchup() error {
 func (l *Ledger) recordStart() error {
 	return l.updateHistory(func(h History) (History, error) {
 		if h.Tip().Start.Number >= l.config.Start.Number {
-			return h, fmt.Errorf("this is start %d of the disk, whose history ends with start %d: the store and its facts are not of one disk",
+			return h, fmt.Errorf("this is start %d, but the history already has start %d: the store and its metadata are from different disks",
 				l.config.Start.Number, h.Tip().Start.Number)
 		}
 		return h.withStart(l.config.Start), nil
@@ -140,7 +140,7 @@ func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 		return encodeHistory(next), nil
 	})
 	if err != nil {
-		return fmt.Errorf("store the history of the node: %w", err)
+		return fmt.Errorf("store the node's start history: %w", err)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -223,7 +223,7 @@ func (l *Ledger) startsOf(id kv.NodeID) uint64 {
 // cluster can start.
 func (l *Ledger) Announced(a Announcement) (Known, error) {
 	if a.From == l.config.Self {
-		return Known{}, fmt.Errorf("node %v announces itself to itself: another process uses its id", a.From)
+		return Known{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
 	}
 	if l.Replaced(a.From, a.Tenure) {
 		return Known{}, fmt.Errorf("node %v: %w", a.From, ErrReplaced)
@@ -240,7 +240,7 @@ func (l *Ledger) Announced(a Announcement) (Known, error) {
 		return encodePosition(after), nil
 	})
 	if err != nil {
-		return Known{}, fmt.Errorf("remember the start of node %v: %w", a.From, err)
+		return Known{}, fmt.Errorf("store the start of node %v: %w", a.From, err)
 	}
 	if stored {
 		if err := l.recordGeneration(a); err != nil {
@@ -283,7 +283,7 @@ func (l *Ledger) BeforeUnsynced() error {
 		return append([]byte{encodingVersion}, l.config.OSBoot...), nil
 	})
 	if err != nil {
-		return fmt.Errorf("note that unsynced writes are acknowledged: %w", err)
+		return fmt.Errorf("store the marker for unsynced writes: %w", err)
 	}
 	l.unsynced.Store(true)
 	return nil
@@ -296,7 +296,7 @@ func (l *Ledger) CleanClose() error {
 	l.registered.Store(false)
 	l.unsynced.Store(false)
 	if err := l.forgetUnsynced(); err != nil {
-		return fmt.Errorf("note that everything is synced: %w", err)
+		return fmt.Errorf("remove the marker for unsynced writes: %w", err)
 	}
 	return nil
 }
@@ -313,7 +313,7 @@ func (l *Ledger) checkUnsynced() error {
 	case err != nil || b == nil:
 		return err
 	case b[0] != encodingVersion:
-		return fmt.Errorf("the fact %q has version %d, this node knows %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
+		return fmt.Errorf("metadata entry %q has version %d, expected %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
 	case l.config.OSBoot != "" && string(b[1:]) == l.config.OSBoot:
 		l.unsynced.Store(true) // the earlier writes may still be unsynced
 		return nil
@@ -335,7 +335,7 @@ func (l *Ledger) SameBoot() (bool, error) {
 		return err == nil, err
 	}
 	if err := l.config.Facts.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
-		return false, fmt.Errorf("note the boot of the operating system: %w", err)
+		return false, fmt.Errorf("store the operating system's boot ID: %w", err)
 	}
 	return false, nil
 }

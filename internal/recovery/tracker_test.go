@@ -20,7 +20,7 @@ func TestAnnouncedIsRemembered(t *testing.T) {
 		t.Helper()
 		want.By = l.Start()
 		if got, err := l.Announced(Announcement{From: 2, History: h}); err != nil || got != want {
-			t.Errorf("answered %+v, %v; want %+v", got, err, want)
+			t.Errorf("replied %+v, %v; want %+v", got, err, want)
 		}
 	}
 	announced(History{Recent: []Position{at(1, 21, 0)}}, Known{Stored: true})
@@ -44,11 +44,11 @@ func TestStartsDigest(t *testing.T) {
 	}
 	tell(1, one, two)
 	if one.StartsDigest(ids) == two.StartsDigest(ids) {
-		t.Error("one has not heard of two, and both know the same")
+		t.Error("the digests are equal although node 1 has no announcement from node 2")
 	}
 	tell(2, two, one)
 	if one.StartsDigest(ids) != two.StartsDigest(ids) {
-		t.Error("both have heard of both, and know other starts")
+		t.Error("the digests differ after both nodes have announced")
 	}
 }
 
@@ -58,14 +58,14 @@ func TestAnnouncedNeedsTheDisk(t *testing.T) {
 	a := Announcement{From: 2, History: History{Recent: []Position{at(1, 21, 0)}}}
 	d.failUpdates("lives/")
 	if _, err := l.Announced(a); !errors.Is(err, errDisk) {
-		t.Errorf("answered without having stored it: %v", err)
+		t.Errorf("replied without storing the position: %v", err)
 	}
 	if l.startsOf(2) != 0 {
-		t.Error("takes for known what is not stored")
+		t.Error("a start that was not stored is visible")
 	}
 	a.From = 1
 	if _, err := l.Announced(a); err == nil {
-		t.Error("another process with the node's own id was answered")
+		t.Error("an announcement with the node's own ID was accepted")
 	}
 }
 
@@ -79,7 +79,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	counts := func(want bool) {
 		t.Helper()
 		if got := l.Standing(5, owners); got != want {
-			t.Errorf("counts: %v", got)
+			t.Errorf("in sync: %v", got)
 		}
 		if missing, _ := l.Sources(5, owners); (len(missing) == 0) != want {
 			t.Errorf("still to be merged: %v", missing)
@@ -87,7 +87,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	}
 	counts(true)
 	if err := l.Merged(5, 2, 1, 0); err != nil {
-		t.Errorf("a merge without a fall: %v", err)
+		t.Errorf("a merge without a data loss: %v", err)
 	}
 
 	before := time.Now().Add(-time.Millisecond)
@@ -95,7 +95,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	counts(false)
 	missing, epoch := l.Sources(5, owners)
 	if !slices.Equal(missing, others) || epoch != 1 {
-		t.Errorf("to be merged: %v for fall %d, want %v for 1", missing, epoch, others)
+		t.Errorf("to be merged: %v for data loss %d, want %v for 1", missing, epoch, others)
 	}
 	for i, id := range others {
 		counts(false)
@@ -108,7 +108,7 @@ func TestDataLossAndCatchUp(t *testing.T) {
 	l = openTracker(t, d, 1, v, 13, "")
 	counts(true)
 	if l.Standing(4, v.Active()[0].Owners(4)) {
-		t.Error("another partition counts too")
+		t.Error("a partition that was not merged is in sync")
 	}
 	s := l.Stats()
 	if s.Fallen != partitions-1 || s.Falls != 1 || s.Cause != CauseUnsynced || s.Since.Before(before) || s.Pending || s.Registered {
@@ -131,10 +131,10 @@ func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	_, epoch := l.Sources(0, upTo(2))
 	noError(t, l.recordRollback())
 	if err := l.Merged(0, 2, 1, epoch); !errors.Is(err, ErrStaleMerge) {
-		t.Errorf("merged for an earlier fall: %v", err)
+		t.Errorf("merge for an earlier data loss: %v, want ErrStaleMerge", err)
 	}
 	if l.Standing(0, upTo(2)) {
-		t.Error("counts")
+		t.Error("the partition is in sync")
 	}
 }
 
@@ -145,10 +145,10 @@ func TestDataLossTakesEffectImmediately(t *testing.T) {
 	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
 	d.failUpdates("fall")
 	if err := l.Fall(CauseUnsynced); !errors.Is(err, errDisk) {
-		t.Errorf("fell: %v", err)
+		t.Errorf("recording the data loss: %v, want errDisk", err)
 	}
 	if l.Standing(0, upTo(2)) {
-		t.Error("counts")
+		t.Error("the partition is in sync")
 	}
 }
 
@@ -185,7 +185,7 @@ func TestSourcesThatStartAgain(t *testing.T) {
 	start(2, 6)
 	start(3, 6)
 	if !l.Standing(p, owners) {
-		t.Error("counts no longer, because its sources started again")
+		t.Error("the partition went out of sync because its sources restarted")
 	}
 }
 
@@ -244,7 +244,7 @@ func TestUnsyncedIsNotedOnce(t *testing.T) {
 	}
 	d.failUpdates("unsynced")
 	if err := l.BeforeUnsynced(); !errors.Is(err, errDisk) {
-		t.Errorf("noted: %v", err)
+		t.Errorf("BeforeUnsynced: %v, want errDisk", err)
 	}
 }
 
@@ -291,7 +291,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 	config.Facts, config.Start.Number = d, 1
 	if _, err := Open(config); err == nil {
-		t.Error("opened with a count of starts that is not of this disk")
+		t.Error("opened with a start number from another disk")
 	}
 	config.Start.Number = 2
 	d.failUpdates("history")

@@ -53,7 +53,7 @@ func wrapDamaged(name string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("the fact %q is damaged (%w): %s", name, err, kv.KeepDirectory)
+	return fmt.Errorf("metadata entry %q is damaged (%w): %s", name, err, kv.KeepDirectory)
 }
 
 // listPartitions returns the partitions that have a stored partitionInfo, in ascending order.
@@ -82,7 +82,7 @@ func encodePartitionInfo(n partitionInfo) []byte {
 func decodePartitionInfo(b []byte) (partitionInfo, error) {
 	r := wire.NewReader(b)
 	if v := r.Byte(); v != encodingVersion && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
+		r.Fail(fmt.Errorf("%w: format version %d, expected %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
 	}
 	n := partitionInfo{reapNumber: r.Uvarint()}
 	if r.Len() > 0 {

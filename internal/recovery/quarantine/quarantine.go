@@ -51,7 +51,7 @@ type Records interface {
 // Implementations of [Records] return these errors.
 var (
 	ErrDamaged = errors.New("the disk has lost a value")
-	ErrChanged = errors.New("another record is in quarantine")
+	ErrChanged = errors.New("the quarantined record has changed")
 )
 
 // SyncTracker reports the node's progress in catching up after a disk rollback.
@@ -159,7 +159,7 @@ func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 		err = move()
 	}
 	if err != nil {
-		return moved, fmt.Errorf("put the records of a disk that was set back into quarantine: %w", err)
+		return moved, fmt.Errorf("quarantine the records of a rolled-back disk: %w", err)
 	}
 	q.moves.Add(1)
 	q.Wake()

@@ -228,7 +228,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 		t.Fatalf("left where it was: %v", left)
 	}
 	if got, err := listPartitions(f); err != nil || !slices.Equal(got, []uint16{last, other}) {
-		t.Errorf("in quarantine are records of %v, %v", got, err)
+		t.Errorf("partitions in quarantine: %v, %v", got, err)
 	}
 
 	s.put(0, last, "seen", 3, 3)
@@ -301,12 +301,12 @@ func TestQuarantineAllTwice(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := q.releasePartition(ctx, 4); !errors.Is(err, context.Canceled) {
-		t.Errorf("released after the end: %v", err)
+		t.Errorf("released after cancellation: %v", err)
 	}
 	f.broken = true
 	s.put(0, 4, "more", 1, 3)
 	if moved, err := q.PutAway(t.Context()); !errors.Is(err, errDisk) || moved != 0 {
-		t.Errorf("moved %d without a note of the number, %v", moved, err)
+		t.Errorf("moved %d without storing the reap number, %v", moved, err)
 	}
 }
 
@@ -483,7 +483,7 @@ func TestKeyOwnedAfterReview(t *testing.T) {
 	s.expectSlots(t, "known", 0)
 	s.expectSlots(t, "lost", 0) // merged back, because no tombstones were garbage-collected
 	if left, err := listPartitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
-		t.Errorf("%v are noted still, %v; %d records", left, err, q.Len())
+		t.Errorf("partitions %v still have metadata, %v; %d records", left, err, q.Len())
 	}
 }
 

@@ -67,7 +67,7 @@ func (q *Quarantine) withRecord(key kv.Key, hash string, fn func(selection) erro
 	default:
 		return &kv.Error{
 			Code: kv.CodeOverloaded, RetryAfter: time.Second,
-			Message: "another record is restored or discarded on this node: try again when that is done",
+			Message: "another restore or discard is running on this node: try again when it has finished",
 		}
 	}
 	c, err := q.findRecord(key, hash)
@@ -76,7 +76,7 @@ func (q *Quarantine) withRecord(key kv.Key, hash string, fn func(selection) erro
 	}
 	if errors.Is(err, ErrChanged) {
 		return &kv.Error{
-			Code: kv.CodePrecondition, Message: "what is in quarantine of the key has changed since it was listed: list it again",
+			Code: kv.CodePrecondition, Message: "the quarantined record has changed since it was listed: list it again",
 		}
 	}
 	return err
@@ -94,14 +94,14 @@ func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
 	missing, _ := q.pendingSources(c.slot.Partition)
 	switch {
 	case c.Absent():
-		return c, &kv.Error{Code: kv.CodeNotFound, Message: "nothing of the key is in quarantine here: see starling quarantine"}
+		return c, &kv.Error{Code: kv.CodeNotFound, Message: "the key is not in quarantine on this node: see starling quarantine"}
 	case c.Hash() != hash:
 		return c, ErrChanged
 	case len(missing) > 0 || !q.Standing.Registered():
 		return c, &kv.Error{
 			Code: kv.CodeNotReady, RetryAfter: time.Second,
-			Message: "it waits: first the node merges what other owners hold of the partition, " + q.describeSources(missing) +
-				"; what is needed then comes back by itself",
+			Message: "the record is waiting for the node to merge its partition from the other replicas, " + q.describeSources(missing) +
+				"; the node then restores any needed values automatically",
 		}
 	}
 	return c, nil
@@ -173,7 +173,7 @@ func (q *Quarantine) removeRecord(ctx context.Context, c selection) error {
 // describeSources returns the part of an error message that names the members which the node is waiting for.
 func (q *Quarantine) describeSources(ids []kv.NodeID) string {
 	if len(ids) == 0 {
-		return "once enough of them know of its start"
+		return "which begins once enough members have registered the node's start"
 	}
 	names := make([]string, len(ids))
 	for i, id := range ids {

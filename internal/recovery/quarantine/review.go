@@ -56,12 +56,12 @@ func (q *Quarantine) Run(ctx context.Context) {
 			return
 		}
 		if err := q.releaseAll(ctx, known); err != nil && ctx.Err() == nil {
-			q.Log.Warn("quarantine could not be read", zap.Error(err))
+			q.Log.Warn("failed to read the quarantine", zap.Error(err))
 		}
 		asked, err := q.checkWithOwners(ctx, known)
 		switch {
 		case err != nil && ctx.Err() == nil:
-			q.Log.Info("records in quarantine wait for the owners of their keys", zap.Error(err))
+			q.Log.Info("quarantined records cannot be checked until their replicas are available", zap.Error(err))
 			again, delay = time.After(minRecheckDelay), minRecheckDelay
 		case asked && q.Len() > 0:
 			again, delay = time.After(delay), min(2*delay, maxRecheckDelay)
@@ -88,7 +88,7 @@ func (q *Quarantine) releaseAll(ctx context.Context, known map[uint16]progress) 
 	for _, p := range noted {
 		known[p], err = q.releaseDue(ctx, p, known[p])
 		if err != nil && ctx.Err() == nil {
-			q.Log.Warn("quarantine could not be judged", zap.Uint16("partition", p), zap.Error(err))
+			q.Log.Warn("failed to review quarantined records", zap.Uint16("partition", p), zap.Error(err))
 		}
 	}
 	return nil
@@ -309,11 +309,11 @@ func (q *Quarantine) checkWithOwners(ctx context.Context, known map[uint16]progr
 			return asked, ctx.Err()
 		}
 		if err != nil && failed == nil {
-			failed = fmt.Errorf("ask the owners of what is in quarantine of partition %d: %w", p, err)
+			failed = fmt.Errorf("check the quarantined records of partition %d with their replicas: %w", p, err)
 		}
 	}
 	if kept := q.Len(); asked && failed == nil && kept > 0 {
-		q.Log.Warn("records of a disk that was set back stay in quarantine: no owner has them, and they may have been deleted: "+
+		q.Log.Warn("records of a rolled-back disk stay in quarantine: no replica has them, and they may have been deleted: "+
 			"see starling quarantine", zap.Uint64("records", kept))
 	}
 	return asked, failed

@@ -20,14 +20,14 @@ func TestDecideByOwners(t *testing.T) {
 		present kv.Record
 		want    Verdict
 	}{
-		"a value that is known":                  {value, record(2, 3), Drop},
-		"a value that is not":                    {value, record(1, 3), Keep},
-		"an item that is not":                    {value.Of(kv.ItemSet, "milk"), kv.Record{}, Keep},
-		"a receipt that is known":                {issued(0), record(2, 3), Drop},
-		"a receipt that an attempt may ask for":  {issued(writeIDMaxAge), kv.Record{}, Keep},
-		"a receipt whose write id is refused":    {issued(writeIDMaxAge + time.Millisecond), kv.Record{}, Drop},
-		"a receipt of a clock that runs ahead":   {issued(-time.Minute), kv.Record{}, Keep},
-		"a receipt, refused, of which some know": {issued(time.Hour), record(1, 3), Drop},
+		"a value that is known":                {value, record(2, 3), Drop},
+		"a value that is not":                  {value, record(1, 3), Keep},
+		"an item that is not":                  {value.Of(kv.ItemSet, "milk"), kv.Record{}, Keep},
+		"a receipt that is known":              {issued(0), record(2, 3), Drop},
+		"a receipt that a retry may need":      {issued(writeIDMaxAge), kv.Record{}, Keep},
+		"a receipt whose write id is refused":  {issued(writeIDMaxAge + time.Millisecond), kv.Record{}, Drop},
+		"a receipt of a clock that runs ahead": {issued(-time.Minute), kv.Record{}, Keep},
+		"an old receipt that is partly known":  {issued(time.Hour), record(1, 3), Drop},
 	} {
 		if got := decideByOwners(c.key, record(2, 3), c.present, now); got != c.want {
 			t.Errorf("%s: verdict %d, want %d", name, got, c.want)

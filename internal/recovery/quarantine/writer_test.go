@@ -41,16 +41,16 @@ func TestClassifySibling(t *testing.T) {
 		got         coordinator.Got
 		want        Fate
 	}{
-		"nobody has seen it":         {sibling: value, got: seen(other), want: Restored},
-		"it lives":                   {sibling: value, got: living(first, value), want: There},
-		"another attempt lives":      {sibling: value, got: living(second, value), want: There},
-		"it was replaced":            {sibling: value, got: seen(first), want: Replaced},
-		"another attempt was":        {quarantined: both, sibling: value, got: seen(second), want: Replaced},
-		"another attempt is unknown": {quarantined: both, sibling: value, got: seen(other), want: Restored},
-		"a tombstone":                {sibling: kv.Sibling{Kind: kv.KindTombstone}, got: seen(other), want: Deletion},
-		"expired":                    {sibling: expires(-time.Second), want: Expired},
-		"about to expire":            {sibling: expires(coordinator.MinTTL - 1), want: Expired},
-		"expires later":              {sibling: expires(coordinator.MinTTL), want: Restored},
+		"nobody has seen it":           {sibling: value, got: seen(other), want: Restored},
+		"it is live":                   {sibling: value, got: living(first, value), want: There},
+		"another attempt is live":      {sibling: value, got: living(second, value), want: There},
+		"it was replaced":              {sibling: value, got: seen(first), want: Replaced},
+		"another attempt was replaced": {quarantined: both, sibling: value, got: seen(second), want: Replaced},
+		"another attempt is unknown":   {quarantined: both, sibling: value, got: seen(other), want: Restored},
+		"a tombstone":                  {sibling: kv.Sibling{Kind: kv.KindTombstone}, got: seen(other), want: Deletion},
+		"expired":                      {sibling: expires(-time.Second), want: Expired},
+		"about to expire":              {sibling: expires(coordinator.MinTTL - 1), want: Expired},
+		"expires later":                {sibling: expires(coordinator.MinTTL), want: Restored},
 	} {
 		if got := classifySibling(c.quarantined, kv.Version{Dot: first, Value: c.sibling}, c.got, now); got != c.want {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
@@ -75,7 +75,7 @@ func TestIsEquivalent(t *testing.T) {
 		"the same":              {func(*coordinator.Value) {}, true},
 		"for ever":              {func(v *coordinator.Value) { v.Value.Expires = 0 }, true},
 		"later":                 {func(v *coordinator.Value) { v.Value.Expires = 200_000 }, true},
-		"by another clock":      {func(v *coordinator.Value) { v.Value.Expires = 99_000 }, true},
+		"within clock skew":     {func(v *coordinator.Value) { v.Value.Expires = 99_000 }, true},
 		"sooner":                {func(v *coordinator.Value) { v.Value.Expires = 98_999 }, false},
 		"other bytes":           {func(v *coordinator.Value) { v.Data = []byte("eggs") }, false},
 		"another type":          {func(v *coordinator.Value) { v.Value.ContentType = "" }, false},
@@ -88,7 +88,7 @@ func TestIsEquivalent(t *testing.T) {
 	}
 	forever := value(func(v *coordinator.Value) { v.Value.Expires = 0 })
 	if isEquivalent(same, forever) {
-		t.Error("what expires stands for what does not")
+		t.Error("an expiring value is equivalent to one without expiry")
 	}
 }
 
@@ -146,18 +146,18 @@ func TestWriteSingle(t *testing.T) {
 		ops      int
 	}{
 		"nothing is there":             {key: item, old: field(5, "old"), want: []Fate{Restored}, written: "old", ops: 1},
-		"the key had an end":           {key: item, old: field(5, "old"), own: ended, want: []Fate{Restored}, written: "old", ops: 2},
-		"the key has ended":            {key: item, old: field(5, "old"), own: over, want: []Fate{Expired}},
+		"the key had an expiry":        {key: item, old: field(5, "old"), own: ended, want: []Fate{Restored}, written: "old", ops: 2},
+		"the key has expired":          {key: item, old: field(5, "old"), own: over, want: []Fate{Expired}},
 		"an equal value":               {key: item, old: field(5, "old"), shown: shown(9, "old"), want: []Fate{There}},
 		"a later value":                {key: item, old: field(5, "old"), shown: shown(9, "new"), want: []Fate{Replaced}},
 		"an earlier value":             {key: item, old: field(5, "old"), shown: shown(3, "new"), want: []Fate{Beside}},
 		"it was removed":               {key: item, old: field(5, "old"), seen: field(5, "old").Clock, want: []Fate{Replaced}},
 		"a value was written just now": {key: item, old: field(5, "old"), err: refused, want: []Fate{Beside}, written: "old", ops: 1},
-		"of two the later one":         {key: item, old: both, want: []Fate{Replaced, Restored}, written: "late", ops: 1},
+		"the later of two values":      {key: item, old: both, want: []Fate{Replaced, Restored}, written: "late", ops: 1},
 		"a number that was added to":   {key: item, old: added, want: []Fate{Restored, Restored}, written: "17", ops: 1},
 		"a counter":                    {key: key, old: counter, want: []Fate{Restored, Restored}, written: "12", ops: 1},
 		"a counter beside another":     {key: key, old: counter, shown: shown(9, "12"), want: []Fate{Beside, Beside}},
-		"a counter that went on":       {key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock, want: []Fate{There, There}},
+		"a counter that has advanced":  {key: key, old: counter, shown: shown(9, "40"), seen: counter.Clock, want: []Fate{There, There}},
 		"a counter of which a part is lost": {
 			key: key, old: counter, shown: shown(9, "5"), seen: counter.Clock[:1], want: []Fate{There, Beside},
 		},
