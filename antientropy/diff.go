@@ -52,8 +52,9 @@ type treeDiff struct {
 }
 
 // newTreeDiff compares the inner nodes of the local tree with those that the peer sent in d.
-func newTreeDiff(s sharedPartition, w Window, mine merkle.Tree, d PartitionDiff) *treeDiff {
-	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: mine, remote: d.Inner, inner: w.applyMask(mine.Inner()).Diff(d.Inner)}
+func newTreeDiff(s sharedPartition, w Window, local merkle.Tree, d PartitionDiff) *treeDiff {
+	inner := w.applyMask(local.Inner()).Diff(d.Inner)
+	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: local, remote: d.Inner, inner: inner}
 }
 
 // nonEmptyLeaves returns, in ascending order, all leaves below the peer's non-empty inner nodes. It assumes

@@ -92,8 +92,9 @@ func (e *exchange) run(ctx context.Context) error {
 		return err
 	}
 	list, err := e.compareAndRepair(ctx)
+	// Request the roots once more, only to detect whether the peer has restarted.
 	if err == nil && e.catchUp && len(list) > 0 {
-		_, err = e.requestRoots(ctx) // only to detect whether the peer has restarted
+		_, err = e.requestRoots(ctx)
 	}
 	if err != nil {
 		return err
@@ -154,16 +155,17 @@ func (e *exchange) compareRoots(ctx context.Context) ([]*treeDiff, error) {
 		if i < 0 {
 			return nil, fmt.Errorf("%w: partition %d was not requested", errBadMessage, d.Partition)
 		}
-		mine := e.Node.Tree(d.Partition, e.shares[i].minN)
+		local := e.Node.Tree(d.Partition, e.shares[i].minN)
 		if e.catchUp && d.Count == 0 {
 			continue // the peer has no records to pull
 		}
-		if _, comes := slices.BinarySearch(reply.Behind, d.Partition); comes && e.peerGoesFirst(d.Partition, mine.Count(), d.Count) {
+		_, peerWillPull := slices.BinarySearch(reply.Behind, d.Partition)
+		if peerWillPull && e.peerGoesFirst(d.Partition, local.Count(), d.Count) {
 			e.results[i] = resultSkipped
 			continue
 		}
 		e.results[i] = resultUnfinished
-		list = append(list, newTreeDiff(e.shares[i], e.window, mine, d))
+		list = append(list, newTreeDiff(e.shares[i], e.window, local, d))
 	}
 	return list, nil
 }
@@ -240,21 +242,21 @@ func (e *exchange) repairPartitions(ctx context.Context, list []*treeDiff) error
 // differ.
 func (e *exchange) diffLeaves(ctx context.Context, list []*treeDiff) ([]leafDiff, error) {
 	req := ChildrenRequest{Fence: e.newFence(), Window: e.window}
-	asked := 0
+	requested := 0
 	for _, c := range list {
 		if len(c.inner) > 0 {
 			req.Trees = append(req.Trees, InnerNodes{c.partition, c.inner})
-			asked += len(c.inner)
+			requested += len(c.inner)
 		}
 	}
-	if asked == 0 { // the trees have become equal since the roots were compared
+	if requested == 0 { // the trees have become equal since the roots were compared
 		return nil, nil
 	}
 	reply, err := callPeer(ctx, e, e.Peers.Children, req)
 	if err == nil {
 		err = e.checkReply(reply.Refusal, reply.Starts)
 	}
-	if err == nil && (len(reply.Children) != asked || reply.Window != e.window) {
+	if err == nil && (len(reply.Children) != requested || reply.Window != e.window) {
 		err = fmt.Errorf("%w: the reply does not match the requested inner nodes", errBadMessage)
 	}
 	if err != nil {
@@ -446,7 +448,7 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 	if err := e.refreshLocal(list); err != nil {
 		return err
 	}
-	var lasting []keyDiff
+	var persistent []keyDiff
 	for len(list) > 0 {
 		n := batchOfKeyDiffs(list)
 		held, err := e.recheckDigests(ctx, list[:n])
@@ -455,12 +457,12 @@ func (e *exchange) recheckAndRepair(ctx context.Context, list []keyDiff) error {
 		}
 		for _, d := range list[:n] {
 			if d.stillDiffers(held) {
-				lasting = append(lasting, d)
+				persistent = append(persistent, d)
 			}
 		}
 		list = list[n:]
 	}
-	return e.repairBothWays(ctx, e.filterBucket(lasting))
+	return e.repairBothWays(ctx, e.filterBucket(persistent))
 }
 
 // recheckDigests sends the peer the local and remote digests of the keys that differed. The returned function

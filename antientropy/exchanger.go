@@ -276,7 +276,8 @@ func (x *Exchanger) runStripe(ctx context.Context, o outcome, size, first, strid
 	for i := first * size; i < len(o.shares); i += stride * size {
 		end := min(i+size, len(o.shares))
 		e := &exchange{
-			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end], catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
+			Exchanger: x, peer: o.peer, ownership: o.ownership, shares: o.shares[i:end],
+			catchUp: o.catchUp, rootsOnly: o.catchUp && !o.knownToDiffer, window: o.window,
 		}
 		// Only the first stream samples the lag. Identical requests at the same instant would make
 		// simulations nondeterministic.

@@ -245,9 +245,9 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 		for i := range 500 { // ensures that no leaf is empty on only one node, so nothing is streamed
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}
-		refusals := 0
+		busyReplies := 0
 		c.nodes[1].setCapacity(func() (int, time.Duration) {
-			if refusals++; refusals%4 != 0 {
+			if busyReplies++; busyReplies%4 != 0 {
 				return 0, 100 * time.Millisecond
 			}
 			return 20, 0
@@ -255,8 +255,8 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 		c.nodes[1].setIsolated(false)
 		time.Sleep(time.Minute)
 		c.mustAgree("a minute later")
-		if refusals < 8 {
-			t.Errorf("only %d repair requests, want at least 8", refusals)
+		if busyReplies < 8 {
+			t.Errorf("only %d repair requests, want at least 8", busyReplies)
 		}
 	})
 }
@@ -538,10 +538,11 @@ func TestOldestClean(t *testing.T) {
 func TestOnlyEqualPartitionsCountAsClean(t *testing.T) {
 	var c statsCollector
 	began := time.Unix(1e9, 0)
-	ownership := &ownershipMap{peers: []peerShares{{id: 2, shares: []sharedPartition{{partition: 0}, {partition: 1}, {partition: 2}, {partition: 3}}}}}
+	shares := []sharedPartition{{partition: 0}, {partition: 1}, {partition: 2}, {partition: 3}}
+	ownership := &ownershipMap{peers: []peerShares{{id: 2, shares: shares}}}
 	c.updateOwnership(began, ownership)
 	later := began.Add(time.Minute)
-	e := &exchange{peer: 2, shares: ownership.peers[0].shares, results: []syncResult{resultEqual, resultRepaired, resultSkipped, resultUnfinished}}
+	e := &exchange{peer: 2, shares: shares, results: []syncResult{resultEqual, resultRepaired, resultSkipped, resultUnfinished}}
 	c.addExchange(e, later)
 	e.catchUp = true
 	c.addExchange(e, later.Add(time.Minute))

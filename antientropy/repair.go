@@ -151,20 +151,20 @@ func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares 
 	for _, p := range e.differed {
 		r.changed = insertSorted(r.changed, p)
 	}
-	open := 0
+	unfinished := 0
 	for i, v := range e.results {
 		if v == resultUnfinished {
 			r.changed = insertSorted(r.changed, shares[i].partition)
-			open++
+			unfinished++
 		}
 	}
-	if err == nil && open > 0 {
+	if err == nil && unfinished > 0 {
 		err = errors.New("the replicas still differ: run the repair again")
 	}
 	if err != nil {
-		r.recordFailure(peer, open, err)
+		r.recordFailure(peer, unfinished, err)
 	}
-	r.status.Done += len(shares) - open
+	r.status.Done += len(shares) - unfinished
 	r.status.Differ += e.stats.differ
 	r.status.Healed += e.stats.repaired
 	r.status.Streamed += e.stats.records

@@ -120,11 +120,12 @@ func TestNewOwnersAreMergedLast(t *testing.T) {
 				t.Fatalf("node %v merges partition %d from %v", self, o.partition, sources)
 			}
 			for _, id := range sources {
-				isLate := r.isNewOwner(o.partition, id)
-				if want := !gainsRecords(adopted, ring.Partition(o.partition), self) && gainsRecords(adopted, ring.Partition(o.partition), id); isLate != want {
-					t.Errorf("node %v: isNewOwner(%v) in partition %d = %t", self, id, o.partition, isLate)
+				isNew := r.isNewOwner(o.partition, id)
+				p := ring.Partition(o.partition)
+				if want := !gainsRecords(adopted, p, self) && gainsRecords(adopted, p, id); isNew != want {
+					t.Errorf("node %v: isNewOwner(%v) in partition %d = %t", self, id, o.partition, isNew)
 				}
-				if isLate {
+				if isNew {
 					late++
 				} else if late > 0 {
 					t.Errorf("node %v merges partition %d from %v, but new replicas must come last", self, o.partition, sources)

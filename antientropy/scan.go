@@ -32,8 +32,8 @@ func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err e
 		held, err := scanAdjacent(local, list[i:i+n])
 		for at := range held {
 			if err != nil && n > 1 && list[i].part.Bits == 0 { // rescan each leaf separately to find the damaged one
-				alone, err := scanAdjacent(local, list[i+at:i+at+1])
-				fn(i+at, alone[0], err)
+				single, err := scanAdjacent(local, list[i+at:i+at+1])
+				fn(i+at, single[0], err)
 				continue
 			}
 			fn(i+at, held[at], err)
@@ -56,7 +56,9 @@ func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 		i, ok := 0, true
 		switch {
 		case len(list) > 1 && first.Bits > 0:
-			i, ok = slices.BinarySearchFunc(list, first.sliceIndex(key), func(p keyRange, slice uint32) int { return cmp.Compare(p.part.Index, slice) })
+			i, ok = slices.BinarySearchFunc(list, first.sliceIndex(key), func(p keyRange, slice uint32) int {
+				return cmp.Compare(p.part.Index, slice)
+			})
 		case len(list) > 1:
 			i, ok = slices.BinarySearchFunc(list, key.Leaf(), func(p keyRange, leaf uint8) int { return cmp.Compare(p.part.Leaf, leaf) })
 		}

@@ -32,7 +32,8 @@ func newScheduleHarness(t *testing.T) *scheduleHarness {
 // after advances the clock by d and returns the tasks that start then.
 func (p *scheduleHarness) after(d time.Duration) []task {
 	p.now = p.now.Add(d)
-	return p.nextTasks(p.now, func(id kv.NodeID) bool { return !p.down[id] }, func(h ownedPartition) []kv.NodeID { return p.sources[h.partition] })
+	connected := func(id kv.NodeID) bool { return !p.down[id] }
+	return p.nextTasks(p.now, connected, func(h ownedPartition) []kv.NodeID { return p.sources[h.partition] })
 }
 
 // runUntilIdle advances the clock and completes all tasks without differences, until nothing is due before

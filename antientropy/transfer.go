@@ -146,7 +146,7 @@ func (e *exchange) refreshByScan(list []keyDiff) error {
 // that the peer reports.
 func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 	wanted := selectDiffs(list, func(d keyDiff) bool { return !d.pushed && d.localDigest != 0 })
-	size, refusals := firstPushKeys, 0
+	size, busyReplies := firstPushKeys, 0
 	for len(wanted) > 0 {
 		group := wanted[:min(size, len(wanted))]
 		var held []bool
@@ -163,18 +163,18 @@ func (e *exchange) pushRecords(ctx context.Context, list []keyDiff) error {
 			group[i].pushed = ok
 		}
 		if room > 0 {
-			size, refusals, wanted = min(room, pullKeys), 0, wanted[len(group):]
+			size, busyReplies, wanted = min(room, pullKeys), 0, wanted[len(group):]
 			continue
 		}
 		before := len(wanted)
 		wanted = slices.DeleteFunc(wanted, func(d *keyDiff) bool { return d.pushed })
 		if len(wanted) < before {
-			refusals = 0
+			busyReplies = 0
 		}
-		if refusals++; refusals == maxBusyReplies {
+		if busyReplies++; busyReplies == maxBusyReplies {
 			return errBusy
 		}
-		if err := deadline.Sleep(ctx, backoffDelay(refusals, pause)); err != nil {
+		if err := deadline.Sleep(ctx, backoffDelay(busyReplies, pause)); err != nil {
 			return err
 		}
 	}
@@ -203,16 +203,16 @@ func keysOf(list []*keyDiff) []kv.Key {
 // retryWhileBusy calls do with a timeout. If the peer replies that it is busy, it backs off and retries, for
 // at most maxBusyReplies attempts.
 func (e *exchange) retryWhileBusy(ctx context.Context, timeout time.Duration, do func(context.Context) error) error {
-	for refusals := 1; ; refusals++ {
+	for busyReplies := 1; ; busyReplies++ {
 		if err := e.yieldToClients(ctx); err != nil {
 			return err
 		}
 		err := e.runThrottled(ctx, func() error { return withTimeout(ctx, timeout, do) })
 		wait, busy := busyDelay(err)
-		if !busy || refusals == maxBusyReplies {
+		if !busy || busyReplies == maxBusyReplies {
 			return err
 		}
-		if err := deadline.Sleep(ctx, backoffDelay(refusals, wait)); err != nil {
+		if err := deadline.Sleep(ctx, backoffDelay(busyReplies, wait)); err != nil {
 			return err
 		}
 	}
@@ -268,8 +268,8 @@ func busyDelay(err error) (time.Duration, bool) {
 
 // backoffDelay returns how long to wait after the given number of consecutive busy replies. asked is the
 // delay that the last reply requested.
-func backoffDelay(refusals int, asked time.Duration) time.Duration {
-	return min(max(asked, firstPause<<(refusals-1)), maxPause)
+func backoffDelay(busyReplies int, asked time.Duration) time.Duration {
+	return min(max(asked, firstPause<<(busyReplies-1)), maxPause)
 }
 
 // callPeer sends one comparison request to the peer, and adds the sizes of the request and the reply to the

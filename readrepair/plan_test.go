@@ -39,15 +39,17 @@ func TestPlan(t *testing.T) {
 		replies []Reply
 		want    []Repair
 	}{
-		"no replies":             {nil, nil},
-		"one reply":              {[]Reply{reply(1, 0, 1)}, nil},
-		"all equal":              {[]Reply{reply(1, 0, 1), reply(2, 0, 1), reply(3, 0, 1)}, nil},
-		"nothing anywhere":       {[]Reply{reply(1, 0), reply(2, 0)}, nil},
-		"one is empty":           {[]Reply{reply(1, 0, 1), reply(2, 0), reply(3, 0, 1)}, []Repair{from(2, 1)}},
-		"two lack, one has":      {[]Reply{reply(1, 0), reply(2, 0, 1), reply(3, 0)}, []Repair{from(1, 2), from(3, 2)}},
-		"sources take turns":     {[]Reply{reply(1, 0, 1), reply(2, 0), reply(3, 0, 1), reply(4, 0)}, []Repair{from(2, 1), from(4, 3)}},
-		"one has it all":         {[]Reply{reply(1, 0, 1), reply(2, 0, 1, 2, 3), reply(3, 0, 3)}, []Repair{from(1, 2), from(3, 2)}},
-		"each has a part":        {[]Reply{reply(1, 0, 1), reply(2, 0, 2), reply(3, 0, 3)}, []Repair{from(1, 2, 3), from(2, 1, 3), from(3, 1, 2)}},
+		"no replies":         {nil, nil},
+		"one reply":          {[]Reply{reply(1, 0, 1)}, nil},
+		"all equal":          {[]Reply{reply(1, 0, 1), reply(2, 0, 1), reply(3, 0, 1)}, nil},
+		"nothing anywhere":   {[]Reply{reply(1, 0), reply(2, 0)}, nil},
+		"one is empty":       {[]Reply{reply(1, 0, 1), reply(2, 0), reply(3, 0, 1)}, []Repair{from(2, 1)}},
+		"two lack, one has":  {[]Reply{reply(1, 0), reply(2, 0, 1), reply(3, 0)}, []Repair{from(1, 2), from(3, 2)}},
+		"sources take turns": {[]Reply{reply(1, 0, 1), reply(2, 0), reply(3, 0, 1), reply(4, 0)}, []Repair{from(2, 1), from(4, 3)}},
+		"one has it all":     {[]Reply{reply(1, 0, 1), reply(2, 0, 1, 2, 3), reply(3, 0, 3)}, []Repair{from(1, 2), from(3, 2)}},
+		"each has a part": {
+			[]Reply{reply(1, 0, 1), reply(2, 0, 2), reply(3, 0, 3)}, []Repair{from(1, 2, 3), from(2, 1, 3), from(3, 1, 2)},
+		},
 		"a part is in another":   {[]Reply{reply(1, 0, 1), reply(2, 0, 2, 3), reply(3, 0, 3)}, []Repair{from(1, 2), from(2, 1), from(3, 1, 2)}},
 		"a larger n":             {[]Reply{wide, reply(2, 0, 1)}, []Repair{from(2, 1)}},
 		"different reap numbers": {[]Reply{reply(1, 7), reply(2, 6, 1)}, []Repair{from(1, 2)}},

@@ -129,31 +129,31 @@ func NewKeeper(c KeeperConfig) *Keeper {
 //
 // Each iteration decides what to do from the current state, not from the event that woke it. The order of
 // simultaneous events therefore does not matter.
-func (k *Keeper) Run(ctx context.Context) {
+func (an *Keeper) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
-	defer k.calls.Wait()
+	defer an.calls.Wait()
 	defer cancel()
-	k.began, k.checkpointAt, k.acknowledged = time.Now(), time.Now(), k.Acknowledged()
+	an.began, an.checkpointAt, an.acknowledged = time.Now(), time.Now(), an.Acknowledged()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for ctx.Err() == nil {
 		now := time.Now()
-		if k.ensureQuarantined(ctx, now) {
-			k.updateRegistration(now)
-			k.announceToMembers(ctx, now)
+		if an.ensureQuarantined(ctx, now) {
+			an.updateRegistration(now)
+			an.announceToMembers(ctx, now)
 		}
-		if len(k.results) > 0 { // handled before the select, whose random choice would make simulations nondeterministic
-			k.handleResult(<-k.results)
+		if len(an.results) > 0 { // handled before the select, whose random choice would make simulations nondeterministic
+			an.handleResult(<-an.results)
 			continue
 		}
-		timer.Reset(k.nextWakeup(now).Sub(now))
+		timer.Reset(an.nextWakeup(now).Sub(now))
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
-		case <-k.Ledger.wake:
+		case <-an.Ledger.wake:
 			time.Sleep(wakeDelay)
-		case a := <-k.results:
-			k.handleResult(a)
+		case a := <-an.results:
+			an.handleResult(a)
 		}
 	}
 }
@@ -164,91 +164,91 @@ const wakeDelay = 500 * time.Microsecond
 
 // ensureQuarantined reports whether the node may continue with its disk. After a rollback it first tries to
 // move all records to quarantine, and returns false until that succeeds.
-func (k *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
-	if !k.Ledger.isQuarantinePending() {
+func (an *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
+	if !an.Ledger.isQuarantinePending() {
 		return true
 	}
-	if now.Before(k.retryAt) {
+	if now.Before(an.retryAt) {
 		return false
 	}
-	err := k.quarantineDisk(ctx)
+	err := an.quarantineDisk(ctx)
 	if err != nil {
-		k.Log.Error("failed to quarantine the records of a rolled-back disk; the node will not serve requests until a retry succeeds",
+		an.Log.Error("failed to quarantine the records of a rolled-back disk; the node will not serve requests until a retry succeeds",
 			zap.Error(err))
-		k.retryAt = time.Now().Add(k.retryDelay(0, k.quarantineFailures))
-		k.quarantineFailures++
+		an.retryAt = time.Now().Add(an.retryDelay(0, an.quarantineFailures))
+		an.quarantineFailures++
 		return false
 	}
-	k.quarantineFailures, k.lost, k.began = 0, Position{}, now
+	an.quarantineFailures, an.lost, an.began = 0, Position{}, now
 	return true
 }
 
-func (k *Keeper) quarantineDisk(ctx context.Context) error {
-	starts, err := k.OnSetBack(ctx, max(k.lost.Start.Number, k.Ledger.Start().Number))
+func (an *Keeper) quarantineDisk(ctx context.Context) error {
+	starts, err := an.OnSetBack(ctx, max(an.lost.Start.Number, an.Ledger.Start().Number))
 	if err != nil {
 		return err
 	}
-	return k.Ledger.resumeAfterRollback(k.lost, starts)
+	return an.Ledger.resumeAfterRollback(an.lost, starts)
 }
 
 // updateRegistration refreshes the member list, decides whether the node is registered, and takes a
 // checkpoint if one is due.
-func (k *Keeper) updateRegistration(now time.Time) {
-	view, pendingView := k.Ledger.config.View(), k.Ledger.config.Ahead()
-	if pendingView.Digest() != k.digest {
-		k.digest = pendingView.Digest()
+func (an *Keeper) updateRegistration(now time.Time) {
+	view, pendingView := an.Ledger.config.View(), an.Ledger.config.Ahead()
+	if pendingView.Digest() != an.digest {
+		an.digest = pendingView.Digest()
 		// includes joining nodes, which must know of this start before they count
-		k.setMembers(otherMembers(pendingView, k.Ledger.config.Self))
+		an.setMembers(otherMembers(pendingView, an.Ledger.config.Self))
 	}
-	start, wasRegistered := k.Ledger.Start(), k.Ledger.Registered()
-	byQuorum := k.hasQuorum(view, start, now)
-	registered := byQuorum || k.isConfirmed(start)
-	if !registered && k.rivalErr != nil {
-		k.Quit(k.rivalErr)
+	start, wasRegistered := an.Ledger.Start(), an.Ledger.Registered()
+	byQuorum := an.hasQuorum(view, start, now)
+	registered := byQuorum || an.isConfirmed(start)
+	if !registered && an.rivalErr != nil {
+		an.Quit(an.rivalErr)
 	}
-	k.rivalErr = nil
+	an.rivalErr = nil
 	var settled uint64
-	if registered && HasStartQuorum(pendingView, k.Ledger.config.Self, k.storedBy(start)) {
-		settled = k.digest
+	if registered && HasStartQuorum(pendingView, an.Ledger.config.Self, an.storedBy(start)) {
+		settled = an.digest
 	}
-	k.Ledger.settled.Store(settled)
-	k.recordProgress(now, start, wasRegistered, registered, byQuorum)
+	an.Ledger.settled.Store(settled)
+	an.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
 // recordProgress stores a change of the registration, or else takes a checkpoint if one is due. wasRegistered
 // and registered are the old and the new state. byQuorum is false if the node is registered only because an
 // operator confirmed its start.
-func (k *Keeper) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
+func (an *Keeper) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
 	case registered && !wasRegistered && !byQuorum:
-		k.Ledger.registered.Store(true)
-		k.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
+		an.Ledger.registered.Store(true)
+		an.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
 			zap.Uint64("starts", start.Number))
-	case registered != wasRegistered || byQuorum && len(k.Ledger.currentHistory().Recent) > 0:
-		k.logStoreError(k.Ledger.setRegistered(registered))
+	case registered != wasRegistered || byQuorum && len(an.Ledger.currentHistory().Recent) > 0:
+		an.logStoreError(an.Ledger.setRegistered(registered))
 		msg := "too few members have registered this node's start: the node does not take part in the cluster"
 		if registered {
 			msg = "enough members have registered this node's start: the node takes part in the cluster"
 		}
-		k.Log.Info(msg, zap.Bool("registered", k.Ledger.Registered()), zap.Uint64("starts", start.Number))
-	case registered && now.Sub(k.checkpointAt) >= k.Chapter && k.acknowledged != k.Acknowledged():
-		k.checkpointAt, k.acknowledged = now, k.Acknowledged()
-		k.logStoreError(k.Ledger.addCheckpoint())
+		an.Log.Info(msg, zap.Bool("registered", an.Ledger.Registered()), zap.Uint64("starts", start.Number))
+	case registered && now.Sub(an.checkpointAt) >= an.Chapter && an.acknowledged != an.Acknowledged():
+		an.checkpointAt, an.acknowledged = now, an.Acknowledged()
+		an.logStoreError(an.Ledger.addCheckpoint())
 	}
 }
 
 // storedBy returns a predicate that reports whether a member has confirmed storing start.
-func (k *Keeper) storedBy(start Start) func(kv.NodeID) bool {
+func (an *Keeper) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
-		m := k.members[id]
+		m := an.members[id]
 		return m != nil && m.stored.Start == start
 	}
 }
 
 // hasQuorum reports whether enough members have stored start for the node to be registered.
-func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
-	self, wasRegistered, stored := k.Ledger.config.Self, k.Ledger.Registered(), k.storedBy(start)
-	vouched := func(id kv.NodeID) bool { return stored(id) && k.members[id].remembers }
+func (an *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
+	self, wasRegistered, stored := an.Ledger.config.Self, an.Ledger.Registered(), an.storedBy(start)
+	vouched := func(id kv.NodeID) bool { return stored(id) && an.members[id].remembers }
 	all := view.Newest() != nil && !slices.ContainsFunc(otherMembers(view, self), not(stored))
 	if all || HasStartQuorum(view, self, vouched) {
 		return true
@@ -256,30 +256,30 @@ func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
 	if wasRegistered && KeepsStartQuorum(view, self, stored) {
 		return true // a rollback has already been ruled out for this start
 	}
-	if k.hasRival() || k.Patience == 0 || now.Sub(k.began) < k.Patience || !HasMajority(view, self, stored) {
+	if an.hasRival() || an.Patience == 0 || now.Sub(an.began) < an.Patience || !HasMajority(view, self, stored) {
 		return false
 	}
 	if !wasRegistered {
-		k.Log.Warn("the node takes part in the cluster, although the members that could detect a rollback of its disk are unreachable")
+		an.Log.Warn("the node takes part in the cluster, although the members that could detect a rollback of its disk are unreachable")
 	}
 	return true
 }
 
 // isConfirmed reports whether the node may take part because an operator confirmed this start. The
 // confirmation replaces only the unreachable members. All other members must have stored the start.
-func (k *Keeper) isConfirmed(start Start) bool {
-	if k.Ledger.confirmed.Load() != start.Number || k.hasRival() {
+func (an *Keeper) isConfirmed(start Start) bool {
+	if an.Ledger.confirmed.Load() != start.Number || an.hasRival() {
 		return false
 	}
-	return k.Ledger.Registered() || !slices.ContainsFunc(k.ids, func(id kv.NodeID) bool {
-		m := k.members[id]
-		return m.stored.Start != start && (m.failures == 0 || k.Connected(id))
+	return an.Ledger.Registered() || !slices.ContainsFunc(an.ids, func(id kv.NodeID) bool {
+		m := an.members[id]
+		return m.stored.Start != start && (m.failures == 0 || an.Connected(id))
 	})
 }
 
 // hasRival reports whether any member is connected to another process with this node's ID.
-func (k *Keeper) hasRival() bool {
-	return slices.ContainsFunc(k.ids, func(id kv.NodeID) bool { return !k.members[id].rivalSince.IsZero() })
+func (an *Keeper) hasRival() bool {
+	return slices.ContainsFunc(an.ids, func(id kv.NodeID) bool { return !an.members[id].rivalSince.IsZero() })
 }
 
 func not(is func(kv.NodeID) bool) func(kv.NodeID) bool {
@@ -288,124 +288,126 @@ func not(is func(kv.NodeID) bool) func(kv.NodeID) bool {
 
 // setMembers replaces the member list with ids, which must be sorted. It keeps the state of the members that
 // stay.
-func (k *Keeper) setMembers(ids []kv.NodeID) {
-	old := k.members
-	k.ids, k.members = ids, make(map[kv.NodeID]*member, len(ids))
+func (an *Keeper) setMembers(ids []kv.NodeID) {
+	old := an.members
+	an.ids, an.members = ids, make(map[kv.NodeID]*member, len(ids))
 	for _, id := range ids {
-		if k.members[id] = old[id]; k.members[id] == nil {
-			k.members[id] = new(member)
+		if an.members[id] = old[id]; an.members[id] == nil {
+			an.members[id] = new(member)
 		}
 	}
 }
 
 // logStoreError logs err, unless it is nil or the previous write failed too. The next iteration of Run
 // retries the write.
-func (k *Keeper) logStoreError(err error) {
-	if err != nil && !k.failing {
-		k.Log.Error("failed to store the node's start history; retrying", zap.Error(err))
+func (an *Keeper) logStoreError(err error) {
+	if err != nil && !an.failing {
+		an.Log.Error("failed to store the node's start history; retrying", zap.Error(err))
 	}
-	k.failing = err != nil
+	an.failing = err != nil
 }
 
 // announceToMembers starts an announcement to each member that needs one and is not backing off.
-func (k *Keeper) announceToMembers(ctx context.Context, now time.Time) {
-	for _, id := range k.ids {
-		if m := k.members[id]; k.inFlight < maxAnnouncing && !m.inFlight && k.needsAnnouncement(id) && !now.Before(m.next) {
+func (an *Keeper) announceToMembers(ctx context.Context, now time.Time) {
+	for _, id := range an.ids {
+		if m := an.members[id]; an.inFlight < maxAnnouncing && !m.inFlight && an.needsAnnouncement(id) && !now.Before(m.next) {
 			m.inFlight = true
-			k.inFlight++
-			k.sendAnnouncement(ctx, id)
+			an.inFlight++
+			an.sendAnnouncement(ctx, id)
 		}
 	}
 }
 
 // needsAnnouncement reports whether a member must be sent the history. That is the case if it has not stored
 // the latest position, if it is disconnected, or if it has restarted and so may have an empty disk.
-func (k *Keeper) needsAnnouncement(id kv.NodeID) bool {
-	m := k.members[id]
-	return m.stored != k.Ledger.currentHistory().Tip() || k.Ledger.startsOf(id) > m.by.Number || !k.Connected(id)
+func (an *Keeper) needsAnnouncement(id kv.NodeID) bool {
+	m := an.members[id]
+	return m.stored != an.Ledger.currentHistory().Tip() || an.Ledger.startsOf(id) > m.by.Number || !an.Connected(id)
 }
 
-func (k *Keeper) sendAnnouncement(ctx context.Context, id kv.NodeID) {
-	announced := k.Ledger.currentHistory()
-	k.calls.Go(func() {
+func (an *Keeper) sendAnnouncement(ctx context.Context, id kv.NodeID) {
+	announced := an.Ledger.currentHistory()
+	an.calls.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()
-		reply, err := k.Announce(ctx, id, Announcement{From: k.Ledger.config.Self, History: announced})
-		k.results <- announceResult{from: id, announced: announced, reply: reply, err: err}
+		reply, err := an.Announce(ctx, id, Announcement{From: an.Ledger.config.Self, History: announced})
+		an.results <- announceResult{from: id, announced: announced, reply: reply, err: err}
 	})
 }
 
 // handleResult processes the result of one announcement.
-func (k *Keeper) handleResult(a announceResult) {
-	k.inFlight--
-	m := k.members[a.from]
+func (an *Keeper) handleResult(a announceResult) {
+	an.inFlight--
+	m := an.members[a.from]
 	if m == nil {
 		return // the node has left the cluster
 	}
 	m.inFlight = false
-	k.trackRival(m, a)
+	an.trackRival(m, a)
 	switch {
 	case errors.Is(a.err, ErrReplaced):
-		k.Quit(a.err)
+		an.Quit(a.err)
 	case a.err == nil && a.reply.Stored:
 		m.failures, m.next = 0, time.Now().Add(minRetryDelay)
 		m.stored, m.by = a.announced.Tip(), a.reply.By
 		m.remembers = m.remembers || a.announced.InBase(a.reply.Remembered)
 		return
-	case a.err == nil && !k.Ledger.currentHistory().Contains(a.reply.Remembered):
+	case a.err == nil && !an.Ledger.currentHistory().Contains(a.reply.Remembered):
 		m.remembers = true
-		k.handleRollback(a)
+		an.handleRollback(a)
 	}
-	m.next = time.Now().Add(k.retryDelay(a.from, m.failures))
+	m.next = time.Now().Add(an.retryDelay(a.from, m.failures))
 	m.failures++
 }
 
 // trackRival records whether a member reports another process with this node's ID. Any two registration
 // quorums share a member, and a member accepts only one process at a time, so at most one process is
 // registered. The other exits after rivalTimeout, which rules out a stale connection from a dead process.
-func (k *Keeper) trackRival(m *member, a announceResult) {
+func (an *Keeper) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
 		m.rivalSince = time.Time{}
 	case m.rivalSince.IsZero():
 		m.rivalSince, m.stored = time.Now(), Position{}
-		k.Log.Warn("a member is connected to another process with this node's ID: one of the two will exit", zap.Stringer("member", a.from), zap.Error(a.err))
+		an.Log.Warn("a member is connected to another process with this node's ID: one of the two will exit",
+			zap.Stringer("member", a.from), zap.Error(a.err))
 	case time.Since(m.rivalSince) >= rivalTimeout:
-		k.rivalErr = a.err
+		an.rivalErr = a.err
 	}
 }
 
 // handleRollback records a rollback, after a member reported a position that the local history lacks.
-func (k *Keeper) handleRollback(a announceResult) {
-	if a.reply.Remembered.compare(k.lost) > 0 {
-		k.lost = a.reply.Remembered
+func (an *Keeper) handleRollback(a announceResult) {
+	if a.reply.Remembered.compare(an.lost) > 0 {
+		an.lost = a.reply.Remembered
 	}
-	if k.Ledger.isQuarantinePending() {
+	if an.Ledger.isQuarantinePending() {
 		return
 	}
 	level, text := zap.ErrorLevel, "this node's disk was wiped or rolled back, or another process is running on a copy of it: "+
 		"its records go to quarantine, and the node must catch up from other replicas before it counts for reads"
-	if st := k.Ledger.Stats(); st.Cause == CauseSetBack && st.Fallen == st.Partitions {
-		level, text = zap.InfoLevel, "members confirm that the disk lost data: the node must catch up from other replicas before it counts for reads"
+	if st := an.Ledger.Stats(); st.Cause == CauseSetBack && st.Fallen == st.Partitions {
+		level, text = zap.InfoLevel, "members confirm that the disk lost data: "+
+			"the node must catch up from other replicas before it counts for reads"
 	}
-	k.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.reply.Remembered.Start.Number),
+	an.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.reply.Remembered.Start.Number),
 		zap.Uint64("remembers chapter", a.reply.Remembered.Checkpoint), zap.Uint64("starts", a.announced.Tip().Start.Number))
-	k.logStoreError(k.Ledger.recordRollback())
+	an.logStoreError(an.Ledger.recordRollback())
 }
 
 // nextWakeup returns when Run must next wake up if no event occurs.
-func (k *Keeper) nextWakeup(now time.Time) time.Time {
+func (an *Keeper) nextWakeup(now time.Time) time.Time {
 	next := now.Add(reviewInterval)
-	if k.Ledger.isQuarantinePending() {
-		return k.retryAt
+	if an.Ledger.isQuarantinePending() {
+		return an.retryAt
 	}
-	for _, at := range []time.Time{k.checkpointAt.Add(k.Chapter), k.began.Add(k.Patience)} {
+	for _, at := range []time.Time{an.checkpointAt.Add(an.Chapter), an.began.Add(an.Patience)} {
 		if at.After(now) && at.Before(next) {
 			next = at
 		}
 	}
-	for _, id := range k.ids {
-		if m := k.members[id]; !m.inFlight && k.inFlight < maxAnnouncing && k.needsAnnouncement(id) && m.next.Before(next) {
+	for _, id := range an.ids {
+		if m := an.members[id]; !m.inFlight && an.inFlight < maxAnnouncing && an.needsAnnouncement(id) && m.next.Before(next) {
 			next = m.next
 		}
 	}
@@ -414,7 +416,7 @@ func (k *Keeper) nextWakeup(now time.Time) time.Time {
 
 // retryDelay returns how long to wait after the given number of failures. Its jitter is derived from the
 // arguments, so the order of replies cannot affect it.
-func (k *Keeper) retryDelay(id kv.NodeID, failures int) time.Duration {
+func (an *Keeper) retryDelay(id kv.NodeID, failures int) time.Duration {
 	limit := min(minRetryDelay<<min(failures, 10), maxRetryDelay)
-	return limit - time.Duration(rand.NewPCG(k.salt^uint64(id), uint64(failures)).Uint64()%uint64(limit/2))
+	return limit - time.Duration(rand.NewPCG(an.salt^uint64(id), uint64(failures)).Uint64()%uint64(limit/2))
 }

@@ -48,19 +48,19 @@ var ErrStaleMerge = errors.New("the node lost data after the merge began: merge 
 // RecordDataLoss durably records that the disk may have lost acknowledged writes. The node is then out of
 // sync in every partition until it has merged that partition again. Merges that are already in progress do
 // not count.
-func (l *Ledger) Fall(cause Cause) error { return l.recordDataLoss(cause, false) }
+func (tr *Ledger) Fall(cause Cause) error { return tr.recordDataLoss(cause, false) }
 
-func (l *Ledger) recordDataLoss(cause Cause, pending bool) error {
-	l.mu.Lock()
-	next := dataLoss{epoch: l.lastLoss.epoch + 1, cause: cause, since: l.config.Now(), pending: pending || l.lastLoss.pending}
-	l.lastLoss, l.catchup = next, make(map[uint16]catchup)
-	l.mu.Unlock()
-	l.hasLostData.Store(true)
-	return l.storeDataLoss(next)
+func (tr *Ledger) recordDataLoss(cause Cause, pending bool) error {
+	tr.mu.Lock()
+	next := dataLoss{epoch: tr.lastLoss.epoch + 1, cause: cause, since: tr.config.Now(), pending: pending || tr.lastLoss.pending}
+	tr.lastLoss, tr.catchup = next, make(map[uint16]catchup)
+	tr.mu.Unlock()
+	tr.hasLostData.Store(true)
+	return tr.storeDataLoss(next)
 }
 
-func (l *Ledger) storeDataLoss(next dataLoss) error {
-	err := l.config.Facts.Update(keyDataLoss, func(old []byte) ([]byte, error) {
+func (tr *Ledger) storeDataLoss(next dataLoss) error {
+	err := tr.config.Facts.Update(keyDataLoss, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
 			return old, err // a later data loss has already been stored
@@ -76,25 +76,25 @@ func (l *Ledger) storeDataLoss(next dataLoss) error {
 // Standing reports whether this node's copy of a partition is in sync, and so counts toward a read quorum.
 // owners are the replicas that the read uses: the first n owners of each active layout. Permanently removed
 // nodes are ignored. A read must also check [Tracker.Registered].
-func (l *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
-	if !l.hasLostData.Load() {
+func (tr *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
+	if !tr.hasLostData.Load() {
 		return true
 	}
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.inSyncLocked(partition, owners)
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.inSyncLocked(partition, owners)
 }
 
 // inSyncLocked reports whether no merge of the partition from owners is pending. The caller must hold mu.
-func (l *Ledger) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
-	return len(l.pendingSourcesLocked(partition, owners)) == 0
+func (tr *Ledger) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
+	return len(tr.pendingSourcesLocked(partition, owners)) == 0
 }
 
 // pendingSourcesLocked returns the owners that must still be merged, ignoring permanently removed nodes. The
 // caller must hold mu.
-func (l *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
-	view := l.config.View()
-	return slices.DeleteFunc(l.catchup[partition].pendingSources(l.config.Self, owners, l.startsOfLocked), func(id kv.NodeID) bool {
+func (tr *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
+	view := tr.config.View()
+	return slices.DeleteFunc(tr.catchup[partition].pendingSources(tr.config.Self, owners, tr.startsOfLocked), func(id kv.NodeID) bool {
 		_, present := view.Member(id)
 		return !present
 	})
@@ -103,57 +103,57 @@ func (l *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv
 // PendingSources returns the elements of owners from which the partition must still be merged to be in sync,
 // in their original order. epoch is the number of the latest data loss, and must be passed to
 // [Tracker.RecordMerge].
-func (l *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
-	if !l.hasLostData.Load() {
+func (tr *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
+	if !tr.hasLostData.Load() {
 		return nil, 0
 	}
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.pendingSourcesLocked(partition, owners), l.lastLoss.epoch
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.pendingSourcesLocked(partition, owners), tr.lastLoss.epoch
 }
 
 // RecordMerge durably records that a partition was merged completely from the node from. starts is that
 // node's start number, and epoch the result of PendingSources, both from when the merge began. Once the
 // merges suffice for some replication factor, the partition stays in sync for it even if the sources restart.
 // If the merge began before the latest data loss, the error wraps [ErrStaleMerge].
-func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
+func (tr *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // the node had no data loss to make up for
 	}
 	name := partitionKey(prefixMerged, partition)
-	owners := l.ownersByLayout(partition)
+	owners := tr.ownersByLayout(partition)
 	var next catchup
-	err := l.config.Facts.Update(name, func(old []byte) ([]byte, error) {
+	err := tr.config.Facts.Update(name, func(old []byte) ([]byte, error) {
 		c, err := decodeValue(name, old, decodeCatchup)
 		if err != nil {
 			return nil, err
 		}
-		l.mu.RLock()
-		defer l.mu.RUnlock()
-		if l.lastLoss.epoch != epoch {
+		tr.mu.RLock()
+		defer tr.mu.RUnlock()
+		if tr.lastLoss.epoch != epoch {
 			return nil, ErrStaleMerge
 		}
 		if c.epoch != epoch {
 			c = catchup{epoch: epoch}
 		}
-		next = c.withSource(from, starts).markFinal(l.config.Self, owners, l.startsOfLocked)
+		next = c.withSource(from, starts).markFinal(tr.config.Self, owners, tr.startsOfLocked)
 		return encodeCatchup(next), nil
 	})
 	if err != nil {
 		return fmt.Errorf("record that partition %d was merged from node %v: %w", partition, from, err)
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.lastLoss.epoch != epoch {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	if tr.lastLoss.epoch != epoch {
 		return fmt.Errorf("partition %d from node %v: %w", partition, from, ErrStaleMerge)
 	}
-	l.catchup[partition] = l.catchup[partition].mergeWith(next)
+	tr.catchup[partition] = tr.catchup[partition].mergeWith(next)
 	return nil
 }
 
 // ownersByLayout returns the partition's owner list for each active layout.
-func (l *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
-	v := l.config.View()
+func (tr *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
+	v := tr.config.View()
 	if int(partition) >= v.Partitions() {
 		return nil
 	}
@@ -162,24 +162,24 @@ func (l *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
 
 // recordRollback records a data loss caused by a disk rollback, and unregisters the node. Quarantine stays
 // pending until resumeAfterRollback is called.
-func (l *Ledger) recordRollback() error {
-	l.registered.Store(false)
-	return l.recordDataLoss(CauseSetBack, true)
+func (tr *Ledger) recordRollback() error {
+	tr.registered.Store(false)
+	return tr.recordDataLoss(CauseSetBack, true)
 }
 
 // isQuarantinePending reports whether the disk was rolled back and its records are not all in quarantine yet.
-func (l *Ledger) isQuarantinePending() bool {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.lastLoss.pending
+func (tr *Ledger) isQuarantinePending() bool {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.lastLoss.pending
 }
 
 // resumeAfterRollback lets the node continue as if its disk were empty, once all of its records are in
 // quarantine. It adds the lost position to the history, followed by a new start numbered starts. That number
 // must be higher than any earlier or lost start.
-func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
-	start := Start{Number: starts, Nonce: l.config.Start.Nonce}
-	err := l.updateHistory(func(h History) (History, error) {
+func (tr *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
+	start := Start{Number: starts, Nonce: tr.config.Start.Nonce}
+	err := tr.updateHistory(func(h History) (History, error) {
 		if starts <= h.Tip().Start.Number || starts <= lost.Start.Number {
 			return h, fmt.Errorf("after a rollback the start number must be above %d, but it is %d",
 				max(h.Tip().Start.Number, lost.Start.Number), starts)
@@ -189,17 +189,17 @@ func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	if err != nil {
 		return err
 	}
-	l.mu.RLock()
-	next := l.lastLoss
-	l.mu.RUnlock()
+	tr.mu.RLock()
+	next := tr.lastLoss
+	tr.mu.RUnlock()
 	next.pending = false
-	if err := l.storeDataLoss(next); err != nil {
+	if err := tr.storeDataLoss(next); err != nil {
 		return err
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.lastLoss.epoch == next.epoch {
-		l.lastLoss = next
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	if tr.lastLoss.epoch == next.epoch {
+		tr.lastLoss = next
 	}
 	return nil
 }
@@ -208,34 +208,34 @@ func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 // do not count toward a quorum until [Tracker.ClearSuspect] is called. The mark is kept only in memory. After
 // a restart the damage is detected again, and any code that hides the damage must store the suspicion durably
 // itself.
-func (l *Ledger) Doubt(partition uint16, number uint8) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.suspects[leaf{partition, number}] = struct{}{}
-	l.suspectCount.Store(int64(len(l.suspects)))
+func (tr *Ledger) Doubt(partition uint16, number uint8) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.suspects[leaf{partition, number}] = struct{}{}
+	tr.suspectCount.Store(int64(len(tr.suspects)))
 }
 
 // ClearSuspect removes the suspect mark of a leaf, after the leaf has been compared with all other replicas.
-func (l *Ledger) Trust(partition uint16, number uint8) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	delete(l.suspects, leaf{partition, number})
-	l.suspectCount.Store(int64(len(l.suspects)))
+func (tr *Ledger) Trust(partition uint16, number uint8) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	delete(tr.suspects, leaf{partition, number})
+	tr.suspectCount.Store(int64(len(tr.suspects)))
 }
 
 // Doubted reports whether a Merkle leaf is marked as suspect of having lost records.
-func (l *Ledger) Doubted(partition uint16, number uint8) bool {
-	if l.suspectCount.Load() == 0 {
+func (tr *Ledger) Doubted(partition uint16, number uint8) bool {
+	if tr.suspectCount.Load() == 0 {
 		return false
 	}
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	_, found := l.suspects[leaf{partition, number}]
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	_, found := tr.suspects[leaf{partition, number}]
 	return found
 }
 
 // Doubts returns the number of Merkle leaves that are marked as suspect.
-func (l *Ledger) Doubts() int { return int(l.suspectCount.Load()) }
+func (tr *Ledger) Doubts() int { return int(tr.suspectCount.Load()) }
 
 // Stats describes a node's registration and recovery state, for metrics.
 type Stats struct {
@@ -252,44 +252,44 @@ type Stats struct {
 }
 
 // Stats returns the node's recovery state. It iterates over all partitions.
-func (l *Ledger) Stats() Stats {
-	owned, outOfSync := l.countPartitions()
-	l.mu.RLock()
-	defer l.mu.RUnlock()
+func (tr *Ledger) Stats() Stats {
+	owned, outOfSync := tr.countPartitions()
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
 	return Stats{
-		Registered: l.Registered(), Start: l.history.Tip().Start,
-		Falls: l.lastLoss.epoch, Cause: l.lastLoss.cause, Since: l.lastLoss.since, Pending: l.lastLoss.pending,
-		Partitions: owned, Fallen: len(outOfSync), Doubted: len(l.suspects),
+		Registered: tr.Registered(), Start: tr.history.Tip().Start,
+		Falls: tr.lastLoss.epoch, Cause: tr.lastLoss.cause, Since: tr.lastLoss.since, Pending: tr.lastLoss.pending,
+		Partitions: owned, Fallen: len(outOfSync), Doubted: len(tr.suspects),
 	}
 }
 
 // LastDataLoss returns the number of data losses so far, and the cause of the latest. Unlike [Tracker.Stats],
 // it takes constant time.
-func (l *Ledger) LastFall() (count uint64, cause Cause) {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.lastLoss.epoch, l.lastLoss.cause
+func (tr *Ledger) LastFall() (count uint64, cause Cause) {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.lastLoss.epoch, tr.lastLoss.cause
 }
 
 // OutOfSyncPartitions returns the partitions that [Stats.OutOfSync] counts, in ascending order.
-func (l *Ledger) FallenIn() []int {
-	if !l.hasLostData.Load() {
+func (tr *Ledger) FallenIn() []int {
+	if !tr.hasLostData.Load() {
 		return nil
 	}
-	_, outOfSync := l.countPartitions()
+	_, outOfSync := tr.countPartitions()
 	return outOfSync
 }
 
-func (l *Ledger) countPartitions() (owned int, outOfSync []int) {
-	v := l.config.View()
-	l.mu.RLock()
-	defer l.mu.RUnlock()
+func (tr *Ledger) countPartitions() (owned int, outOfSync []int) {
+	v := tr.config.View()
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
 	for p := range v.Partitions() {
 		owners := v.Owners(ring.Partition(p), kv.MaxN)
-		if !slices.Contains(owners, l.config.Self) {
+		if !slices.Contains(owners, tr.config.Self) {
 			continue
 		}
-		if owned++; l.hasLostData.Load() && !l.inSyncLocked(uint16(p), owners) {
+		if owned++; tr.hasLostData.Load() && !tr.inSyncLocked(uint16(p), owners) {
 			outOfSync = append(outOfSync, p)
 		}
 	}

@@ -20,108 +20,108 @@ const PendingGeneration Tenure = math.MaxUint64
 
 // ReplaceDirectory records that this empty data directory replaces the node's previous one. The data of the
 // previous directory counts as lost, and members will reject that directory permanently.
-func (l *Ledger) Succeed() error {
-	if err := l.storeGeneration(PendingGeneration); err != nil {
+func (tr *Ledger) Succeed() error {
+	if err := tr.storeGeneration(PendingGeneration); err != nil {
 		return err
 	}
-	return l.Fall(CauseSetBack)
+	return tr.Fall(CauseSetBack)
 }
 
 // AdoptDirectory records that this data directory belonged to another node, which was permanently removed.
 // All of its records are moved to quarantine before this node takes part in the cluster.
-func (l *Ledger) Renew() error { return l.recordRollback() }
+func (tr *Ledger) Renew() error { return tr.recordRollback() }
 
 // storeGeneration durably sets the directory's generation. It may be called only before the Tracker is
 // shared.
-func (l *Ledger) storeGeneration(t Tenure) error {
-	err := l.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(t), nil })
+func (tr *Ledger) storeGeneration(gen Tenure) error {
+	err := tr.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(gen), nil })
 	if err != nil {
 		return fmt.Errorf("store the generation of the data directory: %w", err)
 	}
-	l.generation = t
+	tr.generation = gen
 	return nil
 }
 
 // loadGeneration loads the directory's generation. If it is still pending although an earlier start has
 // registered, it is set to the latest start number that other members can know.
-func (l *Ledger) loadGeneration() (err error) {
-	if l.generation, err = loadValue(l.config.Facts, keyGeneration, decodeGeneration); err != nil || l.generation != PendingGeneration {
+func (tr *Ledger) loadGeneration() (err error) {
+	if tr.generation, err = loadValue(tr.config.Facts, keyGeneration, decodeGeneration); err != nil || tr.generation != PendingGeneration {
 		return err
 	}
-	h, err := loadValue(l.config.Facts, keyHistory, decodeHistory)
+	h, err := loadValue(tr.config.Facts, keyHistory, decodeHistory)
 	if err != nil || h.Sure == (Position{}) {
 		return err
 	}
-	return l.storeGeneration(Tenure(h.Tip().Start.Number))
+	return tr.storeGeneration(Tenure(h.Tip().Start.Number))
 }
 
 // Generation returns the generation of the node's data directory.
-func (l *Ledger) Tenure() Tenure {
-	if l.generation != PendingGeneration {
-		return l.generation
+func (tr *Ledger) Tenure() Tenure {
+	if tr.generation != PendingGeneration {
+		return tr.generation
 	}
-	if h := l.currentHistory(); h.Sure != (Position{}) {
+	if h := tr.currentHistory(); h.Sure != (Position{}) {
 		return Tenure(h.Tip().Start.Number)
 	}
 	return PendingGeneration
 }
 
 // IsReplaced reports whether node id is known to have a newer data directory than generation t.
-func (l *Ledger) Replaced(id kv.NodeID, t Tenure) bool {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return t < l.generations[id]
+func (tr *Ledger) Replaced(id kv.NodeID, gen Tenure) bool {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return gen < tr.generations[id]
 }
 
 // recordGeneration durably stores the generation of the announcing node's data directory, if it is higher
 // than the known one.
-func (l *Ledger) recordGeneration(a Announcement) error {
-	t := a.Tenure
-	if t == PendingGeneration {
-		t = Tenure(a.History.Tip().Start.Number)
+func (tr *Ledger) recordGeneration(a Announcement) error {
+	gen := a.Tenure
+	if gen == PendingGeneration {
+		gen = Tenure(a.History.Tip().Start.Number)
 	}
-	l.mu.RLock()
-	known := l.generations[a.From]
-	l.mu.RUnlock()
-	if t <= known {
+	tr.mu.RLock()
+	known := tr.generations[a.From]
+	tr.mu.RUnlock()
+	if gen <= known {
 		return nil
 	}
 	name := generationKey(a.From)
-	err := l.config.Facts.Update(name, func(old []byte) ([]byte, error) {
+	err := tr.config.Facts.Update(name, func(old []byte) ([]byte, error) {
 		stored, err := decodeValue(name, old, decodeGeneration)
-		t = max(t, stored)
-		return encodeGeneration(t), err
+		gen = max(gen, stored)
+		return encodeGeneration(gen), err
 	})
 	if err != nil {
 		return fmt.Errorf("store the directory generation of node %v: %w", a.From, err)
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.generations[a.From] = max(t, l.generations[a.From])
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.generations[a.From] = max(gen, tr.generations[a.From])
 	return nil
 }
 
-func (l *Ledger) loadGenerations() error {
-	return l.config.Facts.Scan(prefixGenerations, func(name string, value []byte) error {
+func (tr *Ledger) loadGenerations() error {
+	return tr.config.Facts.Scan(prefixGenerations, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixGenerations):])
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
-		l.generations[id], err = decodeValue(name, value, decodeGeneration)
+		tr.generations[id], err = decodeValue(name, value, decodeGeneration)
 		return err
 	})
 }
 
 // encodeGeneration encodes t as the version byte followed by 8 bytes.
-func encodeGeneration(t Tenure) []byte {
-	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(t))
+func encodeGeneration(gen Tenure) []byte {
+	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(gen))
 }
 
 func decodeGeneration(b []byte) (Tenure, error) {
 	r := newReader(b)
-	t := Tenure(r.Uint64())
-	if t == 0 {
+	gen := Tenure(r.Uint64())
+	if gen == 0 {
 		r.Fail(wire.ErrBadValue)
 	}
-	return t, r.Close()
+	return gen, r.Close()
 }

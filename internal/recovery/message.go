@@ -64,19 +64,19 @@ func DecodeAnnouncement(b []byte) (Announcement, error) {
 //	bool      Stored
 //	position  Remembered
 //	start     By
-func (k Known) Append(dst []byte) []byte {
-	dst = wire.AppendBool(append(dst, encodingVersion), k.Stored)
-	return appendStart(appendPosition(dst, k.Remembered), k.By)
+func (r Known) Append(dst []byte) []byte {
+	dst = wire.AppendBool(append(dst, encodingVersion), r.Stored)
+	return appendStart(appendPosition(dst, r.Remembered), r.By)
 }
 
 // DecodeAnnounceReply decodes the output of [AnnounceReply.Append]. It returns an error for any other input.
 func DecodeKnown(b []byte) (Known, error) {
 	r := newReader(b)
-	k := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
+	reply := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
 	if err := r.Close(); err != nil {
 		return Known{}, fmt.Errorf("decode announcement reply: %w", err)
 	}
-	return k, nil
+	return reply, nil
 }
 
 // newReader checks the version byte of b, and returns a reader for the remaining bytes.

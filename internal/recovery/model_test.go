@@ -241,14 +241,14 @@ func (m *model) announce() {
 }
 
 // announceTo sends the node's history to a member. If hears is false, the reply is lost.
-func (m *model) announceTo(to kv.NodeID, hears bool) {
+func (m *model) announceTo(to kv.NodeID, replyArrives bool) {
 	a := Announcement{From: 1, History: m.ledger.currentHistory()}
 	m.sent = append(m.sent, a)
 	known, err := m.others[to].Announced(a)
 	m.check(err)
 	m.noteEnough()
 	switch {
-	case !hears:
+	case !replyArrives:
 	case known.Stored:
 		m.learn(m.viewOf(to))
 		m.stored[to] = a.History.Tip()

@@ -70,66 +70,66 @@ type leaf struct {
 // system went down while acknowledged writes were unsynced. It fails if the metadata is unreadable, damaged,
 // or cannot be written.
 func Open(c LedgerConfig) (*Ledger, error) {
-	l := &Ledger{
+	tr := &Ledger{
 		config: c, wake: make(chan struct{}, 1),
 		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Tenure),
 		suspects: make(map[leaf]struct{}),
 	}
 	for _, step := range []func() error{
-		l.loadDataLoss, l.loadOthers, l.loadGenerations, l.loadCatchup, l.loadGeneration, l.checkUnsynced, l.recordStart,
+		tr.loadDataLoss, tr.loadOthers, tr.loadGenerations, tr.loadCatchup, tr.loadGeneration, tr.checkUnsynced, tr.recordStart,
 	} {
 		if err := step(); err != nil {
 			return nil, fmt.Errorf("load the recovery state: %w", err)
 		}
 	}
-	return l, nil
+	return tr, nil
 }
 
-func (l *Ledger) loadDataLoss() (err error) {
-	l.lastLoss, err = loadValue(l.config.Facts, keyDataLoss, decodeDataLoss)
-	l.hasLostData.Store(l.lastLoss.epoch > 0)
+func (tr *Ledger) loadDataLoss() (err error) {
+	tr.lastLoss, err = loadValue(tr.config.Facts, keyDataLoss, decodeDataLoss)
+	tr.hasLostData.Store(tr.lastLoss.epoch > 0)
 	return err
 }
 
-func (l *Ledger) loadOthers() error {
-	return l.config.Facts.Scan(prefixOthers, func(name string, value []byte) error {
+func (tr *Ledger) loadOthers() error {
+	return tr.config.Facts.Scan(prefixOthers, func(name string, value []byte) error {
 		id, err := kv.ParseNodeID(name[len(prefixOthers):])
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
-		l.others[id], err = decodeValue(name, value, decodePosition)
+		tr.others[id], err = decodeValue(name, value, decodePosition)
 		return err
 	})
 }
 
-func (l *Ledger) loadCatchup() error {
-	return l.config.Facts.Scan(prefixMerged, func(name string, value []byte) error {
+func (tr *Ledger) loadCatchup() error {
+	return tr.config.Facts.Scan(prefixMerged, func(name string, value []byte) error {
 		p, err := partitionOf(prefixMerged, name)
 		if err != nil {
 			return fmt.Errorf("metadata entry %q: %w", name, err)
 		}
 		c, err := decodeValue(name, value, decodeCatchup)
-		if c.epoch == l.lastLoss.epoch {
-			l.catchup[p] = c
+		if c.epoch == tr.lastLoss.epoch {
+			tr.catchup[p] = c
 		}
 		return err
 	})
 }
 
-func (l *Ledger) recordStart() error {
-	return l.updateHistory(func(h History) (History, error) {
-		if h.Tip().Start.Number >= l.config.Start.Number {
+func (tr *Ledger) recordStart() error {
+	return tr.updateHistory(func(h History) (History, error) {
+		if h.Tip().Start.Number >= tr.config.Start.Number {
 			return h, fmt.Errorf("this is start %d, but the history already has start %d: the store and its metadata are from different disks",
-				l.config.Start.Number, h.Tip().Start.Number)
+				tr.config.Start.Number, h.Tip().Start.Number)
 		}
-		return h.withStart(l.config.Start), nil
+		return h.withStart(tr.config.Start), nil
 	})
 }
 
 // updateHistory durably replaces the history with the result of change. It must not be called concurrently.
-func (l *Ledger) updateHistory(change func(History) (History, error)) error {
+func (tr *Ledger) updateHistory(change func(History) (History, error)) error {
 	var next History
-	err := l.config.Facts.Update(keyHistory, func(old []byte) ([]byte, error) {
+	err := tr.config.Facts.Update(keyHistory, func(old []byte) ([]byte, error) {
 		h, err := decodeValue(keyHistory, old, decodeHistory)
 		if err != nil {
 			return nil, err
@@ -142,69 +142,69 @@ func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 	if err != nil {
 		return fmt.Errorf("store the node's start history: %w", err)
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.history = next
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.history = next
 	return nil
 }
 
 // Start returns the node's current start.
-func (l *Ledger) Start() Start { return l.currentHistory().Tip().Start }
+func (tr *Ledger) Start() Start { return tr.currentHistory().Tip().Start }
 
 // Registered reports whether enough members have stored the current start: see [HasStartQuorum]. Until then,
 // the node must not accept records or confirm anything.
-func (l *Ledger) Registered() bool { return l.registered.Load() }
+func (tr *Ledger) Registered() bool { return tr.registered.Load() }
 
 // Settled reports whether the current start has a quorum in every layout of the pending view with the given
 // digest. Only then may an older layout retire, because the members of the newer layout can now detect a
 // rollback.
-func (l *Ledger) Settled(digest uint64) bool {
-	return digest != 0 && l.Registered() && l.settled.Load() == digest
+func (tr *Ledger) Settled(digest uint64) bool {
+	return digest != 0 && tr.Registered() && tr.settled.Load() == digest
 }
 
 // currentHistory returns the node's history.
-func (l *Ledger) currentHistory() History {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.history
+func (tr *Ledger) currentHistory() History {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.history
 }
 
 // setRegistered sets whether the node is registered. The first registration of each start is stored before it
 // becomes visible. That collapses the history to its tip, which keeps it from growing.
-func (l *Ledger) setRegistered(enough bool) error {
-	if enough && len(l.currentHistory().Recent) > 0 {
-		if err := l.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
+func (tr *Ledger) setRegistered(enough bool) error {
+	if enough && len(tr.currentHistory().Recent) > 0 {
+		if err := tr.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
 			return err
 		}
 	}
-	l.registered.Store(enough)
+	tr.registered.Store(enough)
 	return nil
 }
 
 // addCheckpoint durably adds a checkpoint to the current start.
-func (l *Ledger) addCheckpoint() error {
-	return l.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
+func (tr *Ledger) addCheckpoint() error {
+	return tr.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
 
 // ConfirmStart records an operator's statement that the disk was not rolled back. The node then takes part
 // once every reachable member has stored this start. The confirmation is not durable, and does not advance
 // [History.Base]. So if the operator was wrong, a member that remembers a lost position still detects the
 // rollback when it returns.
-func (l *Ledger) ConfirmStart() {
-	l.confirmed.Store(l.Start().Number)
-	l.Review()
+func (tr *Ledger) ConfirmStart() {
+	tr.confirmed.Store(tr.Start().Number)
+	tr.Review()
 }
 
 // StartsDigest returns a digest of the latest known start numbers of the nodes in ids, which may include this
 // node. Two nodes that know the same starts get the same digest.
-func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
+func (tr *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
 	b := make([]byte, 0, 16*len(ids))
 	for _, id := range ids {
-		starts := l.startsOfLocked(id)
-		if id == l.config.Self {
-			starts = l.history.Tip().Start.Number
+		starts := tr.startsOfLocked(id)
+		if id == tr.config.Self {
+			starts = tr.history.Tip().Start.Number
 		}
 		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, uint64(id)), starts)
 	}
@@ -212,25 +212,25 @@ func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 }
 
 // startsOf returns the latest known start number of another node.
-func (l *Ledger) startsOf(id kv.NodeID) uint64 {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.startsOfLocked(id)
+func (tr *Ledger) startsOf(id kv.NodeID) uint64 {
+	tr.mu.RLock()
+	defer tr.mu.RUnlock()
+	return tr.startsOfLocked(id)
 }
 
 // HandleAnnouncement checks another node's history, durably stores its latest position, and replies with the
 // position stored before. It works even while this node is unregistered or out of sync, so that a whole
 // cluster can start.
-func (l *Ledger) Announced(a Announcement) (Known, error) {
-	if a.From == l.config.Self {
+func (tr *Ledger) Announced(a Announcement) (Known, error) {
+	if a.From == tr.config.Self {
 		return Known{}, fmt.Errorf("node %v received an announcement with its own ID: another process is using that ID", a.From)
 	}
-	if l.Replaced(a.From, a.Tenure) {
+	if tr.Replaced(a.From, a.Tenure) {
 		return Known{}, fmt.Errorf("node %v: %w", a.From, ErrReplaced)
 	}
 	var before, after Position
 	var stored bool
-	err := l.config.Facts.Update(positionKey(a.From), func(old []byte) (_ []byte, err error) {
+	err := tr.config.Facts.Update(positionKey(a.From), func(old []byte) (_ []byte, err error) {
 		if before, err = decodeValue(positionKey(a.From), old, decodePosition); err != nil {
 			return nil, err
 		}
@@ -243,98 +243,98 @@ func (l *Ledger) Announced(a Announcement) (Known, error) {
 		return Known{}, fmt.Errorf("store the start of node %v: %w", a.From, err)
 	}
 	if stored {
-		if err := l.recordGeneration(a); err != nil {
+		if err := tr.recordGeneration(a); err != nil {
 			return Known{}, err
 		}
 	}
-	l.cachePosition(a.From, after) // must come last: it wakes the Announcer, which may write to the store too
-	return Known{Stored: stored, Remembered: before, By: l.Start()}, nil
+	tr.cachePosition(a.From, after) // must come last: it wakes the Announcer, which may write to the store too
+	return Known{Stored: stored, Remembered: before, By: tr.Start()}, nil
 }
 
 // cachePosition updates the in-memory copy of a node's stored position. It wakes the Announcer if that node
 // has restarted.
-func (l *Ledger) cachePosition(id kv.NodeID, p Position) {
-	l.mu.Lock()
-	old := l.others[id]
+func (tr *Ledger) cachePosition(id kv.NodeID, p Position) {
+	tr.mu.Lock()
+	old := tr.others[id]
 	if p.compare(old) > 0 {
-		l.others[id] = p
+		tr.others[id] = p
 	}
-	l.mu.Unlock()
+	tr.mu.Unlock()
 	if p.Start.Number > old.Start.Number {
-		l.Review()
+		tr.Review()
 	}
 }
 
 // WakeAnnouncer makes the [Announcer] reevaluate its state. Call it when a node has restarted or the layouts
 // have changed.
-func (l *Ledger) Review() { notify.Set(l.wake) }
+func (tr *Ledger) Review() { notify.Set(tr.wake) }
 
 // startsOfLocked returns the latest known start number of another node. The caller must hold mu.
-func (l *Ledger) startsOfLocked(id kv.NodeID) uint64 { return l.others[id].Start.Number }
+func (tr *Ledger) startsOfLocked(id kv.NodeID) uint64 { return tr.others[id].Start.Number }
 
 // BeforeUnsynced must return nil before the node acknowledges a write that is not synced. The first call
 // after a start writes a marker to disk, by which the next start detects a possible loss. Later calls are
 // cheap.
-func (l *Ledger) BeforeUnsynced() error {
-	if l.unsynced.Load() {
+func (tr *Ledger) BeforeUnsynced() error {
+	if tr.unsynced.Load() {
 		return nil
 	}
-	err := l.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) {
-		return append([]byte{encodingVersion}, l.config.OSBoot...), nil
+	err := tr.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) {
+		return append([]byte{encodingVersion}, tr.config.OSBoot...), nil
 	})
 	if err != nil {
 		return fmt.Errorf("store the marker for unsynced writes: %w", err)
 	}
-	l.unsynced.Store(true)
+	tr.unsynced.Store(true)
 	return nil
 }
 
 // CleanClose records that all acknowledged writes are synced. The node must not acknowledge anything during
 // or after the call. Its metadata write also syncs all earlier commits, so the caller only has to close the
 // store afterwards.
-func (l *Ledger) CleanClose() error {
-	l.registered.Store(false)
-	l.unsynced.Store(false)
-	if err := l.forgetUnsynced(); err != nil {
+func (tr *Ledger) CleanClose() error {
+	tr.registered.Store(false)
+	tr.unsynced.Store(false)
+	if err := tr.forgetUnsynced(); err != nil {
 		return fmt.Errorf("remove the marker for unsynced writes: %w", err)
 	}
 	return nil
 }
 
-func (l *Ledger) forgetUnsynced() error {
-	return l.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
+func (tr *Ledger) forgetUnsynced() error {
+	return tr.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
 }
 
 // checkUnsynced records a data loss if an earlier start acknowledged unsynced writes and the operating system
 // has rebooted since. The records that survived are valid, so they are not quarantined.
-func (l *Ledger) checkUnsynced() error {
-	b, err := l.config.Facts.Get(keyUnsynced)
+func (tr *Ledger) checkUnsynced() error {
+	b, err := tr.config.Facts.Get(keyUnsynced)
 	switch {
 	case err != nil || b == nil:
 		return err
 	case b[0] != encodingVersion:
 		return fmt.Errorf("metadata entry %q has version %d, expected %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
-	case l.config.OSBoot != "" && string(b[1:]) == l.config.OSBoot:
-		l.unsynced.Store(true) // the earlier writes may still be unsynced
+	case tr.config.OSBoot != "" && string(b[1:]) == tr.config.OSBoot:
+		tr.unsynced.Store(true) // the earlier writes may still be unsynced
 		return nil
 	}
 	// Record the data loss before removing the marker, so that a crash in between cannot hide it.
-	return errors.Join(l.Fall(CauseUnsynced), l.forgetUnsynced())
+	return errors.Join(tr.Fall(CauseUnsynced), tr.forgetUnsynced())
 }
 
 // SameBoot reports whether the node's previous start was in the current boot of the operating system, and
 // records the current boot for the next start. If the boot is the same, there was no power failure in
 // between. Even unsynced writes have then survived, unless the disk is damaged.
-func (l *Ledger) SameBoot() (bool, error) {
-	if l.config.OSBoot == "" {
+func (tr *Ledger) SameBoot() (bool, error) {
+	if tr.config.OSBoot == "" {
 		return false, nil
 	}
-	boot := append([]byte{encodingVersion}, l.config.OSBoot...)
-	last, err := l.config.Facts.Get(keyBoot)
+	boot := append([]byte{encodingVersion}, tr.config.OSBoot...)
+	last, err := tr.config.Facts.Get(keyBoot)
 	if err != nil || bytes.Equal(last, boot) {
 		return err == nil, err
 	}
-	if err := l.config.Facts.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
+	if err := tr.config.Facts.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
 		return false, fmt.Errorf("store the operating system's boot ID: %w", err)
 	}
 	return false, nil

@@ -251,13 +251,13 @@ func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 // oldReapNumber is the partition's round of tombstone garbage collection when it was quarantined.
 func (q *Quarantine) reasonFor(slot kv.Slot, quarantined, present kv.Record, oldReapNumber uint64) Reason {
 	missing, _ := q.pendingSources(slot.Partition)
-	now := q.Records.Number(slot.Partition)
+	reapNumber := q.Records.Number(slot.Partition)
 	switch {
 	case !q.ownsPartition(slot.Partition):
 		return NotOwner
-	case len(missing) > 0 || q.decideLocally(slot.Partition, slot.Key, quarantined, present, oldReapNumber, now) != Keep:
+	case len(missing) > 0 || q.decideLocally(slot.Partition, slot.Key, quarantined, present, oldReapNumber, reapNumber) != Keep:
 		return Waits
-	case oldReapNumber != now:
+	case oldReapNumber != reapNumber:
 		return MaybeDeleted
 	}
 	return NotOwner

@@ -166,12 +166,12 @@ type releaseCount struct{ dropped, restored, kept int }
 // from every other replica since they were quarantined.
 func (q *Quarantine) releasePartition(ctx context.Context, partition uint16) (releaseCount, error) {
 	var out releaseCount
-	oldReapNumber, ok, err := loadPartitionInfo(q.Facts, partition)
+	info, ok, err := loadPartitionInfo(q.Facts, partition)
 	if err != nil || !ok {
 		return out, err
 	}
 	err = q.forEachBatch(ctx, partition, func(keys []kv.Key, _ []kv.Record) error {
-		return q.decideBatch(ctx, partition, keys, oldReapNumber.reapNumber, &out)
+		return q.decideBatch(ctx, partition, keys, info.reapNumber, &out)
 	})
 	if err == nil && out.kept == 0 {
 		err = q.Facts.Update(metadataKey(partition), func([]byte) ([]byte, error) { return nil, nil })
@@ -242,8 +242,8 @@ const (
 
 // decideLocally returns the verdict of [reap.Judge], except that it keeps a record that this node does not
 // own, such as a fallback record. If that were merged back here, no read would find it.
-func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, present kv.Record, oldReapNumber, now uint64) Verdict {
-	verdict := reap.Judge(key, quarantined, present, oldReapNumber, now)
+func (q *Quarantine) decideLocally(partition uint16, key kv.Key, quarantined, present kv.Record, oldReapNumber, reapNumber uint64) Verdict {
+	verdict := reap.Judge(key, quarantined, present, oldReapNumber, reapNumber)
 	if verdict == Restore && !slices.Contains(q.Owners(partition, int(max(quarantined.NMax, present.NMax))), q.Self) {
 		return Keep
 	}

@@ -205,7 +205,9 @@ func optionsOf(old kv.Record) coordinator.Options {
 }
 
 // putValue writes v without causal context, so that it replaces no other value.
-func (w Writer) putValue(ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, c coordinator.Condition) error {
+func (w Writer) putValue(
+	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, c coordinator.Condition,
+) error {
 	put := coordinator.Put{
 		Options: optionsOf(old), Key: key, Value: v.Data, ContentType: v.Value.ContentType, Meta: v.Value.Meta,
 		WriteID: writeIDOf(id, v.Dot), Condition: c,
