@@ -24,59 +24,59 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// adminField is that of who knows the secret.
-const adminField = "Authorization: Bearer sa_known"
+// adminHeader is that of who knows the secret.
+const adminHeader = "Authorization: Bearer sa_known"
 
-// accessTable is the table of one node that is alone. Its first token is there from the
+// fakeAccess is the table of one node that is alone. Its first token is there from the
 // beginning.
-type accessTable struct {
-	mu      sync.Mutex
-	table   access.Table
-	new     bool
-	refused error
-	made    int
+type fakeAccess struct {
+	mu       sync.Mutex
+	table    access.Table
+	unsynced bool
+	refused  error
+	created  int
 }
 
 func tokenText(i int) string { return access.NewText([access.RandomBytes]byte{byte(i)}) }
 
-func (a *accessTable) Table() access.Table {
+func (a *fakeAccess) Table() access.Table {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.table
 }
 
-// begin has the table hold its first token alone.
-func (a *accessTable) begin() {
-	a.table, a.made = access.Table{}, 0
-	if _, _, err := a.give(access.Grant{Role: access.Read}); err != nil {
+// reset has the table hold its first token alone.
+func (a *fakeAccess) reset() {
+	a.table, a.created = access.Table{}, 0
+	if _, _, err := a.createToken(access.Grant{Role: access.Read}); err != nil {
 		panic(err)
 	}
 }
 
-// give makes a token.
-func (a *accessTable) give(g access.Grant) (string, access.Token, error) {
+// createToken makes a token.
+func (a *fakeAccess) createToken(g access.Grant) (string, access.Token, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	text := tokenText(a.made)
+	text := tokenText(a.created)
 	next, err := a.table.Create(access.HashOf([]byte(text)), access.NameOf(text), g, time.Now())
 	if err != nil {
 		return "", access.Token{}, err
 	}
-	a.made++
+	a.created++
 	a.table = next
 	token, _ := next.Get(access.HashOf([]byte(text)))
 	return text, token, nil
 }
 
-func (a *accessTable) Create(_ context.Context, g access.Grant) (string, access.Token, schema.Hearing, error) {
+func (a *fakeAccess) Create(_ context.Context, g access.Grant) (string, access.Token, schema.Hearing, error) {
 	if a.refused != nil {
 		return "", access.Token{}, schema.Hearing{}, a.refused
 	}
-	text, token, err := a.give(g)
+	text, token, err := a.createToken(g)
 	return text, token, schema.Hearing{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
-func (a *accessTable) Revoke(_ context.Context, name string) (schema.Hearing, error) {
+func (a *fakeAccess) Revoke(_ context.Context, name string) (schema.Hearing, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	next, err := a.table.Revoke(name, time.Now())
@@ -84,37 +84,37 @@ func (a *accessTable) Revoke(_ context.Context, name string) (schema.Hearing, er
 	return schema.Hearing{Known: []string{"n1"}}, err
 }
 
-func (a *accessTable) Set(_ context.Context, closed bool) (schema.Hearing, error) {
+func (a *fakeAccess) Set(_ context.Context, closed bool) (schema.Hearing, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.table = a.table.Set(closed, 1, time.Now())
 	return schema.Hearing{Known: []string{"n1"}}, nil
 }
 
-// shut closes the cluster.
-func (a *accessTable) shut() {
+// requireTokens closes the cluster.
+func (a *fakeAccess) requireTokens() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.table = a.table.Set(true, 1, time.Now())
 }
 
-func withAccess(a *accessTable) func(*Options) {
+func withAccess(a *fakeAccess) func(*Options) {
 	return func(o *Options) {
-		a.begin()
+		a.reset()
 		o.Access = a
 		o.Gate = access.NewGate(access.Config{
 			Table: func() (access.Table, access.Hearing) {
-				return a.Table(), map[bool]access.Hearing{false: access.Heard}[a.new]
+				return a.Table(), map[bool]access.Hearing{false: access.Heard}[a.unsynced]
 			},
-			Admin: func(token string) bool { return "Authorization: Bearer "+token == adminField },
+			Admin: func(token string) bool { return "Authorization: Bearer "+token == adminHeader },
 			Now:   time.Now,
 		})
 	}
 }
 
-// needs is written down here once more: the role for GET and HEAD, and that for everything
+// requiredRoles is written down here once more: the role for GET and HEAD, and that for everything
 // else. A role in one bucket is followed by a slash.
-var needs = map[string][2]string{
+var requiredRoles = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
 	"/expire/": {"read/", "write/"}, "/livez": {"none", ""}, "/readyz": {"none", ""}, "/cluster": {"any", ""},
@@ -131,8 +131,8 @@ var needs = map[string][2]string{
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},
 }
 
-// lets says whom a need lets in: the roles of the whole cluster, and those of one bucket.
-var lets = map[string]string{
+// allowedCallers says whom a need lets in: the roles of the whole cluster, and those of one bucket.
+var allowedCallers = map[string]string{
 	"none": "nobody read write admin metrics read/ write/ admin/ other/", "any": "read write admin metrics read/ write/ admin/ other/",
 	"read/": "read write admin read/ write/ admin/", "write/": "write admin write/ admin/", "admin/": "admin admin/",
 	"admin": "admin", "metrics": "metrics admin",
@@ -140,30 +140,30 @@ var lets = map[string]string{
 
 // TestAccess has everybody try every method of every route on every port of a closed node.
 func TestAccess(t *testing.T) {
-	table := new(accessTable)
-	fields := map[string]string{"nobody": "", "secret": adminField}
-	var n *node
-	n = start(t, new(scripted), withAccess(table), withDev(t), func(o *Options) {
+	table := new(fakeAccess)
+	fields := map[string]string{"nobody": "", "secret": adminHeader}
+	var n *testServer
+	n = startServer(t, new(fakeKV), withAccess(table), withDev(t), func(o *Options) {
 		o.Reach = func(ctx context.Context, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", n.admin)
 		}
 	})
-	for who, g := range map[string]access.Grant{
+	for caller, g := range map[string]access.Grant{
 		"read": {Role: access.Read}, "write": {Role: access.Write}, "admin": {Role: access.Admin}, "metrics": {Role: access.Metrics},
 		"read/":  {Role: access.Read, Buckets: []string{"b", "more"}},
 		"write/": {Role: access.Write, Buckets: []string{"b", "more"}},
 		"admin/": {Role: access.Admin, Buckets: []string{"b", "more"}},
 		"other/": {Role: access.Admin, Buckets: []string{"c*"}},
 	} {
-		text, _, err := table.give(g)
+		text, _, err := table.createToken(g)
 		if err != nil {
 			t.Fatal(err)
 		}
-		fields[who] = "Authorization: Bearer " + text
+		fields[caller] = "Authorization: Bearer " + text
 	}
-	asked := 0
+	requested := 0
 	for _, r := range n.routes {
-		if _, ruled := needs[r.Path]; !ruled {
+		if _, ruled := requiredRoles[r.Path]; !ruled {
 			t.Errorf("say in the table needs who may use %s", r.Path)
 		}
 		for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
@@ -172,45 +172,45 @@ func TestAccess(t *testing.T) {
 					continue
 				}
 				safe := v.Name == http.MethodGet || v.Name == http.MethodHead
-				need := needs[r.Path][1]
+				need := requiredRoles[r.Path][1]
 				if safe {
-					need = needs[r.Path][0]
+					need = requiredRoles[r.Path][0]
 				}
-				for who, field := range fields {
-					asked++
-					table.shut() // a request may have opened the cluster
-					may := who == "secret" || slices.Contains(strings.Fields(lets[need]), who)
-					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, target(r.Path, v.Name), body(r.Path, v.Name), field)
-					want := map[bool]int{true: 401, false: 403}[who == "nobody"]
+				for caller, field := range fields {
+					requested++
+					table.requireTokens() // a request may have opened the cluster
+					may := caller == "secret" || slices.Contains(strings.Fields(allowedCallers[need]), caller)
+					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
+					want := map[bool]int{true: 401, false: 403}[caller == "nobody"]
 					if got := a.status; may != (got != 401 && got != 403) || !may && got != want || got >= 500 {
-						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.Name, r.Path, p, need, who, got, a.body)
+						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.Name, r.Path, p, need, caller, got, a.body)
 					}
 				}
 			}
 		}
 	}
 	t.Logf("figure: %d routes, %d kinds of caller, %d requests; %d routes are out of reach on the data port",
-		len(n.routes), len(fields), asked, len(adminOnly))
+		len(n.routes), len(fields), requested, len(adminOnly))
 }
 
 // What is refused says what would help.
-func TestRefusals(t *testing.T) {
+func TestAccessErrors(t *testing.T) {
 	core, lines := observer.New(zap.InfoLevel)
-	table := new(accessTable)
-	n := start(t, new(scripted), withAccess(table), func(o *Options) { o.Audit = audit.New(zap.New(core)) })
-	text, _, err := table.give(access.Grant{Role: access.Read, Buckets: []string{"b"}, Rate: 1})
+	table := new(fakeAccess)
+	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Audit = audit.New(zap.New(core)) })
+	text, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"b"}, Rate: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
 	open := n.do("GET", "/kv/b/k", "", "Authorization: Bearer nonsense")
-	table.shut()
+	table.requireTokens()
 	field := "Authorization: bearer " + text
 	for _, c := range []struct {
 		what      string
-		a         answer
+		a         response
 		status    int
 		code      kv.Code
-		says      string
+		wantText  string
 		fieldName string
 	}{
 		{"open", open, 200, "", "", ""},
@@ -222,7 +222,7 @@ func TestRefusals(t *testing.T) {
 		{"the first of a second", n.do("GET", "/kv/%62/k", "", field), 200, "", "", ""},
 		{"the second", n.do("GET", "/kv/b/k", "", field), 429, kv.CodeOverRate, "1 requests a second", "Retry-After"},
 	} {
-		if c.a.status != c.status || c.code != "" && c.a.error(t).Code != c.code || !strings.Contains(c.a.body, c.says) ||
+		if c.a.status != c.status || c.code != "" && c.a.decodeError(t).Code != c.code || !strings.Contains(c.a.body, c.wantText) ||
 			c.fieldName != "" && c.a.Header.Get(c.fieldName) == "" {
 			t.Errorf("%s: %d %v %s", c.what, c.a.status, c.a.Header, c.a.body)
 		}
@@ -231,8 +231,8 @@ func TestRefusals(t *testing.T) {
 		t.Errorf("%d lines for 6 refusals", n)
 	}
 	n.do("DELETE", "/tokens/"+text, "")
-	n.do("DELETE", "/tokens/"+text, "", adminField) // where its name belongs
-	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminField)
+	n.do("DELETE", "/tokens/"+text, "", adminHeader) // where its name belongs
+	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminHeader)
 	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /buckets/b?keep_keys=true" || last["by"] != "secret" {
 		t.Errorf("what an operator did has the line %v", last)
 	}
@@ -245,17 +245,17 @@ func TestRefusals(t *testing.T) {
 
 // A connection that keeps going is judged for each request by itself.
 func TestRevokedWhileConnected(t *testing.T) {
-	table := new(accessTable)
-	n := start(t, new(scripted), withAccess(table))
-	table.shut()
-	text, token, err := table.give(access.Grant{Role: access.Read})
+	table := new(fakeAccess)
+	n := startServer(t, new(fakeKV), withAccess(table))
+	table.requireTokens()
+	text, token, err := table.createToken(access.Grant{Role: access.Read})
 	if err != nil {
 		t.Fatal(err)
 	}
 	w := n.dial()
 	ask := func(field string) int {
-		w.send(request("GET", "/kv/b/k", field))
-		return w.read("GET").status
+		w.send(formatRequest("GET", "/kv/b/k", field))
+		return w.readResponse("GET").status
 	}
 	if got := ask("Authorization: Bearer " + text); got != 200 {
 		t.Fatal(got)
@@ -272,14 +272,14 @@ func TestRevokedWhileConnected(t *testing.T) {
 }
 
 // While a node has not heard who has access, no request goes by what the one before it showed.
-func TestUnheardWhileConnected(t *testing.T) {
-	w := start(t, new(scripted), withAccess(&accessTable{new: true})).dial()
+func TestAccessTableUnknownWhileConnected(t *testing.T) {
+	w := startServer(t, new(fakeKV), withAccess(&fakeAccess{unsynced: true})).dial()
 	for _, c := range []struct {
 		field  string
 		status int
-	}{{adminField, 200}, {"X-Nothing: 1", 503}} {
-		w.send(request("GET", "/kv/b/k", c.field))
-		if a := w.read("GET"); a.status != c.status {
+	}{{adminHeader, 200}, {"X-Nothing: 1", 503}} {
+		w.send(formatRequest("GET", "/kv/b/k", c.field))
+		if a := w.readResponse("GET"); a.status != c.status {
 			t.Errorf("%s: %d %s", c.field, a.status, a.body)
 		}
 	}
@@ -287,13 +287,13 @@ func TestUnheardWhileConnected(t *testing.T) {
 
 // Lists and batches are judged bucket by bucket.
 func TestPartialAccess(t *testing.T) {
-	table, buckets := new(accessTable), &bucketTable{table: tableOf(t, "b", bucket.Change{})}
+	table, buckets := new(fakeAccess), &fakeBuckets{table: tableWithBucket(t, "b", bucket.Change{})}
 	if _, err := buckets.Put(t.Context(), "c", bucket.Change{}); err != nil {
 		t.Fatal(err)
 	}
-	n := start(t, new(scripted), withAccess(table), withBuckets(buckets))
-	table.shut()
-	text, _, err := table.give(access.Grant{Role: access.Read, Buckets: []string{"c"}})
+	n := startServer(t, new(fakeKV), withAccess(table), withBuckets(buckets))
+	table.requireTokens()
+	text, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"c"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -305,7 +305,7 @@ func TestPartialAccess(t *testing.T) {
 	if strings.Count(a.body, `"status":403`) != 2 || strings.Count(a.body, `"status":200`) != 1 || !strings.Contains(a.body, "not_applied") {
 		t.Errorf("a batch: %s", a.body)
 	}
-	if text, _, err = table.give(access.Grant{Role: access.Read, Rate: 1}); err != nil {
+	if text, _, err = table.createToken(access.Grant{Role: access.Read, Rate: 1}); err != nil {
 		t.Fatal(err)
 	}
 	a = n.do("POST", "/batch", `{"requests": [{"get": "c/k"}, {"get": "c/k"}]}`, "Authorization: Bearer "+text)
@@ -314,75 +314,75 @@ func TestPartialAccess(t *testing.T) {
 	}
 }
 
-// distant is a connection from another machine.
-type distant struct{ net.Conn }
+// remoteConn is a connection from another machine.
+type remoteConn struct{ net.Conn }
 
-func (distant) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
+func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
 
-// own is a connection of a machine with itself, by an address that others reach.
-type own struct{ distant }
+// sameHostConn is a connection of a machine with itself, by an address that others reach.
+type sameHostConn struct{ remoteConn }
 
-func (own) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8801} }
+func (sameHostConn) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8801} }
 
 // From other machines a closed node takes HTTPS alone, and tells a stranger only that it
 // lives.
-func TestHTTPSWanted(t *testing.T) {
-	table := new(accessTable)
-	s := newServer(t, new(scripted), withAccess(table), func(o *Options) {
-		o.Inspector = &inspector{checks: []schema.Check{{Name: "store", Detail: "on fire"}}}
+func TestHTTPSRequired(t *testing.T) {
+	table := new(fakeAccess)
+	s := newServer(t, new(fakeKV), withAccess(table), func(o *Options) {
+		o.Inspector = &fakeInspector{checks: []schema.Check{{Name: "store", Detail: "on fire"}}}
 	})
 	defer s.Close(t.Context())
-	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) answer {
+	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) response {
 		port := httpd.DataPort
 		if strings.HasPrefix(target, httpd.ForwardPath) {
 			port = httpd.AdminPort
 		}
 		here, there := net.Pipe()
 		s.server.ServeConn(conn(there), port, passed)
-		w := &wire{Conn: here, t: t, in: bufio.NewReader(here)}
+		w := &rawClient{Conn: here, t: t, in: bufio.NewReader(here)}
 		defer w.Close()
-		w.send(request("GET", target, field))
-		return w.read("GET")
+		w.send(formatRequest("GET", target, field))
+		return w.readResponse("GET")
 	}
-	ask := func(passed bool, target, field string) answer {
-		return from(func(c net.Conn) net.Conn { return distant{c} }, passed, target, field)
+	ask := func(passed bool, target, field string) response {
+		return from(func(c net.Conn) net.Conn { return remoteConn{c} }, passed, target, field)
 	}
 	if a := ask(false, "/kv/b/k", "X-Nothing: 1"); a.status != 200 {
 		t.Errorf("open: %d %s", a.status, a.body)
 	}
-	if a := ask(false, "/tokens", adminField); a.status != 403 {
+	if a := ask(false, "/tokens", adminHeader); a.status != 403 {
 		t.Errorf("the tokens of an open cluster: %d %s", a.status, a.body)
 	}
 	for path, needsHTTPS := range map[string]bool{
 		"/node/n2/repairs": false, "/node/n2/tokens": true, "/node/n2/access?x": true, "/node/n2/tokens/st_1": true,
 	} {
-		if a := ask(false, path, adminField); strings.Contains(a.body, "https_required") != needsHTTPS {
+		if a := ask(false, path, adminHeader); strings.Contains(a.body, "https_required") != needsHTTPS {
 			t.Errorf("%s: got %d %s, want HTTPS to be required: %t", path, a.status, a.body, needsHTTPS)
 		}
 	}
-	table.shut()
-	if a := ask(false, "/kv/b/k?n=2", adminField); a.status != 403 || !strings.Contains(a.body, "https://starling/kv/b/k?n=2") {
+	table.requireTokens()
+	if a := ask(false, "/kv/b/k?n=2", adminHeader); a.status != 403 || !strings.Contains(a.body, "https://starling/kv/b/k?n=2") {
 		t.Errorf("closed: %d %s", a.status, a.body)
 	}
-	if a := ask(true, "/kv/b/k", adminField); a.status != 200 {
+	if a := ask(true, "/kv/b/k", adminHeader); a.status != 200 {
 		t.Errorf("by way of another node: %d %s", a.status, a.body)
 	}
-	if a := from(func(c net.Conn) net.Conn { return own{distant{c}} }, false, "/kv/b/k", adminField); a.status != 200 {
+	if a := from(func(c net.Conn) net.Conn { return sameHostConn{remoteConn{c}} }, false, "/kv/b/k", adminHeader); a.status != 200 {
 		t.Errorf("from the node's own machine: %d %s", a.status, a.body)
 	}
-	if a := ask(false, "/readyz?verbose", adminField); a.status != 503 || a.body != "not ready\n" {
+	if a := ask(false, "/readyz?verbose", adminHeader); a.status != 503 || a.body != "not ready\n" {
 		t.Errorf("is it ready? %d %s", a.status, a.body)
 	}
-	shown, hidden := ask(true, "/ok-to-stop", adminField), ask(false, "/ok-to-stop", "")
+	shown, hidden := ask(true, "/ok-to-stop", adminHeader), ask(false, "/ok-to-stop", "")
 	if shown.status != hidden.status || !strings.Contains(shown.body, `"node"`) || strings.Contains(hidden.body, `"node"`) {
 		t.Errorf("/ok-to-stop with a token: %d %s; without: %d %s", shown.status, shown.body, hidden.status, hidden.body)
 	}
 }
 
 func TestTokenRequests(t *testing.T) {
-	table := new(accessTable)
-	n := start(t, new(scripted), withAccess(table))
-	a := n.do("POST", "/tokens", tokenBody, adminField)
+	table := new(fakeAccess)
+	n := startServer(t, new(fakeKV), withAccess(table))
+	a := n.do("POST", "/tokens", tokenBody, adminHeader)
 	for _, want := range []string{
 		`"token":"st_`, `"role":"write"`, `"buckets":["carts"]`, `"rate":100`, `"until":"`, `"known":["n1"]`, `"unheard":["n2"]`,
 	} {
@@ -390,33 +390,33 @@ func TestTokenRequests(t *testing.T) {
 			t.Errorf("created: %d %s, want %s", a.status, a.body, want)
 		}
 	}
-	for body, says := range map[string]string{
+	for body, wantText := range map[string]string{
 		`{}`: "use read, write", `{"role": "king"}`: "use read, write", `{"role": "read", "bucket": "b"}`: "send JSON such as",
 		`{"role": "read", "buckets": ["a/b"]}`: "letters, digits", `{"role": "read", "ttl": "1"} x`: "more behind", "": "it is empty",
 	} {
-		a := n.do("POST", "/tokens", body, adminField, "Content-Length: "+strconv.Itoa(len(body)))
-		if a.status != 400 || !strings.Contains(a.body, says) {
-			t.Errorf("%s: %d %s, want %s", body, a.status, a.body, says)
+		a := n.do("POST", "/tokens", body, adminHeader, "Content-Length: "+strconv.Itoa(len(body)))
+		if a.status != 400 || !strings.Contains(a.body, wantText) {
+			t.Errorf("%s: %d %s, want %s", body, a.status, a.body, wantText)
 		}
 	}
-	if a := n.do("DELETE", "/tokens/st_ffffffff", "", adminField); a.status != 404 {
+	if a := n.do("DELETE", "/tokens/st_ffffffff", "", adminHeader); a.status != 404 {
 		t.Errorf("revoked what is not there: %d %s", a.status, a.body)
 	}
-	if a := n.do("DELETE", "/tokens/x", "", adminField); a.status != 400 {
+	if a := n.do("DELETE", "/tokens/x", "", adminHeader); a.status != 400 {
 		t.Errorf("revoked a bad name: %d %s", a.status, a.body)
 	}
 	table.refused = fmt.Errorf("%w: upgrade n2 first", access.ErrRefused)
-	if a := n.do("POST", "/tokens", tokenBody, adminField); a.status != 409 || !strings.Contains(a.body, "upgrade n2 first") {
+	if a := n.do("POST", "/tokens", tokenBody, adminHeader); a.status != 409 || !strings.Contains(a.body, "upgrade n2 first") {
 		t.Errorf("refused: %d %s", a.status, a.body)
 	}
-	if a := n.do("PUT", "/access", "{}", adminField); a.status != 400 {
+	if a := n.do("PUT", "/access", "{}", adminHeader); a.status != 400 {
 		t.Errorf("neither open nor closed: %d %s", a.status, a.body)
 	}
 }
 
 // A request goes by way of one other node at most: each would hold a connection to the next.
-func TestNoChainOfNodes(t *testing.T) {
-	n := start(t, new(scripted), func(o *Options) {
+func TestForwardingIsNotChained(t *testing.T) {
+	n := startServer(t, new(fakeKV), func(o *Options) {
 		o.Reach = func(context.Context, string) (net.Conn, error) {
 			t.Error("another node is asked")
 			return nil, net.ErrClosed

@@ -22,14 +22,14 @@ import (
 // hostileName is a key that JSON cannot hold as it is.
 const hostileName = "a/../\x00\xff ü"
 
-// twoSiblings is a record with everything that a record can have.
-func twoSiblings(t *testing.T) kv.Record {
+// fullRecord is a record with everything that a record can have.
+func fullRecord(t *testing.T) kv.Record {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	live := []kv.Version{
-		value(1, "milk", typed("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3"}), func(s *kv.Sibling) { s.WriteID = id }).Version,
-		value(2, "", func(s *kv.Sibling) { s.Kind, s.Expires = kv.KindTombstone, epoch.Add(time.Hour).UnixMilli() }).Version,
-		value(3, "12345", func(s *kv.Sibling) { s.External, s.Inline, s.Length = true, nil, 5000 }).Version,
+		newValue(1, "milk", withContentType("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3"}), func(s *kv.Sibling) { s.WriteID = id }).Version,
+		newValue(2, "", func(s *kv.Sibling) { s.Kind, s.Expires = kv.KindTombstone, epoch.Add(time.Hour).UnixMilli() }).Version,
+		newValue(3, "12345", func(s *kv.Sibling) { s.External, s.Inline, s.Length = true, nil, 5000 }).Version,
 	}
 	return kv.Record{
 		Set:  vclock.Set[kv.Sibling]{Clock: vclock.Clock{{Actor: 1, Counter: 4}, {Actor: 2, Counter: 1}, {Actor: 3, Counter: 1}}, Live: live},
@@ -38,41 +38,41 @@ func twoSiblings(t *testing.T) kv.Record {
 	}
 }
 
-func heldRecords(t *testing.T) []admin.Held {
+func storedRecords(t *testing.T) []admin.Held {
 	t.Helper()
 	key := kv.Key{Bucket: "b", Name: hostileName}
-	hint := twoSiblings(t)
+	hint := fullRecord(t)
 	hint.Live = hint.Live[:1]
 	return []admin.Held{
-		{Key: key, Partition: 17, Record: twoSiblings(t), Values: [][]byte{nil, nil, []byte("12345")}},
+		{Key: key, Partition: 17, Record: fullRecord(t), Values: [][]byte{nil, nil, []byte("12345")}},
 		{Key: key, Partition: 17, Target: "n3", Record: hint},
 	}
 }
 
-func (n *node) adminGet(target string) answer {
+func (n *testServer) adminGet(target string) response {
 	n.t.Helper()
 	return do(n.t, n.admin, "GET", target, "")
 }
 
-func inspecting(i *inspector) func(*Options) { return func(o *Options) { o.Inspector = i } }
+func withInspector(i *fakeInspector) func(*Options) { return func(o *Options) { o.Inspector = i } }
 
 func TestReplica(t *testing.T) {
-	n := start(t, new(scripted), inspecting(&inspector{held: heldRecords(t)}))
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: storedRecords(t)}))
 	a := n.adminGet("/replica/b/" + kv.EscapeName(hostileName) + "?values=true")
 	if a.status != 200 || !json.Valid([]byte(a.body)) {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "replica.json", indent(t, a.body))
+	checkGolden(t, "replica.json", indentJSON(t, a.body))
 }
 
-func TestReplicaOfNothing(t *testing.T) {
-	n := start(t, new(scripted))
+func TestReplicaOfMissingKey(t *testing.T) {
+	n := startServer(t, new(fakeKV))
 	if a := n.adminGet("/replica/b/k"); a.body != `{"node":"n1","bucket":"b","key":"k","record":null,"hints":[]}`+"\n" {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 }
 
-func indent(t *testing.T, text string) string {
+func indentJSON(t *testing.T, text string) string {
 	t.Helper()
 	var out bytes.Buffer
 	if err := json.Indent(&out, []byte(text), "", "  "); err != nil {
@@ -83,7 +83,7 @@ func indent(t *testing.T, text string) string {
 
 // TestHashComparesReplicas: the hash covers what replicas share and no more.
 func TestHashComparesReplicas(t *testing.T) {
-	r := twoSiblings(t)
+	r := fullRecord(t)
 	other := r
 	other.Mine = kv.Mine{}
 	if r.Hash() != other.Hash() {
@@ -96,7 +96,7 @@ func TestHashComparesReplicas(t *testing.T) {
 }
 
 func TestPartition(t *testing.T) {
-	n := start(t, new(scripted), inspecting(&inspector{held: heldRecords(t)}))
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: storedRecords(t)}))
 	for target, want := range map[string]string{
 		"/replica?partition=1": "", "/replica?partition=1&hints=true": "n3", "/replica?partition=0-1&brief=true": "",
 	} {
@@ -121,15 +121,15 @@ func TestPartition(t *testing.T) {
 // TestPartitionStreams: a partition that would fill many times the memory of
 // the node goes through, one record after the other.
 func TestPartitionStreams(t *testing.T) {
-	held := heldRecords(t)[:1]
+	held := storedRecords(t)[:1]
 	held[0].Record.Live[0].Value.Inline = make([]byte, kv.InlineLimit)
 	for len(held) < 8_000 {
 		held = append(held, held...)
 	}
-	n := start(t, new(scripted), inspecting(&inspector{held: held}))
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: held}))
 	w := dial(t, n.admin)
 	before := heapInUse()
-	w.send(request("GET", "/replica?partition=0"))
+	w.send(formatRequest("GET", "/replica?partition=0"))
 	resp, err := http.ReadResponse(w.in, &http.Request{Method: http.MethodGet})
 	if err != nil {
 		t.Fatal(err)
@@ -150,18 +150,18 @@ func TestPartitionStreams(t *testing.T) {
 
 // TestPartitionFails: an answer that broke off is not taken for a whole one.
 func TestPartitionFails(t *testing.T) {
-	n := start(t, new(scripted), inspecting(&inspector{held: heldRecords(t), err: errBroken}))
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: storedRecords(t), err: errBroken}))
 	w := dial(t, n.admin)
-	w.send(request("GET", "/replica?partition=0"))
-	if _, err := w.tryRead("GET"); !errors.Is(err, io.ErrUnexpectedEOF) {
+	w.send(formatRequest("GET", "/replica?partition=0"))
+	if _, err := w.tryReadResponse("GET"); !errors.Is(err, io.ErrUnexpectedEOF) {
 		t.Errorf("read to the end: %v", err)
 	}
 }
 
 func TestExplain(t *testing.T) {
-	full := twoSiblings(t)
+	full := fullRecord(t)
 	part := kv.Record{Set: vclock.Set[kv.Sibling]{Clock: full.Clock[:1], Live: full.Live[:1]}, NMax: 3}
-	n := start(t, new(scripted), inspecting(&inspector{explain: coordinator.Explanation{Partition: 17, N: 3, Holdings: []coordinator.Holding{
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{explain: coordinator.Explanation{Partition: 17, N: 3, Holdings: []coordinator.Holding{
 		{Node: 0xa1, Name: "n1", Owner: true, Alive: true, Standing: true, Record: full},
 		{Node: 0xa2, Name: "n2", Owner: true, Alive: true, Record: part, Behind: true},
 		{Node: 0xa3, Name: "n3", Owner: true, Err: errors.New("connection refused")},
@@ -171,20 +171,20 @@ func TestExplain(t *testing.T) {
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "explain.json", indent(t, a.body))
+	checkGolden(t, "explain.json", indentJSON(t, a.body))
 }
 
 func TestCluster(t *testing.T) {
-	a := start(t, new(scripted)).do("GET", "/cluster", "")
+	a := startServer(t, new(fakeKV)).do("GET", "/cluster", "")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "cluster.json", indent(t, a.body))
+	checkGolden(t, "cluster.json", indentJSON(t, a.body))
 }
 
 // Who looks for nodes alone is spared the layout.
-func TestClusterInBrief(t *testing.T) {
-	a := start(t, new(scripted)).do("GET", "/cluster", "", "Prefer: return=minimal")
+func TestClusterWithoutLayout(t *testing.T) {
+	a := startServer(t, new(fakeKV)).do("GET", "/cluster", "", "Prefer: return=minimal")
 	if a.status != 200 || !strings.Contains(a.body, `"nodes":[`) || !strings.Contains(a.body, `"layout":null`) {
 		t.Errorf("%d %s", a.status, a.body)
 	}
@@ -194,33 +194,33 @@ func TestClusterInBrief(t *testing.T) {
 }
 
 func TestInspectionRefused(t *testing.T) {
-	broken := &inspector{err: errBroken}
+	broken := &fakeInspector{err: errBroken}
 	for _, c := range []struct {
 		name, target string
-		inspector    *inspector
+		inspector    *fakeInspector
 		status       int
 		message      string
 	}{
-		{"no partition", "/replica", &inspector{}, 400, "partition=0 to partition=1"},
-		{"partition too high", "/replica?partition=2", &inspector{}, 400, "partition=0 to partition=1"},
-		{"partition below zero", "/replica?partition=-1", &inspector{}, 400, "the first and the last"},
-		{"partition no number", "/replica?partition=x", &inspector{}, 400, "parameter partition"},
-		{"partitions too high", "/replica?partition=0-2", &inspector{}, 400, "partition=0 to partition=1"},
-		{"partitions backwards", "/replica?partition=1-0", &inspector{}, 400, "the first and the last"},
-		{"partitions without an end", "/replica?partition=1-", &inspector{}, 400, "the first and the last"},
-		{"no layout", "/replica?partition=0", &inspector{noLayout: true}, 503, "no layout"},
-		{"unknown parameter", "/replica/b/k?value=true", &inspector{}, 400, "known here are values"},
-		{"no key", "/replica/b", &inspector{}, 400, "names no key"},
+		{"no partition", "/replica", &fakeInspector{}, 400, "partition=0 to partition=1"},
+		{"partition too high", "/replica?partition=2", &fakeInspector{}, 400, "partition=0 to partition=1"},
+		{"partition below zero", "/replica?partition=-1", &fakeInspector{}, 400, "the first and the last"},
+		{"partition no number", "/replica?partition=x", &fakeInspector{}, 400, "parameter partition"},
+		{"partitions too high", "/replica?partition=0-2", &fakeInspector{}, 400, "partition=0 to partition=1"},
+		{"partitions backwards", "/replica?partition=1-0", &fakeInspector{}, 400, "the first and the last"},
+		{"partitions without an end", "/replica?partition=1-", &fakeInspector{}, 400, "the first and the last"},
+		{"no layout", "/replica?partition=0", &fakeInspector{noLayout: true}, 503, "no layout"},
+		{"unknown parameter", "/replica/b/k?value=true", &fakeInspector{}, 400, "known here are values"},
+		{"no key", "/replica/b", &fakeInspector{}, 400, "names no key"},
 		{"fault", "/replica/b/k", broken, 500, "logged as request"},
-		{"explain: n", "/explain/b/k?n=17", &inspector{}, 400, "1 to 16"},
-		{"explain: key", "/explain/b/%zz", &inspector{}, 400, "percent-encoding"},
+		{"explain: n", "/explain/b/k?n=17", &fakeInspector{}, 400, "1 to 16"},
+		{"explain: key", "/explain/b/%zz", &fakeInspector{}, 400, "percent-encoding"},
 		{"explain: fault", "/explain/b/k", broken, 500, "logged as request"},
-		{"livez: parameter", "/livez?verbose", &inspector{}, 400, "there are none here"},
-		{"cluster: parameter", "/cluster?x=1", &inspector{}, 400, "there are none here"},
-		{"profile: path", "/debug/pprof/../../kv/b/k", &inspector{}, 404, "no such profile"},
+		{"livez: parameter", "/livez?verbose", &fakeInspector{}, 400, "there are none here"},
+		{"cluster: parameter", "/cluster?x=1", &fakeInspector{}, 400, "there are none here"},
+		{"profile: path", "/debug/pprof/../../kv/b/k", &fakeInspector{}, 404, "no such profile"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			a := start(t, new(scripted), inspecting(c.inspector)).adminGet(c.target)
+			a := startServer(t, new(fakeKV), withInspector(c.inspector)).adminGet(c.target)
 			if a.status != c.status || !strings.Contains(a.body, c.message) {
 				t.Errorf("%d %s", a.status, a.body)
 			}
@@ -245,7 +245,7 @@ func TestReadyz(t *testing.T) {
 		{[]schema.Check{good, bad}, "?verbose=true", 503, "[+] store: synced\n[-] layout: none known: waiting for a seed\nnot ready\n"},
 		{[]schema.Check{good, bad}, "?verbose=false", 503, "[-] layout: none known: waiting for a seed\nnot ready\n"},
 	} {
-		a := start(t, new(scripted), inspecting(&inspector{checks: c.checks})).do("GET", "/readyz"+c.query, "")
+		a := startServer(t, new(fakeKV), withInspector(&fakeInspector{checks: c.checks})).do("GET", "/readyz"+c.query, "")
 		if a.status != c.status || a.body != c.body {
 			t.Errorf("%+v%s: %d %q", c.checks, c.query, a.status, a.body)
 		}
@@ -253,14 +253,14 @@ func TestReadyz(t *testing.T) {
 }
 
 func TestMetrics(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	n.do("PUT", "/kv/b/k", "milk")
 	n.do("GET", "/nowhere", "")
 	n.do("POST", "/nowhere", "")
 	w := n.dial()
 	w.send("BREW / HTTP/9\r\n\r\n")
-	w.read("GET")
-	w.closed()
+	w.readResponse("GET")
+	w.expectClosed()
 	a := n.adminGet("/metrics")
 	for _, line := range []string{
 		`starling_http_requests_total{code="204",method="PUT",route="/kv/"} 1`,
@@ -278,7 +278,7 @@ func TestMetrics(t *testing.T) {
 }
 
 func TestProfiles(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	for target, want := range map[string]string{
 		"/debug/pprof/":                  "Types of profiles available",
 		"/debug/pprof/goroutine?debug=1": "goroutine profile",

@@ -37,7 +37,7 @@ type (
 // needed.
 type Options struct {
 	KV        data.KV
-	Watch     data.Watch
+	Watch     data.Watcher
 	Clock     *kv.Clock // translates the ends of keys
 	Inspector admin.Inspector
 	Repairs   admin.Repairs
@@ -77,7 +77,7 @@ type Options struct {
 	Late func() time.Duration
 }
 
-func (o Options) check() error {
+func (o Options) validate() error {
 	for _, needed := range []struct {
 		missing bool
 		name    string
@@ -113,7 +113,7 @@ type Server struct {
 
 // New returns a server without listeners. Call [Server.Close] to stop it.
 func New(o Options) (*Server, error) {
-	if err := o.check(); err != nil {
+	if err := o.validate(); err != nil {
 		return nil, err
 	}
 	server, err := httpd.New(httpd.Config{
@@ -124,10 +124,10 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	dataService := &data.Service{
-		Server: server, KV: o.KV, Watches: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
+		Server: server, KV: o.KV, Watcher: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 	}
 	adminService := &admin.Service{
-		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Orders: o.Orders, Backups: o.Backups, Buckets: o.Buckets,
+		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Rebalancer: o.Orders, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
 		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
 	}

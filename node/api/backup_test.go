@@ -15,21 +15,21 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// lateBackups are [Backups] that note what is to be restored.
-type lateBackups struct {
-	backups
+// restoreRecorder are [Backups] that note what is to be restored.
+type restoreRecorder struct {
+	fakeBackups
 
-	late []admin.Late
-	over []bool
+	records []admin.Late
+	over    []bool
 }
 
-func (b *lateBackups) Restoring(over bool) error {
+func (b *restoreRecorder) Restoring(over bool) error {
 	b.over = append(b.over, over)
 	return nil
 }
 
-func (b *lateBackups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
-	b.late = records
+func (b *restoreRecorder) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
+	b.records = records
 	if len(records) == 0 {
 		return nil
 	}
@@ -37,8 +37,8 @@ func (b *lateBackups) Restore(_ context.Context, records []admin.Late, _ bool) [
 }
 
 func TestRestoreRecords(t *testing.T) {
-	b := &lateBackups{}
-	n := start(t, new(scripted), func(o *Options) { o.Backups = b })
+	b := &restoreRecorder{}
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Backups = b })
 	r, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Length: 1, Checksum: kv.Checksum([]byte("x")), Inline: []byte("x")},
 		nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 	body := []byte(`{"reap": {"5": 9}, "deletes": {"b": 2}}` + "\n")
@@ -54,8 +54,8 @@ func TestRestoreRecords(t *testing.T) {
 	if a.status != 200 || strings.TrimSpace(a.body) != want {
 		t.Errorf("%d %s, want %s", a.status, a.body, want)
 	}
-	if len(b.late) != 4 || b.late[0].Reap != 0 || b.late[1].Reap != 9 || b.late[1].Deletes != 2 || b.late[1].Record.Hash() != r.Hash() {
-		t.Errorf("restored %+v", b.late)
+	if len(b.records) != 4 || b.records[0].Reap != 0 || b.records[1].Reap != 9 || b.records[1].Deletes != 2 || b.records[1].Record.Hash() != r.Hash() {
+		t.Errorf("restored %+v", b.records)
 	}
 	if a := do(t, n.admin, "PUT", "/backup/records", string(body[:len(body)-1])); a.status != 400 {
 		t.Errorf("a body that was cut: %d %s", a.status, a.body)
@@ -71,9 +71,9 @@ func TestRestoreRecords(t *testing.T) {
 	}
 }
 
-func TestBackupMade(t *testing.T) {
-	b := &backups{}
-	n := start(t, new(scripted), func(o *Options) { o.Backups = b })
+func TestRecordBackup(t *testing.T) {
+	b := &fakeBackups{}
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Backups = b })
 	for _, bad := range []string{"", "{}", `{"time": "yesterday"}`, `{"times": 1}`} {
 		if a := do(t, n.admin, "PUT", "/backup/made", bad); a.status != 400 || !strings.Contains(a.body, "2026-12-20T03:00:00Z") {
 			t.Errorf("%q: %d %s", bad, a.status, a.body)

@@ -19,18 +19,18 @@ import (
 
 // Each request of a batch is answered as it would be alone, in its place.
 func TestBatch(t *testing.T) {
-	store := &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	store := &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 		switch g.Key.Name {
 		case "none":
-			return coordinator.Got{Deleted: true, Token: token(7, 10)}, nil
+			return coordinator.Got{Deleted: true, Token: newToken(7, 10)}, nil
 		case "many":
-			return got(value(1, "milk"), value(2, "tea\xff")), nil
+			return readResult(newValue(1, "milk"), newValue(2, "tea\xff")), nil
 		case "down":
 			return coordinator.Got{}, &kv.Error{Code: kv.CodeQuorumUnreached, Message: "too few"}
 		}
-		return got(value(1, "milk")), nil
+		return readResult(newValue(1, "milk")), nil
 	}}
-	n := start(t, store)
+	n := startServer(t, store)
 	a := n.do("POST", "/batch?w=all&r=1", `{"requests": [
 		{"put": "carts/ann", "value": "milk", "ttl": "30m", "content_type": "text/plain"},
 		{"put": "carts/%ff", "value": {"base64": "/w=="}},
@@ -82,10 +82,10 @@ func TestBatch(t *testing.T) {
 // A write in a batch counts the values that the key has after it, as a request of its own
 // does: none if there is its own value alone.
 func TestBatchCountsSiblings(t *testing.T) {
-	store := &scripted{put: func(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+	store := &fakeKV{put: func(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 		return coordinator.PutDone{Siblings: int(p.Key.Name[0] - '0')}, nil
 	}}
-	n := start(t, store)
+	n := startServer(t, store)
 	for _, write := range []struct{ method, field, want string }{
 		{"PUT", `"put": "carts/%d", "value": "tea"`, "0 0 2"}, {"DELETE", `"delete": "carts/%d", "overwrite": true`, "0 1 2"},
 	} {
@@ -109,7 +109,7 @@ func TestBatchCountsSiblings(t *testing.T) {
 }
 
 func TestBatchRefused(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	for body, want := range map[string]string{
 		`{}`: "1 to 1000 requests",
 		`{"requests": [` + strings.Repeat(`{"get": "a/b"},`, 1000) + `{"get": "a/b"}]}`: "this one has 1001",
@@ -132,13 +132,13 @@ func TestBatchRefused(t *testing.T) {
 func TestBatchReadsAreBounded(t *testing.T) {
 	const size, budget = 1 << 20, 16 << 20
 	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {
-		large := got(value(1, data))
-		n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+		large := readResult(newValue(1, data))
+		n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 			if g.Room == nil {
 				return large, nil
 			}
 			return large, g.Room.Reserve(size)
-		}}, limits(httpd.Limits{HeldBytes: budget}))
+		}}, withLimits(httpd.Limits{HeldBytes: budget}))
 		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
 		var out struct {
 			Answers []struct {
@@ -166,7 +166,7 @@ func TestBatchReadsAreBounded(t *testing.T) {
 
 // Decoded, a million empty elements take a hundred times the bytes that were sent.
 func TestManyElementsAreNotDecoded(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	many := strings.Repeat(`"",`, 1_000_000) + `""]}`
 	for path, body := range map[string]string{"/batch": `{"requests": [` + many, "/set/b/k": `{"add": [` + many} {
 		var before, after runtime.MemStats

@@ -15,32 +15,34 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// ready is a KV that costs nothing.
-type ready struct {
-	editing
+// constantKV is a KV that costs nothing.
+type constantKV struct {
+	memoryItems
 
 	got coordinator.Got
 }
 
-func (r *ready) Get(context.Context, coordinator.Get) (coordinator.Got, error) { return r.got, nil }
+func (r *constantKV) Get(context.Context, coordinator.Get) (coordinator.Got, error) {
+	return r.got, nil
+}
 
-func (r *ready) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
-	return coordinator.PutDone{Token: token(7, 9), Siblings: 1, Acked: []string{"n1", "n2"}}, nil
+func (r *constantKV) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
+	return coordinator.PutDone{Token: newToken(7, 9), Siblings: 1, Acked: []string{"n1", "n2"}}, nil
 }
 
 // BenchmarkServer measures one request over loopback, many connections at
 // once. The client allocates nothing, so that all allocations are the node's.
 func BenchmarkServer(b *testing.B) {
-	sealed := testKeyring().Seal(token(7, 9), "b", "key:0123456789")
+	sealed := testKeyring().Seal(newToken(7, 9), "b", "key:0123456789")
 	for _, c := range []struct{ name, request string }{
-		{"get", request("GET", "/kv/b/key:0123456789")},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", schema.HeaderContext+": "+sealed)},
-		{"put 100 B", request("PUT", "/kv/b/key:0123456789", "Content-Length: 100") + strings.Repeat("x", 100)},
-		{"put 1 MiB", request("PUT", "/kv/b/key:0123456789", "Content-Length: 1048576") + strings.Repeat("x", 1<<20)},
-		{"livez", request("GET", "/livez")},
+		{"get", formatRequest("GET", "/kv/b/key:0123456789")},
+		{"get with options", formatRequest("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", schema.HeaderContext+": "+sealed)},
+		{"put 100 B", formatRequest("PUT", "/kv/b/key:0123456789", "Content-Length: 100") + strings.Repeat("x", 100)},
+		{"put 1 MiB", formatRequest("PUT", "/kv/b/key:0123456789", "Content-Length: 1048576") + strings.Repeat("x", 1<<20)},
+		{"livez", formatRequest("GET", "/livez")},
 	} {
 		b.Run(c.name, func(b *testing.B) {
-			addr := benchmarked(b)
+			addr := startBenchServer(b)
 			b.SetParallelism(8)
 			b.ReportAllocs()
 			b.RunParallel(func(pb *testing.PB) {
@@ -66,42 +68,42 @@ func BenchmarkServer(b *testing.B) {
 // BenchmarkExchange measures what one request costs the server alone: no sockets,
 // no other goroutine.
 func BenchmarkExchange(b *testing.B) {
-	sealed := testKeyring().Seal(token(7, 9), "b", "key:0123456789")
+	sealed := testKeyring().Seal(newToken(7, 9), "b", "key:0123456789")
 	usual := []string{"User-Agent: Go-http-client/1.1", "Accept-Encoding: gzip"}
 	for _, c := range []struct{ name, request string }{
-		{"get", request("GET", "/kv/b/key:0123456789", usual...)},
-		{"get with a token", request("GET", "/kv/b/key:0123456789", append(usual, "Authorization: Bearer "+tokenText(0))...)},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, schema.HeaderContext+": "+sealed)...)},
-		{"put 100 B", request("PUT", "/kv/b/key:0123456789", append(usual, "Content-Length: 100")...) + strings.Repeat("x", 100)},
+		{"get", formatRequest("GET", "/kv/b/key:0123456789", usual...)},
+		{"get with a token", formatRequest("GET", "/kv/b/key:0123456789", append(usual, "Authorization: Bearer "+tokenText(0))...)},
+		{"get with options", formatRequest("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, schema.HeaderContext+": "+sealed)...)},
+		{"put 100 B", formatRequest("PUT", "/kv/b/key:0123456789", append(usual, "Content-Length: 100")...) + strings.Repeat("x", 100)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
-			table := new(accessTable)
-			s := newServer(b, &ready{got: got(value(1, strings.Repeat("v", 100)))}, withAccess(table))
+			table := new(fakeAccess)
+			s := newServer(b, &constantKV{got: readResult(newValue(1, strings.Repeat("v", 100)))}, withAccess(table))
 			if strings.Contains(c.request, tokenText(0)) {
-				table.shut()
+				table.requireTokens()
 			}
-			client := &repeating{request: []byte(c.request), left: b.N, closed: make(chan struct{})}
+			client := &repeatingConn{request: []byte(c.request), left: b.N, closed: make(chan struct{})}
 			b.ReportAllocs()
 			b.ResetTimer()
 			s.server.ServeConn(client, httpd.DataPort, false)
 			<-client.closed
-			if client.answers != b.N {
-				b.Errorf("%d answers to %d requests", client.answers, b.N)
+			if client.responses != b.N {
+				b.Errorf("%d answers to %d requests", client.responses, b.N)
 			}
 		})
 	}
 }
 
-// repeating is the connection of a client that sends one request again and again.
-type repeating struct {
+// repeatingConn is the connection of a client that sends one request again and again.
+type repeatingConn struct {
 	net.Conn // nil: what is not overridden is not called
 
-	request       []byte
-	left, answers int
-	closed        chan struct{}
+	request         []byte
+	left, responses int
+	closed          chan struct{}
 }
 
-func (r *repeating) Read(b []byte) (int, error) {
+func (r *repeatingConn) Read(b []byte) (int, error) {
 	if r.left == 0 {
 		return 0, io.EOF
 	}
@@ -109,24 +111,24 @@ func (r *repeating) Read(b []byte) (int, error) {
 	return copy(b, r.request), nil
 }
 
-func (r *repeating) Write(b []byte) (int, error) {
-	r.answers++
+func (r *repeatingConn) Write(b []byte) (int, error) {
+	r.responses++
 	return len(b), nil
 }
 
-func (r *repeating) Close() error { close(r.closed); return nil }
+func (r *repeatingConn) Close() error { close(r.closed); return nil }
 
-func (*repeating) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
+func (*repeatingConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
 
-func (*repeating) SetDeadline(time.Time) error { return nil }
+func (*repeatingConn) SetDeadline(time.Time) error { return nil }
 
-func (*repeating) SetReadDeadline(time.Time) error { return nil }
+func (*repeatingConn) SetReadDeadline(time.Time) error { return nil }
 
-func (*repeating) SetWriteDeadline(time.Time) error { return nil }
+func (*repeatingConn) SetWriteDeadline(time.Time) error { return nil }
 
-func benchmarked(b *testing.B) string {
+func startBenchServer(b *testing.B) string {
 	b.Helper()
-	s := newServer(b, &ready{got: got(value(1, strings.Repeat("v", 100)))})
+	s := newServer(b, &constantKV{got: readResult(newValue(1, strings.Repeat("v", 100)))})
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)

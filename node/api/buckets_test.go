@@ -9,24 +9,24 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
-// bucketTable is the table of one node that is alone.
-type bucketTable struct {
-	table   bucket.Table
-	unheard []string
-	refused error
-	elses   *bucket.Change // of another node, at the same moment
+// fakeBuckets is the table of one node that is alone.
+type fakeBuckets struct {
+	table      bucket.Table
+	unheard    []string
+	refused    error
+	concurrent *bucket.Change // of another node, at the same moment
 }
 
-func (b *bucketTable) Table() bucket.Table { return b.table }
+func (b *fakeBuckets) Table() bucket.Table { return b.table }
 
-func (b *bucketTable) Put(_ context.Context, name string, c bucket.Change) ([]string, error) {
+func (b *fakeBuckets) Put(_ context.Context, name string, c bucket.Change) ([]string, error) {
 	if b.refused != nil {
 		return nil, b.refused
 	}
 	var other bucket.Table
 	var err error
-	if b.elses != nil {
-		if other, err = other.Put(name, *b.elses, 1, epoch); err != nil {
+	if b.concurrent != nil {
+		if other, err = other.Put(name, *b.concurrent, 1, epoch); err != nil {
 			return nil, err
 		}
 	}
@@ -36,9 +36,9 @@ func (b *bucketTable) Put(_ context.Context, name string, c bucket.Change) ([]st
 	return b.unheard, err
 }
 
-func (b *bucketTable) Pending(bucket.Entry) []string { return []string{"n1"} }
+func (b *fakeBuckets) Pending(bucket.Entry) []string { return []string{"n1"} }
 
-func (b *bucketTable) Delete(_ context.Context, name string, keepKeys bool) (_ []string, err error) {
+func (b *fakeBuckets) Delete(_ context.Context, name string, keepKeys bool) (_ []string, err error) {
 	if e, known := b.table.Get(name); known && !e.Deleted && !keepKeys {
 		return nil, fmt.Errorf("%w: it holds keys", bucket.ErrRefused)
 	}
@@ -46,8 +46,8 @@ func (b *bucketTable) Delete(_ context.Context, name string, keepKeys bool) (_ [
 	return b.unheard, err
 }
 
-// tableOf is a table of one bucket.
-func tableOf(tb testing.TB, name string, c bucket.Change) bucket.Table {
+// tableWithBucket is a table of one bucket.
+func tableWithBucket(tb testing.TB, name string, c bucket.Change) bucket.Table {
 	tb.Helper()
 	table, err := bucket.Table{}.Put(name, c, 1, epoch)
 	if err != nil {
@@ -56,11 +56,11 @@ func tableOf(tb testing.TB, name string, c bucket.Change) bucket.Table {
 	return table
 }
 
-func withBuckets(b *bucketTable) func(*Options) { return func(o *Options) { o.Buckets = b } }
+func withBuckets(b *fakeBuckets) func(*Options) { return func(o *Options) { o.Buckets = b } }
 
 func TestBuckets(t *testing.T) {
-	known := &bucketTable{unheard: []string{"n3"}}
-	n := start(t, new(scripted), withBuckets(known))
+	known := &fakeBuckets{unheard: []string{"n3"}}
+	n := startServer(t, new(fakeKV), withBuckets(known))
 	var log strings.Builder
 	for _, c := range [][3]string{
 		{"GET", "/buckets"},
@@ -90,12 +90,12 @@ func TestBuckets(t *testing.T) {
 		a := n.do(c[0], c[1], c[2])
 		_, _ = fmt.Fprintf(&log, "%s %s %s\n%d %s\n", c[0], c[1], c[2], a.status, a.body)
 	}
-	golden(t, "buckets.txt", log.String())
+	checkGolden(t, "buckets.txt", log.String())
 }
 
 func TestBucketCreatedTwice(t *testing.T) {
-	known := &bucketTable{elses: &bucket.Change{Policy: bucket.LWW}}
-	n := start(t, new(scripted), withBuckets(known))
+	known := &fakeBuckets{concurrent: &bucket.Change{Policy: bucket.LWW}}
+	n := startServer(t, new(fakeKV), withBuckets(known))
 	a := n.do("PUT", "/buckets/carts", `{"policy": "siblings"}`)
 	if a.status != 409 || !strings.Contains(a.body, "policy=lww") || !strings.Contains(a.body, `"unknown"`) {
 		t.Errorf("%+v", a)
@@ -111,8 +111,8 @@ func TestBucketCreatedTwice(t *testing.T) {
 }
 
 // Where the latest value alone is shown, a delete need not say what it deletes.
-func TestDeleteOfTheLatest(t *testing.T) {
-	n := start(t, new(scripted), withBuckets(&bucketTable{table: tableOf(t, "locks", bucket.Change{Policy: bucket.LWW})}))
+func TestDeleteInLastWriteWinsBucket(t *testing.T) {
+	n := startServer(t, new(fakeKV), withBuckets(&fakeBuckets{table: tableWithBucket(t, "locks", bucket.Change{Policy: bucket.LWW})}))
 	for target, want := range map[string]int{"/kv/locks/job": 204, "/kv/carts/ann": 428} {
 		if a := n.do("DELETE", target, ""); a.status != want {
 			t.Errorf("%s: %+v", target, a)

@@ -10,34 +10,34 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// orders notes what it is asked, and answers with refused.
-type orders struct {
-	asked   rebalance.Order
-	obeyed  string // the basis
-	refused error
+// fakeRebalancer notes what it is asked, and answers with refused.
+type fakeRebalancer struct {
+	request      rebalance.Order
+	appliedBasis string // the basis
+	refused      error
 }
 
-func (o *orders) Plan(_ context.Context, asked rebalance.Order) (rebalance.Plan, error) {
-	o.asked = asked
-	return rebalance.Plan{Order: asked, Title: "layout 2"}, o.refused
+func (o *fakeRebalancer) Plan(_ context.Context, requested rebalance.Order) (rebalance.Plan, error) {
+	o.request = requested
+	return rebalance.Plan{Order: requested, Title: "layout 2"}, o.refused
 }
 
-func (o *orders) Obey(ctx context.Context, asked rebalance.Order, basis string) (rebalance.Plan, error) {
-	o.obeyed = basis
-	return o.Plan(ctx, asked)
+func (o *fakeRebalancer) Obey(ctx context.Context, requested rebalance.Order, basis string) (rebalance.Plan, error) {
+	o.appliedBasis = basis
+	return o.Plan(ctx, requested)
 }
 
-func TestOrders(t *testing.T) {
-	asked := new(orders)
-	n := start(t, new(scripted), func(o *Options) { o.Orders = asked })
+func TestChangeRequests(t *testing.T) {
+	requested := new(fakeRebalancer)
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Orders = requested })
 	weight, zone := uint32(2), ""
 	want := rebalance.Order{Kind: rebalance.OrderSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
 	const target = "/change?order=set&nodes=n1,n2&weight=2&zone=&minority=true&basis=c0ffee"
-	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || asked.obeyed != "" {
+	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || requested.appliedBasis != "" {
 		t.Errorf("%+v", a)
 	}
-	if a := do(t, n.admin, "POST", target, ""); a.status != 200 || asked.obeyed != "c0ffee" || !reflect.DeepEqual(asked.asked, want) {
-		t.Errorf("%+v, asked %+v", a, asked)
+	if a := do(t, n.admin, "POST", target, ""); a.status != 200 || requested.appliedBasis != "c0ffee" || !reflect.DeepEqual(requested.request, want) {
+		t.Errorf("%+v, asked %+v", a, requested)
 	}
 	if a := do(t, n.data, "POST", target, ""); a.status != 404 {
 		t.Errorf("clients change the layout: %+v", a)
@@ -51,7 +51,7 @@ func TestOrders(t *testing.T) {
 		{&rebalance.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
 		{admin.ErrReplanned, 409, "replanned"},
 	} {
-		asked.refused = c.refused
+		requested.refused = c.refused
 		if a := do(t, n.admin, "POST", "/change?order=join&nodes=n4", ""); a.status != c.status || !strings.Contains(a.body, c.code) {
 			t.Errorf("%v: %+v", c.refused, a)
 		}

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// tape is a connection whose client has sent everything and hung up.
-type tape struct {
+// replayConn is a connection whose client has sent everything and hung up.
+type replayConn struct {
 	net.Conn
 
 	sent   io.Reader
@@ -26,38 +26,38 @@ type tape struct {
 	closed chan struct{}
 }
 
-// play sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
-func play(s *Server, p httpd.Port, sent []byte) []byte {
-	wire := &tape{sent: bytes.NewReader(sent), closed: make(chan struct{})}
+// replayRequests sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
+func replayRequests(s *Server, p httpd.Port, sent []byte) []byte {
+	wire := &replayConn{sent: bytes.NewReader(sent), closed: make(chan struct{})}
 	s.server.ServeConn(wire, p, false)
 	<-wire.closed
 	return wire.got.Bytes()
 }
 
-func (t *tape) Read(b []byte) (int, error) { return t.sent.Read(b) }
+func (t *replayConn) Read(b []byte) (int, error) { return t.sent.Read(b) }
 
-func (t *tape) Write(b []byte) (int, error) { return t.got.Write(b) }
+func (t *replayConn) Write(b []byte) (int, error) { return t.got.Write(b) }
 
-func (t *tape) Close() error { close(t.closed); return nil }
+func (t *replayConn) Close() error { close(t.closed); return nil }
 
-func (t *tape) SetDeadline(time.Time) error { return nil }
+func (t *replayConn) SetDeadline(time.Time) error { return nil }
 
-func (t *tape) SetReadDeadline(time.Time) error { return nil }
+func (t *replayConn) SetReadDeadline(time.Time) error { return nil }
 
-func (t *tape) SetWriteDeadline(time.Time) error { return nil }
+func (t *replayConn) SetWriteDeadline(time.Time) error { return nil }
 
-func (t *tape) RemoteAddr() net.Addr { return &net.TCPAddr{} }
+func (t *replayConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }
 
-func (t *tape) LocalAddr() net.Addr { return &net.TCPAddr{} }
+func (t *replayConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 
-// validating is a KV that refuses what the door should have refused.
-type validating struct {
-	editing
+// validatingKV is a KV that refuses what the door should have refused.
+type validatingKV struct {
+	memoryItems
 
 	t *testing.T
 }
 
-func (v *validating) check(key kv.Key, o coordinator.Options) {
+func (v *validatingKV) checkRequest(key kv.Key, o coordinator.Options) {
 	if err := key.Validate(); err != nil {
 		v.t.Errorf("the key %q came through: %v", key, err)
 	}
@@ -66,51 +66,51 @@ func (v *validating) check(key kv.Key, o coordinator.Options) {
 	}
 }
 
-func (v *validating) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
-	v.check(g.Key, g.Options)
-	return got(value(1, "milk"), value(2, "bread")), nil
+func (v *validatingKV) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	v.checkRequest(g.Key, g.Options)
+	return readResult(newValue(1, "milk"), newValue(2, "bread")), nil
 }
 
-func (v *validating) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
 	if l.Limit < 0 || l.Limit > coordinator.MaxList {
 		v.t.Errorf("a limit of %d came through", l.Limit)
 	}
 	return coordinator.Listed{}, nil
 }
 
-func (v *validating) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
-	v.check(p.Key, p.Options)
+func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+	v.checkRequest(p.Key, p.Options)
 	if len(p.Value) > 4<<20 {
 		v.t.Errorf("%d bytes came through", len(p.Value))
 	}
-	return coordinator.PutDone{Token: token(1, 1), Siblings: 1}, nil
+	return coordinator.PutDone{Token: newToken(1, 1), Siblings: 1}, nil
 }
 
 // FuzzConnection sends any bytes to a node: it answers in HTTP, none of the
 // answers is a fault of its own, and nothing bad comes through to the store.
 func FuzzConnection(f *testing.F) {
-	for _, c := range smugglings {
+	for _, c := range smugglingCases {
 		if len(c.sent) < 1000 {
 			f.Add([]byte(c.sent))
 		}
 	}
-	f.Add([]byte(request("PUT", "/kv/b/%00?n=3&w=2&timeout=1s", "Content-Length: 2", "X-Starling-Meta-A: b", `If-Match: "x"`) + "hi" +
-		request("GET", "/kv/b/k", "Accept: application/json") + request("HEAD", "/cluster")))
-	store := new(validating)
+	f.Add([]byte(formatRequest("PUT", "/kv/b/%00?n=3&w=2&timeout=1s", "Content-Length: 2", "X-Starling-Meta-A: b", `If-Match: "x"`) + "hi" +
+		formatRequest("GET", "/kv/b/k", "Accept: application/json") + formatRequest("HEAD", "/cluster")))
+	store := new(validatingKV)
 	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		store.t = t
-		answers := play(s, httpd.DataPort, sent)
+		answers := replayRequests(s, httpd.DataPort, sent)
 		if s.server.Usage().HeldBytes != 0 || s.server.Usage().Requests != 0 {
 			t.Error("something was not given back")
 		}
-		checkAnswers(t, answers)
+		checkResponses(t, answers)
 	})
 }
 
-// checkAnswers reads answers without knowing to what: one that may belong to a
+// checkResponses reads answers without knowing to what: one that may belong to a
 // HEAD is the last that is looked at.
-func checkAnswers(t *testing.T, b []byte) {
+func checkResponses(t *testing.T, b []byte) {
 	t.Helper()
 	r := bufio.NewReader(bytes.NewReader(b))
 	for {

@@ -14,12 +14,12 @@ import (
 
 // A copy needs a token that may read one bucket and write the other.
 func TestCopying(t *testing.T) {
-	table := new(accessTable)
-	store := &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
+	table := new(fakeAccess)
+	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
 		return coordinator.Listed{Keys: []coordinator.ListedKey{{Name: "a"}, {Name: "b"}}, Next: "b"}, nil
 	}}
 	var once sync.Once
-	n := start(t, store, withAccess(table), func(o *Options) {
+	n := startServer(t, store, withAccess(table), func(o *Options) {
 		o.Copy = func(_ context.Context, from, to kv.Key, _ bool) (_ bool, err error) {
 			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // it is tried again
 			if err != nil {
@@ -32,18 +32,18 @@ func TestCopying(t *testing.T) {
 		}
 	})
 	may := func(role access.Role, bucket string) string {
-		text, _, err := table.give(access.Grant{Role: role, Buckets: []string{bucket}})
+		text, _, err := table.createToken(access.Grant{Role: role, Buckets: []string{bucket}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return "Authorization: Bearer " + text
 	}
 	all, one := may(access.Write, "*"), may(access.Write, "b")
-	table.shut()
+	table.requireTokens()
 	for _, c := range []struct {
-		target, who string
-		status      int
-		says        string
+		target, caller string
+		status         int
+		wantText       string
 	}{
 		{"/copy/b?from=more", all, 200, `{"copied":1,"same":0,"deleted":0,"failed":[{"key":"b","error":"no room"}],"next":"b"}`},
 		{"/copy/b?from=more", one, 403, "read"},
@@ -52,8 +52,8 @@ func TestCopying(t *testing.T) {
 		{"/copy/b?from=more&missing=true&delete=true", all, 400, "choose one"},
 		{"/copy/none?from=b", all, 404, "starling bucket set none"},
 	} {
-		if a := do(t, n.admin, "POST", c.target, "", c.who); a.status != c.status || !strings.Contains(a.body, c.says) {
-			t.Errorf("%s: %d %s, want %d %s", c.target, a.status, a.body, c.status, c.says)
+		if a := do(t, n.admin, "POST", c.target, "", c.caller); a.status != c.status || !strings.Contains(a.body, c.wantText) {
+			t.Errorf("%s: %d %s, want %d %s", c.target, a.status, a.body, c.status, c.wantText)
 		}
 	}
 }

@@ -24,18 +24,18 @@ func TestCORS(t *testing.T) {
 		{"operators", []string{"*"}, shop, true, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, new(scripted), func(o *Options) { o.Web.Origins = c.allowed })
+			n := startServer(t, new(fakeKV), func(o *Options) { o.Web.Origins = c.allowed })
 			addr := n.data
 			if c.admin {
 				addr = n.admin
 			}
 			page := []string{"Origin: " + c.origin, "Sec-Fetch-Site: cross-site", "Sec-Fetch-Mode: cors"}
-			ask := func(request string, status int, header ...string) answer {
+			ask := func(request string, status int, header ...string) response {
 				t.Helper()
 				method, target, _ := strings.Cut(request, " ")
 				w := dial(t, addr)
 				w.send(method + " " + target + " HTTP/1.1\r\nHost: 127.0.0.1\r\n" + strings.Join(append(header, page...), "\r\n") + "\r\n\r\n")
-				a := w.read(method)
+				a := w.readResponse(method)
 				if !c.shared && a.Header.Get("Access-Control-Allow-Origin") != "" || a.status != status {
 					t.Errorf("%s: %d %v", request, a.status, a.Header)
 				}

@@ -22,26 +22,26 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// editing is the part of a KV that holds items: one server's, in memory.
-type editing struct {
-	mu    sync.Mutex
-	held  map[kv.Key]string
-	ends  int64
-	asked []any
-	err   error // of all requests
+// memoryItems is the part of a KV that holds items: one server's, in memory.
+type memoryItems struct {
+	mu       sync.Mutex
+	items    map[kv.Key]string
+	expiry   int64
+	requests []any
+	err      error // of all requests
 }
 
-// enter notes a request.
-func (m *editing) enter(asked any) (func(), error) {
+// recordRequest notes a request.
+func (m *memoryItems) recordRequest(requested any) (func(), error) {
 	m.mu.Lock()
-	if m.held == nil {
-		m.held = map[kv.Key]string{}
+	if m.items == nil {
+		m.items = map[kv.Key]string{}
 	}
-	m.asked = append(m.asked, asked)
+	m.requests = append(m.requests, requested)
 	return m.mu.Unlock, m.err
 }
 
-func (m *editing) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
+func (m *memoryItems) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
 	got, err := m.Look(ctx, coordinator.Look{Options: o, Key: key, Ranges: []coordinator.Range{{Kind: kind, Limit: coordinator.MaxRange}}})
 	if err != nil {
 		return 0, err
@@ -49,29 +49,29 @@ func (m *editing) Count(ctx context.Context, o coordinator.Options, key kv.Key, 
 	return uint64(len(got.Pages[0].Items)), nil
 }
 
-func (m *editing) List(context.Context, coordinator.List) (coordinator.Listed, error) {
+func (m *memoryItems) List(context.Context, coordinator.List) (coordinator.Listed, error) {
 	return coordinator.Listed{}, m.err
 }
 
-func (m *editing) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
-	leave, err := m.enter(e)
+func (m *memoryItems) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+	leave, err := m.recordRequest(e)
 	defer leave()
 	if err != nil {
 		return coordinator.Edited{}, err
 	}
-	done := coordinator.Edited{Acked: []string{"n1", "n2"}, Token: token(7, 10), WriteID: e.WriteID}
+	done := coordinator.Edited{Acked: []string{"n1", "n2"}, Token: newToken(7, 10), WriteID: e.WriteID}
 	for _, op := range e.Ops {
 		at := op.Item.Of(e.Key)
-		old, was := m.held[at]
+		old, was := m.items[at]
 		switch {
 		case op.Exclusive && was:
 			return coordinator.Edited{}, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied, Message: "taken"}
 		case op.Verb == coordinator.VerbRemove:
-			delete(m.held, at)
+			delete(m.items, at)
 			done.Ops = append(done.Ops, coordinator.OpDone{Was: was})
 			continue
 		case op.Verb == coordinator.VerbSet:
-			m.held[at] = string(op.Value)
+			m.items[at] = string(op.Value)
 			done.Ops = append(done.Ops, coordinator.OpDone{Was: was})
 			continue
 		}
@@ -80,44 +80,44 @@ func (m *editing) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edite
 			return coordinator.Edited{}, &kv.Error{Code: kv.CodeNotNumber, Outcome: kv.NotApplied, Message: err.Error()}
 		}
 		n = n.Plus(op.Amount)
-		m.held[at] = n.String()
+		m.items[at] = n.String()
 		done.Ops = append(done.Ops, coordinator.OpDone{Was: was, Number: n})
 	}
 	return done, nil
 }
 
-func (m *editing) Clear(_ context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	leave, err := m.enter(e)
+func (m *memoryItems) Clear(_ context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+	leave, err := m.recordRequest(e)
 	defer leave()
-	before := len(m.held)
-	maps.DeleteFunc(m.held, func(k kv.Key, _ string) bool { return k.Own() == e.Key && slices.Contains(kinds, k.Kind) })
-	return before - len(m.held), err
+	before := len(m.items)
+	maps.DeleteFunc(m.items, func(k kv.Key, _ string) bool { return k.Own() == e.Key && slices.Contains(kinds, k.Kind) })
+	return before - len(m.items), err
 }
 
-func (m *editing) Expire(_ context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
-	leave, err := m.enter(e)
+func (m *memoryItems) Expire(_ context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
+	leave, err := m.recordRequest(e)
 	defer leave()
-	if m.ends = 0; after != 0 {
-		m.ends = epoch.Add(after).UnixMilli()
+	if m.expiry = 0; after != 0 {
+		m.expiry = epoch.Add(after).UnixMilli()
 	}
-	return m.ends, err
+	return m.expiry, err
 }
 
-func (m *editing) Look(_ context.Context, l coordinator.Look) (coordinator.Looked, error) {
+func (m *memoryItems) Look(_ context.Context, l coordinator.Look) (coordinator.Looked, error) {
 	l.Room = nil
-	leave, err := m.enter(l)
+	leave, err := m.recordRequest(l)
 	defer leave()
 	show := func(item coordinator.Item) coordinator.Shown {
-		data, there := m.held[item.Of(l.Key)]
+		data, there := m.items[item.Of(l.Key)]
 		return coordinator.Shown{Name: item.Name, There: there, Data: []byte(data)}
 	}
-	got := coordinator.Looked{Own: show(coordinator.Item{}), Ends: m.ends}
+	got := coordinator.Looked{Own: show(coordinator.Item{}), Ends: m.expiry}
 	for _, item := range l.Items {
 		got.Items = append(got.Items, show(item))
 	}
 	for _, r := range l.Ranges {
 		var page coordinator.Shelf
-		for _, k := range slices.SortedFunc(maps.Keys(m.held), kv.Key.Compare) {
+		for _, k := range slices.SortedFunc(maps.Keys(m.items), kv.Key.Compare) {
 			if k.Own() != l.Key || k.Kind != r.Kind || k.Item < r.From {
 				continue
 			}
@@ -132,8 +132,8 @@ func (m *editing) Look(_ context.Context, l coordinator.Look) (coordinator.Looke
 	return got, err
 }
 
-func (m *editing) ByScore(_ context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
-	leave, err := m.enter(q)
+func (m *memoryItems) ByScore(_ context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+	leave, err := m.recordRequest(q)
 	defer leave()
 	return []coordinator.Scored{{Name: "ann", Score: kv.Number{Fraction: 12.5}}, {Name: "b\xff", Score: kv.Number{Whole: 13}}}, true, err
 }
@@ -145,7 +145,7 @@ type step struct {
 	want                 string // the answer, or a part of an error
 }
 
-func (n *node) steps(t *testing.T, steps []step) {
+func (n *testServer) runSteps(t *testing.T, steps []step) {
 	t.Helper()
 	for _, s := range steps {
 		a := n.do(s.method, s.target, s.body)
@@ -157,7 +157,7 @@ func (n *node) steps(t *testing.T, steps []step) {
 }
 
 func TestItemsOverHTTP(t *testing.T) {
-	start(t, new(scripted)).steps(t, []step{
+	startServer(t, new(fakeKV)).runSteps(t, []step{
 		{"GET", "/counter/site/visits", "", 200, `{"value":0}`},
 		{"POST", "/counter/site/visits", `{"add": 5}`, 200, `{"value":5}`},
 		{"POST", "/counter/site/visits", `{"add": -0.5}`, 200, `{"value":4.5}`},
@@ -215,10 +215,10 @@ func TestItemsOverHTTP(t *testing.T) {
 	})
 }
 
-func TestEditsRefused(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
-	n.steps(t, []step{
+func TestDataTypeRequestsRefused(t *testing.T) {
+	store := new(fakeKV)
+	n := startServer(t, store)
+	n.runSteps(t, []step{
 		{"POST", "/counter/a/b", ``, 400, `it is empty; send JSON such as {\"add\": 5}`},
 		{"POST", "/counter/a/b", `{}`, 400, `asks for nothing`},
 		{"POST", "/counter/a/b", `{"ad": 5}`, 400, `unknown field \"ad\"`},
@@ -254,9 +254,9 @@ func TestEditsRefused(t *testing.T) {
 		{"PUT", "/kv/a/b?exclusive=true&overwrite=true", "x", 400, `leave out`},
 		{"DELETE", "/kv/a/b?exclusive=true", "", 400, `unknown parameter`},
 	})
-	for _, header := range []string{contextHeader(token(1, 1)), "If-Match: *", "X-Starling-Meta-A: b", "X-Starling-Attempt: 0"} {
+	for _, header := range []string{contextHeader(newToken(1, 1)), "If-Match: *", "X-Starling-Meta-A: b", "X-Starling-Attempt: 0"} {
 		a := n.do("POST", "/set/b/k", setBody, header)
-		if e := a.error(t); a.status != 400 || e.Outcome != kv.NotApplied {
+		if e := a.decodeError(t); a.status != 400 || e.Outcome != kv.NotApplied {
 			t.Errorf("%s: %d %s", header, a.status, a.body)
 		}
 		if strings.Contains(header, "Meta") {
@@ -266,15 +266,15 @@ func TestEditsRefused(t *testing.T) {
 			t.Errorf("%s with items=true: %d %s", header, a.status, a.body)
 		}
 	}
-	if len(store.asked) > 0 {
-		t.Errorf("it reached the coordinator: %+v", store.asked)
+	if len(store.requests) > 0 {
+		t.Errorf("it reached the coordinator: %+v", store.requests)
 	}
 }
 
 // What a request chooses reaches the coordinator.
-func TestEditsTranslate(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+func TestDataTypeRequestsTranslate(t *testing.T) {
+	store := new(fakeKV)
+	n := startServer(t, store)
 	key, id := kv.Key{Bucket: "b", Name: "k"}, mustWriteID(t, testID)
 	first := schema.HeaderWriteID + ": " + testID + "\r\n" + schema.HeaderAttempt + ": 1"
 	options := coordinator.Options{N: 5, W: coordinator.All, Timeout: 2 * time.Second, Durability: coordinator.DurabilitySync}
@@ -283,7 +283,7 @@ func TestEditsTranslate(t *testing.T) {
 		t.Errorf("%d %v %s", a.status, a.Header, a.body)
 	}
 	a = n.do("PUT", "/kv/b/k?exclusive=true", "v", first, "Content-Type: text/plain", "X-Starling-Meta-A: b")
-	if a.status != 204 || a.Header.Get(schema.HeaderContext) != testKeyring().Seal(token(7, 10), "b", "k") {
+	if a.status != 204 || a.Header.Get(schema.HeaderContext) != testKeyring().Seal(newToken(7, 10), "b", "k") {
 		t.Errorf("%d %v", a.status, a.Header)
 	}
 	n.do("PUT", "/kv/b/k", "v", first)
@@ -300,8 +300,8 @@ func TestEditsTranslate(t *testing.T) {
 			Ranges: []coordinator.Range{{Kind: kv.ItemSet, From: "a\x00", Limit: 7}},
 		},
 	}
-	if !reflect.DeepEqual(store.asked, want) {
-		t.Errorf("asked %+v\nwant  %+v", store.asked, want)
+	if !reflect.DeepEqual(store.requests, want) {
+		t.Errorf("asked %+v\nwant  %+v", store.requests, want)
 	}
 	if len(store.puts) != 1 || !store.puts[0].First {
 		t.Errorf("a first attempt at a put: %+v", store.puts)
@@ -309,9 +309,9 @@ func TestEditsTranslate(t *testing.T) {
 }
 
 // The truth about a failed edit is told.
-func TestEditsFail(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+func TestDataTypeFailures(t *testing.T) {
+	store := new(fakeKV)
+	n := startServer(t, store)
 	for _, c := range []struct {
 		err     error
 		status  int
@@ -324,14 +324,14 @@ func TestEditsFail(t *testing.T) {
 		store.err = c.err
 		for path, example := range map[string]string{"/counter": counterBody, "/set": setBody, "/expire": expireBody} {
 			a := n.do("POST", path+"/b/k", example)
-			if e := a.error(t); a.status != c.status || e.Outcome != c.outcome {
+			if e := a.decodeError(t); a.status != c.status || e.Outcome != c.outcome {
 				t.Errorf("%s, %v: %d %s", path, c.err, a.status, a.body)
 			}
 		}
-		if a := n.do("DELETE", "/set/b/k", ""); a.status != c.status || a.error(t).Outcome != c.outcome {
+		if a := n.do("DELETE", "/set/b/k", ""); a.status != c.status || a.decodeError(t).Outcome != c.outcome {
 			t.Errorf("%v: %d %s", c.err, a.status, a.body)
 		}
-		if a := n.do("GET", "/set/b/k", ""); a.status != c.status || a.error(t).Outcome != "" && c.status != 503 {
+		if a := n.do("GET", "/set/b/k", ""); a.status != c.status || a.decodeError(t).Outcome != "" && c.status != 503 {
 			t.Errorf("%v: %d %s", c.err, a.status, a.body)
 		}
 	}
@@ -339,8 +339,8 @@ func TestEditsFail(t *testing.T) {
 
 // Pages follow one another by what each says is next, whatever the names.
 func TestPagesOfItems(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+	store := new(fakeKV)
+	n := startServer(t, store)
 	names := []string{"\x00", "a", "a\x00", "a/b&c=d", "b\xff", "é"}
 	for _, item := range names {
 		if a := n.do("POST", "/set/b/k", fmt.Sprintf(`{"add": [%s]}`, httpd.AppendJSON(nil, jsontext.Text(item)))); a.status != 200 {

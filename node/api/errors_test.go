@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// error reads the body of a failure.
-func (a answer) error(t *testing.T) kv.Error {
+// decodeError reads the body of a failure.
+func (a response) decodeError(t *testing.T) kv.Error {
 	t.Helper()
 	var e kv.Error
 	if err := json.Unmarshal([]byte(a.body), &e); err != nil {
@@ -29,8 +29,8 @@ func (a answer) error(t *testing.T) kv.Error {
 	return e
 }
 
-func failing(err error) *scripted {
-	return &scripted{
+func failingKV(err error) *fakeKV {
+	return &fakeKV{
 		get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return coordinator.Got{}, err },
 		put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return coordinator.PutDone{}, err },
 	}
@@ -70,15 +70,15 @@ func TestFailures(t *testing.T) {
 		{"our own fault", "PUT", errBroken, 500, `"code":"internal","message":"an internal error, logged as request 1","outcome":"unknown"`, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, failing(c.err))
-			a := n.do(c.method, target("/kv/", c.method), "", schema.HeaderWriteID+": "+testID)
+			n := startServer(t, failingKV(c.err))
+			a := n.do(c.method, validTarget("/kv/", c.method), "", schema.HeaderWriteID+": "+testID)
 			if a.status != c.status || !strings.Contains(a.body, c.body) {
 				t.Errorf("%d %s", a.status, a.body)
 			}
 			if got := a.Header.Get("Retry-After"); got != c.retryAfter {
 				t.Errorf("Retry-After %q, want %q", got, c.retryAfter)
 			}
-			if a.Header.Get(schema.HeaderWriteID) != testID || a.error(t).WriteID != testID {
+			if a.Header.Get(schema.HeaderWriteID) != testID || a.decodeError(t).WriteID != testID {
 				t.Errorf("write id %q, want %q", a.Header.Get(schema.HeaderWriteID), testID)
 			}
 			if full.WriteID != "" {
@@ -88,10 +88,10 @@ func TestFailures(t *testing.T) {
 	}
 }
 
-// TestFaultsAreLogged: the client learns a number, the log the reason.
-func TestFaultsAreLogged(t *testing.T) {
+// TestInternalErrorsAreLogged: the client learns a number, the log the reason.
+func TestInternalErrorsAreLogged(t *testing.T) {
 	core, logs := observer.New(zap.ErrorLevel)
-	n := start(t, failing(errBroken), func(o *Options) { o.Log = zap.New(core) })
+	n := startServer(t, failingKV(errBroken), func(o *Options) { o.Log = zap.New(core) })
 	for range 2 {
 		if a := n.do("GET", "/kv/b/k", ""); strings.Contains(a.body, "fire") {
 			t.Errorf("the client was told %s", a.body)
@@ -105,22 +105,22 @@ func TestFaultsAreLogged(t *testing.T) {
 
 // TestPanicIsContained: one request's fault in the code is not everybody's.
 func TestPanicIsContained(t *testing.T) {
-	n := start(t, &scripted{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { panic("oh") }})
+	n := startServer(t, &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { panic("oh") }})
 	w := n.dial()
-	w.send(request("GET", "/kv/b/k"))
-	if a := w.read("GET"); a.status != 500 || a.error(t).Code != kv.CodeInternal {
+	w.send(formatRequest("GET", "/kv/b/k"))
+	if a := w.readResponse("GET"); a.status != 500 || a.decodeError(t).Code != kv.CodeInternal {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	w.closed()
+	w.expectClosed()
 	if a := n.do("GET", "/livez", ""); a.status != 200 {
 		t.Errorf("then %d", a.status)
 	}
 }
 
 func TestNotReady(t *testing.T) {
-	n := start(t, new(scripted), func(o *Options) { o.Keyring = noKeyring })
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Keyring = noKeyring })
 	a := n.do("PUT", "/kv/b/k", "x")
-	if e := a.error(t); a.status != 503 || e.Code != kv.CodeNotReady || e.Outcome != kv.NotApplied || a.Header.Get("Retry-After") != "1" {
+	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeNotReady || e.Outcome != kv.NotApplied || a.Header.Get("Retry-After") != "1" {
 		t.Errorf("%d %+v", a.status, e)
 	}
 }

@@ -14,7 +14,7 @@ import (
 func FuzzRoutes(f *testing.F) {
 	type entrance struct{ method, path string }
 	var all []entrance
-	store := new(validating)
+	store := new(validatingKV)
 	s := newServer(f, store)
 	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"} // or reaching other nodes, or closing this one
 	for _, r := range s.routes {
@@ -22,8 +22,8 @@ func FuzzRoutes(f *testing.F) {
 			if v.Name == "HEAD" || slices.Contains(waiting, r.Path) {
 				continue
 			}
-			path, query, _ := strings.Cut(target(r.Path, v.Name), "?")
-			f.Add(uint8(len(all)), query, body(r.Path, v.Name))
+			path, query, _ := strings.Cut(validTarget(r.Path, v.Name), "?")
+			f.Add(uint8(len(all)), query, validBody(r.Path, v.Name))
 			if v.Name == "GET" || r.Path == "/buckets/" {
 				f.Add(uint8(len(all)), "limit=2&from=1&to=5&after=a&prefix=a&by=score&reverse=true", "")
 				f.Add(uint8(len(all)), "", `{"n": 3, "w": "quorum", "conflicts": "last_write_wins", "ttl": "1h", "home": true}`)
@@ -35,9 +35,9 @@ func FuzzRoutes(f *testing.F) {
 		if strings.ContainsAny(query, " \r\n") {
 			return // FuzzConnection covers the framing
 		}
-		store.t, store.held, store.asked = t, nil, nil
+		store.t, store.items, store.requests = t, nil, nil
 		e := all[int(route)%len(all)]
-		head := request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body)))
-		checkAnswers(t, play(s, httpd.AdminPort, []byte(head+body)))
+		head := formatRequest(e.method, e.path+"?"+query, adminHeader, fmt.Sprintf("Content-Length: %d", len(body)))
+		checkResponses(t, replayRequests(s, httpd.AdminPort, []byte(head+body)))
 	})
 }

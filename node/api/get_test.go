@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func answering(g coordinator.Got) *scripted {
-	return &scripted{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return g, nil }}
+func fixedReadKV(g coordinator.Got) *fakeKV {
+	return &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return g, nil }}
 }
 
 func TestGetTranslates(t *testing.T) {
@@ -36,12 +36,12 @@ func TestGetTranslates(t *testing.T) {
 				Durability: coordinator.DurabilitySync, Hedge: coordinator.HedgeAll,
 			}},
 		},
-		{"floor", "GET", "/kv/b/k", []string{contextHeader(token(3, 4))}, coordinator.Get{Key: key, Floor: clock(3, 4)}},
+		{"floor", "GET", "/kv/b/k", []string{contextHeader(newToken(3, 4))}, coordinator.Get{Key: key, Floor: newClock(3, 4)}},
 		{"headers of writes do not matter", "GET", "/kv/b/k", []string{"Content-Encoding: gzip", "Range: bytes=0-1"}, coordinator.Get{Key: key}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			store := new(scripted)
-			n := start(t, store)
+			store := new(fakeKV)
+			n := startServer(t, store)
 			if a := n.do(c.method, c.target, "", c.header...); a.status != 200 {
 				t.Fatalf("%d %s", a.status, a.body)
 			}
@@ -55,14 +55,14 @@ func TestGetTranslates(t *testing.T) {
 	}
 }
 
-func TestGetAnswers(t *testing.T) {
-	milk := got(value(1, "milk", typed("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3 \xff"})))
+func TestGetResponses(t *testing.T) {
+	milk := readResult(newValue(1, "milk", withContentType("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3 \xff"})))
 	tag := fmt.Sprintf(`"%016x"`, milk.ETag)
 	sealed := testKeyring().Seal(milk.Token, "b", "k")
 	empty := coordinator.Got{}
-	deleted := coordinator.Got{Deleted: true, Token: token(7, 9)}
+	deleted := coordinator.Got{Deleted: true, Token: newToken(7, 9)}
 	// large was stored outside its record: for a HEAD its bytes are not fetched.
-	large := got(value(1, "12345"))
+	large := readResult(newValue(1, "12345"))
 	large.Values[0].Data = nil
 	large.Values[0].Value.Length = 5000
 
@@ -79,19 +79,19 @@ func TestGetAnswers(t *testing.T) {
 			schema.HeaderChecksum: fmt.Sprintf("xxh64:%016x", kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
 			"Cache-Control": "no-cache", "Connection": "", "Server": "", "Transfer-Encoding": "",
 		}},
-		{"expiring", "GET", got(value(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
+		{"expiring", "GET", readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
 			schema.HeaderExpires: "2026-11-22T10:00:00.125Z",
 		}},
-		{"encoded", "GET", got(value(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"}))), nil, 200, "milk", map[string]string{
+		{"encoded", "GET", readResult(newValue(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"}))), nil, 200, "milk", map[string]string{
 			"Content-Encoding": "gzip", "X-Starling-Meta-Content-Encoding": "",
 		}},
-		{"untyped", "GET", got(value(1, "milk")), nil, 200, "milk", map[string]string{"Content-Type": "application/octet-stream"}},
-		{"empty value", "GET", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": "application/octet-stream"}},
+		{"untyped", "GET", readResult(newValue(1, "milk")), nil, 200, "milk", map[string]string{"Content-Type": "application/octet-stream"}},
+		{"empty value", "GET", readResult(newValue(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": "application/octet-stream"}},
 		{"tombstone beside", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
 			"Content-Length": "5000", "Content-Type": "application/octet-stream", schema.HeaderContext: sealed,
 		}},
-		{"head of nothing stored", "HEAD", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
+		{"head of nothing stored", "HEAD", readResult(newValue(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
 
 		{"never heard of", "GET", empty, nil, 404, "the key has no value", map[string]string{
 			schema.HeaderContext: "", "Etag": "", "Cache-Control": "no-cache",
@@ -112,7 +112,7 @@ func TestGetAnswers(t *testing.T) {
 		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, answering(c.got))
+			n := startServer(t, fixedReadKV(c.got))
 			a := n.do(c.method, "/kv/b/k", "", c.header...)
 			if a.status != c.status || !strings.Contains(a.body, c.body) || c.body == "" && a.body != "" {
 				t.Fatalf("%d %q", a.status, a.body)
@@ -131,7 +131,7 @@ func TestGetAnswers(t *testing.T) {
 func TestModifiedBeforeDate(t *testing.T) {
 	for _, age := range []time.Duration{-time.Hour, 0, time.Second, time.Hour} {
 		written := time.Now().Add(-age)
-		a := start(t, answering(got(value(1, "milk", func(s *kv.Sibling) { s.Stamp = kv.HLC(0).Next(written) })))).do("GET", "/kv/b/k", "")
+		a := startServer(t, fixedReadKV(readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Stamp = kv.HLC(0).Next(written) })))).do("GET", "/kv/b/k", "")
 		date, err := http.ParseTime(a.Header.Get("Date"))
 		if err != nil {
 			t.Fatal(err)
@@ -143,14 +143,14 @@ func TestModifiedBeforeDate(t *testing.T) {
 	}
 }
 
-// TestContextGoesRound: the context of an answer is understood in the next
+// TestContextRoundTrips: the context of an answer is understood in the next
 // request, as what it said.
-func TestContextGoesRound(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+func TestContextRoundTrips(t *testing.T) {
+	store := new(fakeKV)
+	n := startServer(t, store)
 	a := n.do("GET", "/kv/b/k", "")
 	n.do("PUT", "/kv/b/k", "bread", schema.HeaderContext+": "+a.Header.Get(schema.HeaderContext))
-	if want := token(7, 9); !reflect.DeepEqual(store.puts[0].Token, want) {
+	if want := newToken(7, 9); !reflect.DeepEqual(store.puts[0].Token, want) {
 		t.Errorf("token %+v, want %+v", store.puts[0].Token, want)
 	}
 }
@@ -158,12 +158,12 @@ func TestContextGoesRound(t *testing.T) {
 // TestLargestContext: a token of nearly 64 KiB fits into a request beside the
 // longest key and all the metadata there may be.
 func TestLargestContext(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+	store := new(fakeKV)
+	n := startServer(t, store)
 	var big vclock.Token
 	for actor := uint64(1); actor <= 4_900; actor++ { // ten bytes each, and a third more as text
-		big.Seen = append(big.Seen, clock(actor, 1)...)
-		big.Floor = append(big.Floor, clock(actor, 1)...)
+		big.Seen = append(big.Seen, newClock(actor, 1)...)
+		big.Floor = append(big.Floor, newClock(actor, 1)...)
 	}
 	sealed := testKeyring().Seal(big, "b", strings.Repeat("\xff", kv.MaxKeyBytes))
 	if len(sealed) < 65_300 || len(sealed) > 64<<10 {
@@ -171,9 +171,9 @@ func TestLargestContext(t *testing.T) {
 	}
 	w := n.dial()
 	for range 2 {
-		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), schema.HeaderContext+": "+sealed,
+		w.send(formatRequest("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), schema.HeaderContext+": "+sealed,
 			"X-Starling-Meta-A: "+strings.Repeat("m", metaLimit-1), "Content-Length: 4") + "milk")
-		if a := w.read("PUT"); a.status != 204 {
+		if a := w.readResponse("PUT"); a.status != 204 {
 			t.Fatalf("%d %s", a.status, a.body)
 		}
 	}
@@ -181,7 +181,7 @@ func TestLargestContext(t *testing.T) {
 		t.Error("the token came out changed")
 	}
 	w.send("GET /" + strings.Repeat("x", headLimit))
-	if a := w.read("GET"); a.status != 431 {
+	if a := w.readResponse("GET"); a.status != 431 {
 		t.Errorf("over the limit: %d", a.status)
 	}
 }

@@ -14,7 +14,7 @@ const (
 	language   = "Accept-Language: en-US,en;q=0.9"
 	crossSite  = "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\n" + language
 	sameOrigin = "Sec-Fetch-Site: same-origin\nSec-Fetch-Mode: cors\n" + language
-	typedIn    = "Sec-Fetch-Site: none\nSec-Fetch-Mode: navigate\n" + language
+	addressBar = "Sec-Fetch-Site: none\nSec-Fetch-Mode: navigate\n" + language
 	nodeJS     = "Accept-Language: *\nSec-Fetch-Mode: cors" // a program
 )
 
@@ -27,8 +27,8 @@ func TestForeignPages(t *testing.T) {
 		remove = "DELETE /kv/b/k?overwrite=true"
 		repair = "POST /repair"
 	)
-	n := start(t, new(scripted), func(o *Options) { o.Web.AllowedHosts = []string{"Shop.example"} })
-	elsewhere := n.behind(&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8701})
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Web.AllowedHosts = []string{"Shop.example"} })
+	elsewhere := n.listenAs(&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8701})
 	for _, c := range []struct {
 		name, request, host, header string
 		refused                     string // a part of the message; empty: it is not
@@ -47,11 +47,11 @@ func TestForeignPages(t *testing.T) {
 		{"page of another site deletes", remove, "127.0.0.1:8701", crossSite, "another origin"},
 		{"page of this site", write, "127.0.0.1:8701", "Origin: http://127.0.0.1:8701\n" + sameOrigin, ""},
 		{"a link is followed", read, "127.0.0.1:8701", crossSite, ""},
-		{"a person looks", read, "localhost:8701", typedIn, ""},
-		{"a person looks, IPv6", read, "[::1]:8701", typedIn, ""},
-		{"a person looks, IPv6 without a port", read, "[::1]", typedIn, ""},
-		{"a name that is always here", read, "a.localhost", typedIn, ""},
-		{"an allowed name", read, "SHOP.example.:8701", typedIn, ""},
+		{"a person looks", read, "localhost:8701", addressBar, ""},
+		{"a person looks, IPv6", read, "[::1]:8701", addressBar, ""},
+		{"a person looks, IPv6 without a port", read, "[::1]", addressBar, ""},
+		{"a name that is always here", read, "a.localhost", addressBar, ""},
+		{"an allowed name", read, "SHOP.example.:8701", addressBar, ""},
 		{"a name that leads here, with TLS", read, "evil.test", sameOrigin, "--allowed-hosts"},
 		{"a name that leads here", read, "evil.test:8701", "Referer: http://evil.test:8701/\n" + language, "--allowed-hosts"},
 		{"a name that leads here writes", write, "evil.test:8701", "Origin: http://evil.test:8701\n" + language, "--allowed-hosts"},
@@ -70,14 +70,14 @@ func TestForeignPages(t *testing.T) {
 				}
 				w := dial(t, addr)
 				w.send(c.request + " HTTP/1.1\r\n" + strings.Join(header, "\r\n") + "\r\n\r\n")
-				a := w.read(method)
+				a := w.readResponse(method)
 				if c.refused == "" || addr == elsewhere && strings.HasPrefix(c.refused, "--") {
 					if a.status >= 300 {
 						t.Errorf("%s: %d %s", path, a.status, a.body)
 					}
 					continue
 				}
-				if e := a.error(t); a.status != 403 || e.Code != "foreign_page" || !strings.Contains(e.Message, c.refused) {
+				if e := a.decodeError(t); a.status != 403 || e.Code != "foreign_page" || !strings.Contains(e.Message, c.refused) {
 					t.Errorf("%s: %d %s", path, a.status, a.body)
 				} else if method != "GET" && method != "POST" && e.Outcome != kv.NotApplied {
 					t.Errorf("outcome %q", e.Outcome)
@@ -87,9 +87,9 @@ func TestForeignPages(t *testing.T) {
 	}
 }
 
-// behind has the node serve another listener whose connections seem to come in at an
+// listenAs has the node serve another listener whose connections seem to come in at an
 // address.
-func (n *node) behind(addr net.Addr) string {
+func (n *testServer) listenAs(addr net.Addr) string {
 	n.t.Helper()
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -98,7 +98,7 @@ func (n *node) behind(addr net.Addr) string {
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
-		_ = n.Serve(&movedListener{ln, addr}) // until it is closed below
+		_ = n.Serve(&fakeAddrListener{ln, addr}) // until it is closed below
 	}()
 	n.t.Cleanup(func() {
 		_ = ln.Close()
@@ -107,21 +107,21 @@ func (n *node) behind(addr net.Addr) string {
 	return ln.Addr().String()
 }
 
-type movedListener struct {
+type fakeAddrListener struct {
 	net.Listener
 
 	addr net.Addr
 }
 
-func (l *movedListener) Accept() (net.Conn, error) {
+func (l *fakeAddrListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
-	return &movedConn{c, l.addr}, err
+	return &fakeAddrConn{c, l.addr}, err
 }
 
-type movedConn struct {
+type fakeAddrConn struct {
 	net.Conn
 
 	addr net.Addr
 }
 
-func (c *movedConn) LocalAddr() net.Addr { return c.addr }
+func (c *fakeAddrConn) LocalAddr() net.Addr { return c.addr }

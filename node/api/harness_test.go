@@ -53,16 +53,16 @@ func keyringOf(cluster string, now time.Time) *vclock.Keyring {
 	return vclock.NewKeyring([]byte("secret"), []byte(cluster), func() time.Time { return now })
 }
 
-func clock(actor, counter uint64) vclock.Clock {
+func newClock(actor, counter uint64) vclock.Clock {
 	return vclock.Clock{{Actor: vclock.Actor(actor), Counter: counter}}
 }
 
-func token(actor, counter uint64) vclock.Token {
-	return vclock.Token{Seen: clock(actor, counter), Floor: clock(actor, counter)}
+func newToken(actor, counter uint64) vclock.Token {
+	return vclock.Token{Seen: newClock(actor, counter), Floor: newClock(actor, counter)}
 }
 
-// value is a sibling as a coordinator returns it.
-func value(actor uint64, data string, change ...func(*kv.Sibling)) coordinator.Value {
+// newValue is a sibling as a coordinator returns it.
+func newValue(actor uint64, data string, change ...func(*kv.Sibling)) coordinator.Value {
 	s := kv.Sibling{
 		Kind: kv.KindValue, N: 3, Stamp: kv.HLC(0).Next(epoch),
 		Length: uint64(len(data)), Checksum: kv.Checksum([]byte(data)), Inline: []byte(data),
@@ -75,7 +75,7 @@ func value(actor uint64, data string, change ...func(*kv.Sibling)) coordinator.V
 	}
 }
 
-func typed(contentType string) func(*kv.Sibling) {
+func withContentType(contentType string) func(*kv.Sibling) {
 	return func(s *kv.Sibling) { s.ContentType = contentType }
 }
 
@@ -83,9 +83,9 @@ func withMeta(meta ...kv.Meta) func(*kv.Sibling) {
 	return func(s *kv.Sibling) { s.Meta = meta }
 }
 
-// got is the answer of a coordinator that found these values.
-func got(values ...coordinator.Value) coordinator.Got {
-	g := coordinator.Got{Values: values, Token: token(7, 9)}
+// readResult is the answer of a coordinator that found these values.
+func readResult(values ...coordinator.Value) coordinator.Got {
+	g := coordinator.Got{Values: values, Token: newToken(7, 9)}
 	versions := make([]kv.Version, 0, len(values))
 	for _, v := range values {
 		versions = append(versions, v.Version)
@@ -96,9 +96,9 @@ func got(values ...coordinator.Value) coordinator.Got {
 	return g
 }
 
-// scripted is a KV whose answers a test writes; it notes what it was asked.
-type scripted struct {
-	editing
+// fakeKV is a KV whose answers a test writes; it notes what it was asked.
+type fakeKV struct {
+	memoryItems
 
 	get func(context.Context, coordinator.Get) (coordinator.Got, error)
 	put func(context.Context, coordinator.Put) (coordinator.PutDone, error)
@@ -110,35 +110,35 @@ type scripted struct {
 	puts []coordinator.Put
 }
 
-func (k *scripted) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (k *fakeKV) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
 	k.mu.Lock()
 	k.gets = append(k.gets, g)
 	k.mu.Unlock()
 	if k.get == nil {
-		return got(value(1, "milk")), nil
+		return readResult(newValue(1, "milk")), nil
 	}
 	return k.get(ctx, g)
 }
 
-func (k *scripted) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+func (k *fakeKV) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
 	if k.list == nil {
 		return coordinator.Listed{Keys: []coordinator.ListedKey{{Name: "k"}}}, nil
 	}
 	return k.list(ctx, l)
 }
 
-func (k *scripted) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (k *fakeKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	k.mu.Lock()
 	k.puts = append(k.puts, p)
 	k.mu.Unlock()
 	if k.put == nil {
-		return coordinator.PutDone{Token: token(7, 10), ETag: 5, Siblings: 1, Acked: []string{"n1", "n2"}}, nil
+		return coordinator.PutDone{Token: newToken(7, 10), ETag: 5, Siblings: 1, Acked: []string{"n1", "n2"}}, nil
 	}
 	return k.put(ctx, p)
 }
 
-// touched lists the requests that came through, in order of kind.
-func (k *scripted) touched() []string {
+// requestLog lists the requests that came through, in order of kind.
+func (k *fakeKV) requestLog() []string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	out := make([]string, 0, len(k.puts)+len(k.gets))
@@ -151,8 +151,8 @@ func (k *scripted) touched() []string {
 	return out
 }
 
-// node is a server under test on both its ports.
-type node struct {
+// testServer is a server under test on both its ports.
+type testServer struct {
 	*Server
 
 	t           *testing.T
@@ -163,15 +163,15 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	tb.Helper()
 	keyring := testKeyring()
 	o := Options{
-		KV: store, Watch: watches(nil), Clock: kv.NewClock(time.Now), Inspector: &inspector{}, Repairs: &repairs{},
-		Orders: &orders{}, Backups: &backups{},
-		Overview: &overview{},
+		KV: store, Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
+		Orders: &fakeRebalancer{}, Backups: &fakeBackups{},
+		Overview: &fakeOverview{},
 		Copy:     func(_ context.Context, _, _ kv.Key, _ bool) (bool, error) { return true, nil },
-		Buckets:  &bucketTable{table: tableOf(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
+		Buckets:  &fakeBuckets{table: tableWithBucket(tb, "b", bucket.Change{})}, Defaults: coordinator.Defaults{N: 3},
 		Audit:   audit.New(zap.NewNop()),
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Timeout: time.Minute,
 	}
-	withAccess(new(accessTable))(&o)
+	withAccess(new(fakeAccess))(&o)
 	for _, f := range change {
 		f(&o)
 	}
@@ -182,10 +182,10 @@ func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	return s
 }
 
-func start(t *testing.T, store data.KV, change ...func(*Options)) *node {
+func startServer(t *testing.T, store data.KV, change ...func(*Options)) *testServer {
 	t.Helper()
 	s := newServer(t, store, change...)
-	n := &node{Server: s, t: t}
+	n := &testServer{Server: s, t: t}
 	var serving sync.WaitGroup
 	for _, p := range []struct {
 		serve func(net.Listener) error
@@ -219,19 +219,19 @@ func start(t *testing.T, store data.KV, change ...func(*Options)) *node {
 	return n
 }
 
-func limits(l httpd.Limits) func(*Options) { return func(o *Options) { o.Limits = l } }
+func withLimits(l httpd.Limits) func(*Options) { return func(o *Options) { o.Limits = l } }
 
-// wire is a raw connection to a node.
-type wire struct {
+// rawClient is a raw connection to a node.
+type rawClient struct {
 	net.Conn
 
 	t  *testing.T
 	in *bufio.Reader
 }
 
-func (n *node) dial() *wire { return dial(n.t, n.data) }
+func (n *testServer) dial() *rawClient { return dial(n.t, n.data) }
 
-func dial(t *testing.T, addr string) *wire {
+func dial(t *testing.T, addr string) *rawClient {
 	t.Helper()
 	c, err := net.Dial("tcp", addr)
 	if err != nil {
@@ -241,47 +241,47 @@ func dial(t *testing.T, addr string) *wire {
 	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
 		t.Fatal(err)
 	}
-	return &wire{Conn: c, t: t, in: bufio.NewReader(c)}
+	return &rawClient{Conn: c, t: t, in: bufio.NewReader(c)}
 }
 
-func (w *wire) send(text string) {
+func (w *rawClient) send(text string) {
 	w.t.Helper()
 	if _, err := io.WriteString(w, text); err != nil {
 		w.t.Fatal(err)
 	}
 }
 
-// answer is an answer read whole.
-type answer struct {
+// response is an answer read whole.
+type response struct {
 	*http.Response
 
 	status int
 	body   string
 }
 
-// read reads one answer to a request of the given method.
-func (w *wire) read(method string) answer {
+// readResponse reads one answer to a request of the given method.
+func (w *rawClient) readResponse(method string) response {
 	w.t.Helper()
-	a, err := w.tryRead(method)
+	a, err := w.tryReadResponse(method)
 	if err != nil {
 		w.t.Fatal("no answer: ", err)
 	}
 	return a
 }
 
-func (w *wire) tryRead(method string) (answer, error) {
+func (w *rawClient) tryReadResponse(method string) (response, error) {
 	resp, err := http.ReadResponse(w.in, &http.Request{Method: method})
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	return answer{resp, resp.StatusCode, string(body)}, err
+	return response{resp, resp.StatusCode, string(body)}, err
 }
 
-// closed fails the test unless the node closes the connection without another
+// expectClosed fails the test unless the node closes the connection without another
 // byte.
-func (w *wire) closed() {
+func (w *rawClient) expectClosed() {
 	w.t.Helper()
 	if b, err := io.ReadAll(w.in); err != nil || len(b) > 0 {
 		w.t.Errorf("connection not closed: %q, %v", b, err)
@@ -291,28 +291,28 @@ func (w *wire) closed() {
 
 // do sends one request with the given header lines and body, on a connection
 // of its own.
-func (n *node) do(method, target, body string, header ...string) answer {
+func (n *testServer) do(method, target, body string, header ...string) response {
 	n.t.Helper()
 	return do(n.t, n.data, method, target, body, header...)
 }
 
-func do(t *testing.T, addr, method, target, body string, header ...string) answer {
+func do(t *testing.T, addr, method, target, body string, header ...string) response {
 	t.Helper()
 	w := dial(t, addr)
 	defer w.Close()
 	if (method == "PUT" || body != "") && !strings.Contains(strings.Join(header, "\n"), "Content-Length") {
 		header = append(header, fmt.Sprintf("Content-Length: %d", len(body)))
 	}
-	w.send(request(method, target, header...) + body)
-	return w.read(method)
+	w.send(formatRequest(method, target, header...) + body)
+	return w.readResponse(method)
 }
 
-func request(method, target string, header ...string) string {
+func formatRequest(method, target string, header ...string) string {
 	return method + " " + target + " HTTP/1.1\r\n" + strings.Join(append([]string{"Host: starling"}, header...), "\r\n") + "\r\n\r\n"
 }
 
-// golden compares text with a file under testdata.
-func golden(t *testing.T, name, text string) {
+// checkGolden compares text with a file under testdata.
+func checkGolden(t *testing.T, name, text string) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
 	if *update {
@@ -333,8 +333,8 @@ var errBroken = errors.New("the disk is on fire")
 
 func noKeyring() *vclock.Keyring { return nil }
 
-// inspector is an Inspector with fixed answers.
-type inspector struct {
+// fakeInspector is an Inspector with fixed answers.
+type fakeInspector struct {
 	noLayout bool
 	checks   []schema.Check
 	held     []admin.Held
@@ -342,7 +342,7 @@ type inspector struct {
 	err      error
 }
 
-func (i *inspector) Cluster() schema.Cluster {
+func (i *fakeInspector) Cluster() schema.Cluster {
 	c := schema.Cluster{
 		Node: "n1", ID: "6f1e", View: "00000000000000ab",
 		Nodes: []schema.Node{
@@ -360,17 +360,17 @@ func (i *inspector) Cluster() schema.Cluster {
 	return c
 }
 
-func (i *inspector) Checks() []schema.Check { return i.checks }
+func (i *fakeInspector) Checks() []schema.Check { return i.checks }
 
-func (*inspector) Secrets() schema.Secrets {
+func (*fakeInspector) Secrets() schema.Secrets {
 	return schema.Secrets{Node: "n1", Secrets: []schema.Secret{{ID: "3f2a9c01", Used: true}}}
 }
 
-func (i *inspector) Replica(context.Context, kv.Key, bool) ([]admin.Held, error) {
+func (i *fakeInspector) Replica(context.Context, kv.Key, bool) ([]admin.Held, error) {
 	return i.held, i.err
 }
 
-func (i *inspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(admin.Held) error) error {
+func (i *fakeInspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(admin.Held) error) error {
 	for _, h := range i.held {
 		if (h.Target != "") != hints {
 			continue
@@ -382,23 +382,23 @@ func (i *inspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(
 	return i.err
 }
 
-func (i *inspector) Explain(context.Context, kv.Key, int) (coordinator.Explanation, error) {
+func (i *fakeInspector) Explain(context.Context, kv.Key, int) (coordinator.Explanation, error) {
 	return i.explain, i.err
 }
 
-// repairs are Repairs that note what they were asked.
-type repairs struct {
-	asked       []admin.Selection
+// fakeRepairs are Repairs that note what they were asked.
+type fakeRepairs struct {
+	scopes      []admin.Selection
 	quarantined []quarantine.Entry
-	decided     []string // what was done, to which key and hash
+	resolved    []string // what was done, to which key and hash
 	err         error
 }
 
-func (r *repairs) AcknowledgeLoss() error { return r.err }
+func (r *fakeRepairs) AcknowledgeLoss() error { return r.err }
 
-func (r *repairs) ConfirmStart() error { return r.err }
+func (r *fakeRepairs) ConfirmStart() error { return r.err }
 
-func (r *repairs) Repairs() schema.RepairState {
+func (r *fakeRepairs) Repairs() schema.RepairState {
 	age := 12.5
 	return schema.RepairState{
 		Node: "n1", Standing: schema.StandingState{Registered: true, Fallen: 3, Partitions: 64, Cause: "emptied", Pulled: 7},
@@ -407,13 +407,13 @@ func (r *repairs) Repairs() schema.RepairState {
 	}
 }
 
-func (r *repairs) Repair(s admin.Selection) error {
-	r.asked = append(r.asked, s)
+func (r *fakeRepairs) Repair(s admin.Selection) error {
+	r.scopes = append(r.scopes, s)
 	return r.err
 }
 
 // Quarantine finds places by their partition.
-func (r *repairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([]quarantine.Entry, bool, error) {
+func (r *fakeRepairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([]quarantine.Entry, bool, error) {
 	from := 0
 	if after != (kv.Slot{}) {
 		from = 1 + slices.IndexFunc(r.quarantined, func(e quarantine.Entry) bool { return e.Slot == after })
@@ -422,17 +422,17 @@ func (r *repairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([]qua
 	return rest[:min(limit, len(rest))], limit < len(rest), r.err
 }
 
-func (r *repairs) Restore(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
-	return r.decide("restore", key, hash, quarantine.Restored, quarantine.Deletion, quarantine.There)
+func (r *fakeRepairs) Restore(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
+	return r.resolveRecord("restore", key, hash, quarantine.Restored, quarantine.Deletion, quarantine.There)
 }
 
-func (r *repairs) Discard(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
-	return r.decide("discard", key, hash, quarantine.Discarded, quarantine.Discarded, quarantine.Discarded)
+func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
+	return r.resolveRecord("discard", key, hash, quarantine.Discarded, quarantine.Discarded, quarantine.Discarded)
 }
 
-// decide finds the record by its key.
-func (r *repairs) decide(what string, key kv.Key, hash string, became ...quarantine.Fate) (quarantine.Outcome, error) {
-	r.decided = append(r.decided, fmt.Sprintf("%s %q %s", what, key.Name, hash))
+// resolveRecord finds the record by its key.
+func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.Fate) (quarantine.Outcome, error) {
+	r.resolved = append(r.resolved, fmt.Sprintf("%s %q %s", what, key.Name, hash))
 	out := quarantine.Outcome{Removed: true}
 	if i := slices.IndexFunc(r.quarantined, func(e quarantine.Entry) bool { return e.Key == key }); i >= 0 {
 		out.Record = r.quarantined[i].Record
@@ -441,27 +441,27 @@ func (r *repairs) decide(what string, key kv.Key, hash string, became ...quarant
 	return out, r.err
 }
 
-// backups are Backups that have nothing.
-type backups struct{ made []schema.BackupMade }
+// fakeBackups are Backups that have nothing.
+type fakeBackups struct{ made []schema.BackupMade }
 
-func (*backups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
+func (*fakeBackups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
 
-func (*backups) Snapshot(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
+func (*fakeBackups) Snapshot(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
 
-func (*backups) Release(uint64) {}
+func (*fakeBackups) Release(uint64) {}
 
-func (*backups) Deletes() map[string]uint64 { return nil }
+func (*fakeBackups) Deletes() map[string]uint64 { return nil }
 
-func (*backups) Read(context.Context, backup.Want, func([]byte) error) error { return nil }
+func (*fakeBackups) Read(context.Context, backup.Want, func([]byte) error) error { return nil }
 
-func (*backups) Restoring(bool) error { return nil }
+func (*fakeBackups) Restoring(bool) error { return nil }
 
-func (b *backups) Made(made schema.BackupMade) error {
+func (b *fakeBackups) Made(made schema.BackupMade) error {
 	b.made = append(b.made, made)
 	return nil
 }
 
-func (*backups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
+func (*fakeBackups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
 	return make([]admin.Fate, len(records))
 }
 

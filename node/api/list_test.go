@@ -26,7 +26,7 @@ func TestListTranslates(t *testing.T) {
 		},
 	} {
 		var got coordinator.List
-		n := start(t, &scripted{list: func(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+		n := startServer(t, &fakeKV{list: func(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
 			got = l
 			return coordinator.Listed{}, nil
 		}})
@@ -39,12 +39,12 @@ func TestListTranslates(t *testing.T) {
 	}
 }
 
-func TestListAnswers(t *testing.T) {
+func TestListResponse(t *testing.T) {
 	page := coordinator.Listed{Next: "\xff"}
 	for _, name := range []string{"a", "é/b", "\xff"} {
 		page.Keys = append(page.Keys, coordinator.ListedKey{Name: name})
 	}
-	n := start(t, &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) { return page, nil }})
+	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) { return page, nil }})
 	want := `{"keys":["a","é/b",{"base64":"/w=="}],"next":{"base64":"/w=="}}`
 	if a := n.do("GET", "/kv/b", ""); a.status != 200 || strings.TrimSpace(a.body) != want {
 		t.Errorf("%d %s", a.status, a.body)
@@ -56,7 +56,7 @@ func TestListAnswers(t *testing.T) {
 
 func TestListRefuses(t *testing.T) {
 	making := &kv.Error{Code: kv.CodeNotReady, Message: "the index is being made", RetryAfter: 5 * time.Second}
-	n := start(t, &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
+	n := startServer(t, &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
 		return coordinator.Listed{}, making
 	}})
 	for target, want := range map[string]int{

@@ -19,29 +19,29 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// overview is an Overview with fixed answers.
-type overview struct {
-	told    map[string]admin.Told
-	several []schema.Several
-	history schema.History
-	ledger  whatif.Ledger
+// fakeOverview is an Overview with fixed answers.
+type fakeOverview struct {
+	replies     map[string]admin.Told
+	siblingKeys []schema.Several
+	history     schema.History
+	ledger      whatif.Ledger
 }
 
-func (o *overview) Ask(context.Context, string) map[string]admin.Told { return o.told }
+func (o *fakeOverview) Ask(context.Context, string) map[string]admin.Told { return o.replies }
 
-func (o *overview) History(int64) schema.History { return o.history }
+func (o *fakeOverview) History(int64) schema.History { return o.history }
 
-func (*overview) Examine(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
+func (*fakeOverview) Examine(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return fmt.Sprintf("%d tell, %d are silent", len(repairs), len(silent))
 }
 
-func (*overview) CheckStop(known schema.Cluster, _ map[string]schema.RepairState, _ map[string]string) schema.StopVerdict {
+func (*fakeOverview) CheckStop(known schema.Cluster, _ map[string]schema.RepairState, _ map[string]string) schema.StopVerdict {
 	return schema.StopVerdict{Node: known.Node, OK: true}
 }
 
-func (o *overview) Several() []schema.Several { return slices.Clone(o.several) }
+func (o *fakeOverview) Several() []schema.Several { return slices.Clone(o.siblingKeys) }
 
-func (o *overview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
+func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 
 // withDev has the node belong to a dev cluster that refuses to end n1.
 func withDev(t *testing.T) func(*Options) {
@@ -63,8 +63,8 @@ func withDev(t *testing.T) func(*Options) {
 	return func(o *Options) { o.DevSocket = path }
 }
 
-func TestDevOrders(t *testing.T) {
-	n := start(t, new(scripted), withDev(t))
+func TestDevControl(t *testing.T) {
+	n := startServer(t, new(fakeKV), withDev(t))
 	for target, want := range map[string]string{
 		"/dev/kill/n2": `"state":"kill"`, "/dev/pause/n2": `"state":"pause"`, "/dev/kill/n1": "n1 is down already",
 		"/dev/stop": "kill, pause, resume or restart", "/dev/forget/n2": "kill, pause, resume or restart",
@@ -73,7 +73,7 @@ func TestDevOrders(t *testing.T) {
 			t.Errorf("%s: %d %s", target, a.status, a.body)
 		}
 	}
-	alone := start(t, new(scripted))
+	alone := startServer(t, new(fakeKV))
 	if a := do(t, alone.admin, "POST", "/dev/kill/n2", ""); a.status != http.StatusNotFound {
 		t.Errorf("without a dev cluster: %d %s", a.status, a.body)
 	}
@@ -81,9 +81,9 @@ func TestDevOrders(t *testing.T) {
 
 func TestNodes(t *testing.T) {
 	for name, c := range map[string]struct {
-		told   admin.Told
-		copies string
-		want   string
+		hintText admin.Told
+		copies   string
+		want     string
 	}{
 		"another node answers": {
 			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
@@ -95,7 +95,7 @@ func TestNodes(t *testing.T) {
 		},
 		"an earlier release": {admin.Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
 	} {
-		n := start(t, new(scripted), func(o *Options) { o.Overview = &overview{told: map[string]admin.Told{"n2": c.told}} })
+		n := startServer(t, new(fakeKV), func(o *Options) { o.Overview = &fakeOverview{replies: map[string]admin.Told{"n2": c.hintText}} })
 		if a := do(t, n.admin, "GET", "/nodes", ""); !strings.Contains(a.body, c.copies) || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %s", name, a.body)
 		}
@@ -103,7 +103,7 @@ func TestNodes(t *testing.T) {
 }
 
 // Of the keys with several values a reader sees those of the buckets that the token is for, each once.
-func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
+func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
 	key := func(bucket, name string, after time.Duration) schema.Several {
 		return schema.Several{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
 	}
@@ -111,15 +111,15 @@ func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	table := new(accessTable)
-	n := start(t, new(scripted), withAccess(table), func(o *Options) {
-		o.Overview = &overview{several: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, told: map[string]admin.Told{"n2": {Answer: more}}}
+	table := new(fakeAccess)
+	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) {
+		o.Overview = &fakeOverview{siblingKeys: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, replies: map[string]admin.Told{"n2": {Answer: more}}}
 	})
-	text, _, err := table.give(access.Grant{Role: access.Read, Buckets: []string{"b"}})
+	text, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"b"}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	table.shut()
+	table.requireTokens()
 	a := do(t, n.admin, "GET", "/siblings", "", "Authorization: Bearer "+text)
 	var got struct {
 		Siblings []schema.Several `json:"siblings"`
@@ -133,8 +133,8 @@ func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
 }
 
 // The page runs nothing from elsewhere, and values of clients run nothing beside the page.
-func TestPolicies(t *testing.T) {
-	n := start(t, new(scripted), func(o *Options) { o.Web.AllowedHosts = []string{"starling"} })
+func TestContentSecurityPolicy(t *testing.T) {
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Web.AllowedHosts = []string{"starling"} })
 	page := do(t, n.admin, "GET", "/", "", "Sec-Fetch-Site: none")
 	if p := page.Header.Get("Content-Security-Policy"); page.status != 200 || !strings.Contains(p, "default-src 'none'; script-src 'self';") {
 		t.Errorf("%d, policy %q", page.status, p)

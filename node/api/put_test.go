@@ -55,11 +55,11 @@ func TestPutTranslates(t *testing.T) {
 			name: "all headers", method: "PUT", target: "/kv/b/k", body: "{}",
 			header: []string{
 				"Content-Type: application/json; v=1", "x-starling-meta-Zeta: last", "X-STARLING-META-ALPHA: first \t",
-				contextHeader(token(3, 4)), "X-Starling-Write-Id: " + strings.ToUpper(testID),
+				contextHeader(newToken(3, 4)), "X-Starling-Write-Id: " + strings.ToUpper(testID),
 				`If-Match: "00000000000000aa"`, `If-Match: "00000000000000bb"`, `If-None-Match: *`,
 			},
 			want: coordinator.Put{
-				Key: key, Value: []byte("{}"), ContentType: "application/json; v=1", Token: token(3, 4), WriteID: id,
+				Key: key, Value: []byte("{}"), ContentType: "application/json; v=1", Token: newToken(3, 4), WriteID: id,
 				Meta:      []kv.Meta{{Name: "alpha", Value: "first"}, {Name: "zeta", Value: "last"}},
 				Condition: coordinator.Condition{IfMatch: []uint64{0xaa, 0xbb}, IfAbsent: true},
 			},
@@ -85,8 +85,8 @@ func TestPutTranslates(t *testing.T) {
 		},
 		{
 			name: "delete with a context", method: "DELETE", target: "/kv/b/k?w=1",
-			header: []string{contextHeader(token(3, 4)), "Content-Type: x/y"},
-			want:   coordinator.Put{Key: key, Tombstone: true, Token: token(3, 4), Options: coordinator.Options{W: coordinator.One}},
+			header: []string{contextHeader(newToken(3, 4)), "Content-Type: x/y"},
+			want:   coordinator.Put{Key: key, Tombstone: true, Token: newToken(3, 4), Options: coordinator.Options{W: coordinator.One}},
 		},
 		{
 			name: "delete with overwrite", method: "DELETE", target: "/kv/b/k?overwrite=true",
@@ -102,8 +102,8 @@ func TestPutTranslates(t *testing.T) {
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			store := new(scripted)
-			n := start(t, store)
+			store := new(fakeKV)
+			n := startServer(t, store)
 			a := n.do(c.method, c.target, c.body, c.header...)
 			if a.status != 204 || a.body != "" {
 				t.Fatalf("%d %s", a.status, a.body)
@@ -115,8 +115,8 @@ func TestPutTranslates(t *testing.T) {
 	}
 }
 
-// TestPutAnswers: what the coordinator did is what the client is told.
-func TestPutAnswers(t *testing.T) {
+// TestPutResponses: what the coordinator did is what the client is told.
+func TestPutResponses(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		done   coordinator.PutDone
@@ -125,26 +125,26 @@ func TestPutAnswers(t *testing.T) {
 	}{
 		{
 			name: "sole value",
-			done: coordinator.PutDone{Token: token(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
+			done: coordinator.PutDone{Token: newToken(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
 			want: map[string]string{
-				schema.HeaderContext: testKeyring().Seal(token(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
+				schema.HeaderContext: testKeyring().Seal(newToken(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
 				schema.HeaderAcked: "n1, n3", schema.HeaderSiblings: "", schema.HeaderWriteID: "", schema.HeaderHinted: "", "Content-Length": "", "Content-Type": "",
 			},
 		},
 		{
 			name:   "beside others, with a stand-in, under an id",
-			done:   coordinator.PutDone{Token: token(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
+			done:   coordinator.PutDone{Token: newToken(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
 			header: []string{schema.HeaderWriteID + ": " + testID},
 			want:   map[string]string{schema.HeaderSiblings: "3", "Etag": "", schema.HeaderHinted: "n4 for n2", schema.HeaderWriteID: testID},
 		},
 		{
 			name: "nothing left",
-			done: coordinator.PutDone{Token: token(1, 2), Siblings: 0},
+			done: coordinator.PutDone{Token: newToken(1, 2), Siblings: 0},
 			want: map[string]string{"Etag": "", schema.HeaderSiblings: "", schema.HeaderAcked: ""},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, &scripted{put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return c.done, nil }})
+			n := startServer(t, &fakeKV{put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return c.done, nil }})
 			a := n.do("PUT", "/kv/b/k", "x", c.header...)
 			if a.status != 204 {
 				t.Fatalf("%d %s", a.status, a.body)
@@ -161,13 +161,13 @@ func TestPutAnswers(t *testing.T) {
 // TestPutOutlivesTheRequest: what the coordinator is handed is its own. It goes
 // on sending to slow replicas while the connection serves other requests.
 func TestPutOutlivesTheRequest(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+	store := new(fakeKV)
+	n := startServer(t, store)
 	w := n.dial()
 	for i := range 50 {
 		text := strings.Repeat(string(rune('a'+i%26)), 100)
-		w.send(request("PUT", "/kv/"+text+"/"+text, "Content-Type: "+text, "X-Starling-Meta-"+text[:5]+": "+text, "Content-Length: 100") + text)
-		w.read("PUT")
+		w.send(formatRequest("PUT", "/kv/"+text+"/"+text, "Content-Type: "+text, "X-Starling-Meta-"+text[:5]+": "+text, "Content-Length: 100") + text)
+		w.readResponse("PUT")
 	}
 	for i, p := range store.puts {
 		text := strings.Repeat(string(rune('a'+i%26)), 100)
@@ -183,15 +183,15 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 // TestWritesRefused: what is wrong with a write is said before anything is
 // stored, as not_applied, with what to do about it.
 func TestWritesRefused(t *testing.T) {
-	other := schema.HeaderContext + ": " + testKeyring().Seal(token(1, 1), "b", "other")
-	sealed := testKeyring().Seal(token(1, 1), "b", "k")
-	foreign := keyringOf("elsewhere", epoch).Seal(token(1, 1), "b", "k")
-	old := keyringOf("cluster", epoch.AddDate(0, -4, 0)).Seal(token(1, 1), "b", "k")
+	other := schema.HeaderContext + ": " + testKeyring().Seal(newToken(1, 1), "b", "other")
+	sealed := testKeyring().Seal(newToken(1, 1), "b", "k")
+	foreign := keyringOf("elsewhere", epoch).Seal(newToken(1, 1), "b", "k")
+	old := keyringOf("cluster", epoch.AddDate(0, -4, 0)).Seal(newToken(1, 1), "b", "k")
 	long := strings.Repeat("m", 8192)
 	id := schema.HeaderWriteID + ": " + testID
 	date := "Sat, 29 Oct 1994 19:43:31 GMT"
 	short := sealed[:len(sealed)-4]
-	blind := contextHeader(vclock.Token{Floor: clock(1, 1)}) // of a write that had read nothing
+	blind := contextHeader(vclock.Token{Floor: newClock(1, 1)}) // of a write that had read nothing
 	forged := []byte(sealed)
 	forged[len(forged)/2] ^= 1
 	for _, c := range []struct {
@@ -217,7 +217,7 @@ func TestWritesRefused(t *testing.T) {
 		{"metadata without a name", "PUT", "/kv/b/k", []string{"X-Starling-Meta-: x"}, 400, "bad_request", "needs a name"},
 		{"metadata twice", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: x", "x-starling-meta-a: y"}, 400, "bad_request", "given twice"},
 		{"unknown header", "PUT", "/kv/b/k", []string{"X-Starling-Contxt: x"}, 400, "bad_request", "unknown header X-Starling-Contxt"},
-		{"context twice", "PUT", "/kv/b/k", []string{contextHeader(token(1, 1)), contextHeader(token(1, 1))}, 400, "bad_request", "given twice"},
+		{"context twice", "PUT", "/kv/b/k", []string{contextHeader(newToken(1, 1)), contextHeader(newToken(1, 1))}, 400, "bad_request", "given twice"},
 		{"context empty", "PUT", "/kv/b/k", []string{schema.HeaderContext + ":"}, 400, "bad_context", "malformed"},
 		{"context garbage", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": !!"}, 400, "bad_context", "read the key again"},
 		{"context truncated", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + short}, 400, "bad_context", "read the key again"},
@@ -236,10 +236,10 @@ func TestWritesRefused(t *testing.T) {
 		{"delete with only a condition of absence", "DELETE", "/kv/b/k", []string{"If-None-Match: *"}, 428, "context_required", "overwrite=true"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			store := new(scripted)
-			n := start(t, store)
+			store := new(fakeKV)
+			n := startServer(t, store)
 			a := n.do(c.method, c.target, "", c.header...)
-			e := a.error(t)
+			e := a.decodeError(t)
 			if a.status != c.status || string(e.Code) != c.code || !strings.Contains(e.Message, c.message) {
 				t.Errorf("%d %s: %s", a.status, e.Code, e.Message)
 			}
@@ -256,7 +256,7 @@ func TestWritesRefused(t *testing.T) {
 
 // TestMetadataFits: the limit counts names and values, and nothing else.
 func TestMetadataFits(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	for size, status := range map[int]int{metaLimit: 204, metaLimit + 1: 413} {
 		header := []string{"X-Starling-Meta-A: " + strings.Repeat("m", 4095), "X-Starling-Meta-B: " + strings.Repeat("m", size-4097)}
 		if a := n.do("PUT", "/kv/b/k", "", header...); a.status != status {
@@ -268,15 +268,15 @@ func TestMetadataFits(t *testing.T) {
 // TestValueLimit: by its length a value is refused at once, by chunks as soon
 // as it is too long.
 func TestValueLimit(t *testing.T) {
-	n := start(t, new(scripted), limits(httpd.Limits{ValueBytes: 100_000}))
+	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{ValueBytes: 100_000}))
 	for size, status := range map[int]int{99_999: 204, 100_000: 204, 100_001: 413} {
 		body := strings.Repeat("v", size)
 		if a := n.do("PUT", "/kv/b/k", body); a.status != status {
 			t.Errorf("%d bytes: %d %s", size, a.status, a.body)
 		}
 		w := n.dial()
-		w.send(request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + strconv.FormatInt(int64(size), 16) + "\r\n" + body + "\r\n0\r\n\r\n")
-		if a := w.read("PUT"); a.status != status {
+		w.send(formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + strconv.FormatInt(int64(size), 16) + "\r\n" + body + "\r\n0\r\n\r\n")
+		if a := w.readResponse("PUT"); a.status != status {
 			t.Errorf("%d bytes in a chunk: %d %s", size, a.status, a.body)
 		}
 	}

@@ -13,29 +13,29 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-func quarantined(t *testing.T) []quarantine.Entry {
+func quarantineEntries(t *testing.T) []quarantine.Entry {
 	t.Helper()
 	hostile := kv.Key{Bucket: "b", Name: hostileName}
 	at := func(partition uint16, key kv.Key) kv.Slot {
 		return kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
 	}
 	return []quarantine.Entry{
-		{Slot: at(2, hostile), Since: epoch, Why: quarantine.MaybeDeleted, Record: twoSiblings(t)},
+		{Slot: at(2, hostile), Since: epoch, Why: quarantine.MaybeDeleted, Record: fullRecord(t)},
 		{Slot: at(7, kv.Key{Bucket: "b", Name: "k"}), Why: quarantine.Waits},
 		{Slot: at(7, hostile), Since: epoch, Why: quarantine.NotOwner},
-		{Slot: at(7, hostile.Of(kv.ItemHash, hostileName)), Why: quarantine.MaybeDeleted, Record: twoSiblings(t)},
+		{Slot: at(7, hostile.Of(kv.ItemHash, hostileName)), Why: quarantine.MaybeDeleted, Record: fullRecord(t)},
 		{Slot: at(7, hostile.Of(kv.ItemHash, "name")), Why: quarantine.Waits},
 	}
 }
 
 // TestQuarantinePages follows the pages to the end.
 func TestQuarantinePages(t *testing.T) {
-	n := start(t, new(scripted), func(o *Options) { o.Repairs = &repairs{quarantined: quarantined(t)} })
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{quarantined: quarantineEntries(t)} })
 	a := n.adminGet("/quarantine?limit=2")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "quarantine.json", indent(t, a.body))
+	checkGolden(t, "quarantine.json", indentJSON(t, a.body))
 	var keys []string
 	for next, first := "", true; next != "" || first; first = false {
 		target := "/quarantine?limit=1"
@@ -72,7 +72,7 @@ func TestQuarantineRefused(t *testing.T) {
 		{"/quarantine?page=2", nil, 400, "known here are after, limit"},
 		{"/quarantine", errBroken, 500, "logged as request"},
 	} {
-		n := start(t, new(scripted), func(o *Options) { o.Repairs = &repairs{err: c.err} })
+		n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{err: c.err} })
 		if a := n.adminGet(c.target); a.status != c.status || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %d %s", c.target, a.status, a.body)
 		}
@@ -82,31 +82,31 @@ func TestQuarantineRefused(t *testing.T) {
 	}
 }
 
-// TestDecide: what is to be restored or discarded is named by key and hash, and
+// TestResolveQuarantined: what is to be restored or discarded is named by key and hash, and
 // every sibling is answered for.
-func TestDecide(t *testing.T) {
-	all := &repairs{quarantined: quarantined(t)}
-	n := start(t, new(scripted), func(o *Options) { o.Repairs = all })
+func TestResolveQuarantined(t *testing.T) {
+	all := &fakeRepairs{quarantined: quarantineEntries(t)}
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = all })
 	target := "b/" + kv.EscapeName(hostileName) + "?hash=" + all.quarantined[0].Record.Hash()
 	a := do(t, n.admin, "POST", "/quarantine/restore/"+target, "")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "restored.json", indent(t, a.body))
+	checkGolden(t, "restored.json", indentJSON(t, a.body))
 	if a := do(t, n.admin, "POST", "/quarantine/discard/"+target, ""); a.status != 200 || strings.Count(a.body, `"became":"discarded"`) != 3 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	hash := all.quarantined[0].Record.Hash()
 	want := []string{fmt.Sprintf("restore %q %s", hostileName, hash), fmt.Sprintf("discard %q %s", hostileName, hash)}
-	if !slices.Equal(all.decided, want) {
-		t.Errorf("%q, want %q", all.decided, want)
+	if !slices.Equal(all.resolved, want) {
+		t.Errorf("%q, want %q", all.resolved, want)
 	}
 }
 
-// TestDecideItem: an item is named by its kind and name, as the list and the answer have them.
-func TestDecideItem(t *testing.T) {
-	all := &repairs{quarantined: quarantined(t)[3:4]}
-	n := start(t, new(scripted), func(o *Options) { o.Repairs = all })
+// TestResolveQuarantinedItem: an item is named by its kind and name, as the list and the answer have them.
+func TestResolveQuarantinedItem(t *testing.T) {
+	all := &fakeRepairs{quarantined: quarantineEntries(t)[3:4]}
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = all })
 	var page schema.QuarantinePage
 	if a := n.adminGet("/quarantine"); json.Unmarshal([]byte(a.body), &page) != nil || len(page.Records) != 1 {
 		t.Fatalf("%d %s", a.status, a.body)
@@ -120,7 +120,7 @@ func TestDecideItem(t *testing.T) {
 	}
 }
 
-func TestDecideRefused(t *testing.T) {
+func TestResolveQuarantinedRefused(t *testing.T) {
 	changed := &kv.Error{Code: kv.CodePrecondition, Message: "list it again"}
 	for _, c := range []struct {
 		target string
@@ -139,7 +139,7 @@ func TestDecideRefused(t *testing.T) {
 		{"b/k?hash=0123456789abcdef", errBroken, 500, "logged as request"},
 	} {
 		for _, what := range []string{"/quarantine/restore/", "/quarantine/discard/"} {
-			n := start(t, new(scripted), func(o *Options) { o.Repairs = &repairs{err: c.err} })
+			n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{err: c.err} })
 			if a := do(t, n.admin, "POST", what+c.target, ""); a.status != c.status || !strings.Contains(a.body, c.want) {
 				t.Errorf("%s%s: %d %s", what, c.target, a.status, a.body)
 			}
@@ -150,9 +150,9 @@ func TestDecideRefused(t *testing.T) {
 // TestReplicaInQuarantine: what is in quarantine is shown with its values, and
 // apart from what the node serves.
 func TestReplicaInQuarantine(t *testing.T) {
-	held := heldRecords(t)[:1]
+	held := storedRecords(t)[:1]
 	held[0].Quarantined = true
-	n := start(t, new(scripted), inspecting(&inspector{held: held}))
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: held}))
 	var out schema.Replica
 	a := n.adminGet("/replica/b/" + kv.EscapeName(hostileName) + "?values=true")
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || out.Record != nil || out.Quarantine == nil {

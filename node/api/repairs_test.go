@@ -9,20 +9,20 @@ import (
 )
 
 func TestRepairState(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	a := n.adminGet("/repairs")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
-	golden(t, "repairs.json", indent(t, a.body))
+	checkGolden(t, "repairs.json", indentJSON(t, a.body))
 	if a := do(t, n.data, "GET", "/repairs", ""); a.status != 404 {
 		t.Errorf("clients were shown the state of repairs: %d %s", a.status, a.body)
 	}
 }
 
-func TestRepairIsAsked(t *testing.T) {
-	asked := new(repairs)
-	n := start(t, new(scripted), func(o *Options) { o.Repairs = asked })
+func TestStartRepair(t *testing.T) {
+	requested := new(fakeRepairs)
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = requested })
 	for target, want := range map[string]string{
 		"/repair?partition=x":  "number of a partition",
 		"/repair?partition=-1": "number of a partition",
@@ -39,11 +39,11 @@ func TestRepairIsAsked(t *testing.T) {
 	if a := do(t, n.admin, "POST", "/repair", ""); a.status != 202 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	if len(asked.asked) != 2 || asked.asked[0].Bucket != "carts" || *asked.asked[0].Partition != 7 || asked.asked[0].Node != "n2" ||
-		asked.asked[1] != (admin.Selection{}) {
-		t.Errorf("asked %+v", asked.asked)
+	if len(requested.scopes) != 2 || requested.scopes[0].Bucket != "carts" || *requested.scopes[0].Partition != 7 || requested.scopes[0].Node != "n2" ||
+		requested.scopes[1] != (admin.Selection{}) {
+		t.Errorf("asked %+v", requested.scopes)
 	}
-	asked.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}
+	requested.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}
 	if a := do(t, n.admin, "POST", "/repair", ""); a.status != 503 || !strings.Contains(a.body, "under way") {
 		t.Errorf("%d %s", a.status, a.body)
 	}

@@ -28,9 +28,9 @@ var adminOnly = []string{
 
 // TestEveryRouteOnEveryPort tries each method on each route on both ports.
 func TestEveryRouteOnEveryPort(t *testing.T) {
-	var n *node
-	table := new(accessTable)
-	n = start(t, new(scripted), withAccess(table), withDev(t), func(o *Options) {
+	var n *testServer
+	table := new(fakeAccess)
+	n = startServer(t, new(fakeKV), withAccess(table), withDev(t), func(o *Options) {
 		o.Reach = func(ctx context.Context, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", n.admin)
 		}
@@ -43,7 +43,7 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 			}
 			for _, method := range methods {
 				t.Run(fmt.Sprintf("%s %s on %d", method, r.Path, p), func(t *testing.T) {
-					table.begin()
+					table.reset()
 					checkRoute(t, n, r, p, method)
 				})
 			}
@@ -51,21 +51,21 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 	}
 }
 
-func checkRoute(t *testing.T, n *node, r *httpd.Route, p httpd.Port, method string) {
+func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, method string) {
 	t.Helper()
 	addr := map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p]
-	a := do(t, addr, method, target(r.Path, method), body(r.Path, method), adminField)
+	a := do(t, addr, method, validTarget(r.Path, method), validBody(r.Path, method), adminHeader)
 	allow := make([]string, len(r.Methods))
 	for i, m := range r.Methods {
 		allow[i] = m.Name
 	}
 	switch {
 	case r.Ports&p == 0:
-		if a.status != 404 || method != "HEAD" && a.error(t).Code != schema.CodeNoRoute {
+		if a.status != 404 || method != "HEAD" && a.decodeError(t).Code != schema.CodeNoRoute {
 			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
 		}
 	case !slices.Contains(allow, method):
-		if a.status != 405 || a.Header.Get("Allow") != strings.Join(allow, ", ") || method != "HEAD" && a.error(t).Code != "method_not_allowed" {
+		if a.status != 405 || a.Header.Get("Allow") != strings.Join(allow, ", ") || method != "HEAD" && a.decodeError(t).Code != "method_not_allowed" {
 			t.Errorf("not allowed, and answered %d %v %s", a.status, a.Header, a.body)
 		}
 	case a.status/100 != 2:
@@ -75,8 +75,8 @@ func checkRoute(t *testing.T, n *node, r *httpd.Route, p httpd.Port, method stri
 	}
 }
 
-// target is one of the route that is answered well.
-func target(path, method string) string {
+// validTarget is one of the route that is answered well.
+func validTarget(path, method string) string {
 	switch {
 	case path == "/kv/" && method == "DELETE":
 		return "/kv/b/k?overwrite=true"
@@ -113,8 +113,8 @@ func target(path, method string) string {
 	return path
 }
 
-// body is one that is answered well.
-func body(path, method string) string {
+// validBody is one that is answered well.
+func validBody(path, method string) string {
 	switch {
 	case method == "PUT" && (path == "/backup/records" || path == "/node/"):
 		return "{}"
@@ -130,7 +130,7 @@ func body(path, method string) string {
 
 // TestNoOtherPath: what looks like a route after tidying up is none.
 func TestNoOtherPath(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	for _, path := range []string{
 		"/", "//", "/kv", "//kv/b/k", "/./kv/b/k", "/x/../kv/b/k", "/%6bv/b/k", "/KV/b/k", "/livez/", "/%6civez", "/livez%00", "/livez;x",
 		"/readyz/x", "/cluster/", "/metrics/", "/replicas", "/explain", "/debug/pprof", "/debug/", "/admin", "/index.html", "/kv%2fb/k",
@@ -139,7 +139,7 @@ func TestNoOtherPath(t *testing.T) {
 			if path == "/" && addr == n.admin {
 				continue // the page for operators
 			}
-			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.error(t).Code != schema.CodeNoRoute {
+			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.decodeError(t).Code != schema.CodeNoRoute {
 				t.Errorf("%s: %d %s", path, a.status, a.body)
 			}
 		}
@@ -165,13 +165,13 @@ const (
 
 // The example in the error for malformed JSON is a body that the route accepts in TestEveryRouteOnEveryPort.
 func TestErrorsShowValidExamples(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	for _, route := range []string{
 		"POST /counter/", "POST /set/", "POST /hash/", "POST /zset/", "POST /expire/", "POST /batch", "POST /tokens", "PUT /backup/made",
 	} {
 		method, path, _ := strings.Cut(route, " ")
-		e := do(t, n.admin, method, target(path, method), "[", adminField).error(t)
-		if want := body(path, method); !strings.HasSuffix(e.Message, want) {
+		e := do(t, n.admin, method, validTarget(path, method), "[", adminHeader).decodeError(t)
+		if want := validBody(path, method); !strings.HasSuffix(e.Message, want) {
 			t.Errorf("%s: got the message %q, want the example %s", route, e.Message, want)
 		}
 	}

@@ -25,11 +25,11 @@ import (
 
 func TestOptionsRefused(t *testing.T) {
 	good := Options{
-		KV: new(scripted), Watch: watches(nil), Clock: kv.NewClock(time.Now), Inspector: &inspector{}, Repairs: &repairs{}, Orders: &orders{},
-		Backups: &backups{}, Buckets: &bucketTable{}, Keyring: noKeyring, Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
-		Timeout: time.Minute, Audit: audit.New(zap.NewNop()), Overview: &overview{},
+		KV: new(fakeKV), Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{}, Orders: &fakeRebalancer{},
+		Backups: &fakeBackups{}, Buckets: &fakeBuckets{}, Keyring: noKeyring, Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
+		Timeout: time.Minute, Audit: audit.New(zap.NewNop()), Overview: &fakeOverview{},
 	}
-	withAccess(new(accessTable))(&good)
+	withAccess(new(fakeAccess))(&good)
 	for message, change := range map[string]func(*Options){
 		"KV is not set":        func(o *Options) { o.KV = nil },
 		"Watch is not set":     func(o *Options) { o.Watch = nil },
@@ -64,20 +64,20 @@ func TestOptionsRefused(t *testing.T) {
 	}
 }
 
-// blocking is a KV whose requests wait until they are let go, or until their
+// blockingKV is a KV whose requests wait until they are let go, or until their
 // context or their timeout ends.
-type blocking struct {
-	editing
+type blockingKV struct {
+	memoryItems
 
 	entered chan struct{}
 	release chan struct{}
 }
 
-func newBlocking() *blocking {
-	return &blocking{entered: make(chan struct{}, 100), release: make(chan struct{})}
+func newBlocking() *blockingKV {
+	return &blockingKV{entered: make(chan struct{}, 100), release: make(chan struct{})}
 }
 
-func (b *blocking) wait(ctx context.Context, timeout time.Duration) error {
+func (b *blockingKV) wait(ctx context.Context, timeout time.Duration) error {
 	if timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
@@ -92,27 +92,27 @@ func (b *blocking) wait(ctx context.Context, timeout time.Duration) error {
 	}
 }
 
-func (b *blocking) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
-	return got(value(1, "milk")), b.wait(ctx, g.Timeout)
+func (b *blockingKV) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+	return readResult(newValue(1, "milk")), b.wait(ctx, g.Timeout)
 }
 
-func (b *blocking) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (b *blockingKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	return coordinator.PutDone{Siblings: 1}, b.wait(ctx, p.Timeout)
 }
 
 func TestCloseDrains(t *testing.T) {
 	store := newBlocking()
-	n := start(t, store)
+	n := startServer(t, store)
 	idle, used, active := n.dial(), n.dial(), n.dial()
-	used.send(request("GET", "/livez"))
-	used.read("GET")
-	active.send(request("GET", "/kv/b/k"))
+	used.send(formatRequest("GET", "/livez"))
+	used.readResponse("GET")
+	active.send(formatRequest("GET", "/kv/b/k"))
 	<-store.entered
 
 	closed := make(chan error)
 	go func() { closed <- n.Close(context.Background()) }()
-	idle.closed()
-	used.closed()
+	idle.expectClosed()
+	used.expectClosed()
 	if _, err := net.Dial("tcp", n.data); !errors.Is(err, syscall.ECONNREFUSED) {
 		t.Error("still listening: ", err)
 	}
@@ -122,10 +122,10 @@ func TestCloseDrains(t *testing.T) {
 	default:
 	}
 	close(store.release)
-	if a := active.read("GET"); a.status != 200 || !a.Close || a.body != "milk" {
+	if a := active.readResponse("GET"); a.status != 200 || !a.Close || a.body != "milk" {
 		t.Errorf("%d close=%v %q", a.status, a.Close, a.body)
 	}
-	active.closed()
+	active.expectClosed()
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
@@ -136,9 +136,9 @@ func TestCloseDrains(t *testing.T) {
 
 func TestCloseIsBounded(t *testing.T) {
 	store := newBlocking()
-	n := start(t, store)
+	n := startServer(t, store)
 	w := n.dial()
-	w.send(request("PUT", "/kv/b/k", "Content-Length: 0"))
+	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 0"))
 	<-store.entered
 	ctx, cancel := context.WithCancelCause(context.Background())
 	late := errors.New("no more time")
@@ -158,7 +158,7 @@ func TestCloseIsBounded(t *testing.T) {
 }
 
 func TestServeAfterClose(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	if err := n.Close(context.Background()); err != nil {
 		t.Fatal(err)
 	}
@@ -191,7 +191,7 @@ func (l *failingListener) Accept() (net.Conn, error) {
 }
 
 func TestAcceptErrors(t *testing.T) {
-	n := start(t, new(scripted))
+	n := startServer(t, new(fakeKV))
 	inner, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -212,30 +212,30 @@ func TestAcceptErrors(t *testing.T) {
 }
 
 func TestTimeoutReachesTheCoordinator(t *testing.T) {
-	n := start(t, newBlocking())
+	n := startServer(t, newBlocking())
 	a := n.do("PUT", "/kv/b/k?timeout=20ms", "x")
-	if e := a.error(t); a.status != 504 || e.Code != kv.CodeTimeout || e.Outcome != kv.Unknown {
+	if e := a.decodeError(t); a.status != 504 || e.Code != kv.CodeTimeout || e.Outcome != kv.Unknown {
 		t.Errorf("%d %+v", a.status, e)
 	}
 }
 
 // TestTimeoutWithoutUnit: who may have meant seconds is told.
 func TestTimeoutWithoutUnit(t *testing.T) {
-	n := start(t, newBlocking())
+	n := startServer(t, newBlocking())
 	for timeout, hint := range map[string]string{"5": "5 ms were asked for: timeout=5s for seconds", "5ms": "", "61": ""} {
 		for _, method := range []string{"GET", "PUT"} {
-			e := n.do(method, "/kv/b/k?timeout="+timeout, "").error(t)
-			if _, told, _ := strings.Cut(e.Message, "; "); e.Code != kv.CodeTimeout || told != hint {
+			e := n.do(method, "/kv/b/k?timeout="+timeout, "").decodeError(t)
+			if _, hintText, _ := strings.Cut(e.Message, "; "); e.Code != kv.CodeTimeout || hintText != hint {
 				t.Errorf("%s %s: %s: %s", method, timeout, e.Code, e.Message)
 			}
 		}
 	}
 }
 
-// TestTimeoutWithoutUnitAtAQuorum: owners that did not answer in so little time are no quorum.
-func TestTimeoutWithoutUnitAtAQuorum(t *testing.T) {
+// TestTimeoutWithoutUnitOnQuorumFailure: owners that did not answer in so little time are no quorum.
+func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	unreached := &kv.Error{Code: kv.CodeQuorumUnreached, Message: "1 of 2", Outcome: kv.NotApplied}
-	n := start(t, &scripted{
+	n := startServer(t, &fakeKV{
 		put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) {
 			return coordinator.PutDone{}, unreached
 		},
@@ -250,7 +250,7 @@ func TestTimeoutWithoutUnitAtAQuorum(t *testing.T) {
 		{"PUT", "/kv/b/k?timeout=3s", "1 of 2"},
 		{"PUT", "/kv/b/k", "1 of 2"},
 	} {
-		if e := n.do(request.method, request.target, "").error(t); e.Message != request.want {
+		if e := n.do(request.method, request.target, "").decodeError(t); e.Message != request.want {
 			t.Errorf("%s %s: %s", request.method, request.target, e.Message)
 		}
 	}
@@ -260,26 +260,26 @@ func TestTimeoutWithoutUnitAtAQuorum(t *testing.T) {
 // before its body is read, and the connection goes on.
 func TestRequestsAreBounded(t *testing.T) {
 	store := newBlocking()
-	n := start(t, store, limits(httpd.Limits{Requests: 2}))
-	busy := []*wire{n.dial(), n.dial()}
+	n := startServer(t, store, withLimits(httpd.Limits{Requests: 2}))
+	busy := []*rawClient{n.dial(), n.dial()}
 	for _, w := range busy {
-		w.send(request("GET", "/kv/b/k"))
+		w.send(formatRequest("GET", "/kv/b/k"))
 		<-store.entered
 	}
 	w := n.dial()
 	for method, text := range map[string]string{
-		"GET":    request("GET", "/kv/b/k"),
-		"PUT":    request("PUT", "/kv/b/k?timeout=10ms", "Content-Length: 4") + "milk",
-		"DELETE": request("DELETE", "/kv/b/k?overwrite=true&timeout=10ms"),
+		"GET":    formatRequest("GET", "/kv/b/k"),
+		"PUT":    formatRequest("PUT", "/kv/b/k?timeout=10ms", "Content-Length: 4") + "milk",
+		"DELETE": formatRequest("DELETE", "/kv/b/k?overwrite=true&timeout=10ms"),
 	} {
 		w.send(text)
-		a := w.read(method)
-		if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded || a.Header.Get("Retry-After") != "1" || a.Close {
+		a := w.readResponse(method)
+		if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeOverloaded || a.Header.Get("Retry-After") != "1" || a.Close {
 			t.Errorf("%s: %d %+v close=%v", method, a.status, e, a.Close)
 		}
 	}
-	w.send(request("PUT", "/kv/b/k?timeout=10ms", "Content-Length: 1000", "Expect: 100-continue"))
-	if a := w.read("PUT"); a.status != 503 {
+	w.send(formatRequest("PUT", "/kv/b/k?timeout=10ms", "Content-Length: 1000", "Expect: 100-continue"))
+	if a := w.readResponse("PUT"); a.status != 503 {
 		t.Errorf("the body was asked for: %d", a.status)
 	}
 	if a := n.do("GET", "/livez", ""); a.status != 200 {
@@ -287,7 +287,7 @@ func TestRequestsAreBounded(t *testing.T) {
 	}
 	close(store.release)
 	for _, w := range busy {
-		if a := w.read("GET"); a.status != 200 {
+		if a := w.readResponse("GET"); a.status != 200 {
 			t.Errorf("%d %s", a.status, a.body)
 		}
 	}
@@ -296,20 +296,20 @@ func TestRequestsAreBounded(t *testing.T) {
 	}
 }
 
-// TestCrampedNode: with room for one request at a time, each of many is either
+// TestConcurrencyLimitOfOne: with room for one request at a time, each of many is either
 // carried out or, as it cannot wait, refused, and the room is never lost, which
 // start checks.
-func TestCrampedNode(t *testing.T) {
-	store := &lastWrite{values: map[kv.Key]string{}}
-	n := start(t, store, limits(httpd.Limits{Requests: 1}))
+func TestConcurrencyLimitOfOne(t *testing.T) {
+	store := &lastWriteKV{values: map[kv.Key]string{}}
+	n := startServer(t, store, withLimits(httpd.Limits{Requests: 1}))
 	var done, refused atomic.Int64
 	var clients sync.WaitGroup
 	for i := range 20 {
 		w := n.dial()
 		clients.Go(func() {
 			for range 50 {
-				w.send(request("PUT", "/kv/b/"+strconv.Itoa(i)+"?timeout=1ms", "Content-Length: 4") + "milk")
-				switch a := w.read("PUT"); a.status {
+				w.send(formatRequest("PUT", "/kv/b/"+strconv.Itoa(i)+"?timeout=1ms", "Content-Length: 4") + "milk")
+				switch a := w.readResponse("PUT"); a.status {
 				case 204:
 					done.Add(1)
 				case 503:
@@ -328,31 +328,31 @@ func TestCrampedNode(t *testing.T) {
 }
 
 func TestConnectionsAreBounded(t *testing.T) {
-	n := start(t, new(scripted), limits(httpd.Limits{Connections: 2}))
+	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Connections: 2}))
 	first, second := n.dial(), n.dial()
-	for _, w := range []*wire{first, second} {
-		w.send(request("GET", "/kv/b/k")) // who asks for nothing gives way
-		w.read("GET")
+	for _, w := range []*rawClient{first, second} {
+		w.send(formatRequest("GET", "/kv/b/k")) // who asks for nothing gives way
+		w.readResponse("GET")
 	}
 	third := n.dial()
-	a := third.read("GET")
-	if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded || a.Header.Get("Retry-After") != "1" {
+	a := third.readResponse("GET")
+	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeOverloaded || a.Header.Get("Retry-After") != "1" {
 		t.Errorf("%d %+v", a.status, e)
 	}
-	third.closed()
+	third.expectClosed()
 	operator := dial(t, n.admin)
-	operator.send(request("GET", "/livez"))
-	if a := operator.read("GET"); a.status != 200 {
+	operator.send(formatRequest("GET", "/livez"))
+	if a := operator.readResponse("GET"); a.status != 200 {
 		t.Errorf("clients have taken the operator's connections as well: %d", a.status)
 	}
-	first.send(request("GET", "/livez", "Connection: close"))
-	first.read("GET")
-	first.closed()
-	n.await("a free place", func() bool {
+	first.send(formatRequest("GET", "/livez", "Connection: close"))
+	first.readResponse("GET")
+	first.expectClosed()
+	n.waitFor("a free place", func() bool {
 		w := n.dial()
 		defer w.Close()
-		_, err := w.Write([]byte(request("GET", "/livez")))
-		a, errRead := w.tryRead("GET")
+		_, err := w.Write([]byte(formatRequest("GET", "/livez")))
+		a, errRead := w.tryReadResponse("GET")
 		return err == nil && errRead == nil && a.status == 200
 	})
 }
@@ -365,20 +365,20 @@ func TestClientsLeaveFiles(t *testing.T) {
 	}
 	most := int(probe.Fd())
 	_ = probe.Close()
-	n := start(t, new(scripted), limits(httpd.Limits{Files: most}))
-	a := n.dial().read("GET")
-	if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded {
+	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Files: most}))
+	a := n.dial().readResponse("GET")
+	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeOverloaded {
 		t.Errorf("%d %+v", a.status, e)
 	}
 	operator := dial(t, n.admin)
-	operator.send(request("GET", "/livez"))
-	if a := operator.read("GET"); a.status != 200 {
+	operator.send(formatRequest("GET", "/livez"))
+	if a := operator.readResponse("GET"); a.status != 200 {
 		t.Errorf("an operator: %d", a.status)
 	}
 }
 
-// await tries until something holds that the node is on its way to.
-func (n *node) await(what string, holds func() bool) {
+// waitFor tries until something holds that the node is on its way to.
+func (n *testServer) waitFor(what string, holds func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(20 * time.Second); !holds(); runtime.Gosched() {
 		if time.Now().After(deadline) {
@@ -388,11 +388,11 @@ func (n *node) await(what string, holds func() bool) {
 }
 
 func TestExpectContinue(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store)
+	store := new(fakeKV)
+	n := startServer(t, store)
 	w := n.dial()
 	for range 2 {
-		w.send(request("PUT", "/kv/b/k", "Content-Length: 4", "Expect: 100-continue"))
+		w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 4", "Expect: 100-continue"))
 		if line, _ := w.in.ReadString('\n'); line != "HTTP/1.1 100 Continue\r\n" {
 			t.Fatalf("%q", line)
 		}
@@ -400,60 +400,60 @@ func TestExpectContinue(t *testing.T) {
 			t.Fatalf("%q", line)
 		}
 		w.send("milk")
-		if a := w.read("PUT"); a.status != 204 {
+		if a := w.readResponse("PUT"); a.status != 204 {
 			t.Errorf("%d %s", a.status, a.body)
 		}
 	}
 	// A client that does not wait is not told to go on.
-	w.send(request("PUT", "/kv/b/k", "Content-Length: 4", "Expect: 100-continue") + "milk")
-	if a := w.read("PUT"); a.status != 204 {
+	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 4", "Expect: 100-continue") + "milk")
+	if a := w.readResponse("PUT"); a.status != 204 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	if len(store.puts) != 3 {
 		t.Errorf("%d puts", len(store.puts))
 	}
 	// Refused before the body: it is never asked for.
-	w.send(request("PUT", "/kv/b/k", "Content-Length: 99999999", "Expect: 100-continue"))
-	if a := w.read("PUT"); a.status != 413 || !a.Close {
+	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 99999999", "Expect: 100-continue"))
+	if a := w.readResponse("PUT"); a.status != 413 || !a.Close {
 		t.Errorf("%d close=%v", a.status, a.Close)
 	}
-	w.closed()
+	w.expectClosed()
 }
 
-// TestAnswerBeforeReset: a client that is refused in the middle of a large body
+// TestResponseArrivesBeforeReset: a client that is refused in the middle of a large body
 // reads why.
-func TestAnswerBeforeReset(t *testing.T) {
-	n := start(t, new(scripted), limits(httpd.Limits{ValueBytes: 1000}))
+func TestResponseArrivesBeforeReset(t *testing.T) {
+	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{ValueBytes: 1000}))
 	for range 20 {
 		w := n.dial()
-		w.send(request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "40000\r\n" + strings.Repeat("x", 0x40000))
-		if a := w.read("PUT"); a.status != 413 {
+		w.send(formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "40000\r\n" + strings.Repeat("x", 0x40000))
+		if a := w.readResponse("PUT"); a.status != 413 {
 			t.Fatalf("%d", a.status)
 		}
 	}
 	// Many clients send all before they read.
 	w, body := n.dial(), strings.Repeat("x", 20<<20)
-	w.send(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body)
-	if a := w.read("PUT"); a.status != 413 {
+	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body)
+	if a := w.readResponse("PUT"); a.status != 413 {
 		t.Errorf("%d", a.status)
 	}
 }
 
-// TestManyRequestsAtOnce: requests sent without waiting are answered in order.
-func TestManyRequestsAtOnce(t *testing.T) {
-	n := start(t, &lastWrite{values: map[kv.Key]string{}})
+// TestPipelinedRequests: requests sent without waiting are answered in order.
+func TestPipelinedRequests(t *testing.T) {
+	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	w := n.dial()
 	go func() {
 		for i := range 200 {
 			body := strings.Repeat("x", i*50)
-			_, _ = w.Write([]byte(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body + request("GET", "/kv/b/k")))
+			_, _ = w.Write([]byte(formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body + formatRequest("GET", "/kv/b/k")))
 		}
 	}()
 	for i := range 200 {
-		if a := w.read("PUT"); a.status != 204 {
+		if a := w.readResponse("PUT"); a.status != 204 {
 			t.Fatalf("%d: %d %s", i, a.status, a.body)
 		}
-		if a := w.read("GET"); len(a.body) != i*50 {
+		if a := w.readResponse("GET"); len(a.body) != i*50 {
 			t.Fatalf("%d: %d bytes", i, len(a.body))
 		}
 	}
@@ -461,7 +461,7 @@ func TestManyRequestsAtOnce(t *testing.T) {
 
 // TestLoad runs many clients at once, for the race detector and the leaks.
 func TestLoad(t *testing.T) {
-	n := start(t, &lastWrite{values: map[kv.Key]string{}})
+	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	var clients sync.WaitGroup
 	for i := range 20 {
 		w := n.dial()
@@ -469,10 +469,10 @@ func TestLoad(t *testing.T) {
 		clients.Go(func() {
 			for j := range 50 {
 				body := strings.Repeat(strconv.Itoa(j%10), j*200)
-				w.send(request("PUT", key, "Content-Length: "+strconv.Itoa(len(body))) + body)
-				w.read("PUT")
-				w.send(request("GET", key))
-				if a := w.read("GET"); a.body != body {
+				w.send(formatRequest("PUT", key, "Content-Length: "+strconv.Itoa(len(body))) + body)
+				w.readResponse("PUT")
+				w.send(formatRequest("GET", key))
+				if a := w.readResponse("GET"); a.body != body {
 					t.Errorf("client %d: got %d bytes, want %d", i, len(a.body), len(body))
 				}
 			}

@@ -19,20 +19,20 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// cart is a key with three siblings: one with all that a sibling can have, one
+// threeSiblings is a key with three siblings: one with all that a sibling can have, one
 // with nothing, and one that is not text.
-func cart(t *testing.T) coordinator.Got {
+func threeSiblings(t *testing.T) coordinator.Got {
 	t.Helper()
 	id := mustWriteID(t, testID)
-	return got(
-		value(1, `["milk"]`, typed(httpd.TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
-		value(2, ""),
-		value(3, "\xff\r\n--sibling--\r\n"),
+	return readResult(
+		newValue(1, `["milk"]`, withContentType(httpd.TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
+		newValue(2, ""),
+		newValue(3, "\xff\r\n--sibling--\r\n"),
 	)
 }
 
-// dump is an answer as it is on the wire, but for its date.
-func dump(t *testing.T, a answer) string {
+// dumpResponse is an answer as it is on the wire, but for its date.
+func dumpResponse(t *testing.T, a response) string {
 	t.Helper()
 	a.Header.Del("Date")
 	a.Body = io.NopCloser(strings.NewReader(a.body))
@@ -50,24 +50,24 @@ func TestSiblings(t *testing.T) {
 		{"siblings.head", "HEAD", "*/*"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, answering(cart(t)))
+			n := startServer(t, fixedReadKV(threeSiblings(t)))
 			a := n.do(c.method, "/kv/b/k", "", "Accept: "+c.accept)
 			if a.status != 300 || a.Header.Get(schema.HeaderSiblings) != "3" || a.Header.Get("Vary") != "Accept" {
 				t.Errorf("%d %v", a.status, a.Header)
 			}
-			golden(t, c.name, dump(t, a))
+			checkGolden(t, c.name, dumpResponse(t, a))
 		})
 	}
 }
 
 // A client that resolves siblings needs their expiry times to keep a TTL.
 func TestSiblingsShowTheirExpiry(t *testing.T) {
-	expiring := value(1, "milk")
+	expiring := newValue(1, "milk")
 	expiring.Value.Expires = 4_102_444_800_500
 	for accept, want := range map[string]string{
 		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": schema.HeaderExpires + ": 2100-01-01T00:00:00.500Z\r\n",
 	} {
-		a := start(t, answering(got(expiring, value(2, "eggs")))).do("GET", "/kv/b/k", "", "Accept: "+accept)
+		a := startServer(t, fixedReadKV(readResult(expiring, newValue(2, "eggs")))).do("GET", "/kv/b/k", "", "Accept: "+accept)
 		if !strings.Contains(a.body, want) || strings.Count(strings.ToLower(a.body), "expires") != 1 {
 			t.Errorf("%s: %s", accept, a.body)
 		}
@@ -76,8 +76,8 @@ func TestSiblingsShowTheirExpiry(t *testing.T) {
 
 // TestMultipartIsRead: a stock reader finds every sibling, whole.
 func TestMultipartIsRead(t *testing.T) {
-	want := cart(t)
-	a := start(t, answering(want)).do("GET", "/kv/b/k", "")
+	want := threeSiblings(t)
+	a := startServer(t, fixedReadKV(want)).do("GET", "/kv/b/k", "")
 	_, params, err := mime.ParseMediaType(a.Header.Get("Content-Type"))
 	if err != nil {
 		t.Fatal(err)
@@ -103,8 +103,8 @@ func TestMultipartIsRead(t *testing.T) {
 }
 
 func TestJSONIsRead(t *testing.T) {
-	want := cart(t)
-	a := start(t, answering(want)).do("GET", "/kv/b/k", "", "Accept: application/json")
+	want := threeSiblings(t)
+	a := startServer(t, fixedReadKV(want)).do("GET", "/kv/b/k", "", "Accept: application/json")
 	var read struct {
 		Siblings []struct {
 			Dot   string `json:"dot"`
@@ -121,11 +121,11 @@ func TestJSONIsRead(t *testing.T) {
 	}
 }
 
-// TestFormsOfSiblings: a client that knows one form does not know the other, and a write
+// TestSiblingETagsDependOnFormat: a client that knows one form does not know the other, and a write
 // may name either.
-func TestFormsOfSiblings(t *testing.T) {
-	store := answering(got(value(1, "milk"), value(2, "eggs")))
-	n := start(t, store)
+func TestSiblingETagsDependOnFormat(t *testing.T) {
+	store := fixedReadKV(readResult(newValue(1, "milk"), newValue(2, "eggs")))
+	n := startServer(t, store)
 	tags := map[string]string{}
 	for _, accept := range []string{"application/json", "multipart/mixed"} {
 		tags[accept] = n.do("GET", "/kv/b/k", "", "Accept: "+accept).Header.Get("ETag")
@@ -144,7 +144,7 @@ func TestFormsOfSiblings(t *testing.T) {
 		n.do("PUT", "/kv/b/k", "both", "If-Match: "+tag)
 	}
 	for _, p := range store.puts {
-		if want := kv.ETag([]kv.Version{value(1, "milk").Version, value(2, "eggs").Version}); !slices.Equal(p.Condition.IfMatch, []uint64{want}) {
+		if want := kv.ETag([]kv.Version{newValue(1, "milk").Version, newValue(2, "eggs").Version}); !slices.Equal(p.Condition.IfMatch, []uint64{want}) {
 			t.Errorf("a write under %x, want %x", p.Condition.IfMatch, want)
 		}
 	}
@@ -153,12 +153,12 @@ func TestFormsOfSiblings(t *testing.T) {
 	}
 }
 
-// TestManySiblingsToOldClient: HTTP/1.0 knows no chunks, so the end of the
+// TestSiblingsOverHTTP10: HTTP/1.0 knows no chunks, so the end of the
 // connection ends the answer.
-func TestManySiblingsToOldClient(t *testing.T) {
-	w := start(t, answering(cart(t))).dial()
+func TestSiblingsOverHTTP10(t *testing.T) {
+	w := startServer(t, fixedReadKV(threeSiblings(t))).dial()
 	w.send("GET /kv/b/k HTTP/1.0\r\nAccept: application/json\r\n\r\n")
-	a := w.read("GET")
+	a := w.readResponse("GET")
 	if a.status != 300 || !a.Close || !json.Valid([]byte(a.body)) || fmt.Sprint(a.TransferEncoding) != "[]" {
 		t.Errorf("%d close=%v %v %q", a.status, a.Close, a.TransferEncoding, a.body)
 	}

@@ -16,40 +16,40 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-const moment = 50 * time.Millisecond
+const shortTimeout = 50 * time.Millisecond
 
-// impatient are limits that a client meets who stops in the middle.
-var impatient = limits(httpd.Limits{IdleTimeout: moment, HeadTimeout: moment, Grace: moment, MinRate: 100 << 20})
+// shortTimeouts are limits that a client meets who stops in the middle.
+var shortTimeouts = withLimits(httpd.Limits{IdleTimeout: shortTimeout, HeadTimeout: shortTimeout, Grace: shortTimeout, MinRate: 100 << 20})
 
 func TestSlowHead(t *testing.T) {
-	n := start(t, new(scripted), impatient)
+	n := startServer(t, new(fakeKV), shortTimeouts)
 	for _, sent := range []string{"G", "GET /kv/b/k HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nX: " + strings.Repeat("x", 3*headBuffer)} {
 		w := n.dial()
 		w.send(sent)
-		if a := w.read("GET"); a.status != 408 || a.error(t).Code != "too_slow" {
+		if a := w.readResponse("GET"); a.status != 408 || a.decodeError(t).Code != "too_slow" {
 			t.Errorf("%d %s", a.status, a.body)
 		}
-		w.closed()
+		w.expectClosed()
 	}
 }
 
 func TestSlowBody(t *testing.T) {
-	store := new(scripted)
-	n := start(t, store, impatient)
+	store := new(fakeKV)
+	n := startServer(t, store, shortTimeouts)
 	for name, sent := range map[string]string{
-		"nothing of it": request("PUT", "/kv/b/k", "Content-Length: 100"),
-		"a little":      request("PUT", "/kv/b/k", "Content-Length: 100") + "x",
-		"much":          request("PUT", "/kv/b/k", "Content-Length: 1000000") + strings.Repeat("x", 999_999),
-		"in chunks":     request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhel",
-		"no last chunk": request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n",
-		"no end":        request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n0\r\n",
+		"nothing of it": formatRequest("PUT", "/kv/b/k", "Content-Length: 100"),
+		"a little":      formatRequest("PUT", "/kv/b/k", "Content-Length: 100") + "x",
+		"much":          formatRequest("PUT", "/kv/b/k", "Content-Length: 1000000") + strings.Repeat("x", 999_999),
+		"in chunks":     formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhel",
+		"no last chunk": formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n",
+		"no end":        formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n0\r\n",
 	} {
 		w := n.dial()
 		w.send(sent)
-		if a := w.read("PUT"); a.status != 408 || a.error(t).Outcome != kv.NotApplied {
+		if a := w.readResponse("PUT"); a.status != 408 || a.decodeError(t).Outcome != kv.NotApplied {
 			t.Errorf("%s: %d %s", name, a.status, a.body)
 		}
-		w.closed()
+		w.expectClosed()
 	}
 	if len(store.puts) > 0 {
 		t.Error("half a body was stored")
@@ -57,25 +57,25 @@ func TestSlowBody(t *testing.T) {
 }
 
 func TestIdle(t *testing.T) {
-	n := start(t, new(scripted), impatient)
-	n.dial().closed()
+	n := startServer(t, new(fakeKV), shortTimeouts)
+	n.dial().expectClosed()
 	w := n.dial()
-	w.send(request("GET", "/livez"))
-	w.read("GET")
-	w.closed()
+	w.send(formatRequest("GET", "/livez"))
+	w.readResponse("GET")
+	w.expectClosed()
 }
 
 // TestSlowReader: a client that does not take its answer is cut off, and what
 // was held for it is given back, which start checks.
 func TestSlowReader(t *testing.T) {
-	big := got(value(1, strings.Repeat("x", 8<<20)))
-	n := start(t, answering(big), limits(httpd.Limits{Grace: moment, MinRate: 1 << 30}))
+	big := readResult(newValue(1, strings.Repeat("x", 8<<20)))
+	n := startServer(t, fixedReadKV(big), withLimits(httpd.Limits{Grace: shortTimeout, MinRate: 1 << 30}))
 	w := n.dial()
-	w.send(request("GET", "/kv/b/k"))
-	n.await("the answer to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
-	n.await("the end of patience", func() bool { return n.server.Usage().HeldBytes == 0 })
+	w.send(formatRequest("GET", "/kv/b/k"))
+	n.waitFor("the answer to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
+	n.waitFor("the end of patience", func() bool { return n.server.Usage().HeldBytes == 0 })
 	if _, err := io.Copy(io.Discard, w.in); err == nil {
-		if a, _ := w.tryRead("GET"); len(a.body) == 8<<20 {
+		if a, _ := w.tryReadResponse("GET"); len(a.body) == 8<<20 {
 			t.Error("everything was sent")
 		}
 	}
@@ -90,8 +90,8 @@ func heapInUse() int64 {
 	return int64(m.HeapAlloc + m.StackInuse)
 }
 
-// crowd opens many connections, sends the same on each, and leaves them.
-func (n *node) crowd(count int, sent string) (leave func()) {
+// openConnections opens many connections, sends the same on each, and leaves them.
+func (n *testServer) openConnections(count int, sent string) (leave func()) {
 	n.t.Helper()
 	conns := make([]net.Conn, count)
 	for i := range conns {
@@ -111,28 +111,30 @@ func (n *node) crowd(count int, sent string) (leave func()) {
 	}
 }
 
-// TestSlowCrowds: three hundred clients that promise much and send or take
+// TestManySlowClients: three hundred clients that promise much and send or take
 // little cost little, and the others are served.
-func TestSlowCrowds(t *testing.T) {
+func TestManySlowClients(t *testing.T) {
 	const count = 300
-	store := &scripted{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return got(value(1, "milk")), nil }}
+	store := &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) {
+		return readResult(newValue(1, "milk")), nil
+	}}
 	for _, c := range []struct {
 		name, sent string
 		most       int64 // bytes a connection, of client and node together
-		there      func(n *node) bool
+		there      func(n *testServer) bool
 	}{
 		{"nothing", "", 24 << 10, nil},
 		{"heads", "GET /kv/b/k HTTP/1.1\r\nX: ", 24 << 10, nil},
-		{"bodies", request("PUT", "/kv/b/k", "Content-Length: 4000000") + "x", 36 << 10, nil},
-		{"chunks", request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "400000\r\nx", 36 << 10, nil},
+		{"bodies", formatRequest("PUT", "/kv/b/k", "Content-Length: 4000000") + "x", 36 << 10, nil},
+		{"chunks", formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "400000\r\nx", 36 << 10, nil},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := start(t, store)
+			n := startServer(t, store)
 			n.do("GET", "/kv/b/k", "")
 			before := heapInUse()
-			leave := n.crowd(count, c.sent)
+			leave := n.openConnections(count, c.sent)
 			defer leave()
-			n.await("the crowd", func() bool { return n.server.Usage().Connections >= count })
+			n.waitFor("the crowd", func() bool { return n.server.Usage().Connections >= count })
 			for range 20 {
 				if a := n.do("PUT", "/kv/b/k", "bread"); a.status != 204 {
 					t.Fatalf("others: %d %s", a.status, a.body)
@@ -164,12 +166,12 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int64(m.StackInuse)
 	}
-	n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	n := startServer(t, &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 		useStack(200)
 		if g.Key.Name == "refused" {
 			return coordinator.Got{}, httpd.Overloaded("busy")
 		}
-		return got(value(1, "milk")), nil
+		return readResult(newValue(1, "milk")), nil
 	}})
 	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a collection would shrink the stacks
 	for _, keys := range [][]string{{"k"}, {"k", "k", "refused"}} {
@@ -177,8 +179,8 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 		for range count {
 			w := n.dial()
 			for _, key := range keys {
-				w.send(request("GET", "/kv/b/"+key))
-				w.read("GET")
+				w.send(formatRequest("GET", "/kv/b/"+key))
+				w.readResponse("GET")
 			}
 		}
 		if each := (stacks() - before) / count; each > 128<<10 {
@@ -192,22 +194,22 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 func TestHeldBytesAreBounded(t *testing.T) {
 	const size = 4 << 20
 	large := strings.Repeat("x", size)
-	store := new(scripted)
-	n := start(t, store, limits(httpd.Limits{ValueBytes: size, HeldBytes: 4 * size}))
-	slow := []*wire{n.dial(), n.dial(), n.dial(), n.dial()}
+	store := new(fakeKV)
+	n := startServer(t, store, withLimits(httpd.Limits{ValueBytes: size, HeldBytes: 4 * size}))
+	slow := []*rawClient{n.dial(), n.dial(), n.dial(), n.dial()}
 	for _, w := range slow {
-		w.send(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(size)) + large[1:])
+		w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(size)) + large[1:])
 	}
-	n.await("full budget", func() bool { return n.server.Usage().HeldBytes == 4*(size-uncountedBytes) })
+	n.waitFor("full budget", func() bool { return n.server.Usage().HeldBytes == 4*(size-uncountedBytes) })
 
 	a := n.do("PUT", "/kv/b/k", large)
-	if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
+	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
 		t.Errorf("large PUT: %d %s", a.status, a.body)
 	}
 	if a := n.do("PUT", "/kv/b/k", "small"); a.status != 204 {
 		t.Errorf("small PUT: %d %s", a.status, a.body)
 	}
-	store.get = answering(got(value(1, large))).get
+	store.get = fixedReadKV(readResult(newValue(1, large))).get
 	if a := n.do("GET", "/kv/b/k", ""); a.status != 503 {
 		t.Errorf("large GET: %d %s", a.status, a.body)
 	}
@@ -216,24 +218,24 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	}
 
 	slow[0].send("y")
-	if a := slow[0].read("PUT"); a.status != 204 {
+	if a := slow[0].readResponse("PUT"); a.status != 204 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	n.await("room", func() bool { return n.server.Usage().HeldBytes == 3*(size-uncountedBytes) })
+	n.waitFor("room", func() bool { return n.server.Usage().HeldBytes == 3*(size-uncountedBytes) })
 	if a := n.do("GET", "/kv/b/k", ""); len(a.body) != size {
 		t.Errorf("large GET, with room: %d", a.status)
 	}
 }
 
 // Connections that ask for nothing give way to clients, however many there are.
-func TestSilentCrowd(t *testing.T) {
-	n := start(t, new(scripted), limits(httpd.Limits{Connections: 3}))
+func TestSilentConnectionsAreEvicted(t *testing.T) {
+	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Connections: 3}))
 	client := n.dial()
-	client.send(request("GET", "/kv/b/k"))
-	if a := client.read("GET"); a.status != 200 {
+	client.send(formatRequest("GET", "/kv/b/k"))
+	if a := client.readResponse("GET"); a.status != 200 {
 		t.Fatal(a.status, a.body)
 	}
-	crowd := make([]*wire, 0, 10)
+	crowd := make([]*rawClient, 0, 10)
 	for range cap(crowd) {
 		crowd = append(crowd, n.dial())
 	}
@@ -242,9 +244,9 @@ func TestSilentCrowd(t *testing.T) {
 			t.Errorf("a new client: %d %s", a.status, a.body)
 		}
 	}
-	crowd[0].closed()
-	client.send(request("GET", "/kv/b/k"))
-	if a := client.read("GET"); a.status != 200 {
+	crowd[0].expectClosed()
+	client.send(formatRequest("GET", "/kv/b/k"))
+	if a := client.readResponse("GET"); a.status != 200 {
 		t.Errorf("a client that was there before: %d %s", a.status, a.body)
 	}
 }

@@ -9,14 +9,14 @@ import (
 	"testing"
 )
 
-// A smuggling case sends bytes that a proxy in front of the node could take for
+// A smugglingCase case sends bytes that a proxy in front of the node could take for
 // something else than the node does. What is answered, what reaches the store
 // and that the connection ends are pinned: not one answer more.
-type smuggling struct {
-	name    string
-	sent    string
-	answers []int
-	touched []string
+type smugglingCase struct {
+	name     string
+	sent     string
+	statuses []int
+	stored   []string
 }
 
 const (
@@ -39,7 +39,7 @@ var longChunk = "1;" + strings.Repeat("x", 4000) + "\r\na\r\n"
 // evilMany is a body that the buffers of a connection do not hold.
 var evilMany = "Content-Length: 9000\r\n\r\n" + strings.Repeat(evil, 250)
 
-var smugglings = []smuggling{
+var smugglingCases = []smugglingCase{
 	// Two ways to say where the body ends.
 	{"length then chunks", putHead + five + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"chunks then length", putHead + chunks + five + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
@@ -189,33 +189,33 @@ var smugglings = []smuggling{
 }
 
 func TestSmuggling(t *testing.T) {
-	if len(smugglings) < 60 {
-		t.Fatalf("only %d cases", len(smugglings))
+	if len(smugglingCases) < 60 {
+		t.Fatalf("only %d cases", len(smugglingCases))
 	}
-	for _, c := range smugglings {
+	for _, c := range smugglingCases {
 		t.Run(c.name, func(t *testing.T) {
-			store := new(scripted)
-			n := start(t, store)
+			store := new(fakeKV)
+			n := startServer(t, store)
 			for _, pieces := range [][]string{{c.sent}, strings.SplitAfter(c.sent, "\n")} {
-				if len(pieces) > 1 && len(c.answers) > 1 {
+				if len(pieces) > 1 && len(c.statuses) > 1 {
 					continue // whether a connection goes on may depend on what has come
 				}
-				*store = scripted{}
-				if answers := n.dial().exchange(pieces); !slices.Equal(answers, c.answers) {
-					t.Errorf("in %d pieces: answered %v, want %v", len(pieces), answers, c.answers)
+				*store = fakeKV{}
+				if answers := n.dial().sendAndCollect(pieces); !slices.Equal(answers, c.statuses) {
+					t.Errorf("in %d pieces: answered %v, want %v", len(pieces), answers, c.statuses)
 				}
-				if got := store.touched(); !slices.Equal(got, c.touched) {
-					t.Errorf("in %d pieces: reached the store: %q, want %q", len(pieces), got, c.touched)
+				if got := store.requestLog(); !slices.Equal(got, c.stored) {
+					t.Errorf("in %d pieces: reached the store: %q, want %q", len(pieces), got, c.stored)
 				}
 			}
 		})
 	}
-	t.Logf("figure: %d cases, each with its answers and its effect on the store pinned", len(smugglings))
+	t.Logf("figure: %d cases, each with its answers and its effect on the store pinned", len(smugglingCases))
 }
 
-// exchange sends the pieces, says that no more will come, and returns the
+// sendAndCollect sends the pieces, says that no more will come, and returns the
 // status of every answer until the node closes the connection.
-func (w *wire) exchange(pieces []string) (answers []int) {
+func (w *rawClient) sendAndCollect(pieces []string) (answers []int) {
 	w.t.Helper()
 	for _, p := range pieces {
 		if _, err := io.WriteString(w, p); err != nil {
@@ -230,6 +230,6 @@ func (w *wire) exchange(pieces []string) (answers []int) {
 			return answers
 		}
 		method, _, _ := strings.Cut(pieces[0], " ")
-		answers = append(answers, w.read(method).status)
+		answers = append(answers, w.readResponse(method).status)
 	}
 }

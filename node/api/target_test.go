@@ -16,9 +16,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// encode writes a key as clients may: each byte as itself, where that is
+// encodeKey writes a key as clients may: each byte as itself, where that is
 // possible, or percent-encoded with digits of either case.
-func encode(name string, choose func(n int) int) string {
+func encodeKey(name string, choose func(n int) int) string {
 	digits := [2]string{"0123456789abcdef", "0123456789ABCDEF"}
 	out := make([]byte, 0, 3*len(name))
 	for i := range len(name) {
@@ -38,7 +38,7 @@ func encode(name string, choose func(n int) int) string {
 func TestEveryKeyRoundTrips(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		name := string(rapid.SliceOfN(rapid.Byte(), 1, 40).Draw(t, "name"))
-		target := "/kv/b/" + encode(name, func(n int) int { return rapid.IntRange(0, n-1).Draw(t, "format") }) + "?n=3"
+		target := "/kv/b/" + encodeKey(name, func(n int) int { return rapid.IntRange(0, n-1).Draw(t, "format") }) + "?n=3"
 		path, query, err := parse.Target([]byte(target))
 		if err != nil || string(query) != "n=3" {
 			t.Fatalf("%q: query %q, %v", target, query, err)
@@ -51,9 +51,9 @@ func TestEveryKeyRoundTrips(t *testing.T) {
 	})
 }
 
-// hostile are pieces of keys that normalise, decode or route elsewhere where
+// hostileFragments are pieces of keys that normalise, decode or route elsewhere where
 // servers are careless.
-var hostile = []string{
+var hostileFragments = []string{
 	"..", ".", "/", "//", "%2f", "%2F", "%252f", "%00", "\x00", "\xff", "\xc0\xaf", "\\", "?", "#", "&", ";", " ", "+", "%",
 	"livez", "readyz", "cluster", "metrics", "replica", "kv", "a", "A", "ä", "http:", "\r\n", "\t", "%0d%0a", "Host: x", "~", "*",
 }
@@ -65,7 +65,7 @@ func TestMillionHostileKeys(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for range 1_000_000 {
 		name := hostileKey(rnd)
-		path := "b/" + encode(name, rnd.IntN)
+		path := "b/" + encodeKey(name, rnd.IntN)
 		got, err := parse.Key([]byte(path))
 		if err != nil || got != (kv.Key{Bucket: "b", Name: name}) {
 			t.Fatalf("seed %d: %q: got %q, %v, want %q", seed, path, got, err, name)
@@ -79,31 +79,31 @@ func hostileKey(rnd *rand.Rand) string {
 		if rnd.IntN(3) == 0 {
 			out.WriteByte(byte(rnd.IntN(256)))
 		} else {
-			out.WriteString(hostile[rnd.IntN(len(hostile))])
+			out.WriteString(hostileFragments[rnd.IntN(len(hostileFragments))])
 		}
 	}
 	return out.String()
 }
 
-// lastWrite is a KV that keeps the last value of each key.
-type lastWrite struct {
-	editing
+// lastWriteKV is a KV that keeps the last value of each key.
+type lastWriteKV struct {
+	memoryItems
 
 	mu     sync.Mutex
 	values map[kv.Key]string
 }
 
-func (l *lastWrite) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (l *lastWriteKV) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v, ok := l.values[g.Key]
 	if !ok {
 		return coordinator.Got{}, nil
 	}
-	return got(value(1, v)), nil
+	return readResult(newValue(1, v)), nil
 }
 
-func (l *lastWrite) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (l *lastWriteKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.values[p.Key] = string(p.Value)
@@ -114,7 +114,7 @@ func (l *lastWrite) Put(_ context.Context, p coordinator.Put) (coordinator.PutDo
 // value of its own, and reads them back: none collides with another and none
 // reaches another route.
 func TestHostileKeysOverTheWire(t *testing.T) {
-	n := start(t, &lastWrite{values: map[kv.Key]string{}})
+	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	const seed = 26
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	keys := map[string]string{}
@@ -122,14 +122,14 @@ func TestHostileKeysOverTheWire(t *testing.T) {
 	for len(keys) < 5_000 {
 		name := hostileKey(rnd)
 		keys[name] = fmt.Sprintf("value %d", len(keys))
-		w.send(request("PUT", "/kv/b/"+encode(name, rnd.IntN), fmt.Sprintf("Content-Length: %d", len(keys[name]))) + keys[name])
-		if a := w.read("PUT"); a.status != 204 {
+		w.send(formatRequest("PUT", "/kv/b/"+encodeKey(name, rnd.IntN), fmt.Sprintf("Content-Length: %d", len(keys[name]))) + keys[name])
+		if a := w.readResponse("PUT"); a.status != 204 {
 			t.Fatalf("seed %d: PUT %q: %d %s", seed, name, a.status, a.body)
 		}
 	}
 	for name, want := range keys {
-		w.send(request("GET", "/kv/b/"+encode(name, rnd.IntN)))
-		if a := w.read("GET"); a.status != 200 || a.body != want {
+		w.send(formatRequest("GET", "/kv/b/"+encodeKey(name, rnd.IntN)))
+		if a := w.readResponse("GET"); a.status != 200 || a.body != want {
 			t.Fatalf("seed %d: GET %q: %d %q, want %q", seed, name, a.status, a.body, want)
 		}
 	}

@@ -56,8 +56,8 @@ func rootsOf(t *testing.T, s secret.Set) *x509.CertPool {
 	return roots
 }
 
-// secured is dial, and the handshake.
-func secured(t *testing.T, addr string) *wire {
+// dialTLS is dial, and the handshake.
+func dialTLS(t *testing.T, addr string) *rawClient {
 	t.Helper()
 	w := dial(t, addr)
 	c := tls.Client(w.Conn, &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "localhost"})
@@ -69,14 +69,14 @@ func secured(t *testing.T, addr string) *wire {
 	return w
 }
 
-func TestBothOnOnePort(t *testing.T) {
-	n := start(t, &scripted{}, withTLS)
+func TestHTTPAndHTTPSOnOnePort(t *testing.T) {
+	n := startServer(t, &fakeKV{}, withTLS)
 	for _, addr := range []string{n.data, n.admin} {
-		plain, w := dial(t, addr), secured(t, addr)
+		plain, w := dial(t, addr), dialTLS(t, addr)
 		for range 3 { // on one connection
-			for _, w := range []*wire{plain, w} {
-				w.send(request("GET", "/kv/b/k"))
-				if a := w.read("GET"); a.status != http.StatusOK || a.body != "milk" {
+			for _, w := range []*rawClient{plain, w} {
+				w.send(formatRequest("GET", "/kv/b/k"))
+				if a := w.readResponse("GET"); a.status != http.StatusOK || a.body != "milk" {
 					t.Errorf("%d %q", a.status, a.body)
 				}
 			}
@@ -84,8 +84,8 @@ func TestBothOnOnePort(t *testing.T) {
 	}
 }
 
-func TestWhoIsRefusedTLS(t *testing.T) {
-	with, without := start(t, &scripted{}, withTLS), start(t, &scripted{})
+func TestTLSHandshakeRefused(t *testing.T) {
+	with, without := startServer(t, &fakeKV{}, withTLS), startServer(t, &fakeKV{})
 	foreign := secret.Set{bytes.Repeat([]byte{8}, secret.Least)}
 	old := &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "localhost"}
 	old.MaxVersion = tls.VersionTLS11
@@ -108,55 +108,55 @@ func TestWhoIsRefusedTLS(t *testing.T) {
 
 // Clients that begin a handshake and fall silent must not keep others out.
 func TestSilentHandshakes(t *testing.T) {
-	n := start(t, &scripted{}, withTLS)
-	var hello recorder
+	n := startServer(t, &fakeKV{}, withTLS)
+	var hello recordingConn
 	_ = tls.Client(&hello, &tls.Config{ServerName: "localhost"}).Handshake()
 	for i := range 50 {
 		w := dial(t, n.data)
 		w.send(string(hello.sent[:len(hello.sent)*(i%2+1)/2])) // half a hello, or a whole one
 	}
-	w := secured(t, n.data)
-	w.send(request("GET", "/kv/b/k"))
-	if a := w.read("GET"); a.body != "milk" {
+	w := dialTLS(t, n.data)
+	w.send(formatRequest("GET", "/kv/b/k"))
+	if a := w.readResponse("GET"); a.body != "milk" {
 		t.Errorf("%d %q", a.status, a.body)
 	}
 }
 
 func TestHandshakeHasADeadline(t *testing.T) {
-	n := start(t, &scripted{}, withTLS, limits(httpd.Limits{HeadTimeout: 20 * time.Millisecond}))
+	n := startServer(t, &fakeKV{}, withTLS, withLimits(httpd.Limits{HeadTimeout: 20 * time.Millisecond}))
 	w := dial(t, n.data)
 	w.send("\x16\x03\x01")
-	w.closed()
+	w.expectClosed()
 }
 
 // A refusal in the middle of an upload arrives, encrypted or not.
-func TestLastWordOverTLS(t *testing.T) {
-	n := start(t, &scripted{}, withTLS)
-	w := secured(t, n.data)
+func TestEarlyErrorArrivesOverTLS(t *testing.T) {
+	n := startServer(t, &fakeKV{}, withTLS)
+	w := dialTLS(t, n.data)
 	var sending sync.WaitGroup
 	sending.Go(func() {
-		_, _ = io.WriteString(w, request("PUT", "/kv/b/k?w=x", "Content-Length: 8000000")+strings.Repeat("x", 8_000_000))
+		_, _ = io.WriteString(w, formatRequest("PUT", "/kv/b/k?w=x", "Content-Length: 8000000")+strings.Repeat("x", 8_000_000))
 	})
-	if a := w.read("PUT"); a.status != http.StatusBadRequest {
+	if a := w.readResponse("PUT"); a.status != http.StatusBadRequest {
 		t.Errorf("%d %q", a.status, a.body)
 	}
 	sending.Wait()
 }
 
-// recorder is a connection that keeps what is sent, to nobody.
-type recorder struct {
+// recordingConn is a connection that keeps what is sent, to nobody.
+type recordingConn struct {
 	net.Conn
 
 	sent []byte
 }
 
-func (r *recorder) Write(b []byte) (int, error) {
+func (r *recordingConn) Write(b []byte) (int, error) {
 	r.sent = append(r.sent, b...)
 	return len(b), nil
 }
 
-func (*recorder) Read([]byte) (int, error) { return 0, io.EOF }
+func (*recordingConn) Read([]byte) (int, error) { return 0, io.EOF }
 
-func (*recorder) Close() error { return nil }
+func (*recordingConn) Close() error { return nil }
 
-func (*recorder) SetWriteDeadline(time.Time) error { return nil }
+func (*recordingConn) SetWriteDeadline(time.Time) error { return nil }

@@ -15,12 +15,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// watches are events that every watch is told, each with a cursor of its own.
-type watches []*watch.Event
+// fixedEvents are events that every watch is told, each with a cursor of its own.
+type fixedEvents []*watch.Event
 
-func (watches) CanWatch(context.Context) error { return nil }
+func (fixedEvents) CanWatch(context.Context) error { return nil }
 
-func (w watches) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+func (w fixedEvents) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	for i, e := range w {
 		at := watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: uint64(i) + 1}}}
 		if from.Heard.Dominates(at.Heard) || !strings.HasPrefix(e.Key, q.Prefix) {
@@ -42,9 +42,9 @@ func valueEvent(key, data string) *watch.Event {
 	return &watch.Event{Key: key, Got: coordinator.Got{Values: []coordinator.Value{value}}}
 }
 
-var someEvents = watches{valueEvent("ann", "milk"), {Key: "bob"}, {Key: "abe", Kinds: []kv.ItemKind{kv.ItemSet}}}
+var someEvents = fixedEvents{valueEvent("ann", "milk"), {Key: "bob"}, {Key: "abe", Kinds: []kv.ItemKind{kv.ItemSet}}}
 
-func getWatch(t *testing.T, s *node, query, last string) *http.Response {
+func getWatch(t *testing.T, s *testServer, query, last string) *http.Response {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+s.data+"/watch/b"+query, nil)
 	if err != nil {
@@ -63,7 +63,7 @@ func getWatch(t *testing.T, s *node, query, last string) *http.Response {
 
 // A browser that comes back sends the id of the last event, and is told what follows.
 func TestWatchStream(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = someEvents })
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = someEvents })
 	read := func(last string) (id, data string) {
 		t.Helper()
 		resp := getWatch(t, s, "", last) //nolint:bodyclose // the test closes it
@@ -89,8 +89,8 @@ func TestWatchStream(t *testing.T) {
 	}
 }
 
-func TestWatchOnce(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = someEvents })
+func TestWatchLongPoll(t *testing.T) {
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = someEvents })
 	for _, tt := range []struct {
 		query, want string
 		status      int
@@ -112,9 +112,9 @@ func TestWatchOnce(t *testing.T) {
 }
 
 // idleBucket is a bucket in which nothing changes.
-type idleBucket struct{ unable error }
+type idleBucket struct{ err error }
 
-func (i idleBucket) CanWatch(context.Context) error { return i.unable }
+func (i idleBucket) CanWatch(context.Context) error { return i.err }
 
 func (idleBucket) Watch(_ context.Context, _ watch.Query, _ watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	if err := take(nil, watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: 1}}}); err != nil {
@@ -124,7 +124,7 @@ func (idleBucket) Watch(_ context.Context, _ watch.Query, _ watch.Cursor, take f
 }
 
 func TestWatchFromNowGetsItsCursorAtOnce(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{} })
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = idleBucket{} })
 	a := do(t, s.data, "GET", "/watch/b?from=now&wait=1m", "")
 	var got struct {
 		Cursor string `json:"cursor"`
@@ -139,7 +139,7 @@ func TestWatchFromNowGetsItsCursorAtOnce(t *testing.T) {
 
 // An EventSource gives up for good at any status but 200.
 func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{httpd.NotReady("just\nstarted")} })
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = idleBucket{httpd.NotReady("just\nstarted")} })
 	const accept = "Accept: " + httpd.TypeEventStream
 	a := do(t, s.data, "GET", "/watch/b", "", accept)
 	if a.status != http.StatusOK || a.Header.Get("Content-Type") != httpd.TypeEventStream || a.body != `: not_ready "just\nstarted"`+"\n"+httpd.EventStreamRetry {
@@ -154,7 +154,7 @@ func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
 }
 
 func TestProxiesDoNotBufferTheStream(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = someEvents })
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = someEvents })
 	resp := getWatch(t, s, "", "") //nolint:bodyclose // the test closes it
 	if got := resp.Header.Get("X-Accel-Buffering"); got != "no" {
 		t.Errorf("X-Accel-Buffering is %q", got)
@@ -176,7 +176,7 @@ func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, ta
 }
 
 func TestAllKeysFollowAResetDespiteFromNow(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = resetBucket{} })
+	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = resetBucket{} })
 	var page struct {
 		Events json.RawMessage `json:"events"`
 		Cursor string          `json:"cursor"`

@@ -14,9 +14,9 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// sampled returns an overview with one timed write for each of the buckets.
-func sampled(buckets ...string) *overview {
-	o := new(overview)
+// overviewWithSamples returns an overview with one timed write for each of the buckets.
+func overviewWithSamples(buckets ...string) *fakeOverview {
+	o := new(fakeOverview)
 	for _, name := range buckets {
 		o.ledger.Add(name, epoch, (&whatif.Write{W: 1, Acks: make([]whatif.Ack, 3)}).Counts())
 	}
@@ -24,16 +24,16 @@ func sampled(buckets ...string) *overview {
 }
 
 func TestWhatIfAddsUpAllNodes(t *testing.T) {
-	theirs, err := json.Marshal(sampled("b", "b", "c").WhatIf(whatif.LastHour))
+	theirs, err := json.Marshal(overviewWithSamples("b", "b", "c").WhatIf(whatif.LastHour))
 	if err != nil {
 		t.Fatal(err)
 	}
-	own, table := sampled("b"), new(accessTable)
-	own.told = map[string]admin.Told{
+	own, table := overviewWithSamples("b"), new(fakeAccess)
+	own.replies = map[string]admin.Told{
 		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: httpd.NoRouteMessage + ": keys are under /kv/"},
 		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
 	}
-	n := start(t, new(scripted), withAccess(table), func(o *Options) { o.Overview = own })
+	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Overview = own })
 	get := func(target string, headers ...string) (got schema.WhatIf) {
 		t.Helper()
 		if a := do(t, n.admin, "GET", target, "", headers...); a.status != http.StatusOK || json.Unmarshal([]byte(a.body), &got) != nil {
@@ -59,11 +59,11 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		}
 	}
 
-	text, _, err := table.give(access.Grant{Role: access.Metrics})
+	text, _, err := table.createToken(access.Grant{Role: access.Metrics})
 	if err != nil {
 		t.Fatal(err)
 	}
-	table.shut()
+	table.requireTokens()
 	if got := get("/whatif", "Authorization: Bearer "+text); got.Timed != 4 || len(got.Busiest) > 0 {
 		t.Errorf("a token that reads no bucket is shown %+v", got)
 	}

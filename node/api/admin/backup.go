@@ -39,7 +39,7 @@ type Backups interface {
 	// removes no deletes and no expired values for good.
 	Restoring(over bool) error
 	// Made takes note of a backup that is complete.
-	Made(made schema.BackupMade) error
+	Made(info schema.BackupMade) error
 	// Restore merges records of a backup as what comes late, and says what became of each.
 	// If deleted is set, it also writes the data that was deleted since, as new versions.
 	Restore(ctx context.Context, records []Late, deleted bool) []Fate
@@ -78,8 +78,8 @@ const (
 
 // Bounds of what is asked for and sent at once.
 const (
-	lookTime    = 2 * time.Minute // merging may move many records
-	restoreTime = time.Minute
+	summarizeTimeout = 2 * time.Minute // merging may move many records
+	restoreTimeout   = time.Minute
 )
 
 func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
@@ -87,8 +87,8 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
 	out := schema.RestoreKeyJSON{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
 	if err != nil {
 		out.Error = err.Error()
-		if told, ok := errors.AsType[*kv.Error](err); ok {
-			out.Code = told.Code
+		if reply, ok := errors.AsType[*kv.Error](err); ok {
+			out.Code = reply.Code
 		}
 	}
 	return out
@@ -105,7 +105,7 @@ var knownWantParams = []parse.Param[wantParams]{
 	{Name: paramPartition, Set: func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
 }
 
-var knownLookParams = append([]parse.Param[wantParams]{
+var knownTreeParams = append([]parse.Param[wantParams]{
 	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = parse.Bool(v); return err }},
 }, knownWantParams...)
 
@@ -129,9 +129,9 @@ func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantPar
 	return p, nil
 }
 
-// backupLook answers with what this node has of partitions, after merging them.
-func (s *Service) backupLook(x *httpd.Exchange) error {
-	params, err := s.parseWantParams(x, knownLookParams)
+// getBackupTrees answers with what this node has of partitions, after merging them.
+func (s *Service) getBackupTrees(x *httpd.Exchange) error {
+	params, err := s.parseWantParams(x, knownTreeParams)
 	if err != nil {
 		return err
 	}
@@ -139,18 +139,18 @@ func (s *Service) backupLook(x *httpd.Exchange) error {
 	for i, w := range params.wants {
 		partitions[i] = uint16(w.Partition)
 	}
-	ctx, cancel := x.WithTimeout(lookTime)
+	ctx, cancel := x.WithTimeout(summarizeTimeout)
 	defer cancel()
 	out := schema.LookJSON{Node: s.Inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.Backups.Deletes()}
-	look := s.Backups.Look
+	summarize := s.Backups.Look
 	if params.snapshot {
-		look = s.Backups.Snapshot
+		summarize = s.Backups.Snapshot
 	}
-	looks, err := look(ctx, partitions)
+	summaries, err := summarize(ctx, partitions)
 	if err != nil {
 		return err
 	}
-	for _, l := range looks {
+	for _, l := range summaries {
 		out.Partitions = append(out.Partitions, schema.PartitionLookJSON{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree), Away: l.Away, Before: append([]string{}, l.Before...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
@@ -160,8 +160,8 @@ func (s *Service) backupLook(x *httpd.Exchange) error {
 	return nil
 }
 
-// backupRelease frees the snapshots that the partitions name.
-func (s *Service) backupRelease(x *httpd.Exchange) error {
+// releaseSnapshots frees the snapshots that the partitions name.
+func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
@@ -176,8 +176,8 @@ func (s *Service) backupRelease(x *httpd.Exchange) error {
 // typeRecords is that of records as backups hold them.
 const typeRecords = "application/octet-stream"
 
-// backupRecords answers with records, each behind a line that names it.
-func (s *Service) backupRecords(x *httpd.Exchange) error {
+// getBackupRecords answers with records, each behind a line that names it.
+func (s *Service) getBackupRecords(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
@@ -193,24 +193,24 @@ func (s *Service) backupRecords(x *httpd.Exchange) error {
 	return nil
 }
 
-// backupMade takes note of a backup that is complete.
-func (s *Service) backupMade(x *httpd.Exchange) error {
-	var made schema.BackupMade
-	if err := readObject(x, &made, madeExample); err != nil {
+// recordBackup takes note of a backup that is complete.
+func (s *Service) recordBackup(x *httpd.Exchange) error {
+	var info schema.BackupMade
+	if err := readObject(x, &info, backupInfoExample); err != nil {
 		return err
 	}
-	if made.Time.IsZero() {
-		return httpd.BadRequest("say when the backup was made: " + madeExample)
+	if info.Time.IsZero() {
+		return httpd.BadRequest("say when the backup was made: " + backupInfoExample)
 	}
-	made.Before = nil // which the node knows
-	if err := s.Backups.Made(made); err != nil {
+	info.Before = nil // which the node knows
+	if err := s.Backups.Made(info); err != nil {
 		return err
 	}
-	x.RespondJSON(fasthttp.StatusOK, made)
+	x.RespondJSON(fasthttp.StatusOK, info)
 	return nil
 }
 
-const madeExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
+const backupInfoExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
 // restoreRecords merges records of a backup.
 func (s *Service) restoreRecords(x *httpd.Exchange) error {
@@ -221,37 +221,37 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	head, late, err := parseLate(body)
+	head, records, err := parseRestoreBody(body)
 	if err != nil {
 		return httpd.BadRequest("the body is none of a backup: " + err.Error())
 	}
 	if err := s.Backups.Restoring(head.Over); err != nil { // before anything is merged
 		return err
 	}
-	ctx, cancel := x.WithTimeout(restoreTime)
+	ctx, cancel := x.WithTimeout(restoreTimeout)
 	defer cancel()
 	out := schema.RestoredJSON{Changed: []schema.RestoreKeyJSON{}}
-	for i, f := range s.Backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
+	for i, f := range s.Backups.Restore(ctx, records, head.Deleted || len(head.Undelete) > 0) {
 		switch f.What {
 		case LateRestored:
 			out.Restored++
 		case LateThere:
 			out.There++
 		case LateDeleted:
-			out.Deleted = append(out.Deleted, newRestoreKey(late[i].Key, nil))
+			out.Deleted = append(out.Deleted, newRestoreKey(records[i].Key, nil))
 		case LateChanged:
-			out.Changed = append(out.Changed, newRestoreKey(late[i].Key, nil))
+			out.Changed = append(out.Changed, newRestoreKey(records[i].Key, nil))
 		case LateExpired:
 			out.Expired++
 		default:
-			out.Failed = append(out.Failed, newRestoreKey(late[i].Key, f.Err))
+			out.Failed = append(out.Failed, newRestoreKey(records[i].Key, f.Err))
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-func parseLate(body []byte) (head schema.RestoreHead, out []Late, err error) {
+func parseRestoreBody(body []byte) (head schema.RestoreHead, out []Late, err error) {
 	first, rest, _ := bytes.Cut(body, []byte("\n"))
 	if err := json.Unmarshal(first, &head); err != nil {
 		return head, nil, err

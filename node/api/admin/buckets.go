@@ -25,20 +25,20 @@ type Buckets interface {
 	// Put creates a bucket, or changes all its properties, and returns once all nodes that
 	// are alive have stored that. unheard are those that have not. The error may match
 	// [bucket.ErrRefused].
-	Put(ctx context.Context, name string, c bucket.Change) (unheard []string, err error)
+	Put(ctx context.Context, name string, c bucket.Change) (unconfirmed []string, err error)
 	// Delete takes the properties of a bucket away, in the same way: of one that holds keys
 	// only with keepKeys. The error may match [bucket.ErrUnknown], too.
-	Delete(ctx context.Context, name string, keepKeys bool) (unheard []string, err error)
+	Delete(ctx context.Context, name string, keepKeys bool) (unconfirmed []string, err error)
 	// Pending returns the names of the members that have not brought the values which they
 	// hold of a bucket to its present n; none if there is no other one.
 	Pending(e bucket.Entry) []string
 }
 
 const (
-	// bucketTime bounds a change of a bucket: all nodes are asked twice.
-	bucketTime = 10 * time.Second
-	// maxProperties is the longest form of the properties of a bucket, in bytes.
-	maxProperties = 64 << 10
+	// bucketTimeout bounds a change of a bucket: all nodes are asked twice.
+	bucketTimeout = 10 * time.Second
+	// maxPropertiesBytes is the longest form of the properties of a bucket, in bytes.
+	maxPropertiesBytes = 64 << 10
 )
 
 // listBuckets answers with the buckets that have properties, and that the client may read.
@@ -52,7 +52,7 @@ func (s *Service) listBuckets(x *httpd.Exchange) error {
 	}{Buckets: []schema.Bucket{}}
 	for _, name := range table.Names() {
 		if e, _ := table.Get(name); x.Visitor().Sees(name) {
-			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
+			out.Buckets = append(out.Buckets, s.describeBucket(name, e))
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
@@ -68,21 +68,21 @@ func (s *Service) getBucket(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	return s.answerBucket(x, name, nil)
+	return s.respondBucket(x, name, nil)
 }
 
-func (s *Service) answerBucket(x *httpd.Exchange, name string, unheard []string) error {
+func (s *Service) respondBucket(x *httpd.Exchange, name string, unconfirmed []string) error {
 	e, known := s.Buckets.Table().Get(name)
 	if !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: bucket.ErrUnknown.Error()}
 	}
-	out := s.bucketJSON(name, e)
-	out.Unheard = unheard
+	out := s.describeBucket(name, e)
+	out.Unheard = unconfirmed
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-func (s *Service) bucketJSON(name string, e bucket.Entry) schema.Bucket {
+func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	out := schema.Bucket{
 		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
 		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
@@ -114,10 +114,10 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	if x.ContentLength() > maxProperties {
-		return httpd.TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxProperties))
+	if x.ContentLength() > maxPropertiesBytes {
+		return httpd.TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxPropertiesBytes))
 	}
-	body, err := x.ReadBody(maxProperties)
+	body, err := x.ReadBody(maxPropertiesBytes)
 	if err != nil {
 		return err
 	}
@@ -125,18 +125,18 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.WithTimeout(bucketTime)
+	ctx, cancel := x.WithTimeout(bucketTimeout)
 	defer cancel()
-	unheard, err := s.Buckets.Put(ctx, name, change)
+	unconfirmed, err := s.Buckets.Put(ctx, name, change)
 	if err != nil {
 		return bucketChangeError(x, err)
 	}
 	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
 		x.Attempted = true // the other properties may be in force
-		return refusal(fmt.Sprintf(
+		return refusedError(fmt.Sprintf(
 			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy()))
 	}
-	return s.answerBucket(x, name, unheard)
+	return s.respondBucket(x, name, unconfirmed)
 }
 
 // parseProperties reads the body of a PUT, in which nothing stands for all defaults.
@@ -146,7 +146,7 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
 		return c, httpd.BadRequest(fmt.Sprintf("the body is no JSON object of properties: %v: known are policy, n, r, w, ttl, max_value, "+
-			`max_siblings and home, as {"n": 5, "ttl": "36h"}`, orMore(err)))
+			`max_siblings and home, as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
 		return c, httpd.BadRequest(fmt.Sprintf("the body is of bucket %s, and the path names %s", in.Bucket, name))
@@ -175,7 +175,7 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	return c, err
 }
 
-func orMore(err error) error {
+func orTrailingData(err error) error {
 	if err == nil {
 		return errors.New("there is more behind it")
 	}
@@ -199,9 +199,9 @@ func (s *Service) deleteBucket(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.WithTimeout(bucketTime)
+	ctx, cancel := x.WithTimeout(bucketTimeout)
 	defer cancel()
-	unheard, err := s.Buckets.Delete(ctx, name, params.keepKeys)
+	unconfirmed, err := s.Buckets.Delete(ctx, name, params.keepKeys)
 	if err != nil {
 		return bucketChangeError(x, err)
 	}
@@ -209,7 +209,7 @@ func (s *Service) deleteBucket(x *httpd.Exchange) error {
 		Bucket  string   `json:"bucket"`
 		Deleted bool     `json:"deleted"`
 		Unheard []string `json:"unheard,omitempty"`
-	}{name, true, unheard})
+	}{name, true, unconfirmed})
 	return nil
 }
 
@@ -219,7 +219,7 @@ func bucketChangeError(x *httpd.Exchange, err error) error {
 	case errors.Is(err, bucket.ErrUnknown):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, bucket.ErrRefused):
-		return refusal(err.Error())
+		return refusedError(err.Error())
 	}
 	x.Attempted = true // it may be stored, and others may hear of it
 	return err

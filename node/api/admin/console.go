@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// console answers with a file of the page for operators.
-func (*Service) console(x *httpd.Exchange) error {
+// serveConsole answers with a file of the page for operators.
+func (*Service) serveConsole(x *httpd.Exchange) error {
 	path, _, _ := parse.Target(x.Target()) // it was split before
 	file, found := console.Find(string(path))
 	if !found {
@@ -39,23 +39,23 @@ var errNoDev = &httpd.Error{
 	Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "starling dev did not start this node: its own tools start and end it",
 }
 
-// devStatus answers with the processes of the dev cluster.
-func (s *Service) devStatus(x *httpd.Exchange) error {
-	return s.askDev(x, devcluster.OpStatus, "")
+// getDevStatus answers with the processes of the dev cluster.
+func (s *Service) getDevStatus(x *httpd.Exchange) error {
+	return s.callDevCluster(x, devcluster.OpStatus, "")
 }
 
-// devOrder kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
-func (s *Service) devOrder(x *httpd.Exchange) error {
+// controlDevNode kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
+func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
-		return s.askDev(x, o, name)
+		return s.callDevCluster(x, o, name)
 	default: // the others are for who started the cluster
 		return httpd.BadRequest(fmt.Sprintf("%q: write it as /dev/kill/{name}, with kill, pause, resume or restart", x.Path))
 	}
 }
 
-func (s *Service) askDev(x *httpd.Exchange, op devcluster.Op, name string) error {
+func (s *Service) callDevCluster(x *httpd.Exchange, op devcluster.Op, name string) error {
 	if s.DevSocket == "" {
 		return errNoDev
 	}
@@ -63,7 +63,7 @@ func (s *Service) askDev(x *httpd.Exchange, op devcluster.Op, name string) error
 	defer cancel()
 	list, err := devcluster.Ask(ctx, s.DevSocket, op, name)
 	if err != nil && ctx.Err() == nil {
-		return refusal(err.Error())
+		return refusedError(err.Error())
 	}
 	if err != nil {
 		return context.Cause(ctx)

@@ -25,22 +25,22 @@ import (
 type Copier func(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error)
 
 const (
-	copyPage   = 500 // keys
-	copyAtOnce = 32
-	copyTries  = 5
-	copyRest   = 250 * time.Millisecond // between them: another home is there soon
+	copyPageSize    = 500 // keys
+	copyConcurrency = 32
+	copyAttempts    = 5
+	copyRetryDelay  = 250 * time.Millisecond // between them: another home is there soon
 )
 
 type copyParams struct {
-	from, after    string
-	missing, exact bool
+	from, after          string
+	missing, deleteExtra bool
 }
 
 var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
 	{Name: paramAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
 	{Name: "missing", Set: func(p *copyParams, v string) (err error) { p.missing, err = parse.Bool(v); return err }},
-	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.exact, err = parse.Bool(v); return err }},
+	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.deleteExtra, err = parse.Bool(v); return err }},
 }
 
 // copyKeys copies a page of the keys of one bucket to another.
@@ -83,7 +83,7 @@ func (s *Service) checkCopy(p copyParams, to string) error {
 	if p.from == to {
 		return httpd.BadRequest("a bucket cannot be copied to itself: name another one")
 	}
-	if p.missing && p.exact {
+	if p.missing && p.deleteExtra {
 		return httpd.BadRequest("missing=true changes no keys that are there, and delete=true deletes some: choose one of them")
 	}
 	if e, known := s.Buckets.Table().Get(to); !known || e.Deleted {
@@ -97,13 +97,13 @@ func (s *Service) checkCopy(p copyParams, to string) error {
 type keyToCopy struct {
 	coordinator.ListedKey
 
-	gone  bool // it is not in the bucket that is copied
-	there bool // it is in the other one
+	onlyInTarget bool // it is not in the bucket that is copied
+	inTarget     bool // it is in the other one
 }
 
 // keysToCopy lists a page of keys, in the order of their names.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPage})
+	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPageSize})
 	if err != nil {
 		return nil, "", err
 	}
@@ -111,35 +111,35 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 		return nil, "", &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
 			"there is no bucket %s, nor any key in it: starling bucket list shows those that there are", p.from)}
 	}
-	var has coordinator.Listed
-	if p.missing || p.exact {
-		if has, err = s.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPage}); err != nil {
+	var target coordinator.Listed
+	if p.missing || p.deleteExtra {
+		if target, err = s.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPageSize}); err != nil {
 			return nil, "", err
 		}
 	}
-	keys, next = mergeToCopy(from, has, p.exact)
+	keys, next = mergeKeyLists(from, target, p.deleteExtra)
 	return keys, next, nil
 }
 
-// mergeToCopy returns the keys of a bucket up to where two lists reach, and with exact those that the other one has alone.
-func mergeToCopy(from, has coordinator.Listed, exact bool) (keys []keyToCopy, next string) {
+// mergeKeyLists returns the keys of a bucket up to where two lists reach, and with exact those that the other one has alone.
+func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []keyToCopy, next string) {
 	next = from.Next
-	if has.Next != "" && (next == "" || has.Next < next) {
-		next = has.Next
+	if target.Next != "" && (next == "" || target.Next < next) {
+		next = target.Next
 	}
-	there := make(map[string]coordinator.ListedKey, len(has.Keys))
-	for _, k := range has.Keys {
-		there[k.Name] = k
+	inTarget := make(map[string]coordinator.ListedKey, len(target.Keys))
+	for _, k := range target.Keys {
+		inTarget[k.Name] = k
 	}
 	for _, k := range from.Keys {
-		other, ok := there[k.Name]
+		other, ok := inTarget[k.Name]
 		// A value beside items may say that the key is still to be copied to its end.
-		keys = append(keys, keyToCopy{ListedKey: k, there: ok && (other.Values == 0 || other.Items == 0)})
-		delete(there, k.Name)
+		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
+		delete(inTarget, k.Name)
 	}
-	for _, k := range has.Keys {
-		if _, only := there[k.Name]; only && exact {
-			keys = append(keys, keyToCopy{ListedKey: k, gone: true})
+	for _, k := range target.Keys {
+		if _, only := inTarget[k.Name]; only && deleteExtra {
+			keys = append(keys, keyToCopy{ListedKey: k, onlyInTarget: true})
 		}
 	}
 	return slices.DeleteFunc(keys, func(k keyToCopy) bool { return next != "" && k.Name > next }), next
@@ -147,11 +147,11 @@ func mergeToCopy(from, has coordinator.Listed, exact bool) (keys []keyToCopy, ne
 
 // copyKey copies one key, and tries again where its home has gone or has much to do.
 func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
-	for range copyTries {
+	for range copyAttempts {
 		changed, err = s.Copy(ctx, from, to, missing)
-		told, ours := errors.AsType[*kv.Error](err)
-		passes := ours && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, told.Code)
-		if !passes || deadline.Sleep(ctx, copyRest) != nil {
+		reply, ok := errors.AsType[*kv.Error](err)
+		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, reply.Code)
+		if !transient || deadline.Sleep(ctx, copyRetryDelay) != nil {
 			break
 		}
 	}
@@ -161,12 +161,12 @@ func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (c
 func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
-	all.SetLimit(copyAtOnce)
+	all.SetLimit(copyConcurrency)
 	for i, k := range keys {
-		if k.there && p.missing {
+		if k.inTarget && p.missing {
 			continue
 		}
-		if k.Values > 1 && !k.gone {
+		if k.Values > 1 && !k.onlyInTarget {
 			errs[i] = fmt.Errorf("it has %d values: write one that replaces them, and copy it then", k.Values)
 			continue
 		}
@@ -176,18 +176,18 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		})
 	}
 	_ = all.Wait() // each has an error of its own
-	out := schema.CopiedJSON{Failed: []schema.FailedKeyJSON{}}
+	out := schema.CopiedJSON{Failed: []schema.FailedKey{}}
 	for i, k := range keys {
 		switch {
 		case errs[i] != nil:
-			why := errs[i].Error()
-			if told, ok := errors.AsType[*kv.Error](errs[i]); ok {
-				why = told.Message
+			reason := errs[i].Error()
+			if reply, ok := errors.AsType[*kv.Error](errs[i]); ok {
+				reason = reply.Message
 			}
-			out.Failed = append(out.Failed, schema.FailedKeyJSON{Key: jsontext.Text(k.Name), Error: why})
+			out.Failed = append(out.Failed, schema.FailedKey{Key: jsontext.Text(k.Name), Error: reason})
 		case !changed[i]:
 			out.Same++
-		case k.gone:
+		case k.onlyInTarget:
 			out.Deleted++
 		default:
 			out.Copied++

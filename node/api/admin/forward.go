@@ -17,12 +17,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// forwardTime bounds what is forwarded: a dump of a large node takes a while.
-const forwardTime = 10 * time.Minute
+// forwardTimeout bounds what is forwarded: a dump of a large node takes a while.
+const forwardTimeout = 10 * time.Minute
 
-// forward has another node answer, as if the operator had asked that one:
+// forwardRequest has another node answer, as if the operator had asked that one:
 // /node/n2/repairs here is /repairs there.
-func (s *Service) forward(x *httpd.Exchange) error {
+func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	name, path, found := bytes.Cut(x.Path, []byte("/"))
 	if !found || len(name) == 0 || s.Reach == nil {
 		return httpd.BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
@@ -38,11 +38,11 @@ func (s *Service) forward(x *httpd.Exchange) error {
 		}
 	}
 	// The context ends the connection, whatever becomes of the client.
-	ctx, cancel := x.WithTimeout(forwardTime)
+	ctx, cancel := x.WithTimeout(forwardTimeout)
 	conn, err := s.Reach(ctx, string(name))
 	if err != nil {
 		cancel()
-		return unreached(string(name), err)
+		return unreachableError(string(name), err)
 	}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 	request := append([]byte(nil), x.Method()...)
@@ -51,8 +51,8 @@ func (s *Service) forward(x *httpd.Exchange) error {
 		request = append(append(request, '?'), x.Query...)
 	}
 	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
-	if shown := x.Header.Peek(fasthttp.HeaderAuthorization); len(shown) > 0 {
-		request = fmt.Appendf(request, "Authorization: %s\r\n", shown)
+	if credentials := x.Header.Peek(fasthttp.HeaderAuthorization); len(credentials) > 0 {
+		request = fmt.Appendf(request, "Authorization: %s\r\n", credentials)
 	}
 	if x.Header.IsPut() {
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
@@ -60,16 +60,16 @@ func (s *Service) forward(x *httpd.Exchange) error {
 	request = append(request, "\r\n"...)
 	if _, err := (&net.Buffers{request, body}).WriteTo(conn); err != nil {
 		cancel()
-		return unreached(string(name), err)
+		return unreachableError(string(name), err)
 	}
-	answer, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: string(x.Method())})
+	response, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: string(x.Method())})
 	if err != nil {
 		cancel()
-		return unreached(string(name), err)
+		return unreachableError(string(name), err)
 	}
-	x.RespondStream(answer.StatusCode, answer.Header.Get(fasthttp.HeaderContentType), int(answer.ContentLength), func(w io.Writer) error {
+	x.RespondStream(response.StatusCode, response.Header.Get(fasthttp.HeaderContentType), int(response.ContentLength), func(w io.Writer) error {
 		defer cancel()
-		_, err := io.Copy(w, answer.Body)
+		_, err := io.Copy(w, response.Body)
 		return err
 	})
 	if x.IsHead() {
@@ -78,7 +78,7 @@ func (s *Service) forward(x *httpd.Exchange) error {
 	return nil
 }
 
-func unreached(name string, err error) error {
+func unreachableError(name string, err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = errors.New("it takes no operators from other nodes, as releases before this one, or was just stopped")
 	}

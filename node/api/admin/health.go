@@ -17,8 +17,8 @@ import (
 
 const typeText = "text/plain; charset=utf-8"
 
-// livez answers as long as the process can answer at all.
-func (s *Service) livez(x *httpd.Exchange) error {
+// serveLivez answers as long as the process can answer at all.
+func (s *Service) serveLivez(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -41,21 +41,21 @@ func parseSwitch(v string) (bool, error) {
 	return parse.Bool(v)
 }
 
-// readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
+// serveReadyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
 // caller may see them, the reasons. With ?synced the node must also have its own data.
-func (s *Service) readyz(x *httpd.Exchange) error {
+func (s *Service) serveReadyz(x *httpd.Exchange) error {
 	params, err := parse.Query(x.Query, knownReadyParams)
 	if err != nil {
 		return err
 	}
 	var lines []byte
-	ready, tells := true, x.IsAuthorized(access.Any)
+	ready, showDetails := true, x.IsAuthorized(access.Any)
 	for _, c := range s.Inspector.Checks() {
 		if params.synced && c.Name == schema.CheckSynced && c.Warning {
 			c.OK = false
 		}
 		ready = ready && c.OK
-		if tells && (params.verbose || !c.OK || c.Warning) {
+		if showDetails && (params.verbose || !c.OK || c.Warning) {
 			lines = appendCheck(lines, c)
 		}
 	}
@@ -82,19 +82,19 @@ func appendCheck(dst []byte, c schema.Check) []byte {
 	return append(dst, '\n')
 }
 
-// minimal is what clients prefer (RFC 7240) that look for nodes alone.
-const minimal = "return=minimal"
+// preferMinimal is what clients prefer (RFC 7240) that look for nodes alone.
+const preferMinimal = "return=minimal"
 
-// cluster answers with what this node knows of its cluster. The layout is by far
+// getCluster answers with what this node knows of its cluster. The layout is by far
 // the most of it.
-func (s *Service) cluster(x *httpd.Exchange) error {
+func (s *Service) getCluster(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
 	c := s.Inspector.Cluster()
-	if string(x.Header.Peek("Prefer")) == minimal {
+	if string(x.Header.Peek("Prefer")) == preferMinimal {
 		c.Layout = nil
-		x.AddHeader("Preference-Applied", minimal)
+		x.AddHeader("Preference-Applied", preferMinimal)
 	}
 	x.RespondJSON(fasthttp.StatusOK, c)
 	return nil
@@ -134,7 +134,7 @@ func (s *Service) checkStop() schema.StopVerdict {
 	return verdict
 }
 
-func (s *Service) secrets(x *httpd.Exchange) error {
+func (s *Service) getSecrets(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -151,8 +151,8 @@ var profiles = map[string]http.HandlerFunc{
 	"trace":   pprof.Trace,
 }
 
-// profile answers with what the Go runtime tells about the process.
-func (s *Service) profile(x *httpd.Exchange) error {
+// serveProfile answers with what the Go runtime tells about the process.
+func (s *Service) serveProfile(x *httpd.Exchange) error {
 	name := string(x.Path)
 	if show := profiles[name]; show != nil {
 		x.RespondWithHandler(show)
@@ -165,8 +165,8 @@ func (s *Service) profile(x *httpd.Exchange) error {
 	return nil
 }
 
-// metricsPage answers with the metrics of the node, as Prometheus reads them.
-func (s *Service) metricsPage(x *httpd.Exchange) error {
+// serveMetrics answers with the metrics of the node, as Prometheus reads them.
+func (s *Service) serveMetrics(x *httpd.Exchange) error {
 	x.RespondWithHandler(s.Metrics)
 	return nil
 }

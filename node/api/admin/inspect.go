@@ -74,15 +74,15 @@ var knownReplicaParams = []parse.Param[replicaParams]{
 	{Name: paramItem, Set: func(p *replicaParams, v string) error { p.item = v; return nil }},
 }
 
-// replica answers with what this node alone holds of a key.
-func (s *Service) replica(x *httpd.Exchange) error {
+// getReplica answers with what this node alone holds of a key.
+func (s *Service) getReplica(x *httpd.Exchange) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
 		return err
 	}
 	params, err := parse.Query(x.Query, knownReplicaParams)
 	if err == nil {
-		key, err = params.of(key)
+		key, err = params.recordKey(key)
 	}
 	if err != nil {
 		return err
@@ -95,7 +95,7 @@ func (s *Service) replica(x *httpd.Exchange) error {
 	}
 	out := schema.Replica{Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hints: []*kvjson.Record{}}
 	for _, h := range held {
-		j := newHeldJSON(h)
+		j := newRecordJSON(h)
 		switch {
 		case h.Quarantined:
 			out.Quarantine = j
@@ -133,8 +133,8 @@ var knownPartitionParams = []parse.Param[partitionParams]{
 // parsePartitions reads the number of a partition, or those of the first and the
 // last of several as 0-63.
 func parsePartitions(v string) (first, last int, err error) {
-	from, to, several := strings.Cut(v, "-")
-	if !several {
+	from, to, isRange := strings.Cut(v, "-")
+	if !isRange {
 		to = from
 	}
 	first, err = strconv.Atoi(from)
@@ -147,10 +147,10 @@ func parsePartitions(v string) (first, last int, err error) {
 	return first, last, nil
 }
 
-// partition answers with all records of some partitions that this node alone
+// dumpPartitions answers with all records of some partitions that this node alone
 // holds, partition by partition, one JSON object a line, sent as they are read;
 // or with all hints for them, by the node that they are for.
-func (s *Service) partition(x *httpd.Exchange) error {
+func (s *Service) dumpPartitions(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownPartitionParams)
 	if err != nil {
 		return err
@@ -166,9 +166,9 @@ func (s *Service) partition(x *httpd.Exchange) error {
 		var line []byte
 		return s.Inspector.Partitions(s.Server.BaseContext(), p.first, p.last, p.hints, func(h Held) error {
 			if p.brief {
-				line = httpd.AppendJSON(line[:0], newBriefJSON(h))
+				line = httpd.AppendJSON(line[:0], newRecordDigest(h))
 			} else {
-				line = httpd.AppendJSON(line[:0], newHeldJSON(h))
+				line = httpd.AppendJSON(line[:0], newRecordJSON(h))
 			}
 			_, err := w.Write(line)
 			return err
@@ -206,13 +206,13 @@ func (s *Service) explainKey(x *httpd.Exchange) error {
 		Partition: int(e.Partition), N: e.N, Preference: make([]schema.ReplicaState, len(e.Holdings)),
 	}
 	for i, h := range e.Holdings {
-		out.Preference[i] = newHoldingJSON(h)
+		out.Preference[i] = newReplicaState(h)
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-func newHoldingJSON(h coordinator.Holding) schema.ReplicaState {
+func newReplicaState(h coordinator.Holding) schema.ReplicaState {
 	out := schema.ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
 	if h.Err != nil {
 		out.Error = h.Err.Error()
@@ -232,7 +232,7 @@ func newHoldingJSON(h coordinator.Holding) schema.ReplicaState {
 // formatChecksum formats the checksum of a value in the same way as the header X-Starling-Checksum.
 func formatChecksum(sum uint64) string { return fmt.Sprintf("xxh64:%016x", sum) }
 
-func newBriefJSON(h Held) schema.RecordDigest {
+func newRecordDigest(h Held) schema.RecordDigest {
 	brief := schema.RecordDigest{
 		Bucket: h.Key.Bucket, Key: kv.EscapeName(h.Key.Name), Partition: h.Partition, Target: h.Target,
 		Hash: h.Record.Hash(), NMax: h.Record.NMax,
@@ -243,8 +243,8 @@ func newBriefJSON(h Held) schema.RecordDigest {
 	return brief
 }
 
-// newHeldJSON is the form of a record with the values that are at hand.
-func newHeldJSON(h Held) *kvjson.Record {
+// newRecordJSON is the form of a record with the values that are at hand.
+func newRecordJSON(h Held) *kvjson.Record {
 	out := kvjson.New(h.Key, h.Partition, h.Record)
 	out.Target = h.Target
 	for i, v := range h.Record.Live {

@@ -55,15 +55,15 @@ var knownSelfParams = []parse.Param[selfParams]{
 	{Name: paramSelf, Set: func(p *selfParams, v string) (err error) { p.self, err = parse.Bool(v); return err }},
 }
 
-// nodes answers with the state of all nodes.
-func (s *Service) nodes(x *httpd.Exchange) error {
+// getNodes answers with the state of all nodes.
+func (s *Service) getNodes(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
 	}
 	known := s.Inspector.Cluster()
 	if p.self {
-		x.RespondJSON(fasthttp.StatusOK, s.ownState(known))
+		x.RespondJSON(fasthttp.StatusOK, s.localState(known))
 		return nil
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
@@ -82,14 +82,14 @@ func (s *Service) nodes(x *httpd.Exchange) error {
 
 // gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
 func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
-	own, told := s.ownState(known), s.Overview.Ask(ctx, "/nodes?self=true")
+	own, reply := s.localState(known), s.Overview.Ask(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
 		if n.Name == known.Node && n.ID == own.ID {
 			states[i] = own
 			continue
 		}
-		states[i] = stateOf(n, told[n.Name])
+		states[i] = mergeNodeState(n, reply[n.Name])
 	}
 	return states
 }
@@ -109,7 +109,7 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 	return known, repairs, silent
 }
 
-func (s *Service) ownState(known schema.Cluster) schema.NodeState {
+func (s *Service) localState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
 		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
@@ -126,14 +126,14 @@ func (s *Service) ownState(known schema.Cluster) schema.NodeState {
 	return own
 }
 
-// stateOf joins what the others know of a node with what the node says of itself.
-func stateOf(known schema.Node, told Told) schema.NodeState {
-	out := schema.NodeState{Node: known, Silent: told.Silent}
+// mergeNodeState joins what the others know of a node with what the node says of itself.
+func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
+	out := schema.NodeState{Node: known, Silent: reply.Silent}
 	if out.Silent != "" {
 		return out
 	}
 	var self schema.NodeState
-	if err := json.Unmarshal(told.Answer, &self); err != nil {
+	if err := json.Unmarshal(reply.Answer, &self); err != nil {
 		out.Silent = "its answer is not understood: " + err.Error()
 		return out
 	}
@@ -149,17 +149,17 @@ func stateOf(known schema.Node, told Told) schema.NodeState {
 // countCopies counts the partitions by how many of their first n owners count for reads.
 func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	counts := make([]int, n+1)
-	standing := make(map[string]*schema.RepairState)
+	states := make(map[string]*schema.RepairState)
 	for i := range nodes {
 		if r := nodes[i].Repairs; r != nil && nodes[i].Member && r.Standing.Registered {
-			standing[nodes[i].Name] = r
+			states[nodes[i].Name] = r
 		}
 	}
 	for p, owners := range partitions {
 		good := 0
 		for _, name := range owners[:min(n, len(owners))] {
-			if r := standing[name]; r != nil {
-				if _, fallen := slices.BinarySearch(r.Standing.FallenIn, p); !fallen {
+			if r := states[name]; r != nil {
+				if _, catchingUp := slices.BinarySearch(r.Standing.FallenIn, p); !catchingUp {
 					good++
 				}
 			}
@@ -169,11 +169,11 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	return counts
 }
 
-// mostSeveral bounds the keys that are told.
-const mostSeveral = 1000
+// maxSiblingKeys bounds the keys that are told.
+const maxSiblingKeys = 1000
 
-// several answers with the keys that have several values, the latest first.
-func (s *Service) several(x *httpd.Exchange) error {
+// listSiblingKeys answers with the keys that have several values, the latest first.
+func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
@@ -182,31 +182,31 @@ func (s *Service) several(x *httpd.Exchange) error {
 	if !p.self {
 		ctx, cancel := x.WithTimeout(inspectTimeout)
 		defer cancel()
-		for _, told := range s.Overview.Ask(ctx, "/siblings?self=true") {
+		for _, reply := range s.Overview.Ask(ctx, "/siblings?self=true") {
 			var more struct {
 				Siblings []schema.Several `json:"siblings"`
 			}
-			if told.Silent == "" && json.Unmarshal(told.Answer, &more) == nil {
+			if reply.Silent == "" && json.Unmarshal(reply.Answer, &more) == nil {
 				all = append(all, more.Siblings...)
 			}
 		}
 	}
 	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.Visitor().Sees(k.Bucket) })
-	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
+	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latestPerKey(all)})
 	return nil
 }
 
-// latest returns each key once, as the node that saw it change last tells of it, the latest first.
-func latest(all []schema.Several) []schema.Several {
+// latestPerKey returns each key once, as the node that saw it change last tells of it, the latest first.
+func latestPerKey(all []schema.Several) []schema.Several {
 	slices.SortFunc(all, func(a, b schema.Several) int {
 		if c := b.Since.Compare(a.Since); c != 0 {
 			return c
 		}
 		return strings.Compare(a.Bucket+"/"+a.Key, b.Bucket+"/"+b.Key)
 	})
-	known, out := make(map[[2]string]bool), make([]schema.Several, 0, min(len(all), mostSeveral))
+	known, out := make(map[[2]string]bool), make([]schema.Several, 0, min(len(all), maxSiblingKeys))
 	for _, k := range all {
-		if name := [2]string{k.Bucket, k.Key}; !known[name] && len(out) < mostSeveral {
+		if name := [2]string{k.Bucket, k.Key}; !known[name] && len(out) < maxSiblingKeys {
 			known[name] = true
 			out = append(out, k)
 		}
@@ -223,8 +223,8 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfPa
 	},
 })
 
-// history answers with the last hour of all nodes.
-func (s *Service) history(x *httpd.Exchange) error {
+// getHistory answers with the last hour of all nodes.
+func (s *Service) getHistory(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownHistoryParams)
 	if err != nil {
 		return err
@@ -237,9 +237,9 @@ func (s *Service) history(x *httpd.Exchange) error {
 	all := map[string]any{s.Inspector.Cluster().Node: own}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	for name, told := range s.Overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
-		if told.Silent == "" && json.Valid(told.Answer) {
-			all[name] = told.Answer
+	for name, reply := range s.Overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
+		if reply.Silent == "" && json.Valid(reply.Answer) {
+			all[name] = reply.Answer
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
@@ -267,8 +267,8 @@ func parseWhatIf(x *httpd.Exchange) (whatIfParams, error) {
 	return p, err
 }
 
-// samples answers with this node's counts, for the node that adds up those of all.
-func (s *Service) samples(x *httpd.Exchange) error {
+// getSamples answers with this node's counts, for the node that adds up those of all.
+func (s *Service) getSamples(x *httpd.Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
 		x.RespondJSON(fasthttp.StatusOK, s.Overview.WhatIf(p.period))
@@ -276,8 +276,8 @@ func (s *Service) samples(x *httpd.Exchange) error {
 	return err
 }
 
-// whatIfAll answers with the estimate for all buckets together.
-func (s *Service) whatIfAll(x *httpd.Exchange) error {
+// getWhatIf answers with the estimate for all buckets together.
+func (s *Service) getWhatIf(x *httpd.Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
 		return err
@@ -289,8 +289,8 @@ func (s *Service) whatIfAll(x *httpd.Exchange) error {
 	return nil
 }
 
-// whatIf answers with the estimate for one bucket.
-func (s *Service) whatIf(x *httpd.Exchange) error {
+// getBucketWhatIf answers with the estimate for one bucket.
+func (s *Service) getBucketWhatIf(x *httpd.Exchange) error {
 	name, err := parse.Unescape(string(x.Path))
 	if err != nil {
 		return err
@@ -321,10 +321,10 @@ func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whati
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	told := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
-	for _, node := range slices.Sorted(maps.Keys(told)) {
+	reply := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
+	for _, node := range slices.Sorted(maps.Keys(reply)) {
 		var more whatif.Buckets
-		switch t := told[node]; {
+		switch t := reply[node]; {
 		case strings.HasPrefix(t.Silent, httpd.NoRouteMessage):
 			out.Silent[node] = "it runs a previous release, which takes no samples"
 		case t.Silent != "":

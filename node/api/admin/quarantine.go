@@ -19,13 +19,13 @@ import (
 
 // The records of a page of /quarantine.
 const (
-	defaultPage = 100
-	maxPage     = 1000
+	defaultPageSize = 100
+	maxPageSize     = 1000
 )
 
-// nameItem returns the kind and the name of an item as JSON has them; nothing of a key's own
+// formatItem returns the kind and the name of an item as JSON has them; nothing of a key's own
 // record.
-func nameItem(key kv.Key) (kind, item string) {
+func formatItem(key kv.Key) (kind, item string) {
 	if key.Kind == 0 {
 		return "", ""
 	}
@@ -40,12 +40,12 @@ const (
 
 type itemParams struct{ kind, item string }
 
-// of returns which record is meant: the key's own, unless an item is named.
-func (p *itemParams) of(own kv.Key) (kv.Key, error) {
+// recordKey returns which record is meant: the key's own, unless an item is named.
+func (p *itemParams) recordKey(own kv.Key) (kv.Key, error) {
 	if p.kind == "" && p.item == "" {
 		return own, nil
 	}
-	key, err := itemOf(own, p.kind, p.item)
+	key, err := itemKey(own, p.kind, p.item)
 	if err != nil {
 		return key, httpd.BadRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
 	}
@@ -58,23 +58,23 @@ type quarantineParams struct {
 }
 
 var knownQuarantineParams = []parse.Param[quarantineParams]{
-	{Name: paramAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
+	{Name: paramAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parseCursor(v); return err }},
 	{Name: paramLimit, Set: func(p *quarantineParams, v string) (err error) {
-		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPage {
-			return fmt.Errorf("%q: use 1 to %d records", v, maxPage)
+		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPageSize {
+			return fmt.Errorf("%q: use 1 to %d records", v, maxPageSize)
 		}
 		return nil
 	}},
 }
 
-// quarantine answers with a page of what is in quarantine on this node.
-func (s *Service) quarantine(x *httpd.Exchange) error {
+// listQuarantine answers with a page of what is in quarantine on this node.
+func (s *Service) listQuarantine(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownQuarantineParams)
 	if err != nil {
 		return err
 	}
 	if p.limit == 0 {
-		p.limit = defaultPage
+		p.limit = defaultPageSize
 	}
 	state := s.Repairs.Repairs()
 	ctx, cancel := x.WithTimeout(inspectTimeout)
@@ -85,42 +85,42 @@ func (s *Service) quarantine(x *httpd.Exchange) error {
 	}
 	page := schema.QuarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]schema.QuarantinedRecord, len(records))}
 	for i, r := range records {
-		page.Records[i] = newQuarantinedJSON(r)
+		page.Records[i] = newQuarantinedRecord(r)
 	}
 	if more && len(records) > 0 {
-		page.Next = formatPlace(records[len(records)-1].Slot)
+		page.Next = formatCursor(records[len(records)-1].Slot)
 	}
 	x.RespondJSON(fasthttp.StatusOK, page)
 	return nil
 }
 
-func newQuarantinedJSON(q quarantine.Entry) schema.QuarantinedRecord {
+func newQuarantinedRecord(q quarantine.Entry) schema.QuarantinedRecord {
 	out := schema.QuarantinedRecord{
 		Bucket: q.Key.Bucket, Key: kv.EscapeName(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
 		Siblings: make([]schema.QuarantinedSibling, len(q.Record.Live)),
 	}
-	out.ItemKind, out.Item = nameItem(q.Key)
+	out.ItemKind, out.Item = formatItem(q.Key)
 	if !q.Since.IsZero() {
 		at := q.Since.UTC()
 		out.Since = &at
 	}
 	for i, v := range q.Record.Live {
-		out.Siblings[i] = newQuarantinedSiblingJSON(v)
+		out.Siblings[i] = newQuarantinedSibling(v)
 	}
 	return out
 }
 
-func newQuarantinedSiblingJSON(v kv.Version) schema.QuarantinedSibling {
+func newQuarantinedSibling(v kv.Version) schema.QuarantinedSibling {
 	return schema.QuarantinedSibling{
 		Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), Modified: v.Value.Stamp.Time().UTC(),
 		Length: v.Value.Length, Checksum: formatChecksum(v.Value.Checksum),
 	}
 }
 
-// formatPlace writes a place in quarantine as the parameter after has it:
+// formatCursor writes a place in quarantine as the parameter after has it:
 // partition/bucket/key, the key percent-encoded. The place of an item goes on with its
 // kind and its name: ?kind/item.
-func formatPlace(at kv.Slot) string {
+func formatCursor(at kv.Slot) string {
 	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + kv.EscapeName(at.Key.Name)
 	if at.Key.Kind != 0 {
 		place += "?" + at.Key.Kind.String() + "/" + kv.EscapeName(at.Key.Item)
@@ -128,7 +128,7 @@ func formatPlace(at kv.Slot) string {
 	return place
 }
 
-func parsePlace(v string) (kv.Slot, error) {
+func parseCursor(v string) (kv.Slot, error) {
 	number, path, _ := strings.Cut(v, "/")
 	partition, err := strconv.ParseUint(number, 10, 16)
 	if err != nil {
@@ -139,14 +139,14 @@ func parsePlace(v string) (kv.Slot, error) {
 	if err == nil && isItem {
 		kind, name, _ := strings.Cut(item, "/")
 		if name, err = parse.Unescape(name); err == nil {
-			key, err = itemOf(key, kind, name)
+			key, err = itemKey(key, kind, name)
 		}
 	}
 	return kv.Slot{Target: kv.Quarantine, Partition: uint16(partition), Key: key}, err
 }
 
-// itemOf returns the key of an item, whose kind is given by name.
-func itemOf(key kv.Key, kind, item string) (kv.Key, error) {
+// itemKey returns the key of an item, whose kind is given by name.
+func itemKey(key kv.Key, kind, item string) (kv.Key, error) {
 	k, err := kv.ParseItemKind(kind)
 	if err != nil {
 		return kv.Key{}, err
@@ -155,55 +155,59 @@ func itemOf(key kv.Key, kind, item string) (kv.Key, error) {
 	return key, key.CheckItem()
 }
 
-// decideTimeout bounds what restores one record, values and all.
-const decideTimeout = 30 * time.Second
+// resolveTimeout bounds what restores one record, values and all.
+const resolveTimeout = 30 * time.Second
 
-// decideParams are those of /quarantine/restore/ and /quarantine/discard/.
-type decideParams struct {
+// resolveParams are those of /quarantine/restore/ and /quarantine/discard/.
+type resolveParams struct {
 	itemParams
 
 	hash string
 }
 
-var knownDecideParams = []parse.Param[decideParams]{
-	{Name: "hash", Set: func(p *decideParams, v string) error {
+var knownResolveParams = []parse.Param[resolveParams]{
+	{Name: "hash", Set: func(p *resolveParams, v string) error {
 		if len(v) != 16 {
 			return fmt.Errorf("%q: use the hash that /quarantine shows", v)
 		}
 		p.hash = v
 		return nil
 	}},
-	{Name: paramItemKind, Set: func(p *decideParams, v string) error { p.kind = v; return nil }},
-	{Name: paramItem, Set: func(p *decideParams, v string) error { p.item = v; return nil }},
+	{Name: paramItemKind, Set: func(p *resolveParams, v string) error { p.kind = v; return nil }},
+	{Name: paramItem, Set: func(p *resolveParams, v string) error { p.item = v; return nil }},
 }
 
-// decider is a method of [Repairs] that restores or discards a record.
-type decider func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
+// resolveFunc is a method of [Repairs] that restores or discards a record.
+type resolveFunc func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 
-// restore writes again what a record in quarantine holds.
-func (s *Service) restore(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Restore) }
+// restoreQuarantined writes again what a record in quarantine holds.
+func (s *Service) restoreQuarantined(x *httpd.Exchange) error {
+	return s.resolveQuarantined(x, s.Repairs.Restore)
+}
 
-// discard removes a record from quarantine.
-func (s *Service) discard(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Discard) }
+// discardQuarantined removes a record from quarantine.
+func (s *Service) discardQuarantined(x *httpd.Exchange) error {
+	return s.resolveQuarantined(x, s.Repairs.Discard)
+}
 
-// decide does with a record in quarantine what a person decided. It is named by
+// resolveQuarantined does with a record in quarantine what a person decided. It is named by
 // key, item and hash, so that nobody decides on what was not shown.
-func (s *Service) decide(x *httpd.Exchange, do decider) error {
+func (s *Service) resolveQuarantined(x *httpd.Exchange, do resolveFunc) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
 		return err
 	}
-	p, err := parse.Query(x.Query, knownDecideParams)
+	p, err := parse.Query(x.Query, knownResolveParams)
 	if err == nil && p.hash == "" {
 		err = httpd.BadRequest("parameter hash: say which record is meant, by the hash that /quarantine shows")
 	}
 	if err == nil {
-		key, err = p.of(key)
+		key, err = p.recordKey(key)
 	}
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.WithTimeout(decideTimeout)
+	ctx, cancel := x.WithTimeout(resolveTimeout)
 	defer cancel()
 	done, err := do(ctx, key, p.hash)
 	if err != nil {
@@ -213,9 +217,9 @@ func (s *Service) decide(x *httpd.Exchange, do decider) error {
 		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hash: p.hash, Removed: done.Removed,
 		Siblings: make([]schema.SiblingResult, len(done.Became)),
 	}
-	out.ItemKind, out.Item = nameItem(key)
+	out.ItemKind, out.Item = formatItem(key)
 	for i, v := range done.Record.Live {
-		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSiblingJSON(v), Became: string(done.Became[i])}
+		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSibling(v), Became: string(done.Became[i])}
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil

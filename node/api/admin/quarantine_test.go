@@ -2,18 +2,18 @@ package admin
 
 import "testing"
 
-func FuzzPlace(f *testing.F) {
+func FuzzCursor(f *testing.F) {
 	f.Add("7/b/k")
 	f.Add("0/b/%2F%00")
 	f.Add("/b/k")
 	f.Add("7/b/k?set/a%2F%3F")
 	f.Fuzz(func(t *testing.T, text string) {
-		p, err := parsePlace(text)
+		p, err := parseCursor(text)
 		if err != nil {
 			return
 		}
-		if again, err := parsePlace(formatPlace(p)); err != nil || again != p {
-			t.Errorf("%q is %+v, which is written %q and read %+v, %v", text, p, formatPlace(p), again, err)
+		if again, err := parseCursor(formatCursor(p)); err != nil || again != p {
+			t.Errorf("%q is %+v, which is written %q and read %+v, %v", text, p, formatCursor(p), again, err)
 		}
 	})
 }

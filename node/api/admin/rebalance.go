@@ -30,8 +30,8 @@ type Orders interface {
 // is carried out.
 var ErrReplanned = errors.New("the cluster is another one than the plan was made for: look at the new plan")
 
-// changeTime bounds an order: all members are asked, some of them again.
-const changeTime = 30 * time.Second
+// changeTimeout bounds an order: all members are asked, some of them again.
+const changeTimeout = 30 * time.Second
 
 // changeParams are those of /change.
 type changeParams struct {
@@ -59,39 +59,41 @@ var knownChangeParams = []parse.Param[changeParams]{
 
 // planChange answers with what an order would do.
 func (s *Service) planChange(x *httpd.Exchange) error {
-	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.Orders.Plan(ctx, p.Order) })
-}
-
-// obey carries an order out, and answers with its plan.
-func (s *Service) obey(x *httpd.Exchange) error {
-	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
-		return s.Orders.Obey(ctx, p.Order, p.basis)
+	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
+		return s.Rebalancer.Plan(ctx, p.Order)
 	})
 }
 
-func (s *Service) order(x *httpd.Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
+// applyChange carries an order out, and answers with its plan.
+func (s *Service) applyChange(x *httpd.Exchange) error {
+	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
+		return s.Rebalancer.Obey(ctx, p.Order, p.basis)
+	})
+}
+
+func (s *Service) handleChange(x *httpd.Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
 	p, err := parse.Query(x.Query, knownChangeParams)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.WithTimeout(changeTime)
+	ctx, cancel := x.WithTimeout(changeTimeout)
 	defer cancel()
 	plan, err := do(ctx, p)
 	if err != nil {
-		return refusedOrder(err)
+		return changeError(err)
 	}
 	x.RespondJSON(fasthttp.StatusOK, plan)
 	return nil
 }
 
-// refusedOrder says in HTTP why an order was not carried out.
-func refusedOrder(err error) error {
+// changeError says in HTTP why an order was not carried out.
+func changeError(err error) error {
 	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {
 	case ok && refused.Mistaken:
 		return httpd.BadRequest(err.Error())
 	case ok:
-		return refusal(err.Error())
+		return refusedError(err.Error())
 	case errors.Is(err, ErrReplanned):
 		return &httpd.Error{Status: fasthttp.StatusConflict, Code: codeReplanned, Message: err.Error()}
 	}

@@ -40,8 +40,8 @@ type Selection struct {
 	Node      string // with one other node, empty: with all
 }
 
-// repairState answers with the state of all repairs.
-func (s *Service) repairState(x *httpd.Exchange) error {
+// getRepairs answers with the state of all repairs.
+func (s *Service) getRepairs(x *httpd.Exchange) error {
 	x.RespondJSON(fasthttp.StatusOK, s.Repairs.Repairs())
 	return nil
 }
@@ -65,14 +65,14 @@ var knownRepairParams = []parse.Param[Selection]{
 	}},
 }
 
-// repair begins a repair and answers with the state, from which progress can be
+// startRepair begins a repair and answers with the state, from which progress can be
 // read by asking again.
-func (s *Service) repair(x *httpd.Exchange) error {
-	what, err := parse.Query(x.Query, knownRepairParams)
+func (s *Service) startRepair(x *httpd.Exchange) error {
+	scope, err := parse.Query(x.Query, knownRepairParams)
 	if err != nil {
 		return err
 	}
-	if err := s.Repairs.Repair(what); err != nil {
+	if err := s.Repairs.Repair(scope); err != nil {
 		return err
 	}
 	x.RespondJSON(fasthttp.StatusAccepted, s.Repairs.Repairs())

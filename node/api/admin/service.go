@@ -20,14 +20,14 @@ import (
 // Service handles the requests of operators and their tools. Its fields must not change once it serves requests.
 // All are required unless their comment says otherwise.
 type Service struct {
-	Server    *httpd.Server
-	Inspector Inspector
-	Repairs   Repairs
-	Orders    Orders
-	Backups   Backups
-	Buckets   Buckets
-	Access    Access
-	Overview  Overview
+	Server     *httpd.Server
+	Inspector  Inspector
+	Repairs    Repairs
+	Rebalancer Orders
+	Backups    Backups
+	Buckets    Buckets
+	Access     Access
+	Overview   Overview
 	// List returns a page of the keys of a bucket, and Copy copies one key. Only /copy/ uses them.
 	List func(context.Context, coordinator.List) (coordinator.Listed, error)
 	Copy Copier
@@ -51,10 +51,10 @@ func (s *Service) Routes() []*httpd.Route {
 // sharedRoutes returns the routes that are served on the data port as well as on the admin port.
 func (s *Service) sharedRoutes() []*httpd.Route {
 	return []*httpd.Route{
-		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.livez),
-		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.readyz),
+		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveLivez),
+		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveReadyz),
 		httpd.NewRoute("/ok-to-stop", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveOKToStop),
-		httpd.NewRoute("/cluster", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.cluster),
+		httpd.NewRoute("/cluster", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.getCluster),
 		// The handler omits the buckets that the client may not read.
 		httpd.NewRoute("/buckets", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.listBuckets),
 		httpd.NewRoute("/buckets/", httpd.AllPorts, httpd.ScopeBucket).
@@ -73,45 +73,45 @@ func (s *Service) sharedRoutes() []*httpd.Route {
 func (s *Service) adminPortRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
-		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.secrets),
-		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.metricsPage),
-		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.partition),
-		httpd.NewRoute("/replica/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Admin, s.replica),
+		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSecrets),
+		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.serveMetrics),
+		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.dumpPartitions),
+		httpd.NewRoute("/replica/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Admin, s.getReplica),
 		httpd.NewRoute("/explain/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.explainKey),
-		httpd.NewRoute("/quarantine", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.quarantine),
-		httpd.NewRoute("/quarantine/restore/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.restore),
-		httpd.NewRoute("/quarantine/discard/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.discard),
-		httpd.NewRoute("/repairs", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.repairState),
-		httpd.NewRoute("/repair", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.repair),
+		httpd.NewRoute("/quarantine", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.listQuarantine),
+		httpd.NewRoute("/quarantine/restore/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.restoreQuarantined),
+		httpd.NewRoute("/quarantine/discard/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.discardQuarantined),
+		httpd.NewRoute("/repairs", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getRepairs),
+		httpd.NewRoute("/repair", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.startRepair),
 		httpd.NewRoute("/acknowledge-loss", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.acknowledgeLoss),
 		httpd.NewRoute("/confirm-start", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.confirmStart),
-		httpd.NewRoute("/backup/look", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.backupLook),
-		httpd.NewRoute("/backup/release", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.backupRelease),
+		httpd.NewRoute("/backup/look", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getBackupTrees),
+		httpd.NewRoute("/backup/release", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.releaseSnapshots),
 		httpd.NewRoute("/backup/records", httpd.AdminPort, httpd.ScopeCluster).
-			Get(access.Admin, s.backupRecords).
+			Get(access.Admin, s.getBackupRecords).
 			Put(access.Admin, s.restoreRecords),
-		httpd.NewRoute("/backup/made", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.backupMade),
+		httpd.NewRoute("/backup/made", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.recordBackup),
 		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
 			Get(access.Admin, s.planChange).
-			Post(access.Admin, s.obey),
+			Post(access.Admin, s.applyChange),
 		// The node that receives the forwarded request checks the role.
 		httpd.NewRoute(httpd.ForwardPath, httpd.AdminPort, httpd.ScopeDeferred).
-			Get(access.Any, s.forward).
-			Post(access.Any, s.forward).
-			Put(access.Any, s.forward),
-		httpd.NewRoute("/debug/pprof/", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.profile),
-		httpd.NewRoute("/nodes", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.nodes),
-		httpd.NewRoute("/history", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.history),
-		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.whatIf),
-		httpd.NewRoute("/whatif", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.whatIfAll),
-		httpd.NewRoute("/samples", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.samples),
+			Get(access.Any, s.forwardRequest).
+			Post(access.Any, s.forwardRequest).
+			Put(access.Any, s.forwardRequest),
+		httpd.NewRoute("/debug/pprof/", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.serveProfile),
+		httpd.NewRoute("/nodes", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.getNodes),
+		httpd.NewRoute("/history", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.getHistory),
+		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.getBucketWhatIf),
+		httpd.NewRoute("/whatif", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.getWhatIf),
+		httpd.NewRoute("/samples", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getSamples),
 		// The handler omits the buckets that the client may not read.
-		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.several),
-		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.devStatus),
-		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.devOrder),
+		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.listSiblingKeys),
+		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.getDevStatus),
+		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.controlDevNode),
 		// The console's files contain no cluster data. The page fetches that from the routes above, with its user's token.
-		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.console),
-		httpd.NewRoute(console.Path, httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.console),
+		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.serveConsole),
+		httpd.NewRoute(console.Path, httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.serveConsole),
 	}
 }
 
@@ -121,8 +121,8 @@ const (
 	paramAfter = "after" // position after which a page starts
 )
 
-// refusal returns the error for a valid request that the cluster cannot carry out in its current state.
-func refusal(message string) error {
+// refusedError returns the error for a valid request that the cluster cannot carry out in its current state.
+func refusedError(message string) error {
 	return &httpd.Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: message}
 }
 
@@ -138,10 +138,10 @@ func readObject(x *httpd.Exchange, into any, example string) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	if x.ContentLength() > maxGrant {
-		return httpd.TooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
+	if x.ContentLength() > maxObjectBytes {
+		return httpd.TooLarge(fmt.Sprintf("the body has at most %d bytes", maxObjectBytes))
 	}
-	body, err := x.ReadBody(maxGrant)
+	body, err := x.ReadBody(maxObjectBytes)
 	if err != nil {
 		return err
 	}

@@ -28,20 +28,20 @@ type Access interface {
 	Set(ctx context.Context, closed bool) (schema.Hearing, error)
 }
 
-// accessTime bounds a change of who has access: all nodes are asked, some again and again.
-const accessTime = 15 * time.Second
+// accessTimeout bounds a change of who has access: all nodes are asked, some again and again.
+const accessTimeout = 15 * time.Second
 
 const (
-	// maxGrant is the longest form of what a token allows, in bytes.
-	maxGrant      = 64 << 10
-	accessExample = `{"closed": true}`
-	tokenExample  = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}` //nolint:gosec // no credential
+	// maxObjectBytes is the longest form of what a token allows, in bytes.
+	maxObjectBytes = 64 << 10
+	accessExample  = `{"closed": true}`
+	tokenExample   = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}` //nolint:gosec // no credential
 )
 
-// tokenLife is how long a token lives that is given no other life.
-const tokenLife = 90 * 24 * time.Hour
+// defaultTokenTTL is how long a token lives that is given no other life.
+const defaultTokenTTL = 90 * 24 * time.Hour
 
-func newTokenJSON(t access.Token) schema.AccessToken {
+func newAccessToken(t access.Token) schema.AccessToken {
 	out := schema.AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
 	if !t.Until.IsZero() {
 		out.Until = new(t.Until.UTC())
@@ -58,7 +58,7 @@ func (s *Service) listTokens(x *httpd.Exchange) error {
 		Tokens []schema.AccessToken `json:"tokens"`
 	}{Tokens: []schema.AccessToken{}}
 	for _, t := range s.Access.Table().Tokens(time.Now()) {
-		out.Tokens = append(out.Tokens, newTokenJSON(t))
+		out.Tokens = append(out.Tokens, newAccessToken(t))
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
@@ -82,14 +82,14 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	g := access.Grant{Role: role, Buckets: in.Buckets, Rate: in.Rate}
 	switch now := time.Now(); {
 	case in.TTL == nil:
-		g.Until = now.Add(tokenLife)
+		g.Until = now.Add(defaultTokenTTL)
 	case in.TTL.Duration > 0:
 		g.Until = now.Add(in.TTL.Duration)
 	}
 	if _, err := g.Checked(time.Now()); err != nil {
 		return httpd.BadRequest(err.Error())
 	}
-	ctx, cancel := x.WithTimeout(accessTime)
+	ctx, cancel := x.WithTimeout(accessTimeout)
 	defer cancel()
 	text, token, h, err := s.Access.Create(ctx, g)
 	if err != nil {
@@ -99,7 +99,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	out := struct {
 		schema.AccessToken
 		schema.Hearing
-	}{newTokenJSON(token), h}
+	}{newAccessToken(token), h}
 	out.Token = text
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
@@ -114,7 +114,7 @@ func (s *Service) revokeToken(x *httpd.Exchange) error {
 	if !access.IsName(name) {
 		return httpd.BadRequest("name the token by its first 11 characters, as in the list of GET /tokens")
 	}
-	ctx, cancel := x.WithTimeout(accessTime)
+	ctx, cancel := x.WithTimeout(accessTimeout)
 	defer cancel()
 	h, err := s.Access.Revoke(ctx, name)
 	if err != nil {
@@ -138,7 +138,7 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 	if in.Closed == nil {
 		return httpd.BadRequest("say whether the cluster is to be closed: " + accessExample)
 	}
-	ctx, cancel := x.WithTimeout(accessTime)
+	ctx, cancel := x.WithTimeout(accessTimeout)
 	defer cancel()
 	h, err := s.Access.Set(ctx, *in.Closed)
 	if err != nil {
@@ -155,7 +155,7 @@ func accessChangeError(x *httpd.Exchange, err error) error {
 	case errors.Is(err, access.ErrUnknown):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, access.ErrRefused):
-		return refusal(err.Error())
+		return refusedError(err.Error())
 	}
 	x.Attempted = true // it may be stored, and others may hear of it
 	return err

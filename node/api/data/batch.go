@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	maxBatch     = 1000
-	batchAtOnce  = 32 // of its requests under way
-	batchExample = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
-	batchFields  = `beside "get", "put" or "delete" a request may have "value", "content_type", "ttl", "context", "overwrite" and ` +
+	maxBatch         = 1000
+	batchConcurrency = 32 // of its requests under way
+	batchExample     = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
+	batchFieldsHint  = `beside "get", "put" or "delete" a request may have "value", "content_type", "ttl", "context", "overwrite" and ` +
 		`"write_id"; n, r, w, timeout and sync are parameters of the whole`
 )
 
@@ -42,8 +42,8 @@ type batchRequest struct {
 	WriteID     string         `json:"write_id"`
 }
 
-// batchAnswer is the answer to one of them, with the status that it would have alone.
-type batchAnswer struct {
+// batchResult is the answer to one of them, with the status that it would have alone.
+type batchResult struct {
 	Status      int       `json:"status"`
 	ContentType string    `json:"content_type,omitempty"`
 	Count       int       `json:"sibling_count,omitempty"` // of a write: as the header that counts siblings
@@ -56,14 +56,14 @@ type batchAnswer struct {
 	attempted bool // see [Exchange]
 }
 
-// batch answers several requests on values at once, each for itself.
-func (s *Service) batch(x *httpd.Exchange) error {
+// serveBatch answers several requests on values at once, each for itself.
+func (s *Service) serveBatch(x *httpd.Exchange) error {
 	params, err := parseKeyParams(x.Query, commonParams)
 	if err != nil {
 		return err
 	}
-	c := call{params: params, keyring: s.Keyring(), visitor: *x.Visitor(), from: x.RemoteAddr()}
-	if c.fields, err = readFields(&x.Header, true); err != nil {
+	c := call{params: params, keyring: s.Keyring(), visitor: *x.Visitor(), remoteAddr: x.RemoteAddr()}
+	if c.requestHeaders, err = parseHeaders(&x.Header, true); err != nil {
 		return err
 	}
 	if c.keyring == nil {
@@ -78,53 +78,53 @@ func (s *Service) batch(x *httpd.Exchange) error {
 	if n := len(body.Requests); n == 0 || n > maxBatch {
 		return httpd.BadRequest(fmt.Sprintf("a batch has 1 to %d requests, this one has %d: send JSON such as %s", maxBatch, n, batchExample))
 	}
-	answers := make([]batchAnswer, len(body.Requests))
-	var open sync.WaitGroup
-	places, room := make(chan struct{}, batchAtOnce), &batchRoom{x: x, server: s.Server}
+	results := make([]batchResult, len(body.Requests))
+	var running sync.WaitGroup
+	slots, budget := make(chan struct{}, batchConcurrency), &batchBudget{x: x, server: s.Server}
 	for i, raw := range body.Requests {
-		places <- struct{}{}
-		open.Go(func() {
-			answers[i] = s.batched(c, raw, room)
-			<-places
+		slots <- struct{}{}
+		running.Go(func() {
+			results[i] = s.runBatchRequest(c, raw, budget)
+			<-slots
 		})
 	}
-	open.Wait()
-	for i := range answers {
-		if err := answers[i].err; err != nil {
-			x.Attempted = answers[i].attempted
+	running.Wait()
+	for i := range results {
+		if err := results[i].err; err != nil {
+			x.Attempted = results[i].attempted
 			status, e := s.Server.DescribeError(x, err)
-			if answers[i].read {
+			if results[i].read {
 				e.Outcome = "" // only writes have one
 			}
-			answers[i] = batchAnswer{Status: status, Context: e.Context, Error: &e}
+			results[i] = batchResult{Status: status, Context: e.Context, Error: &e}
 		}
 	}
 	x.Attempted = true
-	return room.answer(answers)
+	return budget.respondWith(results)
 }
 
-// batched answers one request of a batch.
-func (s *Service) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
+// runBatchRequest answers one request of a batch.
+func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudget) batchResult {
 	var r batchRequest
 	if err := parse.JSON(raw, &r); err != nil {
-		return batchAnswer{err: httpd.BadRequest(parse.DescribeJSONError(err) + "; " + batchFields), read: r.Get != ""}
+		return batchResult{err: httpd.BadRequest(parse.DescribeJSONError(err) + "; " + batchFieldsHint), read: r.Get != ""}
 	}
-	err := c.take(&r)
+	err := c.parseBatchRequest(&r)
 	if err == nil {
-		if err = c.visitor.May(r.needs(), c.key.Bucket); err != nil {
-			s.Audit.Refused(c.visitor.Name(), c.from, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
+		if err = c.visitor.May(r.requiredRole(), c.key.Bucket); err != nil {
+			s.Audit.Refused(c.visitor.Name(), c.remoteAddr, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 		}
 		err = httpd.AccessError(err)
 	}
 	if err == nil {
-		err = s.enter(&c)
+		err = s.admitCall(&c)
 	}
 	if err != nil {
-		return batchAnswer{err: err, read: r.Get != ""}
+		return batchResult{err: err, read: r.Get != ""}
 	}
 	defer s.Server.Leave()
 	if r.Get != "" {
-		return s.batchedRead(&c, &batchShare{room: room})
+		return s.runBatchRead(&c, &batchShare{budget: budget})
 	}
 	put := coordinator.Put{
 		Key: c.key, Options: c.params.Options, Token: c.token, Overwrite: r.Overwrite, WriteID: c.writeID, Tombstone: r.Delete != "",
@@ -135,45 +135,45 @@ func (s *Service) batched(c call, raw json.RawMessage, room *batchRoom) batchAns
 	if r.TTL != nil {
 		put.TTL = r.TTL.Duration
 	}
-	if put.Tombstone && len(c.token.Seen) == 0 && !r.Overwrite && !s.showsLatest(c.key.Bucket) {
-		return batchAnswer{err: &kv.Error{
+	if put.Tombstone && len(c.token.Seen) == 0 && !r.Overwrite && !s.isLastWriteWins(c.key.Bucket) {
+		return batchResult{err: &kv.Error{
 			Code:    kv.CodeContextRequired,
 			Message: `a delete needs to know what it deletes: send the context of a read, or "overwrite": true to delete whatever is there`,
 		}}
 	}
 	done, err := s.KV.Put(s.Server.BaseContext(), put)
-	return batchAnswer{
-		Status: http.StatusNoContent, Context: c.seal(done.Token), Count: siblingsAfter(done, put.Tombstone), err: err, attempted: true,
+	return batchResult{
+		Status: http.StatusNoContent, Context: c.sealToken(done.Token), Count: siblingsAfter(done, put.Tombstone), err: err, attempted: true,
 	}
 }
 
-func (s *Service) batchedRead(c *call, share *batchShare) batchAnswer {
-	got, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
+func (s *Service) runBatchRead(c *call, share *batchShare) batchResult {
+	result, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Room: share,
 	})
 	if err == nil {
 		size := 0
-		for _, v := range got.Values {
+		for _, v := range result.Values {
 			size += jsontext.Size(v.Data)
 		}
 		err = share.Reserve(size)
 	}
 	if err != nil {
-		share.release()
-		return batchAnswer{err: err, read: true}
+		share.releaseBytes()
+		return batchResult{err: err, read: true}
 	}
-	return c.batchedValue(got)
+	return c.batchReadResult(result)
 }
 
-func (r *batchRequest) needs() access.Role {
+func (r *batchRequest) requiredRole() access.Role {
 	if r.Get != "" {
 		return access.Read
 	}
 	return access.Write
 }
 
-// take reads what a request of a batch says into the call.
-func (c *call) take(r *batchRequest) (err error) {
+// parseBatchRequest reads what a request of a batch says into the call.
+func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
 	if len(named) != 1 {
 		return httpd.BadRequest(`each request has one of "get", "put" and "delete", with a key such as "carts/ann"`)
@@ -199,22 +199,22 @@ func (c *call) take(r *batchRequest) (err error) {
 	return contextError(err)
 }
 
-func (c *call) batchedValue(got coordinator.Got) batchAnswer {
-	a := batchAnswer{Status: http.StatusOK, Context: c.seal(got.Token), values: got.Values}
-	switch len(got.Values) {
+func (c *call) batchReadResult(result coordinator.Got) batchResult {
+	a := batchResult{Status: http.StatusOK, Context: c.sealToken(result.Token), values: result.Values}
+	switch len(result.Values) {
 	case 0:
-		return batchAnswer{err: c.absent(got), read: true}
+		return batchResult{err: c.notFoundError(result), read: true}
 	case 1:
-		a.ContentType = got.Values[0].Value.ContentType
+		a.ContentType = result.Values[0].Value.ContentType
 	default:
 		a.Status = http.StatusMultipleChoices
 	}
 	return a
 }
 
-// A batchRoom counts the values that a batch reads against the node's budget as
+// A batchBudget counts the values that a batch reads against the node's budget as
 // they arrive: a thousand reads could otherwise collect gigabytes.
-type batchRoom struct {
+type batchBudget struct {
 	mu     sync.Mutex
 	x      *httpd.Exchange
 	server *httpd.Server
@@ -223,102 +223,102 @@ type batchRoom struct {
 
 // A batchShare is the part of the room that one read holds.
 type batchShare struct {
-	room *batchRoom
-	held int
+	budget *batchBudget
+	held   int
 }
 
 // Reserve implements [coordinator.Room].
 func (s *batchShare) Reserve(n int) error {
-	s.room.mu.Lock()
-	defer s.room.mu.Unlock()
+	s.budget.mu.Lock()
+	defer s.budget.mu.Unlock()
 	more := max(0, n-s.held)
-	if s.room.x.Reserve(s.room.held+more) != nil {
+	if s.budget.x.Reserve(s.budget.held+more) != nil {
 		return httpd.Overloaded("the values read so far fill the memory set aside for answers: read this key in another batch")
 	}
 	s.held += more
-	s.room.held += more
+	s.budget.held += more
 	return nil
 }
 
-// release leaves the share of a failed read to the other reads.
-func (s *batchShare) release() {
-	s.room.mu.Lock()
-	defer s.room.mu.Unlock()
-	s.room.held -= s.held
+// releaseBytes leaves the share of a failed read to the other reads.
+func (s *batchShare) releaseBytes() {
+	s.budget.mu.Lock()
+	defer s.budget.mu.Unlock()
+	s.budget.held -= s.held
 	s.held = 0
 }
 
-// streamedBatch is the size of the values from which a response is not built in memory first.
-const streamedBatch = 1 << 20
+// batchStreamThreshold is the size of the values from which a response is not built in memory first.
+const batchStreamThreshold = 1 << 20
 
-// answer responds with the answers of a batch. It asks for no more room: a refusal now would hide the outcome of the writes.
-func (r *batchRoom) answer(answers []batchAnswer) error {
-	if r.held < streamedBatch {
+// respondWith responds with the answers of a batch. It asks for no more room: a refusal now would hide the outcome of the writes.
+func (r *batchBudget) respondWith(results []batchResult) error {
+	if r.held < batchStreamThreshold {
 		const usualFields = 128 // bytes of an answer without its values
-		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(answers)))
-		err := writeBatchAnswers(out, answers)
+		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(results)))
+		err := writeBatchResults(out, results)
 		r.x.RespondBytes(http.StatusOK, httpd.TypeJSON, out.Bytes())
 		return err
 	}
-	length := &pacedWriter{to: io.Discard}
-	if err := writeBatchAnswers(length, answers); err != nil {
+	length := &deadlineWriter{to: io.Discard}
+	if err := writeBatchResults(length, results); err != nil {
 		return err
 	}
 	r.x.RespondStream(http.StatusOK, httpd.TypeJSON, length.written, func(w io.Writer) error {
-		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.server.Limits().TransferTime(length.written))}, answers)
+		return writeBatchResults(&deadlineWriter{to: w, deadline: time.Now().Add(r.server.Limits().TransferTime(length.written))}, results)
 	})
 	return nil
 }
 
-// pacedWriter counts the bytes of a response, and fails after a deadline for all of them. The connection's own deadline
+// deadlineWriter counts the bytes of a response, and fails after a deadline for all of them. The connection's own deadline
 // starts again with every write, which would let a slow client keep the values in memory for hours.
-type pacedWriter struct {
-	to      io.Writer
-	until   time.Time // zero: no deadline
-	written int
-	checked int // written at the last look at the clock
+type deadlineWriter struct {
+	to       io.Writer
+	deadline time.Time // zero: no deadline
+	written  int
+	checked  int // written at the last look at the clock
 }
 
 // Write implements [io.Writer].
-func (w *pacedWriter) Write(b []byte) (int, error) {
-	if err := w.count(len(b)); err != nil {
+func (w *deadlineWriter) Write(b []byte) (int, error) {
+	if err := w.countBytes(len(b)); err != nil {
 		return 0, err
 	}
 	return w.to.Write(b)
 }
 
 // WriteString implements [io.StringWriter], which spares a copy of every escape sequence.
-func (w *pacedWriter) WriteString(s string) (int, error) {
-	if err := w.count(len(s)); err != nil {
+func (w *deadlineWriter) WriteString(s string) (int, error) {
+	if err := w.countBytes(len(s)); err != nil {
 		return 0, err
 	}
 	return io.WriteString(w.to, s)
 }
 
-// clockCheckBytes is the number of bytes that a pacedWriter writes between two checks of its deadline.
+// clockCheckBytes is the number of bytes that a deadlineWriter writes between two checks of its deadline.
 const clockCheckBytes = 8 << 10
 
-func (w *pacedWriter) count(n int) error {
-	if w.written += n; w.until.IsZero() || w.written-w.checked < clockCheckBytes {
+func (w *deadlineWriter) countBytes(n int) error {
+	if w.written += n; w.deadline.IsZero() || w.written-w.checked < clockCheckBytes {
 		return nil
 	}
-	if time.Now().After(w.until) {
+	if time.Now().After(w.deadline) {
 		return os.ErrDeadlineExceeded
 	}
 	w.checked = w.written
 	return nil
 }
 
-// writeBatchAnswers writes the body of the response. Package json encodes all but the values, which it would copy three times.
-func writeBatchAnswers(w io.Writer, answers []batchAnswer) error {
+// writeBatchResults writes the body of the response. Package json encodes all but the values, which it would copy three times.
+func writeBatchResults(w io.Writer, results []batchResult) error {
 	var fields bytes.Buffer
 	encoder := json.NewEncoder(&fields)
 	encoder.SetEscapeHTML(false)
 	separator := `{"answers":[`
-	for i := range answers {
+	for i := range results {
 		fields.Reset()
 		fields.WriteString(separator)
-		if err := encoder.Encode(&answers[i]); err != nil {
+		if err := encoder.Encode(&results[i]); err != nil {
 			return err
 		}
 		text := bytes.TrimSuffix(fields.Bytes(), []byte("\n"))
@@ -326,7 +326,7 @@ func writeBatchAnswers(w io.Writer, answers []batchAnswer) error {
 		if _, err := w.Write(text[:afterStatus]); err != nil {
 			return err
 		}
-		if err := writeBatchValues(w, answers[i].values); err != nil {
+		if err := writeBatchValues(w, results[i].values); err != nil {
 			return err
 		}
 		if _, err := w.Write(text[afterStatus:]); err != nil {

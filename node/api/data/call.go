@@ -20,14 +20,14 @@ import (
 
 // A call is a request on a key, understood.
 type call struct {
-	fields
+	requestHeaders
 
-	key     kv.Key
-	params  keyParams
-	keyring *vclock.Keyring
-	token   vclock.Token
-	visitor access.Visitor // of a batch
-	from    net.Addr       // of a batch
+	key        kv.Key
+	params     keyParams
+	keyring    *vclock.Keyring
+	token      vclock.Token
+	visitor    access.Visitor // of a batch
+	remoteAddr net.Addr       // of a batch
 }
 
 // newCall reads all of a request on a key but its body.
@@ -38,7 +38,7 @@ func (s *Service) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c 
 	if c.params, err = parseKeyParams(x.Query, known); err != nil {
 		return c, err
 	}
-	if c.fields, err = readFields(&x.Header, x.IsWrite()); err != nil {
+	if c.requestHeaders, err = parseHeaders(&x.Header, x.IsWrite()); err != nil {
 		return c, err
 	}
 	x.WriteID = c.writeID
@@ -68,26 +68,26 @@ func contextError(err error) error {
 	}
 }
 
-// appendSealed appends the text of a token for the key of the call, or nothing for
+// appendSealedToken appends the text of a token for the key of the call, or nothing for
 // a token that says nothing.
-func (c *call) appendSealed(dst []byte, t vclock.Token) []byte {
+func (c *call) appendSealedToken(dst []byte, t vclock.Token) []byte {
 	if len(t.Seen) == 0 && len(t.Floor) == 0 {
 		return dst
 	}
 	return c.keyring.AppendSeal(dst, t, c.key.Bucket, c.key.Name)
 }
 
-func (c *call) seal(t vclock.Token) string { return string(c.appendSealed(nil, t)) }
+func (c *call) sealToken(t vclock.Token) string { return string(c.appendSealedToken(nil, t)) }
 
 func (c *call) addContext(x *httpd.Exchange, t vclock.Token) {
 	var buf [256]byte // a usual token is shorter
-	if text := c.appendSealed(buf[:0], t); len(text) > 0 {
+	if text := c.appendSealedToken(buf[:0], t); len(text) > 0 {
 		x.AddHeaderBytes(schema.HeaderContext, text)
 	}
 }
 
-// read asks the coordinator for the key of the call.
-func (s *Service) read(x *httpd.Exchange, c *call) (coordinator.Got, error) {
+// readValues asks the coordinator for the key of the call.
+func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.Got, error) {
 	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
 		Exact: c.params.exact, NoValues: x.IsHead(),
@@ -95,17 +95,17 @@ func (s *Service) read(x *httpd.Exchange, c *call) (coordinator.Got, error) {
 	})
 }
 
-// write hands a write to the coordinator.
-func (s *Service) write(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+// writeValue hands a write to the coordinator.
+func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
-	p.WriteID, p.First, p.Condition = c.writeID, c.first, c.condition()
+	p.WriteID, p.First, p.Condition = c.writeID, c.firstAttempt, c.writeCondition()
 	x.Attempted = true
 	return s.KV.Put(s.Server.BaseContext(), p)
 }
 
-// enter waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
+// admitCall waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
 // caller must call the server's Leave.
-func (s *Service) enter(c *call) (err error) {
+func (s *Service) admitCall(c *call) (err error) {
 	c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
 	return err
 }
@@ -124,12 +124,12 @@ type keyParams struct {
 	overwrite, monotonic, exact bool
 	exclusive, items            bool
 	ttl                         time.Duration
-	span                        *span // of a read of items
+	selection                   *itemSelection // of a read of items
 }
 
 // commonParams are known to every request on a key, readParams to those that
 // read it, and writeParams to those that change it, of which putParams and
-// removeParams know one more each.
+// deleteParams know one more each.
 var (
 	commonParams = []parse.Param[keyParams]{
 		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = parse.ReplicaCount(v); return err }},
@@ -153,7 +153,7 @@ var (
 	putParams = append(slices.Clip(writeParams), parse.Param[keyParams]{
 		Name: "exclusive", Set: func(p *keyParams, v string) (err error) { p.exclusive, err = parse.Bool(v); return err },
 	})
-	removeParams = append(slices.Clip(writeParams), parse.Param[keyParams]{
+	deleteParams = append(slices.Clip(writeParams), parse.Param[keyParams]{
 		Name: "items", Set: func(p *keyParams, v string) (err error) { p.items, err = parse.Bool(v); return err },
 	})
 )

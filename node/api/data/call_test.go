@@ -42,9 +42,9 @@ func TestKeyParams(t *testing.T) {
 		{"ttl=315360000", keyParams{ttl: coordinator.MaxTTL}},
 		{"%6e=%33", keyParams{Options: coordinator.Options{N: 3}}},
 	} {
-		got, err := parseKeyParams([]byte(c.query), writeParams)
-		if err != nil || got != c.want {
-			t.Errorf("%q: got %+v, %v, want %+v", c.query, got, err, c.want)
+		result, err := parseKeyParams([]byte(c.query), writeParams)
+		if err != nil || result != c.want {
+			t.Errorf("%q: got %+v, %v, want %+v", c.query, result, err, c.want)
 		}
 	}
 }
@@ -117,7 +117,7 @@ func FuzzQuery(f *testing.F) {
 }
 
 // What a request waits for room is taken from its timeout, also where it names none.
-func TestWaitIsPartOfTheTimeout(t *testing.T) {
+func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, err := httpd.New(httpd.Config{
 			Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: httpd.Limits{Requests: 1}, Timeout: time.Minute,
@@ -130,13 +130,13 @@ func TestWaitIsPartOfTheTimeout(t *testing.T) {
 			0:                      time.Minute - 300*time.Millisecond,
 			500 * time.Millisecond: 200 * time.Millisecond,
 		} {
-			if err := s.enter(new(call)); err != nil {
+			if err := s.admitCall(new(call)); err != nil {
 				t.Fatal(err)
 			}
 			time.AfterFunc(300*time.Millisecond, server.Leave)
 			var c call
 			c.params.Timeout = chosen
-			if err := s.enter(&c); err != nil || c.params.Timeout != left {
+			if err := s.admitCall(&c); err != nil || c.params.Timeout != left {
 				t.Errorf("of %v there are %v left, not %v: %v", chosen, c.params.Timeout, left, err)
 			}
 			server.Leave()

@@ -12,24 +12,24 @@ import (
 // Tags that no answer of ours ever carried are read and forgotten: they match
 // nothing.
 type etags struct {
-	given bool
-	any   bool
-	list  []uint64 // not nil if given
-	parts []uint64 // those of siblings as multipart/mixed
+	given     bool
+	any       bool
+	list      []uint64 // not nil if given
+	multipart []uint64 // those of siblings as multipart/mixed
 }
 
 const (
 	etagDigits = 16
-	mostTags   = 1 << 10 // what one node hands another with a write
+	maxTags    = 1 << 10 // what one node hands another with a write
 )
 
-// partsSuffix ends the tags of siblings as multipart/mixed: other bytes than as JSON,
+// multipartSuffix ends the tags of siblings as multipart/mixed: other bytes than as JSON,
 // and so another tag.
-const partsSuffix = "-parts"
+const multipartSuffix = "-parts"
 
-// add reads one header line: '*', or entity tags between commas (RFC 9110,
+// parseLine reads one header line: '*', or entity tags between commas (RFC 9110,
 // section 13.1). A weak tag counts only where comparison may be weak.
-func (e *etags) add(value []byte, weak bool) error {
+func (e *etags) parseLine(value []byte, weak bool) error {
 	if e.list == nil {
 		e.list = []uint64{}
 	}
@@ -53,10 +53,10 @@ func (e *etags) add(value []byte, weak bool) error {
 			return httpd.BadRequest("If-Match and If-None-Match hold '*', or tags in quotes between commas, as ETag gives them")
 		}
 		if weak || !isWeak {
-			e.note(tag)
+			e.addTag(tag)
 		}
-		if len(e.list)+len(e.parts) > mostTags {
-			return httpd.BadRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(mostTags) + " tags")
+		if len(e.list)+len(e.multipart) > maxTags {
+			return httpd.BadRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(maxTags) + " tags")
 		}
 		rest = skipSpace(after)
 		if len(rest) > 0 && rest[0] != ',' {
@@ -68,38 +68,38 @@ func (e *etags) add(value []byte, weak bool) error {
 	}
 }
 
-// note adds a tag, if it is one that this cluster gives.
-func (e *etags) note(tag []byte) {
-	tag, asParts := bytes.CutSuffix(tag, []byte(partsSuffix))
+// addTag adds a tag, if it is one that this cluster gives.
+func (e *etags) addTag(tag []byte) {
+	tag, multipart := bytes.CutSuffix(tag, []byte(multipartSuffix))
 	switch id, ok := parseTag(tag); {
 	case !ok:
-	case asParts:
-		e.parts = append(e.parts, id)
+	case multipart:
+		e.multipart = append(e.multipart, id)
 	default:
 		e.list = append(e.list, id)
 	}
 }
 
-// matches reports whether what a key holds is among what is named, in whichever form.
-func (e *etags) matches(tag uint64, exists bool) bool {
-	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.parts, tag))
+// matchesTag reports whether what a key holds is among what is named, in whichever form.
+func (e *etags) matchesTag(tag uint64, exists bool) bool {
+	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.multipart, tag))
 }
 
 // matchesForm reports whether what a key holds is named in the form in which it is to
 // be sent.
-func (e *etags) matchesForm(tag uint64, asParts bool) bool {
-	if asParts {
-		return e.any || slices.Contains(e.parts, tag)
+func (e *etags) matchesForm(tag uint64, multipart bool) bool {
+	if multipart {
+		return e.any || slices.Contains(e.multipart, tag)
 	}
 	return e.any || slices.Contains(e.list, tag)
 }
 
-// all returns the tags for one who does not care about forms.
-func (e *etags) all() []uint64 {
-	if len(e.parts) == 0 {
+// allTags returns the tags for one who does not care about forms.
+func (e *etags) allTags() []uint64 {
+	if len(e.multipart) == 0 {
 		return e.list
 	}
-	return slices.Concat(e.list, e.parts)
+	return slices.Concat(e.list, e.multipart)
 }
 
 // cutTag takes one entity tag off the front of b.
@@ -136,7 +136,7 @@ func appendHex(dst []byte, v uint64) []byte {
 	return dst
 }
 
-func hexWord(v uint64) string { return string(appendHex(nil, v)) }
+func formatHex(v uint64) string { return string(appendHex(nil, v)) }
 
 func skipSpace(b []byte) []byte { return bytes.TrimLeft(b, " \t") }
 

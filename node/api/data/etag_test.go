@@ -28,7 +28,7 @@ func TestETags(t *testing.T) {
 		{value: `"+0000000000000aa"`, list: []uint64{}},
 	} {
 		var e etags
-		err := e.add([]byte(c.value), c.weak)
+		err := e.parseLine([]byte(c.value), c.weak)
 		if err != nil || e.any != c.any || !slices.Equal(e.list, c.list) || e.list == nil || !e.given {
 			t.Errorf("%s: got %+v, %v", c.value, e, err)
 		}
@@ -52,13 +52,13 @@ func TestETagsRefuses(t *testing.T) {
 		{"*", a},
 		{a, "*"},
 		{`"a b"`},
-		{strings.Repeat(a+",", mostTags) + a},
+		{strings.Repeat(a+",", maxTags) + a},
 	} {
 		var e etags
 		var err error
 		for _, line := range lines {
 			if err == nil {
-				err = e.add([]byte(line), true)
+				err = e.parseLine([]byte(line), true)
 			}
 		}
 		if err == nil {
@@ -78,7 +78,7 @@ func TestETagsMatch(t *testing.T) {
 	}{
 		{tags, 2, true, true}, {tags, 3, true, false}, {tags, 2, false, false}, {all, 3, true, true}, {all, 3, false, false},
 	} {
-		if got := c.tags.matches(c.tag, c.exists); got != c.want {
+		if result := c.tags.matchesTag(c.tag, c.exists); result != c.want {
 			t.Errorf("%+v", c)
 		}
 	}
@@ -91,11 +91,11 @@ func FuzzETags(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, list []byte, id uint64) {
 		var e etags
-		if err := e.add(list, true); err != nil || e.any || len(e.list) == mostTags {
+		if err := e.parseLine(list, true); err != nil || e.any || len(e.list) == maxTags {
 			return
 		}
 		var longer etags
-		if err := longer.add(append(append(slices.Clone(list), ','), appendETag(nil, id)...), true); err != nil {
+		if err := longer.parseLine(append(append(slices.Clone(list), ','), appendETag(nil, id)...), true); err != nil {
 			t.Fatalf("%q was taken, but not with one tag more: %v", list, err)
 		}
 		if !slices.Equal(longer.list, append(e.list, id)) {

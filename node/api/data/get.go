@@ -18,60 +18,60 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// typeUnknown is the content type of values that were given none.
-const typeUnknown = "application/octet-stream"
+// typeOctetStream is the content type of values that were given none.
+const typeOctetStream = "application/octet-stream"
 
-// get answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
+// getKey answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
 // its keys.
-func (s *Service) get(x *httpd.Exchange) error {
-	if namesBucket(x.Path) {
-		return s.list(x)
+func (s *Service) getKey(x *httpd.Exchange) error {
+	if isBucketPath(x.Path) {
+		return s.listKeys(x)
 	}
 	c, err := s.newCall(x, readParams)
 	if err != nil {
 		return err
 	}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
-	got, err := s.read(x, &c)
+	result, err := s.readValues(x, &c)
 	if err != nil {
 		return err
 	}
-	s.date(got.Values)
-	if err := c.preconditions(got); err != nil {
+	s.convertToWallTime(result.Values)
+	if err := c.checkIfMatch(result); err != nil {
 		return err
 	}
-	if err := x.Reserve(heldBy(got)); err != nil {
+	if err := x.Reserve(valueBytes(result)); err != nil {
 		return err
 	}
-	several := len(got.Values) > 1
-	asParts := several && !prefersJSON(c.accept)
-	if several {
+	hasSiblings := len(result.Values) > 1
+	multipart := hasSiblings && !prefersJSON(c.accept)
+	if hasSiblings {
 		x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAccept)
 	}
 	switch {
-	case len(got.Values) == 0:
-		return c.absent(got)
-	case c.ifNoneMatch.matchesForm(got.ETag, asParts):
+	case len(result.Values) == 0:
+		return c.notFoundError(result)
+	case c.ifNoneMatch.matchesForm(result.ETag, multipart):
 		x.SetStatus(fasthttp.StatusNotModified)
-	case several:
-		answerSiblings(x, got.Values, asParts)
+	case hasSiblings:
+		respondSiblings(x, result.Values, multipart)
 	default:
-		answerValue(x, got.Values[0])
+		respondValue(x, result.Values[0])
 	}
-	c.addContext(x, got.Token)
-	if asParts {
-		x.AddHeader(fasthttp.HeaderETag, `"`+hexWord(got.ETag)+partsSuffix+`"`)
+	c.addContext(x, result.Token)
+	if multipart {
+		x.AddHeader(fasthttp.HeaderETag, `"`+formatHex(result.ETag)+multipartSuffix+`"`)
 	} else {
-		addETag(x, got.ETag)
+		addETag(x, result.ETag)
 	}
 	return nil
 }
 
-// date puts the time of day in the place of hybrid time.
-func (s *Service) date(values []coordinator.Value) {
+// convertToWallTime puts the time of day in the place of hybrid time.
+func (s *Service) convertToWallTime(values []coordinator.Value) {
 	for i := range values {
 		v := &values[i].Value
 		v.Expires = s.Clock.DayOf(v.Expires)
@@ -79,29 +79,29 @@ func (s *Service) date(values []coordinator.Value) {
 	}
 }
 
-// preconditions judges If-Match of a read.
-func (c *call) preconditions(got coordinator.Got) error {
-	if !c.ifMatch.given || c.ifMatch.matches(got.ETag, len(got.Values) > 0) {
+// checkIfMatch judges If-Match of a read.
+func (c *call) checkIfMatch(result coordinator.Got) error {
+	if !c.ifMatch.given || c.ifMatch.matchesTag(result.ETag, len(result.Values) > 0) {
 		return nil
 	}
 	return &kv.Error{
-		Code: kv.CodePrecondition, Message: "the key holds something else than If-Match names", Context: c.seal(got.Token),
+		Code: kv.CodePrecondition, Message: "the key holds something else than If-Match names", Context: c.sealToken(result.Token),
 	}
 }
 
-// absent tells of a key without a value. What is known of it goes along: a
+// notFoundError tells of a key without a value. What is known of it goes along: a
 // write that carries the context replaces the delete.
-func (c *call) absent(got coordinator.Got) error {
-	e := &kv.Error{Code: kv.CodeNotFound, Message: "the key has no value", Context: c.seal(got.Token)}
-	if got.Deleted {
+func (c *call) notFoundError(result coordinator.Got) error {
+	e := &kv.Error{Code: kv.CodeNotFound, Message: "the key has no value", Context: c.sealToken(result.Token)}
+	if result.Deleted {
 		e.Message = "the key was deleted"
 	}
 	return e
 }
 
-// heldBy is the memory that the values take until they are sent.
-func heldBy(got coordinator.Got) (n int) {
-	for _, v := range got.Values {
+// valueBytes is the memory that the values take until they are sent.
+func valueBytes(result coordinator.Got) (n int) {
+	for _, v := range result.Values {
 		n += len(v.Data)
 	}
 	return n
@@ -110,7 +110,7 @@ func heldBy(got coordinator.Got) (n int) {
 // timeMillis is RFC 3339 with milliseconds.
 const timeMillis = "2006-01-02T15:04:05.000Z07:00"
 
-func answerValue(x *httpd.Exchange, v coordinator.Value) {
+func respondValue(x *httpd.Exchange, v coordinator.Value) {
 	s := v.Value
 	if x.IsHead() {
 		x.RespondStream(fasthttp.StatusOK, contentType(s), int(s.Length), nil)
@@ -140,7 +140,7 @@ func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 
 func contentType(s kv.Sibling) string {
 	if s.ContentType == "" {
-		return typeUnknown
+		return typeOctetStream
 	}
 	return s.ContentType
 }
@@ -177,11 +177,11 @@ var listParameters = []parse.Param[coordinator.List]{
 	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
 }
 
-// namesBucket reports whether the path of a request on keys names a bucket alone.
-func namesBucket(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
+// isBucketPath reports whether the path of a request on keys names a bucket alone.
+func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
-// list answers with a page of the keys of a bucket.
-func (s *Service) list(x *httpd.Exchange) error {
+// listKeys answers with a page of the keys of a bucket.
+func (s *Service) listKeys(x *httpd.Exchange) error {
 	l, err := parse.Query(x.Query, listParameters)
 	if err != nil {
 		return err
@@ -193,7 +193,7 @@ func (s *Service) list(x *httpd.Exchange) error {
 		return httpd.BadRequest(err.Error())
 	}
 	c := call{params: keyParams{Options: l.Options}}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

@@ -33,34 +33,34 @@ func metaHeader(name string) string {
 	return schema.HeaderMetaPrefix + name
 }
 
-// fields are the header fields of a request on a key.
-type fields struct {
-	context     string
-	hasContext  bool
-	writeID     kv.WriteID
-	first       bool // no earlier attempt under the write id was made
-	contentType string
-	encoding    string    // of the body of a write
-	meta        []kv.Meta // sorted by name
-	ifMatch     etags
-	ifNoneMatch etags
-	accept      []byte // valid until the answer
+// requestHeaders are the header fields of a request on a key.
+type requestHeaders struct {
+	context      string
+	hasContext   bool
+	writeID      kv.WriteID
+	firstAttempt bool // no earlier attempt under the write id was made
+	contentType  string
+	encoding     string    // of the body of a write
+	meta         []kv.Meta // sorted by name
+	ifMatch      etags
+	ifNoneMatch  etags
+	accept       []byte // valid until the answer
 }
 
-// readFields reads the header fields of a request on a key; write says that it
+// parseHeaders reads the header fields of a request on a key; write says that it
 // changes the key.
-func readFields(h *fasthttp.RequestHeader, write bool) (fields, error) {
-	var f fields
+func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error) {
+	var f requestHeaders
 	for name, value := range h.All() {
-		if err := f.read(name, value, write); err != nil {
-			return fields{}, err
+		if err := f.parseHeader(name, value, write); err != nil {
+			return requestHeaders{}, err
 		}
 	}
 	return f, f.checkMeta()
 }
 
-// read takes in one field, whose name fasthttp has normalised.
-func (f *fields) read(name, value []byte, write bool) error {
+// parseHeader takes in one field, whose name fasthttp has normalised.
+func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 	switch string(name) {
 	case fasthttp.HeaderAccept:
 		if f.accept != nil { // several lines are one list
@@ -68,23 +68,23 @@ func (f *fields) read(name, value []byte, write bool) error {
 		}
 		f.accept = value
 	case fasthttp.HeaderIfMatch:
-		return f.ifMatch.add(value, false)
+		return f.ifMatch.parseLine(value, false)
 	case fasthttp.HeaderIfNoneMatch:
-		return f.ifNoneMatch.add(value, true)
+		return f.ifNoneMatch.parseLine(value, true)
 	case fasthttp.HeaderContentType, fasthttp.HeaderContentEncoding, fasthttp.HeaderContentRange, fasthttp.HeaderIfUnmodifiedSince:
 		if write {
-			return f.entity(string(name), value)
+			return f.parseEntityHeader(string(name), value)
 		}
 	default:
 		if bytes.HasPrefix(name, []byte(schema.HeaderPrefix)) {
-			return f.own(name, value)
+			return f.parseStarlingHeader(name, value)
 		}
 	}
 	return nil
 }
 
-// entity takes in a field that says something about the body of a write.
-func (f *fields) entity(name string, value []byte) error {
+// parseEntityHeader takes in a field that says something about the body of a write.
+func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 	switch name {
 	case fasthttp.HeaderContentEncoding:
 		if f.encoding != "" {
@@ -104,8 +104,8 @@ func (f *fields) entity(name string, value []byte) error {
 	return nil
 }
 
-// own takes in a field of Starling's own.
-func (f *fields) own(name, value []byte) error {
+// parseStarlingHeader takes in a field of Starling's own.
+func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 	if meta, ok := bytes.CutPrefix(name, []byte(schema.HeaderMetaPrefix)); ok {
 		if len(meta) == 0 {
 			return httpd.BadRequest("a metadata field needs a name after " + schema.HeaderMetaPrefix)
@@ -123,7 +123,7 @@ func (f *fields) own(name, value []byte) error {
 		return f.setWriteID(value)
 	case schema.HeaderAttempt:
 		n, err := strconv.Atoi(string(value))
-		if f.first = n == 1; err != nil || n < 1 {
+		if f.firstAttempt = n == 1; err != nil || n < 1 {
 			return httpd.BadRequest(schema.HeaderAttempt + " counts the attempts under one write id: 1, 2 and so on")
 		}
 	default:
@@ -133,7 +133,7 @@ func (f *fields) own(name, value []byte) error {
 	return nil
 }
 
-func (f *fields) setWriteID(value []byte) error {
+func (f *requestHeaders) setWriteID(value []byte) error {
 	if !f.writeID.IsZero() {
 		return httpd.BadRequest(schema.HeaderWriteID + " is given twice")
 	}
@@ -146,7 +146,7 @@ func (f *fields) setWriteID(value []byte) error {
 }
 
 // checkMeta sorts the metadata and checks what can be said of it as a whole.
-func (f *fields) checkMeta() error {
+func (f *requestHeaders) checkMeta() error {
 	if f.encoding != "" && !strings.EqualFold(f.encoding, "identity") {
 		f.meta = append(f.meta, kv.Meta{Name: metaEncoding, Value: f.encoding})
 	}
@@ -164,14 +164,14 @@ func (f *fields) checkMeta() error {
 	return nil
 }
 
-// condition is what must hold for a write.
-func (f *fields) condition() coordinator.Condition {
+// writeCondition is what must hold for a write.
+func (f *requestHeaders) writeCondition() coordinator.Condition {
 	c := coordinator.Condition{IfMatchAny: f.ifMatch.any, IfAbsent: f.ifNoneMatch.any}
 	if !c.IfMatchAny {
-		c.IfMatch = f.ifMatch.all()
+		c.IfMatch = f.ifMatch.allTags()
 	}
 	if !c.IfAbsent {
-		c.IfNoneMatch = f.ifNoneMatch.all()
+		c.IfNoneMatch = f.ifNoneMatch.allTags()
 	}
 	return c
 }

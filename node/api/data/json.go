@@ -16,24 +16,24 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// content is the value of a field: a text, or a number as it is written.
-type content string
+// fieldValue is the value of a field: a text, or a number as it is written.
+type fieldValue string
 
 // UnmarshalJSON implements [json.Unmarshaler].
-func (c *content) UnmarshalJSON(b []byte) error {
+func (c *fieldValue) UnmarshalJSON(b []byte) error {
 	if b[0] == '-' || '0' <= b[0] && b[0] <= '9' {
-		*c = content(b)
+		*c = fieldValue(b)
 		return nil
 	}
 	return (*jsontext.Text)(c).UnmarshalJSON(b)
 }
 
-// maxEditJSON is the longest body of an edit: JSON takes up to six bytes for one.
-const maxEditJSON = 6*coordinator.MaxEditBytes + 64<<10
+// maxMutationJSON is the longest body of an edit: JSON takes up to six bytes for one.
+const maxMutationJSON = 6*coordinator.MaxEditBytes + 64<<10
 
 // readJSON reads the body of the request into an object. example shows what it may be.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
-	body, err := s.receive(x, c, maxEditJSON)
+	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
 		return httpd.TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))
 	}

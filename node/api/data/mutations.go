@@ -16,11 +16,11 @@ import (
 
 // This file answers what changes counters, sets, hashes and sorted sets.
 
-// editParams are known to requests on what stands under a key.
-var editParams = commonParams
+// typeParams are known to requests on what stands under a key.
+var typeParams = commonParams
 
-// newEdit reads all of a request on what stands under a key but its body.
-func (s *Service) newEdit(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
+// newTypeCall reads all of a request on what stands under a key but its body.
+func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
 	case err != nil:
@@ -34,34 +34,34 @@ func (s *Service) newEdit(x *httpd.Exchange, known []parse.Param[keyParams]) (ca
 	return c, err
 }
 
-// edit is what the coordinator is asked.
-func (c *call) edit(ops []coordinator.Op) coordinator.Edit {
-	return coordinator.Edit{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.first}
+// newMutation is what the coordinator is asked.
+func (c *call) newMutation(ops []coordinator.Op) coordinator.Edit {
+	return coordinator.Edit{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
 }
 
-// change hands operations to the coordinator. example shows what could be asked where
+// applyOps hands operations to the coordinator. example shows what could be asked where
 // nothing is.
-func (s *Service) change(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
 		return coordinator.Edited{}, httpd.BadRequest("the body asks for nothing: send JSON such as " + example)
 	}
-	if err := s.enter(c); err != nil {
+	if err := s.admitCall(c); err != nil {
 		return coordinator.Edited{}, err
 	}
 	defer s.Server.Leave()
 	x.Attempted = true
-	done, err := s.KV.Edit(s.Server.BaseContext(), c.edit(ops))
+	done, err := s.KV.Edit(s.Server.BaseContext(), c.newMutation(ops))
 	if err == nil {
-		c.addWritten(x, done.Acked, nil)
+		c.addWriteHeaders(x, done.Acked, nil)
 	}
 	return done, err
 }
 
 const counterExample = `{"add": 5}`
 
-// editCounter answers POST of a counter.
-func (s *Service) editCounter(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// updateCounter answers POST of a counter.
+func (s *Service) updateCounter(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func (s *Service) editCounter(x *httpd.Exchange) error {
 	case body.Set != nil:
 		ops = []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte(body.Set.String()), ContentType: typeNumber}}
 	}
-	done, err := s.change(x, &c, ops, counterExample)
+	done, err := s.applyOps(x, &c, ops, counterExample)
 	if err != nil {
 		return err
 	}
@@ -99,20 +99,20 @@ type counterJSON struct {
 	Value kv.Number `json:"value"`
 }
 
-// changedJSON is the answer to a change of a collection.
-type changedJSON struct {
+// mutationJSON is the answer to a change of a collection.
+type mutationJSON struct {
 	Added   int                  `json:"added"`
 	Removed int                  `json:"removed"`
 	Values  map[string]kv.Number `json:"values,omitempty"` // after what was added to them
 }
 
-// changeItems changes a collection and says how many items that added and removed.
-func (s *Service) changeItems(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
-	done, err := s.change(x, c, ops, example)
+// mutateCollection changes a collection and says how many items that added and removed.
+func (s *Service) mutateCollection(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
+	done, err := s.applyOps(x, c, ops, example)
 	if err != nil {
 		return err
 	}
-	var out changedJSON
+	var out mutationJSON
 	for i, op := range done.Ops {
 		switch verb := ops[i].Verb; {
 		case verb == coordinator.VerbRemove && op.Was:
@@ -132,9 +132,9 @@ func (s *Service) changeItems(x *httpd.Exchange, c *call, ops []coordinator.Op, 
 
 const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
 
-// editSet answers POST of a set.
-func (s *Service) editSet(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// updateSet answers POST of a set.
+func (s *Service) updateSet(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
@@ -149,7 +149,7 @@ func (s *Service) editSet(x *httpd.Exchange) error {
 	for _, item := range body.Add {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet}.Named(kv.ItemSet, string(item)))
 	}
-	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemSet, body.Remove), setExample)
+	return s.mutateCollection(x, &c, appendRemovals(ops, kv.ItemSet, body.Remove), setExample)
 }
 
 func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Text) []coordinator.Op {
@@ -170,16 +170,16 @@ func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontex
 
 const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
 
-// editHash answers POST of a hash.
-func (s *Service) editHash(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// updateHash answers POST of a hash.
+func (s *Service) updateHash(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
 	var body struct {
-		Set    map[jsontext.Name]content   `json:"set"`
-		Add    map[jsontext.Name]kv.Number `json:"add"`
-		Remove []jsontext.Text             `json:"remove"`
+		Set    map[jsontext.Name]fieldValue `json:"set"`
+		Add    map[jsontext.Name]kv.Number  `json:"add"`
+		Remove []jsontext.Text              `json:"remove"`
 	}
 	if err := s.readJSON(x, &c, &body, hashExample); err != nil {
 		return err
@@ -189,14 +189,14 @@ func (s *Service) editHash(x *httpd.Exchange) error {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[field])}.Named(kv.ItemHash, string(field)))
 	}
 	ops = appendAdditions(ops, kv.ItemHash, body.Add)
-	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemHash, body.Remove), hashExample)
+	return s.mutateCollection(x, &c, appendRemovals(ops, kv.ItemHash, body.Remove), hashExample)
 }
 
 const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
 
-// editZSet answers POST of a sorted set.
-func (s *Service) editZSet(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// updateZSet answers POST of a sorted set.
+func (s *Service) updateZSet(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
@@ -213,22 +213,22 @@ func (s *Service) editZSet(x *httpd.Exchange) error {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[item].String())}.Named(kv.ItemZSet, string(item)))
 	}
 	ops = appendAdditions(ops, kv.ItemZSet, body.Add)
-	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)
+	return s.mutateCollection(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)
 }
 
-// removeKind answers DELETE of what stands under a key in one kind.
-func (s *Service) removeKind(kind kv.ItemKind) httpd.Handler {
+// deleteHandler answers DELETE of what stands under a key in one kind.
+func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 	return func(x *httpd.Exchange) error {
-		c, err := s.newEdit(x, editParams)
+		c, err := s.newTypeCall(x, typeParams)
 		if err != nil {
 			return err
 		}
 		if kind == 0 {
-			if _, err := s.count(x, &c); err != nil {
+			if _, err := s.readCounter(x, &c); err != nil {
 				return err
 			}
 		}
-		removed, err := s.clear(x, &c, kind)
+		removed, err := s.clearKey(x, &c, kind)
 		if err != nil {
 			return err
 		}
@@ -238,10 +238,10 @@ func (s *Service) removeKind(kind kv.ItemKind) httpd.Handler {
 	}
 }
 
-// clear removes what stands under the key of the call, however much that is. The timeout
+// clearKey removes what stands under the key of the call, however much that is. The timeout
 // of the request is for all of it.
-func (s *Service) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
-	if err := s.enter(c); err != nil {
+func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
+	if err := s.admitCall(c); err != nil {
 		return 0, err
 	}
 	defer s.Server.Leave()
@@ -249,18 +249,18 @@ func (s *Service) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (remov
 	defer cancel()
 	c.params.Timeout = 0
 	x.Attempted = true
-	removed, err = s.KV.Clear(ctx, c.edit(nil), kinds...)
+	removed, err = s.KV.Clear(ctx, c.newMutation(nil), kinds...)
 	if err == nil {
-		c.addWritten(x, nil, nil)
+		c.addWriteHeaders(x, nil, nil)
 	}
 	return removed, err
 }
 
 const expireExample = `{"ttl": "30m"}`
 
-// expire answers POST of the end of a key.
-func (s *Service) expire(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// setExpiry answers POST of the end of a key.
+func (s *Service) setExpiry(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
@@ -273,26 +273,26 @@ func (s *Service) expire(x *httpd.Exchange) error {
 	if body.TTL == nil {
 		return httpd.BadRequest("ttl is not given: send JSON such as " + expireExample + ` or {"ttl": "never"}`)
 	}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
 	x.Attempted = true
-	ends, err := s.KV.Expire(s.Server.BaseContext(), c.edit(nil), body.TTL.Duration)
+	expiry, err := s.KV.Expire(s.Server.BaseContext(), c.newMutation(nil), body.TTL.Duration)
 	if err != nil {
 		return err
 	}
-	c.addWritten(x, nil, nil)
-	return respondItems(x, expiresJSON(s.Clock.DayOf(ends)))
+	c.addWriteHeaders(x, nil, nil)
+	return respondItems(x, expiresJSON(s.Clock.DayOf(expiry)))
 }
 
 // expiresJSON says when a key ends, in Unix milliseconds of the time of day.
-func expiresJSON(ends int64) any {
+func expiresJSON(expiry int64) any {
 	out := struct {
 		Expires *time.Time `json:"expires"` // nil: never
 	}{}
-	if ends != 0 {
-		at := time.UnixMilli(ends).UTC()
+	if expiry != 0 {
+		at := time.UnixMilli(expiry).UTC()
 		out.Expires = &at
 	}
 	return out

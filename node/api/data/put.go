@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// put answers PUT of a key.
-func (s *Service) put(x *httpd.Exchange) error {
+// putKey answers PUT of a key.
+func (s *Service) putKey(x *httpd.Exchange) error {
 	c, err := s.newCall(x, putParams)
 	if err != nil {
 		return err
@@ -22,34 +22,34 @@ func (s *Service) put(x *httpd.Exchange) error {
 	if err := c.checkExclusive(); err != nil {
 		return err
 	}
-	value, err := s.receive(x, &c, s.Server.Limits().ValueBytes)
+	value, err := s.readWriteBody(x, &c, s.Server.Limits().ValueBytes)
 	if err != nil {
 		return err
 	}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
 	if c.params.exclusive {
 		return s.putExclusive(x, &c, value)
 	}
-	done, err := s.write(x, &c, coordinator.Put{Value: value, ContentType: c.contentType, Meta: c.meta, TTL: c.params.ttl})
+	done, err := s.writeValue(x, &c, coordinator.Put{Value: value, ContentType: c.contentType, Meta: c.meta, TTL: c.params.ttl})
 	if err != nil {
 		return err
 	}
-	c.answerWrite(x, done)
+	c.respondWritten(x, done)
 	return nil
 }
 
-// receive reads the body of a write, of at most limit bytes.
-func (s *Service) receive(x *httpd.Exchange, c *call, limit int) ([]byte, error) {
+// readWriteBody reads the body of a write, of at most limit bytes.
+func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, error) {
 	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
 		return nil, err
 	}
 	// A body that has not come yet is taken in once there is room, but takes none:
 	// it may be slow.
 	if !x.IsBodyBuffered() {
-		if err := s.enter(c); err != nil {
+		if err := s.admitCall(c); err != nil {
 			return nil, err
 		}
 		s.Server.Leave()
@@ -61,13 +61,13 @@ func (s *Service) receive(x *httpd.Exchange, c *call, limit int) ([]byte, error)
 	return body, err
 }
 
-// remove answers DELETE of a key. To delete what one has not seen takes the
+// deleteKey answers DELETE of a key. To delete what one has not seen takes the
 // word overwrite, unless the bucket shows the latest value alone: a delete without a
 // context would silently leave siblings. So
 // would one with the context of a write that went beside values which its author
 // had not read: that has seen nothing.
-func (s *Service) remove(x *httpd.Exchange) error {
-	c, err := s.newCall(x, removeParams)
+func (s *Service) deleteKey(x *httpd.Exchange) error {
+	c, err := s.newCall(x, deleteParams)
 	if err != nil {
 		return err
 	}
@@ -75,30 +75,30 @@ func (s *Service) remove(x *httpd.Exchange) error {
 		return httpd.BadRequest("parameter ttl: a delete does not expire: put a value with a ttl")
 	}
 	if c.params.items {
-		return s.removeAll(x, &c)
+		return s.deleteWithItems(x, &c)
 	}
-	if len(c.token.Seen) == 0 && !c.params.overwrite && !c.ifMatch.given && !s.showsLatest(c.key.Bucket) {
+	if len(c.token.Seen) == 0 && !c.params.overwrite && !c.ifMatch.given && !s.isLastWriteWins(c.key.Bucket) {
 		return &kv.Error{
 			Code: kv.CodeContextRequired,
 			Message: "a delete needs to know what it deletes: read the key and send the " + schema.HeaderContext +
 				" of that answer, name the value by If-Match, or say overwrite=true to delete whatever is there",
 		}
 	}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
-	done, err := s.write(x, &c, coordinator.Put{Tombstone: true})
+	done, err := s.writeValue(x, &c, coordinator.Put{Tombstone: true})
 	if err != nil {
 		return err
 	}
-	c.answerWrite(x, done)
+	c.respondWritten(x, done)
 	return nil
 }
 
-// answerWrite answers a write that reached its count: 204, with the context
+// respondWritten answers a write that reached its count: 204, with the context
 // for the client's next request on the key.
-func (c *call) answerWrite(x *httpd.Exchange, done coordinator.PutDone) {
+func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutDone) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	c.addContext(x, done.Token)
 	if done.ETag != 0 { // the client knows all that the key holds
@@ -107,7 +107,7 @@ func (c *call) answerWrite(x *httpd.Exchange, done coordinator.PutDone) {
 	if k := siblingsAfter(done, x.Header.IsDelete()); k > 0 {
 		x.AddHeader(schema.HeaderSiblings, strconv.Itoa(k))
 	}
-	c.addWritten(x, done.Acked, done.Hinted)
+	c.addWriteHeaders(x, done.Acked, done.Hinted)
 }
 
 // siblingsAfter returns how many values the key has after a write or delete, or 0 if there
@@ -119,8 +119,8 @@ func siblingsAfter(done coordinator.PutDone, deleted bool) int {
 	return done.Siblings
 }
 
-// addWritten names the write and the nodes that have it.
-func (c *call) addWritten(x *httpd.Exchange, acked, hinted []string) {
+// addWriteHeaders names the write and the nodes that have it.
+func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 	if !c.writeID.IsZero() {
 		x.AddHeader(schema.HeaderWriteID, c.writeID.String())
 	}
@@ -139,11 +139,11 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 		op.Ends = s.Clock.EndAfter(c.params.ttl)
 	}
 	x.Attempted = true
-	done, err := s.KV.Edit(s.Server.BaseContext(), c.edit([]coordinator.Op{op}))
+	done, err := s.KV.Edit(s.Server.BaseContext(), c.newMutation([]coordinator.Op{op}))
 	if err != nil {
 		return err
 	}
-	c.answerWrite(x, coordinator.PutDone{Token: done.Token, ETag: done.ETag, Siblings: 1, Acked: done.Acked})
+	c.respondWritten(x, coordinator.PutDone{Token: done.Token, ETag: done.ETag, Siblings: 1, Acked: done.Acked})
 	return nil
 }
 
@@ -155,20 +155,20 @@ func (c *call) checkExclusive() error {
 	return nil
 }
 
-// removeAll answers DELETE of a key with all its items.
-func (s *Service) removeAll(x *httpd.Exchange, c *call) error {
+// deleteWithItems answers DELETE of a key with all its items.
+func (s *Service) deleteWithItems(x *httpd.Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
 		return httpd.BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
 	}
-	if _, err := s.clear(x, c, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0); err != nil {
+	if _, err := s.clearKey(x, c, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0); err != nil {
 		return err
 	}
 	x.SetStatus(fasthttp.StatusNoContent)
 	return nil
 }
 
-// showsLatest reports whether a bucket shows the latest value of a key alone.
-func (s *Service) showsLatest(name string) bool {
+// isLastWriteWins reports whether a bucket shows the latest value of a key alone.
+func (s *Service) isLastWriteWins(name string) bool {
 	e, _ := s.Buckets().Get(name)
 	return e.Policy() == bucket.LWW
 }

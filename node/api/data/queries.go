@@ -21,38 +21,38 @@ import (
 
 // This file answers reads of counters, sets, hashes and sorted sets.
 
-// span says which items a read asks for.
-type span struct {
+// itemSelection says which items a read asks for.
+type itemSelection struct {
 	names   []string // these alone
 	after   *string
 	limit   int
 	byScore bool
 	count   bool // no items, but their number
 
-	scores  bool // one of the following is given
-	from    *float64
-	to      *float64
-	reverse bool
+	hasScoreParams bool // one of the following is given
+	from           *float64
+	to             *float64
+	reverse        bool
 }
 
-// of returns the span of the parameters, which few requests have.
-func (p *keyParams) of() *span {
-	if p.span == nil {
-		p.span = new(span)
+// itemSelection returns the span of the parameters, which few requests have.
+func (p *keyParams) itemSelection() *itemSelection {
+	if p.selection == nil {
+		p.selection = new(itemSelection)
 	}
-	return p.span
+	return p.selection
 }
 
 var (
 	pageParams = []parse.Param[keyParams]{
 		{Name: paramAfter, Set: func(p *keyParams, v string) error {
-			p.of().after = &v
+			p.itemSelection().after = &v
 			return nil
 		}},
-		{Name: paramLimit, Set: func(p *keyParams, v string) (err error) { p.of().limit, err = parseLimit(v); return err }},
+		{Name: paramLimit, Set: func(p *keyParams, v string) (err error) { p.itemSelection().limit, err = parseLimit(v); return err }},
 	}
 	itemParam = parse.Param[keyParams]{Name: "item", Set: func(p *keyParams, v string) error {
-		p.of().names = append(p.of().names, v)
+		p.itemSelection().names = append(p.itemSelection().names, v)
 		return nil
 	}}
 	fieldParam = parse.Param[keyParams]{Name: "field", Set: itemParam.Set}
@@ -61,15 +61,21 @@ var (
 	hashParams = slices.Concat(commonParams, pageParams, []parse.Param[keyParams]{fieldParam, countParam})
 	zsetParams = slices.Concat(setParams, []parse.Param[keyParams]{
 		{Name: "by", Set: func(p *keyParams, v string) error {
-			if p.of().byScore = v == "score"; v != "score" && v != "name" {
+			if p.itemSelection().byScore = v == "score"; v != "score" && v != "name" {
 				return fmt.Errorf("%q: use name or score", v)
 			}
 			return nil
 		}},
-		{Name: paramFrom, Set: func(p *keyParams, v string) (err error) { p.of().from, err = p.of().score(v); return err }},
-		{Name: "to", Set: func(p *keyParams, v string) (err error) { p.of().to, err = p.of().score(v); return err }},
+		{Name: paramFrom, Set: func(p *keyParams, v string) (err error) {
+			p.itemSelection().from, err = p.itemSelection().parseScoreBound(v)
+			return err
+		}},
+		{Name: "to", Set: func(p *keyParams, v string) (err error) {
+			p.itemSelection().to, err = p.itemSelection().parseScoreBound(v)
+			return err
+		}},
 		{Name: "order", Set: func(p *keyParams, v string) error {
-			p.of().scores, p.of().reverse = true, v == "desc"
+			p.itemSelection().hasScoreParams, p.itemSelection().reverse = true, v == "desc"
 			if v != "desc" && v != "asc" {
 				return fmt.Errorf("%q: use asc or desc", v)
 			}
@@ -86,8 +92,8 @@ func parseLimit(v string) (int, error) {
 	return n, nil
 }
 
-func (s *span) score(v string) (*float64, error) {
-	s.scores = true
+func (s *itemSelection) parseScoreBound(v string) (*float64, error) {
+	s.hasScoreParams = true
 	score, err := strconv.ParseFloat(v, 64)
 	if err != nil || math.IsNaN(score) {
 		return nil, fmt.Errorf("%q: use a score, such as 10 or 0.5", v)
@@ -95,51 +101,51 @@ func (s *span) score(v string) (*float64, error) {
 	return &score, nil
 }
 
-func (s *span) check() error {
+func (s *itemSelection) validate() error {
 	switch {
-	case len(s.names) > 0 && (s.after != nil || s.limit != 0 || s.byScore || s.scores):
+	case len(s.names) > 0 && (s.after != nil || s.limit != 0 || s.byScore || s.hasScoreParams):
 		return httpd.BadRequest("item and field look up what they name: leave out the parameters of ranges")
-	case s.scores && !s.byScore:
+	case s.hasScoreParams && !s.byScore:
 		return httpd.BadRequest("from, to and order are for scores: add by=score")
 	}
 	return nil
 }
 
-// look reads what stands under the key of the call: with a kind, the items of it that are
+// queryItems reads what stands under the key of the call: with a kind, the items of it that are
 // asked for.
-func (s *Service) look(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
-	asked := c.params.of()
+func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
+	selection := c.params.itemSelection()
 	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
 	switch {
 	case kind == 0:
-	case len(asked.names) > 0:
-		for _, n := range asked.names {
+	case len(selection.names) > 0:
+		for _, n := range selection.names {
 			l.Items = append(l.Items, coordinator.Item{Kind: kind, Name: kv.StoredName(n)})
 		}
 	default:
 		r := coordinator.Range{Kind: kind, Limit: coordinator.MaxRange}
-		if asked.limit != 0 {
-			r.Limit = asked.limit
+		if selection.limit != 0 {
+			r.Limit = selection.limit
 		}
-		if asked.after != nil {
-			r.From = storedCursor(*asked.after) + "\x00" // the next name in order
+		if selection.after != nil {
+			r.From = storedCursor(*selection.after) + "\x00" // the next name in order
 		}
 		l.Ranges = []coordinator.Range{r}
 	}
-	if err := s.enter(c); err != nil {
+	if err := s.admitCall(c); err != nil {
 		return coordinator.Looked{}, err
 	}
 	defer s.Server.Leave()
-	got, err := s.KV.Look(s.Server.BaseContext(), l)
-	for i := range got.Items { // the tails of long names were not read
-		if got.Items[i].NameTail = ""; i < len(asked.names) && len(asked.names[i]) > kv.MaxItemBytes {
-			got.Items[i].NameTail = asked.names[i][kv.MaxItemBytes:]
+	result, err := s.KV.Look(s.Server.BaseContext(), l)
+	for i := range result.Items { // the tails of long names were not read
+		if result.Items[i].NameTail = ""; i < len(selection.names) && len(selection.names[i]) > kv.MaxItemBytes {
+			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
 		}
 	}
-	if err == nil && got.Ends != 0 {
-		x.AddHeader(schema.HeaderExpires, time.UnixMilli(s.Clock.DayOf(got.Ends)).UTC().Format(timeMillis))
+	if err == nil && result.Ends != 0 {
+		x.AddHeader(schema.HeaderExpires, time.UnixMilli(s.Clock.DayOf(result.Ends)).UTC().Format(timeMillis))
 	}
-	return got, err
+	return result, err
 }
 
 // storedCursor returns the stored name for the parameter after. That is either a name, or the field next of a response,
@@ -153,27 +159,27 @@ func storedCursor(after string) string {
 
 func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
-// newLook reads a request for items.
-func (s *Service) newLook(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
-	c, err := s.newEdit(x, known)
+// newItemQueryCall reads a request for items.
+func (s *Service) newItemQueryCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
+	c, err := s.newTypeCall(x, known)
 	if err != nil {
 		return c, err
 	}
-	for _, n := range c.params.of().names {
+	for _, n := range c.params.itemSelection().names {
 		if err := (kv.Key{Bucket: c.key.Bucket, Name: c.key.Name, Kind: kv.ItemSet, Item: kv.StoredName(n)}).Validate(); err != nil {
 			return c, httpd.BadRequest(err.Error())
 		}
 	}
-	return c, c.params.of().check()
+	return c, c.params.itemSelection().validate()
 }
 
-// count returns the number of the counter, 0 if there is none.
-func (s *Service) count(x *httpd.Exchange, c *call) (n kv.Number, err error) {
-	got, err := s.look(x, c, 0)
-	if err != nil || !got.Own.There {
+// readCounter returns the number of the counter, 0 if there is none.
+func (s *Service) readCounter(x *httpd.Exchange, c *call) (n kv.Number, err error) {
+	result, err := s.queryItems(x, c, 0)
+	if err != nil || !result.Own.There {
 		return n, err
 	}
-	if n, err = kv.ParseNumber(string(got.Own.Data)); err != nil {
+	if n, err = kv.ParseNumber(string(result.Own.Data)); err != nil {
 		return n, &kv.Error{Code: kv.CodeNotNumber, Message: "the key holds a value that is no number: it is read and deleted under /kv/"}
 	}
 	return n, nil
@@ -181,38 +187,38 @@ func (s *Service) count(x *httpd.Exchange, c *call) (n kv.Number, err error) {
 
 // getCounter answers GET of a counter.
 func (s *Service) getCounter(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
-	n, err := s.count(x, &c)
+	n, err := s.readCounter(x, &c)
 	if err != nil {
 		return err
 	}
 	return respondItems(x, counterJSON{n})
 }
 
-// found returns the items that are there, and what goes on behind them.
-func found(got coordinator.Looked) (items []coordinator.Shown, next jsontext.Text) {
-	if len(got.Pages) == 0 {
-		return slices.DeleteFunc(got.Items, func(i coordinator.Shown) bool { return !i.There }), ""
+// existingItems returns the items that are there, and what goes on behind them.
+func existingItems(result coordinator.Looked) (items []coordinator.Shown, next jsontext.Text) {
+	if len(result.Pages) == 0 {
+		return slices.DeleteFunc(result.Items, func(i coordinator.Shown) bool { return !i.There }), ""
 	}
-	page := got.Pages[0]
+	page := result.Pages[0]
 	if page.Next != "" && len(page.Items) > 0 {
 		next = jsontext.Text(page.Items[len(page.Items)-1].Name)
 	}
 	return page.Items, next
 }
 
-// one returns the item of a request that names one.
-func (c *call) one(got coordinator.Looked) (item *coordinator.Shown, err error) {
-	if len(c.params.of().names) != 1 {
+// singleItem returns the item of a request that names one.
+func (c *call) singleItem(result coordinator.Looked) (item *coordinator.Shown, err error) {
+	if len(c.params.itemSelection().names) != 1 {
 		return nil, nil //nolint:nilnil // none was named alone
 	}
-	if !got.Items[0].There {
-		return nil, &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("there is no item %.100q under the key", got.Items[0].Name)}
+	if !result.Items[0].There {
+		return nil, &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf("there is no item %.100q under the key", result.Items[0].Name)}
 	}
-	return &got.Items[0], nil
+	return &result.Items[0], nil
 }
 
 // itemsJSON is a page of items.
@@ -223,21 +229,21 @@ type itemsJSON struct {
 
 // getSet answers GET of a set.
 func (s *Service) getSet(x *httpd.Exchange) error {
-	c, err := s.newLook(x, setParams)
+	c, err := s.newItemQueryCall(x, setParams)
 	if err != nil {
 		return err
 	}
-	if c.params.of().count {
+	if c.params.itemSelection().count {
 		return s.countItems(x, &c, kv.ItemSet)
 	}
-	got, err := s.look(x, &c, kv.ItemSet)
+	result, err := s.queryItems(x, &c, kv.ItemSet)
 	if err != nil {
 		return err
 	}
-	if _, err := c.one(got); err != nil {
+	if _, err := c.singleItem(result); err != nil {
 		return err
 	}
-	items, next := found(got)
+	items, next := existingItems(result)
 	names := make([]jsontext.Text, len(items))
 	for i := range items {
 		names[i] = jsontext.Text(fullName(&items[i]))
@@ -247,21 +253,21 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 
 // getHash answers GET of a hash, or of one field, whose value comes as it is.
 func (s *Service) getHash(x *httpd.Exchange) error {
-	c, err := s.newLook(x, hashParams)
+	c, err := s.newItemQueryCall(x, hashParams)
 	if err != nil {
 		return err
 	}
-	if c.params.of().count {
+	if c.params.itemSelection().count {
 		return s.countItems(x, &c, kv.ItemHash)
 	}
-	got, err := s.look(x, &c, kv.ItemHash)
+	result, err := s.queryItems(x, &c, kv.ItemHash)
 	if err != nil {
 		return err
 	}
-	if field, err := c.one(got); err != nil || field != nil {
-		return respondItem(x, typeUnknown, field, err)
+	if field, err := c.singleItem(result); err != nil || field != nil {
+		return respondItem(x, typeOctetStream, field, err)
 	}
-	items, next := found(got)
+	items, next := existingItems(result)
 	fields := make(map[string]jsontext.Text, len(items))
 	for i := range items {
 		fields[jsontext.Name(fullName(&items[i])).JSON()] = jsontext.Text(items[i].Data)
@@ -277,65 +283,65 @@ func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Shown,
 	return err
 }
 
-// scoredJSON is a member of a sorted set.
-type scoredJSON struct {
+// memberJSON is a member of a sorted set.
+type memberJSON struct {
 	Item  jsontext.Text `json:"item"`
 	Score kv.Number     `json:"score"`
 }
 
 // getZSet answers GET of a sorted set, or of the score of one member.
 func (s *Service) getZSet(x *httpd.Exchange) error {
-	c, err := s.newLook(x, zsetParams)
+	c, err := s.newItemQueryCall(x, zsetParams)
 	if err != nil {
 		return err
 	}
-	if c.params.of().count {
+	if c.params.itemSelection().count {
 		return s.countItems(x, &c, kv.ItemZSet)
 	}
-	if c.params.of().byScore {
+	if c.params.itemSelection().byScore {
 		return s.getByScore(x, &c)
 	}
-	got, err := s.look(x, &c, kv.ItemZSet)
+	result, err := s.queryItems(x, &c, kv.ItemZSet)
 	if err != nil {
 		return err
 	}
-	if member, err := c.one(got); err != nil || member != nil {
+	if member, err := c.singleItem(result); err != nil || member != nil {
 		return respondItem(x, typeNumber, member, err)
 	}
-	items, next := found(got)
-	members := make([]scoredJSON, len(items))
+	items, next := existingItems(result)
+	members := make([]memberJSON, len(items))
 	for i := range items {
 		score, err := kv.ParseNumber(string(items[i].Data))
 		if err != nil {
 			return fmt.Errorf("the score of %q: %w", items[i].Name, err)
 		}
-		members[i] = scoredJSON{jsontext.Text(fullName(&items[i])), score}
+		members[i] = memberJSON{jsontext.Text(fullName(&items[i])), score}
 	}
 	return respondItems(x, itemsJSON{members, next})
 }
 
 func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
-	asked := c.params.of()
+	selection := c.params.itemSelection()
 	q := coordinator.ByScore{
 		Options: c.params.Options, Key: c.key,
-		Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: asked.reverse, Limit: coordinator.MaxRange},
+		Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: selection.reverse, Limit: coordinator.MaxRange},
 	}
-	if asked.from != nil {
-		q.From = *asked.from
+	if selection.from != nil {
+		q.From = *selection.from
 	}
-	if asked.to != nil {
-		q.To = *asked.to
+	if selection.to != nil {
+		q.To = *selection.to
 	}
-	if asked.limit != 0 {
-		q.Limit = asked.limit
+	if selection.limit != 0 {
+		q.Limit = selection.limit
 	}
-	if asked.after != nil {
+	if selection.after != nil {
 		var err error
-		if q.After, err = parseScore(*asked.after); err != nil {
+		if q.After, err = parseScoreCursor(*selection.after); err != nil {
 			return httpd.BadRequest("parameter after: " + err.Error())
 		}
 	}
-	if err := s.enter(c); err != nil {
+	if err := s.admitCall(c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
@@ -343,9 +349,9 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	if err != nil {
 		return err
 	}
-	members := make([]scoredJSON, len(found))
+	members := make([]memberJSON, len(found))
 	for i, m := range found {
-		members[i] = scoredJSON{jsontext.Text(kv.FullName(m.Name, m.NameTail)), m.Score}
+		members[i] = memberJSON{jsontext.Text(kv.FullName(m.Name, m.NameTail)), m.Score}
 	}
 	out := itemsJSON{Items: members}
 	if more {
@@ -355,8 +361,8 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	return respondItems(x, out)
 }
 
-// parseScore reads the place of a member among the scores, as next gives it.
-func parseScore(v string) (*kv.Place, error) {
+// parseScoreCursor reads the place of a member among the scores, as next gives it.
+func parseScoreCursor(v string) (*kv.Place, error) {
 	score, name, found := strings.Cut(v, "/")
 	at, err := strconv.ParseFloat(score, 64)
 	if !found || err != nil || math.IsNaN(at) {
@@ -365,9 +371,9 @@ func parseScore(v string) (*kv.Place, error) {
 	return &kv.Place{Score: at, Name: storedCursor(name)}, nil
 }
 
-// expiry answers GET of the end of a key.
-func (s *Service) expiry(x *httpd.Exchange) error {
-	c, err := s.newEdit(x, editParams)
+// getExpiry answers GET of the end of a key.
+func (s *Service) getExpiry(x *httpd.Exchange) error {
+	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
 		return err
 	}
@@ -375,23 +381,23 @@ func (s *Service) expiry(x *httpd.Exchange) error {
 	for _, kind := range []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream} {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: kind, Limit: 1})
 	}
-	if err := s.enter(&c); err != nil {
+	if err := s.admitCall(&c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()
-	got, err := s.KV.Look(s.Server.BaseContext(), l)
+	result, err := s.KV.Look(s.Server.BaseContext(), l)
 	if err != nil {
 		return err
 	}
-	if !got.Own.There && !slices.ContainsFunc(got.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
+	if !result.Own.There && !slices.ContainsFunc(result.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "nothing stands under the key"}
 	}
-	return respondItems(x, expiresJSON(s.Clock.DayOf(got.Ends)))
+	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Ends)))
 }
 
 // countParam asks how many items there are, in place of the items.
 var countParam = parse.Param[keyParams]{Name: "count", Set: func(p *keyParams, v string) (err error) {
-	p.of().count, err = parse.Bool(v)
+	p.itemSelection().count, err = parse.Bool(v)
 	return err
 }}
 
@@ -402,10 +408,10 @@ type countJSON struct {
 
 // countItems answers with the number of items of a kind under the key of the call.
 func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error {
-	if asked := c.params.of(); len(asked.names) > 0 || asked.after != nil || asked.limit != 0 || asked.byScore {
+	if selection := c.params.itemSelection(); len(selection.names) > 0 || selection.after != nil || selection.limit != 0 || selection.byScore {
 		return httpd.BadRequest("count=true counts all items: leave out what chooses among them")
 	}
-	if err := s.enter(c); err != nil {
+	if err := s.admitCall(c); err != nil {
 		return err
 	}
 	defer s.Server.Leave()

@@ -27,7 +27,7 @@ type KV interface {
 
 	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
 	Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error)
-	Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error)
+	Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (expiry int64, err error)
 	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
 	ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error)
 	Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error)
@@ -38,7 +38,7 @@ type KV interface {
 type Service struct {
 	Server  *httpd.Server
 	KV      KV
-	Watches Watch
+	Watcher Watcher
 	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
 	Clock *kv.Clock
 	// Buckets returns this node's current table of bucket properties.
@@ -53,30 +53,30 @@ type Service struct {
 func (s *Service) Routes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeBucket).
-			Get(access.Read, s.get).
-			Put(access.Write, s.put).
-			Delete(access.Write, s.remove),
+			Get(access.Read, s.getKey).
+			Put(access.Write, s.putKey).
+			Delete(access.Write, s.deleteKey),
 		// The handler checks access for each request of the batch separately.
-		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferred).Post(access.Any, s.batch),
+		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferred).Post(access.Any, s.serveBatch),
 		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.getCounter).
-			Post(access.Write, s.editCounter).
-			Delete(access.Write, s.removeKind(0)),
+			Post(access.Write, s.updateCounter).
+			Delete(access.Write, s.deleteHandler(0)),
 		httpd.NewRoute("/set/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.getSet).
-			Post(access.Write, s.editSet).
-			Delete(access.Write, s.removeKind(kv.ItemSet)),
+			Post(access.Write, s.updateSet).
+			Delete(access.Write, s.deleteHandler(kv.ItemSet)),
 		httpd.NewRoute("/hash/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.getHash).
-			Post(access.Write, s.editHash).
-			Delete(access.Write, s.removeKind(kv.ItemHash)),
+			Post(access.Write, s.updateHash).
+			Delete(access.Write, s.deleteHandler(kv.ItemHash)),
 		httpd.NewRoute("/zset/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.getZSet).
-			Post(access.Write, s.editZSet).
-			Delete(access.Write, s.removeKind(kv.ItemZSet)),
+			Post(access.Write, s.updateZSet).
+			Delete(access.Write, s.deleteHandler(kv.ItemZSet)),
 		httpd.NewRoute("/expire/", httpd.AllPorts, httpd.ScopeBucket).
-			Get(access.Read, s.expiry).
-			Post(access.Write, s.expire),
-		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeBucket).Handle(fasthttp.MethodGet, access.Read, s.watch),
+			Get(access.Read, s.getExpiry).
+			Post(access.Write, s.setExpiry),
+		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeBucket).Handle(fasthttp.MethodGet, access.Read, s.serveWatch),
 	}
 }

@@ -20,10 +20,10 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// answerSiblings answers 300 with every value of the key, as multipart/mixed or as JSON.
-func answerSiblings(x *httpd.Exchange, values []coordinator.Value, asParts bool) {
+// respondSiblings answers 300 with every value of the key, as multipart/mixed or as JSON.
+func respondSiblings(x *httpd.Exchange, values []coordinator.Value, multipart bool) {
 	x.AddHeader(schema.HeaderSiblings, strconv.Itoa(len(values)))
-	if !asParts {
+	if !multipart {
 		x.RespondStream(fasthttp.StatusMultipleChoices, httpd.TypeJSON, httpd.ChunkedLength, func(w io.Writer) error {
 			return writeJSONSiblings(w, values)
 		})
@@ -31,9 +31,9 @@ func answerSiblings(x *httpd.Exchange, values []coordinator.Value, asParts bool)
 	}
 	boundary := boundaryFor(values)
 	heads := make([][]byte, len(values))
-	length := len(closing(boundary))
+	length := len(closingDelimiter(boundary))
 	for i, v := range values {
-		heads[i] = partHead(boundary, v, x.Began)
+		heads[i] = partHeader(boundary, v, x.Began)
 		length += len(heads[i]) + len(v.Data) + len(partEnd)
 	}
 	if x.IsHead() {
@@ -52,11 +52,11 @@ func writeParts(w io.Writer, heads [][]byte, values []coordinator.Value, boundar
 			}
 		}
 	}
-	_, err := io.WriteString(w, closing(boundary))
+	_, err := io.WriteString(w, closingDelimiter(boundary))
 	return err
 }
 
-func closing(boundary string) string { return "--" + boundary + "--\r\n" }
+func closingDelimiter(boundary string) string { return "--" + boundary + "--\r\n" }
 
 // boundaryFor returns a boundary that occurs in none of the values, whoever
 // wrote them. It depends on all of them, so that nobody finds it to put it in.
@@ -74,8 +74,8 @@ func boundaryFor(values []coordinator.Value) string {
 	}
 }
 
-// partHead returns what stands before the bytes of one sibling.
-func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
+// partHeader returns what stands before the bytes of one sibling.
+func partHeader(boundary string, v coordinator.Value, now time.Time) []byte {
 	s := v.Value
 	b := fmt.Appendf(nil, "--%s\r\nContent-Type: %s\r\nContent-Length: %d\r\n", boundary, contentType(s), len(v.Data))
 	b = fmt.Appendf(b, "%s: %v\r\n%s: %016x\r\n", schema.HeaderDot, v.Dot, schema.HeaderSibling, siblingID(v))
@@ -147,14 +147,14 @@ func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 // multipart/mixed. Of two that it rates alike it prefers what it names more exactly, and
 // what it refuses (q=0) comes after what it does not mention.
 func prefersJSON(accept []byte) bool {
-	asJSON, exactJSON := preference(accept, "application", "json")
-	asParts, exactParts := preference(accept, "multipart", "mixed")
-	return asJSON > asParts || asJSON == asParts && exactJSON > exactParts
+	asJSON, exactJSON := acceptWeight(accept, "application", "json")
+	multipart, exactParts := acceptWeight(accept, "multipart", "mixed")
+	return asJSON > multipart || asJSON == multipart && exactJSON > exactParts
 }
 
-// preference returns how much a media type is wanted, by the range that names it most
+// acceptWeight returns how much a media type is wanted, by the range that names it most
 // exactly, and how exact that is: 3 for the type itself, 0 if none does.
-func preference(accept []byte, kind, format string) (weight float64, exact int) {
+func acceptWeight(accept []byte, kind, format string) (weight float64, exact int) {
 	for item := range bytes.SplitSeq(accept, []byte(",")) {
 		name, params, _ := bytes.Cut(item, []byte(";"))
 		inKind, inFormat, _ := strings.Cut(strings.ToLower(string(bytes.Trim(name, " \t"))), "/")
@@ -169,7 +169,7 @@ func preference(accept []byte, kind, format string) (weight float64, exact int) 
 		}
 		if found > exact {
 			exact = found
-			if weight = quality(params); weight == 0 {
+			if weight = parseQuality(params); weight == 0 {
 				weight = -1
 			}
 		}
@@ -177,8 +177,8 @@ func preference(accept []byte, kind, format string) (weight float64, exact int) 
 	return weight, exact
 }
 
-// quality reads the weight among the parameters of a media range.
-func quality(params []byte) float64 {
+// parseQuality reads the weight among the parameters of a media range.
+func parseQuality(params []byte) float64 {
 	for p := range bytes.SplitSeq(params, []byte(";")) {
 		name, value, _ := bytes.Cut(bytes.Trim(p, " \t"), []byte("="))
 		if !bytes.EqualFold(name, []byte("q")) {

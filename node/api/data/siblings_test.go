@@ -10,9 +10,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestBoundaryOccursNowhere: also not if a value holds the boundary that would
+// TestBoundaryIsInNoValue: also not if a value holds the boundary that would
 // have been chosen first.
-func TestBoundaryOccursNowhere(t *testing.T) {
+func TestBoundaryIsInNoValue(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		values := make([]coordinator.Value, 3)
 		for i, data := range []string{"a", "b", "c"} {
@@ -52,8 +52,8 @@ func TestPrefersJSON(t *testing.T) {
 		"application/json;q=NaN":                  false,
 		"application/jsonp":                       false,
 	} {
-		if got := prefersJSON([]byte(accept)); got != want {
-			t.Errorf("%q: %v", accept, got)
+		if result := prefersJSON([]byte(accept)); result != want {
+			t.Errorf("%q: %v", accept, result)
 		}
 	}
 }

@@ -14,75 +14,75 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// codeInsecure says that the request came over HTTP, where anybody on the way reads along.
-const codeInsecure kv.Code = "https_required"
+// codeHTTPSRequired says that the request came over HTTP, where anybody on the way reads along.
+const codeHTTPSRequired kv.Code = "https_required"
 
-// admit lets a request through to what needs a role, or says why not.
-func (s *Server) admit(x *Exchange, needs access.Role, of Scope) error {
-	err := s.judge(x, needs, of)
+// authorizeRequest lets a request through to what needs a role, or says why not.
+func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
+	err := s.checkAccess(x, role, scope)
 	if err != nil && !access.Passes(err) {
-		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.asked(), err)
+		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.methodAndPath(), err)
 	}
-	if err == nil && needs != access.None && !x.conn.belongs {
-		x.conn.belongs = true
-		x.conn.guest.Belongs()
+	if err == nil && role != access.None && !x.conn.authorized {
+		x.conn.authorized = true
+		x.conn.preauth.Belongs()
 	}
 	return AccessError(err)
 }
 
-func (s *Server) judge(x *Exchange, needs access.Role, of Scope) (err error) {
-	if needs == access.None || of != ScopeAuthenticated && s.gate.LetsAll(needs) {
+func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err error) {
+	if role == access.None || scope != ScopeAuthenticated && s.gate.LetsAll(role) {
 		return nil
 	}
-	if (of == ScopeAuthenticated || s.gate.Closed()) && !x.conn.secure() {
-		return insecure(x)
+	if (scope == ScopeAuthenticated || s.gate.Closed()) && !x.conn.isSecure() {
+		return httpsRequiredError(x)
 	}
 	bucket := ""
-	if of == ScopeBucket {
+	if scope == ScopeBucket {
 		name, _, _ := bytes.Cut(x.Path, []byte("/"))
 		if bucket, err = parse.Unescape(string(name)); err != nil {
 			return err
 		}
 	}
-	x.identify()
-	switch of {
+	x.identifyClient()
+	switch scope {
 	case ScopeAuthenticated:
-		return x.conn.visitor.Proves(needs, bucket)
+		return x.conn.visitor.Proves(role, bucket)
 	case ScopeDeferred:
 		return x.conn.visitor.Known()
 	case ScopeCluster, ScopeBucket:
 	}
-	return x.conn.visitor.May(needs, bucket)
+	return x.conn.visitor.May(role, bucket)
 }
 
-func insecure(x *Exchange) error {
-	return &Error{Status: fasthttp.StatusForbidden, Code: codeInsecure, Message: fmt.Sprintf(
+func httpsRequiredError(x *Exchange) error {
+	return &Error{Status: fasthttp.StatusForbidden, Code: codeHTTPSRequired, Message: fmt.Sprintf(
 		"from other machines this needs HTTPS: https://%s%s", x.Header.Host(), x.Target())}
 }
 
-// identify has the visitor show what the request does.
-func (x *Exchange) identify() {
-	x.conn.visitor.Show(bearer(x.Header.Peek(fasthttp.HeaderAuthorization)))
+// identifyClient has the visitor show what the request does.
+func (x *Exchange) identifyClient() {
+	x.conn.visitor.Show(bearerToken(x.Header.Peek(fasthttp.HeaderAuthorization)))
 }
 
-// asked says what the request is for, without its parameters, which may hold anything.
-func (x *Exchange) asked() string {
+// methodAndPath says what the request is for, without its parameters, which may hold anything.
+func (x *Exchange) methodAndPath() string {
 	path, _, _ := bytes.Cut(x.Target(), []byte("?"))
 	return string(x.Method()) + " " + string(path)
 }
 
-// note logs what an operator did.
-func (s *Server) note(x *Exchange, err error) {
-	x.identify()
-	what := x.asked()
+// auditChange logs what an operator did.
+func (s *Server) auditChange(x *Exchange, err error) {
+	x.identifyClient()
+	what := x.methodAndPath()
 	if err == nil { // so its parameters are those that are known
 		what = string(x.Method()) + " " + string(x.Target()) + x.AuditDetail
 	}
 	s.audit.Done(x.conn.visitor.Name(), x.conn.RemoteAddr(), what, err)
 }
 
-// bearer returns the token of an Authorization field, nothing if there is none.
-func bearer(field []byte) []byte {
+// bearerToken returns the token of an Authorization field, nothing if there is none.
+func bearerToken(field []byte) []byte {
 	scheme, token, _ := bytes.Cut(field, []byte(" "))
 	if !bytes.EqualFold(scheme, []byte("Bearer")) {
 		return nil
@@ -111,9 +111,9 @@ func AccessError(err error) error {
 	return e
 }
 
-// secure reports whether nobody can read along who is not on this machine, or a node.
-func (c *conn) secure() bool {
-	if _, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState }); encrypted || c.passed {
+// isSecure reports whether nobody can read along who is not on this machine, or a node.
+func (c *conn) isSecure() bool {
+	if _, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState }); encrypted || c.forwarded {
 		return true
 	}
 	from, ok := c.RemoteAddr().(*net.TCPAddr)
@@ -133,5 +133,5 @@ func (x *Exchange) RemoteAddr() net.Addr { return x.conn.RemoteAddr() }
 // IsAuthorized reports whether the client has a role for the whole cluster. Routes that need no token use it to decide
 // how much detail to show.
 func (x *Exchange) IsAuthorized(role access.Role) bool {
-	return x.server.judge(x, role, ScopeCluster) == nil
+	return x.server.checkAccess(x, role, ScopeCluster) == nil
 }

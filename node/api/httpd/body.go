@@ -18,7 +18,7 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	if length > int64(limit) {
 		return nil, valueTooLarge(limit)
 	}
-	if err := x.invite(); err != nil {
+	if err := x.sendContinue(); err != nil {
 		return nil, err
 	}
 	if length == ChunkedLength {
@@ -26,18 +26,18 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	}
 	// Room is made for what has come, and a little more: to promise much and to
 	// send little must cost little.
-	first := min(length, max(freeBytes, int64(x.conn.in.Buffered())))
-	b, err := x.collect(x.conn.in, int(first), int(length))
+	first := min(length, max(unbudgetedBytes, int64(x.conn.in.Buffered())))
+	b, err := x.readLimited(x.conn.in, int(first), int(length))
 	if err == nil && int64(len(b)) < length {
 		err = errHangup
 	}
-	x.synced = err == nil
+	x.bodyConsumed = err == nil
 	return b, err
 }
 
-// readNothing reads the body of a request that has none: some clients send it in
+// readEmptyBody reads the body of a request that has none: some clients send it in
 // chunks, of which the first is the last.
-func (x *Exchange) readNothing() error {
+func (x *Exchange) readEmptyBody() error {
 	if x.requestHead.length != ChunkedLength {
 		return BadRequest("a " + string(x.Method()) + " has no body")
 	}
@@ -53,9 +53,9 @@ func (x *Exchange) IsBodyBuffered() bool {
 	return x.requestHead.length >= 0 && x.requestHead.length <= int64(x.conn.in.Buffered())
 }
 
-// invite tells a client that waits for it to send the body.
-func (x *Exchange) invite() error {
-	if !x.requestHead.expect || x.conn.in.Buffered() > 0 {
+// sendContinue tells a client that waits for it to send the body.
+func (x *Exchange) sendContinue() error {
+	if !x.requestHead.expectsContinue || x.conn.in.Buffered() > 0 {
 		return nil
 	}
 	if _, err := io.WriteString(x.conn, "HTTP/1.1 100 Continue\r\n\r\n"); err != nil {
@@ -67,7 +67,7 @@ func (x *Exchange) invite() error {
 // readChunks reads a body in chunks. Trailers are not expected by anything
 // here, and refused.
 func (x *Exchange) readChunks(limit int) ([]byte, error) {
-	b, err := x.collect(httputil.NewChunkedReader(x.conn.in), min(freeBytes, limit+1), limit+1)
+	b, err := x.readLimited(httputil.NewChunkedReader(x.conn.in), min(unbudgetedBytes, limit+1), limit+1)
 	if err != nil {
 		return nil, err
 	}
@@ -79,25 +79,25 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 		return nil, readError(err)
 	}
 	if string(end[:]) != "\r\n" {
-		return nil, badHead("trailers after a body in chunks are not taken")
+		return nil, framingError("trailers after a body in chunks are not taken")
 	}
-	x.synced = true
+	x.bodyConsumed = true
 	return b, nil
 }
 
-// collect reads from r until its end or until most bytes have come, beginning
+// readLimited reads from r until its end or until most bytes have come, beginning
 // with room for first. The client must keep up the least rate; what is held
 // counts against the budget.
-func (x *Exchange) collect(r io.Reader, first, most int) ([]byte, error) {
-	if err := x.hold(first); err != nil {
+func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error) {
+	if err := x.reserveMore(first); err != nil {
 		return nil, err
 	}
 	b := make([]byte, 0, first)
 	began := time.Now()
-	for len(b) < most {
+	for len(b) < maxBytes {
 		if len(b) == cap(b) {
-			grown := min(2*cap(b), most)
-			if err := x.hold(grown - cap(b)); err != nil {
+			grown := min(2*cap(b), maxBytes)
+			if err := x.reserveMore(grown - cap(b)); err != nil {
 				return nil, err
 			}
 			b = append(make([]byte, 0, grown), b...)
@@ -107,7 +107,7 @@ func (x *Exchange) collect(r io.Reader, first, most int) ([]byte, error) {
 				return nil, errHangup
 			}
 		}
-		n, err := r.Read(b[len(b):min(cap(b), most)])
+		n, err := r.Read(b[len(b):min(cap(b), maxBytes)])
 		b = b[:len(b)+n]
 		switch {
 		case errors.Is(err, io.EOF):
@@ -125,14 +125,14 @@ var errHangup = errors.New("the client hung up")
 // readError tells a slow client from one that has gone and one that makes no
 // sense.
 func readError(err error) error {
-	var faulty interface{ Timeout() bool }
+	var netErr interface{ Timeout() bool }
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return errTooSlow
-	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.As(err, &faulty):
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.As(err, &netErr):
 		return errHangup
 	}
-	return badHead("the body in chunks is malformed: " + err.Error())
+	return framingError("the body in chunks is malformed: " + err.Error())
 }
 
 func valueTooLarge(limit int) error {
@@ -142,8 +142,8 @@ func valueTooLarge(limit int) error {
 // RequireLength refuses a write that may have a body but gives no length for it. A body is likely if the request uses
 // HTTP/1.0, or if describesBody says that it has a Content-Type or Content-Encoding.
 func (x *Exchange) RequireLength(describesBody bool) error {
-	if !x.requestHead.sized && (x.requestHead.old || describesBody) {
-		x.synced = false // The next bytes may be the body, so they must not be parsed as a request.
+	if !x.requestHead.hasFraming && (x.requestHead.http10 || describesBody) {
+		x.bodyConsumed = false // The next bytes may be the body, so they must not be parsed as a request.
 		return errNoLength
 	}
 	return nil

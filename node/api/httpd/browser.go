@@ -45,33 +45,33 @@ const (
 	headerFetchMode = "Sec-Fetch-Mode"
 )
 
-// guard refuses what a web page from elsewhere has the browser of a person send,
+// checkBrowserRequest refuses what a web page from elsewhere has the browser of a person send,
 // who may reach this node where the author of the page cannot. Programs send none of
 // the fields that it goes by; it is called if there is one of them.
-func (s *Server) guard(x *Exchange) error {
+func (s *Server) checkBrowserRequest(x *Exchange) error {
 	h := &x.Header
-	if !x.isSafe() && !fromHere(h) && !s.welcomes(x) {
+	if !x.isSafe() && !isSameOrigin(h) && !s.allowsOrigin(x) {
 		remedy := "send the request from a program"
 		if x.conn.port == DataPort {
 			remedy += ", or allow the origin by --cors-origins"
 		}
-		return foreignPage("a page of another origin may not change anything here: " + remedy)
+		return foreignPageError("a page of another origin may not change anything here: " + remedy)
 	}
-	if host := hostName(h.Host()); sentByBrowser(h) && onLoopback(x.conn) && !s.web.allowsHost(host) {
-		return foreignPage(fmt.Sprintf("a browser asks for the host %.100q, which may be the name of a page from elsewhere: "+
+	if host := hostName(h.Host()); isFromBrowser(h) && isLoopback(x.conn) && !s.web.allowsHost(host) {
+		return foreignPageError(fmt.Sprintf("a browser asks for the host %.100q, which may be the name of a page from elsewhere: "+
 			"use localhost or an IP address, or allow the name by --allowed-hosts", host))
 	}
 	return nil
 }
 
-func foreignPage(message string) error {
-	return &Error{Status: fasthttp.StatusForbidden, Code: codeForeign, Message: message}
+func foreignPageError(message string) error {
+	return &Error{Status: fasthttp.StatusForbidden, Code: codeForeignPage, Message: message}
 }
 
-// fromHere reports whether no page had the request sent, or one that this address
+// isSameOrigin reports whether no page had the request sent, or one that this address
 // served. Browsers that do not send Sec-Fetch-Site, or not to this address, send
 // Origin with all that may change something.
-func fromHere(h *fasthttp.RequestHeader) bool {
+func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	switch string(h.Peek(headerFetchSite)) {
 	case "":
 		origin := h.Peek(fasthttp.HeaderOrigin)
@@ -83,16 +83,16 @@ func fromHere(h *fasthttp.RequestHeader) bool {
 	return false
 }
 
-// sentByBrowser tells browsers from programs. A page that has its own name lead here
+// isFromBrowser tells browsers from programs. A page that has its own name lead here
 // (DNS rebinding) uses no TLS, and to names without TLS browsers send no Sec-Fetch-Site.
 // They always send Accept-Language. So does Node.js, but with Sec-Fetch-Mode, which
 // browsers never send alone.
-func sentByBrowser(h *fasthttp.RequestHeader) bool {
+func isFromBrowser(h *fasthttp.RequestHeader) bool {
 	return len(h.Peek(headerFetchSite)) > 0 ||
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0
 }
 
-func onLoopback(c net.Conn) bool {
+func isLoopback(c net.Conn) bool {
 	addr, ok := c.LocalAddr().(*net.TCPAddr)
 	return ok && addr.IP.IsLoopback()
 }
@@ -126,9 +126,9 @@ func (w Web) allowsHost(name string) bool {
 // preflightSeconds is for how long a browser need not ask again.
 const preflightSeconds = "600"
 
-// welcomes reports whether the request is of a page that may use this port. What
+// allowsOrigin reports whether the request is of a page that may use this port. What
 // operators do is for no page.
-func (s *Server) welcomes(x *Exchange) bool {
+func (s *Server) allowsOrigin(x *Exchange) bool {
 	if len(s.web.Origins) == 0 || x.conn.port != DataPort {
 		return false
 	}
@@ -141,9 +141,9 @@ func (s *Server) welcomes(x *Exchange) bool {
 	return false
 }
 
-// share has the browser show the answer, whatever it is, to a page that may see it.
-func (s *Server) share(x *Exchange) {
-	if !s.welcomes(x) {
+// addCORSHeaders has the browser show the answer, whatever it is, to a page that may see it.
+func (s *Server) addCORSHeaders(x *Exchange) {
+	if !s.allowsOrigin(x) {
 		return
 	}
 	x.AddHeaderBytes(fasthttp.HeaderAccessControlAllowOrigin, x.Header.Peek(fasthttp.HeaderOrigin))
@@ -153,11 +153,11 @@ func (s *Server) share(x *Exchange) {
 
 // isPreflight reports whether a browser asks what a page may send.
 func (s *Server) isPreflight(x *Exchange) bool {
-	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.welcomes(x)
+	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.allowsOrigin(x)
 }
 
-// preflight answers that all is allowed that the route knows.
-func (r *Route) preflight(x *Exchange) {
+// respondPreflight answers that all is allowed that the route knows.
+func (r *Route) respondPreflight(x *Exchange) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	x.AddHeader(fasthttp.HeaderAccessControlAllowMethods, r.allowedMethods())
 	if names := x.Header.Peek(fasthttp.HeaderAccessControlRequestHeaders); len(names) > 0 {
@@ -166,9 +166,9 @@ func (r *Route) preflight(x *Exchange) {
 	x.AddHeader(fasthttp.HeaderAccessControlMaxAge, preflightSeconds)
 }
 
-// confine has a browser run nothing of an answer of the operators' port that is not the page: a
+// addSandboxHeaders has a browser run nothing of an answer of the operators' port that is not the page: a
 // value that a client has stored as HTML could read the token of an operator who opens it.
-func (x *Exchange) confine(route string) {
+func (x *Exchange) addSandboxHeaders(route string) {
 	if x.conn.port == AdminPort && route != "/" && route != console.Path {
 		x.AddHeader(fasthttp.HeaderContentSecurityPolicy, "sandbox")
 		x.AddHeader(fasthttp.HeaderXContentTypeOptions, "nosniff")

@@ -20,41 +20,41 @@ import (
 )
 
 // Sizes of the buffers of a connection, in bytes. Most heads are far smaller
-// than firstHead; a larger one grows the buffer up to maxHeadBytes.
+// than initialReadBuffer; a larger one grows the buffer up to maxHeadBytes.
 const (
-	firstHead   = 4 << 10
-	writeBuffer = 8 << 10
+	initialReadBuffer = 4 << 10
+	writeBufferSize   = 8 << 10
 )
 
 // A conn serves the requests of one client, one after the other.
 type conn struct {
 	net.Conn // TLS, once the client has begun it
 
-	raw     net.Conn // what is at the bottom: other goroutines close that
-	server  *Server
-	port    Port
-	passed  bool // another node passes on what it was asked
-	visitor access.Visitor
-	date    []byte // of the last answer, as HTTP writes it
-	second  int64  // of date, in Unix time
-	guest   *preauth.Guest
-	belongs bool // it has left the lobby
-	refused bool // the last response was a 503
-	in      *bufio.Reader
-	state   atomic.Int32
+	raw        net.Conn // what is at the bottom: other goroutines close that
+	server     *Server
+	port       Port
+	forwarded  bool // another node passes on what it was asked
+	visitor    access.Visitor
+	date       []byte // of the last answer, as HTTP writes it
+	dateSecond int64  // of date, in Unix time
+	preauth    *preauth.Guest
+	authorized bool // it has left the lobby
+	overloaded bool // the last response was a 503
+	in         *bufio.Reader
+	state      atomic.Int32
 }
 
 // The states of a connection. A server that closes may take an idle one from
 // its goroutine; a busy one ends by itself after its answer.
 const (
-	busy int32 = iota
-	idle
-	taken
+	stateBusy int32 = iota
+	stateIdle
+	stateClosed
 )
 
 var (
-	readers = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, firstHead) }}
-	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBuffer) }}
+	readers = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, initialReadBuffer) }}
+	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBufferSize) }}
 )
 
 func newConn(s *Server, nc net.Conn, p Port) *conn {
@@ -63,8 +63,8 @@ func newConn(s *Server, nc net.Conn, p Port) *conn {
 
 // appendDate appends the Date field, whose text it formats once a second.
 func (c *conn) appendDate(dst []byte, now time.Time) []byte {
-	if s := now.Unix(); s != c.second {
-		c.second, c.date = s, fasthttp.AppendHTTPDate(c.date[:0], now)
+	if s := now.Unix(); s != c.dateSecond {
+		c.dateSecond, c.date = s, fasthttp.AppendHTTPDate(c.date[:0], now)
 	}
 	return appendField(dst, fasthttp.HeaderDate, c.date)
 }
@@ -80,59 +80,59 @@ func (c *conn) Write(b []byte) (int, error) {
 }
 
 func (c *conn) serve() {
-	c.in = smallReader(c.Conn)
-	if c.awaitRequest() && c.greet() && c.exchange() {
+	c.in = newPooledReader(c.Conn)
+	if c.awaitRequest() && c.negotiateTLS() && c.serveRequest() {
 		go c.serveNext()
 		return
 	}
-	c.end()
+	c.close()
 }
 
 // serveNext serves the requests after the first one, or after a refusal for overload. It starts on a new goroutine because
 // a request grows the stack to 32 KiB, and Go shrinks stacks only at a garbage collection. Thousands of clients that send
 // one request and stall would otherwise keep more memory than all bodies may.
 func (c *conn) serveNext() {
-	for c.refused = false; c.awaitRequest() && c.exchange(); {
-		if c.refused {
+	for c.overloaded = false; c.awaitRequest() && c.serveRequest(); {
+		if c.overloaded {
 			go c.serveNext()
 			return
 		}
 	}
-	c.end()
+	c.close()
 }
 
-// end closes the connection, and releases what it holds.
-func (c *conn) end() {
-	c.shrink()
+// close closes the connection, and releases what it holds.
+func (c *conn) close() {
+	c.shrinkBuffer()
 	c.in.Reset(nil)
 	readers.Put(c.in)
 	_ = c.Conn.Close()
-	c.server.forget(c)
+	c.server.removeConn(c)
 }
 
 // awaitRequest waits for the first byte of a request.
 func (c *conn) awaitRequest() bool {
 	if c.in.Buffered() == 0 {
-		c.shrink()
+		c.shrinkBuffer()
 	}
-	c.state.Store(idle)
+	c.state.Store(stateIdle)
 	// A server that began to close before the line above has not seen this
 	// connection idle; one that begins after it has.
 	if c.server.conns.Closing() {
 		return false
 	}
-	if c.waitUntil(time.Now().Add(c.server.limits.IdleTimeout)) != nil {
+	if c.setIdleDeadline(time.Now().Add(c.server.limits.IdleTimeout)) != nil {
 		return false
 	}
 	first, err := c.in.Peek(1)
 	if err == nil && first[0] == '\r' {
 		err = c.skipEmptyLine()
 	}
-	return err == nil && c.state.CompareAndSwap(idle, busy)
+	return err == nil && c.state.CompareAndSwap(stateIdle, stateBusy)
 }
 
-// waitUntil bounds the wait for a request.
-func (c *conn) waitUntil(end time.Time) error {
+// setIdleDeadline bounds the wait for a request.
+func (c *conn) setIdleDeadline(end time.Time) error {
 	if c.Conn == c.raw {
 		return c.SetReadDeadline(end)
 	}
@@ -155,7 +155,7 @@ func (c *conn) skipEmptyLine() error {
 // Finish implements [inbound.Conn]: it ends a connection that waits for a request. Others end
 // after their answer.
 func (c *conn) Finish() {
-	if c.state.CompareAndSwap(idle, taken) {
+	if c.state.CompareAndSwap(stateIdle, stateClosed) {
 		_ = c.raw.Close()
 	}
 }
@@ -163,23 +163,23 @@ func (c *conn) Finish() {
 // Cut implements [inbound.Conn].
 func (c *conn) Cut() { _ = c.raw.Close() }
 
-// exchange reads a request, answers it, and reports whether another may follow.
-func (c *conn) exchange() bool {
+// serveRequest reads a request, answers it, and reports whether another may follow.
+func (c *conn) serveRequest() bool {
 	x := c.server.newExchange(c)
-	defer x.recycle()
+	defer x.release()
 	switch err := c.readHead(x); {
 	case err == nil:
-		c.server.dispatch(x)
+		c.server.dispatchRequest(x)
 	case errors.Is(err, errHangup):
 		return false
 	default:
 		// Where this request ends is not known, whatever was read of it.
-		x.requestHead = requestHead{last: true}
-		c.server.fail(x, err)
-		c.server.metrics.answered(noRoute, otherMethod, x, time.Since(x.Began))
+		x.requestHead = requestHead{closeAfter: true}
+		c.server.respondError(x, err)
+		c.server.metrics.observeResponse(noRoute, otherMethod, x, time.Since(x.Began))
 	}
-	c.refused = x.status() == fasthttp.StatusServiceUnavailable
-	return !x.gone && c.answer(x)
+	c.overloaded = x.status() == fasthttp.StatusServiceUnavailable
+	return !x.hungUp && c.sendResponse(x)
 }
 
 // readHead reads the head of the next request twice: strictly, for where the
@@ -192,13 +192,13 @@ func (c *conn) readHead(x *Exchange) error {
 	if x.requestHead, err = parseHead(head); err != nil {
 		return err
 	}
-	if err := takeHead(&x.Header, c.in, head, x.requestHead); err != nil {
-		return badHead("the head of the request is malformed")
+	if err := readFastHeader(&x.Header, c.in, head, x.requestHead); err != nil {
+		return framingError("the head of the request is malformed")
 	}
 	if bodyLength(&x.Header) != x.requestHead.length {
-		return badHead("the length of the body is not certain")
+		return framingError("the length of the body is not certain")
 	}
-	x.synced = x.requestHead.length == 0
+	x.bodyConsumed = x.requestHead.length == 0
 	return nil
 }
 
@@ -219,11 +219,11 @@ func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	var scan headScanner
 	for waited := false; ; waited = true {
 		b, _ := c.in.Peek(c.in.Buffered())
-		if n, err := scan.end(b); n > 0 || err != nil {
+		if n, err := scan.findEnd(b); n > 0 || err != nil {
 			return b[:n], err
 		}
 		if len(b) == c.in.Size() {
-			if err := c.grow(x, b); err != nil {
+			if err := c.growBuffer(x, b); err != nil {
 				return nil, err
 			}
 		}
@@ -240,55 +240,55 @@ func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	}
 }
 
-// grow doubles the buffer, which is full of an unfinished head.
-func (c *conn) grow(x *Exchange, b []byte) error {
+// growBuffer doubles the buffer, which is full of an unfinished head.
+func (c *conn) growBuffer(x *Exchange, b []byte) error {
 	size := min(2*len(b), maxHeadBytes)
 	if size == len(b) {
 		return headTooLarge("shorten the key, the context or the metadata")
 	}
-	limit := c.server.held.limit
-	if !c.belongs { // strangers leave room for clients
+	limit := c.server.memory.limit
+	if !c.authorized { // strangers leave room for clients
 		limit /= 2
 	}
-	if !c.server.held.takeWithin(int64(size-len(b)), limit) {
-		c.server.metrics.shed("bytes")
+	if !c.server.memory.acquireWithin(int64(size-len(b)), limit) {
+		c.server.metrics.countRefusal("bytes")
 		return Overloaded("too many large requests are being received")
 	}
 	c.in = bufio.NewReaderSize(io.MultiReader(bytes.NewReader(bytes.Clone(b)), c.Conn), size)
-	x.large = true
+	x.largeHead = true
 	_, err := c.in.Peek(len(b))
 	return err
 }
 
-// shrink returns to a small buffer, which must hold nothing that is needed.
-func (c *conn) shrink() {
-	if size := c.in.Size(); size > firstHead {
-		c.in = smallReader(c.Conn)
-		c.server.held.give(int64(size - firstHead))
+// shrinkBuffer returns to a small buffer, which must hold nothing that is needed.
+func (c *conn) shrinkBuffer() {
+	if size := c.in.Size(); size > initialReadBuffer {
+		c.in = newPooledReader(c.Conn)
+		c.server.memory.release(int64(size - initialReadBuffer))
 	}
 }
 
-func smallReader(r io.Reader) *bufio.Reader {
+func newPooledReader(r io.Reader) *bufio.Reader {
 	b, _ := readers.Get().(*bufio.Reader)
 	b.Reset(r)
 	return b
 }
 
-// answer sends the answer of the exchange and reports whether the connection
+// sendResponse sends the answer of the exchange and reports whether the connection
 // can go on.
-func (c *conn) answer(x *Exchange) bool {
-	synced := x.skipBody()
-	last := x.requestHead.last || !synced || c.server.conns.Closing()
+func (c *conn) sendResponse(x *Exchange) bool {
+	consumed := x.skipBody()
+	last := x.requestHead.closeAfter || !consumed || c.server.conns.Closing()
 	if last {
 		x.AddHeader(fasthttp.HeaderConnection, "close")
 	}
 	w, _ := writers.Get().(*bufio.Writer)
 	w.Reset(c)
-	err := x.writeAnswer(w)
+	err := x.writeResponse(w)
 	w.Reset(nil)
 	writers.Put(w)
 	if err == nil && last {
-		c.linger()
+		c.lingerBeforeClose()
 	}
 	return err == nil && !last
 }
@@ -302,10 +302,10 @@ const (
 	lingerStep  = 64 << 10 // that must come before a pause is over
 )
 
-// linger waits for the client to close, and takes in what it is still sending: to
+// lingerBeforeClose waits for the client to close, and takes in what it is still sending: to
 // close with unread bytes resets the connection, and a reset can overtake the answer.
 // Many clients read no answer before they have sent all.
-func (c *conn) linger() {
+func (c *conn) lingerBeforeClose() {
 	half, ok := c.Conn.(interface{ CloseWrite() error })
 	if !ok || half.CloseWrite() != nil {
 		return
@@ -322,8 +322,8 @@ func (c *conn) linger() {
 	}
 }
 
-// turnAway refuses a connection that is one too many.
-func (c *conn) turnAway() {
+// rejectOverloaded refuses a connection that is one too many.
+func (c *conn) rejectOverloaded() {
 	const body = `{"code":"overloaded","message":"too many connections: try again later"}` + "\n"
 	_ = c.SetDeadline(time.Now().Add(10 * time.Millisecond))
 	_, _ = io.WriteString(c.Conn, "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n"+
@@ -331,9 +331,9 @@ func (c *conn) turnAway() {
 	_ = c.Conn.Close()
 }
 
-// greet makes the TLS handshake if the client begins one, and returns once there is a
+// negotiateTLS makes the TLS handshake if the client begins one, and returns once there is a
 // request. The client has as long for it as for the head of a request.
-func (c *conn) greet() bool {
+func (c *conn) negotiateTLS() bool {
 	if c.server.tls == nil {
 		return true
 	}

@@ -21,11 +21,11 @@ import (
 
 // Codes of faults that HTTP itself can have, beside those of package kv.
 const (
-	codeBadRequest         = kv.CodeBadRequest
-	codeMethod     kv.Code = "method_not_allowed" // the path is served, but not with this method
-	codeTooSlow    kv.Code = "too_slow"           // the client sends or takes its bytes too slowly
-	codeNoLength   kv.Code = "length_required"    // a body may follow that was not announced
-	codeForeign    kv.Code = "foreign_page"       // a web page from elsewhere had a browser send the request
+	codeBadRequest          = kv.CodeBadRequest
+	codeMethod      kv.Code = "method_not_allowed" // the path is served, but not with this method
+	codeTooSlow     kv.Code = "too_slow"           // the client sends or takes its bytes too slowly
+	codeNoLength    kv.Code = "length_required"    // a body may follow that was not announced
+	codeForeignPage kv.Code = "foreign_page"       // a web page from elsewhere had a browser send the request
 )
 
 // Error is a refusal by this package whose status its code does not imply.
@@ -40,9 +40,9 @@ func (e *Error) Error() string { return string(e.Code) + ": " + e.Message }
 
 func BadRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
 
-// badHead refuses a request whose end is not certain: the connection is closed
+// framingError refuses a request whose end is not certain: the connection is closed
 // after the answer.
-func badHead(message string) error {
+func framingError(message string) error {
 	return &Error{Status: fasthttp.StatusBadRequest, Code: codeBadRequest, Message: message}
 }
 
@@ -101,11 +101,11 @@ var statuses = map[kv.Code]int{
 	kv.CodeInternal:        fasthttp.StatusInternalServerError,
 }
 
-// fail answers the exchange with err, in place of anything answered so far.
-func (s *Server) fail(x *Exchange, err error) {
+// respondError answers the exchange with err, in place of anything answered so far.
+func (s *Server) respondError(x *Exchange, err error) {
 	status, e := s.DescribeError(x, err)
-	x.resetAnswer()
-	if x.retriesStream(status, &e) {
+	x.resetResponse()
+	if x.respondRetryStream(status, &e) {
 		return
 	}
 	if h := (*Error)(nil); errors.As(err, &h) && h.allow != "" {
@@ -145,7 +145,7 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	case errors.Is(err, context.Canceled):
 		e = kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: ask another"}
 	default:
-		e = kv.Error{Code: kv.CodeInternal, Message: "an internal error, logged as request " + s.logFault(x, err)}
+		e = kv.Error{Code: kv.CodeInternal, Message: "an internal error, logged as request " + s.logInternalError(x, err)}
 	}
 	if status == 0 {
 		status = statuses[e.Code]
@@ -154,10 +154,10 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 		status = fasthttp.StatusInternalServerError
 	}
 	if slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeStale, kv.CodeQuorumUnreached, kv.CodeOverloaded}, e.Code) {
-		e.Message += unitHint(x.Query)
+		e.Message += timeoutUnitHint(x.Query)
 	}
 	if x.IsWrite() && e.Outcome == "" {
-		e.Outcome = x.outcome()
+		e.Outcome = x.writeOutcome()
 	}
 	if e.WriteID == "" && !x.WriteID.IsZero() {
 		e.WriteID = x.WriteID.String()
@@ -165,9 +165,9 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	return status, e
 }
 
-// unitHint returns what to add to the failure of a request that may have had too little
+// timeoutUnitHint returns what to add to the failure of a request that may have had too little
 // time: a timeout without a unit means milliseconds, and its author may have meant seconds.
-func unitHint(query []byte) string {
+func timeoutUnitHint(query []byte) string {
 	for piece := range bytes.SplitSeq(query, []byte("&")) {
 		text, _ := bytes.CutPrefix(piece, []byte("timeout="))
 		if n, err := strconv.Atoi(string(text)); err == nil && time.Duration(n)*time.Second <= coordinator.MaxTimeout && len(text) < len(piece) {
@@ -177,10 +177,10 @@ func unitHint(query []byte) string {
 	return ""
 }
 
-// logFault logs an error that is nobody's but ours, under a number by which
+// logInternalError logs an error that is nobody's but ours, under a number by which
 // the client's report and the log find each other.
-func (s *Server) logFault(x *Exchange, err error) string {
-	id := strconv.FormatUint(s.faults.Add(1), 10)
+func (s *Server) logInternalError(x *Exchange, err error) string {
+	id := strconv.FormatUint(s.internalErrors.Add(1), 10)
 	s.log.Error("request failed",
 		zap.String("request", id), zap.ByteString("method", x.Method()),
 		zap.ByteString("target", x.Target()), zap.Error(err))
@@ -203,12 +203,12 @@ const (
 	EventStreamRetry = "retry: 1000\n\n"
 )
 
-// retriesStream answers a browser's EventSource with an empty stream in place of a failure that passes,
+// respondRetryStream answers a browser's EventSource with an empty stream in place of a failure that passes,
 // and reports whether it did. After any status but 200, such as that of a node that has just started,
 // the browser would never connect again.
-func (x *Exchange) retriesStream(status int, e *kv.Error) bool {
-	passes := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
-	if !passes || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {
+func (x *Exchange) respondRetryStream(status int, e *kv.Error) bool {
+	transient := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
+	if !transient || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {
 		return false
 	}
 	x.RespondBytes(fasthttp.StatusOK, TypeEventStream, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, EventStreamRetry))

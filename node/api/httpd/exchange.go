@@ -33,24 +33,24 @@ type Exchange struct {
 	Path  []byte // of the target, after the path of the route
 	Query []byte // of the target, raw
 
-	// synced says that the body has been read to its end: the next byte belongs
+	// bodyConsumed says that the body has been read to its end: the next byte belongs
 	// to the next request.
-	synced bool
-	large  bool // the head was large, and so are the buffers of request now
-	gone   bool // the client hung up
+	bodyConsumed bool
+	largeHead    bool // the head was large, and so are the buffers of request now
+	hungUp       bool // the client hung up
 	// Attempted says that the request went to the coordinator, which alone
 	// knows from then on what became of it.
 	Attempted   bool
-	edits       bool // it is a POST that changes keys
+	isPostWrite bool // it is a POST that changes keys
 	WriteID     kv.WriteID
-	taken       int            // bytes held, given back at the end
+	heldBytes   int            // bytes held, given back at the end
 	reserved    int            // of these, for values of the answer
 	shared      []*sharedValue // values of the answer, released at the end
 	AuditDetail string         // what the audit line says beside the target
 
 	code        int    // the status of the answer
 	contentType string // of its body; empty: there is none
-	fields      []byte // its other header fields, as they are sent
+	headers     []byte // its other header fields, as they are sent
 
 	// The body of the answer is value or, if set, what body writes: bodyLength
 	// bytes, or an unknown number if that is ChunkedLength. An error cuts the
@@ -63,7 +63,7 @@ type Exchange struct {
 
 var exchanges = sync.Pool{New: func() any {
 	x := new(Exchange)
-	x.resetAnswer()
+	x.resetResponse()
 	return x
 }}
 
@@ -73,24 +73,24 @@ func (s *Server) newExchange(c *conn) *Exchange {
 	return x
 }
 
-// recycle gives back what the exchange holds. Large buffers go to the garbage
+// release gives back what the exchange holds. Large buffers go to the garbage
 // collector, so that one large request does not make all later ones large.
-func (x *Exchange) recycle() {
-	x.server.held.give(int64(max(0, x.taken-freeBytes)))
+func (x *Exchange) release() {
+	x.server.memory.release(int64(max(0, x.heldBytes-unbudgetedBytes)))
 	for _, v := range x.shared {
 		x.server.shared.release(v)
 	}
 	x.shared = nil
-	if x.large {
+	if x.largeHead {
 		return
 	}
 	x.Header.Reset()
-	x.resetAnswer()
+	x.resetResponse()
 	x.server, x.conn = nil, nil
 	x.Path, x.Query = nil, nil
 	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
-	x.synced, x.gone, x.Attempted, x.edits, x.AuditDetail = false, false, false, false, ""
-	x.taken, x.reserved = 0, 0
+	x.bodyConsumed, x.hungUp, x.Attempted, x.isPostWrite, x.AuditDetail = false, false, false, false, ""
+	x.heldBytes, x.reserved = 0, 0
 	exchanges.Put(x)
 }
 
@@ -102,13 +102,13 @@ func (x *Exchange) Target() []byte { return x.Header.RequestURI() }
 
 func (x *Exchange) IsHead() bool { return x.Header.IsHead() }
 
-func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.edits }
+func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.isPostWrite }
 
 // isSafe reports whether the method changes nothing.
 func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }
 
-// outcome is what became of a write that failed, as far as this package knows.
-func (x *Exchange) outcome() kv.Outcome {
+// writeOutcome is what became of a write that failed, as far as this package knows.
+func (x *Exchange) writeOutcome() kv.Outcome {
 	if x.Attempted {
 		return kv.Unknown
 	}
@@ -124,11 +124,11 @@ func (x *Exchange) WithTimeout(timeout time.Duration) (context.Context, context.
 // reports whether the next byte belongs to the next request.
 func (x *Exchange) skipBody() bool {
 	n := x.requestHead.length
-	if !x.synced && n > 0 && n <= int64(x.conn.in.Buffered()) {
+	if !x.bodyConsumed && n > 0 && n <= int64(x.conn.in.Buffered()) {
 		_, err := x.conn.in.Discard(int(n))
-		x.synced = err == nil
+		x.bodyConsumed = err == nil
 	}
-	return x.synced
+	return x.bodyConsumed
 }
 
 // The answer.
@@ -139,21 +139,21 @@ func (x *Exchange) status() int { return x.code }
 
 // AddHeader adds a field in the form in which it is sent, which has no line breaks.
 // Type and length of the body are not added but set.
-func (x *Exchange) AddHeader(name, value string) { x.fields = appendField(x.fields, name, value) }
+func (x *Exchange) AddHeader(name, value string) { x.headers = appendField(x.headers, name, value) }
 
 func (x *Exchange) AddHeaderBytes(name string, value []byte) {
-	x.fields = appendField(x.fields, name, value)
+	x.headers = appendField(x.headers, name, value)
 }
 
 func appendField[T string | []byte](dst []byte, name string, value T) []byte {
 	return append(append(append(append(dst, name...), ": "...), value...), crlf...)
 }
 
-// resetAnswer forgets what was answered so far. Whatever the answer will be, no
+// resetResponse forgets what was answered so far. Whatever the answer will be, no
 // cache on the way may give it again without asking: it would undo r + w > n.
-func (x *Exchange) resetAnswer() {
+func (x *Exchange) resetResponse() {
 	x.code, x.contentType = fasthttp.StatusOK, ""
-	x.fields = appendField(x.fields[:0], fasthttp.HeaderCacheControl, "no-cache")
+	x.headers = appendField(x.headers[:0], fasthttp.HeaderCacheControl, "no-cache")
 	x.value, x.body, x.bodyLength, x.Flush = nil, nil, 0, nil
 }
 
@@ -175,12 +175,12 @@ func (x *Exchange) RespondStream(status int, contentType string, length int, wri
 	x.body, x.bodyLength = write, length
 }
 
-// writeAnswer sends status, header fields and body.
-func (x *Exchange) writeAnswer(w *bufio.Writer) error {
+// writeResponse sends status, header fields and body.
+func (x *Exchange) writeResponse(w *bufio.Writer) error {
 	// A body of unknown length ends with the connection if the client does not
 	// know chunks.
-	chunked := x.bodyLength == ChunkedLength && !x.requestHead.old
-	if _, err := w.Write(append(append(x.appendHead(w.AvailableBuffer(), chunked), x.fields...), crlf...)); err != nil {
+	chunked := x.bodyLength == ChunkedLength && !x.requestHead.http10
+	if _, err := w.Write(append(append(x.appendHead(w.AvailableBuffer(), chunked), x.headers...), crlf...)); err != nil {
 		return err
 	}
 	if !x.IsHead() {
@@ -219,7 +219,7 @@ func (x *Exchange) writeBody(w *bufio.Writer, chunked bool) error {
 		return x.body(w)
 	}
 	chunks := httputil.NewChunkedWriter(w)
-	buffered := bufio.NewWriterSize(chunks, writeBuffer)
+	buffered := bufio.NewWriterSize(chunks, writeBufferSize)
 	x.Flush = func() error { return errors.Join(buffered.Flush(), w.Flush()) }
 	if err := x.body(buffered); err != nil {
 		return err
@@ -238,21 +238,21 @@ func (x *Exchange) writeBody(w *bufio.Writer, chunked bool) error {
 func (x *Exchange) RespondWithHandler(h http.Handler) {
 	base := x.server.base
 	var ctx fasthttp.RequestCtx
-	ctx.Init2(x.conn, logger{x.server.log}, false)
+	ctx.Init2(x.conn, fasthttpLogger{x.server.log}, false)
 	x.Header.CopyTo(&ctx.Request.Header)
 	fasthttpadaptor.NewFastHTTPHandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h.ServeHTTP(w, r.WithContext(base))
 	})(&ctx)
-	answer := &ctx.Response
-	x.RespondBytes(answer.StatusCode(), string(answer.Header.ContentType()), answer.Body())
-	for name, value := range answer.Header.All() {
+	response := &ctx.Response
+	x.RespondBytes(response.StatusCode(), string(response.Header.ContentType()), response.Body())
+	for name, value := range response.Header.All() {
 		if n := string(name); n != fasthttp.HeaderContentType && n != fasthttp.HeaderContentLength {
 			x.AddHeaderBytes(n, value)
 		}
 	}
 }
 
-// logger lets fasthttp log.
-type logger struct{ *zap.Logger }
+// fasthttpLogger lets fasthttp log.
+type fasthttpLogger struct{ *zap.Logger }
 
-func (l logger) Printf(format string, args ...any) { l.Sugar().Infof(format, args...) }
+func (l fasthttpLogger) Printf(format string, args ...any) { l.Sugar().Infof(format, args...) }

@@ -29,13 +29,13 @@ const ChunkedLength = -1
 // that other software could read differently is refused, whatever the RFCs
 // would let a server make of it. What else is seen in passing stands there too.
 type requestHead struct {
-	length int64 // of the body in bytes, or ChunkedLength
-	sized  bool  // the head gives that length, or says that the body comes in chunks
-	expect bool  // the client waits for "100 Continue" before it sends the body
-	last   bool  // the client wants the connection closed after the answer
-	old    bool  // HTTP/1.0
-	noHost bool  // the Host is empty: the target names no host
-	web    bool  // a field says that a browser may have sent the request: see guard.go
+	length          int64 // of the body in bytes, or ChunkedLength
+	hasFraming      bool  // the head gives that length, or says that the body comes in chunks
+	expectsContinue bool  // the client waits for "100 Continue" before it sends the body
+	closeAfter      bool  // the client wants the connection closed after the answer
+	http10          bool  // HTTP/1.0
+	emptyHost       bool  // the Host is empty: the target names no host
+	maybeBrowser    bool  // a field says that a browser may have sent the request: see guard.go
 }
 
 // headScanner finds the end of a head that arrives in pieces. It looks at each
@@ -45,11 +45,11 @@ type headScanner struct {
 	seen, line, lines int // bytes examined, start of the current line, lines ended
 }
 
-// end returns the length of the head at the front of b, or 0 while b does not
+// findEnd returns the length of the head at the front of b, or 0 while b does not
 // hold all of it. In later calls b may only have grown.
-func (s *headScanner) end(b []byte) (int, error) {
+func (s *headScanner) findEnd(b []byte) (int, error) {
 	if len(b) > 0 && !isUpper(b[0]) {
-		return 0, badHead("a request begins with a method in capital letters")
+		return 0, framingError("a request begins with a method in capital letters")
 	}
 	for {
 		i := bytes.IndexByte(b[s.seen:], '\n')
@@ -59,7 +59,7 @@ func (s *headScanner) end(b []byte) (int, error) {
 		}
 		i += s.seen
 		if b[i-1] != '\r' {
-			return 0, badHead("a line of the head ends in a bare line feed: end it in CR LF")
+			return 0, framingError("a line of the head ends in a bare line feed: end it in CR LF")
 		}
 		if i-1 == s.line {
 			return i + 1, nil
@@ -82,9 +82,9 @@ func parseHead(b []byte) (requestHead, error) {
 	for {
 		line, rest, _ = bytes.Cut(rest, crlf)
 		if len(line) == 0 {
-			return p.finish()
+			return p.checkFraming()
 		}
-		if err := p.field(line); err != nil {
+		if err := p.parseField(line); err != nil {
 			return requestHead{}, err
 		}
 	}
@@ -92,23 +92,23 @@ func parseHead(b []byte) (requestHead, error) {
 
 func parseRequestLine(line []byte) (requestHead, error) {
 	method, rest, _ := bytes.Cut(line, space)
-	if len(method) == 0 || len(method) > maxMethod || !all(method, isUpper) {
-		return requestHead{}, badHead("a method has 1 to " + strconv.Itoa(maxMethod) + " capital letters, such as GET")
+	if len(method) == 0 || len(method) > maxMethod || !allBytes(method, isUpper) {
+		return requestHead{}, framingError("a method has 1 to " + strconv.Itoa(maxMethod) + " capital letters, such as GET")
 	}
 	target, version, _ := bytes.Cut(rest, space)
 	switch {
 	case len(target) == 0 || target[0] != '/':
-		return requestHead{}, badHead("the request target must be a path that begins with '/', not a whole URL, an authority or '*'")
-	case !all(target, isTarget):
-		return requestHead{}, badHead("the request target holds a control character: percent-encode it")
+		return requestHead{}, framingError("the request target must be a path that begins with '/', not a whole URL, an authority or '*'")
+	case !allBytes(target, isTargetByte):
+		return requestHead{}, framingError("the request target holds a control character: percent-encode it")
 	case string(version) == "HTTP/1.1":
 		return requestHead{}, nil
 	case string(version) == "HTTP/1.0":
-		return requestHead{old: true, last: true}, nil
+		return requestHead{http10: true, closeAfter: true}, nil
 	case isVersion(version):
 		return requestHead{}, &Error{Status: fasthttp.StatusHTTPVersionNotSupported, Code: codeBadRequest, Message: "use HTTP/1.1"}
 	}
-	return requestHead{}, badHead("a request line is a method, a target and HTTP/1.1, with one space between them")
+	return requestHead{}, framingError("a request line is a method, a target and HTTP/1.1, with one space between them")
 }
 
 // isVersion holds for HTTP/1.1 and for what it might have been.
@@ -124,51 +124,51 @@ type headParser struct {
 	hasLength, isChunked, hasExpect bool
 }
 
-func (p *headParser) field(line []byte) error {
+func (p *headParser) parseField(line []byte) error {
 	name, value, found := bytes.Cut(line, colon)
 	switch {
 	case line[0] == ' ' || line[0] == '\t':
-		return badHead("a header field is continued on a second line: write it on one")
-	case !found || len(name) == 0 || !all(name, isToken):
-		return badHead("a header field is a name, a colon without space before it, and a value")
-	case !all(value, isValue):
-		return badHead("the value of a header field holds a control character")
+		return framingError("a header field is continued on a second line: write it on one")
+	case !found || len(name) == 0 || !allBytes(name, isTokenByte):
+		return framingError("a header field is a name, a colon without space before it, and a value")
+	case !allBytes(value, isValueByte):
+		return framingError("the value of a header field holds a control character")
 	}
-	return p.known(name, bytes.Trim(value, " \t"))
+	return p.checkField(name, bytes.Trim(value, " \t"))
 }
 
-// known judges the fields on which framing or identity rest. The names are
+// checkField judges the fields on which framing or identity rest. The names are
 // ASCII, so that folding is harmless.
-func (p *headParser) known(name, value []byte) error {
+func (p *headParser) checkField(name, value []byte) error {
 	switch {
 	case isNamed(name, "Content-Length"):
-		return p.contentLength(value)
+		return p.parseContentLength(value)
 	case isNamed(name, "Transfer-Encoding"):
-		return p.transferEncoding(value)
+		return p.parseTransferEncoding(value)
 	case isNamed(name, "Host"):
 		if p.hosts++; p.hosts > 1 || bytes.ContainsAny(value, " \t/\\@?#,") {
-			return badHead("one Host header names one host")
+			return framingError("one Host header names one host")
 		}
-		p.noHost = len(value) == 0
+		p.emptyHost = len(value) == 0
 	case isNamed(name, "Content-Type"):
-		return once(&p.types, "Content-Type")
+		return checkSingle(&p.types, "Content-Type")
 	case isNamed(name, "Authorization"): // a proxy may have judged by the other one
-		return once(&p.tokens, "Authorization")
+		return checkSingle(&p.tokens, "Authorization")
 	case isNamed(name, "Connection"):
-		p.last = p.last || listHas(value, "close")
+		p.closeAfter = p.closeAfter || listContains(value, "close")
 	case isNamed(name, "Expect"):
-		return p.expectation(value)
+		return p.parseExpect(value)
 	case isNamed(name, "Origin"), isNamed(name, "Sec-Fetch-Site"), isNamed(name, "Accept-Language"):
-		p.web = true
+		p.maybeBrowser = true
 	case isNamed(name, "Trailer"):
-		return badHead("trailers after a body in chunks are not taken")
+		return framingError("trailers after a body in chunks are not taken")
 	}
 	return nil
 }
 
-func once(times *int, name string) error {
+func checkSingle(times *int, name string) error {
 	if *times++; *times > 1 {
-		return badHead(name + " is given twice")
+		return framingError(name + " is given twice")
 	}
 	return nil
 }
@@ -178,24 +178,24 @@ func isNamed(name []byte, known string) bool {
 	return len(name) == len(known) && bytes.EqualFold(name, []byte(known))
 }
 
-func (p *headParser) contentLength(value []byte) error {
+func (p *headParser) parseContentLength(value []byte) error {
 	n, err := strconv.ParseUint(string(value), 10, 63)
 	if err != nil || p.hasLength {
-		return badHead("one Content-Length gives the length of the body as a decimal number")
+		return framingError("one Content-Length gives the length of the body as a decimal number")
 	}
 	p.hasLength, p.length = true, int64(n)
 	return nil
 }
 
-func (p *headParser) transferEncoding(value []byte) error {
-	if p.isChunked || p.old || !bytes.EqualFold(value, []byte("chunked")) {
-		return badHead("the only transfer encoding is one chunked, in HTTP/1.1")
+func (p *headParser) parseTransferEncoding(value []byte) error {
+	if p.isChunked || p.http10 || !bytes.EqualFold(value, []byte("chunked")) {
+		return framingError("the only transfer encoding is one chunked, in HTTP/1.1")
 	}
 	p.isChunked = true
 	return nil
 }
 
-func (p *headParser) expectation(value []byte) error {
+func (p *headParser) parseExpect(value []byte) error {
 	if p.hasExpect || !bytes.EqualFold(value, []byte("100-continue")) {
 		return &Error{
 			Status: fasthttp.StatusExpectationFailed, Code: codeBadRequest,
@@ -206,31 +206,31 @@ func (p *headParser) expectation(value []byte) error {
 	return nil
 }
 
-func (p *headParser) finish() (requestHead, error) {
+func (p *headParser) checkFraming() (requestHead, error) {
 	switch {
 	case p.hasLength && p.isChunked:
-		return requestHead{}, badHead("Content-Length and Transfer-Encoding contradict each other: send one of them")
-	case p.hosts == 0 && !p.old:
-		return requestHead{}, badHead("HTTP/1.1 asks for a Host header")
+		return requestHead{}, framingError("Content-Length and Transfer-Encoding contradict each other: send one of them")
+	case p.hosts == 0 && !p.http10:
+		return requestHead{}, framingError("HTTP/1.1 asks for a Host header")
 	}
 	if p.isChunked {
 		p.length = ChunkedLength
 	}
-	p.sized = p.hasLength || p.isChunked
-	p.expect = p.hasExpect && !p.old && p.length != 0
+	p.hasFraming = p.hasLength || p.isChunked
+	p.expectsContinue = p.hasExpect && !p.http10 && p.length != 0
 	return p.requestHead, nil
 }
 
-// emptyHost is the field of a head that names no host.
-var emptyHost = regexp.MustCompile(`(?i)\r\nHost:[ \t]*\r\n`)
+// emptyHostPattern is the field of a head that names no host.
+var emptyHostPattern = regexp.MustCompile(`(?i)\r\nHost:[ \t]*\r\n`)
 
-// takeHead reads the head with which in begins into request. parseHead has read it as f.
-func takeHead(request *fasthttp.RequestHeader, in *bufio.Reader, head []byte, f requestHead) error {
-	if !f.noHost {
+// readFastHeader reads the head with which in begins into request. parseHead has read it as f.
+func readFastHeader(request *fasthttp.RequestHeader, in *bufio.Reader, head []byte, f requestHead) error {
+	if !f.emptyHost {
 		return request.Read(in)
 	}
 	// fasthttp refuses an empty Host, which RFC 9112 (section 3.2) allows.
-	full := emptyHost.ReplaceAllLiteral(head, []byte("\r\nHost: -\r\n"))
+	full := emptyHostPattern.ReplaceAllLiteral(head, []byte("\r\nHost: -\r\n"))
 	if err := request.Read(bufio.NewReaderSize(bytes.NewReader(full), len(full))); err != nil {
 		return err
 	}
@@ -245,8 +245,8 @@ var (
 	colon = []byte(":")
 )
 
-// listHas reports whether a comma-separated list holds a word, in any case.
-func listHas(list []byte, word string) bool {
+// listContains reports whether a comma-separated list holds a word, in any case.
+func listContains(list []byte, word string) bool {
 	for item := range bytes.SplitSeq(list, []byte(",")) {
 		if bytes.EqualFold(bytes.Trim(item, " \t"), []byte(word)) {
 			return true
@@ -255,8 +255,8 @@ func listHas(list []byte, word string) bool {
 	return false
 }
 
-// all reports whether every byte of b is of a kind.
-func all(b []byte, is func(byte) bool) bool {
+// allBytes reports whether every byte of b is of a kind.
+func allBytes(b []byte, is func(byte) bool) bool {
 	for _, c := range b {
 		if !is(c) {
 			return false
@@ -267,15 +267,15 @@ func all(b []byte, is func(byte) bool) bool {
 
 func isUpper(c byte) bool { return 'A' <= c && c <= 'Z' }
 
-// isTarget holds for what a request target is made of here: more than RFC 3986
+// isTargetByte holds for what a request target is made of here: more than RFC 3986
 // allows, because all of these bytes are good in keys and none is ambiguous.
-func isTarget(c byte) bool { return c > ' ' && c != 0x7f }
+func isTargetByte(c byte) bool { return c > ' ' && c != 0x7f }
 
-// isValue holds for what RFC 9110 allows in the value of a field.
-func isValue(c byte) bool { return c >= ' ' && c != 0x7f || c == '\t' }
+// isValueByte holds for what RFC 9110 allows in the value of a field.
+func isValueByte(c byte) bool { return c >= ' ' && c != 0x7f || c == '\t' }
 
-// isToken holds for what RFC 9110 allows in the name of a field.
-func isToken(c byte) bool {
+// isTokenByte holds for what RFC 9110 allows in the name of a field.
+func isTokenByte(c byte) bool {
 	return isAlphanumeric(c) || strings.IndexByte("!#$%&'*+-.^_`|~", c) >= 0
 }
 

@@ -19,20 +19,20 @@ func TestParseHead(t *testing.T) {
 		want       requestHead
 	}{
 		{"get", "GET /kv/b/k HTTP/1.1\r\nHost: a\r\n\r\n", requestHead{}},
-		{"length", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 12\r\n\r\n", requestHead{sized: true, length: 12}},
-		{"leading zeros", "PUT / HTTP/1.1\r\nHost: a\r\ncontent-length: 007\r\n\r\n", requestHead{sized: true, length: 7}},
-		{"chunks", "PUT / HTTP/1.1\r\nhost: a\r\nTRANSFER-ENCODING: \tChunked \r\n\r\n", requestHead{sized: true, length: ChunkedLength}},
-		{"close", "GET / HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Close\r\n\r\n", requestHead{last: true}},
-		{"close in either of two", "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nConnection: te\r\n\r\n", requestHead{last: true}},
-		{"old", "GET / HTTP/1.0\r\n\r\n", requestHead{old: true, last: true}},
-		{"old with keep-alive", "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", requestHead{old: true, last: true}},
+		{"length", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 12\r\n\r\n", requestHead{hasFraming: true, length: 12}},
+		{"leading zeros", "PUT / HTTP/1.1\r\nHost: a\r\ncontent-length: 007\r\n\r\n", requestHead{hasFraming: true, length: 7}},
+		{"chunks", "PUT / HTTP/1.1\r\nhost: a\r\nTRANSFER-ENCODING: \tChunked \r\n\r\n", requestHead{hasFraming: true, length: ChunkedLength}},
+		{"close", "GET / HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Close\r\n\r\n", requestHead{closeAfter: true}},
+		{"close in either of two", "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nConnection: te\r\n\r\n", requestHead{closeAfter: true}},
+		{"old", "GET / HTTP/1.0\r\n\r\n", requestHead{http10: true, closeAfter: true}},
+		{"old with keep-alive", "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", requestHead{http10: true, closeAfter: true}},
 		{
 			"expect", "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nExpect: 100-Continue\r\n\r\n",
-			requestHead{sized: true, length: 1, expect: true},
+			requestHead{hasFraming: true, length: 1, expectsContinue: true},
 		},
 		{"expect without a body", "PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n\r\n", requestHead{}},
 		{"high bytes", "GET /kv/b/\xff HTTP/1.1\r\nHost: a\r\nX: \xff\r\n\r\n", requestHead{}},
-		{"empty host", "GET / HTTP/1.1\r\nHost:\r\n\r\n", requestHead{noHost: true}},
+		{"empty host", "GET / HTTP/1.1\r\nHost:\r\n\r\n", requestHead{emptyHost: true}},
 		{"empty value", "GET / HTTP/1.1\r\nHost: a\r\nX:\r\n\r\n", requestHead{}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -53,7 +53,7 @@ func TestHeadScanner(t *testing.T) {
 		all := slices.Concat(head, []byte("GET / HTTP/1.1\r\n\r\n"))
 		var scan headScanner
 		for n := 0; n <= len(all); n += rapid.IntRange(1, 5).Draw(t, "step") {
-			end, err := scan.end(all[:n])
+			end, err := scan.findEnd(all[:n])
 			switch {
 			case err != nil:
 				t.Fatal(err)
@@ -79,7 +79,7 @@ func TestHeadScannerRefuses(t *testing.T) {
 		"too many lines":   "GET / HTTP/1.1\r\n" + strings.Repeat("X: y\r\n", maxHeadLines) + "\r\n",
 	} {
 		var scan headScanner
-		if _, err := scan.end([]byte(head)); err == nil {
+		if _, err := scan.findEnd([]byte(head)); err == nil {
 			t.Errorf("%s: %.40q was taken", name, head)
 		}
 	}
@@ -99,7 +99,7 @@ func FuzzHead(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var scan headScanner
-		n, err := scan.end(b)
+		n, err := scan.findEnd(b)
 		if err != nil || n == 0 {
 			return
 		}
@@ -110,13 +110,13 @@ func FuzzHead(f *testing.F) {
 		rest := []byte("and what follows")
 		r := bufio.NewReaderSize(io.MultiReader(bytes.NewReader(b[:n]), bytes.NewReader(rest)), len(b)+100)
 		var theirs fasthttp.RequestHeader
-		if err := takeHead(&theirs, r, b[:n], ours); err != nil {
+		if err := readFastHeader(&theirs, r, b[:n], ours); err != nil {
 			t.Fatalf("fasthttp refuses %q: %v", b[:n], err)
 		}
 		if left, _ := io.ReadAll(r); !bytes.Equal(left, rest) {
 			t.Fatalf("fasthttp leaves %q of %q", left, b[:n])
 		}
-		if bodyLength(&theirs) != ours.length || theirs.IsHTTP11() == ours.old {
+		if bodyLength(&theirs) != ours.length || theirs.IsHTTP11() == ours.http10 {
 			t.Fatalf("fasthttp reads %q as %d bytes, we as %+v", b[:n], theirs.ContentLength(), ours)
 		}
 		agreeWithNetHTTP(t, b[:n], ours)
@@ -132,7 +132,7 @@ func agreeWithNetHTTP(t *testing.T, head []byte, ours requestHead) {
 	if req.ContentLength != ours.length {
 		t.Fatalf("net/http reads the body of %q as %d bytes, we as %d", head, req.ContentLength, ours.length)
 	}
-	if req.Close && !ours.last {
+	if req.Close && !ours.closeAfter {
 		t.Fatalf("net/http closes after %q, we do not", head)
 	}
 }

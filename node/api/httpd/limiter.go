@@ -14,184 +14,184 @@ import (
 // Congestion Avoidance", 1989). The others wait for room. It is safe for concurrent
 // use.
 type limiter struct {
-	most, least int
-	late        func() time.Duration // how late timers are; nil: never
+	maxLimit, minLimit int
+	lag                func() time.Duration // how late timers are; nil: never
 
-	mu       sync.Mutex
-	used     int
-	limit    int
-	adjusted time.Time
-	waiting  list.List // of *visitor, in the order in which they came
-	unfair   time.Time // since when the first of them is late; zero: is not
+	mu              sync.Mutex
+	used            int
+	limit           int
+	adjusted        time.Time
+	waiting         list.List // of *visitor, in the order in which they came
+	backloggedSince time.Time // since when the first of them is late; zero: is not
 }
 
-// visitor is a request that waits for room.
-type visitor struct {
-	came  time.Time
-	room  chan struct{} // closed when it is let in
-	place *list.Element // nil once it is let in
+// waiter is a request that waits for room.
+type waiter struct {
+	arrived  time.Time
+	admitted chan struct{} // closed when it is let in
+	element  *list.Element // nil once it is let in
 }
 
 const (
-	// lateLimit is how late timers may be, on average, of a machine that keeps up.
+	// maxLag is how late timers may be, on average, of a machine that keeps up.
 	// Each time that a request changes hands it waits about as long, and it does
 	// some ten times.
-	lateLimit = time.Millisecond
-	// fewRequests are let in however strained the machine is: others may be the
+	maxLag = time.Millisecond
+	// minRequests are let in however strained the machine is: others may be the
 	// cause, and this node should have its share.
-	fewRequests = 32
-	// adjustEvery is the least time between two changes of the bound.
-	adjustEvery = 10 * time.Millisecond
-	// fairWait is how long requests wait in turn. Where that is not enough for all,
+	minRequests = 32
+	// adjustInterval is the least time between two changes of the bound.
+	adjustInterval = 10 * time.Millisecond
+	// targetWait is how long requests wait in turn. Where that is not enough for all,
 	// the last comes first: most are answered as if there were no crowd, and the few
 	// that are overtaken are refused, rather than that all are late (Maurer, "Fail at
 	// Scale", 2015).
-	fairWait = 50 * time.Millisecond
-	// surge is for how long it may not be enough before that: those who gathered while
+	targetWait = 50 * time.Millisecond
+	// backlogGrace is for how long it may not be enough before that: those who gathered while
 	// the machine stood still keep their turns, however late (Nichols and Jacobson,
 	// "Controlling Queue Delay", 2012).
-	surge = 200 * time.Millisecond
-	// longestWait is after how long a request is refused. It holds up the clients
+	backlogGrace = 200 * time.Millisecond
+	// maxWait is after how long a request is refused. It holds up the clients
 	// that come again at once, whatever they are told: they would otherwise keep the
 	// machine busy with refusals.
-	longestWait = time.Second
+	maxWait = time.Second
 )
 
-func newLimiter(most int, late func() time.Duration) *limiter {
-	return &limiter{most: most, least: min(most, fewRequests), late: late, limit: most}
+func newLimiter(maxBytes int, lag func() time.Duration) *limiter {
+	return &limiter{maxLimit: maxBytes, minLimit: min(maxBytes, minRequests), lag: lag, limit: maxBytes}
 }
 
-// take lets one more request in, at once or when there is room. It returns how long
+// acquire lets one more request in, at once or when there is room. It returns how long
 // that took, and whether it was within a time and before done was closed.
-func (l *limiter) take(within time.Duration, done <-chan struct{}) (waited time.Duration, ok bool) {
-	v := l.join()
+func (l *limiter) acquire(timeout time.Duration, done <-chan struct{}) (waited time.Duration, ok bool) {
+	v := l.admitOrEnqueue()
 	if v == nil {
 		return 0, true
 	}
-	timer := time.NewTimer(within)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
-	case <-v.room:
+	case <-v.admitted:
 		ok = true
 	case <-timer.C:
-		ok = l.withdraw(v)
+		ok = l.cancelWait(v)
 	case <-done:
-		ok = l.withdraw(v)
+		ok = l.cancelWait(v)
 	}
-	return time.Since(v.came), ok
+	return time.Since(v.arrived), ok
 }
 
-// join lets a request in and returns nil, or who is to wait.
-func (l *limiter) join() *visitor {
+// admitOrEnqueue lets a request in and returns nil, or who is to wait.
+func (l *limiter) admitOrEnqueue() *waiter {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
-	l.adjust(now)
+	l.adjustLimit(now)
 	if l.used < l.limit && l.waiting.Len() == 0 {
 		l.used++
 		return nil
 	}
-	v := &visitor{came: now, room: make(chan struct{})}
-	v.place = l.waiting.PushBack(v)
-	l.fill()
+	v := &waiter{arrived: now, admitted: make(chan struct{})}
+	v.element = l.waiting.PushBack(v)
+	l.admitWaiters()
 	return v
 }
 
-// withdraw waits no longer. It reports whether the request was let in meanwhile.
-func (l *limiter) withdraw(v *visitor) bool {
+// cancelWait waits no longer. It reports whether the request was let in meanwhile.
+func (l *limiter) cancelWait(v *waiter) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if v.place == nil {
+	if v.element == nil {
 		return true
 	}
-	l.waiting.Remove(v.place)
+	l.waiting.Remove(v.element)
 	return false
 }
 
-// give counts a request out, and lets in who waits.
-func (l *limiter) give() {
+// release counts a request out, and lets in who waits.
+func (l *limiter) release() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.used--
-	l.fill()
+	l.admitWaiters()
 }
 
-// fill lets in who waits, as far as there is room.
-func (l *limiter) fill() {
-	for v := l.next(); v != nil; v = l.next() {
+// admitWaiters lets in who waits, as far as there is room.
+func (l *limiter) admitWaiters() {
+	for v := l.nextWaiter(); v != nil; v = l.nextWaiter() {
 		l.used++
-		l.waiting.Remove(v.place)
-		v.place = nil
-		close(v.room)
+		l.waiting.Remove(v.element)
+		v.element = nil
+		close(v.admitted)
 	}
 }
 
-// next returns who is to be let in next, or nil. Nobody is too late where the machine
+// nextWaiter returns who is to be let in next, or nil. Nobody is too late where the machine
 // keeps up and half of the room is free: it stood still, and nobody crowds it.
-func (l *limiter) next() *visitor {
+func (l *limiter) nextWaiter() *waiter {
 	if l.used >= l.limit || l.waiting.Len() == 0 {
 		return nil
 	}
 	now := time.Now()
-	first, last := visitorAt(l.waiting.Front()), visitorAt(l.waiting.Back())
+	first, last := waiterAt(l.waiting.Front()), waiterAt(l.waiting.Back())
 	switch {
-	case l.inTurn(now, first):
+	case l.isFIFO(now, first):
 		return first
-	case now.Sub(last.came) <= fairWait, l.limit == l.most && l.used <= l.most/2:
+	case now.Sub(last.arrived) <= targetWait, l.limit == l.maxLimit && l.used <= l.maxLimit/2:
 		return last
 	}
 	return nil
 }
 
-func visitorAt(place *list.Element) *visitor {
-	v, _ := place.Value.(*visitor) // the line holds nothing else
+func waiterAt(element *list.Element) *waiter {
+	v, _ := element.Value.(*waiter) // the line holds nothing else
 	return v
 }
 
-// inTurn reports whether who came first is let in first: unless the first in line has
-// always waited for longer than fairWait lately.
-func (l *limiter) inTurn(now time.Time, first *visitor) bool {
-	if now.Sub(first.came) <= fairWait {
-		l.unfair = time.Time{}
+// isFIFO reports whether who came first is let in first: unless the first in line has
+// always waited for longer than targetWait lately.
+func (l *limiter) isFIFO(now time.Time, first *waiter) bool {
+	if now.Sub(first.arrived) <= targetWait {
+		l.backloggedSince = time.Time{}
 		return true
 	}
-	if l.unfair.IsZero() {
-		l.unfair = now
+	if l.backloggedSince.IsZero() {
+		l.backloggedSince = now
 	}
-	return now.Sub(l.unfair) <= surge
+	return now.Sub(l.backloggedSince) <= backlogGrace
 }
 
-// bound returns how many requests are let in at the moment.
-func (l *limiter) bound() int {
+// currentLimit returns how many requests are let in at the moment.
+func (l *limiter) currentLimit() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.limit
 }
 
-// underWay returns how many requests were let in and not yet counted out.
-func (l *limiter) underWay() int {
+// inFlight returns how many requests were let in and not yet counted out.
+func (l *limiter) inFlight() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.used
 }
 
-// adjust has the bound follow the strain, now and then.
-func (l *limiter) adjust(now time.Time) {
-	if l.late == nil || now.Sub(l.adjusted) < adjustEvery {
+// adjustLimit has the bound follow the strain, now and then.
+func (l *limiter) adjustLimit(now time.Time) {
+	if l.lag == nil || now.Sub(l.adjusted) < adjustInterval {
 		return
 	}
 	l.adjusted = now
-	l.limit = l.after(l.limit, l.used, l.late())
+	l.limit = l.nextLimit(l.limit, l.used, l.lag())
 }
 
-// after is the bound after one of limit, under which so many requests are under
+// nextLimit is the bound after one of limit, under which so many requests are under
 // way and timers are so late. It is raised only where it is in the way.
-func (l *limiter) after(limit, used int, late time.Duration) int {
+func (l *limiter) nextLimit(limit, used int, lag time.Duration) int {
 	switch {
-	case late > lateLimit:
-		return max(l.least, min(limit, used)/16*15)
+	case lag > maxLag:
+		return max(l.minLimit, min(limit, used)/16*15)
 	case used >= limit/4*3:
-		return min(l.most, limit+limit/64+1)
+		return min(l.maxLimit, limit+limit/64+1)
 	}
 	return limit
 }
@@ -203,10 +203,10 @@ func (l *limiter) after(limit, used int, late time.Duration) int {
 // [Config.Timeout], and is returned unchanged if the request did not wait.
 func (s *Server) Enter(timeout time.Duration) (remaining time.Duration, err error) {
 	total := cmp.Or(timeout, s.timeout)
-	waited, ok := s.requests.take(min(total, longestWait), s.base.Done())
+	waited, ok := s.limiter.acquire(min(total, maxWait), s.base.Done())
 	if !ok {
-		s.metrics.shed("requests")
-		return timeout, errTooMany
+		s.metrics.countRefusal("requests")
+		return timeout, errTooManyRequests
 	}
 	if waited > 0 {
 		return max(time.Nanosecond, total-waited), nil
@@ -215,6 +215,6 @@ func (s *Server) Enter(timeout time.Duration) (remaining time.Duration, err erro
 }
 
 // Leave ends a request that [Server.Enter] has admitted.
-func (s *Server) Leave() { s.requests.give() }
+func (s *Server) Leave() { s.limiter.release() }
 
-var errTooMany = Overloaded("as many requests are under way as this node keeps up with")
+var errTooManyRequests = Overloaded("as many requests are under way as this node keeps up with")

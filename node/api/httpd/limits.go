@@ -12,10 +12,10 @@ import (
 	"github.com/starling-kv/starling/internal/fdlimit"
 )
 
-// crowded reports whether there are too many open files for one more connection.
-func (l Limits) crowded(nc net.Conn, p Port) bool {
+// isShortOfFiles reports whether there are too many open files for one more connection.
+func (l Limits) isShortOfFiles(nc net.Conn, p Port) bool {
 	if p == AdminPort {
-		return openFiles(nc) >= l.Files+operatorFiles
+		return openFiles(nc) >= l.Files+adminFiles
 	}
 	return openFiles(nc) >= l.Files
 }
@@ -78,11 +78,11 @@ func (l Limits) TransferTime(n int) time.Duration {
 }
 
 const (
-	// leastReserve is how many open files clients leave to the storage and to the
+	// minReservedFiles is how many open files clients leave to the storage and to the
 	// other nodes, at least, where the limit is not smaller than twice that.
-	leastReserve = 64
-	// operatorFiles are of the reserve, for operators who want to see what is wrong.
-	operatorFiles = 16
+	minReservedFiles = 64
+	// adminFiles are of the reserve, for operators who want to see what is wrong.
+	adminFiles = 16
 )
 
 // filesForClients returns how many files the process may have open when it lets in
@@ -92,8 +92,8 @@ func filesForClients() int {
 	if err != nil {
 		return 1 << 20
 	}
-	most := int(min(limit, 1<<30))
-	return most - min(most/2, max(most/4, leastReserve))
+	maxBytes := int(min(limit, 1<<30))
+	return maxBytes - min(maxBytes/2, max(maxBytes/4, minReservedFiles))
 }
 
 // openFiles returns how many files the process has open, at least: a new one is

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// TestSteadyBody: a client that sends slowly, but at the rate that is asked
+// TestTransferTime: a client that sends slowly, but at the rate that is asked
 // for, may take longer than any fixed timeout.
-func TestSteadyBody(t *testing.T) {
+func TestTransferTime(t *testing.T) {
 	l, err := Limits{Grace: time.Second, MinRate: 1000}.withDefaults()
 	if err != nil {
 		t.Fatal(err)

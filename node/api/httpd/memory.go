@@ -19,11 +19,11 @@ type budget struct {
 	used  atomic.Int64
 }
 
-// take reports whether n more fit, and counts them if they do.
-func (b *budget) take(n int64) bool { return b.takeWithin(n, b.limit) }
+// acquire reports whether n more fit, and counts them if they do.
+func (b *budget) acquire(n int64) bool { return b.acquireWithin(n, b.limit) }
 
-// takeWithin is take for who may use less than all of it.
-func (b *budget) takeWithin(n, limit int64) bool {
+// acquireWithin is take for who may use less than all of it.
+func (b *budget) acquireWithin(n, limit int64) bool {
 	if used := b.used.Add(n); used > limit && used != n {
 		b.used.Add(-n)
 		return false
@@ -31,22 +31,22 @@ func (b *budget) takeWithin(n, limit int64) bool {
 	return true
 }
 
-// give returns n of what was taken.
-func (b *budget) give(n int64) { b.used.Add(-n) }
+// release returns n of what was taken.
+func (b *budget) release(n int64) { b.used.Add(-n) }
 
-// freeBytes is what every exchange may hold without asking: small requests must
+// unbudgetedBytes is what every exchange may hold without asking: small requests must
 // get through while large ones fill the budget. It is bounded by the number of
 // connections.
-const freeBytes = 8 << 10
+const unbudgetedBytes = 8 << 10
 
-// hold counts n more bytes of bodies as held until the end of the exchange.
-func (x *Exchange) hold(n int) error {
-	more := max(0, x.taken+n-freeBytes) - max(0, x.taken-freeBytes)
-	if more > 0 && !x.server.held.take(int64(more)) {
-		x.server.metrics.shed("bytes")
+// reserveMore counts n more bytes of bodies as held until the end of the exchange.
+func (x *Exchange) reserveMore(n int) error {
+	more := max(0, x.heldBytes+n-unbudgetedBytes) - max(0, x.heldBytes-unbudgetedBytes)
+	if more > 0 && !x.server.memory.acquire(int64(more)) {
+		x.server.metrics.countRefusal("bytes")
 		return Overloaded("the bodies on their way fill the memory set aside for them")
 	}
-	x.taken += n
+	x.heldBytes += n
 	return nil
 }
 
@@ -55,7 +55,7 @@ func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
 	}
-	if err := x.hold(n - x.reserved); err != nil {
+	if err := x.reserveMore(n - x.reserved); err != nil {
 		return err
 	}
 	x.reserved = n
@@ -112,9 +112,9 @@ func (s *sharedValues) release(v *sharedValue) {
 	}
 }
 
-// sharePatience is how long a request waits for another request's fetch before it starts its own. The other request may
+// shareTimeout is how long a request waits for another request's fetch before it starts its own. The other request may
 // have a longer timeout, and be waiting for a replica that hangs.
-const sharePatience = 250 * time.Millisecond
+const shareTimeout = 250 * time.Millisecond
 
 // Share implements [coordinator.SharingRoom].
 func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
@@ -128,11 +128,11 @@ func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fe
 		}
 		return data, err
 	}
-	patience := sharePatience
+	timeout := shareTimeout
 	if deadline, ok := ctx.Deadline(); ok {
-		patience = min(patience, time.Until(deadline)/2)
+		timeout = min(timeout, time.Until(deadline)/2)
 	}
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
 	case <-v.fetched:

@@ -11,14 +11,14 @@ import (
 )
 
 // Strangers leave half of the memory for heads to clients.
-func TestStrangersLeaveRoom(t *testing.T) {
+func TestBudgetLowerLimit(t *testing.T) {
 	b := budget{limit: 100}
-	for !b.takeWithin(10, b.limit/2) || b.used.Load() < 50 {
+	for !b.acquireWithin(10, b.limit/2) || b.used.Load() < 50 {
 		if b.used.Load() > 50 {
 			t.Fatal("they have taken more")
 		}
 	}
-	if b.takeWithin(10, b.limit/2) || !b.take(50) || b.take(1) {
+	if b.acquireWithin(10, b.limit/2) || !b.acquire(50) || b.acquire(1) {
 		t.Errorf("%d of %d are used", b.used.Load(), b.limit)
 	}
 }
@@ -52,7 +52,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 		}
 	}
 	for _, x := range open {
-		x.recycle()
+		x.release()
 	}
 	if len(s.shared.byID) != 0 {
 		t.Errorf("%d values are kept after the last response", len(s.shared.byID))

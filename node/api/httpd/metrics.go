@@ -25,26 +25,26 @@ type metrics struct {
 
 	handshakesFailed prometheus.Counter
 
-	// kinds is replaced, with mu held, when a kind of answers is given for the
+	// byLabels is replaced, with mu held, when a kind of answers is given for the
 	// first time.
-	kinds atomic.Pointer[map[kind]answerCounter]
-	mu    sync.Mutex
+	byLabels atomic.Pointer[map[responseLabels]responseCounters]
+	mu       sync.Mutex
 }
 
-// kind is what answers are counted by.
-type kind struct {
+// responseLabels is what answers are counted by.
+type responseLabels struct {
 	route, method string
 	status        int
 }
 
-// answerCounter counts the answers of one kind.
-type answerCounter struct {
+// responseCounters counts the answers of one kind.
+type responseCounters struct {
 	requests prometheus.Counter
 	seconds  prometheus.Observer
 }
 
-// buckets reach from 128 µs to 67 s, each twice the one before.
-var buckets = prometheus.ExponentialBuckets(128e-6, 2, latencyBuckets)
+// latencyBounds reach from 128 µs to 67 s, each twice the one before.
+var latencyBounds = prometheus.ExponentialBuckets(128e-6, 2, latencyBuckets)
 
 // namespace and subsystem are part of the names of all metrics.
 const namespace, subsystem = "starling", "http"
@@ -58,7 +58,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 			opts("requests_total", "Requests answered.")), []string{"route", "method", "code"}),
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Namespace: namespace, Subsystem: subsystem, Name: "request_seconds",
-			Help: "Time from the first byte of a request to its answer, before that is sent.", Buckets: buckets,
+			Help: "Time from the first byte of a request to its answer, before that is sent.", Buckets: latencyBounds,
 		}, []string{"route", "method"}),
 		received: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("received_bytes_total", "Bytes of the bodies of requests."))),
@@ -73,7 +73,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		handshakesFailed: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("tls_handshakes_failed_total", "Connections that began TLS and did not come to a request."))),
 	}
-	m.kinds.Store(&map[kind]answerCounter{})
+	m.byLabels.Store(&map[responseLabels]responseCounters{})
 	for _, c := range []prometheus.Collector{
 		m.requests, m.seconds, m.received, m.sent, m.inFlight, m.connections, m.refused,
 		m.handshakesFailed,
@@ -85,43 +85,43 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	return m, nil
 }
 
-// showLimit shows how many requests are let in.
-func (*metrics) showLimit(reg prometheus.Registerer, l *limiter) error {
+// registerLimit shows how many requests are let in.
+func (*metrics) registerLimit(reg prometheus.Registerer, l *limiter) error {
 	return reg.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: namespace, Subsystem: subsystem, Name: "requests_limit",
 		Help: "Requests on keys that may be under way at once: fewer while the machine does not keep up.",
-	}, func() float64 { return float64(l.bound()) }))
+	}, func() float64 { return float64(l.currentLimit()) }))
 }
 
-// answered counts an exchange whose answer is ready.
-func (m *metrics) answered(route, method string, x *Exchange, took time.Duration) {
-	c := m.of(kind{route, method, x.status()})
+// observeResponse counts an exchange whose answer is ready.
+func (m *metrics) observeResponse(route, method string, x *Exchange, took time.Duration) {
+	c := m.countersFor(responseLabels{route, method, x.status()})
 	c.requests.Inc()
 	c.seconds.Observe(took.Seconds())
 }
 
-// of returns what counts a kind of answers. It is looked up by its labels once:
+// countersFor returns what counts a kind of answers. It is looked up by its labels once:
 // that costs as much as all the rest of counting.
-func (m *metrics) of(k kind) answerCounter {
-	if c, ok := (*m.kinds.Load())[k]; ok {
+func (m *metrics) countersFor(k responseLabels) responseCounters {
+	if c, ok := (*m.byLabels.Load())[k]; ok {
 		return c
 	}
-	c := answerCounter{
+	c := responseCounters{
 		m.requests.WithLabelValues(k.route, k.method, strconv.Itoa(k.status)), m.seconds.WithLabelValues(k.route, k.method),
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	kinds := maps.Clone(*m.kinds.Load())
+	kinds := maps.Clone(*m.byLabels.Load())
 	kinds[k] = c
-	m.kinds.Store(&kinds)
+	m.byLabels.Store(&kinds)
 	return c
 }
 
-// shed counts a refusal at a limit: "requests", "bytes", "connections" or "files".
-func (m *metrics) shed(limit string) { m.refused.WithLabelValues(limit).Inc() }
+// countRefusal counts a refusal at a limit: "requests", "bytes", "connections" or "files".
+func (m *metrics) countRefusal(limit string) { m.refused.WithLabelValues(limit).Inc() }
 
-// knownMethod keeps the number of label values small, whatever clients send.
-func knownMethod(method []byte) string {
+// methodLabel keeps the number of label values small, whatever clients send.
+func methodLabel(method []byte) string {
 	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost} {
 		if string(method) == known {
 			return known
@@ -139,8 +139,8 @@ func (s *Server) CountReceived(n int) { s.metrics.received.Add(float64(n)) }
 // further one of those below twice as much, the last one of all others.
 type Latencies [latencyBuckets + 1]uint32
 
-// add adds the counts of a histogram, whose buckets each hold those before them.
-func (l *Latencies) add(h *dto.Histogram) {
+// addHistogram adds the counts of a histogram, whose buckets each hold those before them.
+func (l *Latencies) addHistogram(h *dto.Histogram) {
 	below := uint64(0)
 	for i, b := range h.GetBucket() {
 		l[i] += uint32(b.GetCumulativeCount() - below)
@@ -172,31 +172,31 @@ type Load struct {
 
 // Load returns what clients have asked.
 func (s *Server) Load(routes []string) (out Load) {
-	seen := make(map[kind]bool)
-	for k, c := range *s.metrics.kinds.Load() {
+	seen := make(map[responseLabels]bool)
+	for k, c := range *s.metrics.byLabels.Load() {
 		if !slices.Contains(routes, k.route) {
 			continue
 		}
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
-			out.Refused += uint32(read(c.requests).GetCounter().GetValue())
+			out.Refused += uint32(readMetric(c.requests).GetCounter().GetValue())
 		}
-		of := kind{route: k.route, method: k.method} // which have one histogram for all statuses
-		if seen[of] {
+		histogram := responseLabels{route: k.route, method: k.method} // which have one histogram for all statuses
+		if seen[histogram] {
 			continue
 		}
-		seen[of] = true
+		seen[histogram] = true
 		into := &out.Writes
 		if k.method == fasthttp.MethodGet || k.method == fasthttp.MethodHead {
 			into = &out.Reads
 		}
 		if h, ok := c.seconds.(prometheus.Metric); ok {
-			into.add(read(h).GetHistogram())
+			into.addHistogram(readMetric(h).GetHistogram())
 		}
 	}
 	return out
 }
 
-func read(m prometheus.Metric) *dto.Metric {
+func readMetric(m prometheus.Metric) *dto.Metric {
 	var out dto.Metric
 	_ = m.Write(&out) // fails for metrics alone that were never valid
 	return &out

@@ -98,7 +98,7 @@ func (r *Route) Delete(role access.Role, h Handler) *Route {
 	return r.Handle(fasthttp.MethodDelete, role, h)
 }
 
-func (r *Route) matches(path []byte, p Port) bool {
+func (r *Route) matchesPath(path []byte, p Port) bool {
 	if r.Ports&p == 0 {
 		return false
 	}
@@ -120,32 +120,32 @@ func (r *Route) allowedMethods() string {
 // noRoute stands for the route of requests that have none.
 const noRoute = "none"
 
-// dispatch has the exchange answered.
-func (s *Server) dispatch(x *Exchange) {
+// dispatchRequest has the exchange answered.
+func (s *Server) dispatchRequest(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
 	defer func() {
 		if p := recover(); p != nil {
-			s.fail(x, fmt.Errorf("panic: %v\n%s", p, debug.Stack()))
-			x.requestHead.last = true
+			s.respondError(x, fmt.Errorf("panic: %v\n%s", p, debug.Stack()))
+			x.requestHead.closeAfter = true
 		}
-		if x.requestHead.web {
-			s.share(x)
-			x.confine(label)
+		if x.requestHead.maybeBrowser {
+			s.addCORSHeaders(x)
+			x.addSandboxHeaders(label)
 		}
 		s.metrics.inFlight.Dec()
-		s.metrics.answered(label, knownMethod(x.Method()), x, time.Since(x.Began))
+		s.metrics.observeResponse(label, methodLabel(x.Method()), x, time.Since(x.Began))
 	}()
-	r, err := s.route(x)
+	r, err := s.routeRequest(x)
 	if r != nil {
 		label = r.Path
 	}
 	switch {
 	case errors.Is(err, errHangup):
-		x.gone = true
+		x.hungUp = true
 		x.SetStatus(statusHangup)
 	case err != nil:
-		s.fail(x, err)
+		s.respondError(x, err)
 	}
 }
 
@@ -155,16 +155,16 @@ const statusHangup = 499
 // NoRouteMessage begins the answer to a path without a route, in previous releases too.
 const NoRouteMessage = "nothing is served under this path"
 
-// route finds who answers and lets them.
-func (s *Server) route(x *Exchange) (*Route, error) {
+// routeRequest finds who answers and lets them.
+func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 	path, query, err := parse.Target(x.Target())
 	if err != nil {
 		return nil, err
 	}
 	for _, r := range s.routes {
-		if r.matches(path, x.conn.port) {
+		if r.matchesPath(path, x.conn.port) {
 			x.Path, x.Query = path[len(r.Path):], query
-			return r, r.serve(s, x)
+			return r, r.serveMethod(s, x)
 		}
 	}
 	return nil, &Error{
@@ -173,22 +173,22 @@ func (s *Server) route(x *Exchange) (*Route, error) {
 	}
 }
 
-func (r *Route) serve(s *Server, x *Exchange) error {
+func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	for _, v := range r.Methods {
 		if v.Name != string(x.Method()) {
 			continue
 		}
-		if err := r.begin(s, x, v); err != nil {
+		if err := r.checkRequest(s, x, v); err != nil {
 			return err
 		}
 		err := v.handler(x)
 		if v.role == access.Admin && !x.isSafe() {
-			s.note(x, err)
+			s.auditChange(x, err)
 		}
 		return err
 	}
 	if s.isPreflight(x) {
-		r.preflight(x)
+		r.respondPreflight(x)
 		return nil
 	}
 	return &Error{
@@ -197,32 +197,32 @@ func (r *Route) serve(s *Server, x *Exchange) error {
 	}
 }
 
-// passesProof reports whether a request asks another node, by way of this one, for what needs
+// forwardsAuthenticatedRoute reports whether a request asks another node, by way of this one, for what needs
 // a token everywhere: that node trusts this one in how the token came.
-func (s *Server) passesProof(target []byte) bool {
+func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
-	name, passed := bytes.CutPrefix(path, []byte(ForwardPath))
+	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))
 	_, path, _ = bytes.Cut(name, []byte("/"))
 	path = append([]byte("/"), path...)
-	return passed && slices.ContainsFunc(s.routes, func(r *Route) bool { return r.scope == ScopeAuthenticated && r.matches(path, AdminPort) })
+	return forwarded && slices.ContainsFunc(s.routes, func(r *Route) bool { return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort) })
 }
 
-// begin does what comes before the handler, or says why that has nothing to do.
-func (r *Route) begin(s *Server, x *Exchange, v Method) error {
-	x.edits = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
-	if x.requestHead.web {
-		if err := s.guard(x); err != nil {
+// checkRequest does what comes before the handler, or says why that has nothing to do.
+func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
+	x.isPostWrite = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
+	if x.requestHead.maybeBrowser {
+		if err := s.checkBrowserRequest(x); err != nil {
 			return err
 		}
 	}
-	if !x.conn.secure() && s.passesProof(x.Target()) {
-		return insecure(x)
+	if !x.conn.isSecure() && s.forwardsAuthenticatedRoute(x.Target()) {
+		return httpsRequiredError(x)
 	}
-	if err := s.admit(x, v.role, r.scope); err != nil {
+	if err := s.authorizeRequest(x, v.role, r.scope); err != nil {
 		return err
 	}
-	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && !x.edits {
-		return x.readNothing()
+	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && !x.isPostWrite {
+		return x.readEmptyBody()
 	}
 	return nil
 }

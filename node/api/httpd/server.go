@@ -46,10 +46,10 @@ type Server struct {
 	timeout time.Duration // default timeout of requests on keys
 	tls     *tlsport.Port // nil if the node serves no HTTPS
 
-	requests *limiter // limits the concurrent requests on keys
-	held     budget   // bytes of memory that bodies and request heads occupy
-	shared   sharedValues
-	faults   atomic.Uint64 // number of internal errors so far, which identifies each one in the log
+	limiter        *limiter // limits the concurrent requests on keys
+	memory         budget   // bytes of memory that bodies and request heads occupy
+	shared         sharedValues
+	internalErrors atomic.Uint64 // number of internal errors so far, which identifies each one in the log
 
 	base  context.Context // parent of the contexts of all requests
 	conns *listener.Conns[*conn]
@@ -71,15 +71,15 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
-		requests: newLimiter(limits.Requests, cfg.SchedulerLag),
-		held:     budget{limit: int64(limits.HeldBytes)},
-		conns:    listener.New[*conn](cfg.Log),
+		limiter: newLimiter(limits.Requests, cfg.SchedulerLag),
+		memory:  budget{limit: int64(limits.HeldBytes)},
+		conns:   listener.New[*conn](cfg.Log),
 	}
 	s.base = s.conns.Base
 	for _, p := range []Port{DataPort, AdminPort} {
 		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: cfg.TLS.Lobby(limits.Connections)}
 	}
-	return s, m.showLimit(cfg.Registry, s.requests)
+	return s, m.registerLimit(cfg.Registry, s.limiter)
 }
 
 // SetRoutes sets the route table, which is searched in order. It must be called before the first connection is served.
@@ -93,27 +93,27 @@ func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 
 // ServeConn starts to serve a connection, or refuses it if there are too many.
 func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
-	c, crowded := newConn(s, nc, p), s.limits.crowded(nc, p)
-	c.passed = forwarded
-	c.guest = s.conns.Enter(c, nc, &s.ports[p], crowded)
+	c, shortOfFiles := newConn(s, nc, p), s.limits.isShortOfFiles(nc, p)
+	c.forwarded = forwarded
+	c.preauth = s.conns.Enter(c, nc, &s.ports[p], shortOfFiles)
 	switch {
-	case c.guest != nil:
+	case c.preauth != nil:
 		s.metrics.connections.Inc()
 		go c.serve()
 	case s.conns.Closing():
 		_ = nc.Close()
-	case crowded:
-		s.metrics.shed("files")
-		c.turnAway()
+	case shortOfFiles:
+		s.metrics.countRefusal("files")
+		c.rejectOverloaded()
 	default:
-		s.metrics.shed("connections")
-		c.turnAway()
+		s.metrics.countRefusal("connections")
+		c.rejectOverloaded()
 	}
 }
 
-// forget is called by a connection when it has ended.
-func (s *Server) forget(c *conn) {
-	c.guest.Leave()
+// removeConn is called by a connection when it has ended.
+func (s *Server) removeConn(c *conn) {
+	c.preauth.Leave()
 	s.metrics.connections.Dec()
 	s.conns.Leave(c)
 }
@@ -142,5 +142,5 @@ type Usage struct {
 
 // Usage returns the resources that are in use. All figures return to zero when the last connection has closed.
 func (s *Server) Usage() Usage {
-	return Usage{Connections: len(s.conns.All()), Requests: s.requests.underWay(), HeldBytes: s.held.used.Load()}
+	return Usage{Connections: len(s.conns.All()), Requests: s.limiter.inFlight(), HeldBytes: s.memory.used.Load()}
 }

@@ -40,7 +40,7 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 		switch {
 		case i < 0:
 			return into, badRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
-		case seen&(1<<i) != 0 && !repeats(name):
+		case seen&(1<<i) != 0 && !isRepeatable(name):
 			return into, badRequest(fmt.Sprintf("parameter %s is given twice", name))
 		}
 		seen |= 1 << i
@@ -51,8 +51,8 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 	return into, nil
 }
 
-// repeats reports whether a parameter may be given several times: it names an item.
-func repeats(name string) bool { return name == "item" || name == "field" }
+// isRepeatable reports whether a parameter may be given several times: it names an item.
+func isRepeatable(name string) bool { return name == "item" || name == "field" }
 
 func indexParam[T any](known []Param[T], name string) int {
 	for i := range known {

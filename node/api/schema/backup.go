@@ -85,10 +85,10 @@ func ParseWants(v string) ([]backup.Want, error) {
 	var out []backup.Want
 	for part := range strings.SplitSeq(v, ",") {
 		selection, id, pinned := strings.Cut(part, "@")
-		number, leaves, some := strings.Cut(selection, ":")
+		number, leaves, hasLeaves := strings.Cut(selection, ":")
 		partition, err := strconv.ParseUint(number, 10, 16)
 		bits := bytes.Repeat([]byte{0xff}, merkle.Leaves/8)
-		if some && err == nil {
+		if hasLeaves && err == nil {
 			bits, err = hex.DecodeString(leaves)
 		}
 		if err != nil || len(bits) != merkle.Leaves/8 {

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-func TestWantsComeBack(t *testing.T) {
+func TestWantsRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		partitions := rapid.IntRange(1, 5).Draw(t, "partitions")
 		wants := make([]backup.Want, 0, partitions)

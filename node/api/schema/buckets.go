@@ -64,15 +64,15 @@ const CopyTime = time.Minute
 // CopiedJSON is what became of a page of keys. Next, if there may be more, is the parameter after of the page
 // that follows.
 type CopiedJSON struct {
-	Copied  int             `json:"copied"`
-	Same    int             `json:"same"` // or there, if only missing keys are copied
-	Deleted int             `json:"deleted"`
-	Failed  []FailedKeyJSON `json:"failed"`
-	Next    jsontext.Text   `json:"next,omitempty"`
+	Copied  int           `json:"copied"`
+	Same    int           `json:"same"` // or there, if only missing keys are copied
+	Deleted int           `json:"deleted"`
+	Failed  []FailedKey   `json:"failed"`
+	Next    jsontext.Text `json:"next,omitempty"`
 }
 
-// FailedKeyJSON names a key that was not copied, and says why.
-type FailedKeyJSON struct {
+// FailedKey names a key that was not copied, and says why.
+type FailedKey struct {
 	Key   jsontext.Text `json:"key"`
 	Error string        `json:"error"`
 }
