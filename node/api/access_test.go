@@ -24,11 +24,10 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// adminHeader is that of who knows the secret.
+// adminHeader authenticates a request as an admin who knows the cluster secret.
 const adminHeader = "Authorization: Bearer sa_known"
 
-// fakeAccess is the table of one node that is alone. Its first token is there from the
-// beginning.
+// fakeAccess implements [admin.Access] for a single node. Its table starts with one read token.
 type fakeAccess struct {
 	mu       sync.Mutex
 	table    access.Table
@@ -45,7 +44,7 @@ func (a *fakeAccess) Table() access.Table {
 	return a.table
 }
 
-// reset has the table hold its first token alone.
+// reset returns the table to its initial state, with one read token.
 func (a *fakeAccess) reset() {
 	a.table, a.created = access.Table{}, 0
 	if _, _, err := a.createToken(access.Grant{Role: access.Read}); err != nil {
@@ -53,7 +52,7 @@ func (a *fakeAccess) reset() {
 	}
 }
 
-// createToken makes a token.
+// createToken adds a token to the table and returns its text.
 func (a *fakeAccess) createToken(g access.Grant) (string, access.Token, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -91,7 +90,7 @@ func (a *fakeAccess) Set(_ context.Context, closed bool) (schema.Hearing, error)
 	return schema.Hearing{Known: []string{"n1"}}, nil
 }
 
-// requireTokens closes the cluster.
+// requireTokens turns authentication on.
 func (a *fakeAccess) requireTokens() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -112,8 +111,9 @@ func withAccess(a *fakeAccess) func(*Options) {
 	}
 }
 
-// requiredRoles is written down here once more: the role for GET and HEAD, and that for everything
-// else. A role in one bucket is followed by a slash.
+// requiredRoles repeats, independently of the route table, the role that each route requires: first for GET
+// and HEAD, then for the other methods. A trailing slash means that the role is needed only for the bucket in
+// the path.
 var requiredRoles = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
@@ -131,14 +131,16 @@ var requiredRoles = map[string][2]string{
 	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},
 }
 
-// allowedCallers says whom a need lets in: the roles of the whole cluster, and those of one bucket.
+// allowedCallers maps each entry of requiredRoles to the callers that it admits. A caller with a trailing
+// slash has its role only for some buckets.
 var allowedCallers = map[string]string{
 	"none": "nobody read write admin metrics read/ write/ admin/ other/", "any": "read write admin metrics read/ write/ admin/ other/",
 	"read/": "read write admin read/ write/ admin/", "write/": "write admin write/ admin/", "admin/": "admin admin/",
 	"admin": "admin", "metrics": "metrics admin",
 }
 
-// TestAccess has everybody try every method of every route on every port of a closed node.
+// TestAccess sends every method of every route, on every port, as every kind of caller, with authentication
+// on.
 func TestAccess(t *testing.T) {
 	table := new(fakeAccess)
 	fields := map[string]string{"nobody": "", "secret": adminHeader}
@@ -178,7 +180,7 @@ func TestAccess(t *testing.T) {
 				}
 				for caller, field := range fields {
 					requested++
-					table.requireTokens() // a request may have opened the cluster
+					table.requireTokens() // an earlier request may have turned authentication off
 					may := caller == "secret" || slices.Contains(strings.Fields(allowedCallers[need]), caller)
 					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
 					want := map[bool]int{true: 401, false: 403}[caller == "nobody"]
@@ -193,7 +195,7 @@ func TestAccess(t *testing.T) {
 		len(n.routes), len(fields), requested, len(adminOnly))
 }
 
-// What is refused says what would help.
+// An access error tells the client how to fix it. The audit log records denials and changes, but no secrets.
 func TestAccessErrors(t *testing.T) {
 	core, lines := observer.New(zap.InfoLevel)
 	table := new(fakeAccess)
@@ -231,7 +233,7 @@ func TestAccessErrors(t *testing.T) {
 		t.Errorf("%d lines for 6 refusals", n)
 	}
 	n.do("DELETE", "/tokens/"+text, "")
-	n.do("DELETE", "/tokens/"+text, "", adminHeader) // where its name belongs
+	n.do("DELETE", "/tokens/"+text, "", adminHeader) // the secret text is given by mistake instead of the token's name
 	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminHeader)
 	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /buckets/b?keep_keys=true" || last["by"] != "secret" {
 		t.Errorf("what an operator did has the line %v", last)
@@ -243,7 +245,7 @@ func TestAccessErrors(t *testing.T) {
 	}
 }
 
-// A connection that keeps going is judged for each request by itself.
+// Each request on a kept-alive connection is authorized separately.
 func TestRevokedWhileConnected(t *testing.T) {
 	table := new(fakeAccess)
 	n := startServer(t, new(fakeKV), withAccess(table))
@@ -271,7 +273,8 @@ func TestRevokedWhileConnected(t *testing.T) {
 	}
 }
 
-// While a node has not heard who has access, no request goes by what the one before it showed.
+// While the node has not received the access table, a request is not authorized by the token of the previous
+// request on its connection.
 func TestAccessTableUnknownWhileConnected(t *testing.T) {
 	w := startServer(t, new(fakeKV), withAccess(&fakeAccess{unsynced: true})).dial()
 	for _, c := range []struct {
@@ -285,7 +288,7 @@ func TestAccessTableUnknownWhileConnected(t *testing.T) {
 	}
 }
 
-// Lists and batches are judged bucket by bucket.
+// Bucket lists and batches are authorized bucket by bucket.
 func TestPartialAccess(t *testing.T) {
 	table, buckets := new(fakeAccess), &fakeBuckets{table: tableWithBucket(t, "b", bucket.Change{})}
 	if _, err := buckets.Put(t.Context(), "c", bucket.Change{}); err != nil {
@@ -314,18 +317,18 @@ func TestPartialAccess(t *testing.T) {
 	}
 }
 
-// remoteConn is a connection from another machine.
+// remoteConn is a connection that appears to come from another machine.
 type remoteConn struct{ net.Conn }
 
 func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
 
-// sameHostConn is a connection of a machine with itself, by an address that others reach.
+// sameHostConn is a connection from a machine to its own public address.
 type sameHostConn struct{ remoteConn }
 
 func (sameHostConn) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8801} }
 
-// From other machines a closed node takes HTTPS alone, and tells a stranger only that it
-// lives.
+// With authentication on, requests from other machines need HTTPS. Without it, the health routes give only a
+// status and no details.
 func TestHTTPSRequired(t *testing.T) {
 	table := new(fakeAccess)
 	s := newServer(t, new(fakeKV), withAccess(table), func(o *Options) {
@@ -414,7 +417,7 @@ func TestTokenRequests(t *testing.T) {
 	}
 }
 
-// A request goes by way of one other node at most: each would hold a connection to the next.
+// A request is forwarded at most once, because each hop would hold a connection to the next.
 func TestForwardingIsNotChained(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) {
 		o.Reach = func(context.Context, string) (net.Conn, error) {

@@ -19,10 +19,11 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// hostileName is a key that JSON cannot hold as it is.
+// hostileName is a key that must be escaped in paths and in JSON.
 const hostileName = "a/../\x00\xff ü"
 
-// fullRecord is a record with everything that a record can have.
+// fullRecord returns a record that uses every field: an inline value, a tombstone, an external value and
+// write ids.
 func fullRecord(t *testing.T) kv.Record {
 	t.Helper()
 	id := mustWriteID(t, testID)
@@ -81,7 +82,7 @@ func indentJSON(t *testing.T, text string) string {
 	return out.String()
 }
 
-// TestHashComparesReplicas: the hash covers what replicas share and no more.
+// A record's hash covers the fields that are replicated, and not the fields that are local to one node.
 func TestHashComparesReplicas(t *testing.T) {
 	r := fullRecord(t)
 	other := r
@@ -118,8 +119,7 @@ func TestPartition(t *testing.T) {
 	}
 }
 
-// TestPartitionStreams: a partition that would fill many times the memory of
-// the node goes through, one record after the other.
+// A partition dump is streamed record by record, so its size does not affect the node's memory.
 func TestPartitionStreams(t *testing.T) {
 	held := storedRecords(t)[:1]
 	held[0].Record.Live[0].Value.Inline = make([]byte, kv.InlineLimit)
@@ -148,7 +148,7 @@ func TestPartitionStreams(t *testing.T) {
 	}
 }
 
-// TestPartitionFails: an answer that broke off is not taken for a whole one.
+// A client can tell that a partition dump failed halfway.
 func TestPartitionFails(t *testing.T) {
 	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{held: storedRecords(t), err: errBroken}))
 	w := dial(t, n.admin)
@@ -182,7 +182,7 @@ func TestCluster(t *testing.T) {
 	checkGolden(t, "cluster.json", indentJSON(t, a.body))
 }
 
-// Who looks for nodes alone is spared the layout.
+// A client that needs only the list of nodes can ask to omit the layout.
 func TestClusterWithoutLayout(t *testing.T) {
 	a := startServer(t, new(fakeKV)).do("GET", "/cluster", "", "Prefer: return=minimal")
 	if a.status != 200 || !strings.Contains(a.body, `"nodes":[`) || !strings.Contains(a.body, `"layout":null`) {

@@ -33,12 +33,12 @@ type (
 	Latencies = httpd.Latencies
 )
 
-// Options say what a [Server] works with. All fields but TLS, Web, Limits and Late are
-// needed.
+// Options configure a [Server]. TLS, Web, Limits, SchedulerLag and the fields that state a default are
+// optional.
 type Options struct {
 	KV        data.KV
 	Watch     data.Watcher
-	Clock     *kv.Clock // translates the ends of keys
+	Clock     *kv.Clock // converts expiry times to and from the wall clock
 	Inspector admin.Inspector
 	Repairs   admin.Repairs
 	Orders    admin.Orders
@@ -46,34 +46,32 @@ type Options struct {
 	Buckets   admin.Buckets
 	Access    admin.Access
 	Overview  admin.Overview
-	// Copy copies keys for operators. Default: none can.
+	// Copy copies one key to another bucket, for /copy/. By default, that route cannot be used.
 	Copy admin.Copier
-	// DevSocket takes orders about the processes of the nodes. Default: starling dev does not run them.
+	// DevSocket is the control socket of "starling dev". By default, the routes under /dev respond with 404.
 	DevSocket string
-	// Gate judges who comes. Refusals, and what operators do, go to Audit.
+	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
 	Gate  *access.Gate
 	Audit *audit.Log
-	// Defaults are those of the cluster, which apply where a bucket chooses nothing.
+	// Defaults are the cluster's settings for buckets that do not override them.
 	Defaults coordinator.Defaults
-	// Reach opens a connection on which another node answers operators. Default:
-	// there is no other node.
+	// Reach opens a connection to the admin API of another node. By default, requests cannot be forwarded.
 	Reach func(ctx context.Context, node string) (net.Conn, error)
-	// Keyring returns the keyring of the cluster, or nil while its id is not yet
-	// known: requests on keys are then refused as not ready.
+	// Keyring returns the keys that sign context tokens, or nil while the cluster's id is unknown. Until
+	// then, requests on keys fail as not ready.
 	Keyring func() *vclock.Keyring
-	// Registry takes the metrics of this package and is what /metrics shows.
+	// Registry receives the server's metrics, and /metrics shows all metrics in it.
 	Registry *prometheus.Registry
 	Log      *zap.Logger
-	// TLS is for clients who begin with a handshake, on the same ports as all others.
-	// Default: they are refused.
+	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. By default,
+	// they are refused.
 	TLS    *tlsport.Port
 	Web    Web
 	Limits Limits
-	// Timeout applies to requests that choose none. What they wait for room is part
-	// of it.
+	// Timeout is the default timeout of requests on keys. It includes the wait for admission.
 	Timeout time.Duration
-	// Late, if set, returns how late timers fire at the moment, on average: from
-	// one millisecond on, fewer requests are let in at once. It is called often.
+	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server admits
+	// fewer concurrent requests. The function is called often.
 	Late func() time.Duration
 }
 
@@ -136,16 +134,15 @@ func New(o Options) (*Server, error) {
 	return s, nil
 }
 
-// Serve answers clients who connect to ln until the server is closed, and then
-// returns nil; or until ln fails, and then returns why. It closes ln.
+// Serve serves the data port on ln. It returns nil when the server is closed, or the listener's error, and
+// closes ln in either case.
 func (s *Server) Serve(ln net.Listener) error { return s.server.Serve(ln, httpd.DataPort, false) }
 
-// ServeAdmin does as [Server.Serve] does, and answers what only the operator
-// should reach too.
+// ServeAdmin is like [Server.Serve] for the admin port, which also serves the routes for operators.
 func (s *Server) ServeAdmin(ln net.Listener) error { return s.server.Serve(ln, httpd.AdminPort, false) }
 
-// ServePassed does as [Server.ServeAdmin] does for operators who ask another node about
-// this one.
+// ServeForwarded is like [Server.ServeAdmin] for connections on which other nodes forward the requests of
+// operators.
 func (s *Server) ServePassed(ln net.Listener) error { return s.server.Serve(ln, httpd.AdminPort, true) }
 
 // Close stops listening and waits for the requests in flight. If ctx ends first, it cancels them, closes their connections

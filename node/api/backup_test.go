@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// restoreRecorder are [Backups] that note what is to be restored.
+// restoreRecorder implements [admin.Backups] and records the calls of a restore.
 type restoreRecorder struct {
 	fakeBackups
 

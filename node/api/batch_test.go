@@ -17,7 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Each request of a batch is answered as it would be alone, in its place.
+// Each request of a batch gets the status that it would have on its own, and the results keep the order of
+// the requests.
 func TestBatch(t *testing.T) {
 	store := &fakeKV{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 		switch g.Key.Name {
@@ -79,8 +80,8 @@ func TestBatch(t *testing.T) {
 	}
 }
 
-// A write in a batch counts the values that the key has after it, as a request of its own
-// does: none if there is its own value alone.
+// A write in a batch reports the same sibling count as a single request: 0 if the key has only the value just
+// written.
 func TestBatchCountsSiblings(t *testing.T) {
 	store := &fakeKV{put: func(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 		return coordinator.PutDone{Siblings: int(p.Key.Name[0] - '0')}, nil
@@ -164,7 +165,8 @@ func TestBatchReadsAreBounded(t *testing.T) {
 	}
 }
 
-// Decoded, a million empty elements take a hundred times the bytes that were sent.
+// A body with too many JSON elements is refused before decoding, which would take a hundred times the memory
+// of the body.
 func TestManyElementsAreNotDecoded(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	many := strings.Repeat(`"",`, 1_000_000) + `""]}`

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// constantKV is a KV that costs nothing.
+// constantKV is a KV that returns fixed results at almost no cost.
 type constantKV struct {
 	memoryItems
 
@@ -30,8 +30,8 @@ func (r *constantKV) Put(context.Context, coordinator.Put) (coordinator.PutDone,
 	return coordinator.PutDone{Token: newToken(7, 9), Siblings: 1, Acked: []string{"n1", "n2"}}, nil
 }
 
-// BenchmarkServer measures one request over loopback, many connections at
-// once. The client allocates nothing, so that all allocations are the node's.
+// BenchmarkServer measures requests over loopback on many concurrent connections. The client allocates
+// nothing, so all reported allocations are the server's.
 func BenchmarkServer(b *testing.B) {
 	sealed := testKeyring().Seal(newToken(7, 9), "b", "key:0123456789")
 	for _, c := range []struct{ name, request string }{
@@ -65,8 +65,7 @@ func BenchmarkServer(b *testing.B) {
 	}
 }
 
-// BenchmarkExchange measures what one request costs the server alone: no sockets,
-// no other goroutine.
+// BenchmarkExchange measures the server's own cost of one request, without sockets or concurrent requests.
 func BenchmarkExchange(b *testing.B) {
 	sealed := testKeyring().Seal(newToken(7, 9), "b", "key:0123456789")
 	usual := []string{"User-Agent: Go-http-client/1.1", "Accept-Encoding: gzip"}
@@ -94,9 +93,9 @@ func BenchmarkExchange(b *testing.B) {
 	}
 }
 
-// repeatingConn is the connection of a client that sends one request again and again.
+// repeatingConn is an in-memory connection whose client sends the same request a given number of times.
 type repeatingConn struct {
-	net.Conn // nil: what is not overridden is not called
+	net.Conn // nil; only the overridden methods are called
 
 	request         []byte
 	left, responses int
@@ -146,7 +145,7 @@ func startBenchServer(b *testing.B) string {
 	return ln.Addr().String()
 }
 
-// roundTrip sends a request and passes over its answer.
+// roundTrip sends a request and discards its response.
 func roundTrip(conn net.Conn, in *bufio.Reader, sent []byte) error {
 	if _, err := conn.Write(sent); err != nil {
 		return err

@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
-// fakeBuckets is the table of one node that is alone.
+// fakeBuckets implements [admin.Buckets] for a single node.
 type fakeBuckets struct {
 	table      bucket.Table
 	unheard    []string
 	refused    error
-	concurrent *bucket.Change // of another node, at the same moment
+	concurrent *bucket.Change // a change that another node makes at the same time as each Put
 }
 
 func (b *fakeBuckets) Table() bucket.Table { return b.table }
@@ -46,7 +46,7 @@ func (b *fakeBuckets) Delete(_ context.Context, name string, keepKeys bool) (_ [
 	return b.unheard, err
 }
 
-// tableWithBucket is a table of one bucket.
+// tableWithBucket returns a bucket table with one bucket.
 func tableWithBucket(tb testing.TB, name string, c bucket.Change) bucket.Table {
 	tb.Helper()
 	table, err := bucket.Table{}.Put(name, c, 1, epoch)
@@ -110,7 +110,7 @@ func TestBucketCreatedTwice(t *testing.T) {
 	}
 }
 
-// Where the latest value alone is shown, a delete need not say what it deletes.
+// In a last-write-wins bucket, a delete needs no context.
 func TestDeleteInLastWriteWinsBucket(t *testing.T) {
 	n := startServer(t, new(fakeKV), withBuckets(&fakeBuckets{table: tableWithBucket(t, "locks", bucket.Change{Policy: bucket.LWW})}))
 	for target, want := range map[string]int{"/kv/locks/job": 204, "/kv/carts/ann": 428} {

@@ -10,10 +10,10 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// fakeRebalancer notes what it is asked, and answers with refused.
+// fakeRebalancer records the last change request, and returns the error in refused.
 type fakeRebalancer struct {
 	request      rebalance.Order
-	appliedBasis string // the basis
+	appliedBasis string // the basis that was passed to Apply
 	refused      error
 }
 

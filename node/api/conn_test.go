@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// replayConn is a connection whose client has sent everything and hung up.
+// replayConn is an in-memory connection whose client has sent all its bytes and closed its side.
 type replayConn struct {
 	net.Conn
 
@@ -26,7 +26,8 @@ type replayConn struct {
 	closed chan struct{}
 }
 
-// replayRequests sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
+// replayRequests sends the bytes to a port of the server, and returns the responses once the server has
+// closed the connection.
 func replayRequests(s *Server, p httpd.Port, sent []byte) []byte {
 	wire := &replayConn{sent: bytes.NewReader(sent), closed: make(chan struct{})}
 	s.server.ServeConn(wire, p, false)
@@ -50,7 +51,7 @@ func (t *replayConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }
 
 func (t *replayConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 
-// validatingKV is a KV that refuses what the door should have refused.
+// validatingKV is a KV that fails the test if it receives a request that the API should have refused.
 type validatingKV struct {
 	memoryItems
 
@@ -86,8 +87,8 @@ func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.Pu
 	return coordinator.PutDone{Token: newToken(1, 1), Siblings: 1}, nil
 }
 
-// FuzzConnection sends any bytes to a node: it answers in HTTP, none of the
-// answers is a fault of its own, and nothing bad comes through to the store.
+// FuzzConnection sends arbitrary bytes to the server. All responses must be valid HTTP, none may be an
+// internal error, and no invalid request may reach the store.
 func FuzzConnection(f *testing.F) {
 	for _, c := range smugglingCases {
 		if len(c.sent) < 1000 {
@@ -108,8 +109,8 @@ func FuzzConnection(f *testing.F) {
 	})
 }
 
-// checkResponses reads answers without knowing to what: one that may belong to a
-// HEAD is the last that is looked at.
+// checkResponses checks that b is a sequence of HTTP responses without server errors. It does not know the
+// requests, so it stops at a response that may belong to a HEAD.
 func checkResponses(t *testing.T, b []byte) {
 	t.Helper()
 	r := bufio.NewReader(bytes.NewReader(b))

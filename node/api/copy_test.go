@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A copy needs a token that may read one bucket and write the other.
+// A copy needs a token that may read the source bucket and write the target bucket.
 func TestCopying(t *testing.T) {
 	table := new(fakeAccess)
 	store := &fakeKV{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
@@ -21,7 +21,7 @@ func TestCopying(t *testing.T) {
 	var once sync.Once
 	n := startServer(t, store, withAccess(table), func(o *Options) {
 		o.Copy = func(_ context.Context, from, to kv.Key, _ bool) (_ bool, err error) {
-			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // it is tried again
+			once.Do(func() { err = &kv.Error{Code: kv.CodeTimeout} }) // the handler must retry
 			if err != nil {
 				return false, err
 			}

@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// TestCORS: pages of allowed origins use the port for clients as programs do, and read
-// every answer; for all others, and for operators, browsers are told nothing.
+// Web pages of an allowed origin can use the data port and read every response. Other origins, and the admin
+// port, get no CORS headers.
 func TestCORS(t *testing.T) {
 	const shop, evil = "https://shop.example.com", "https://evil.test"
 	for _, c := range []struct {

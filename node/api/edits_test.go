@@ -22,16 +22,16 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// memoryItems is the part of a KV that holds items: one server's, in memory.
+// memoryItems implements the methods of a KV for data types, in memory.
 type memoryItems struct {
 	mu       sync.Mutex
 	items    map[kv.Key]string
 	expiry   int64
 	requests []any
-	err      error // of all requests
+	err      error // if not nil, every request fails with this error
 }
 
-// recordRequest notes a request.
+// recordRequest locks the store and records a request. It returns the function that unlocks the store.
 func (m *memoryItems) recordRequest(requested any) (func(), error) {
 	m.mu.Lock()
 	if m.items == nil {
@@ -138,11 +138,11 @@ func (m *memoryItems) ByScore(_ context.Context, q coordinator.ByScore) (found [
 	return []coordinator.Scored{{Name: "ann", Score: kv.Number{Fraction: 12.5}}, {Name: "b\xff", Score: kv.Number{Whole: 13}}}, true, err
 }
 
-// step is a request and its answer.
+// step is a request with its expected response.
 type step struct {
 	method, target, body string
 	status               int
-	want                 string // the answer, or a part of an error
+	want                 string // the whole response body or, for an error, a substring
 }
 
 func (n *testServer) runSteps(t *testing.T, steps []step) {
@@ -260,7 +260,7 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 			t.Errorf("%s: %d %s", header, a.status, a.body)
 		}
 		if strings.Contains(header, "Meta") {
-			continue // a delete has nothing to keep it with
+			continue // a delete ignores metadata, so it is not refused
 		}
 		if a := n.do("DELETE", "/kv/b/k?items=true", "", header); a.status != 400 {
 			t.Errorf("%s with items=true: %d %s", header, a.status, a.body)
@@ -271,7 +271,7 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 	}
 }
 
-// What a request chooses reaches the coordinator.
+// The parameters and headers of a request on a data type reach the coordinator.
 func TestDataTypeRequestsTranslate(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -308,7 +308,7 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 	}
 }
 
-// The truth about a failed edit is told.
+// A failed change of a data type reports the correct outcome: not applied, or unknown.
 func TestDataTypeFailures(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -337,7 +337,7 @@ func TestDataTypeFailures(t *testing.T) {
 	}
 }
 
-// Pages follow one another by what each says is next, whatever the names.
+// Following the field "next" returns every item once, whatever bytes the names contain.
 func TestPagesOfItems(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)

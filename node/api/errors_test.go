@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// decodeError reads the body of a failure.
+// decodeError decodes the body of an error response.
 func (a response) decodeError(t *testing.T) kv.Error {
 	t.Helper()
 	var e kv.Error
@@ -88,7 +88,7 @@ func TestFailures(t *testing.T) {
 	}
 }
 
-// TestInternalErrorsAreLogged: the client learns a number, the log the reason.
+// For an internal error, the client gets only a request number, and the log has the cause under that number.
 func TestInternalErrorsAreLogged(t *testing.T) {
 	core, logs := observer.New(zap.ErrorLevel)
 	n := startServer(t, failingKV(errBroken), func(o *Options) { o.Log = zap.New(core) })
@@ -103,7 +103,7 @@ func TestInternalErrorsAreLogged(t *testing.T) {
 	}
 }
 
-// TestPanicIsContained: one request's fault in the code is not everybody's.
+// A panic in a handler fails only its own request and connection.
 func TestPanicIsContained(t *testing.T) {
 	n := startServer(t, &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) { panic("oh") }})
 	w := n.dial()

@@ -9,14 +9,14 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// FuzzRoutes sends any query and any body to the routes that parse them: no
-// answer may be a fault of the node.
+// FuzzRoutes sends arbitrary queries and bodies to the routes. No response may be an internal error.
 func FuzzRoutes(f *testing.F) {
 	type entrance struct{ method, path string }
 	var all []entrance
 	store := new(validatingKV)
 	s := newServer(f, store)
-	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"} // or reaching other nodes, or closing this one
+	// Skip the routes that block, contact other nodes, or turn authentication on.
+	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"}
 	for _, r := range s.routes {
 		for _, v := range r.Methods {
 			if v.Name == "HEAD" || slices.Contains(waiting, r.Path) {
@@ -33,7 +33,7 @@ func FuzzRoutes(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, route uint8, query, body string) {
 		if strings.ContainsAny(query, " \r\n") {
-			return // FuzzConnection covers the framing
+			return // FuzzConnection covers bytes that change the framing of the request
 		}
 		store.t, store.items, store.requests = t, nil, nil
 		e := all[int(route)%len(all)]

@@ -61,7 +61,7 @@ func TestGetResponses(t *testing.T) {
 	sealed := testKeyring().Seal(milk.Token, "b", "k")
 	empty := coordinator.Got{}
 	deleted := coordinator.Got{Deleted: true, Token: newToken(7, 9)}
-	// large was stored outside its record: for a HEAD its bytes are not fetched.
+	// The value in large is stored outside its record, so a HEAD does not fetch its bytes.
 	large := readResult(newValue(1, "12345"))
 	large.Values[0].Data = nil
 	large.Values[0].Value.Length = 5000
@@ -126,8 +126,7 @@ func TestGetResponses(t *testing.T) {
 	}
 }
 
-// TestModifiedBeforeDate: clocks of nodes differ, and a value may be younger than the
-// Date of the answer.
+// Last-Modified is never later than Date, even if the value was written by a node whose clock is ahead.
 func TestModifiedBeforeDate(t *testing.T) {
 	for _, age := range []time.Duration{-time.Hour, 0, time.Second, time.Hour} {
 		written := time.Now().Add(-age)
@@ -143,8 +142,7 @@ func TestModifiedBeforeDate(t *testing.T) {
 	}
 }
 
-// TestContextRoundTrips: the context of an answer is understood in the next
-// request, as what it said.
+// The context token of a response is decoded unchanged in the next request.
 func TestContextRoundTrips(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -155,13 +153,13 @@ func TestContextRoundTrips(t *testing.T) {
 	}
 }
 
-// TestLargestContext: a token of nearly 64 KiB fits into a request beside the
-// longest key and all the metadata there may be.
+// A context token of nearly 64 KiB fits into a request together with the longest key and the largest
+// metadata.
 func TestLargestContext(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
 	var big vclock.Token
-	for actor := uint64(1); actor <= 4_900; actor++ { // ten bytes each, and a third more as text
+	for actor := uint64(1); actor <= 4_900; actor++ { // each actor takes ten bytes, and a third more as text
 		big.Seen = append(big.Seen, newClock(actor, 1)...)
 		big.Floor = append(big.Floor, newClock(actor, 1)...)
 	}

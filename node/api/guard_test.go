@@ -8,18 +8,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What browsers were seen to send: to IP addresses and localhost, and to other names
-// without TLS.
+// Headers that browsers were observed to send. They send the Sec-Fetch headers to IP addresses and localhost,
+// but only Accept-Language to other host names without TLS.
 const (
 	language   = "Accept-Language: en-US,en;q=0.9"
 	crossSite  = "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\n" + language
 	sameOrigin = "Sec-Fetch-Site: same-origin\nSec-Fetch-Mode: cors\n" + language
 	addressBar = "Sec-Fetch-Site: none\nSec-Fetch-Mode: navigate\n" + language
-	nodeJS     = "Accept-Language: *\nSec-Fetch-Mode: cors" // a program
+	nodeJS     = "Accept-Language: *\nSec-Fetch-Mode: cors" // a program, not a browser
 )
 
-// TestForeignPages: a web page from elsewhere changes nothing, and on loopback it is
-// told nothing under a name that may lead there by its author's doing.
+// A web page of another origin cannot change anything. On loopback, a browser gets no response under a host
+// name that an attacker could point there.
 func TestForeignPages(t *testing.T) {
 	const (
 		read   = "GET /kv/b/k"
@@ -31,7 +31,7 @@ func TestForeignPages(t *testing.T) {
 	elsewhere := n.listenAs(&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 8701})
 	for _, c := range []struct {
 		name, request, host, header string
-		refused                     string // a part of the message; empty: it is not
+		refused                     string // substring of the error message; empty if the request is allowed
 	}{
 		{"a program", repair, "db", "", ""},
 		{"a program that sends an empty origin", repair, "db", "Origin:", ""},
@@ -87,8 +87,8 @@ func TestForeignPages(t *testing.T) {
 	}
 }
 
-// listenAs has the node serve another listener whose connections seem to come in at an
-// address.
+// listenAs serves the data port on another listener whose connections report addr as their local address. It
+// returns the address to dial.
 func (n *testServer) listenAs(addr net.Addr) string {
 	n.t.Helper()
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
@@ -98,7 +98,7 @@ func (n *testServer) listenAs(addr net.Addr) string {
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
-		_ = n.Serve(&fakeAddrListener{ln, addr}) // until it is closed below
+		_ = n.Serve(&fakeAddrListener{ln, addr}) // returns when the cleanup below closes ln
 	}()
 	n.t.Cleanup(func() {
 		_ = ln.Close()

@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 
 var update = flag.Bool("update", false, "write the golden files anew")
 
-// The times and names of the tests are fixed, so that answers can be pinned.
+// The tests use a fixed time and write id, so that responses can be compared with golden files.
 var (
 	epoch  = time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	testID = "019abc00-0000-7000-8000-000000000001"
@@ -61,7 +61,7 @@ func newToken(actor, counter uint64) vclock.Token {
 	return vclock.Token{Seen: newClock(actor, counter), Floor: newClock(actor, counter)}
 }
 
-// newValue is a sibling as a coordinator returns it.
+// newValue returns a sibling as the coordinator would return it.
 func newValue(actor uint64, data string, change ...func(*kv.Sibling)) coordinator.Value {
 	s := kv.Sibling{
 		Kind: kv.KindValue, N: 3, Stamp: kv.HLC(0).Next(epoch),
@@ -83,7 +83,7 @@ func withMeta(meta ...kv.Meta) func(*kv.Sibling) {
 	return func(s *kv.Sibling) { s.Meta = meta }
 }
 
-// readResult is the answer of a coordinator that found these values.
+// readResult returns the result of a coordinator read that found the given values.
 func readResult(values ...coordinator.Value) coordinator.Got {
 	g := coordinator.Got{Values: values, Token: newToken(7, 9)}
 	versions := make([]kv.Version, 0, len(values))
@@ -96,7 +96,7 @@ func readResult(values ...coordinator.Value) coordinator.Got {
 	return g
 }
 
-// fakeKV is a KV whose answers a test writes; it notes what it was asked.
+// fakeKV is a KV that records its requests. A test can set get, put and list to override the default results.
 type fakeKV struct {
 	memoryItems
 
@@ -137,7 +137,7 @@ func (k *fakeKV) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDon
 	return k.put(ctx, p)
 }
 
-// requestLog lists the requests that came through, in order of kind.
+// requestLog describes the requests that reached the store: first the puts, then the gets.
 func (k *fakeKV) requestLog() []string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -151,7 +151,7 @@ func (k *fakeKV) requestLog() []string {
 	return out
 }
 
-// testServer is a server under test on both its ports.
+// testServer is a server under test that listens on both its ports.
 type testServer struct {
 	*Server
 
@@ -221,7 +221,7 @@ func startServer(t *testing.T, store data.KV, change ...func(*Options)) *testSer
 
 func withLimits(l httpd.Limits) func(*Options) { return func(o *Options) { o.Limits = l } }
 
-// rawClient is a raw connection to a node.
+// rawClient is a connection on which a test sends raw bytes to the server.
 type rawClient struct {
 	net.Conn
 
@@ -251,7 +251,7 @@ func (w *rawClient) send(text string) {
 	}
 }
 
-// response is an answer read whole.
+// response is an HTTP response whose body has been read completely.
 type response struct {
 	*http.Response
 
@@ -259,7 +259,7 @@ type response struct {
 	body   string
 }
 
-// readResponse reads one answer to a request of the given method.
+// readResponse reads the response to a request with the given method.
 func (w *rawClient) readResponse(method string) response {
 	w.t.Helper()
 	a, err := w.tryReadResponse(method)
@@ -279,8 +279,7 @@ func (w *rawClient) tryReadResponse(method string) (response, error) {
 	return response{resp, resp.StatusCode, string(body)}, err
 }
 
-// expectClosed fails the test unless the node closes the connection without another
-// byte.
+// expectClosed fails the test unless the server closes the connection without sending another byte.
 func (w *rawClient) expectClosed() {
 	w.t.Helper()
 	if b, err := io.ReadAll(w.in); err != nil || len(b) > 0 {
@@ -289,8 +288,7 @@ func (w *rawClient) expectClosed() {
 	_ = w.Close()
 }
 
-// do sends one request with the given header lines and body, on a connection
-// of its own.
+// do sends one request to the data port on a new connection, and returns the response.
 func (n *testServer) do(method, target, body string, header ...string) response {
 	n.t.Helper()
 	return do(n.t, n.data, method, target, body, header...)
@@ -333,7 +331,7 @@ var errBroken = errors.New("the disk is on fire")
 
 func noKeyring() *vclock.Keyring { return nil }
 
-// fakeInspector is an Inspector with fixed answers.
+// fakeInspector implements [admin.Inspector] with fixed results.
 type fakeInspector struct {
 	noLayout bool
 	checks   []schema.Check
@@ -386,11 +384,11 @@ func (i *fakeInspector) Explain(context.Context, kv.Key, int) (coordinator.Expla
 	return i.explain, i.err
 }
 
-// fakeRepairs are Repairs that note what they were asked.
+// fakeRepairs implements [admin.Repairs] and records its calls.
 type fakeRepairs struct {
 	scopes      []admin.Selection
 	quarantined []quarantine.Entry
-	resolved    []string // what was done, to which key and hash
+	resolved    []string // the action, key and hash of each Restore and Discard
 	err         error
 }
 
@@ -412,7 +410,7 @@ func (r *fakeRepairs) Repair(s admin.Selection) error {
 	return r.err
 }
 
-// Quarantine finds places by their partition.
+// Quarantine returns the entries that follow the entry at the position after.
 func (r *fakeRepairs) Quarantine(_ context.Context, after kv.Slot, limit int) ([]quarantine.Entry, bool, error) {
 	from := 0
 	if after != (kv.Slot{}) {
@@ -430,7 +428,8 @@ func (r *fakeRepairs) Discard(_ context.Context, key kv.Key, hash string) (quara
 	return r.resolveRecord("discard", key, hash, quarantine.Discarded, quarantine.Discarded, quarantine.Discarded)
 }
 
-// resolveRecord finds the record by its key.
+// resolveRecord records a Restore or Discard, and returns the given results for the siblings of the key's
+// record.
 func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became ...quarantine.Fate) (quarantine.Outcome, error) {
 	r.resolved = append(r.resolved, fmt.Sprintf("%s %q %s", what, key.Name, hash))
 	out := quarantine.Outcome{Removed: true}
@@ -441,7 +440,7 @@ func (r *fakeRepairs) resolveRecord(what string, key kv.Key, hash string, became
 	return out, r.err
 }
 
-// fakeBackups are Backups that have nothing.
+// fakeBackups implements [admin.Backups] for a node without data.
 type fakeBackups struct{ made []schema.BackupMade }
 
 func (*fakeBackups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }

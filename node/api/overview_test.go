@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// fakeOverview is an Overview with fixed answers.
+// fakeOverview implements [admin.Overview] with fixed results.
 type fakeOverview struct {
 	replies     map[string]admin.Told
 	siblingKeys []schema.Several
@@ -43,7 +43,8 @@ func (o *fakeOverview) Several() []schema.Several { return slices.Clone(o.siblin
 
 func (o *fakeOverview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 
-// withDev has the node belong to a dev cluster that refuses to end n1.
+// withDev gives the server the control socket of a fake development cluster, which refuses all operations on
+// n1.
 func withDev(t *testing.T) func(*Options) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "sock")
@@ -102,7 +103,7 @@ func TestNodes(t *testing.T) {
 	}
 }
 
-// Of the keys with several values a reader sees those of the buckets that the token is for, each once.
+// /siblings lists each key once, and only from the buckets that the token may read.
 func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
 	key := func(bucket, name string, after time.Duration) schema.Several {
 		return schema.Several{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
@@ -132,7 +133,7 @@ func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
 	}
 }
 
-// The page runs nothing from elsewhere, and values of clients run nothing beside the page.
+// The console may run only its own scripts, and stored values may run no scripts on the admin port.
 func TestContentSecurityPolicy(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Web.AllowedHosts = []string{"starling"} })
 	page := do(t, n.admin, "GET", "/", "", "Sec-Fetch-Site: none")

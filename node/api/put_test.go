@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// contextHeader is the header line that carries a token for b/k.
+// contextHeader returns the header line with a context token for the key b/k.
 func contextHeader(t vclock.Token) string {
 	return schema.HeaderContext + ": " + testKeyring().Seal(t, "b", "k")
 }
@@ -30,7 +30,7 @@ func mustWriteID(t *testing.T, text string) kv.WriteID {
 	return id
 }
 
-// TestPutTranslates: what a PUT asks over HTTP is what the coordinator is asked.
+// The parameters, headers and body of a PUT or DELETE reach the coordinator.
 func TestPutTranslates(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "k"}
 	id := mustWriteID(t, testID)
@@ -115,7 +115,7 @@ func TestPutTranslates(t *testing.T) {
 	}
 }
 
-// TestPutResponses: what the coordinator did is what the client is told.
+// The response headers of a PUT reflect the coordinator's result.
 func TestPutResponses(t *testing.T) {
 	for _, c := range []struct {
 		name   string
@@ -158,8 +158,8 @@ func TestPutResponses(t *testing.T) {
 	}
 }
 
-// TestPutOutlivesTheRequest: what the coordinator is handed is its own. It goes
-// on sending to slow replicas while the connection serves other requests.
+// A write that is passed to the coordinator shares no memory with the connection. The coordinator keeps
+// sending it to slow replicas while the connection serves other requests.
 func TestPutOutlivesTheRequest(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
@@ -180,8 +180,8 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 	}
 }
 
-// TestWritesRefused: what is wrong with a write is said before anything is
-// stored, as not_applied, with what to do about it.
+// An invalid write is refused before it reaches the coordinator, with the outcome not_applied and a message
+// that gives the remedy.
 func TestWritesRefused(t *testing.T) {
 	other := schema.HeaderContext + ": " + testKeyring().Seal(newToken(1, 1), "b", "other")
 	sealed := testKeyring().Seal(newToken(1, 1), "b", "k")
@@ -191,7 +191,7 @@ func TestWritesRefused(t *testing.T) {
 	id := schema.HeaderWriteID + ": " + testID
 	date := "Sat, 29 Oct 1994 19:43:31 GMT"
 	short := sealed[:len(sealed)-4]
-	blind := contextHeader(vclock.Token{Floor: newClock(1, 1)}) // of a write that had read nothing
+	blind := contextHeader(vclock.Token{Floor: newClock(1, 1)}) // the context of a write that had read nothing
 	forged := []byte(sealed)
 	forged[len(forged)/2] ^= 1
 	for _, c := range []struct {
@@ -243,7 +243,8 @@ func TestWritesRefused(t *testing.T) {
 			if a.status != c.status || string(e.Code) != c.code || !strings.Contains(e.Message, c.message) {
 				t.Errorf("%d %s: %s", a.status, e.Code, e.Message)
 			}
-			framed := c.name != "type twice" // a bad head is nobody's write
+			// A request with an invalid head is not recognized as a write, so it has no outcome.
+			framed := c.name != "type twice"
 			if framed && e.Outcome != kv.NotApplied {
 				t.Errorf("outcome %q", e.Outcome)
 			}
@@ -254,7 +255,7 @@ func TestWritesRefused(t *testing.T) {
 	}
 }
 
-// TestMetadataFits: the limit counts names and values, and nothing else.
+// The metadata limit counts the bytes of names and values, and nothing else.
 func TestMetadataFits(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	for size, status := range map[int]int{metaLimit: 204, metaLimit + 1: 413} {
@@ -265,8 +266,7 @@ func TestMetadataFits(t *testing.T) {
 	}
 }
 
-// TestValueLimit: by its length a value is refused at once, by chunks as soon
-// as it is too long.
+// The limit on the size of a value applies exactly, both with Content-Length and with chunked encoding.
 func TestValueLimit(t *testing.T) {
 	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{ValueBytes: 100_000}))
 	for size, status := range map[int]int{99_999: 204, 100_000: 204, 100_001: 413} {

@@ -28,7 +28,7 @@ func quarantineEntries(t *testing.T) []quarantine.Entry {
 	}
 }
 
-// TestQuarantinePages follows the pages to the end.
+// Following the field "next" of /quarantine returns every record once.
 func TestQuarantinePages(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{quarantined: quarantineEntries(t)} })
 	a := n.adminGet("/quarantine?limit=2")
@@ -82,8 +82,8 @@ func TestQuarantineRefused(t *testing.T) {
 	}
 }
 
-// TestResolveQuarantined: what is to be restored or discarded is named by key and hash, and
-// every sibling is answered for.
+// A request to restore or discard a record identifies it by key and hash, and the response reports on every
+// sibling.
 func TestResolveQuarantined(t *testing.T) {
 	all := &fakeRepairs{quarantined: quarantineEntries(t)}
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = all })
@@ -103,7 +103,7 @@ func TestResolveQuarantined(t *testing.T) {
 	}
 }
 
-// TestResolveQuarantinedItem: an item is named by its kind and name, as the list and the answer have them.
+// A quarantined collection item can be restored by the kind and name that /quarantine lists.
 func TestResolveQuarantinedItem(t *testing.T) {
 	all := &fakeRepairs{quarantined: quarantineEntries(t)[3:4]}
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = all })
@@ -147,8 +147,7 @@ func TestResolveQuarantinedRefused(t *testing.T) {
 	}
 }
 
-// TestReplicaInQuarantine: what is in quarantine is shown with its values, and
-// apart from what the node serves.
+// /replica shows a quarantined record with its values, separately from the record that the node serves.
 func TestReplicaInQuarantine(t *testing.T) {
 	held := storedRecords(t)[:1]
 	held[0].Quarantined = true

@@ -13,11 +13,11 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// methods are those that HTTP knows, and one that it does not.
+// methods lists the standard HTTP methods and one unknown method.
 var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "TRACE", "CONNECT", "BREW"}
 
-// adminOnly is written down here once more: a route that is added must be
-// thought about.
+// adminOnly repeats, independently of the route table, the routes that the data port must not serve. Adding a
+// route thus requires a deliberate choice.
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
@@ -75,7 +75,7 @@ func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, metho
 	}
 }
 
-// validTarget is one of the route that is answered well.
+// validTarget returns a request target with which the route succeeds.
 func validTarget(path, method string) string {
 	switch {
 	case path == "/kv/" && method == "DELETE":
@@ -113,7 +113,7 @@ func validTarget(path, method string) string {
 	return path
 }
 
-// validBody is one that is answered well.
+// validBody returns a request body with which the route succeeds.
 func validBody(path, method string) string {
 	switch {
 	case method == "PUT" && (path == "/backup/records" || path == "/node/"):
@@ -128,7 +128,7 @@ func validBody(path, method string) string {
 	}[path]
 }
 
-// TestNoOtherPath: what looks like a route after tidying up is none.
+// A path that would match a route only after normalization or decoding matches none.
 func TestNoOtherPath(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	for _, path := range []string{
@@ -137,7 +137,7 @@ func TestNoOtherPath(t *testing.T) {
 	} {
 		for _, addr := range []string{n.data, n.admin} {
 			if path == "/" && addr == n.admin {
-				continue // the page for operators
+				continue // the web console is served here
 			}
 			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.decodeError(t).Code != schema.CodeNoRoute {
 				t.Errorf("%s: %d %s", path, a.status, a.body)

@@ -64,8 +64,7 @@ func TestOptionsRefused(t *testing.T) {
 	}
 }
 
-// blockingKV is a KV whose requests wait until they are let go, or until their
-// context or their timeout ends.
+// blockingKV is a KV whose requests block until release is closed, or until their context or timeout ends.
 type blockingKV struct {
 	memoryItems
 
@@ -174,7 +173,7 @@ func TestServeAfterClose(t *testing.T) {
 	}
 }
 
-// failingListener fails to accept as told.
+// failingListener is a listener whose Accept returns the errors that are queued in errs.
 type failingListener struct {
 	net.Listener
 
@@ -205,7 +204,7 @@ func TestAcceptErrors(t *testing.T) {
 		t.Errorf("after running out of files: %d", a.status)
 	}
 	ln.errs <- errBroken
-	dial(t, inner.Addr().String()) // ends the Accept under way
+	dial(t, inner.Addr().String()) // unblocks the pending Accept
 	if err := <-served; !errors.Is(err, errBroken) {
 		t.Error(err)
 	}
@@ -219,7 +218,7 @@ func TestTimeoutReachesTheCoordinator(t *testing.T) {
 	}
 }
 
-// TestTimeoutWithoutUnit: who may have meant seconds is told.
+// The error for a small timeout without a unit points out that the number means milliseconds.
 func TestTimeoutWithoutUnit(t *testing.T) {
 	n := startServer(t, newBlocking())
 	for timeout, hint := range map[string]string{"5": "5 ms were asked for: timeout=5s for seconds", "5ms": "", "61": ""} {
@@ -232,7 +231,7 @@ func TestTimeoutWithoutUnit(t *testing.T) {
 	}
 }
 
-// TestTimeoutWithoutUnitOnQuorumFailure: owners that did not answer in so little time are no quorum.
+// The hint about the timeout's unit also appears when too few replicas replied in time for a quorum.
 func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	unreached := &kv.Error{Code: kv.CodeQuorumUnreached, Message: "1 of 2", Outcome: kv.NotApplied}
 	n := startServer(t, &fakeKV{
@@ -256,8 +255,7 @@ func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 	}
 }
 
-// TestRequestsAreBounded: a request for which there is no room in time is refused
-// before its body is read, and the connection goes on.
+// A request that is not admitted in time is refused before its body is read, and the connection stays usable.
 func TestRequestsAreBounded(t *testing.T) {
 	store := newBlocking()
 	n := startServer(t, store, withLimits(httpd.Limits{Requests: 2}))
@@ -296,9 +294,8 @@ func TestRequestsAreBounded(t *testing.T) {
 	}
 }
 
-// TestConcurrencyLimitOfOne: with room for one request at a time, each of many is either
-// carried out or, as it cannot wait, refused, and the room is never lost, which
-// start checks.
+// With a concurrency limit of one and a short timeout, each of many requests either succeeds or is refused.
+// The cleanup of startServer checks that no place is lost.
 func TestConcurrencyLimitOfOne(t *testing.T) {
 	store := &lastWriteKV{values: map[kv.Key]string{}}
 	n := startServer(t, store, withLimits(httpd.Limits{Requests: 1}))
@@ -331,7 +328,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Connections: 2}))
 	first, second := n.dial(), n.dial()
 	for _, w := range []*rawClient{first, second} {
-		w.send(formatRequest("GET", "/kv/b/k")) // who asks for nothing gives way
+		w.send(formatRequest("GET", "/kv/b/k")) // a connection without an authorized request could be evicted
 		w.readResponse("GET")
 	}
 	third := n.dial()
@@ -357,7 +354,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	})
 }
 
-// Clients leave open files for the storage, and operators still get in.
+// Clients are refused when file descriptors run short, but the admin port still accepts connections.
 func TestClientsLeaveFiles(t *testing.T) {
 	probe, err := os.Open(os.DevNull)
 	if err != nil {
@@ -377,7 +374,7 @@ func TestClientsLeaveFiles(t *testing.T) {
 	}
 }
 
-// waitFor tries until something holds that the node is on its way to.
+// waitFor polls a condition until it is true, and fails the test after 20 seconds.
 func (n *testServer) waitFor(what string, holds func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(20 * time.Second); !holds(); runtime.Gosched() {
@@ -404,7 +401,7 @@ func TestExpectContinue(t *testing.T) {
 			t.Errorf("%d %s", a.status, a.body)
 		}
 	}
-	// A client that does not wait is not told to go on.
+	// A client that sends the body without waiting gets no "100 Continue".
 	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 4", "Expect: 100-continue") + "milk")
 	if a := w.readResponse("PUT"); a.status != 204 {
 		t.Errorf("%d %s", a.status, a.body)
@@ -412,7 +409,7 @@ func TestExpectContinue(t *testing.T) {
 	if len(store.puts) != 3 {
 		t.Errorf("%d puts", len(store.puts))
 	}
-	// Refused before the body: it is never asked for.
+	// A request that is refused because of its headers gets no "100 Continue".
 	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: 99999999", "Expect: 100-continue"))
 	if a := w.readResponse("PUT"); a.status != 413 || !a.Close {
 		t.Errorf("%d close=%v", a.status, a.Close)
@@ -420,8 +417,7 @@ func TestExpectContinue(t *testing.T) {
 	w.expectClosed()
 }
 
-// TestResponseArrivesBeforeReset: a client that is refused in the middle of a large body
-// reads why.
+// A client that is refused while it is still sending a large body can read the error response.
 func TestResponseArrivesBeforeReset(t *testing.T) {
 	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{ValueBytes: 1000}))
 	for range 20 {
@@ -431,7 +427,7 @@ func TestResponseArrivesBeforeReset(t *testing.T) {
 			t.Fatalf("%d", a.status)
 		}
 	}
-	// Many clients send all before they read.
+	// Many clients send the whole request before they read anything.
 	w, body := n.dial(), strings.Repeat("x", 20<<20)
 	w.send(formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body)
 	if a := w.readResponse("PUT"); a.status != 413 {
@@ -439,7 +435,7 @@ func TestResponseArrivesBeforeReset(t *testing.T) {
 	}
 }
 
-// TestPipelinedRequests: requests sent without waiting are answered in order.
+// Pipelined requests get their responses in order.
 func TestPipelinedRequests(t *testing.T) {
 	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	w := n.dial()
@@ -459,7 +455,7 @@ func TestPipelinedRequests(t *testing.T) {
 	}
 }
 
-// TestLoad runs many clients at once, for the race detector and the leaks.
+// TestLoad runs many concurrent clients, to expose data races and leaks.
 func TestLoad(t *testing.T) {
 	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	var clients sync.WaitGroup

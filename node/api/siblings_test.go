@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// threeSiblings is a key with three siblings: one with all that a sibling can have, one
-// with nothing, and one that is not text.
+// threeSiblings returns a read result with three siblings: one with all attributes, one that is empty, and
+// one that is binary.
 func threeSiblings(t *testing.T) coordinator.Got {
 	t.Helper()
 	id := mustWriteID(t, testID)
@@ -31,7 +31,7 @@ func threeSiblings(t *testing.T) coordinator.Got {
 	)
 }
 
-// dumpResponse is an answer as it is on the wire, but for its date.
+// dumpResponse returns a response in wire format, without its Date header.
 func dumpResponse(t *testing.T, a response) string {
 	t.Helper()
 	a.Header.Del("Date")
@@ -74,7 +74,7 @@ func TestSiblingsShowTheirExpiry(t *testing.T) {
 	}
 }
 
-// TestMultipartIsRead: a stock reader finds every sibling, whole.
+// The standard library's multipart reader recovers every sibling intact.
 func TestMultipartIsRead(t *testing.T) {
 	want := threeSiblings(t)
 	a := startServer(t, fixedReadKV(want)).do("GET", "/kv/b/k", "")
@@ -121,8 +121,7 @@ func TestJSONIsRead(t *testing.T) {
 	}
 }
 
-// TestSiblingETagsDependOnFormat: a client that knows one form does not know the other, and a write
-// may name either.
+// The JSON and multipart forms of siblings have different ETags for If-None-Match. If-Match accepts either.
 func TestSiblingETagsDependOnFormat(t *testing.T) {
 	store := fixedReadKV(readResult(newValue(1, "milk"), newValue(2, "eggs")))
 	n := startServer(t, store)
@@ -153,8 +152,7 @@ func TestSiblingETagsDependOnFormat(t *testing.T) {
 	}
 }
 
-// TestSiblingsOverHTTP10: HTTP/1.0 knows no chunks, so the end of the
-// connection ends the answer.
+// HTTP/1.0 has no chunked encoding, so closing the connection ends a response of unknown length.
 func TestSiblingsOverHTTP10(t *testing.T) {
 	w := startServer(t, fixedReadKV(threeSiblings(t))).dial()
 	w.send("GET /kv/b/k HTTP/1.0\r\nAccept: application/json\r\n\r\n")

@@ -18,7 +18,7 @@ import (
 
 const shortTimeout = 50 * time.Millisecond
 
-// shortTimeouts are limits that a client meets who stops in the middle.
+// shortTimeouts sets limits that a stalled client reaches quickly.
 var shortTimeouts = withLimits(httpd.Limits{IdleTimeout: shortTimeout, HeadTimeout: shortTimeout, Grace: shortTimeout, MinRate: 100 << 20})
 
 func TestSlowHead(t *testing.T) {
@@ -65,8 +65,7 @@ func TestIdle(t *testing.T) {
 	w.expectClosed()
 }
 
-// TestSlowReader: a client that does not take its answer is cut off, and what
-// was held for it is given back, which start checks.
+// A client that does not read its response is disconnected, and the memory of the response is released.
 func TestSlowReader(t *testing.T) {
 	big := readResult(newValue(1, strings.Repeat("x", 8<<20)))
 	n := startServer(t, fixedReadKV(big), withLimits(httpd.Limits{Grace: shortTimeout, MinRate: 1 << 30}))
@@ -81,7 +80,7 @@ func TestSlowReader(t *testing.T) {
 	}
 }
 
-// heapInUse is the memory of live objects and stacks, in bytes.
+// heapInUse returns the memory of live objects and stacks, in bytes.
 func heapInUse() int64 {
 	runtime.GC()
 	runtime.GC()
@@ -90,7 +89,7 @@ func heapInUse() int64 {
 	return int64(m.HeapAlloc + m.StackInuse)
 }
 
-// openConnections opens many connections, sends the same on each, and leaves them.
+// openConnections opens many connections and sends the same bytes on each. The returned function closes them.
 func (n *testServer) openConnections(count int, sent string) (leave func()) {
 	n.t.Helper()
 	conns := make([]net.Conn, count)
@@ -111,8 +110,8 @@ func (n *testServer) openConnections(count int, sent string) (leave func()) {
 	}
 }
 
-// TestManySlowClients: three hundred clients that promise much and send or take
-// little cost little, and the others are served.
+// Three hundred clients that stall, some after announcing a large body, use little memory and do not block
+// other clients.
 func TestManySlowClients(t *testing.T) {
 	const count = 300
 	store := &fakeKV{get: func(context.Context, coordinator.Get) (coordinator.Got, error) {
@@ -120,7 +119,7 @@ func TestManySlowClients(t *testing.T) {
 	}}
 	for _, c := range []struct {
 		name, sent string
-		most       int64 // bytes a connection, of client and node together
+		most       int64 // allowed bytes per connection, for client and server together
 		there      func(n *testServer) bool
 	}{
 		{"nothing", "", 24 << 10, nil},
@@ -173,7 +172,7 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 		}
 		return readResult(newValue(1, "milk")), nil
 	}})
-	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a collection would shrink the stacks
+	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a garbage collection would shrink the stacks
 	for _, keys := range [][]string{{"k"}, {"k", "k", "refused"}} {
 		before := stacks()
 		for range count {
@@ -189,8 +188,8 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 	}
 }
 
-// TestHeldBytesAreBounded: when bodies on their way fill the budget, large ones
-// are refused at once, small ones pass, and room comes back.
+// While uploads fill the memory budget, large requests are refused immediately and small ones succeed. Large
+// ones succeed again once memory is released.
 func TestHeldBytesAreBounded(t *testing.T) {
 	const size = 4 << 20
 	large := strings.Repeat("x", size)
@@ -227,7 +226,7 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	}
 }
 
-// Connections that ask for nothing give way to clients, however many there are.
+// Connections that send no request are evicted in favor of real clients, however many there are.
 func TestSilentConnectionsAreEvicted(t *testing.T) {
 	n := startServer(t, new(fakeKV), withLimits(httpd.Limits{Connections: 3}))
 	client := n.dial()

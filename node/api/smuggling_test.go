@@ -9,9 +9,8 @@ import (
 	"testing"
 )
 
-// A smugglingCase case sends bytes that a proxy in front of the node could take for
-// something else than the node does. What is answered, what reaches the store
-// and that the connection ends are pinned: not one answer more.
+// A smugglingCase holds bytes that a proxy in front of the node could split into requests differently than
+// the node does. It pins the exact responses, and the requests that reach the store.
 type smugglingCase struct {
 	name     string
 	sent     string
@@ -33,14 +32,14 @@ const (
 	evilPart = chunks + "\r\n24\r\n" + evil + "\r\n0\r\n\r\n"
 )
 
-// longChunk is one byte in a chunk with an extension of four thousand.
+// longChunk is a chunk with one byte of data and an extension of 4000 bytes.
 var longChunk = "1;" + strings.Repeat("x", 4000) + "\r\na\r\n"
 
-// evilMany is a body that the buffers of a connection do not hold.
+// evilMany is a body of smuggled requests that is larger than a connection's buffers.
 var evilMany = "Content-Length: 9000\r\n\r\n" + strings.Repeat(evil, 250)
 
 var smugglingCases = []smugglingCase{
-	// Two ways to say where the body ends.
+	// Conflicting ways to say where the body ends.
 	{"length then chunks", putHead + five + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"chunks then length", putHead + chunks + five + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"length and chunks in a GET", getHead + five + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
@@ -50,7 +49,7 @@ var smugglingCases = []smugglingCase{
 	{"a list of lengths", putHead + "Content-Length: 5, 5\r\n\r\nhello" + evil, []int{400}, nil},
 	{"two encodings", putHead + chunks + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 
-	// Lengths that are no number.
+	// Lengths that are not plain decimal numbers.
 	{"length with a plus", putHead + "Content-Length: +5\r\n\r\nhello" + evil, []int{400}, nil},
 	{"length with a minus", putHead + "Content-Length: -5\r\n\r\nhello" + evil, []int{400}, nil},
 	{"length in hexadecimal", putHead + "Content-Length: 0x5\r\n\r\nhello" + evil, []int{400}, nil},
@@ -62,7 +61,7 @@ var smugglingCases = []smugglingCase{
 	{"length in other digits", putHead + "Content-Length: ５\r\n\r\nhello" + evil, []int{400}, nil},
 	{"length with leading zeros", putHead + "Content-Length: 005\r\n\r\nhello", []int{204}, []string{`put b/k="hello"`}},
 
-	// No way to say it: an empty value is stored only where nobody can mean more.
+	// No length at all. An empty value is stored only if the client cannot have meant to send a body.
 	{"no length in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n\r\nhello", []int{411}, nil},
 	{"no length in HTTP/1.0 that goes on", "PUT /kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and a type", putHead + "Content-Type: text/plain\r\n\r\n" + evil, []int{411}, nil},
@@ -70,7 +69,7 @@ var smugglingCases = []smugglingCase{
 	{"length zero in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 	{"length zero and a type", putHead + "Content-Type: a/b\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 
-	// Encodings that some take for chunked.
+	// Transfer encodings that some software treats as chunked.
 	{"encoding xchunked", putHead + "Transfer-Encoding: xchunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding gzip, chunked", putHead + "Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding chunked, identity", putHead + "Transfer-Encoding: chunked, identity\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
@@ -83,7 +82,7 @@ var smugglingCases = []smugglingCase{
 	{"encoding in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n" + host + chunks + "\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"encoding after a tab", putHead + "Transfer-Encoding:\tchunked\r\n\r\n0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 
-	// Names that some repair.
+	// Malformed header names that some software corrects.
 	{"space before the colon", putHead + "Content-Length : 5\r\n\r\nhello" + evil, []int{400}, nil},
 	{"tab before the colon", putHead + "Transfer-Encoding\t: chunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"space in a name", putHead + "Content Length: 5\r\n\r\nhello" + evil, []int{400}, nil},
@@ -94,7 +93,7 @@ var smugglingCases = []smugglingCase{
 	{"line without a colon", putHead + "Content-Length\r\n\r\n" + evil, []int{400}, nil},
 	{"length by underscore is another field", putHead + "Content_Length: 5\r\n\r\n", []int{204}, []string{`put b/k=""`}},
 
-	// Lines that some join or part.
+	// Lines that some software joins or splits.
 	{"folded value", putHead + "X: y\r\n Content-Length: 5\r\n\r\n" + evil, []int{400}, nil},
 	{"folded by a tab", putHead + "Transfer-Encoding:\r\n\tchunked\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"two tokens", getHead + "Authorization: Bearer a\r\nauthorization: Bearer b\r\n\r\n", []int{400}, nil},
@@ -109,7 +108,7 @@ var smugglingCases = []smugglingCase{
 	{"bare carriage return first", "\r" + evil, []int{400}, nil},
 	{"NUL first", "\x00" + evil, []int{400}, nil},
 
-	// Request lines that some read otherwise.
+	// Request lines that some software parses differently.
 	{"method in lower case", "get /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"method in mixed case", "Get /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"no method", " /kv/b/k HTTP/1.1\r\n" + host + "\r\n" + evil, []int{400}, nil},
@@ -129,7 +128,7 @@ var smugglingCases = []smugglingCase{
 	{"version with a space after", "GET /kv/b/k HTTP/1.1 \r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"fragment", "GET /kv/b/k#x HTTP/1.1\r\n" + host + "\r\n", []int{400}, nil},
 
-	// Hosts.
+	// Missing, repeated and malformed Host headers.
 	{"no host", "GET /kv/b/k HTTP/1.1\r\n\r\n" + evil, []int{400}, nil},
 	{"empty host and a host", "GET /kv/b/k HTTP/1.1\r\nHost:\r\n" + host + "\r\n" + evil, []int{400}, nil},
 	{"two hosts", getHead + host + "\r\n" + evil, []int{400}, nil},
@@ -137,7 +136,7 @@ var smugglingCases = []smugglingCase{
 	{"host with a user", "GET /kv/b/k HTTP/1.1\r\nHost: a@b\r\n\r\n" + evil, []int{400}, nil},
 	{"host with a space", "GET /kv/b/k HTTP/1.1\r\nHost: a b\r\n\r\n" + evil, []int{400}, nil},
 
-	// Bodies where none belongs, and bodies that nobody reads.
+	// Bodies on methods that take none, and bodies that the handler does not read.
 	{"GET with a body", getHead + evilFits, []int{400}, nil},
 	{"GET with a body longer than the buffer", getHead + evilMany, []int{400}, nil},
 	{"GET with no chunk but the last", getHead + chunks + "\r\n0\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
@@ -155,7 +154,7 @@ var smugglingCases = []smugglingCase{
 	{"nothing after close in a list", getHead + "Connection: te, CLOSE\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 	{"nothing after HTTP/1.0", "GET /kv/b/k HTTP/1.0\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 
-	// Chunks.
+	// Malformed chunks and trailers.
 	{"chunk of no size", putHead + chunks + "\r\n\r\nhello" + evil, []int{400}, nil},
 	{"chunk size with 0x", putHead + chunks + "\r\n0x5\r\nhello\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"chunk size with a minus", putHead + chunks + "\r\n-5\r\nhello\r\n0\r\n\r\n" + evil, []int{400}, nil},
@@ -174,8 +173,7 @@ var smugglingCases = []smugglingCase{
 	{"bomb of extensions", putHead + chunks + "\r\n" + strings.Repeat(longChunk, 20) + "0\r\n\r\n" + evil, []int{400}, nil},
 	{"endless extension", putHead + chunks + "\r\n5;" + strings.Repeat("x", 9000) + "\r\nhello\r\n0\r\n\r\n" + evil, []int{400}, nil},
 
-	// What looks odd and is in order: the connection goes on, so that the next
-	// request is a request of this client.
+	// Unusual but valid requests, after which the connection stays usable, and truncated requests.
 	{"two requests at once", getHead + "\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty line before each of two", "\r\n" + getHead + "\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty host", "GET /kv/b/k HTTP/1.1\r\nhost: \r\nX: \xff\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
@@ -198,7 +196,7 @@ func TestSmuggling(t *testing.T) {
 			n := startServer(t, store)
 			for _, pieces := range [][]string{{c.sent}, strings.SplitAfter(c.sent, "\n")} {
 				if len(pieces) > 1 && len(c.statuses) > 1 {
-					continue // whether a connection goes on may depend on what has come
+					continue // whether the connection stays open may depend on how much has arrived
 				}
 				*store = fakeKV{}
 				if answers := n.dial().sendAndCollect(pieces); !slices.Equal(answers, c.statuses) {
@@ -213,13 +211,13 @@ func TestSmuggling(t *testing.T) {
 	t.Logf("figure: %d cases, each with its answers and its effect on the store pinned", len(smugglingCases))
 }
 
-// sendAndCollect sends the pieces, says that no more will come, and returns the
-// status of every answer until the node closes the connection.
+// sendAndCollect sends the pieces and closes the writing side. It returns the status of each response until
+// the server closes the connection.
 func (w *rawClient) sendAndCollect(pieces []string) (answers []int) {
 	w.t.Helper()
 	for _, p := range pieces {
 		if _, err := io.WriteString(w, p); err != nil {
-			break // the node has closed: its answer is there to be read
+			break // the server has closed the connection, but its response can still be read
 		}
 	}
 	if tcp, ok := w.Conn.(*net.TCPConn); ok {

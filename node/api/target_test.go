@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// encodeKey writes a key as clients may: each byte as itself, where that is
-// possible, or percent-encoded with digits of either case.
+// encodeKey encodes a key in any of the ways that a client may choose: each byte either literally, where that
+// is allowed, or percent-encoded in upper or lower case.
 func encodeKey(name string, choose func(n int) int) string {
 	digits := [2]string{"0123456789abcdef", "0123456789ABCDEF"}
 	out := make([]byte, 0, 3*len(name))
@@ -33,8 +33,8 @@ func encodeKey(name string, choose func(n int) int) string {
 	return string(out)
 }
 
-// TestEveryKeyRoundTrips: whatever bytes a key has and however a client encodes
-// them, the same key comes out, and the target parts before the query.
+// Every key is parsed back to the same bytes, however the client encodes it, and the query is split off
+// correctly.
 func TestEveryKeyRoundTrips(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		name := string(rapid.SliceOfN(rapid.Byte(), 1, 40).Draw(t, "name"))
@@ -51,15 +51,13 @@ func TestEveryKeyRoundTrips(t *testing.T) {
 	})
 }
 
-// hostileFragments are pieces of keys that normalise, decode or route elsewhere where
-// servers are careless.
+// hostileFragments are parts of keys that a careless server would normalize, decode twice or route elsewhere.
 var hostileFragments = []string{
 	"..", ".", "/", "//", "%2f", "%2F", "%252f", "%00", "\x00", "\xff", "\xc0\xaf", "\\", "?", "#", "&", ";", " ", "+", "%",
 	"livez", "readyz", "cluster", "metrics", "replica", "kv", "a", "A", "ä", "http:", "\r\n", "\t", "%0d%0a", "Host: x", "~", "*",
 }
 
-// TestMillionHostileKeys: a million keys come out as themselves, so that no two
-// of them collide.
+// Each of a million hostile keys is parsed back to the same bytes, so no two of them collide.
 func TestMillionHostileKeys(t *testing.T) {
 	const seed = 20261122
 	rnd := rand.New(rand.NewPCG(seed, 0))
@@ -110,9 +108,8 @@ func (l *lastWriteKV) Put(_ context.Context, p coordinator.Put) (coordinator.Put
 	return coordinator.PutDone{Token: vclock.Token{}, Siblings: 1}, nil
 }
 
-// TestHostileKeysOverTheWire writes hostile keys through a socket, each with a
-// value of its own, and reads them back: none collides with another and none
-// reaches another route.
+// TestHostileKeysOverTheWire writes hostile keys through a socket, each with a distinct value, and reads them
+// back. No key may collide with another or reach a different route.
 func TestHostileKeysOverTheWire(t *testing.T) {
 	n := startServer(t, &lastWriteKV{values: map[kv.Key]string{}})
 	const seed = 26

@@ -21,14 +21,14 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// clusterSecret is that of the node whose certificate withTLS has a server show.
+// clusterSecret is the secret from which the CA of the test certificate is derived.
 var clusterSecret = secret.Set{bytes.Repeat([]byte{7}, secret.Least)}
 
 func withTLS(o *Options) {
 	o.TLS = tlsport.New(&tls.Config{Certificates: []tls.Certificate{localhost}, NextProtos: []string{"http/1.1"}})
 }
 
-// localhost is the certificate of a node of the cluster.
+// localhost is a node certificate for the name localhost, signed by the cluster's CA.
 var localhost = func() tls.Certificate {
 	authority, err := secret.NewAuthority(clusterSecret[0])
 	if err != nil {
@@ -56,7 +56,7 @@ func rootsOf(t *testing.T, s secret.Set) *x509.CertPool {
 	return roots
 }
 
-// dialTLS is dial, and the handshake.
+// dialTLS connects to addr and performs the TLS handshake.
 func dialTLS(t *testing.T, addr string) *rawClient {
 	t.Helper()
 	w := dial(t, addr)
@@ -73,7 +73,8 @@ func TestHTTPAndHTTPSOnOnePort(t *testing.T) {
 	n := startServer(t, &fakeKV{}, withTLS)
 	for _, addr := range []string{n.data, n.admin} {
 		plain, w := dial(t, addr), dialTLS(t, addr)
-		for range 3 { // on one connection
+		// Each connection is reused for three requests.
+		for range 3 {
 			for _, w := range []*rawClient{plain, w} {
 				w.send(formatRequest("GET", "/kv/b/k"))
 				if a := w.readResponse("GET"); a.status != http.StatusOK || a.body != "milk" {
@@ -106,14 +107,14 @@ func TestTLSHandshakeRefused(t *testing.T) {
 	}
 }
 
-// Clients that begin a handshake and fall silent must not keep others out.
+// Clients that stall during the TLS handshake must not keep others out.
 func TestSilentHandshakes(t *testing.T) {
 	n := startServer(t, &fakeKV{}, withTLS)
 	var hello recordingConn
 	_ = tls.Client(&hello, &tls.Config{ServerName: "localhost"}).Handshake()
 	for i := range 50 {
 		w := dial(t, n.data)
-		w.send(string(hello.sent[:len(hello.sent)*(i%2+1)/2])) // half a hello, or a whole one
+		w.send(string(hello.sent[:len(hello.sent)*(i%2+1)/2])) // half of a ClientHello, or all of it
 	}
 	w := dialTLS(t, n.data)
 	w.send(formatRequest("GET", "/kv/b/k"))
@@ -129,7 +130,7 @@ func TestHandshakeHasADeadline(t *testing.T) {
 	w.expectClosed()
 }
 
-// A refusal in the middle of an upload arrives, encrypted or not.
+// An error response in the middle of an upload also reaches a client that uses TLS.
 func TestEarlyErrorArrivesOverTLS(t *testing.T) {
 	n := startServer(t, &fakeKV{}, withTLS)
 	w := dialTLS(t, n.data)
@@ -143,7 +144,7 @@ func TestEarlyErrorArrivesOverTLS(t *testing.T) {
 	sending.Wait()
 }
 
-// recordingConn is a connection that keeps what is sent, to nobody.
+// recordingConn is a connection without a peer that records the bytes written to it.
 type recordingConn struct {
 	net.Conn
 

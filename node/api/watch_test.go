@@ -15,7 +15,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fixedEvents are events that every watch is told, each with a cursor of its own.
+// fixedEvents implements [data.Watcher]. It delivers the same events to every watch, each with its own
+// cursor.
 type fixedEvents []*watch.Event
 
 func (fixedEvents) CanWatch(context.Context) error { return nil }
@@ -61,7 +62,7 @@ func getWatch(t *testing.T, s *testServer, query, last string) *http.Response {
 	return resp
 }
 
-// A browser that comes back sends the id of the last event, and is told what follows.
+// A browser that reconnects with the id of its last event receives the events after it.
 func TestWatchStream(t *testing.T) {
 	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = someEvents })
 	read := func(last string) (id, data string) {
@@ -111,7 +112,7 @@ func TestWatchLongPoll(t *testing.T) {
 	}
 }
 
-// idleBucket is a bucket in which nothing changes.
+// idleBucket is a [data.Watcher] that delivers one cursor without events, and then fails.
 type idleBucket struct{ err error }
 
 func (i idleBucket) CanWatch(context.Context) error { return i.err }
@@ -137,7 +138,8 @@ func TestWatchFromNowGetsItsCursorAtOnce(t *testing.T) {
 	}
 }
 
-// An EventSource gives up for good at any status but 200.
+// A browser's EventSource never reconnects after a status other than 200, so a temporary error must be sent
+// with status 200.
 func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
 	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = idleBucket{httpd.NotReady("just\nstarted")} })
 	const accept = "Accept: " + httpd.TypeEventStream
@@ -161,7 +163,8 @@ func TestProxiesDoNotBufferTheStream(t *testing.T) {
 	}
 }
 
-// resetBucket resets every client that has a position, and lists its one key for a client that starts from the beginning.
+// resetBucket is a [data.Watcher] that sends a reset event to every client with a cursor, and its one key to
+// a client that starts from the beginning.
 type resetBucket struct{ idleBucket }
 
 func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {

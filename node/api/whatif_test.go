@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// overviewWithSamples returns an overview with one timed write for each of the buckets.
+// overviewWithSamples returns an overview with one sampled write for each of the buckets.
 func overviewWithSamples(buckets ...string) *fakeOverview {
 	o := new(fakeOverview)
 	for _, name := range buckets {

@@ -20,65 +20,69 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Backups reads what this node owns for backups, and restores them. Its methods may be
+// Backups reads this node's partitions for a backup, and restores records from a backup. Its methods may be
 // called concurrently.
 type Backups interface {
-	// Look merges partitions that this node owns from their other owners, and returns what
-	// it has of them then.
+	// Summarize brings partitions that this node owns up to date from their other replicas, and then returns
+	// the hash tree of each.
 	Look(ctx context.Context, partitions []uint16) ([]backup.Look, error)
-	// Snapshot is like Look, but keeps the records as they are for Read, under [backup.Look.Snapshot].
+	// Snapshot is like Summarize, but also pins the current records for later calls of Read. Each result
+	// contains the id of the snapshot.
 	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error)
-	// Release frees a snapshot, for all its partitions. It ignores an unknown id.
+	// Release frees a snapshot in all its partitions. It ignores an unknown id.
 	Release(snapshot uint64)
-	// Deletes returns how often buckets were deleted, without those that never were.
+	// Deletes returns how many times each bucket has been deleted. It omits buckets that were never deleted.
 	Deletes() map[string]uint64
-	// Read calls fn with all records of some leaves, as [backup.AppendSent] writes them. What fn is given
-	// is valid until it returns. It gives way to clients.
+	// Read calls fn with each encoded record in the requested leaves of a partition's hash tree. The bytes
+	// are valid until fn returns. Read yields to client requests.
 	Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error
-	// Restoring says that a backup is being restored, or that this is over. Meanwhile the cluster
-	// removes no deletes and no expired values for good.
+	// ReportRestore tells the cluster that a restore is in progress or, if finished is true, that it has
+	// ended. During a restore the cluster does not garbage-collect tombstones or expired values.
 	Restoring(over bool) error
-	// Made takes note of a backup that is complete.
+	// RecordBackup remembers that a backup has been completed.
 	Made(info schema.BackupMade) error
-	// Restore merges records of a backup as what comes late, and says what became of each.
-	// If deleted is set, it also writes the data that was deleted since, as new versions.
+	// Restore merges records from a backup as if they were delayed replication messages, and returns the
+	// outcome for each. If deleted is true, it also rewrites data that was deleted since the backup, as new
+	// versions.
 	Restore(ctx context.Context, records []Late, deleted bool) []Fate
 }
 
-// Late is a record that comes from a backup.
+// BackupRecord is a record from a backup that is to be restored.
 type Late struct {
-	Key     kv.Key
-	Record  kv.Record
-	Blobs   []kv.Blob
-	Reap    uint64 // the reap number of its partition when it was read
-	Deletes uint64 // how often its bucket had been deleted then
-	// Batch describes the key of the record. Consecutive records of one batch share it. It is
-	// nil if the sender gave none.
+	Key    kv.Key
+	Record kv.Record
+	Blobs  []kv.Blob
+	// Reap is the tombstone garbage collection round of the record's partition at the time of the backup.
+	Reap uint64
+	// Deletes is how many times the record's bucket had been deleted at the time of the backup.
+	Deletes uint64
+	// Batch describes the key that the record belongs to. Consecutive records of one batch share it. It is
+	// nil if the sender gave no batches.
 	Batch *backup.KeyBatch
 }
 
-// Fate is what became of a record of a backup.
+// RestoreOutcome is the result of restoring one record.
 type Fate struct {
 	What LateFate
-	Err  error // of LateFailed
+	Err  error // the cause, if the status is RestoreFailed
 }
 
-// LateFate names a fate.
+// RestoreStatus says whether a record was restored, and if not, why.
 type LateFate uint8
 
-// The fates.
+// The values of [RestoreStatus].
 const (
 	LateFailed   LateFate = iota
-	LateRestored          // it was merged
-	LateThere             // the cluster has its data, or it holds none
-	LateDeleted           // it is not there, and may have been deleted since
-	LateChanged           // newer data has taken its place
-	LateExpired           // its TTL has run out
+	LateRestored          // the record was merged
+	LateThere             // the cluster already has the record's data, or the record has no data
+	LateDeleted           // the data is missing, and may have been deleted since the backup
+	LateChanged           // newer data has replaced the record's data
+	LateExpired           // the record's TTL has run out
 )
 
-// Bounds of what is asked for and sent at once.
+// Time limits of the backup requests.
 const (
-	summarizeTimeout = 2 * time.Minute // merging may move many records
+	summarizeTimeout = 2 * time.Minute // catching up with the other replicas may transfer many records
 	restoreTimeout   = time.Minute
 )
 
@@ -94,8 +98,8 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
 	return out
 }
 
-// wantParams are those of /backup/look and /backup/records: partitions, each with its
-// leaves or with all.
+// wantParams are the query parameters of the routes under /backup/ that select partitions, or some hash tree
+// leaves of them.
 type wantParams struct {
 	wants    []backup.Want
 	snapshot bool
@@ -129,7 +133,8 @@ func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantPar
 	return p, nil
 }
 
-// getBackupTrees answers with what this node has of partitions, after merging them.
+// getBackupTrees brings the requested partitions up to date from their other replicas, and responds with
+// their hash trees.
 func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownTreeParams)
 	if err != nil {
@@ -160,7 +165,7 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	return nil
 }
 
-// releaseSnapshots frees the snapshots that the partitions name.
+// releaseSnapshots frees the snapshots whose ids appear in the parameter "partition".
 func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
@@ -173,10 +178,11 @@ func (s *Service) releaseSnapshots(x *httpd.Exchange) error {
 	return nil
 }
 
-// typeRecords is that of records as backups hold them.
+// typeRecords is the content type of a stream of backup records.
 const typeRecords = "application/octet-stream"
 
-// getBackupRecords answers with records, each behind a line that names it.
+// getBackupRecords streams the records of the requested partitions. Each record is preceded by a line that
+// identifies it.
 func (s *Service) getBackupRecords(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
@@ -193,7 +199,7 @@ func (s *Service) getBackupRecords(x *httpd.Exchange) error {
 	return nil
 }
 
-// recordBackup takes note of a backup that is complete.
+// recordBackup handles the notice that a backup has been completed.
 func (s *Service) recordBackup(x *httpd.Exchange) error {
 	var info schema.BackupMade
 	if err := readObject(x, &info, backupInfoExample); err != nil {
@@ -202,7 +208,7 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 	if info.Time.IsZero() {
 		return httpd.BadRequest("say when the backup was made: " + backupInfoExample)
 	}
-	info.Before = nil // which the node knows
+	info.Before = nil // the node knows the time of the previous backup itself
 	if err := s.Backups.Made(info); err != nil {
 		return err
 	}
@@ -212,7 +218,7 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 
 const backupInfoExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
-// restoreRecords merges records of a backup.
+// restoreRecords restores the backup records in the request body, and responds with their outcomes.
 func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
@@ -225,7 +231,8 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if err != nil {
 		return httpd.BadRequest("the body is none of a backup: " + err.Error())
 	}
-	if err := s.Backups.Restoring(head.Over); err != nil { // before anything is merged
+	// Tombstone garbage collection must pause before any record is merged.
+	if err := s.Backups.Restoring(head.Over); err != nil {
 		return err
 	}
 	ctx, cancel := x.WithTimeout(restoreTimeout)
@@ -270,7 +277,8 @@ func parseRestoreBody(body []byte) (head schema.RestoreHead, out []Late, err err
 	}
 }
 
-// assignBatches gives each record its batch, if the request has batches.
+// assignBatches sets the Batch field of each record, if the request has batches. Each batch must cover
+// consecutive records of one key.
 func assignBatches(records []Late, batches []backup.KeyBatch) error {
 	if len(batches) == 0 {
 		return nil

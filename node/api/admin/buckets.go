@@ -18,30 +18,29 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Buckets are the properties of buckets, as all nodes know them.
+// Buckets manages the properties of buckets, which are replicated to all nodes.
 type Buckets interface {
-	// Table returns what this node knows, at once.
+	// Table returns this node's copy of the access table without contacting other nodes.
 	Table() bucket.Table
-	// Put creates a bucket, or changes all its properties, and returns once all nodes that
-	// are alive have stored that. unheard are those that have not. The error may match
-	// [bucket.ErrRefused].
+	// Put creates a bucket or replaces all its properties. It returns once all live nodes have stored the
+	// change, with the names of the nodes that have not. The error may match [bucket.ErrRefused].
 	Put(ctx context.Context, name string, c bucket.Change) (unconfirmed []string, err error)
-	// Delete takes the properties of a bucket away, in the same way: of one that holds keys
-	// only with keepKeys. The error may match [bucket.ErrUnknown], too.
+	// Delete removes the properties of a bucket, and returns like Put. It refuses a bucket that has keys
+	// unless keepKeys is true. The error may also match [bucket.ErrUnknown].
 	Delete(ctx context.Context, name string, keepKeys bool) (unconfirmed []string, err error)
-	// Pending returns the names of the members that have not brought the values which they
-	// hold of a bucket to its present n; none if there is no other one.
+	// Pending returns the names of the members that have not yet migrated their values to the bucket's
+	// current n. It returns none if the bucket has only one n in use.
 	Pending(e bucket.Entry) []string
 }
 
 const (
-	// bucketTimeout bounds a change of a bucket: all nodes are asked twice.
+	// bucketTimeout limits a change of a bucket, which takes two round trips to all nodes.
 	bucketTimeout = 10 * time.Second
-	// maxPropertiesBytes is the longest form of the properties of a bucket, in bytes.
+	// maxPropertiesBytes is the size limit of the JSON body of PUT /buckets/{bucket}.
 	maxPropertiesBytes = 64 << 10
 )
 
-// listBuckets answers with the buckets that have properties, and that the client may read.
+// listBuckets responds with the buckets that have properties and that the client may read.
 func (s *Service) listBuckets(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
@@ -59,7 +58,7 @@ func (s *Service) listBuckets(x *httpd.Exchange) error {
 	return nil
 }
 
-// getBucket answers with the properties of a bucket.
+// getBucket responds with the properties of a bucket.
 func (s *Service) getBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
@@ -96,16 +95,17 @@ func (s *Service) describeBucket(name string, e bucket.Entry) schema.Bucket {
 	if all := e.Widths.All(); len(all) > 1 {
 		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
 	}
-	out.Strict, _ = s.Defaults.CheckBucket(e.Properties) // they were checked, maybe by another release
+	// The properties were validated when they were stored, although possibly by another release.
+	out.Strict, _ = s.Defaults.CheckBucket(e.Properties)
 	return out
 }
 
-// shortDuration writes 36h where [time.Duration.String] writes 36h0m0s.
+// shortDuration formats d without trailing zero units: 36h instead of 36h0m0s.
 func shortDuration(d time.Duration) schema.NumberOrString {
 	return schema.NumberOrString(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
 }
 
-// putBucket creates a bucket, or changes all its properties.
+// putBucket creates a bucket or replaces all its properties.
 func (s *Service) putBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
@@ -132,14 +132,14 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 		return bucketChangeError(x, err)
 	}
 	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
-		x.Attempted = true // the other properties may be in force
+		x.Attempted = true // the properties other than the policy may have been applied
 		return refusedError(fmt.Sprintf(
 			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy()))
 	}
 	return s.respondBucket(x, name, unconfirmed)
 }
 
-// parseProperties reads the body of a PUT, in which nothing stands for all defaults.
+// parseProperties parses and validates the body of PUT /buckets/{bucket}. An empty body selects all defaults.
 func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
 	decoder := json.NewDecoder(bytes.NewReader(body))
@@ -182,14 +182,14 @@ func orTrailingData(err error) error {
 	return err
 }
 
-// deleteParams are those of DELETE /buckets/{bucket}.
+// deleteParams are the query parameters of DELETE /buckets/{bucket}.
 type deleteParams struct{ keepKeys bool }
 
 var knownDeleteParams = []parse.Param[deleteParams]{
 	{Name: "keep_keys", Set: func(p *deleteParams, v string) (err error) { p.keepKeys, err = parse.Bool(v); return err }},
 }
 
-// deleteBucket takes the properties of a bucket away.
+// deleteBucket removes the properties of a bucket.
 func (s *Service) deleteBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
@@ -213,7 +213,7 @@ func (s *Service) deleteBucket(x *httpd.Exchange) error {
 	return nil
 }
 
-// bucketChangeError says in HTTP why a bucket was not changed.
+// bucketChangeError converts the error of a change of a bucket to the error that the client receives.
 func bucketChangeError(x *httpd.Exchange, err error) error {
 	switch {
 	case errors.Is(err, bucket.ErrUnknown):
@@ -221,11 +221,12 @@ func bucketChangeError(x *httpd.Exchange, err error) error {
 	case errors.Is(err, bucket.ErrRefused):
 		return refusedError(err.Error())
 	}
-	x.Attempted = true // it may be stored, and others may hear of it
+	// The outcome is unknown: the change may be stored, and may still spread to other nodes.
+	x.Attempted = true
 	return err
 }
 
-// parseBucket reads the name of a bucket, which is all of the path.
+// parseBucket parses a path that consists only of a bucket name.
 func parseBucket(path []byte) (string, error) {
 	name, err := parse.Unescape(string(path))
 	if err != nil {

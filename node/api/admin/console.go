@@ -14,9 +14,9 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// serveConsole answers with a file of the page for operators.
+// serveConsole responds with a static file of the web console.
 func (*Service) serveConsole(x *httpd.Exchange) error {
-	path, _, _ := parse.Target(x.Target()) // it was split before
+	path, _, _ := parse.Target(x.Target()) // routing has already validated the target
 	file, found := console.Find(string(path))
 	if !found {
 		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "the page has no such file: it is at /"}
@@ -34,23 +34,24 @@ func (*Service) serveConsole(x *httpd.Exchange) error {
 	return nil
 }
 
-// errNoDev says that there is nothing that could start and end nodes.
+// errNoDev is the error for the routes under /dev on a node that "starling dev" did not start.
 var errNoDev = &httpd.Error{
 	Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "starling dev did not start this node: its own tools start and end it",
 }
 
-// getDevStatus answers with the processes of the dev cluster.
+// getDevStatus responds with the node processes of the development cluster.
 func (s *Service) getDevStatus(x *httpd.Exchange) error {
 	return s.callDevCluster(x, devcluster.OpStatus, "")
 }
 
-// controlDevNode kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
+// controlDevNode kills, pauses, resumes or restarts a node of the development cluster, as in /dev/kill/n2.
 func (s *Service) controlDevNode(x *httpd.Exchange) error {
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
 		return s.callDevCluster(x, o, name)
-	default: // the others are for who started the cluster
+	// The other operations are reserved for the user who started the cluster.
+	default:
 		return httpd.BadRequest(fmt.Sprintf("%q: write it as /dev/kill/{name}, with kill, pause, resume or restart", x.Path))
 	}
 }

@@ -20,15 +20,15 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Copier has one key become as another is, and reports whether it was not. With missing, it changes no key
-// that is there.
+// Copier makes the key "to" equal to the key "from", and reports whether that changed anything. If missing is
+// true, it leaves an existing target key unchanged.
 type Copier func(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error)
 
 const (
-	copyPageSize    = 500 // keys
+	copyPageSize    = 500 // keys per request
 	copyConcurrency = 32
 	copyAttempts    = 5
-	copyRetryDelay  = 250 * time.Millisecond // between them: another home is there soon
+	copyRetryDelay  = 250 * time.Millisecond // pause between attempts, in which another replica can become the key's home
 )
 
 type copyParams struct {
@@ -43,7 +43,7 @@ var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.deleteExtra, err = parse.Bool(v); return err }},
 }
 
-// copyKeys copies a page of the keys of one bucket to another.
+// copyKeys copies one page of keys from one bucket to another.
 func (s *Service) copyKeys(x *httpd.Exchange) error {
 	to, err := parseBucket(x.Path)
 	if err != nil {
@@ -75,7 +75,7 @@ func (s *Service) copyKeys(x *httpd.Exchange) error {
 	return nil
 }
 
-// checkCopy returns why keys of one bucket cannot be copied to another.
+// checkCopy validates the parameters of a copy, and checks that the target bucket exists.
 func (s *Service) checkCopy(p copyParams, to string) error {
 	if err := (kv.Key{Bucket: p.from, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest("parameter from: " + err.Error())
@@ -93,15 +93,15 @@ func (s *Service) checkCopy(p copyParams, to string) error {
 	return nil
 }
 
-// keyToCopy is a key of either bucket.
+// keyToCopy is a key that exists in the source bucket, the target bucket, or both.
 type keyToCopy struct {
 	coordinator.ListedKey
 
-	onlyInTarget bool // it is not in the bucket that is copied
-	inTarget     bool // it is in the other one
+	onlyInTarget bool // the key is not in the source bucket
+	inTarget     bool // the key is in the source bucket, and the target bucket has a finished copy
 }
 
-// keysToCopy lists a page of keys, in the order of their names.
+// keysToCopy lists the next page of keys to copy or delete, and returns the cursor for the following page.
 func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
 	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPageSize})
 	if err != nil {
@@ -121,7 +121,8 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 	return keys, next, nil
 }
 
-// mergeKeyLists returns the keys of a bucket up to where two lists reach, and with exact those that the other one has alone.
+// mergeKeyLists merges a page of the source bucket with a page of the target bucket, up to the last name that
+// both pages cover. It includes keys that exist only in the target if deleteExtra is true.
 func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []keyToCopy, next string) {
 	next = from.Next
 	if target.Next != "" && (next == "" || target.Next < next) {
@@ -133,7 +134,8 @@ func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []ke
 	}
 	for _, k := range from.Keys {
 		other, ok := inTarget[k.Name]
-		// A value beside items may say that the key is still to be copied to its end.
+		// A target key that has both a value and items may be an unfinished copy, so it does not count as
+		// present.
 		keys = append(keys, keyToCopy{ListedKey: k, inTarget: ok && (other.Values == 0 || other.Items == 0)})
 		delete(inTarget, k.Name)
 	}
@@ -145,7 +147,7 @@ func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []ke
 	return slices.DeleteFunc(keys, func(k keyToCopy) bool { return next != "" && k.Name > next }), next
 }
 
-// copyKey copies one key, and tries again where its home has gone or has much to do.
+// copyKey copies one key. It retries after a timeout, a missed quorum or overload.
 func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	for range copyAttempts {
 		changed, err = s.Copy(ctx, from, to, missing)
@@ -175,7 +177,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 			return nil
 		})
 	}
-	_ = all.Wait() // each has an error of its own
+	_ = all.Wait() // the goroutines report their errors in errs
 	out := schema.CopiedJSON{Failed: []schema.FailedKey{}}
 	for i, k := range keys {
 		switch {

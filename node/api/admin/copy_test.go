@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 )
 
-// keyList are keys a, b and so on, as a list returns them that goes on behind next.
+// keyList returns a page with the space-separated key names and the cursor next.
 func keyList(names, next string) coordinator.Listed {
 	l := coordinator.Listed{Next: next}
 	for name := range strings.FieldsSeq(names) {

@@ -17,17 +17,18 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// forwardTimeout bounds what is forwarded: a dump of a large node takes a while.
+// forwardTimeout limits a forwarded request. It is long because dumping a large node takes a while.
 const forwardTimeout = 10 * time.Minute
 
-// forwardRequest has another node answer, as if the operator had asked that one:
-// /node/n2/repairs here is /repairs there.
+// forwardRequest proxies a request to another node. For example, /node/n2/repairs returns the response of
+// node n2 to /repairs.
 func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	name, path, found := bytes.Cut(x.Path, []byte("/"))
 	if !found || len(name) == 0 || s.Reach == nil {
 		return httpd.BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
 	}
-	if bytes.HasPrefix(path, []byte("node/")) { // each would hold a connection to the next
+	// Each hop of a chain would hold a connection to the next.
+	if bytes.HasPrefix(path, []byte("node/")) {
 		return httpd.BadRequest("a node is asked by way of one other, not of several: write it as /node/{name}/{path}")
 	}
 	var body []byte
@@ -37,7 +38,7 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 			return err
 		}
 	}
-	// The context ends the connection, whatever becomes of the client.
+	// The context closes the connection to the other node, even if the client disappears.
 	ctx, cancel := x.WithTimeout(forwardTimeout)
 	conn, err := s.Reach(ctx, string(name))
 	if err != nil {

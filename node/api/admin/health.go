@@ -17,7 +17,7 @@ import (
 
 const typeText = "text/plain; charset=utf-8"
 
-// serveLivez answers as long as the process can answer at all.
+// serveLivez handles the liveness probe. It succeeds as long as the process can respond.
 func (s *Service) serveLivez(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
@@ -41,8 +41,9 @@ func parseSwitch(v string) (bool, error) {
 	return parse.Bool(v)
 }
 
-// serveReadyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
-// caller may see them, the reasons. With ?synced the node must also have its own data.
+// serveReadyz responds with 200 if the node should be sent requests, and otherwise with 503. It lists the
+// failed checks if the client may see them. With ?synced, the node must also have caught up on its own
+// partitions.
 func (s *Service) serveReadyz(x *httpd.Exchange) error {
 	params, err := parse.Query(x.Query, knownReadyParams)
 	if err != nil {
@@ -82,11 +83,11 @@ func appendCheck(dst []byte, c schema.Check) []byte {
 	return append(dst, '\n')
 }
 
-// preferMinimal is what clients prefer (RFC 7240) that look for nodes alone.
+// preferMinimal is the Prefer header (RFC 7240) of clients that need only the list of nodes.
 const preferMinimal = "return=minimal"
 
-// getCluster answers with what this node knows of its cluster. The layout is by far
-// the most of it.
+// getCluster responds with this node's view of the cluster. Clients can ask to omit the layout, which is by
+// far the largest part.
 func (s *Service) getCluster(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
@@ -118,8 +119,8 @@ func (s *Service) serveOKToStop(x *httpd.Exchange) error {
 	return nil
 }
 
-// checkStop asks all nodes for their state, and decides whether this one may be stopped. The route
-// needs no token, so concurrent callers share one check instead of multiplying the traffic.
+// checkStop requests the state of all nodes, and decides whether this one may be stopped. The route needs no
+// token, so concurrent callers share one check instead of multiplying the traffic.
 func (s *Service) checkStop() schema.StopVerdict {
 	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
 		ctx, cancel := context.WithTimeout(s.Server.BaseContext(), inspectTimeout)
@@ -142,7 +143,8 @@ func (s *Service) getSecrets(x *httpd.Exchange) error {
 	return nil
 }
 
-// profiles are those of the Go runtime that are more than a name.
+// profiles maps the pages under /debug/pprof/ that have their own handler. All other pages are named runtime
+// profiles.
 var profiles = map[string]http.HandlerFunc{
 	"":        pprof.Index,
 	"cmdline": pprof.Cmdline,
@@ -151,7 +153,7 @@ var profiles = map[string]http.HandlerFunc{
 	"trace":   pprof.Trace,
 }
 
-// serveProfile answers with what the Go runtime tells about the process.
+// serveProfile serves the Go runtime's profiles under /debug/pprof/.
 func (s *Service) serveProfile(x *httpd.Exchange) error {
 	name := string(x.Path)
 	if show := profiles[name]; show != nil {
@@ -165,7 +167,7 @@ func (s *Service) serveProfile(x *httpd.Exchange) error {
 	return nil
 }
 
-// serveMetrics answers with the metrics of the node, as Prometheus reads them.
+// serveMetrics responds with the node's metrics in the Prometheus format.
 func (s *Service) serveMetrics(x *httpd.Exchange) error {
 	x.RespondWithHandler(s.Metrics)
 	return nil

@@ -18,50 +18,48 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Inspector shows what this node is, knows and holds, for people and checkers.
-// It coordinates and repairs nothing. Its methods may be called concurrently.
+// Inspector reports this node's state and stored records to operators and test harnesses. It changes and
+// repairs nothing. Its methods may be called concurrently.
 type Inspector interface {
-	// Cluster returns what this node knows of its cluster.
+	// Cluster returns this node's view of the cluster.
 	Cluster() schema.Cluster
-	// Checks returns what must hold before this node should be sent requests.
+	// Checks returns the results of the node's readiness checks.
 	Checks() []schema.Check
-	// Secrets returns what this node says of the secrets that it knows.
+	// Secrets returns the fingerprints of the cluster secrets that this node knows.
 	Secrets() schema.Secrets
-	// Replica returns all records that this node holds of a key: as an owner, as
-	// a leftover, as hints, in quarantine. With values, external values are read
-	// too.
+	// Replica returns all records that this node stores for a key: as a current or former owner, as hints,
+	// and in quarantine. If values is true, it also reads the values that are stored outside their records.
 	Replica(ctx context.Context, key kv.Key, values bool) ([]Held, error)
-	// Partitions calls fn with every record that this node holds of the
-	// partitions from first to last, in the order of their numbers, or with every
-	// hint for them, until fn fails; that error is returned. What fn is given is
-	// valid until it returns.
+	// Partitions calls fn with each of this node's records in the partitions from first to last, in partition
+	// order. If hints is true, it passes the hints for these partitions instead. It stops at the first error
+	// from fn and returns it. The record is valid only until fn returns.
 	Partitions(ctx context.Context, first, last int, hints bool, fn func(Held) error) error
-	// Explain asks every node of a key's preference list what it holds; n is the
-	// number of owners asked about, 0 for the default.
+	// Explain fetches a key's record from every node in its preference list. n is the number of replicas, or
+	// 0 for the default.
 	Explain(ctx context.Context, key kv.Key, n int) (coordinator.Explanation, error)
 }
 
-// Held is a record that a node holds.
+// StoredRecord is a record on this node's disk, with its key and location.
 type Held struct {
 	Key       kv.Key
 	Partition int
-	// Target is the node for which the record is kept as a hint; empty for a
-	// record of this node's own.
+	// Target is the name of the node for which the record is kept as a hint. It is empty for this node's own
+	// records.
 	Target string
-	// Quarantined says that the record is in quarantine. It has no target then.
+	// Quarantined is true for a record in quarantine. Such a record has no Target.
 	Quarantined bool
 	Record      kv.Record
-	// Values are the bytes of the external siblings among Record.Live, at their
-	// places; nil, or nil in places, where they were not read.
+	// Values holds the bytes of the siblings that are stored outside the record, indexed like Record.Live.
+	// The slice or an element is nil if the value was not read.
 	Values [][]byte
 }
 
 const typeNDJSON = "application/x-ndjson"
 
-// inspectTimeout bounds what looks at one key.
+// inspectTimeout limits a request that inspects one key or queries the other nodes.
 const inspectTimeout = 10 * time.Second
 
-// replicaParams are those of /replica/{bucket}/{key}.
+// replicaParams are the query parameters of /replica/{bucket}/{key}.
 type replicaParams struct {
 	itemParams
 
@@ -74,7 +72,7 @@ var knownReplicaParams = []parse.Param[replicaParams]{
 	{Name: paramItem, Set: func(p *replicaParams, v string) error { p.item = v; return nil }},
 }
 
-// getReplica answers with what this node alone holds of a key.
+// getReplica responds with the records that this node stores for a key. It does not contact other nodes.
 func (s *Service) getReplica(x *httpd.Exchange) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
@@ -109,10 +107,10 @@ func (s *Service) getReplica(x *httpd.Exchange) error {
 	return nil
 }
 
-// paramPartition names a partition, or several.
+// paramPartition is the query parameter that selects one or more partitions.
 const paramPartition = "partition"
 
-// partitionParams are those of /replica.
+// partitionParams are the query parameters of /replica.
 type partitionParams struct {
 	first, last int
 	given       bool
@@ -130,8 +128,7 @@ var knownPartitionParams = []parse.Param[partitionParams]{
 	{Name: "brief", Set: func(p *partitionParams, v string) (err error) { p.brief, err = parse.Bool(v); return err }},
 }
 
-// parsePartitions reads the number of a partition, or those of the first and the
-// last of several as 0-63.
+// parsePartitions parses a partition number, such as 7, or an inclusive range, such as 0-63.
 func parsePartitions(v string) (first, last int, err error) {
 	from, to, isRange := strings.Cut(v, "-")
 	if !isRange {
@@ -147,9 +144,8 @@ func parsePartitions(v string) (first, last int, err error) {
 	return first, last, nil
 }
 
-// dumpPartitions answers with all records of some partitions that this node alone
-// holds, partition by partition, one JSON object a line, sent as they are read;
-// or with all hints for them, by the node that they are for.
+// dumpPartitions streams this node's records of a range of partitions, in partition order, as one JSON object
+// per line. With hints=true it streams the hints for these partitions instead, grouped by target node.
 func (s *Service) dumpPartitions(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownPartitionParams)
 	if err != nil {
@@ -177,15 +173,14 @@ func (s *Service) dumpPartitions(x *httpd.Exchange) error {
 	return nil
 }
 
-// explainParams are those of /explain/{bucket}/{key}.
+// explainParams are the query parameters of /explain/{bucket}/{key}.
 type explainParams struct{ n int }
 
 var knownExplainParams = []parse.Param[explainParams]{
 	{Name: "n", Set: func(p *explainParams, v string) (err error) { p.n, err = parse.ReplicaCount(v); return err }},
 }
 
-// explainKey answers with the preference list of a key, and what each node of
-// it holds.
+// explainKey responds with the preference list of a key, and the record at each node in it.
 func (s *Service) explainKey(x *httpd.Exchange) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
@@ -243,7 +238,8 @@ func newRecordDigest(h Held) schema.RecordDigest {
 	return brief
 }
 
-// newRecordJSON is the form of a record with the values that are at hand.
+// newRecordJSON converts a stored record to its JSON form. It includes inline values, and the external values
+// that were read.
 func newRecordJSON(h Held) *kvjson.Record {
 	out := kvjson.New(h.Key, h.Partition, h.Record)
 	out.Target = h.Target

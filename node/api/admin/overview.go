@@ -19,31 +19,35 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Overview is what this node has seen of late, and a way to ask all other nodes the same.
+// Overview provides this node's recent statistics, and a way to query the other nodes for theirs.
 type Overview interface {
-	// Ask asks the other nodes, all at once, as an admin does, and returns what became of that by the
-	// name of the node. A node that does not answer at once is not waited for.
+	// QueryNodes sends a GET request for target to all other nodes concurrently, with the admin role, and
+	// returns the replies by node name. It does not wait long for a slow node.
 	Ask(ctx context.Context, target string) map[string]Told
-	// History returns the samples of this node after a time in Unix seconds.
+	// History returns this node's samples that are later than the given Unix time in seconds.
 	History(after int64) schema.History
-	// Examine returns what is wrong with the cluster and what to do about it, as starling doctor -o json
-	// prints it. The maps go by the names of nodes: what those say that answer, and why the others are silent.
+	// Diagnose returns the cluster's problems and their remedies, as "starling doctor -o json" prints them.
+	// Both maps are keyed by node name: repairs holds the state of each node that replied, and silent the
+	// reason why each other node did not.
 	Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
-	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Examine.
+	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Diagnose.
 	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
-	// Several returns the keys of this node that have had several values since its start, and have them still.
+	// KeysWithSiblings returns the keys on this node that gained siblings since the node started and still
+	// have them.
 	Several() []schema.Several
-	// WhatIf returns a copy of the counts of this node's samples.
+	// WhatIf returns a copy of this node's request samples for the period, from which /whatif computes its
+	// estimates.
 	WhatIf(p whatif.Period) whatif.Buckets
 }
 
-// Told is the answer of another node, or why there is none.
+// NodeReply is another node's response body, or the reason why there is none.
 type Told struct {
 	Answer json.RawMessage
 	Silent string
 }
 
-// selfParams are those of the routes that answer for all nodes, or for this one alone.
+// selfParams are the query parameters of the routes that report on all nodes, or with self=true only on this
+// one.
 type selfParams struct {
 	self  bool
 	after int64
@@ -55,7 +59,7 @@ var knownSelfParams = []parse.Param[selfParams]{
 	{Name: paramSelf, Set: func(p *selfParams, v string) (err error) { p.self, err = parse.Bool(v); return err }},
 }
 
-// getNodes answers with the state of all nodes.
+// getNodes responds with the state of all nodes, or with self=true only of this one.
 func (s *Service) getNodes(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
@@ -80,7 +84,7 @@ func (s *Service) getNodes(x *httpd.Exchange) error {
 	return nil
 }
 
-// gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
+// gatherStates requests the state of the other nodes, and returns one entry for each of known.Nodes.
 func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
 	own, reply := s.localState(known), s.Overview.Ask(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
@@ -94,7 +98,7 @@ func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []sche
 	return states
 }
 
-// splitStates converts the states of the nodes to the arguments of [Overview.Examine].
+// splitStates converts the states of the nodes to the arguments of [Overview.Diagnose].
 func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster, map[string]schema.RepairState, map[string]string) {
 	repairs, silent := make(map[string]schema.RepairState), make(map[string]string)
 	known.Nodes = make([]schema.Node, len(nodes))
@@ -112,7 +116,8 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 func (s *Service) localState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
-		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
+		// Only a node's description of itself has an AdminAddr.
+		if n.Name == known.Node && n.AdminAddr != "" {
 			own.Node = n
 		}
 	}
@@ -126,7 +131,7 @@ func (s *Service) localState(known schema.Cluster) schema.NodeState {
 	return own
 }
 
-// mergeNodeState joins what the others know of a node with what the node says of itself.
+// mergeNodeState combines this node's knowledge of another node with that node's reply about itself.
 func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
 	out := schema.NodeState{Node: known, Silent: reply.Silent}
 	if out.Silent != "" {
@@ -137,7 +142,8 @@ func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
 		out.Silent = "its answer is not understood: " + err.Error()
 		return out
 	}
-	if self.ID != known.ID { // a member that is gone, and the new node of its name
+	// The member was removed, and a new node has taken its name.
+	if self.ID != known.ID {
 		out.Silent = "another node answers there"
 		return out
 	}
@@ -146,7 +152,8 @@ func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
 	return self
 }
 
-// countCopies counts the partitions by how many of their first n owners count for reads.
+// countCopies returns, for each i from 0 to n, the number of partitions that have i in-sync replicas among
+// their first n owners.
 func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	counts := make([]int, n+1)
 	states := make(map[string]*schema.RepairState)
@@ -169,10 +176,10 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	return counts
 }
 
-// maxSiblingKeys bounds the keys that are told.
+// maxSiblingKeys is the largest number of keys in the response to /siblings.
 const maxSiblingKeys = 1000
 
-// listSiblingKeys answers with the keys that have several values, the latest first.
+// listSiblingKeys responds with the keys that have siblings, most recently changed first.
 func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
@@ -196,7 +203,8 @@ func (s *Service) listSiblingKeys(x *httpd.Exchange) error {
 	return nil
 }
 
-// latestPerKey returns each key once, as the node that saw it change last tells of it, the latest first.
+// latestPerKey keeps the most recent report of each key, and returns up to maxSiblingKeys of them, newest
+// first.
 func latestPerKey(all []schema.Several) []schema.Several {
 	slices.SortFunc(all, func(a, b schema.Several) int {
 		if c := b.Since.Compare(a.Since); c != 0 {
@@ -223,7 +231,8 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfPa
 	},
 })
 
-// getHistory answers with the last hour of all nodes.
+// getHistory responds with the samples of the last hour from all nodes, or with self=true only from this
+// node.
 func (s *Service) getHistory(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownHistoryParams)
 	if err != nil {
@@ -267,7 +276,7 @@ func parseWhatIf(x *httpd.Exchange) (whatIfParams, error) {
 	return p, err
 }
 
-// getSamples answers with this node's counts, for the node that adds up those of all.
+// getSamples responds with this node's request samples. The node that serves /whatif requests and sums them.
 func (s *Service) getSamples(x *httpd.Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
@@ -276,7 +285,7 @@ func (s *Service) getSamples(x *httpd.Exchange) error {
 	return err
 }
 
-// getWhatIf answers with the estimate for all buckets together.
+// getWhatIf responds with the estimate of staleness and latency for all buckets together.
 func (s *Service) getWhatIf(x *httpd.Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
@@ -289,13 +298,14 @@ func (s *Service) getWhatIf(x *httpd.Exchange) error {
 	return nil
 }
 
-// getBucketWhatIf answers with the estimate for one bucket.
+// getBucketWhatIf responds with the estimate of staleness and latency for one bucket.
 func (s *Service) getBucketWhatIf(x *httpd.Exchange) error {
 	name, err := parse.Unescape(string(x.Path))
 	if err != nil {
 		return err
 	}
-	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // any name will do
+	// The key's name is a placeholder: only the bucket name is being validated.
+	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest(err.Error())
 	}
 	out, buckets, err := s.gatherSamples(x)
@@ -309,7 +319,8 @@ func (s *Service) getBucketWhatIf(x *httpd.Exchange) error {
 	return nil
 }
 
-// gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
+// gatherSamples sums the request samples of all nodes that reply. With self=true it returns only this node's
+// samples.
 func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
 	p, err := parseWhatIf(x)
 	if err != nil {

@@ -17,14 +17,14 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// The records of a page of /quarantine.
+// The default and the largest number of records in a page of /quarantine.
 const (
 	defaultPageSize = 100
 	maxPageSize     = 1000
 )
 
-// formatItem returns the kind and the name of an item as JSON has them; nothing of a key's own
-// record.
+// formatItem returns the kind and the percent-encoded name of the collection item that key identifies. Both
+// are empty if key identifies a key's own record.
 func formatItem(key kv.Key) (kind, item string) {
 	if key.Kind == 0 {
 		return "", ""
@@ -32,7 +32,8 @@ func formatItem(key kv.Key) (kind, item string) {
 	return key.Kind.String(), kv.EscapeName(key.Item)
 }
 
-// The parameters that name an item under the key of the path, as /quarantine does.
+// The query parameters that select a collection item of the key in the path. Their values appear in the
+// response to /quarantine.
 const (
 	paramItemKind = "item_kind"
 	paramItem     = "item"
@@ -40,7 +41,7 @@ const (
 
 type itemParams struct{ kind, item string }
 
-// recordKey returns which record is meant: the key's own, unless an item is named.
+// recordKey returns the key of the selected record: own, or an item of own if the parameters name one.
 func (p *itemParams) recordKey(own kv.Key) (kv.Key, error) {
 	if p.kind == "" && p.item == "" {
 		return own, nil
@@ -67,7 +68,7 @@ var knownQuarantineParams = []parse.Param[quarantineParams]{
 	}},
 }
 
-// listQuarantine answers with a page of what is in quarantine on this node.
+// listQuarantine responds with one page of this node's quarantined records.
 func (s *Service) listQuarantine(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownQuarantineParams)
 	if err != nil {
@@ -117,9 +118,8 @@ func newQuarantinedSibling(v kv.Version) schema.QuarantinedSibling {
 	}
 }
 
-// formatCursor writes a place in quarantine as the parameter after has it:
-// partition/bucket/key, the key percent-encoded. The place of an item goes on with its
-// kind and its name: ?kind/item.
+// formatCursor formats a position in the quarantine for the parameter "after": partition/bucket/key, with the
+// key percent-encoded. For a collection item, ?kind/item follows.
 func formatCursor(at kv.Slot) string {
 	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + kv.EscapeName(at.Key.Name)
 	if at.Key.Kind != 0 {
@@ -145,7 +145,7 @@ func parseCursor(v string) (kv.Slot, error) {
 	return kv.Slot{Target: kv.Quarantine, Partition: uint16(partition), Key: key}, err
 }
 
-// itemKey returns the key of an item, whose kind is given by name.
+// itemKey returns the record key of a collection item, given the names of its kind and of the item.
 func itemKey(key kv.Key, kind, item string) (kv.Key, error) {
 	k, err := kv.ParseItemKind(kind)
 	if err != nil {
@@ -155,10 +155,10 @@ func itemKey(key kv.Key, kind, item string) (kv.Key, error) {
 	return key, key.CheckItem()
 }
 
-// resolveTimeout bounds what restores one record, values and all.
+// resolveTimeout limits restoring or discarding one quarantined record with all its values.
 const resolveTimeout = 30 * time.Second
 
-// resolveParams are those of /quarantine/restore/ and /quarantine/discard/.
+// resolveParams are the query parameters of /quarantine/restore/ and /quarantine/discard/.
 type resolveParams struct {
 	itemParams
 
@@ -177,21 +177,21 @@ var knownResolveParams = []parse.Param[resolveParams]{
 	{Name: paramItem, Set: func(p *resolveParams, v string) error { p.item = v; return nil }},
 }
 
-// resolveFunc is a method of [Repairs] that restores or discards a record.
+// resolveFunc is either [Repairs.Restore] or [Repairs.Discard].
 type resolveFunc func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 
-// restoreQuarantined writes again what a record in quarantine holds.
+// restoreQuarantined writes the values of a quarantined record to the cluster again.
 func (s *Service) restoreQuarantined(x *httpd.Exchange) error {
 	return s.resolveQuarantined(x, s.Repairs.Restore)
 }
 
-// discardQuarantined removes a record from quarantine.
+// discardQuarantined deletes a record from the quarantine.
 func (s *Service) discardQuarantined(x *httpd.Exchange) error {
 	return s.resolveQuarantined(x, s.Repairs.Discard)
 }
 
-// resolveQuarantined does with a record in quarantine what a person decided. It is named by
-// key, item and hash, so that nobody decides on what was not shown.
+// resolveQuarantined restores or discards a quarantined record. The request must give the record's hash, so
+// that it cannot affect a different record than the operator has seen.
 func (s *Service) resolveQuarantined(x *httpd.Exchange, do resolveFunc) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {

@@ -15,25 +15,25 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// Orders changes the layout as operators order it.
+// Orders plans and starts the changes of the cluster's layout that operators request, such as adding a node.
 type Orders interface {
-	// Plan says what an order would do. It changes nothing. An error may be a
-	// [*change.RefusedError].
+	// Plan returns what a change request would do, without changing anything. The error may be a
+	// [*rebalance.RefusedError].
 	Plan(ctx context.Context, o rebalance.Order) (rebalance.Plan, error)
-	// Obey carries an order out, unless its plan has another basis than the one that is
-	// given; empty: any. It returns once the members know of it: what follows goes on
-	// by itself.
+	// Apply starts a change. If basis is not empty and differs from the basis of the current plan, it fails
+	// with [ErrPlanChanged]. It returns once the members know of the change, which then proceeds in the
+	// background.
 	Obey(ctx context.Context, o rebalance.Order, basis string) (rebalance.Plan, error)
 }
 
-// ErrReplanned is matched by the error of an order that is to be shown again before it
-// is carried out.
+// ErrPlanChanged means that the cluster has changed since the operator saw the plan, so the new plan must be
+// reviewed first.
 var ErrReplanned = errors.New("the cluster is another one than the plan was made for: look at the new plan")
 
-// changeTimeout bounds an order: all members are asked, some of them again.
+// changeTimeout limits a change request, which contacts all members and may retry.
 const changeTimeout = 30 * time.Second
 
-// changeParams are those of /change.
+// changeParams are the query parameters of /change.
 type changeParams struct {
 	rebalance.Order
 
@@ -57,14 +57,14 @@ var knownChangeParams = []parse.Param[changeParams]{
 	{Name: "basis", Set: func(p *changeParams, v string) error { p.basis = v; return nil }},
 }
 
-// planChange answers with what an order would do.
+// planChange responds with the plan for a change of the layout, without starting it.
 func (s *Service) planChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.Rebalancer.Plan(ctx, p.Order)
 	})
 }
 
-// applyChange carries an order out, and answers with its plan.
+// applyChange starts a change of the layout, and responds with its plan.
 func (s *Service) applyChange(x *httpd.Exchange) error {
 	return s.handleChange(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.Rebalancer.Obey(ctx, p.Order, p.basis)
@@ -86,7 +86,7 @@ func (s *Service) handleChange(x *httpd.Exchange, do func(context.Context, chang
 	return nil
 }
 
-// changeError says in HTTP why an order was not carried out.
+// changeError converts the error of a change of the layout to the error that the client receives.
 func changeError(err error) error {
 	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {

@@ -14,33 +14,34 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Repairs shows what keeps this node's replicas like those of others, has them
-// compared at once, and restores or discards what is in quarantine.
+// Repairs reports on the mechanisms that keep this node's replicas in sync, starts anti-entropy on demand,
+// and restores or discards quarantined records.
 type Repairs interface {
-	// Repairs returns the state of all repairs of this node.
+	// Repairs returns the state of all repair mechanisms on this node.
 	Repairs() schema.RepairState
-	// Repair begins to compare what the selection names with all other owners. It
-	// returns at once; a [kv.Error] says why it was not begun.
+	// Repair starts anti-entropy for the given scope in the background. If it cannot start, it returns a
+	// [kv.Error] with the reason.
 	Repair(s Selection) error
 	// AcknowledgeLoss durably clears this node's report of lost partitions.
 	AcknowledgeLoss() error
-	// ConfirmStart lets this node take part until it stops, although too few members are up to
-	// confirm that its disk was not rolled back.
+	// ConfirmStart lets this node serve requests until it stops, although too few members are up to confirm
+	// that its disk was not rolled back.
 	ConfirmStart() error
-	// Quarantine, Restore and Discard are the methods of [quarantine.Quarantine].
+	// Quarantine lists a page of quarantined records. Restore and Discard resolve the record with the given
+	// key and hash. Package quarantine has the details.
 	Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error)
 	Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 	Discard(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 }
 
-// Selection is what is to be repaired; the zero Selection is all of the node.
+// RepairScope restricts a repair. The zero value repairs all of the node's data.
 type Selection struct {
-	Bucket    string // one bucket, empty: all
-	Partition *int   // one partition, nil: all
-	Node      string // with one other node, empty: with all
+	Bucket    string // only this bucket; empty for all
+	Partition *int   // only this partition; nil for all
+	Node      string // compare only with this node; empty for all
 }
 
-// getRepairs answers with the state of all repairs.
+// getRepairs responds with this node's repair state.
 func (s *Service) getRepairs(x *httpd.Exchange) error {
 	x.RespondJSON(fasthttp.StatusOK, s.Repairs.Repairs())
 	return nil
@@ -65,8 +66,8 @@ var knownRepairParams = []parse.Param[Selection]{
 	}},
 }
 
-// startRepair begins a repair and answers with the state, from which progress can be
-// read by asking again.
+// startRepair starts a repair, and responds with 202 and the repair state. Clients follow the progress by
+// polling /repairs.
 func (s *Service) startRepair(x *httpd.Exchange) error {
 	scope, err := parse.Query(x.Query, knownRepairParams)
 	if err != nil {
@@ -79,18 +80,19 @@ func (s *Service) startRepair(x *httpd.Exchange) error {
 	return nil
 }
 
-// acknowledgeLoss ends this node's report of lost partitions, and responds with the node's state.
+// acknowledgeLoss clears this node's report of lost partitions, and responds with the node's repair state.
 func (s *Service) acknowledgeLoss(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.AcknowledgeLoss)
 }
 
-// confirmStart lets this node take part without the confirmation of the members that are down, and
-// responds with the node's state. The node may need a moment before it reports that it takes part.
+// confirmStart lets this node serve requests although members that are down have not confirmed its start, and
+// responds with the node's repair state. That state may take a moment to show the effect.
 func (s *Service) confirmStart(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.ConfirmStart)
 }
 
-// applyDecision applies an operator's decision, which has no parameters.
+// applyDecision handles a request without parameters: it calls apply, and responds with the node's repair
+// state.
 func (s *Service) applyDecision(x *httpd.Exchange, apply func() error) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err

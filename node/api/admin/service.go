@@ -127,13 +127,14 @@ func refusedError(message string) error {
 }
 
 const (
-	// codeRefused says that an order makes sense, but cannot be carried out now.
+	// codeRefused is the error code for a valid request that cannot be carried out now.
 	codeRefused kv.Code = "refused"
-	// codeReplanned goes with [ErrReplanned].
+	// codeReplanned is the error code for [ErrPlanChanged].
 	codeReplanned kv.Code = "replanned"
 )
 
-// readObject reads a short body. example shows what it may be.
+// readObject decodes the small JSON body of a request that takes no query parameters. The error for an
+// invalid body shows the example.
 func readObject(x *httpd.Exchange, into any, example string) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err

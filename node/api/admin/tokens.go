@@ -15,30 +15,30 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Access is who may do what, as all nodes know it. Its changes return once all nodes that
-// are alive have stored them. Their errors may match [access.ErrRefused].
+// Access manages the cluster's access tokens and whether clients need one. Its changes return once all live
+// nodes have stored them. Their errors may match [access.ErrRefused].
 type Access interface {
-	// Table returns what this node knows, at once.
+	// Table returns this node's copy of the bucket table without contacting other nodes.
 	Table() access.Table
-	// Create makes a token. Nobody can find out its text again.
+	// Create creates a token and returns its secret text, which cannot be retrieved later.
 	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error)
-	// Revoke takes the token of a name out of force. The error may match [access.ErrUnknown].
+	// Revoke revokes the token with the given name. The error may match [access.ErrUnknown].
 	Revoke(ctx context.Context, name string) (schema.Hearing, error)
-	// Set opens or closes the cluster.
+	// Set turns authentication on if closed is true, and off otherwise.
 	Set(ctx context.Context, closed bool) (schema.Hearing, error)
 }
 
-// accessTimeout bounds a change of who has access: all nodes are asked, some again and again.
+// accessTimeout limits a change of the access table, which contacts all nodes and may retry.
 const accessTimeout = 15 * time.Second
 
 const (
-	// maxObjectBytes is the longest form of what a token allows, in bytes.
+	// maxObjectBytes is the size limit of a JSON body that readObject reads.
 	maxObjectBytes = 64 << 10
 	accessExample  = `{"closed": true}`
 	tokenExample   = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}` //nolint:gosec // no credential
 )
 
-// defaultTokenTTL is how long a token lives that is given no other life.
+// defaultTokenTTL is the lifetime of an access token that is created without a ttl.
 const defaultTokenTTL = 90 * 24 * time.Hour
 
 func newAccessToken(t access.Token) schema.AccessToken {
@@ -49,7 +49,7 @@ func newAccessToken(t access.Token) schema.AccessToken {
 	return out
 }
 
-// listTokens answers with the tokens in force.
+// listTokens responds with the access tokens that are currently valid.
 func (s *Service) listTokens(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
@@ -64,7 +64,7 @@ func (s *Service) listTokens(x *httpd.Exchange) error {
 	return nil
 }
 
-// createToken makes a token, and answers with its text.
+// createToken creates an access token, and responds with its secret text.
 func (s *Service) createToken(x *httpd.Exchange) error {
 	var in struct {
 		Role    string         `json:"role"`
@@ -105,7 +105,7 @@ func (s *Service) createToken(x *httpd.Exchange) error {
 	return nil
 }
 
-// revokeToken takes a token out of force.
+// revokeToken revokes the access token that the path names.
 func (s *Service) revokeToken(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
@@ -129,7 +129,7 @@ func (s *Service) revokeToken(x *httpd.Exchange) error {
 	return nil
 }
 
-// setAccess opens or closes the cluster.
+// setAccess turns authentication on or off.
 func (s *Service) setAccess(x *httpd.Exchange) error {
 	var in schema.AccessState
 	if err := readObject(x, &in, accessExample); err != nil {
@@ -149,7 +149,7 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 	return nil
 }
 
-// accessChangeError says in HTTP why who has access was not changed.
+// accessChangeError converts the error of a change of the access table to the error that the client receives.
 func accessChangeError(x *httpd.Exchange, err error) error {
 	switch {
 	case errors.Is(err, access.ErrUnknown):
@@ -157,6 +157,7 @@ func accessChangeError(x *httpd.Exchange, err error) error {
 	case errors.Is(err, access.ErrRefused):
 		return refusedError(err.Error())
 	}
-	x.Attempted = true // it may be stored, and others may hear of it
+	// The outcome is unknown: the change may be stored, and may still spread to other nodes.
+	x.Attempted = true
 	return err
 }

@@ -21,14 +21,14 @@ import (
 
 const (
 	maxBatch         = 1000
-	batchConcurrency = 32 // of its requests under way
+	batchConcurrency = 32 // largest number of a batch's requests that run concurrently
 	batchExample     = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
 	batchFieldsHint  = `beside "get", "put" or "delete" a request may have "value", "content_type", "ttl", "context", "overwrite" and ` +
 		`"write_id"; n, r, w, timeout and sync are parameters of the whole`
 )
 
-// batchRequest is one of several requests on values, each as it would stand alone. One of
-// the first three fields names the key, as in a path.
+// batchRequest is one request of a batch. Exactly one of Get, Put and Delete is set. It holds "bucket/key",
+// encoded as in a URL path.
 type batchRequest struct {
 	Get    string `json:"get"`
 	Put    string `json:"put"`
@@ -42,21 +42,23 @@ type batchRequest struct {
 	WriteID     string         `json:"write_id"`
 }
 
-// batchResult is the answer to one of them, with the status that it would have alone.
+// batchResult is the result of one request of a batch. Status is the HTTP status that the request would have
+// had on its own.
 type batchResult struct {
 	Status      int       `json:"status"`
 	ContentType string    `json:"content_type,omitempty"`
-	Count       int       `json:"sibling_count,omitempty"` // of a write: as the header that counts siblings
+	Count       int       `json:"sibling_count,omitempty"` // for a write: the same number as in the header X-Starling-Siblings
 	Context     string    `json:"context,omitempty"`
 	Error       *kv.Error `json:"error,omitempty"`
 
-	values    []coordinator.Value // written as "value" if there is one, and as "siblings" if there are several
+	values    []coordinator.Value // encoded as "value" if there is one, and as "siblings" if there are several
 	err       error
 	read      bool
-	attempted bool // see [Exchange]
+	attempted bool // the write reached the coordinator, so a failure may have applied it
 }
 
-// serveBatch answers several requests on values at once, each for itself.
+// serveBatch handles POST /batch. It runs the requests concurrently, and each succeeds or fails
+// independently.
 func (s *Service) serveBatch(x *httpd.Exchange) error {
 	params, err := parseKeyParams(x.Query, commonParams)
 	if err != nil {
@@ -94,7 +96,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 			x.Attempted = results[i].attempted
 			status, e := s.Server.DescribeError(x, err)
 			if results[i].read {
-				e.Outcome = "" // only writes have one
+				e.Outcome = "" // only writes have an outcome
 			}
 			results[i] = batchResult{Status: status, Context: e.Context, Error: &e}
 		}
@@ -103,7 +105,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 	return budget.respondWith(results)
 }
 
-// runBatchRequest answers one request of a batch.
+// runBatchRequest parses, authorizes and runs one request of a batch.
 func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudget) batchResult {
 	var r batchRequest
 	if err := parse.JSON(raw, &r); err != nil {
@@ -172,7 +174,8 @@ func (r *batchRequest) requiredRole() access.Role {
 	return access.Write
 }
 
-// parseBatchRequest reads what a request of a batch says into the call.
+// parseBatchRequest validates one request of a batch, and copies its key, write id and context token into the
+// call.
 func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
 	if len(named) != 1 {
@@ -212,8 +215,8 @@ func (c *call) batchReadResult(result coordinator.Got) batchResult {
 	return a
 }
 
-// A batchBudget counts the values that a batch reads against the node's budget as
-// they arrive: a thousand reads could otherwise collect gigabytes.
+// A batchBudget counts the values that a batch reads against the server's memory budget as they arrive.
+// Otherwise a thousand reads could collect gigabytes.
 type batchBudget struct {
 	mu     sync.Mutex
 	x      *httpd.Exchange
@@ -221,13 +224,13 @@ type batchBudget struct {
 	held   int
 }
 
-// A batchShare is the part of the room that one read holds.
+// A batchShare is the part of a batch's memory that one read has reserved.
 type batchShare struct {
 	budget *batchBudget
 	held   int
 }
 
-// Reserve implements [coordinator.Room].
+// Reserve raises the memory reserved for the response to n bytes in total. It implements [coordinator.Room].
 func (s *batchShare) Reserve(n int) error {
 	s.budget.mu.Lock()
 	defer s.budget.mu.Unlock()
@@ -240,7 +243,7 @@ func (s *batchShare) Reserve(n int) error {
 	return nil
 }
 
-// releaseBytes leaves the share of a failed read to the other reads.
+// releaseBytes makes the memory of a failed read available to the other reads of the batch.
 func (s *batchShare) releaseBytes() {
 	s.budget.mu.Lock()
 	defer s.budget.mu.Unlock()
@@ -248,13 +251,15 @@ func (s *batchShare) releaseBytes() {
 	s.held = 0
 }
 
-// batchStreamThreshold is the size of the values from which a response is not built in memory first.
+// batchStreamThreshold is the total size of values from which a batch response is streamed instead of built
+// in memory.
 const batchStreamThreshold = 1 << 20
 
-// respondWith responds with the answers of a batch. It asks for no more room: a refusal now would hide the outcome of the writes.
+// respondWith sends the results of a batch. It reserves no further memory, because a refusal at this point
+// would hide the outcome of the writes.
 func (r *batchBudget) respondWith(results []batchResult) error {
 	if r.held < batchStreamThreshold {
-		const usualFields = 128 // bytes of an answer without its values
+		const usualFields = 128 // typical size in bytes of a result without its values
 		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(results)))
 		err := writeBatchResults(out, results)
 		r.x.RespondBytes(http.StatusOK, httpd.TypeJSON, out.Bytes())
@@ -270,13 +275,14 @@ func (r *batchBudget) respondWith(results []batchResult) error {
 	return nil
 }
 
-// deadlineWriter counts the bytes of a response, and fails after a deadline for all of them. The connection's own deadline
-// starts again with every write, which would let a slow client keep the values in memory for hours.
+// deadlineWriter counts the bytes of a response, and fails after a deadline for the whole response. The
+// connection's own deadline starts again with every write, which would let a slow client keep the values in
+// memory for hours.
 type deadlineWriter struct {
 	to       io.Writer
-	deadline time.Time // zero: no deadline
+	deadline time.Time // zero if there is no deadline
 	written  int
-	checked  int // written at the last look at the clock
+	checked  int // value of written when the deadline was last checked
 }
 
 // Write implements [io.Writer].
@@ -309,7 +315,8 @@ func (w *deadlineWriter) countBytes(n int) error {
 	return nil
 }
 
-// writeBatchResults writes the body of the response. Package json encodes all but the values, which it would copy three times.
+// writeBatchResults writes the JSON body of a batch response. It encodes the values itself, because package
+// json would copy them three times.
 func writeBatchResults(w io.Writer, results []batchResult) error {
 	var fields bytes.Buffer
 	encoder := json.NewEncoder(&fields)

@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A call is a request on a key, understood.
+// A call is a parsed request on a key.
 type call struct {
 	requestHeaders
 
@@ -26,11 +26,12 @@ type call struct {
 	params     keyParams
 	keyring    *vclock.Keyring
 	token      vclock.Token
-	visitor    access.Visitor // of a batch
-	remoteAddr net.Addr       // of a batch
+	visitor    access.Visitor // the client's identity; set only in a batch
+	remoteAddr net.Addr       // the client's address; set only in a batch
 }
 
-// newCall reads all of a request on a key but its body.
+// newCall parses the key, query parameters and headers of a request on a key, and verifies its context token.
+// It does not read the body.
 func (s *Service) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c call, err error) {
 	if c.key, err = parse.Key(x.Path); err != nil {
 		return c, err
@@ -51,7 +52,7 @@ func (s *Service) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c 
 	return c, contextError(err)
 }
 
-// contextError puts what is wrong with a token into words for the client.
+// contextError converts the error from verifying a context token to the error that the client receives.
 func contextError(err error) error {
 	switch {
 	case err == nil:
@@ -68,8 +69,8 @@ func contextError(err error) error {
 	}
 }
 
-// appendSealedToken appends the text of a token for the key of the call, or nothing for
-// a token that says nothing.
+// appendSealedToken appends the text of the context token t, signed for the call's key. It appends nothing if
+// t is empty.
 func (c *call) appendSealedToken(dst []byte, t vclock.Token) []byte {
 	if len(t.Seen) == 0 && len(t.Floor) == 0 {
 		return dst
@@ -80,13 +81,13 @@ func (c *call) appendSealedToken(dst []byte, t vclock.Token) []byte {
 func (c *call) sealToken(t vclock.Token) string { return string(c.appendSealedToken(nil, t)) }
 
 func (c *call) addContext(x *httpd.Exchange, t vclock.Token) {
-	var buf [256]byte // a usual token is shorter
+	var buf [256]byte // large enough for a typical token
 	if text := c.appendSealedToken(buf[:0], t); len(text) > 0 {
 		x.AddHeaderBytes(schema.HeaderContext, text)
 	}
 }
 
-// readValues asks the coordinator for the key of the call.
+// readValues reads the call's key through the coordinator.
 func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.Got, error) {
 	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
@@ -95,7 +96,7 @@ func (s *Service) readValues(x *httpd.Exchange, c *call) (coordinator.Got, error
 	})
 }
 
-// writeValue hands a write to the coordinator.
+// writeValue completes p from the call's key, parameters and headers, and passes it to the coordinator.
 func (s *Service) writeValue(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
 	p.WriteID, p.First, p.Condition = c.writeID, c.firstAttempt, c.writeCondition()
@@ -117,19 +118,18 @@ const (
 	paramFrom  = "from"
 )
 
-// keyParams are what a request on a key may choose.
+// keyParams are the parsed query parameters of a request on a key.
 type keyParams struct {
 	coordinator.Options
 
 	overwrite, monotonic, exact bool
 	exclusive, items            bool
 	ttl                         time.Duration
-	selection                   *itemSelection // of a read of items
+	selection                   *itemSelection // set only for reads of a set, hash or sorted set
 }
 
-// commonParams are known to every request on a key, readParams to those that
-// read it, and writeParams to those that change it, of which putParams and
-// deleteParams know one more each.
+// The query parameters of requests on keys. All such requests accept commonParams. Under /kv/, reads accept
+// readParams, and putParams and deleteParams each add one parameter to writeParams.
 var (
 	commonParams = []parse.Param[keyParams]{
 		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = parse.ReplicaCount(v); return err }},
@@ -158,8 +158,8 @@ var (
 	})
 )
 
-// parseKeyParams reads the parameters of a request on a key and checks what
-// can be checked before the defaults are known.
+// parseKeyParams parses the query of a request on a key. If the query sets n, it also checks r and w against
+// n. Otherwise that check needs the bucket's defaults and is left to the coordinator.
 func parseKeyParams(query []byte, known []parse.Param[keyParams]) (keyParams, error) {
 	p, err := parse.Query(query, known)
 	if err != nil || p.N == 0 {

@@ -116,7 +116,7 @@ func FuzzQuery(f *testing.F) {
 	})
 }
 
-// What a request waits for room is taken from its timeout, also where it names none.
+// The wait for admission is subtracted from the request's timeout, also from the default timeout.
 func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, err := httpd.New(httpd.Config{

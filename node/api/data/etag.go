@@ -8,27 +8,26 @@ import (
 	"github.com/starling-kv/starling/node/api/httpd"
 )
 
-// etags is the value of If-Match or If-None-Match: any value at all, or a list.
-// Tags that no answer of ours ever carried are read and forgotten: they match
-// nothing.
+// etags is the parsed value of If-Match or If-None-Match: either "*" or a list of entity tags. Tags in a
+// format that Starling never issues are dropped, because they cannot match.
 type etags struct {
 	given     bool
 	any       bool
-	list      []uint64 // not nil if given
-	multipart []uint64 // those of siblings as multipart/mixed
+	list      []uint64 // tags without a suffix; not nil if the header was given
+	multipart []uint64 // tags that had multipartSuffix
 }
 
 const (
 	etagDigits = 16
-	maxTags    = 1 << 10 // what one node hands another with a write
+	maxTags    = 1 << 10 // the most tags that nodes can forward with a write
 )
 
-// multipartSuffix ends the tags of siblings as multipart/mixed: other bytes than as JSON,
-// and so another tag.
+// multipartSuffix ends the ETag of siblings that are sent as multipart/mixed. That body differs from the JSON
+// form, so it needs a different tag.
 const multipartSuffix = "-parts"
 
-// parseLine reads one header line: '*', or entity tags between commas (RFC 9110,
-// section 13.1). A weak tag counts only where comparison may be weak.
+// parseLine parses one header line: "*", or a comma-separated list of entity tags (RFC 9110, section 13.1).
+// Weak tags are ignored unless weak is true.
 func (e *etags) parseLine(value []byte, weak bool) error {
 	if e.list == nil {
 		e.list = []uint64{}
@@ -68,7 +67,7 @@ func (e *etags) parseLine(value []byte, weak bool) error {
 	}
 }
 
-// addTag adds a tag, if it is one that this cluster gives.
+// addTag adds a tag to the list, if it has the format that Starling issues.
 func (e *etags) addTag(tag []byte) {
 	tag, multipart := bytes.CutSuffix(tag, []byte(multipartSuffix))
 	switch id, ok := parseTag(tag); {
@@ -80,13 +79,14 @@ func (e *etags) addTag(tag []byte) {
 	}
 }
 
-// matchesTag reports whether what a key holds is among what is named, in whichever form.
+// matchesTag reports whether a key with the given ETag matches the header, in either the JSON or the
+// multipart form. A key that does not exist never matches.
 func (e *etags) matchesTag(tag uint64, exists bool) bool {
 	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.multipart, tag))
 }
 
-// matchesForm reports whether what a key holds is named in the form in which it is to
-// be sent.
+// matchesForm reports whether the header matches the given ETag in the form, multipart or not, in which the
+// response will be sent.
 func (e *etags) matchesForm(tag uint64, multipart bool) bool {
 	if multipart {
 		return e.any || slices.Contains(e.multipart, tag)
@@ -94,7 +94,7 @@ func (e *etags) matchesForm(tag uint64, multipart bool) bool {
 	return e.any || slices.Contains(e.list, tag)
 }
 
-// allTags returns the tags for one who does not care about forms.
+// allTags returns the tags of both the JSON and the multipart form.
 func (e *etags) allTags() []uint64 {
 	if len(e.multipart) == 0 {
 		return e.list
@@ -102,7 +102,7 @@ func (e *etags) allTags() []uint64 {
 	return slices.Concat(e.list, e.multipart)
 }
 
-// cutTag takes one entity tag off the front of b.
+// cutTag parses the entity tag at the start of b, and returns it without quotes together with the rest of b.
 func cutTag(b []byte) (tag []byte, weak bool, rest []byte, ok bool) {
 	if b, weak = bytes.CutPrefix(b, []byte("W/")); len(b) == 0 || b[0] != '"' {
 		return nil, false, nil, false
@@ -122,12 +122,12 @@ func parseTag(b []byte) (uint64, bool) {
 	return id, err == nil
 }
 
-// appendETag appends a strong entity tag.
+// appendETag appends id as a strong entity tag.
 func appendETag(dst []byte, id uint64) []byte {
 	return append(appendHex(append(dst, '"'), id), '"')
 }
 
-// appendHex appends sixteen hexadecimal digits.
+// appendHex appends v as sixteen hexadecimal digits.
 func appendHex(dst []byte, v uint64) []byte {
 	const digits = "0123456789abcdef"
 	for shift := 60; shift >= 0; shift -= 4 {
@@ -140,5 +140,5 @@ func formatHex(v uint64) string { return string(appendHex(nil, v)) }
 
 func skipSpace(b []byte) []byte { return bytes.TrimLeft(b, " \t") }
 
-// skipEmpty passes over the empty elements of a list, which RFC 9110 has us ignore.
+// skipEmpty skips empty list elements, which RFC 9110 requires a recipient to ignore.
 func skipEmpty(b []byte) []byte { return bytes.TrimLeft(b, " \t,") }

@@ -84,7 +84,7 @@ func TestETagsMatch(t *testing.T) {
 	}
 }
 
-// FuzzETags: tags that we gave are found again in any list that is taken.
+// FuzzETags checks that a tag issued by the server is found when it is appended to any accepted list.
 func FuzzETags(f *testing.F) {
 	for _, seed := range []string{`*`, `"00000000000000aa"`, `W/"a", "b"`, `"",""`} {
 		f.Add([]byte(seed), uint64(0xaa))

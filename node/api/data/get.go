@@ -18,11 +18,11 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// typeOctetStream is the content type of values that were given none.
+// typeOctetStream is the content type of values that were stored without one.
 const typeOctetStream = "application/octet-stream"
 
-// getKey answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
-// its keys.
+// getKey handles GET and HEAD under /kv/. It responds with the key's value, with all its siblings, or with
+// 404. If the path names only a bucket, it lists the bucket's keys.
 func (s *Service) getKey(x *httpd.Exchange) error {
 	if isBucketPath(x.Path) {
 		return s.listKeys(x)
@@ -70,7 +70,8 @@ func (s *Service) getKey(x *httpd.Exchange) error {
 	return nil
 }
 
-// convertToWallTime puts the time of day in the place of hybrid time.
+// convertToWallTime converts the write and expiry times of the values from the cluster's hybrid clock to the
+// wall clock.
 func (s *Service) convertToWallTime(values []coordinator.Value) {
 	for i := range values {
 		v := &values[i].Value
@@ -79,7 +80,7 @@ func (s *Service) convertToWallTime(values []coordinator.Value) {
 	}
 }
 
-// checkIfMatch judges If-Match of a read.
+// checkIfMatch returns a precondition error if a read has an If-Match header that the result does not match.
 func (c *call) checkIfMatch(result coordinator.Got) error {
 	if !c.ifMatch.given || c.ifMatch.matchesTag(result.ETag, len(result.Values) > 0) {
 		return nil
@@ -89,8 +90,8 @@ func (c *call) checkIfMatch(result coordinator.Got) error {
 	}
 }
 
-// notFoundError tells of a key without a value. What is known of it goes along: a
-// write that carries the context replaces the delete.
+// notFoundError returns the error for a key without a value. The error includes the key's context token, so
+// that the client's next write can replace the tombstone.
 func (c *call) notFoundError(result coordinator.Got) error {
 	e := &kv.Error{Code: kv.CodeNotFound, Message: "the key has no value", Context: c.sealToken(result.Token)}
 	if result.Deleted {
@@ -99,7 +100,7 @@ func (c *call) notFoundError(result coordinator.Got) error {
 	return e
 }
 
-// valueBytes is the memory that the values take until they are sent.
+// valueBytes returns the total size of the values, which stay in memory until they are sent.
 func valueBytes(result coordinator.Got) (n int) {
 	for _, v := range result.Values {
 		n += len(v.Data)
@@ -107,7 +108,7 @@ func valueBytes(result coordinator.Got) (n int) {
 	return n
 }
 
-// timeMillis is RFC 3339 with milliseconds.
+// timeMillis is the RFC 3339 time format with milliseconds.
 const timeMillis = "2006-01-02T15:04:05.000Z07:00"
 
 func respondValue(x *httpd.Exchange, v coordinator.Value) {
@@ -128,8 +129,8 @@ func respondValue(x *httpd.Exchange, v coordinator.Value) {
 	}
 }
 
-// appendModified appends when a value was written, but nothing later than the Date of
-// an answer at now: clocks differ.
+// appendModified appends a value's write time for the Last-Modified header. Clocks differ between nodes, so
+// it caps the time at now, the Date of the response.
 func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
 	at := s.Stamp.Time()
 	if at.After(now) {
@@ -150,13 +151,13 @@ func addETag(x *httpd.Exchange, id uint64) {
 	x.AddHeaderBytes(fasthttp.HeaderETag, appendETag(buf[:0], id))
 }
 
-// appendChecksum appends the checksum of a value as header fields give it.
+// appendChecksum appends a value's checksum in the format of the header X-Starling-Checksum.
 func appendChecksum(dst []byte, sum uint64) []byte {
 	return appendHex(append(dst, "xxh64:"...), sum)
 }
 
-// listPage is a part of the keys of a bucket. Next, if there may be more, is the
-// parameter after of the page that follows.
+// listPage is one page of a bucket's keys. If more keys may follow, Next is the parameter "after" for the
+// next page.
 type listPage struct {
 	Keys []jsontext.Text `json:"keys"`
 	Next jsontext.Text   `json:"next,omitempty"`
@@ -177,10 +178,10 @@ var listParameters = []parse.Param[coordinator.List]{
 	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
 }
 
-// isBucketPath reports whether the path of a request on keys names a bucket alone.
+// isBucketPath reports whether a path under /kv/ names only a bucket and no key.
 func isBucketPath(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
-// listKeys answers with a page of the keys of a bucket.
+// listKeys responds with one page of a bucket's keys.
 func (s *Service) listKeys(x *httpd.Exchange) error {
 	l, err := parse.Query(x.Query, listParameters)
 	if err != nil {
@@ -189,7 +190,8 @@ func (s *Service) listKeys(x *httpd.Exchange) error {
 	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
 		return err
 	}
-	if err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
+	// The key's name is a placeholder: only the bucket name is being validated.
+	if err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest(err.Error())
 	}
 	c := call{params: keyParams{Options: l.Options}}

@@ -15,17 +15,17 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Limits of what a client may store beside a value, in bytes.
+// Size limits, in bytes, of the attributes that a client may store with a value.
 const (
-	maxMetaBytes   = 8 << 10 // all metadata, names and values
+	maxMetaBytes   = 8 << 10 // all metadata names and values together
 	maxContentType = 1 << 10
 )
 
-// metaEncoding is where a record keeps the Content-Encoding of a value: among the
-// metadata, whose names are in lower case where clients have given them.
+// metaEncoding is the metadata name under which a value's Content-Encoding is stored. It cannot collide with
+// the names that clients choose, which are stored in lower case.
 const metaEncoding = fasthttp.HeaderContentEncoding
 
-// metaHeader names the header field that tells of metadata.
+// metaHeader returns the name of the response header for a metadata entry.
 func metaHeader(name string) string {
 	if name == metaEncoding {
 		return fasthttp.HeaderContentEncoding
@@ -33,22 +33,22 @@ func metaHeader(name string) string {
 	return schema.HeaderMetaPrefix + name
 }
 
-// requestHeaders are the header fields of a request on a key.
+// requestHeaders are the parsed headers of a request on a key.
 type requestHeaders struct {
 	context      string
 	hasContext   bool
 	writeID      kv.WriteID
-	firstAttempt bool // no earlier attempt under the write id was made
+	firstAttempt bool // the client says that this is its first attempt with this write id
 	contentType  string
-	encoding     string    // of the body of a write
-	meta         []kv.Meta // sorted by name
+	encoding     string    // Content-Encoding of a write
+	meta         []kv.Meta // metadata, sorted by name
 	ifMatch      etags
 	ifNoneMatch  etags
-	accept       []byte // valid until the answer
+	accept       []byte // Accept header; points into the exchange
 }
 
-// parseHeaders reads the header fields of a request on a key; write says that it
-// changes the key.
+// parseHeaders parses the headers of a request on a key. The headers that describe a body are parsed only if
+// write is true.
 func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error) {
 	var f requestHeaders
 	for name, value := range h.All() {
@@ -59,11 +59,12 @@ func parseHeaders(h *fasthttp.RequestHeader, write bool) (requestHeaders, error)
 	return f, f.checkMeta()
 }
 
-// parseHeader takes in one field, whose name fasthttp has normalised.
+// parseHeader parses one header, whose name fasthttp has normalized.
 func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 	switch string(name) {
 	case fasthttp.HeaderAccept:
-		if f.accept != nil { // several lines are one list
+		// Several Accept lines form one list.
+		if f.accept != nil {
 			value = slices.Concat(f.accept, []byte{','}, value)
 		}
 		f.accept = value
@@ -83,7 +84,7 @@ func (f *requestHeaders) parseHeader(name, value []byte, write bool) error {
 	return nil
 }
 
-// parseEntityHeader takes in a field that says something about the body of a write.
+// parseEntityHeader parses a header that describes the body of a write, and refuses the unsupported ones.
 func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 	switch name {
 	case fasthttp.HeaderContentEncoding:
@@ -104,7 +105,7 @@ func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 	return nil
 }
 
-// parseStarlingHeader takes in a field of Starling's own.
+// parseStarlingHeader parses a header whose name starts with X-Starling-.
 func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 	if meta, ok := bytes.CutPrefix(name, []byte(schema.HeaderMetaPrefix)); ok {
 		if len(meta) == 0 {
@@ -145,7 +146,8 @@ func (f *requestHeaders) setWriteID(value []byte) error {
 	return nil
 }
 
-// checkMeta sorts the metadata and checks what can be said of it as a whole.
+// checkMeta adds the content encoding to the metadata, sorts the metadata, and checks it for duplicates and
+// total size.
 func (f *requestHeaders) checkMeta() error {
 	if f.encoding != "" && !strings.EqualFold(f.encoding, "identity") {
 		f.meta = append(f.meta, kv.Meta{Name: metaEncoding, Value: f.encoding})
@@ -164,7 +166,7 @@ func (f *requestHeaders) checkMeta() error {
 	return nil
 }
 
-// writeCondition is what must hold for a write.
+// writeCondition returns the condition that If-Match and If-None-Match place on a write.
 func (f *requestHeaders) writeCondition() coordinator.Condition {
 	c := coordinator.Condition{IfMatchAny: f.ifMatch.any, IfAbsent: f.ifNoneMatch.any}
 	if !c.IfMatchAny {

@@ -16,7 +16,8 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// fieldValue is the value of a field: a text, or a number as it is written.
+// fieldValue is the value of a hash field in a request: a string, or a number that is stored exactly as
+// written.
 type fieldValue string
 
 // UnmarshalJSON implements [json.Unmarshaler].
@@ -28,10 +29,12 @@ func (c *fieldValue) UnmarshalJSON(b []byte) error {
 	return (*jsontext.Text)(c).UnmarshalJSON(b)
 }
 
-// maxMutationJSON is the longest body of an edit: JSON takes up to six bytes for one.
+// maxMutationJSON is the size limit of a JSON request body. JSON needs up to six bytes to escape one byte of
+// data.
 const maxMutationJSON = 6*coordinator.MaxEditBytes + 64<<10
 
-// readJSON reads the body of the request into an object. example shows what it may be.
+// readJSON reads the request body and decodes it into the given object. The error for an invalid body shows
+// the example.
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
@@ -52,11 +55,11 @@ func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string)
 	return nil
 }
 
-// maxElements is above the number of fields in the largest batch.
+// maxElements limits the JSON elements in a body. It exceeds the number of fields in the largest valid batch.
 const maxElements = 16 * maxBatch
 
-// hasTooManyElements counts the commas outside texts. Decoding must not find that
-// out: an empty element takes three bytes to send, and hundreds in memory.
+// hasTooManyElements reports whether a JSON body has at least maxElements commas outside strings. This must
+// be checked before decoding, because an empty element takes three bytes to send but hundreds in memory.
 func hasTooManyElements(body []byte) bool {
 	if bytes.Count(body, []byte(",")) < maxElements {
 		return false
@@ -75,7 +78,8 @@ func hasTooManyElements(body []byte) bool {
 	return commas == maxElements
 }
 
-// respondItems answers with a JSON object in which texts stand as they are.
+// respondItems responds with v as JSON, without escaping HTML characters, and counts the body against the
+// memory budget.
 func respondItems(x *httpd.Exchange, v any) error {
 	var out bytes.Buffer
 	encoder := json.NewEncoder(&out)

@@ -14,12 +14,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// This file answers what changes counters, sets, hashes and sorted sets.
+// This file handles the requests that change counters, sets, hashes, sorted sets and expiry times.
 
-// typeParams are known to requests on what stands under a key.
+// typeParams are the query parameters that all requests on data types accept.
 var typeParams = commonParams
 
-// newTypeCall reads all of a request on what stands under a key but its body.
+// newTypeCall is like newCall for requests on data types. It refuses the headers that apply only to /kv/.
 func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
@@ -34,13 +34,13 @@ func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams])
 	return c, err
 }
 
-// newMutation is what the coordinator is asked.
+// newMutation returns the coordinator request that applies ops to the call's key.
 func (c *call) newMutation(ops []coordinator.Op) coordinator.Edit {
 	return coordinator.Edit{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.firstAttempt}
 }
 
-// applyOps hands operations to the coordinator. example shows what could be asked where
-// nothing is.
+// applyOps passes ops to the coordinator, and adds the headers of a successful write to the response. If ops
+// is empty, the error shows the example.
 func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
 		return coordinator.Edited{}, httpd.BadRequest("the body asks for nothing: send JSON such as " + example)
@@ -59,7 +59,7 @@ func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, exa
 
 const counterExample = `{"add": 5}`
 
-// updateCounter answers POST of a counter.
+// updateCounter handles POST /counter/{bucket}/{key}.
 func (s *Service) updateCounter(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -92,21 +92,22 @@ func (s *Service) updateCounter(x *httpd.Exchange) error {
 	return respondItems(x, counterJSON{value})
 }
 
-// typeNumber is the content type of numbers that are read as values.
+// typeNumber is the content type of a number that is stored or returned as a plain value.
 const typeNumber = "text/plain; charset=utf-8"
 
 type counterJSON struct {
 	Value kv.Number `json:"value"`
 }
 
-// mutationJSON is the answer to a change of a collection.
+// mutationJSON is the response to a change of a set, hash or sorted set.
 type mutationJSON struct {
 	Added   int                  `json:"added"`
 	Removed int                  `json:"removed"`
-	Values  map[string]kv.Number `json:"values,omitempty"` // after what was added to them
+	Values  map[string]kv.Number `json:"values,omitempty"` // new values of the incremented items
 }
 
-// mutateCollection changes a collection and says how many items that added and removed.
+// mutateCollection applies ops to a set, hash or sorted set, and responds with the number of items added and
+// removed.
 func (s *Service) mutateCollection(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
 	done, err := s.applyOps(x, c, ops, example)
 	if err != nil {
@@ -132,7 +133,7 @@ func (s *Service) mutateCollection(x *httpd.Exchange, c *call, ops []coordinator
 
 const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
 
-// updateSet answers POST of a set.
+// updateSet handles POST /set/{bucket}/{key}.
 func (s *Service) updateSet(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -159,8 +160,8 @@ func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Tex
 	return ops
 }
 
-// appendAdditions appends increments in the order of their names, so that all attempts at
-// a request are alike.
+// appendAdditions appends an increment for each item. It sorts them by name, so that a retried request has
+// the same operations in the same order.
 func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontext.Name]kv.Number) []coordinator.Op {
 	for _, item := range slices.Sorted(maps.Keys(amounts)) {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbAdd, Amount: amounts[item]}.Named(kind, string(item)))
@@ -170,7 +171,7 @@ func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontex
 
 const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
 
-// updateHash answers POST of a hash.
+// updateHash handles POST /hash/{bucket}/{key}.
 func (s *Service) updateHash(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -194,7 +195,7 @@ func (s *Service) updateHash(x *httpd.Exchange) error {
 
 const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
 
-// updateZSet answers POST of a sorted set.
+// updateZSet handles POST /zset/{bucket}/{key}.
 func (s *Service) updateZSet(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -216,7 +217,8 @@ func (s *Service) updateZSet(x *httpd.Exchange) error {
 	return s.mutateCollection(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)
 }
 
-// deleteHandler answers DELETE of what stands under a key in one kind.
+// deleteHandler returns the handler that deletes a key's collection of the given kind. Kind 0 deletes a
+// counter, after checking that the value is a number.
 func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 	return func(x *httpd.Exchange) error {
 		c, err := s.newTypeCall(x, typeParams)
@@ -238,8 +240,8 @@ func (s *Service) deleteHandler(kind kv.ItemKind) httpd.Handler {
 	}
 }
 
-// clearKey removes what stands under the key of the call, however much that is. The timeout
-// of the request is for all of it.
+// clearKey removes the key's items of the given kinds, however many there are. Kind 0 stands for the key's
+// own value. The request's timeout covers the whole removal.
 func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.admitCall(c); err != nil {
 		return 0, err
@@ -258,7 +260,7 @@ func (s *Service) clearKey(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (re
 
 const expireExample = `{"ttl": "30m"}`
 
-// setExpiry answers POST of the end of a key.
+// setExpiry handles POST /expire/{bucket}/{key}.
 func (s *Service) setExpiry(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -286,10 +288,11 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 	return respondItems(x, expiresJSON(s.Clock.DayOf(expiry)))
 }
 
-// expiresJSON says when a key ends, in Unix milliseconds of the time of day.
+// expiresJSON returns the response body for an expiry time, given in wall-clock Unix milliseconds. Zero means
+// no expiry.
 func expiresJSON(expiry int64) any {
 	out := struct {
-		Expires *time.Time `json:"expires"` // nil: never
+		Expires *time.Time `json:"expires"` // null if the key does not expire
 	}{}
 	if expiry != 0 {
 		at := time.UnixMilli(expiry).UTC()

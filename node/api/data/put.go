@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// putKey answers PUT of a key.
+// putKey handles PUT /kv/{bucket}/{key}.
 func (s *Service) putKey(x *httpd.Exchange) error {
 	c, err := s.newCall(x, putParams)
 	if err != nil {
@@ -41,13 +41,13 @@ func (s *Service) putKey(x *httpd.Exchange) error {
 	return nil
 }
 
-// readWriteBody reads the body of a write, of at most limit bytes.
+// readWriteBody reads the body of a write, and fails if it is longer than limit bytes.
 func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, error) {
 	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
 		return nil, err
 	}
-	// A body that has not come yet is taken in once there is room, but takes none:
-	// it may be slow.
+	// If the body has yet to arrive, wait for admission first, so that an overloaded node does not read it.
+	// Then leave again, because a slow upload must not occupy a place in the concurrency limit.
 	if !x.IsBodyBuffered() {
 		if err := s.admitCall(c); err != nil {
 			return nil, err
@@ -61,11 +61,11 @@ func (s *Service) readWriteBody(x *httpd.Exchange, c *call, limit int) ([]byte, 
 	return body, err
 }
 
-// deleteKey answers DELETE of a key. To delete what one has not seen takes the
-// word overwrite, unless the bucket shows the latest value alone: a delete without a
-// context would silently leave siblings. So
-// would one with the context of a write that went beside values which its author
-// had not read: that has seen nothing.
+// deleteKey handles DELETE /kv/{bucket}/{key}.
+//
+// A delete replaces only the values that its context has seen, so without a context it would silently leave
+// them as siblings. The request therefore needs a context, If-Match or overwrite=true, unless the bucket uses
+// last write wins. The context of a blind write that created a sibling has seen nothing, and is not enough.
 func (s *Service) deleteKey(x *httpd.Exchange) error {
 	c, err := s.newCall(x, deleteParams)
 	if err != nil {
@@ -96,12 +96,13 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	return nil
 }
 
-// respondWritten answers a write that reached its count: 204, with the context
-// for the client's next request on the key.
+// respondWritten responds to a successful write with 204 and the context token for the client's next request
+// on the key.
 func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutDone) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	c.addContext(x, done.Token)
-	if done.ETag != 0 { // the client knows all that the key holds
+	// There is an ETag only if the client knows all of the key's values.
+	if done.ETag != 0 {
 		addETag(x, done.ETag)
 	}
 	if k := siblingsAfter(done, x.Header.IsDelete()); k > 0 {
@@ -110,8 +111,8 @@ func (c *call) respondWritten(x *httpd.Exchange, done coordinator.PutDone) {
 	c.addWriteHeaders(x, done.Acked, done.Hinted)
 }
 
-// siblingsAfter returns how many values the key has after a write or delete, or 0 if there
-// are no others than the client's own.
+// siblingsAfter returns the number of values that the key has after a write or delete, or 0 if it has only
+// the value just written.
 func siblingsAfter(done coordinator.PutDone, deleted bool) int {
 	if done.Siblings == 1 && !deleted {
 		return 0
@@ -119,7 +120,8 @@ func siblingsAfter(done coordinator.PutDone, deleted bool) int {
 	return done.Siblings
 }
 
-// addWriteHeaders names the write and the nodes that have it.
+// addWriteHeaders adds the response headers with the write id, the replicas that acknowledged the write, and
+// the fallback nodes that stored it.
 func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 	if !c.writeID.IsZero() {
 		x.AddHeader(schema.HeaderWriteID, c.writeID.String())
@@ -132,7 +134,7 @@ func (c *call) addWriteHeaders(x *httpd.Exchange, acked, hinted []string) {
 	}
 }
 
-// putExclusive answers PUT of a value that may only be written where none is.
+// putExclusive handles a PUT with exclusive=true, which succeeds only if the key has no value.
 func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {
@@ -147,7 +149,7 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 	return nil
 }
 
-// checkExclusive refuses what contradicts exclusive=true.
+// checkExclusive refuses headers and parameters that contradict exclusive=true.
 func (c *call) checkExclusive() error {
 	if c.params.exclusive && (c.hasContext || c.ifMatch.given || c.ifNoneMatch.given || c.params.overwrite) {
 		return httpd.BadRequest("exclusive=true writes only where no value is: leave out the context, conditions and overwrite")
@@ -155,7 +157,7 @@ func (c *call) checkExclusive() error {
 	return nil
 }
 
-// deleteWithItems answers DELETE of a key with all its items.
+// deleteWithItems handles a DELETE with items=true, which removes the key's value and all its collections.
 func (s *Service) deleteWithItems(x *httpd.Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
 		return httpd.BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
@@ -167,7 +169,8 @@ func (s *Service) deleteWithItems(x *httpd.Exchange, c *call) error {
 	return nil
 }
 
-// isLastWriteWins reports whether a bucket shows the latest value of a key alone.
+// isLastWriteWins reports whether the named bucket resolves conflicts by last write wins instead of keeping
+// siblings.
 func (s *Service) isLastWriteWins(name string) bool {
 	e, _ := s.Buckets().Get(name)
 	return e.Policy() == bucket.LWW

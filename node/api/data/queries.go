@@ -19,23 +19,24 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// This file answers reads of counters, sets, hashes and sorted sets.
+// This file handles the requests that read counters, sets, hashes, sorted sets and expiry times.
 
-// itemSelection says which items a read asks for.
+// itemSelection holds the query parameters that select items of a set, hash or sorted set.
 type itemSelection struct {
-	names   []string // these alone
+	names   []string // if not empty, only the items with these names
 	after   *string
 	limit   int
 	byScore bool
-	count   bool // no items, but their number
+	count   bool // return the number of items instead of the items
 
-	hasScoreParams bool // one of the following is given
+	hasScoreParams bool // one of the parameters from, to and order was given
 	from           *float64
 	to             *float64
 	reverse        bool
 }
 
-// itemSelection returns the span of the parameters, which few requests have.
+// itemSelection returns the request's item selection. It allocates one on first use, because most requests
+// need none.
 func (p *keyParams) itemSelection() *itemSelection {
 	if p.selection == nil {
 		p.selection = new(itemSelection)
@@ -111,8 +112,7 @@ func (s *itemSelection) validate() error {
 	return nil
 }
 
-// queryItems reads what stands under the key of the call: with a kind, the items of it that are
-// asked for.
+// queryItems reads the key's own value and, unless kind is 0, the items of that kind that the call selects.
 func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
 	selection := c.params.itemSelection()
 	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
@@ -128,7 +128,7 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 			r.Limit = selection.limit
 		}
 		if selection.after != nil {
-			r.From = storedCursor(*selection.after) + "\x00" // the next name in order
+			r.From = storedCursor(*selection.after) + "\x00" // the smallest name that sorts after the cursor
 		}
 		l.Ranges = []coordinator.Range{r}
 	}
@@ -137,7 +137,8 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	}
 	defer s.Server.Leave()
 	result, err := s.KV.Look(s.Server.BaseContext(), l)
-	for i := range result.Items { // the tails of long names were not read
+	// The query does not return the tails of long names, so take them from the request.
+	for i := range result.Items {
 		if result.Items[i].NameTail = ""; i < len(selection.names) && len(selection.names[i]) > kv.MaxItemBytes {
 			result.Items[i].NameTail = selection.names[i][kv.MaxItemBytes:]
 		}
@@ -148,8 +149,9 @@ func (s *Service) queryItems(x *httpd.Exchange, c *call, kind kv.ItemKind) (coor
 	return result, err
 }
 
-// storedCursor returns the stored name for the parameter after. That is either a name, or the field next of a response,
-// which is a stored name already because a full one may not fit into a URL.
+// storedCursor converts the parameter "after" to the form in which item names are stored, where long names
+// are shortened. The parameter is either a full name or the field "next" of a response. The latter is already
+// shortened, because a full name may not fit into a URL.
 func storedCursor(after string) string {
 	if len(after) == kv.LongNameBytes {
 		return after
@@ -159,7 +161,7 @@ func storedCursor(after string) string {
 
 func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
-// newItemQueryCall reads a request for items.
+// newItemQueryCall parses and validates a request that reads a set, hash or sorted set.
 func (s *Service) newItemQueryCall(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newTypeCall(x, known)
 	if err != nil {
@@ -173,7 +175,7 @@ func (s *Service) newItemQueryCall(x *httpd.Exchange, known []parse.Param[keyPar
 	return c, c.params.itemSelection().validate()
 }
 
-// readCounter returns the number of the counter, 0 if there is none.
+// readCounter returns the value of the counter, or 0 if the key has no value.
 func (s *Service) readCounter(x *httpd.Exchange, c *call) (n kv.Number, err error) {
 	result, err := s.queryItems(x, c, 0)
 	if err != nil || !result.Own.There {
@@ -185,7 +187,7 @@ func (s *Service) readCounter(x *httpd.Exchange, c *call) (n kv.Number, err erro
 	return n, nil
 }
 
-// getCounter answers GET of a counter.
+// getCounter handles GET /counter/{bucket}/{key}.
 func (s *Service) getCounter(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -198,7 +200,8 @@ func (s *Service) getCounter(x *httpd.Exchange) error {
 	return respondItems(x, counterJSON{n})
 }
 
-// existingItems returns the items that are there, and what goes on behind them.
+// existingItems returns the items of a query result that exist, and the cursor for the next page if there is
+// one.
 func existingItems(result coordinator.Looked) (items []coordinator.Shown, next jsontext.Text) {
 	if len(result.Pages) == 0 {
 		return slices.DeleteFunc(result.Items, func(i coordinator.Shown) bool { return !i.There }), ""
@@ -210,7 +213,8 @@ func existingItems(result coordinator.Looked) (items []coordinator.Shown, next j
 	return page.Items, next
 }
 
-// singleItem returns the item of a request that names one.
+// singleItem returns the item if the request names exactly one, or a not-found error if that item does not
+// exist. For other requests it returns nil.
 func (c *call) singleItem(result coordinator.Looked) (item *coordinator.Shown, err error) {
 	if len(c.params.itemSelection().names) != 1 {
 		return nil, nil //nolint:nilnil // none was named alone
@@ -221,13 +225,13 @@ func (c *call) singleItem(result coordinator.Looked) (item *coordinator.Shown, e
 	return &result.Items[0], nil
 }
 
-// itemsJSON is a page of items.
+// itemsJSON is one page of the items of a set, hash or sorted set.
 type itemsJSON struct {
 	Items any           `json:"items"`
-	Next  jsontext.Text `json:"next,omitempty"` // after which the next page begins
+	Next  jsontext.Text `json:"next,omitempty"` // the parameter "after" for the next page
 }
 
-// getSet answers GET of a set.
+// getSet handles GET /set/{bucket}/{key}.
 func (s *Service) getSet(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, setParams)
 	if err != nil {
@@ -251,7 +255,8 @@ func (s *Service) getSet(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{names, next})
 }
 
-// getHash answers GET of a hash, or of one field, whose value comes as it is.
+// getHash handles GET /hash/{bucket}/{key}. If the request names exactly one field, the response is the
+// field's raw value.
 func (s *Service) getHash(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, hashParams)
 	if err != nil {
@@ -275,7 +280,7 @@ func (s *Service) getHash(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{fields, next})
 }
 
-// respondItem answers with the value of one item.
+// respondItem responds with the raw value of one item, unless err is not nil. It returns err.
 func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Shown, err error) error {
 	if err == nil {
 		x.RespondBytes(fasthttp.StatusOK, contentType, item.Data)
@@ -283,13 +288,14 @@ func respondItem(x *httpd.Exchange, contentType string, item *coordinator.Shown,
 	return err
 }
 
-// memberJSON is a member of a sorted set.
+// memberJSON is a member of a sorted set with its score.
 type memberJSON struct {
 	Item  jsontext.Text `json:"item"`
 	Score kv.Number     `json:"score"`
 }
 
-// getZSet answers GET of a sorted set, or of the score of one member.
+// getZSet handles GET /zset/{bucket}/{key}. If the request names exactly one member, the response is the
+// member's score as text.
 func (s *Service) getZSet(x *httpd.Exchange) error {
 	c, err := s.newItemQueryCall(x, zsetParams)
 	if err != nil {
@@ -361,7 +367,8 @@ func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	return respondItems(x, out)
 }
 
-// parseScoreCursor reads the place of a member among the scores, as next gives it.
+// parseScoreCursor parses the cursor "score/name" of a read by score, as given in the field "next" of the
+// previous page.
 func parseScoreCursor(v string) (*kv.Place, error) {
 	score, name, found := strings.Cut(v, "/")
 	at, err := strconv.ParseFloat(score, 64)
@@ -371,7 +378,7 @@ func parseScoreCursor(v string) (*kv.Place, error) {
 	return &kv.Place{Score: at, Name: storedCursor(name)}, nil
 }
 
-// getExpiry answers GET of the end of a key.
+// getExpiry handles GET /expire/{bucket}/{key}.
 func (s *Service) getExpiry(x *httpd.Exchange) error {
 	c, err := s.newTypeCall(x, typeParams)
 	if err != nil {
@@ -395,18 +402,18 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Ends)))
 }
 
-// countParam asks how many items there are, in place of the items.
+// countParam is the query parameter that asks for the number of items instead of the items.
 var countParam = parse.Param[keyParams]{Name: "count", Set: func(p *keyParams, v string) (err error) {
 	p.itemSelection().count, err = parse.Bool(v)
 	return err
 }}
 
-// countJSON is the number of items under a key.
+// countJSON is the response to a read with count=true.
 type countJSON struct {
 	Count uint64 `json:"count"`
 }
 
-// countItems answers with the number of items of a kind under the key of the call.
+// countItems responds with the number of items in the key's set, hash or sorted set.
 func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error {
 	if selection := c.params.itemSelection(); len(selection.names) > 0 || selection.after != nil || selection.limit != 0 || selection.byScore {
 		return httpd.BadRequest("count=true counts all items: leave out what chooses among them")

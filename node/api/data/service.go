@@ -15,12 +15,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// KV carries requests out. Their errors are [kv.Error] values, which the client
-// is told as they are; any other error is reported as internal and logged.
+// KV executes requests on keys. The coordinator implements it. A [kv.Error] is passed to the client
+// unchanged, and any other error is logged and reported as internal.
 //
-// A context ends when the server is closed; the timeout of the request, or the
-// default, is the implementation's to keep. It may go on using what a request
-// points to after it has returned, but for the Room of a Get.
+// The context ends when the server closes. The implementation must enforce the request's timeout, or the
+// default timeout, itself. It may keep using the memory of a request after it has returned, except for the
+// Room of a Get.
 type KV interface {
 	Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error)
 	Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error)

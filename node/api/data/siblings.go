@@ -20,7 +20,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// respondSiblings answers 300 with every value of the key, as multipart/mixed or as JSON.
+// respondSiblings responds with status 300 and all values of the key, as multipart/mixed or as JSON.
 func respondSiblings(x *httpd.Exchange, values []coordinator.Value, multipart bool) {
 	x.AddHeader(schema.HeaderSiblings, strconv.Itoa(len(values)))
 	if !multipart {
@@ -37,7 +37,7 @@ func respondSiblings(x *httpd.Exchange, values []coordinator.Value, multipart bo
 		length += len(heads[i]) + len(v.Data) + len(partEnd)
 	}
 	if x.IsHead() {
-		length = httpd.ChunkedLength // the values were not fetched
+		length = httpd.ChunkedLength // the length is unknown, because HEAD does not fetch the values
 	}
 	x.RespondStream(fasthttp.StatusMultipleChoices, "multipart/mixed; boundary="+boundary, length, func(w io.Writer) error {
 		return writeParts(w, heads, values, boundary)
@@ -58,8 +58,8 @@ func writeParts(w io.Writer, heads [][]byte, values []coordinator.Value, boundar
 
 func closingDelimiter(boundary string) string { return "--" + boundary + "--\r\n" }
 
-// boundaryFor returns a boundary that occurs in none of the values, whoever
-// wrote them. It depends on all of them, so that nobody finds it to put it in.
+// boundaryFor returns a multipart boundary that occurs in none of the values. The boundary depends on the
+// checksums of all values, so a writer cannot predict it and force a long search.
 func boundaryFor(values []coordinator.Value) string {
 	var sums []byte
 	for _, v := range values {
@@ -74,7 +74,7 @@ func boundaryFor(values []coordinator.Value) string {
 	}
 }
 
-// partHeader returns what stands before the bytes of one sibling.
+// partHeader returns the delimiter and the headers that precede one sibling in a multipart response.
 func partHeader(boundary string, v coordinator.Value, now time.Time) []byte {
 	s := v.Value
 	b := fmt.Appendf(nil, "--%s\r\nContent-Type: %s\r\nContent-Length: %d\r\n", boundary, contentType(s), len(v.Data))
@@ -101,11 +101,11 @@ func formatExpiry(s kv.Sibling) string {
 	return time.UnixMilli(s.Expires).UTC().Format(timeMillis)
 }
 
-// siblingID names a sibling: the ETag that the key would have if it were the
-// only value.
+// siblingID returns the id of a sibling, which is the ETag that the key would have if this were its only
+// value.
 func siblingID(v coordinator.Value) uint64 { return kv.ETag([]kv.Version{v.Version}) }
 
-// jsonSibling is a sibling in the JSON form of a 300.
+// jsonSibling is one sibling in the JSON form of a response with status 300.
 type jsonSibling struct {
 	Sibling     string            `json:"sibling"`
 	Dot         string            `json:"dot"`
@@ -117,11 +117,11 @@ type jsonSibling struct {
 	Meta        map[string]string `json:"meta,omitempty"`
 	Length      uint64            `json:"length"`
 	Checksum    string            `json:"checksum"`
-	Value       []byte            `json:"value"` // base64
+	Value       []byte            `json:"value"` // encoded as base64
 }
 
-// writeJSONSiblings writes one sibling after the other, so that only one is in
-// memory in its longer form.
+// writeJSONSiblings writes the JSON form of the siblings. It encodes one at a time, so that only one base64
+// copy is in memory.
 func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 	separator := `{"siblings":[`
 	for _, v := range values {
@@ -143,17 +143,18 @@ func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 	return err
 }
 
-// prefersJSON reports whether a client would rather have application/json than
-// multipart/mixed. Of two that it rates alike it prefers what it names more exactly, and
-// what it refuses (q=0) comes after what it does not mention.
+// prefersJSON reports whether the Accept header prefers application/json to multipart/mixed. With equal
+// weights, the type that is named more specifically wins. A type that is refused with q=0 ranks below one
+// that is not mentioned.
 func prefersJSON(accept []byte) bool {
 	asJSON, exactJSON := acceptWeight(accept, "application", "json")
 	multipart, exactParts := acceptWeight(accept, "multipart", "mixed")
 	return asJSON > multipart || asJSON == multipart && exactJSON > exactParts
 }
 
-// acceptWeight returns how much a media type is wanted, by the range that names it most
-// exactly, and how exact that is: 3 for the type itself, 0 if none does.
+// acceptWeight returns the weight of a media type in an Accept header, taken from the most specific range
+// that matches. It also returns that range's specificity, from 3 for an exact match to 0 for no match. A
+// weight of q=0 is returned as -1.
 func acceptWeight(accept []byte, kind, format string) (weight float64, exact int) {
 	for item := range bytes.SplitSeq(accept, []byte(",")) {
 		name, params, _ := bytes.Cut(item, []byte(";"))
@@ -177,7 +178,8 @@ func acceptWeight(accept []byte, kind, format string) (weight float64, exact int
 	return weight, exact
 }
 
-// parseQuality reads the weight among the parameters of a media range.
+// parseQuality returns the weight q in the parameters of a media range: 1 if it is absent, and 0 if it is
+// invalid.
 func parseQuality(params []byte) float64 {
 	for p := range bytes.SplitSeq(params, []byte(";")) {
 		name, value, _ := bytes.Cut(bytes.Trim(p, " \t"), []byte("="))

@@ -10,8 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestBoundaryIsInNoValue: also not if a value holds the boundary that would
-// have been chosen first.
+// The multipart boundary occurs in no value, even if a value contains the first candidate.
 func TestBoundaryIsInNoValue(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		values := make([]coordinator.Value, 3)
@@ -20,7 +19,7 @@ func TestBoundaryIsInNoValue(t *testing.T) {
 		}
 		first := boundaryFor(values)
 		at := rapid.IntRange(0, 2).Draw(t, "at")
-		// The checksum stays, as if somebody had found a value that fits.
+		// The checksum is left unchanged, as if an attacker had found a value with the same checksum.
 		values[at].Data = []byte(rapid.StringN(0, 9, -1).Draw(t, "before") + first + rapid.StringN(0, 9, -1).Draw(t, "after"))
 		second := boundaryFor(values)
 		if first == second || bytes.Contains(values[at].Data, []byte(second)) {

@@ -20,27 +20,29 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Watcher tells which keys change.
+// Watcher reports changes of keys.
 type Watcher interface {
-	// CanWatch returns why nobody can watch at present, if so.
+	// CanWatch returns an error if the cluster cannot serve watches at present.
 	CanWatch(ctx context.Context) error
-	// Watch is [watch.Watches.Follow]. It ends when the node begins to stop.
+	// Watch calls deliver with each batch of changes after the cursor from, and with the cursor that follows
+	// the batch. It returns when ctx ends, deliver fails, or the node begins to stop.
 	Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error
 }
 
-// watchRequest is a request to watch.
+// watchRequest holds the parsed parameters of GET /watch/{bucket}.
 type watchRequest struct {
 	watch.Query
 
 	since string
-	wait  time.Duration // for one answer; 0: a stream
+	wait  time.Duration // duration of a long poll; 0 for an event stream
 }
 
 const (
-	maxPollWait        = 5 * time.Minute // that one answer may take
-	idleCursorInterval = time.Second     // without an event
+	maxPollWait        = 5 * time.Minute // longest duration of a long poll
+	idleCursorInterval = time.Second     // shortest interval between two cursors that are sent without an event
 	canWatchTimeout    = time.Second     // time limit of the check whether the cluster can serve a watch
-	// pollBytes is the size from which a long poll ends at the next opportunity, although more events are ready.
+	// pollBytes is the response size from which a long poll ends at the next opportunity, even if more events
+	// are ready.
 	pollBytes = 1 << 20
 )
 
@@ -67,7 +69,8 @@ const (
 	headerProxyBuffering = "X-Accel-Buffering"
 )
 
-// serveWatch answers GET of what changes in a bucket: a stream, or what there is within a time.
+// serveWatch handles GET /watch/{bucket}. It streams the bucket's changes as server-sent events or, with the
+// parameter "wait", responds to a long poll.
 func (s *Service) serveWatch(x *httpd.Exchange) error {
 	w, err := parse.Query(x.Query, watchParameters)
 	if err != nil {
@@ -76,7 +79,8 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	if w.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
 		return err
 	}
-	if err := (kv.Key{Bucket: w.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
+	// The key's name is a placeholder: only the bucket name is being validated.
+	if err := (kv.Key{Bucket: w.Bucket, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest(err.Error())
 	}
 	v := &watchSession{service: s, exchange: x, watchRequest: w, keyring: s.Keyring()}
@@ -88,7 +92,8 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	if err != nil {
 		return err
 	}
-	// Clients repeat from=now with every request. It must not apply to the cursor of a reset, which asks for all keys.
+	// Clients repeat from=now with every request, but it applies only if there is no cursor. Otherwise it
+	// would defeat the cursor of a reset event, which asks for all keys.
 	v.Now = v.Now && cursor == ""
 	ctx, cancel := x.WithTimeout(canWatchTimeout)
 	defer cancel()
@@ -99,12 +104,12 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 		return v.longPoll(from, expired)
 	}
 	x.AddHeader(headerProxyBuffering, "no")
-	x.AddHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compresses also buffers
+	x.AddHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compressed the stream would also buffer it
 	x.RespondStream(fasthttp.StatusOK, httpd.TypeEventStream, httpd.ChunkedLength, func(out io.Writer) error { return v.streamEvents(out, from, expired) })
 	return nil
 }
 
-// watchSession is a client that watches.
+// watchSession is the state of one watch request.
 type watchSession struct {
 	watchRequest
 
@@ -113,7 +118,8 @@ type watchSession struct {
 	keyring  *vclock.Keyring
 }
 
-// Cursors are sealed as contexts of a key that cannot be, in a bucket that cannot be.
+// cursorScope returns the bucket and key for which the cursors of this watch are signed, like context tokens.
+// The bucket name is invalid, so a cursor cannot be used as the context of a real key.
 func (v *watchSession) cursorScope() (bucket, key string) { return "watch/" + v.Bucket, v.Prefix }
 
 func (v *watchSession) sealCursor(c watch.Cursor) string {
@@ -121,7 +127,8 @@ func (v *watchSession) sealCursor(c watch.Cursor) string {
 	return v.keyring.Seal(c.Token(), bucket, key)
 }
 
-// openCursor reads the cursor of a request. begins says that it is too old to go on from.
+// openCursor verifies and decodes the cursor of a request. If the cursor is too old to resume from, it
+// returns the zero cursor and sets expired.
 func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, err error) {
 	if text == "" {
 		return c, false, nil
@@ -139,7 +146,8 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 	return watch.Resumed(token), false, nil
 }
 
-// followEvents calls take with each batch of events and the cursor that follows it. A batch may be empty.
+// followEvents calls deliver with each batch of events and the cursor that follows it. A batch may be empty.
+// If expired is true, a reset event comes first. The client's access is checked again for every batch.
 func (v *watchSession) followEvents(ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
 		if !v.exchange.Visitor().Sees(v.Bucket) {
@@ -155,7 +163,7 @@ func (v *watchSession) followEvents(ctx context.Context, from watch.Cursor, expi
 	return v.service.Watcher.Watch(ctx, v.Query, from, send)
 }
 
-// streamEvents sends events as they come, until the client or the node ends.
+// streamEvents sends server-sent events until the client disconnects or the node stops.
 func (v *watchSession) streamEvents(out io.Writer, from watch.Cursor, expired bool) error {
 	if _, err := io.WriteString(out, httpd.EventStreamRetry); err != nil {
 		return err
@@ -177,8 +185,9 @@ func (v *watchSession) streamEvents(out io.Writer, from watch.Cursor, expired bo
 	})
 }
 
-// appendBatch appends server-sent events. Only the last one has the id after the batch, so that a client that is cut off
-// in the middle misses nothing. An empty batch is sent as an id without data.
+// appendBatch appends a batch as server-sent events. Only the last event carries the cursor after the batch
+// as its id, so a client that is disconnected in the middle misses nothing. An empty batch is sent as an id
+// without data.
 func (v *watchSession) appendBatch(dst []byte, events []*watch.Event, before, after string) []byte {
 	if len(events) == 0 {
 		return fmt.Appendf(dst, "id: %s\n\n", after)
@@ -188,12 +197,13 @@ func (v *watchSession) appendBatch(dst []byte, events []*watch.Event, before, af
 		if i == len(events)-1 {
 			id = after
 		}
-		dst = fmt.Appendf(dst, "id: %s\ndata: %s\n", id, httpd.AppendJSON(nil, v.formatEvent(e))) // the JSON ends with a line break
+		// the JSON ends with a line break, so this adds the blank line after an event
+		dst = fmt.Appendf(dst, "id: %s\ndata: %s\n", id, httpd.AppendJSON(nil, v.formatEvent(e)))
 	}
 	return dst
 }
 
-// pollJSON is the one answer to a request with wait.
+// pollJSON is the response to a long poll.
 type pollJSON struct {
 	Events []rawJSON `json:"events"`
 	Cursor string    `json:"cursor"`
@@ -206,9 +216,10 @@ func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
 var errPollComplete = errors.New("the client has its answer")
 
-// longPoll waits for the first events, and responds once the cursor has moved past them. Otherwise the next request would
-// get the same events again. A client that begins with from=now gets its first cursor immediately: if this node failed
-// during the wait, "now" would be later at the next node, and the changes in between would be lost.
+// longPoll waits for the first events, and responds once the cursor has moved past them. Otherwise the next
+// request would get the same events again. A client that begins with from=now gets its first cursor
+// immediately: if this node failed during the wait, "now" would be later at the next node, and the changes in
+// between would be lost.
 func (v *watchSession) longPoll(from watch.Cursor, expired bool) error {
 	ctx, cancel := v.exchange.WithTimeout(v.wait)
 	defer cancel()
@@ -232,7 +243,7 @@ func (v *watchSession) longPoll(from watch.Cursor, expired bool) error {
 	return nil
 }
 
-// eventJSON is an event as clients get it.
+// eventJSON is the JSON form of one change event.
 type eventJSON struct {
 	Key     jsontext.Text `json:"key,omitempty"`
 	Values  []valueJSON   `json:"values,omitempty"`
@@ -245,7 +256,7 @@ type eventJSON struct {
 
 type valueJSON struct {
 	Data        *jsontext.Text    `json:"data,omitempty"`
-	Length      uint64            `json:"length,omitempty"` // of one that is not sent along
+	Length      uint64            `json:"length,omitempty"` // set instead of Data for a value that is too large to include
 	ContentType string            `json:"content_type,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
 	Expires     *time.Time        `json:"expires,omitempty"`

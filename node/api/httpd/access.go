@@ -14,10 +14,12 @@ import (
 	"github.com/starling-kv/starling/node/api/parse"
 )
 
-// codeHTTPSRequired says that the request came over HTTP, where anybody on the way reads along.
+// codeHTTPSRequired is the error code for a request that needs encryption but arrived over plain HTTP.
 const codeHTTPSRequired kv.Code = "https_required"
 
-// authorizeRequest lets a request through to what needs a role, or says why not.
+// authorizeRequest returns an error unless the client has the role in the given scope, and logs denials to
+// the audit log. The first authorized request takes the connection out of the pre-auth pool, which protects
+// it from eviction.
 func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) error {
 	err := s.checkAccess(x, role, scope)
 	if err != nil && !access.Passes(err) {
@@ -30,6 +32,8 @@ func (s *Server) authorizeRequest(x *Exchange, role access.Role, scope Scope) er
 	return AccessError(err)
 }
 
+// checkAccess returns an error unless the client has the role in the given scope. Where a token is required,
+// so is a secure connection.
 func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err error) {
 	if role == access.None || scope != ScopeAuthenticated && s.gate.LetsAll(role) {
 		return nil
@@ -60,28 +64,31 @@ func httpsRequiredError(x *Exchange) error {
 		"from other machines this needs HTTPS: https://%s%s", x.Header.Host(), x.Target())}
 }
 
-// identifyClient has the visitor show what the request does.
+// identifyClient passes the request's bearer token to the connection's visitor, which makes the access
+// decisions.
 func (x *Exchange) identifyClient() {
 	x.conn.visitor.Show(bearerToken(x.Header.Peek(fasthttp.HeaderAuthorization)))
 }
 
-// methodAndPath says what the request is for, without its parameters, which may hold anything.
+// methodAndPath describes the request for the audit log. It omits the query, which may contain anything, even
+// a secret.
 func (x *Exchange) methodAndPath() string {
 	path, _, _ := bytes.Cut(x.Target(), []byte("?"))
 	return string(x.Method()) + " " + string(path)
 }
 
-// auditChange logs what an operator did.
+// auditChange writes an admin's change request and its result to the audit log.
 func (s *Server) auditChange(x *Exchange, err error) {
 	x.identifyClient()
 	what := x.methodAndPath()
-	if err == nil { // so its parameters are those that are known
+	// A request that succeeded has only known parameters, so its query is safe to log.
+	if err == nil {
 		what = string(x.Method()) + " " + string(x.Target()) + x.AuditDetail
 	}
 	s.audit.Done(x.conn.visitor.Name(), x.conn.RemoteAddr(), what, err)
 }
 
-// bearerToken returns the token of an Authorization field, nothing if there is none.
+// bearerToken returns the token in an Authorization header, or nil if the header has no bearer token.
 func bearerToken(field []byte) []byte {
 	scheme, token, _ := bytes.Cut(field, []byte(" "))
 	if !bytes.EqualFold(scheme, []byte("Bearer")) {
@@ -90,7 +97,8 @@ func bearerToken(field []byte) []byte {
 	return bytes.TrimSpace(token)
 }
 
-// AccessError says in HTTP why the gate let somebody not through.
+// AccessError converts an [access.RefusedError] to the error that the client receives. It returns other
+// errors, and nil, unchanged.
 func AccessError(err error) error {
 	r, ok := errors.AsType[*access.RefusedError](err)
 	if !ok {
@@ -111,7 +119,8 @@ func AccessError(err error) error {
 	return e
 }
 
-// isSecure reports whether nobody can read along who is not on this machine, or a node.
+// isSecure reports whether the connection is safe from eavesdropping: it uses TLS, was forwarded by another
+// node, or stays on this machine.
 func (c *conn) isSecure() bool {
 	if _, encrypted := c.Conn.(interface{ ConnectionState() tls.ConnectionState }); encrypted || c.forwarded {
 		return true
@@ -120,7 +129,8 @@ func (c *conn) isSecure() bool {
 	if !ok || from.IP.IsLoopback() {
 		return ok
 	}
-	to, ok := c.LocalAddr().(*net.TCPAddr) // a machine calls its own addresses from the same one
+	// When a machine connects to one of its own addresses, the source address is the same.
+	to, ok := c.LocalAddr().(*net.TCPAddr)
 	return ok && to.IP.Equal(from.IP)
 }
 

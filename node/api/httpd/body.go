@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ReadBody reads the whole body of the request, at most limit bytes, into
-// memory that belongs to the caller from then on.
+// ReadBody reads the whole request body, and fails if it is longer than limit bytes. The caller owns the
+// returned memory.
 func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	length := x.requestHead.length
 	if length > int64(limit) {
@@ -24,8 +24,8 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	if length == ChunkedLength {
 		return x.readChunks(limit)
 	}
-	// Room is made for what has come, and a little more: to promise much and to
-	// send little must cost little.
+	// Allocate for the bytes that have arrived, and a little more. A client that announces a large body and
+	// sends little must not cost much memory.
 	first := min(length, max(unbudgetedBytes, int64(x.conn.in.Buffered())))
 	b, err := x.readLimited(x.conn.in, int(first), int(length))
 	if err == nil && int64(len(b)) < length {
@@ -35,8 +35,8 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	return b, err
 }
 
-// readEmptyBody reads the body of a request that has none: some clients send it in
-// chunks, of which the first is the last.
+// readEmptyBody returns an error unless the request body is empty. Some clients send an empty body in chunked
+// encoding, which must be consumed.
 func (x *Exchange) readEmptyBody() error {
 	if x.requestHead.length != ChunkedLength {
 		return BadRequest("a " + string(x.Method()) + " has no body")
@@ -48,12 +48,12 @@ func (x *Exchange) readEmptyBody() error {
 	return err
 }
 
-// IsBodyBuffered reports whether all of the body has been received.
+// IsBodyBuffered reports whether the whole request body has already been received.
 func (x *Exchange) IsBodyBuffered() bool {
 	return x.requestHead.length >= 0 && x.requestHead.length <= int64(x.conn.in.Buffered())
 }
 
-// sendContinue tells a client that waits for it to send the body.
+// sendContinue sends "100 Continue" if the client is waiting for that before it sends the body.
 func (x *Exchange) sendContinue() error {
 	if !x.requestHead.expectsContinue || x.conn.in.Buffered() > 0 {
 		return nil
@@ -64,8 +64,7 @@ func (x *Exchange) sendContinue() error {
 	return nil
 }
 
-// readChunks reads a body in chunks. Trailers are not expected by anything
-// here, and refused.
+// readChunks reads a body in chunked encoding. It refuses trailers, which no route uses.
 func (x *Exchange) readChunks(limit int) ([]byte, error) {
 	b, err := x.readLimited(httputil.NewChunkedReader(x.conn.in), min(unbudgetedBytes, limit+1), limit+1)
 	if err != nil {
@@ -85,9 +84,8 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 	return b, nil
 }
 
-// readLimited reads from r until its end or until most bytes have come, beginning
-// with room for first. The client must keep up the least rate; what is held
-// counts against the budget.
+// readLimited reads from r until EOF or until it has maxBytes bytes, starting with a buffer of first bytes.
+// The client must keep up [Limits.MinRate], and the buffer counts against the memory budget.
 func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error) {
 	if err := x.reserveMore(first); err != nil {
 		return nil, err
@@ -119,11 +117,11 @@ func (x *Exchange) readLimited(r io.Reader, first, maxBytes int) ([]byte, error)
 	return b, nil
 }
 
-// errHangup says that the client has gone: there is nobody to answer.
+// errHangup means that the client has closed the connection, so no response can be sent.
 var errHangup = errors.New("the client hung up")
 
-// readError tells a slow client from one that has gone and one that makes no
-// sense.
+// readError classifies an error from reading a body: the client is too slow, has hung up, or has sent
+// malformed chunks.
 func readError(err error) error {
 	var netErr interface{ Timeout() bool }
 	switch {

@@ -13,17 +13,17 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// Web says what browsers may do for web pages.
+// Web configures what browsers may do on behalf of web pages.
 type Web struct {
-	// AllowedHosts are names under which browsers may reach the node on loopback,
-	// beside localhost and IP addresses; "*" allows all.
+	// AllowedHosts lists the host names under which browsers may reach the node on a loopback address, in
+	// addition to localhost and IP addresses. "*" allows all names.
 	AllowedHosts []string
-	// Origins are those of pages that may use the port for clients as programs do, such
-	// as https://shop.example.com; "*" allows all.
+	// Origins lists the origins of web pages that may use the data port (CORS), such as
+	// https://shop.example.com. "*" allows all origins.
 	Origins []string
 }
 
-// Validate says what is wrong with w, if anything is.
+// Validate returns an error if a host name or an origin is malformed.
 func (w Web) Validate() error {
 	for _, name := range w.AllowedHosts {
 		if name == "" || strings.ContainsAny(name, ":/ ") {
@@ -39,15 +39,15 @@ func (w Web) Validate() error {
 	return nil
 }
 
-// Fields that browsers set and pages cannot.
+// Headers that browsers set and that web pages cannot override.
 const (
 	headerFetchSite = "Sec-Fetch-Site"
 	headerFetchMode = "Sec-Fetch-Mode"
 )
 
-// checkBrowserRequest refuses what a web page from elsewhere has the browser of a person send,
-// who may reach this node where the author of the page cannot. Programs send none of
-// the fields that it goes by; it is called if there is one of them.
+// checkBrowserRequest refuses cross-site writes and DNS rebinding. In both attacks, a web page uses its
+// visitor's browser to reach a node that the page's author cannot reach. It is called only if the request has
+// a header that is typical of browsers.
 func (s *Server) checkBrowserRequest(x *Exchange) error {
 	h := &x.Header
 	if !x.isSafe() && !isSameOrigin(h) && !s.allowsOrigin(x) {
@@ -68,9 +68,9 @@ func foreignPageError(message string) error {
 	return &Error{Status: fasthttp.StatusForbidden, Code: codeForeignPage, Message: message}
 }
 
-// isSameOrigin reports whether no page had the request sent, or one that this address
-// served. Browsers that do not send Sec-Fetch-Site, or not to this address, send
-// Origin with all that may change something.
+// isSameOrigin reports whether the request was sent without a web page, or by a page that this address
+// served. A browser that omits Sec-Fetch-Site still sends Origin with every request that may change
+// something.
 func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	switch string(h.Peek(headerFetchSite)) {
 	case "":
@@ -83,10 +83,9 @@ func isSameOrigin(h *fasthttp.RequestHeader) bool {
 	return false
 }
 
-// isFromBrowser tells browsers from programs. A page that has its own name lead here
-// (DNS rebinding) uses no TLS, and to names without TLS browsers send no Sec-Fetch-Site.
-// They always send Accept-Language. So does Node.js, but with Sec-Fetch-Mode, which
-// browsers never send alone.
+// isFromBrowser distinguishes browsers from other programs. A DNS rebinding attack uses a host name without
+// TLS, and browsers send no Sec-Fetch-Site to such a host. They do always send Accept-Language. Node.js sends
+// that too, but together with Sec-Fetch-Mode, which browsers never send without Sec-Fetch-Site.
 func isFromBrowser(h *fasthttp.RequestHeader) bool {
 	return len(h.Peek(headerFetchSite)) > 0 ||
 		h.Peek(fasthttp.HeaderAcceptLanguage) != nil && len(h.Peek(headerFetchMode)) == 0
@@ -97,7 +96,7 @@ func isLoopback(c net.Conn) bool {
 	return ok && addr.IP.IsLoopback()
 }
 
-// hostName returns a Host without its port, in lower case.
+// hostName returns the value of a Host header in lower case, without its port or a trailing dot.
 func hostName(host []byte) string {
 	name := string(bytes.ToLower(host))
 	if i := strings.LastIndexByte(name, ':'); i > strings.LastIndexByte(name, ']') {
@@ -106,8 +105,8 @@ func hostName(host []byte) string {
 	return strings.TrimSuffix(name, ".")
 }
 
-// allowsHost reports whether a name can only lead to this node because a person
-// wants it to: no name server is asked for it, or the operator has allowed it.
+// allowsHost reports whether a host name is safe from DNS rebinding: browsers resolve it without DNS, or the
+// operator has allowed it.
 func (w Web) allowsHost(name string) bool {
 	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
 		return true
@@ -123,11 +122,11 @@ func (w Web) allowsHost(name string) bool {
 	return false
 }
 
-// preflightSeconds is for how long a browser need not ask again.
+// preflightSeconds is how long a browser may cache the response to a CORS preflight request.
 const preflightSeconds = "600"
 
-// allowsOrigin reports whether the request is of a page that may use this port. What
-// operators do is for no page.
+// allowsOrigin reports whether the request comes from a web page whose origin is listed in [Web.Origins]. No
+// origin is allowed on the admin port.
 func (s *Server) allowsOrigin(x *Exchange) bool {
 	if len(s.web.Origins) == 0 || x.conn.port != DataPort {
 		return false
@@ -141,7 +140,7 @@ func (s *Server) allowsOrigin(x *Exchange) bool {
 	return false
 }
 
-// addCORSHeaders has the browser show the answer, whatever it is, to a page that may see it.
+// addCORSHeaders lets a web page of an allowed origin read the response, even an error response.
 func (s *Server) addCORSHeaders(x *Exchange) {
 	if !s.allowsOrigin(x) {
 		return
@@ -151,12 +150,13 @@ func (s *Server) addCORSHeaders(x *Exchange) {
 	x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderOrigin)
 }
 
-// isPreflight reports whether a browser asks what a page may send.
+// isPreflight reports whether the request is a CORS preflight request from an allowed origin.
 func (s *Server) isPreflight(x *Exchange) bool {
 	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.allowsOrigin(x)
 }
 
-// respondPreflight answers that all is allowed that the route knows.
+// respondPreflight responds to a CORS preflight request. It allows all methods of the route and all requested
+// headers.
 func (r *Route) respondPreflight(x *Exchange) {
 	x.SetStatus(fasthttp.StatusNoContent)
 	x.AddHeader(fasthttp.HeaderAccessControlAllowMethods, r.allowedMethods())
@@ -166,8 +166,8 @@ func (r *Route) respondPreflight(x *Exchange) {
 	x.AddHeader(fasthttp.HeaderAccessControlMaxAge, preflightSeconds)
 }
 
-// addSandboxHeaders has a browser run nothing of an answer of the operators' port that is not the page: a
-// value that a client has stored as HTML could read the token of an operator who opens it.
+// addSandboxHeaders forbids browsers to run scripts in any response on the admin port other than the console.
+// Otherwise HTML that a client has stored as a value could steal the token of an operator who opens it.
 func (x *Exchange) addSandboxHeaders(route string) {
 	if x.conn.port == AdminPort && route != "/" && route != console.Path {
 		x.AddHeader(fasthttp.HeaderContentSecurityPolicy, "sandbox")

@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// Sizes of the buffers of a connection, in bytes. Most heads are far smaller
-// than initialReadBuffer; a larger one grows the buffer up to maxHeadBytes.
+// Buffer sizes of a connection, in bytes. Most request heads are far smaller than initialReadBuffer. A larger
+// head grows the buffer, up to maxHeadBytes.
 const (
 	initialReadBuffer = 4 << 10
 	writeBufferSize   = 8 << 10
@@ -28,24 +28,24 @@ const (
 
 // A conn serves the requests of one client, one after the other.
 type conn struct {
-	net.Conn // TLS, once the client has begun it
+	net.Conn // the TLS connection, once the client has started TLS
 
-	raw        net.Conn // what is at the bottom: other goroutines close that
+	raw        net.Conn // the underlying socket, which other goroutines may close
 	server     *Server
 	port       Port
-	forwarded  bool // another node passes on what it was asked
+	forwarded  bool // the connection comes from another node that forwards an operator's request
 	visitor    access.Visitor
-	date       []byte // of the last answer, as HTTP writes it
-	dateSecond int64  // of date, in Unix time
+	date       []byte // cached value of the Date header
+	dateSecond int64  // Unix time for which date was formatted
 	preauth    *preauth.Guest
-	authorized bool // it has left the lobby
+	authorized bool // a request was authorized, so the connection has left the pre-auth pool
 	overloaded bool // the last response was a 503
 	in         *bufio.Reader
 	state      atomic.Int32
 }
 
-// The states of a connection. A server that closes may take an idle one from
-// its goroutine; a busy one ends by itself after its answer.
+// The states of a connection. A closing server closes an idle connection directly. A busy connection closes
+// itself after its response.
 const (
 	stateBusy int32 = iota
 	stateIdle
@@ -61,7 +61,7 @@ func newConn(s *Server, nc net.Conn, p Port) *conn {
 	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
 }
 
-// appendDate appends the Date field, whose text it formats once a second.
+// appendDate appends the Date header. It formats the text at most once per second.
 func (c *conn) appendDate(dst []byte, now time.Time) []byte {
 	if s := now.Unix(); s != c.dateSecond {
 		c.dateSecond, c.date = s, fasthttp.AppendHTTPDate(c.date[:0], now)
@@ -69,7 +69,7 @@ func (c *conn) appendDate(dst []byte, now time.Time) []byte {
 	return appendField(dst, fasthttp.HeaderDate, c.date)
 }
 
-// Write gives the client time in proportion to what it must take.
+// Write writes b to the client, with a deadline in proportion to the length of b.
 func (c *conn) Write(b []byte) (int, error) {
 	if err := c.SetWriteDeadline(time.Now().Add(c.server.limits.TransferTime(len(b)))); err != nil {
 		return 0, err
@@ -101,7 +101,7 @@ func (c *conn) serveNext() {
 	c.close()
 }
 
-// close closes the connection, and releases what it holds.
+// close closes the connection and releases its buffer and its place in the server.
 func (c *conn) close() {
 	c.shrinkBuffer()
 	c.in.Reset(nil)
@@ -110,14 +110,15 @@ func (c *conn) close() {
 	c.server.removeConn(c)
 }
 
-// awaitRequest waits for the first byte of a request.
+// awaitRequest waits for the first byte of the next request. It returns false if the connection should be
+// closed instead.
 func (c *conn) awaitRequest() bool {
 	if c.in.Buffered() == 0 {
 		c.shrinkBuffer()
 	}
 	c.state.Store(stateIdle)
-	// A server that began to close before the line above has not seen this
-	// connection idle; one that begins after it has.
+	// If the server started closing before the state was stored, it has missed this idle connection, so check
+	// here. If it starts later, it sees the state.
 	if c.server.conns.Closing() {
 		return false
 	}
@@ -131,12 +132,12 @@ func (c *conn) awaitRequest() bool {
 	return err == nil && c.state.CompareAndSwap(stateIdle, stateBusy)
 }
 
-// setIdleDeadline bounds the wait for a request.
+// setIdleDeadline sets the deadline of the wait for the next request.
 func (c *conn) setIdleDeadline(end time.Time) error {
 	if c.Conn == c.raw {
 		return c.SetReadDeadline(end)
 	}
-	return c.SetDeadline(end) // TLS may have to answer what it reads
+	return c.SetDeadline(end) // TLS may have to write in order to read
 }
 
 // skipEmptyLine discards one empty line and waits for the first byte behind it. Some clients
@@ -152,18 +153,19 @@ func (c *conn) skipEmptyLine() error {
 	return err
 }
 
-// Finish implements [inbound.Conn]: it ends a connection that waits for a request. Others end
-// after their answer.
+// Finish closes the connection if it is waiting for a request. A busy connection closes after its response.
+// The listener calls Finish when the server starts closing.
 func (c *conn) Finish() {
 	if c.state.CompareAndSwap(stateIdle, stateClosed) {
 		_ = c.raw.Close()
 	}
 }
 
-// Cut implements [inbound.Conn].
+// Cut closes the connection immediately. The listener calls it when the server stops waiting for requests.
 func (c *conn) Cut() { _ = c.raw.Close() }
 
-// serveRequest reads a request, answers it, and reports whether another may follow.
+// serveRequest reads one request and sends its response. It reports whether the connection can serve another
+// request.
 func (c *conn) serveRequest() bool {
 	x := c.server.newExchange(c)
 	defer x.release()
@@ -173,7 +175,8 @@ func (c *conn) serveRequest() bool {
 	case errors.Is(err, errHangup):
 		return false
 	default:
-		// Where this request ends is not known, whatever was read of it.
+		// The end of this request is unknown, so discard what was parsed and close the connection after the
+		// response.
 		x.requestHead = requestHead{closeAfter: true}
 		c.server.respondError(x, err)
 		c.server.metrics.observeResponse(noRoute, otherMethod, x, time.Since(x.Began))
@@ -182,8 +185,8 @@ func (c *conn) serveRequest() bool {
 	return !x.hungUp && c.sendResponse(x)
 }
 
-// readHead reads the head of the next request twice: strictly, for where the
-// request ends, and by fasthttp, for what it says. The two must agree.
+// readHead parses the head of the next request twice: strictly, to find where the request ends, and with
+// fasthttp, for the header values. Both must find the same body length.
 func (c *conn) readHead(x *Exchange) error {
 	head, err := c.awaitHead(x)
 	if err != nil {
@@ -202,7 +205,7 @@ func (c *conn) readHead(x *Exchange) error {
 	return nil
 }
 
-// bodyLength is what fasthttp takes for the length of the body.
+// bodyLength returns the length of the body according to fasthttp.
 func bodyLength(header *fasthttp.RequestHeader) int64 {
 	if n := header.ContentLength(); n != noLength {
 		return int64(n)
@@ -210,11 +213,11 @@ func bodyLength(header *fasthttp.RequestHeader) int64 {
 	return 0
 }
 
-// noLength is how fasthttp says that a head announces no body.
+// noLength is fasthttp's content length for a request that announces no body.
 const noLength = -2
 
-// awaitHead returns the bytes of a head once all of them have come. They stay
-// in the buffer.
+// awaitHead waits until a complete request head has arrived and returns its bytes, which stay in the read
+// buffer.
 func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	var scan headScanner
 	for waited := false; ; waited = true {
@@ -240,14 +243,15 @@ func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	}
 }
 
-// growBuffer doubles the buffer, which is full of an unfinished head.
+// growBuffer doubles the read buffer, which is filled by b, the incomplete head of a request.
 func (c *conn) growBuffer(x *Exchange, b []byte) error {
 	size := min(2*len(b), maxHeadBytes)
 	if size == len(b) {
 		return headTooLarge("shorten the key, the context or the metadata")
 	}
 	limit := c.server.memory.limit
-	if !c.authorized { // strangers leave room for clients
+	// Connections that are not yet authorized may use only half of the budget.
+	if !c.authorized {
 		limit /= 2
 	}
 	if !c.server.memory.acquireWithin(int64(size-len(b)), limit) {
@@ -260,7 +264,7 @@ func (c *conn) growBuffer(x *Exchange, b []byte) error {
 	return err
 }
 
-// shrinkBuffer returns to a small buffer, which must hold nothing that is needed.
+// shrinkBuffer replaces a grown read buffer with a small one. Any buffered bytes are lost.
 func (c *conn) shrinkBuffer() {
 	if size := c.in.Size(); size > initialReadBuffer {
 		c.in = newPooledReader(c.Conn)
@@ -274,8 +278,8 @@ func newPooledReader(r io.Reader) *bufio.Reader {
 	return b
 }
 
-// sendResponse sends the answer of the exchange and reports whether the connection
-// can go on.
+// sendResponse sends the response of the exchange, and reports whether the connection can serve another
+// request.
 func (c *conn) sendResponse(x *Exchange) bool {
 	consumed := x.skipBody()
 	last := x.requestHead.closeAfter || !consumed || c.server.conns.Closing()
@@ -293,18 +297,18 @@ func (c *conn) sendResponse(x *Exchange) bool {
 	return err == nil && !last
 }
 
-// Bounds of lingering: how long the client may pause, and in all. Once the server
-// closes, there is one pause.
+// Limits of lingerBeforeClose: the longest pause of the client, the total time, and the total bytes. A
+// closing server waits for at most one pause.
 const (
 	lingerPause = time.Second
 	lingerTime  = 30 * time.Second
 	lingerBytes = 64 << 20
-	lingerStep  = 64 << 10 // that must come before a pause is over
+	lingerStep  = 64 << 10 // bytes that must arrive within each lingerPause
 )
 
-// lingerBeforeClose waits for the client to close, and takes in what it is still sending: to
-// close with unread bytes resets the connection, and a reset can overtake the answer.
-// Many clients read no answer before they have sent all.
+// lingerBeforeClose discards the client's remaining bytes until the client closes the connection. Closing a
+// socket with unread bytes sends a TCP reset, which can destroy the response before the client has read it.
+// Many clients read the response only after they have sent the whole request.
 func (c *conn) lingerBeforeClose() {
 	half, ok := c.Conn.(interface{ CloseWrite() error })
 	if !ok || half.CloseWrite() != nil {
@@ -322,7 +326,7 @@ func (c *conn) lingerBeforeClose() {
 	}
 }
 
-// rejectOverloaded refuses a connection that is one too many.
+// rejectOverloaded responds with 503 and closes a connection that exceeds the server's limits.
 func (c *conn) rejectOverloaded() {
 	const body = `{"code":"overloaded","message":"too many connections: try again later"}` + "\n"
 	_ = c.SetDeadline(time.Now().Add(10 * time.Millisecond))
@@ -331,8 +335,8 @@ func (c *conn) rejectOverloaded() {
 	_ = c.Conn.Close()
 }
 
-// negotiateTLS makes the TLS handshake if the client begins one, and returns once there is a
-// request. The client has as long for it as for the head of a request.
+// negotiateTLS performs the TLS handshake if the client starts one, within [Limits.HeadTimeout]. It returns
+// true once the first byte of a request has arrived, and false if the connection should be closed.
 func (c *conn) negotiateTLS() bool {
 	if c.server.tls == nil {
 		return true

@@ -19,29 +19,31 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Codes of faults that HTTP itself can have, beside those of package kv.
+// Error codes of the HTTP layer, in addition to the codes of package kv.
 const (
 	codeBadRequest          = kv.CodeBadRequest
-	codeMethod      kv.Code = "method_not_allowed" // the path is served, but not with this method
-	codeTooSlow     kv.Code = "too_slow"           // the client sends or takes its bytes too slowly
-	codeNoLength    kv.Code = "length_required"    // a body may follow that was not announced
-	codeForeignPage kv.Code = "foreign_page"       // a web page from elsewhere had a browser send the request
+	codeMethod      kv.Code = "method_not_allowed" // the route does not support the method
+	codeTooSlow     kv.Code = "too_slow"           // the client sends its request too slowly
+	codeNoLength    kv.Code = "length_required"    // a write may have a body, but gives no length
+	codeForeignPage kv.Code = "foreign_page"       // a browser sent the request for an untrusted web page
 )
 
-// Error is a refusal by this package whose status its code does not imply.
+// Error is an error with an explicit HTTP status. For a [kv.Error], the status follows from the code.
 type Error struct {
 	Status  int
 	Code    kv.Code
 	Message string
-	allow   string // the methods of the path, for a 405
+	allow   string // value of the Allow header, for status 405
 }
 
+// Error returns the code and the message.
 func (e *Error) Error() string { return string(e.Code) + ": " + e.Message }
 
+// BadRequest returns an error with status 400 and the given message.
 func BadRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
 
-// framingError refuses a request whose end is not certain: the connection is closed
-// after the answer.
+// framingError returns a 400 error for a request whose end is uncertain. The connection is closed after the
+// response.
 func framingError(message string) error {
 	return &Error{Status: fasthttp.StatusBadRequest, Code: codeBadRequest, Message: message}
 }
@@ -53,12 +55,17 @@ func headTooLarge(message string) error {
 	}
 }
 
+// TooLarge returns an error with status 413 and the given message.
 func TooLarge(message string) error { return &kv.Error{Code: kv.CodeTooLarge, Message: message} }
 
+// NotReady returns an error with status 503 for a node that cannot serve the request yet. The client may
+// retry after a second.
 func NotReady(message string) error {
 	return &kv.Error{Code: kv.CodeNotReady, Message: message, RetryAfter: time.Second}
 }
 
+// Overloaded returns an error with status 503 for a request that exceeds a limit. It appends the advice to
+// try again later.
 func Overloaded(message string) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: message + ": try again later", RetryAfter: time.Second}
 }
@@ -67,15 +74,15 @@ var errTooSlow = &Error{
 	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request came in too slowly",
 }
 
-// errNoLength refuses a write that may have a body and does not say where it ends:
-// an empty value would be stored in its place. Nobody who writes an empty value on
-// purpose, as curl -X PUT does, names a type or speaks HTTP/1.0.
+// errNoLength refuses a write that may have a body but gives no length, because an empty value would be
+// stored instead of the body. A client that writes an empty value on purpose, as "curl -X PUT" does, sends no
+// content type and does not use HTTP/1.0.
 var errNoLength = &Error{
 	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
 	Message: "the length of the value is not known: send Content-Length, which is 0 for an empty value, or the body in chunks",
 }
 
-// statuses maps what a client is told to the status that says it in HTTP.
+// statuses maps error codes to HTTP status codes.
 var statuses = map[kv.Code]int{
 	kv.CodeBadRequest:      fasthttp.StatusBadRequest,
 	kv.CodeBadContext:      fasthttp.StatusBadRequest,
@@ -101,7 +108,7 @@ var statuses = map[kv.Code]int{
 	kv.CodeInternal:        fasthttp.StatusInternalServerError,
 }
 
-// respondError answers the exchange with err, in place of anything answered so far.
+// respondError replaces any response set so far with the response for err.
 func (s *Server) respondError(x *Exchange, err error) {
 	status, e := s.DescribeError(x, err)
 	x.resetResponse()
@@ -129,8 +136,8 @@ func (s *Server) respondError(x *Exchange, err error) {
 	x.RespondJSON(status, e)
 }
 
-// DescribeError turns any error into a status and what the client is told, which is
-// a copy that may be changed.
+// DescribeError converts any error to an HTTP status and the error body for the client. The body is a copy
+// that the caller may change. An error of unknown type is logged and reported as internal.
 func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	var e kv.Error
 	var status int
@@ -165,8 +172,8 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	return status, e
 }
 
-// timeoutUnitHint returns what to add to the failure of a request that may have had too little
-// time: a timeout without a unit means milliseconds, and its author may have meant seconds.
+// timeoutUnitHint returns a hint to append to the error of a request that may have had too little time. A
+// timeout without a unit is in milliseconds, but the user may have meant seconds.
 func timeoutUnitHint(query []byte) string {
 	for piece := range bytes.SplitSeq(query, []byte("&")) {
 		text, _ := bytes.CutPrefix(piece, []byte("timeout="))
@@ -177,8 +184,8 @@ func timeoutUnitHint(query []byte) string {
 	return ""
 }
 
-// logInternalError logs an error that is nobody's but ours, under a number by which
-// the client's report and the log find each other.
+// logInternalError logs an unexpected error under a new request number, and returns the number. The client
+// receives the same number, which links its report to the log line.
 func (s *Server) logInternalError(x *Exchange, err error) string {
 	id := strconv.FormatUint(s.internalErrors.Add(1), 10)
 	s.log.Error("request failed",
@@ -187,7 +194,7 @@ func (s *Server) logInternalError(x *Exchange, err error) string {
 	return id
 }
 
-// AppendJSON appends v as one line. What is encoded here always can be.
+// AppendJSON appends v as one line of JSON. It panics if v cannot be encoded.
 func AppendJSON(dst []byte, v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
@@ -203,9 +210,9 @@ const (
 	EventStreamRetry = "retry: 1000\n\n"
 )
 
-// respondRetryStream answers a browser's EventSource with an empty stream in place of a failure that passes,
-// and reports whether it did. After any status but 200, such as that of a node that has just started,
-// the browser would never connect again.
+// respondRetryStream replaces a temporary error with an empty event stream if the client is a browser's
+// EventSource, and reports whether it did. An EventSource never reconnects after a status other than 200,
+// such as the 503 of a node that has just started.
 func (x *Exchange) respondRetryStream(status int, e *kv.Error) bool {
 	transient := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
 	if !transient || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {

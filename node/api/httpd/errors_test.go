@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestEveryCodeHasAStatus reads the codes out of package kv.
+// Every error code declared in the source of package kv has an HTTP status.
 func TestEveryCodeHasAStatus(t *testing.T) {
 	file, err := parser.ParseFile(gotoken.NewFileSet(), "../../../kv/errors.go", nil, 0)
 	if err != nil {

@@ -21,8 +21,9 @@ import (
 
 var _ coordinator.Room = (*Exchange)(nil)
 
-// An Exchange is one request and its answer. Handlers may not keep it, nor
-// anything that points into it: it is used again for the next request.
+// An Exchange is one request and its response. A handler reads the request from it and sets the response on
+// it, which the server sends after the handler has returned. The server reuses exchanges, so nothing may keep
+// an Exchange, or memory that it points to, after the response is sent.
 type Exchange struct {
 	server      *Server
 	conn        *conn
@@ -30,35 +31,36 @@ type Exchange struct {
 	requestHead requestHead
 	Began       time.Time
 
-	Path  []byte // of the target, after the path of the route
-	Query []byte // of the target, raw
+	Path  []byte // rest of the request path after the route's path, not decoded
+	Query []byte // query string, not decoded
 
-	// bodyConsumed says that the body has been read to its end: the next byte belongs
-	// to the next request.
+	// bodyConsumed is true once the body has been read to its end, so that the next byte belongs to the next
+	// request.
 	bodyConsumed bool
-	largeHead    bool // the head was large, and so are the buffers of request now
-	hungUp       bool // the client hung up
-	// Attempted says that the request went to the coordinator, which alone
-	// knows from then on what became of it.
+	largeHead    bool // the head was large, so the buffers of Header have grown
+	hungUp       bool // the client closed the connection
+	// Attempted must be set by a handler before it starts a write. A failure is then reported with the
+	// outcome "unknown" instead of "not_applied", unless the error itself gives an outcome.
 	Attempted   bool
-	isPostWrite bool // it is a POST that changes keys
+	isPostWrite bool // the request is a POST that changes keys
 	WriteID     kv.WriteID
-	heldBytes   int            // bytes held, given back at the end
-	reserved    int            // of these, for values of the answer
-	shared      []*sharedValue // values of the answer, released at the end
-	AuditDetail string         // what the audit line says beside the target
+	heldBytes   int            // bytes of memory reserved until the exchange ends
+	reserved    int            // the part of heldBytes that is reserved for the response
+	shared      []*sharedValue // shared values in the response, released when the exchange ends
+	AuditDetail string         // text that a handler adds to the request's line in the audit log
 
-	code        int    // the status of the answer
-	contentType string // of its body; empty: there is none
-	headers     []byte // its other header fields, as they are sent
+	code        int    // status of the response
+	contentType string // content type of the response; empty if it has no body
+	headers     []byte // other response headers, in wire format
 
-	// The body of the answer is value or, if set, what body writes: bodyLength
-	// bytes, or an unknown number if that is ChunkedLength. An error cuts the
-	// connection.
+	// The response body is value or, if body is set, the output of body. Its length is bodyLength, which is
+	// ChunkedLength if unknown. If body returns an error, the connection is closed.
 	value      []byte
 	body       func(w io.Writer) error
 	bodyLength int
-	Flush      func() error // sends what body has written so far
+	// Flush sends the output of a streamed response so far. It is set only while the function passed to
+	// RespondStream runs.
+	Flush func() error
 }
 
 var exchanges = sync.Pool{New: func() any {
@@ -73,8 +75,8 @@ func (s *Server) newExchange(c *conn) *Exchange {
 	return x
 }
 
-// release gives back what the exchange holds. Large buffers go to the garbage
-// collector, so that one large request does not make all later ones large.
+// release returns the exchange's memory to the budget, and the exchange to its pool. An exchange with large
+// buffers is left to the garbage collector, so that one large request does not inflate later ones.
 func (x *Exchange) release() {
 	x.server.memory.release(int64(max(0, x.heldBytes-unbudgetedBytes)))
 	for _, v := range x.shared {
@@ -94,20 +96,23 @@ func (x *Exchange) release() {
 	exchanges.Put(x)
 }
 
-// The request.
-
+// Method returns the HTTP method of the request.
 func (x *Exchange) Method() []byte { return x.Header.Method() }
 
+// Target returns the raw request target, with path and query.
 func (x *Exchange) Target() []byte { return x.Header.RequestURI() }
 
+// IsHead reports whether the method is HEAD.
 func (x *Exchange) IsHead() bool { return x.Header.IsHead() }
 
+// IsWrite reports whether the request is a write, whose errors carry an outcome: a PUT, a DELETE, or a POST
+// on a route of the data port.
 func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.isPostWrite }
 
-// isSafe reports whether the method changes nothing.
+// isSafe reports whether the method is GET or HEAD, which change nothing.
 func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }
 
-// writeOutcome is what became of a write that failed, as far as this package knows.
+// writeOutcome returns the outcome of a failed write whose error gives none.
 func (x *Exchange) writeOutcome() kv.Outcome {
 	if x.Attempted {
 		return kv.Unknown
@@ -115,13 +120,13 @@ func (x *Exchange) writeOutcome() kv.Outcome {
 	return kv.NotApplied
 }
 
-// WithTimeout returns the context in which the node is asked about itself.
+// WithTimeout returns a context that ends after the timeout, or when the server closes.
 func (x *Exchange) WithTimeout(timeout time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(x.server.base, timeout)
 }
 
-// skipBody passes over a body that nobody read, if all of it has come, and
-// reports whether the next byte belongs to the next request.
+// skipBody discards an unread body if all of it has arrived. It reports whether the next byte on the
+// connection belongs to the next request.
 func (x *Exchange) skipBody() bool {
 	n := x.requestHead.length
 	if !x.bodyConsumed && n > 0 && n <= int64(x.conn.in.Buffered()) {
@@ -131,16 +136,16 @@ func (x *Exchange) skipBody() bool {
 	return x.bodyConsumed
 }
 
-// The answer.
-
+// SetStatus sets the status of a response without a body.
 func (x *Exchange) SetStatus(status int) { x.code = status }
 
 func (x *Exchange) status() int { return x.code }
 
-// AddHeader adds a field in the form in which it is sent, which has no line breaks.
-// Type and length of the body are not added but set.
+// AddHeader adds a response header. The value is sent verbatim, so it must not contain line breaks.
+// Content-Type and Content-Length are set by the Respond methods instead.
 func (x *Exchange) AddHeader(name, value string) { x.headers = appendField(x.headers, name, value) }
 
+// AddHeaderBytes is like [Exchange.AddHeader] for a value in a byte slice, which it copies.
 func (x *Exchange) AddHeaderBytes(name string, value []byte) {
 	x.headers = appendField(x.headers, name, value)
 }
@@ -149,36 +154,39 @@ func appendField[T string | []byte](dst []byte, name string, value T) []byte {
 	return append(append(append(append(dst, name...), ": "...), value...), crlf...)
 }
 
-// resetResponse forgets what was answered so far. Whatever the answer will be, no
-// cache on the way may give it again without asking: it would undo r + w > n.
+// resetResponse discards the response set so far. Every response gets "Cache-Control: no-cache", because a
+// cache that served a stale response would break the guarantee of r + w > n.
 func (x *Exchange) resetResponse() {
 	x.code, x.contentType = fasthttp.StatusOK, ""
 	x.headers = appendField(x.headers[:0], fasthttp.HeaderCacheControl, "no-cache")
 	x.value, x.body, x.bodyLength, x.Flush = nil, nil, 0, nil
 }
 
-// RespondBytes answers with b, which must not change until it is sent.
+// RespondBytes sets the response to b, which must not change until it has been sent.
 func (x *Exchange) RespondBytes(status int, contentType string, b []byte) {
 	x.RespondStream(status, contentType, len(b), nil)
 	x.value = b
 }
 
+// TypeJSON is the content type of JSON responses.
 const TypeJSON = "application/json"
 
+// RespondJSON sets the response to v, encoded as JSON.
 func (x *Exchange) RespondJSON(status int, v any) {
 	x.RespondBytes(status, TypeJSON, AppendJSON(nil, v))
 }
 
-// RespondStream answers with the length bytes that write will write.
+// RespondStream sets a response whose body is produced by write after the handler has returned. length is the
+// exact size of the body, or [ChunkedLength]. For a HEAD request, write is not called.
 func (x *Exchange) RespondStream(status int, contentType string, length int, write func(w io.Writer) error) {
 	x.code, x.contentType = status, contentType
 	x.body, x.bodyLength = write, length
 }
 
-// writeResponse sends status, header fields and body.
+// writeResponse writes the status line, the headers and the body.
 func (x *Exchange) writeResponse(w *bufio.Writer) error {
-	// A body of unknown length ends with the connection if the client does not
-	// know chunks.
+	// An HTTP/1.0 client does not understand chunks, so closing the connection marks the end of a body of
+	// unknown length.
 	chunked := x.bodyLength == ChunkedLength && !x.requestHead.http10
 	if _, err := w.Write(append(append(x.appendHead(w.AvailableBuffer(), chunked), x.headers...), crlf...)); err != nil {
 		return err
@@ -191,8 +199,8 @@ func (x *Exchange) writeResponse(w *bufio.Writer) error {
 	return w.Flush()
 }
 
-// appendHead appends the status and the fields that most answers have. fasthttp could write
-// them, but starts a goroutine for the date that never ends.
+// appendHead appends the status line and the standard headers. fasthttp could write them, but it starts a
+// goroutine for the date that never ends.
 func (x *Exchange) appendHead(dst []byte, chunked bool) []byte {
 	dst = append(strconv.AppendInt(append(dst, "HTTP/1.1 "...), int64(x.code), 10), ' ')
 	dst = append(append(dst, fasthttp.StatusMessage(x.code)...), crlf...)
@@ -234,7 +242,8 @@ func (x *Exchange) writeBody(w *bufio.Writer, chunked bool) error {
 	return err
 }
 
-// RespondWithHandler lets a handler of net/http answer. Its context ends with the server.
+// RespondWithHandler runs a net/http handler and uses its output as the response. The handler's context is
+// canceled when the server closes.
 func (x *Exchange) RespondWithHandler(h http.Handler) {
 	base := x.server.base
 	var ctx fasthttp.RequestCtx
@@ -252,7 +261,7 @@ func (x *Exchange) RespondWithHandler(h http.Handler) {
 	}
 }
 
-// fasthttpLogger lets fasthttp log.
+// fasthttpLogger adapts a zap logger to fasthttp's Logger interface.
 type fasthttpLogger struct{ *zap.Logger }
 
 func (l fasthttpLogger) Printf(format string, args ...any) { l.Sugar().Infof(format, args...) }

@@ -10,43 +10,41 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// Limits of a request's head, which is the request line and the header fields.
+// Limits of a request's head, which consists of the request line and the headers.
 const (
-	// maxHeadBytes has room for a context token of 64 KiB, the longest key with
-	// every byte percent-encoded, and the metadata.
+	// maxHeadBytes is enough for a context token of 64 KiB, the longest key with every byte percent-encoded,
+	// and the metadata.
 	maxHeadBytes = 96 << 10
-	// maxHeadLines bounds what a parsed head costs: a field takes four bytes on
-	// the wire and a hundred in memory.
+	// maxHeadLines limits the memory of a parsed head. A header can take four bytes on the wire but a hundred
+	// in memory.
 	maxHeadLines = 256
 	maxMethod    = 16
 )
 
-// ChunkedLength is the length of a body that comes in chunks.
+// ChunkedLength stands for the length of a body that is sent in chunks, whose size is not known in advance.
 const ChunkedLength = -1
 
-// requestHead is what a head says about where its request ends and the next may
-// begin. The two sides of a connection must never disagree about it, so a head
-// that other software could read differently is refused, whatever the RFCs
-// would let a server make of it. What else is seen in passing stands there too.
+// requestHead holds what the strict parser learns from a request's head, above all where the request ends.
+// The two ends of a connection must never disagree about that. The parser therefore refuses any head that
+// other software could read differently, even where the RFCs would allow a server to accept it.
 type requestHead struct {
-	length          int64 // of the body in bytes, or ChunkedLength
-	hasFraming      bool  // the head gives that length, or says that the body comes in chunks
+	length          int64 // length of the body in bytes, or ChunkedLength
+	hasFraming      bool  // the head has Content-Length or Transfer-Encoding
 	expectsContinue bool  // the client waits for "100 Continue" before it sends the body
-	closeAfter      bool  // the client wants the connection closed after the answer
-	http10          bool  // HTTP/1.0
-	emptyHost       bool  // the Host is empty: the target names no host
-	maybeBrowser    bool  // a field says that a browser may have sent the request: see guard.go
+	closeAfter      bool  // close the connection after the response
+	http10          bool  // the request uses HTTP/1.0
+	emptyHost       bool  // the Host header is present but empty
+	maybeBrowser    bool  // a header suggests that a browser sent the request
 }
 
-// headScanner finds the end of a head that arrives in pieces. It looks at each
-// byte once, so that a head which comes byte by byte costs no more than one
-// that comes at once.
+// headScanner finds the end of a request head that arrives in pieces. It examines each byte only once, so a
+// head that arrives byte by byte costs no more than one that arrives whole.
 type headScanner struct {
-	seen, line, lines int // bytes examined, start of the current line, lines ended
+	seen, line, lines int // bytes examined, offset of the current line, number of complete lines
 }
 
-// findEnd returns the length of the head at the front of b, or 0 while b does not
-// hold all of it. In later calls b may only have grown.
+// findEnd returns the length of the head at the start of b, or 0 if the head is incomplete. Each call must
+// pass the bytes of the previous call, possibly followed by more.
 func (s *headScanner) findEnd(b []byte) (int, error) {
 	if len(b) > 0 && !isUpper(b[0]) {
 		return 0, framingError("a request begins with a method in capital letters")
@@ -71,7 +69,7 @@ func (s *headScanner) findEnd(b []byte) (int, error) {
 	}
 }
 
-// parseHead reads a complete head, from the request line to the empty line.
+// parseHead parses a complete request head, from the request line to the empty line.
 func parseHead(b []byte) (requestHead, error) {
 	line, rest, _ := bytes.Cut(b, crlf)
 	f, err := parseRequestLine(line)
@@ -111,12 +109,12 @@ func parseRequestLine(line []byte) (requestHead, error) {
 	return requestHead{}, framingError("a request line is a method, a target and HTTP/1.1, with one space between them")
 }
 
-// isVersion holds for HTTP/1.1 and for what it might have been.
+// isVersion reports whether b has the form of an HTTP version, supported or not.
 func isVersion(b []byte) bool {
 	return len(b) == len("HTTP/1.1") && bytes.HasPrefix(b, []byte("HTTP/")) && b[6] == '.'
 }
 
-// headParser gathers what the fields of a head say about framing.
+// headParser collects the headers that determine where a request ends.
 type headParser struct {
 	requestHead
 
@@ -137,8 +135,8 @@ func (p *headParser) parseField(line []byte) error {
 	return p.checkField(name, bytes.Trim(value, " \t"))
 }
 
-// checkField judges the fields on which framing or identity rest. The names are
-// ASCII, so that folding is harmless.
+// checkField validates the headers that determine the framing of a request or the identity of its client, and
+// notes those typical of browsers. The name is ASCII, so case folding is safe.
 func (p *headParser) checkField(name, value []byte) error {
 	switch {
 	case isNamed(name, "Content-Length"):
@@ -152,7 +150,8 @@ func (p *headParser) checkField(name, value []byte) error {
 		p.emptyHost = len(value) == 0
 	case isNamed(name, "Content-Type"):
 		return checkSingle(&p.types, "Content-Type")
-	case isNamed(name, "Authorization"): // a proxy may have judged by the other one
+	// With two tokens, a proxy might check one while the node uses the other.
+	case isNamed(name, "Authorization"):
 		return checkSingle(&p.tokens, "Authorization")
 	case isNamed(name, "Connection"):
 		p.closeAfter = p.closeAfter || listContains(value, "close")
@@ -173,7 +172,7 @@ func checkSingle(times *int, name string) error {
 	return nil
 }
 
-// isNamed compares the name of a field without regard to case.
+// isNamed reports whether a header name equals known, ignoring case.
 func isNamed(name []byte, known string) bool {
 	return len(name) == len(known) && bytes.EqualFold(name, []byte(known))
 }
@@ -221,10 +220,11 @@ func (p *headParser) checkFraming() (requestHead, error) {
 	return p.requestHead, nil
 }
 
-// emptyHostPattern is the field of a head that names no host.
+// emptyHostPattern matches a Host header with an empty value.
 var emptyHostPattern = regexp.MustCompile(`(?i)\r\nHost:[ \t]*\r\n`)
 
-// readFastHeader reads the head with which in begins into request. parseHead has read it as f.
+// readFastHeader has fasthttp parse the head at the start of in into request, and consumes it. head holds the
+// same bytes, and f is the result of parseHead for them.
 func readFastHeader(request *fasthttp.RequestHeader, in *bufio.Reader, head []byte, f requestHead) error {
 	if !f.emptyHost {
 		return request.Read(in)
@@ -245,7 +245,7 @@ var (
 	colon = []byte(":")
 )
 
-// listContains reports whether a comma-separated list holds a word, in any case.
+// listContains reports whether a comma-separated list contains word, ignoring case.
 func listContains(list []byte, word string) bool {
 	for item := range bytes.SplitSeq(list, []byte(",")) {
 		if bytes.EqualFold(bytes.Trim(item, " \t"), []byte(word)) {
@@ -255,7 +255,7 @@ func listContains(list []byte, word string) bool {
 	return false
 }
 
-// allBytes reports whether every byte of b is of a kind.
+// allBytes reports whether the predicate is true for every byte of b.
 func allBytes(b []byte, is func(byte) bool) bool {
 	for _, c := range b {
 		if !is(c) {
@@ -267,14 +267,14 @@ func allBytes(b []byte, is func(byte) bool) bool {
 
 func isUpper(c byte) bool { return 'A' <= c && c <= 'Z' }
 
-// isTargetByte holds for what a request target is made of here: more than RFC 3986
-// allows, because all of these bytes are good in keys and none is ambiguous.
+// isTargetByte reports whether c may appear in a request target. It allows more than RFC 3986 does, because
+// these bytes are valid in keys and none is ambiguous.
 func isTargetByte(c byte) bool { return c > ' ' && c != 0x7f }
 
-// isValueByte holds for what RFC 9110 allows in the value of a field.
+// isValueByte reports whether RFC 9110 allows c in a header value.
 func isValueByte(c byte) bool { return c >= ' ' && c != 0x7f || c == '\t' }
 
-// isTokenByte holds for what RFC 9110 allows in the name of a field.
+// isTokenByte reports whether RFC 9110 allows c in a header name.
 func isTokenByte(c byte) bool {
 	return isAlphanumeric(c) || strings.IndexByte("!#$%&'*+-.^_`|~", c) >= 0
 }

@@ -44,8 +44,7 @@ func TestParseHead(t *testing.T) {
 	}
 }
 
-// TestHeadScanner: however a head is cut into pieces, its end is found at the
-// same place, and nothing before it.
+// However a head is split into pieces, the scanner finds its end at the same offset, and never earlier.
 func TestHeadScanner(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		lines := rapid.SliceOfN(rapid.StringMatching(`[A-Z][a-z: ]{0,9}`), 1, 9).Draw(t, "lines")
@@ -85,8 +84,8 @@ func TestHeadScannerRefuses(t *testing.T) {
 	}
 }
 
-// FuzzHead: what the strict parser takes, fasthttp and net/http take too, and
-// all three agree where the request ends.
+// FuzzHead checks that fasthttp accepts every head that the strict parser accepts, and that both agree with
+// net/http on where the request ends.
 func FuzzHead(f *testing.F) {
 	for _, seed := range []string{
 		"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -127,7 +126,7 @@ func agreeWithNetHTTP(t *testing.T, head []byte, ours requestHead) {
 	t.Helper()
 	req, err := http.ReadRequest(bufio.NewReader(bytes.NewReader(head)))
 	if err != nil {
-		return // it is stricter about hosts and targets
+		return // net/http is stricter about hosts and targets
 	}
 	if req.ContentLength != ours.length {
 		t.Fatalf("net/http reads the body of %q as %d bytes, we as %d", head, req.ContentLength, ours.length)

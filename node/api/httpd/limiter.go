@@ -7,53 +7,50 @@ import (
 	"time"
 )
 
-// A limiter bounds how many requests on keys are under way at once: by most while
-// the machine keeps up, and otherwise by what it was seen to keep up with, but
-// never by less than least. The bound is raised little by little and lowered in
-// proportion (Chiu and Jain, "Analysis of the Increase and Decrease Algorithms for
-// Congestion Avoidance", 1989). The others wait for room. It is safe for concurrent
-// use.
+// A limiter limits the number of concurrent requests on keys, and queues the others. It is safe for
+// concurrent use.
+//
+// The limit adapts to the load of the machine, between minLimit and maxLimit. It rises in small steps while
+// the scheduler keeps up, and falls by a fraction when the scheduler lags (Chiu and Jain, "Analysis of the
+// Increase and Decrease Algorithms for Congestion Avoidance", 1989).
 type limiter struct {
 	maxLimit, minLimit int
-	lag                func() time.Duration // how late timers are; nil: never
+	lag                func() time.Duration // returns the average delay of timers; if nil, the limit is fixed
 
 	mu              sync.Mutex
 	used            int
 	limit           int
 	adjusted        time.Time
-	waiting         list.List // of *visitor, in the order in which they came
-	backloggedSince time.Time // since when the first of them is late; zero: is not
+	waiting         list.List // queue of *waiter, in order of arrival
+	backloggedSince time.Time // since when the oldest waiter has exceeded targetWait; zero if it has not
 }
 
-// waiter is a request that waits for room.
+// A waiter is a request in the limiter's queue.
 type waiter struct {
 	arrived  time.Time
-	admitted chan struct{} // closed when it is let in
-	element  *list.Element // nil once it is let in
+	admitted chan struct{} // closed when the request is admitted
+	element  *list.Element // position in the queue; nil once the request is admitted
 }
 
 const (
-	// maxLag is how late timers may be, on average, of a machine that keeps up.
-	// Each time that a request changes hands it waits about as long, and it does
-	// some ten times.
+	// maxLag is the average timer delay above which the machine counts as overloaded. A request waits about
+	// this long each time it passes to another goroutine, which happens some ten times.
 	maxLag = time.Millisecond
-	// minRequests are let in however strained the machine is: others may be the
-	// cause, and this node should have its share.
+	// minRequests is the lowest concurrency limit, however overloaded the machine is. Other processes may be
+	// causing the load, and this node should still get its share.
 	minRequests = 32
-	// adjustInterval is the least time between two changes of the bound.
+	// adjustInterval is the shortest time between two changes of the limit.
 	adjustInterval = 10 * time.Millisecond
-	// targetWait is how long requests wait in turn. Where that is not enough for all,
-	// the last comes first: most are answered as if there were no crowd, and the few
-	// that are overtaken are refused, rather than that all are late (Maurer, "Fail at
-	// Scale", 2015).
+	// targetWait is the longest wait for which the queue is served in order of arrival. If waits stay longer,
+	// the newest request is admitted first. Most requests then see no delay and a few are refused, instead of
+	// all being slow (Maurer, "Fail at Scale", 2015).
 	targetWait = 50 * time.Millisecond
-	// backlogGrace is for how long it may not be enough before that: those who gathered while
-	// the machine stood still keep their turns, however late (Nichols and Jacobson,
-	// "Controlling Queue Delay", 2012).
+	// backlogGrace is how long waits may exceed targetWait before the queue switches to newest first.
+	// Requests that piled up during a short stall thus keep their order (Nichols and Jacobson, "Controlling
+	// Queue Delay", 2012).
 	backlogGrace = 200 * time.Millisecond
-	// maxWait is after how long a request is refused. It holds up the clients
-	// that come again at once, whatever they are told: they would otherwise keep the
-	// machine busy with refusals.
+	// maxWait is how long a request waits before it is refused. The wait slows down clients that retry
+	// immediately, which would otherwise keep the machine busy with refusals.
 	maxWait = time.Second
 )
 
@@ -61,8 +58,8 @@ func newLimiter(maxBytes int, lag func() time.Duration) *limiter {
 	return &limiter{maxLimit: maxBytes, minLimit: min(maxBytes, minRequests), lag: lag, limit: maxBytes}
 }
 
-// acquire lets one more request in, at once or when there is room. It returns how long
-// that took, and whether it was within a time and before done was closed.
+// acquire waits until a request is admitted, the timeout passes, or done is closed. It returns the time spent
+// waiting, and whether the request was admitted.
 func (l *limiter) acquire(timeout time.Duration, done <-chan struct{}) (waited time.Duration, ok bool) {
 	v := l.admitOrEnqueue()
 	if v == nil {
@@ -81,7 +78,7 @@ func (l *limiter) acquire(timeout time.Duration, done <-chan struct{}) (waited t
 	return time.Since(v.arrived), ok
 }
 
-// admitOrEnqueue lets a request in and returns nil, or who is to wait.
+// admitOrEnqueue admits a request immediately and returns nil, or queues the request and returns its waiter.
 func (l *limiter) admitOrEnqueue() *waiter {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -97,7 +94,7 @@ func (l *limiter) admitOrEnqueue() *waiter {
 	return v
 }
 
-// cancelWait waits no longer. It reports whether the request was let in meanwhile.
+// cancelWait removes a waiter from the queue. It returns true if the waiter had already been admitted.
 func (l *limiter) cancelWait(v *waiter) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -108,7 +105,7 @@ func (l *limiter) cancelWait(v *waiter) bool {
 	return false
 }
 
-// release counts a request out, and lets in who waits.
+// release ends an admitted request, and admits waiting requests in its place.
 func (l *limiter) release() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -116,7 +113,7 @@ func (l *limiter) release() {
 	l.admitWaiters()
 }
 
-// admitWaiters lets in who waits, as far as there is room.
+// admitWaiters admits queued requests while the limit allows. The caller must hold l.mu.
 func (l *limiter) admitWaiters() {
 	for v := l.nextWaiter(); v != nil; v = l.nextWaiter() {
 		l.used++
@@ -126,8 +123,9 @@ func (l *limiter) admitWaiters() {
 	}
 }
 
-// nextWaiter returns who is to be let in next, or nil. Nobody is too late where the machine
-// keeps up and half of the room is free: it stood still, and nobody crowds it.
+// nextWaiter returns the request to admit next, or nil. Under a lasting backlog it skips requests that have
+// waited longer than targetWait, unless the limit is at its maximum and at least half unused. In that case
+// the machine had only stalled and is not overloaded.
 func (l *limiter) nextWaiter() *waiter {
 	if l.used >= l.limit || l.waiting.Len() == 0 {
 		return nil
@@ -144,12 +142,12 @@ func (l *limiter) nextWaiter() *waiter {
 }
 
 func waiterAt(element *list.Element) *waiter {
-	v, _ := element.Value.(*waiter) // the line holds nothing else
+	v, _ := element.Value.(*waiter) // the queue contains only waiters
 	return v
 }
 
-// isFIFO reports whether who came first is let in first: unless the first in line has
-// always waited for longer than targetWait lately.
+// isFIFO reports whether the oldest waiter goes first. That is so unless the oldest waiter's delay has
+// exceeded targetWait for longer than backlogGrace.
 func (l *limiter) isFIFO(now time.Time, first *waiter) bool {
 	if now.Sub(first.arrived) <= targetWait {
 		l.backloggedSince = time.Time{}
@@ -161,21 +159,21 @@ func (l *limiter) isFIFO(now time.Time, first *waiter) bool {
 	return now.Sub(l.backloggedSince) <= backlogGrace
 }
 
-// currentLimit returns how many requests are let in at the moment.
+// currentLimit returns how many concurrent requests are allowed at present.
 func (l *limiter) currentLimit() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.limit
 }
 
-// inFlight returns how many requests were let in and not yet counted out.
+// inFlight returns the number of admitted requests that have not been released.
 func (l *limiter) inFlight() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.used
 }
 
-// adjustLimit has the bound follow the strain, now and then.
+// adjustLimit adapts the limit to the scheduler lag, at most once per adjustInterval.
 func (l *limiter) adjustLimit(now time.Time) {
 	if l.lag == nil || now.Sub(l.adjusted) < adjustInterval {
 		return
@@ -184,8 +182,8 @@ func (l *limiter) adjustLimit(now time.Time) {
 	l.limit = l.nextLimit(l.limit, l.used, l.lag())
 }
 
-// nextLimit is the bound after one of limit, under which so many requests are under
-// way and timers are so late. It is raised only where it is in the way.
+// nextLimit computes the new limit from the current limit, the number of requests in flight, and the
+// scheduler lag. It raises the limit only if most of it is in use.
 func (l *limiter) nextLimit(limit, used int, lag time.Duration) int {
 	switch {
 	case lag > maxLag:

@@ -12,8 +12,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The bound stays within its own bounds, goes down only under strain and up only
-// without, and only where it is in the way.
+// The limit stays between its minimum and maximum. It falls only if the scheduler lags, and rises only if the
+// scheduler keeps up and the limit is in use.
 func TestLimiterBounds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := newLimiter(rapid.IntRange(1, 2000).Draw(t, "most"), nil)
@@ -32,8 +32,8 @@ func TestLimiterBounds(t *testing.T) {
 	})
 }
 
-// A machine on which timers are as late as there are requests under way settles
-// where they are as late as they may be, comes down to it fast, and goes back up.
+// On a simulated machine whose lag is proportional to the requests in flight, the limit quickly settles where
+// the lag is just tolerable. It rises again when the lag disappears.
 func TestLimiterFollowsSchedulerLag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var perRequest time.Duration
@@ -71,11 +71,11 @@ func TestLimiterFollowsSchedulerLag(t *testing.T) {
 	})
 }
 
-// A waitQueue is requests that wait for the last place of a limiter.
+// A waitQueue is a full limiter that records the order in which it admits waiting requests.
 type waitQueue struct {
 	*limiter
 
-	order   []int // who was let in: one at a time
+	order   []int // ids of the admitted requests, which are admitted one at a time
 	refused atomic.Int64
 }
 
@@ -87,7 +87,7 @@ func newWaitQueue(places int) *waitQueue {
 	return c
 }
 
-// enqueue has these wait, one after the other.
+// enqueue starts a waiting request for each id, in order.
 func (c *waitQueue) enqueue(visitors ...int) {
 	for _, i := range visitors {
 		go func() {
@@ -101,14 +101,14 @@ func (c *waitQueue) enqueue(visitors ...int) {
 	}
 }
 
-// releaseAfter has the place given up after some time.
+// releaseAfter waits for the given time, and then frees one place in the limiter.
 func (c *waitQueue) releaseAfter(after time.Duration) {
 	time.Sleep(after)
 	c.release()
 	synctest.Wait()
 }
 
-// checkOrder compares who was let in, in their order, and how many were refused.
+// checkOrder checks the number of refused requests, and the order of the admitted ones.
 func (c *waitQueue) checkOrder(t *testing.T, refused int64, order ...int) {
 	t.Helper()
 	if !slices.Equal(c.order, order) || c.refused.Load() != refused {
@@ -116,14 +116,14 @@ func (c *waitQueue) checkOrder(t *testing.T, refused int64, order ...int) {
 	}
 }
 
-// Requests wait in turn. Once the first of them has been late for a while, the last
-// comes first, and who is overtaken is refused.
+// Requests are admitted in order of arrival. After a lasting backlog the newest goes first, and the overtaken
+// requests are refused.
 func TestLimiterSwitchesToLIFO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(1)
 		c.enqueue(0, 1, 2, 3, 4)
 		c.releaseAfter(targetWait)
-		c.releaseAfter(targetWait) // late from here on
+		c.releaseAfter(targetWait) // the backlog starts here
 		c.releaseAfter(backlogGrace)
 		c.enqueue(5, 6)
 		c.releaseAfter(1)
@@ -141,19 +141,20 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 	})
 }
 
-// Who is late when a crowd has passed is still let in, also while a slow request stays.
+// Requests that have waited long are still admitted once the load has passed, even while one slow request
+// remains.
 func TestLimiterAdmitsLateWaitersWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newWaitQueue(2)
 		c.enqueue(0, 1, 2)
-		c.releaseAfter(2 * targetWait) // late from here on
+		c.releaseAfter(2 * targetWait) // the backlog starts here
 		c.releaseAfter(2 * backlogGrace)
 		c.releaseAfter(0)
 		c.checkOrder(t, 0, 0, 2, 1)
 	})
 }
 
-// Who gives up takes no room.
+// A request that stops waiting does not occupy a place in the limiter.
 func TestLimiterCanceledWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLimiter(1, nil)
@@ -172,8 +173,7 @@ func TestLimiterCanceledWait(t *testing.T) {
 	})
 }
 
-// However many come and go, no more are under way than there is room for, and
-// no room is lost.
+// Under concurrent use, the limiter never admits more requests than its limit, and loses no places.
 func TestLimiterConcurrentUse(t *testing.T) {
 	l := newLimiter(4, nil)
 	var inside, done, refused atomic.Int64

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/fdlimit"
 )
 
-// isShortOfFiles reports whether there are too many open files for one more connection.
+// isShortOfFiles reports whether the process has too many open files to accept the connection nc on port p.
 func (l Limits) isShortOfFiles(nc net.Conn, p Port) bool {
 	if p == AdminPort {
 		return openFiles(nc) >= l.Files+adminFiles
@@ -20,36 +20,34 @@ func (l Limits) isShortOfFiles(nc net.Conn, p Port) bool {
 	return openFiles(nc) >= l.Files
 }
 
-// Limits bound what clients can make a node hold. A zero field takes its
-// default.
+// Limits bound the memory, connections and time that clients can use. A zero field selects its default.
 type Limits struct {
 	// ValueBytes is the size of the largest value. Default 4 MiB.
 	ValueBytes int
-	// Requests is how many requests on keys are under way at once, at most. While
-	// the machine does not keep up, it is fewer, but 32 are always let in. Others
-	// wait for room, a second at most, and are refused with 503 then. Default 1024.
+	// Requests is the largest number of concurrent requests on keys. While the machine is overloaded the
+	// limit is lowered, but not below 32. Further requests wait for up to a second, and are then refused with
+	// 503. Default 1024.
 	Requests int
-	// HeldBytes bounds the memory of bodies that are being received or sent, save
-	// the first 8 KiB of each, and of heads, save the first 4 KiB: what does not
-	// fit is refused with 503. It must hold two of the largest values, and all
-	// siblings of a key. Default 48 MiB, or three of the largest values.
+	// HeldBytes limits the memory for bodies that are being received or sent, and for request heads. The
+	// first 8 KiB of each body and the first 4 KiB of each head are not counted. A request that does not fit
+	// is refused with 503. The limit must be enough for two values of the largest size, and for all siblings
+	// of a key. The default is 48 MiB or three times ValueBytes, whichever is more.
 	HeldBytes int
-	// Connections is how many connections are open at once on each of the two
-	// ports; more are refused with 503. Default 8192.
+	// Connections is the largest number of open connections on each of the two ports. More are refused with
+	// 503. Default 8192.
 	Connections int
-	// Files is how many files the process may have open when it lets in a client;
-	// more clients are refused with 503. Default: three quarters of its limit.
+	// Files is the number of open files in the process from which new clients are refused with 503. The
+	// default is three quarters of the process's limit.
 	Files int
-	// IdleTimeout is how long a connection may stay without a request. Default
-	// 2 min.
+	// IdleTimeout is how long a connection stays open without a request. Default 2 min.
 	IdleTimeout time.Duration
-	// HeadTimeout is how long a head may take to come in. Default 10 s.
+	// HeadTimeout is how long a client may take to send the request line and headers. Default 10 s.
 	HeadTimeout time.Duration
-	// Grace is the time that the transfer of a body may take beyond what it
-	// takes at MinRate. Default 10 s.
+	// Grace is the time that transferring a body may take in addition to the time it needs at MinRate.
+	// Default 10 s.
 	Grace time.Duration
-	// MinRate is the least rate, in bytes a second, at which a client must send
-	// and take bodies. Default 64 KiB/s.
+	// MinRate is the lowest rate, in bytes per second, at which a client must send and receive bodies.
+	// Default 64 KiB/s.
 	MinRate int
 }
 
@@ -72,21 +70,22 @@ func (l Limits) withDefaults() (Limits, error) {
 	return l, nil
 }
 
-// TransferTime is how long n bytes of a body may take on the wire.
+// TransferTime returns how long a client may take to send or receive n bytes of a body.
 func (l Limits) TransferTime(n int) time.Duration {
 	return l.Grace + time.Duration(n)*time.Second/time.Duration(l.MinRate)
 }
 
 const (
-	// minReservedFiles is how many open files clients leave to the storage and to the
-	// other nodes, at least, where the limit is not smaller than twice that.
+	// minReservedFiles is the smallest number of file descriptors that are reserved for storage and for
+	// connections to other nodes. The reserve never exceeds half of the process's limit.
 	minReservedFiles = 64
-	// adminFiles are of the reserve, for operators who want to see what is wrong.
+	// adminFiles is the number of reserved file descriptors that the admin port may use, so that operators
+	// can still diagnose the node.
 	adminFiles = 16
 )
 
-// filesForClients returns how many files the process may have open when it lets in
-// a client: three quarters of its limit, for each table of the storage is one.
+// filesForClients returns the default of [Limits.Files]: three quarters of the process's limit on open files.
+// The rest is reserved, because each table of the storage engine is an open file.
 func filesForClients() int {
 	limit, err := fdlimit.Get()
 	if err != nil {
@@ -96,8 +95,8 @@ func filesForClients() int {
 	return maxBytes - min(maxBytes/2, max(maxBytes/4, minReservedFiles))
 }
 
-// openFiles returns how many files the process has open, at least: a new one is
-// given the lowest number that is free.
+// openFiles returns a lower bound on the number of open files, given the newest connection. The kernel
+// assigns the lowest free descriptor, so all lower ones are in use.
 func openFiles(newest net.Conn) int {
 	c, ok := newest.(syscall.Conn)
 	if !ok {

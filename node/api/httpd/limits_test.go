@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// TestTransferTime: a client that sends slowly, but at the rate that is asked
-// for, may take longer than any fixed timeout.
+// The time allowed for a body grows with its size, so a slow but steady client is not cut off.
 func TestTransferTime(t *testing.T) {
 	l, err := Limits{Grace: time.Second, MinRate: 1000}.withDefaults()
 	if err != nil {

@@ -11,18 +11,18 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A budget bounds how much of something is in use at once. What does not fit
-// is refused at once: a queue here would only move the wait into memory. What
-// alone is over the limit fits while nothing else is in use, or it never would.
+// A budget limits how many bytes are in use at the same time. An amount that does not fit is refused
+// immediately, because waiting requests would also occupy memory. An amount above the whole limit is accepted
+// while nothing else is in use, or it could never be served.
 type budget struct {
 	limit int64
 	used  atomic.Int64
 }
 
-// acquire reports whether n more fit, and counts them if they do.
+// acquire reserves n bytes if they fit, and reports whether they did.
 func (b *budget) acquire(n int64) bool { return b.acquireWithin(n, b.limit) }
 
-// acquireWithin is take for who may use less than all of it.
+// acquireWithin is like acquire, but applies the given limit, which may be lower than the budget's own.
 func (b *budget) acquireWithin(n, limit int64) bool {
 	if used := b.used.Add(n); used > limit && used != n {
 		b.used.Add(-n)
@@ -31,15 +31,14 @@ func (b *budget) acquireWithin(n, limit int64) bool {
 	return true
 }
 
-// release returns n of what was taken.
+// release returns n bytes to the budget.
 func (b *budget) release(n int64) { b.used.Add(-n) }
 
-// unbudgetedBytes is what every exchange may hold without asking: small requests must
-// get through while large ones fill the budget. It is bounded by the number of
-// connections.
+// unbudgetedBytes is how much memory each exchange may use without counting against the budget, so that small
+// requests succeed while large ones fill it. The connection limit bounds the total.
 const unbudgetedBytes = 8 << 10
 
-// reserveMore counts n more bytes of bodies as held until the end of the exchange.
+// reserveMore reserves n more bytes of memory until the exchange ends. It fails if the budget is exhausted.
 func (x *Exchange) reserveMore(n int) error {
 	more := max(0, x.heldBytes+n-unbudgetedBytes) - max(0, x.heldBytes-unbudgetedBytes)
 	if more > 0 && !x.server.memory.acquire(int64(more)) {
@@ -75,7 +74,7 @@ type sharedValues struct {
 	byID map[valueID]*sharedValue
 }
 
-// valueID identifies bytes that never change.
+// valueID identifies one version of a value. The bytes of a version never change.
 type valueID struct {
 	key              kv.Key
 	dot              vclock.Dot
@@ -86,10 +85,11 @@ type sharedValue struct {
 	id      valueID
 	users   int           // guarded by sharedValues.mu
 	fetched chan struct{} // closed once data is final
-	data    []byte        // nil: the fetch failed
+	data    []byte        // nil if the fetch failed
 }
 
-// acquire returns the entry of a value, and reports whether it is new. The caller must fetch a new entry's value.
+// acquire returns the entry for a value, and reports whether it is new. If it is, the caller must fetch the
+// value.
 func (s *sharedValues) acquire(id valueID) (v *sharedValue, isNew bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -112,11 +112,12 @@ func (s *sharedValues) release(v *sharedValue) {
 	}
 }
 
-// shareTimeout is how long a request waits for another request's fetch before it starts its own. The other request may
-// have a longer timeout, and be waiting for a replica that hangs.
+// shareTimeout is how long a request waits for another request's fetch of a value before it starts its own.
+// The other request may have a longer timeout, and be waiting for a replica that hangs.
 const shareTimeout = 250 * time.Millisecond
 
-// Share implements [coordinator.SharingRoom].
+// Share returns the bytes of a version. It calls fetch unless a concurrent request already has them or gets
+// them soon. It implements [coordinator.SharingRoom].
 func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
 	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
 	x.shared = append(x.shared, v)

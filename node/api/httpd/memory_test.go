@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Strangers leave half of the memory for heads to clients.
+// Unauthenticated connections are limited to half of the budget, and the other half stays available to
+// clients.
 func TestBudgetLowerLimit(t *testing.T) {
 	b := budget{limit: 100}
 	for !b.acquireWithin(10, b.limit/2) || b.used.Load() < 50 {
@@ -41,7 +42,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 	}{
 		{1, nil, 1},
 		{1, nil, 1},
-		{2, nil, 2}, // another version has other bytes
+		{2, nil, 2}, // a different version needs its own fetch
 		{3, errors.New("no replica answers"), 3},
 		{3, nil, 4}, // a failure is not shared
 	} {

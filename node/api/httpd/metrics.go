@@ -13,40 +13,39 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// metrics are what the server counts about itself.
+// metrics holds the server's Prometheus metrics.
 type metrics struct {
-	requests    *prometheus.CounterVec   // by route, method, status
-	seconds     *prometheus.HistogramVec // by route, method
+	requests    *prometheus.CounterVec   // by route, method and status
+	seconds     *prometheus.HistogramVec // by route and method
 	received    prometheus.Counter
 	sent        prometheus.Counter
 	inFlight    prometheus.Gauge
 	connections prometheus.Gauge
-	refused     *prometheus.CounterVec // by what was exhausted
+	refused     *prometheus.CounterVec // by the limit that was reached
 
 	handshakesFailed prometheus.Counter
 
-	// byLabels is replaced, with mu held, when a kind of answers is given for the
-	// first time.
+	// byLabels caches the counters for each combination of labels. It is copied on write, with mu held.
 	byLabels atomic.Pointer[map[responseLabels]responseCounters]
 	mu       sync.Mutex
 }
 
-// responseLabels is what answers are counted by.
+// responseLabels are the metric labels of a response.
 type responseLabels struct {
 	route, method string
 	status        int
 }
 
-// responseCounters counts the answers of one kind.
+// responseCounters are the metrics for one combination of labels.
 type responseCounters struct {
 	requests prometheus.Counter
 	seconds  prometheus.Observer
 }
 
-// latencyBounds reach from 128 µs to 67 s, each twice the one before.
+// latencyBounds are the histogram's bucket bounds in seconds. They double from 128 µs to 67 s.
 var latencyBounds = prometheus.ExponentialBuckets(128e-6, 2, latencyBuckets)
 
-// namespace and subsystem are part of the names of all metrics.
+// namespace and subsystem form the prefix of all metric names in this package.
 const namespace, subsystem = "starling", "http"
 
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
@@ -85,7 +84,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	return m, nil
 }
 
-// registerLimit shows how many requests are let in.
+// registerLimit registers a gauge for the limiter's current concurrency limit.
 func (*metrics) registerLimit(reg prometheus.Registerer, l *limiter) error {
 	return reg.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: namespace, Subsystem: subsystem, Name: "requests_limit",
@@ -93,15 +92,15 @@ func (*metrics) registerLimit(reg prometheus.Registerer, l *limiter) error {
 	}, func() float64 { return float64(l.currentLimit()) }))
 }
 
-// observeResponse counts an exchange whose answer is ready.
+// observeResponse records the status and latency of an exchange whose response is ready to be sent.
 func (m *metrics) observeResponse(route, method string, x *Exchange, took time.Duration) {
 	c := m.countersFor(responseLabels{route, method, x.status()})
 	c.requests.Inc()
 	c.seconds.Observe(took.Seconds())
 }
 
-// countersFor returns what counts a kind of answers. It is looked up by its labels once:
-// that costs as much as all the rest of counting.
+// countersFor returns the counters for a combination of labels. It caches them, because the lookup in
+// Prometheus costs as much as all the rest of the counting.
 func (m *metrics) countersFor(k responseLabels) responseCounters {
 	if c, ok := (*m.byLabels.Load())[k]; ok {
 		return c
@@ -117,10 +116,11 @@ func (m *metrics) countersFor(k responseLabels) responseCounters {
 	return c
 }
 
-// countRefusal counts a refusal at a limit: "requests", "bytes", "connections" or "files".
+// countRefusal counts a refusal at one of the limits "requests", "bytes", "connections" and "files".
 func (m *metrics) countRefusal(limit string) { m.refused.WithLabelValues(limit).Inc() }
 
-// methodLabel keeps the number of label values small, whatever clients send.
+// methodLabel returns the metric label for an HTTP method. All unknown methods share one label, so that
+// clients cannot create arbitrarily many series.
 func methodLabel(method []byte) string {
 	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost} {
 		if string(method) == known {
@@ -135,11 +135,11 @@ const otherMethod = "other"
 // CountReceived adds n bytes to the metric of received request bodies.
 func (s *Server) CountReceived(n int) { s.metrics.received.Add(float64(n)) }
 
-// Latencies counts requests by how long they took: the first count is of those below 128 µs, each
-// further one of those below twice as much, the last one of all others.
+// Latencies is a histogram of request latencies. The first bucket counts requests up to 128 µs, each further
+// bucket doubles that bound, and the last bucket counts all slower requests.
 type Latencies [latencyBuckets + 1]uint32
 
-// addHistogram adds the counts of a histogram, whose buckets each hold those before them.
+// addHistogram adds the counts of a Prometheus histogram, whose buckets are cumulative.
 func (l *Latencies) addHistogram(h *dto.Histogram) {
 	below := uint64(0)
 	for i, b := range h.GetBucket() {
@@ -149,7 +149,7 @@ func (l *Latencies) addHistogram(h *dto.Histogram) {
 	l[latencyBuckets] += uint32(h.GetSampleCount() - below)
 }
 
-// Since returns what was counted since an earlier moment, without the zeros at the end.
+// Since returns the difference between l and an earlier histogram, without trailing zeros.
 func (l *Latencies) Since(before Latencies) []uint32 {
 	out := make([]uint32, 0, len(l))
 	used := 0
@@ -164,13 +164,13 @@ func (l *Latencies) Since(before Latencies) []uint32 {
 
 const latencyBuckets = 20
 
-// Load is what clients have asked of the node by HTTP since its start.
+// Load summarizes the HTTP requests on keys since the node started.
 type Load struct {
 	Reads, Writes Latencies
-	Refused       uint32 // requests on keys that failed for a reason on the side of the cluster
+	Refused       uint32 // requests that ended with status 429 or 5xx
 }
 
-// Load returns what clients have asked.
+// Load sums the request metrics of the routes with the given paths.
 func (s *Server) Load(routes []string) (out Load) {
 	seen := make(map[responseLabels]bool)
 	for k, c := range *s.metrics.byLabels.Load() {
@@ -180,7 +180,7 @@ func (s *Server) Load(routes []string) (out Load) {
 		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
 			out.Refused += uint32(readMetric(c.requests).GetCounter().GetValue())
 		}
-		histogram := responseLabels{route: k.route, method: k.method} // which have one histogram for all statuses
+		histogram := responseLabels{route: k.route, method: k.method} // all statuses share one histogram
 		if seen[histogram] {
 			continue
 		}
@@ -198,6 +198,6 @@ func (s *Server) Load(routes []string) (out Load) {
 
 func readMetric(m prometheus.Metric) *dto.Metric {
 	var out dto.Metric
-	_ = m.Write(&out) // fails for metrics alone that were never valid
+	_ = m.Write(&out) // fails only for invalid metrics
 	return &out
 }

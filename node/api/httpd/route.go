@@ -16,10 +16,11 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// A Handler answers an exchange, or returns why it cannot.
+// A Handler sets the response of an exchange, or returns an error, which the server sends as the response
+// instead.
 type Handler func(x *Exchange) error
 
-// Port says which listener a connection came in by, as a set of one.
+// Port is a bit set of the server's ports. A connection belongs to exactly one, and a route to one or both.
 type Port uint8
 
 const (
@@ -29,9 +30,9 @@ const (
 	AllPorts = DataPort | AdminPort
 )
 
-// A Route is what is served under a path: that path alone or, if it ends in a
-// slash, all beneath it, "/" excepted. Paths are compared with the raw request target, byte
-// for byte; nothing is decoded or tidied before a route is chosen.
+// A Route serves one path or, if the path ends in a slash and is not "/", all paths with that prefix. Paths
+// are compared byte for byte with the raw request target. Nothing is decoded or normalized before a route is
+// chosen.
 type Route struct {
 	Path    string
 	Ports   Port
@@ -39,22 +40,24 @@ type Route struct {
 	Methods []Method
 }
 
-// A Scope says which buckets a request on a route concerns.
+// A Scope says for which buckets a client must have the role that a route requires.
 type Scope uint8
 
 const (
-	// ScopeCluster is no bucket alone.
+	// ScopeCluster requires the role for the whole cluster.
 	ScopeCluster Scope = iota
-	// ScopeBucket is named by the path, up to its next slash.
+	// ScopeBucket requires the role for the bucket that the request path names, directly after the route's
+	// path.
 	ScopeBucket
-	// ScopeDeferred is found out, judged and counted later: here any token in force will do.
+	// ScopeDeferred accepts any valid token. The handler checks the role and the rate limit once it knows the
+	// buckets.
 	ScopeDeferred
-	// ScopeAuthenticated is everything, and nobody may do it who shows no token, also where the cluster
-	// is open.
+	// ScopeAuthenticated is like ScopeCluster, but requires a token and a secure connection even if
+	// authentication is off.
 	ScopeAuthenticated
 )
 
-// A Method is a method of a route, and the role that it needs.
+// A Method is one HTTP method of a route, with its handler and the role that it requires.
 type Method struct {
 	Name    string
 	role    access.Role
@@ -108,7 +111,7 @@ func (r *Route) matchesPath(path []byte, p Port) bool {
 	return string(path) == r.Path
 }
 
-// allowedMethods lists the methods of the route as Allow does.
+// allowedMethods returns the route's methods in the format of the Allow header.
 func (r *Route) allowedMethods() string {
 	names := make([]string, len(r.Methods))
 	for i, v := range r.Methods {
@@ -117,10 +120,11 @@ func (r *Route) allowedMethods() string {
 	return strings.Join(names, ", ")
 }
 
-// noRoute stands for the route of requests that have none.
+// noRoute is the metric label for requests that match no route.
 const noRoute = "none"
 
-// dispatchRequest has the exchange answered.
+// dispatchRequest sets the response for a request whose head has been parsed, and records its metrics. It
+// turns a panic of the handler into an internal error.
 func (s *Server) dispatchRequest(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
@@ -149,13 +153,14 @@ func (s *Server) dispatchRequest(x *Exchange) {
 	}
 }
 
-// statusHangup is how metrics count requests whose client hung up.
+// statusHangup is the status under which the metrics count a request whose client closed the connection.
 const statusHangup = 499
 
-// NoRouteMessage begins the answer to a path without a route, in previous releases too.
+// NoRouteMessage starts the error message for a path without a route. It must not change: nodes match it to
+// recognize an older release that lacks a route.
 const NoRouteMessage = "nothing is served under this path"
 
-// routeRequest finds who answers and lets them.
+// routeRequest finds the route for the request and serves it. The returned route is nil if none matches.
 func (s *Server) routeRequest(x *Exchange) (*Route, error) {
 	path, query, err := parse.Target(x.Target())
 	if err != nil {
@@ -197,8 +202,9 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 }
 
-// forwardsAuthenticatedRoute reports whether a request asks another node, by way of this one, for what needs
-// a token everywhere: that node trusts this one in how the token came.
+// forwardsAuthenticatedRoute reports whether target asks to forward a request to a route with
+// [ScopeAuthenticated]. The receiving node treats forwarded requests as secure, so this node must insist on a
+// secure connection itself.
 func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
 	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))
@@ -207,9 +213,11 @@ func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	return forwarded && slices.ContainsFunc(s.routes, func(r *Route) bool { return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort) })
 }
 
-// checkRequest does what comes before the handler, or says why that has nothing to do.
+// checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence
+// of a body where none is allowed.
 func (r *Route) checkRequest(s *Server, x *Exchange, v Method) error {
-	x.isPostWrite = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
+	// A POST on a route that only the admin port serves is a command without a body.
+	x.isPostWrite = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0
 	if x.requestHead.maybeBrowser {
 		if err := s.checkBrowserRequest(x); err != nil {
 			return err

@@ -91,7 +91,8 @@ func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, forwarded) })
 }
 
-// ServeConn starts to serve a connection, or refuses it if there are too many.
+// ServeConn starts serving one connection on a new goroutine, or refuses it if a limit is reached. The
+// arguments p and forwarded are as for [Server.Serve].
 func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, shortOfFiles := newConn(s, nc, p), s.limits.isShortOfFiles(nc, p)
 	c.forwarded = forwarded
@@ -111,17 +112,16 @@ func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	}
 }
 
-// removeConn is called by a connection when it has ended.
+// removeConn removes a closed connection from the server's accounting.
 func (s *Server) removeConn(c *conn) {
 	c.preauth.Leave()
 	s.metrics.connections.Dec()
 	s.conns.Leave(c)
 }
 
-// Close stops listening, lets the requests that have come in be answered, and
-// closes their connections. When ctx ends first, it ends the contexts of the
-// requests, cuts their connections, and returns the reason of ctx. It may be
-// called again, and then waits likewise.
+// Close stops listening, waits for the responses to requests in flight, and closes all connections. If ctx
+// ends first, it cancels the requests, closes their connections, and returns the cause of ctx. It may be
+// called again, and then waits in the same way.
 func (s *Server) Close(ctx context.Context) error {
 	_, err := s.conns.Close(ctx)
 	return err

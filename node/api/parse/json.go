@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// JSON reads one JSON document and refuses fields that are not known: a misspelt
-// one must not pass for none.
+// JSON decodes exactly one JSON document. It refuses unknown fields, so that a misspelled field is not
+// silently ignored.
 func JSON(b []byte, into any) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
@@ -24,7 +24,7 @@ func JSON(b []byte, into any) error {
 	return nil
 }
 
-// DescribeJSONError tells clients what JSON found wrong, in their words.
+// DescribeJSONError rewords an error from [JSON] for the client, without the names of Go types.
 func DescribeJSONError(err error) string {
 	if errors.Is(err, io.EOF) {
 		return "it is empty"
@@ -39,9 +39,9 @@ func DescribeJSONError(err error) string {
 	return strings.TrimPrefix(err.Error(), "json: ")
 }
 
-// JSONTTL is a time to live: a number of seconds, a duration or "never".
+// JSONTTL is a time to live in a JSON body: a number of seconds, a duration such as "30m", or "never".
 type JSONTTL struct {
-	Duration time.Duration // 0: never
+	Duration time.Duration // zero for "never"
 }
 
 // UnmarshalJSON implements [json.Unmarshaler].

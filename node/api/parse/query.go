@@ -10,16 +10,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A Param is one query parameter that a route knows, and how it is read into T.
+// A Param is a query parameter that a route accepts. Set parses the parameter's value into a T.
 type Param[T any] struct {
 	Name string
 	Set  func(into *T, value string) error
 }
 
-// Query reads a raw query. Parameters that are unknown or given twice are
-// refused: a misspelt w=3 must not pass for the default.
+// Query parses a raw query string into a T. It refuses unknown and repeated parameters, so that a misspelled
+// w=3 does not silently select the default.
 func Query[T any](query []byte, known []Param[T]) (T, error) {
-	if len(query) == 0 { // as most are: the T below is allocated
+	// Most requests have no query. Returning early avoids the allocation of the T below.
+	if len(query) == 0 {
 		return *new(T), nil
 	}
 	var into T
@@ -51,7 +52,8 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 	return into, nil
 }
 
-// isRepeatable reports whether a parameter may be given several times: it names an item.
+// isRepeatable reports whether a parameter may be given several times. That is true for the parameters that
+// name items of a collection.
 func isRepeatable(name string) bool { return name == "item" || name == "field" }
 
 func indexParam[T any](known []Param[T], name string) int {
@@ -74,6 +76,7 @@ func listParams[T any](known []Param[T]) string {
 	return "known here are " + strings.Join(names, ", ")
 }
 
+// Bool parses exactly "true" or "false".
 func Bool(v string) (bool, error) {
 	switch v {
 	case "true":
@@ -84,6 +87,7 @@ func Bool(v string) (bool, error) {
 	return false, fmt.Errorf("%q: use true or false", v)
 }
 
+// ReplicaCount parses the parameter n, the number of replicas.
 func ReplicaCount(v string) (int, error) {
 	n, err := strconv.Atoi(v)
 	if err != nil || n < 1 || n > kv.MaxN {
@@ -92,7 +96,7 @@ func ReplicaCount(v string) (int, error) {
 	return n, nil
 }
 
-// Timeout reads a duration of Go, or a whole number of milliseconds.
+// Timeout parses the timeout of a request: a Go duration, or a whole number of milliseconds.
 func Timeout(v string) (time.Duration, error) {
 	d, err := parseDuration(v, time.Millisecond)
 	if err != nil || d < time.Millisecond || d > coordinator.MaxTimeout {
@@ -101,7 +105,7 @@ func Timeout(v string) (time.Duration, error) {
 	return d, nil
 }
 
-// TTL reads a duration of Go, or a whole number of seconds.
+// TTL parses a time to live: a Go duration, or a whole number of seconds.
 func TTL(v string) (time.Duration, error) {
 	d, err := parseDuration(v, time.Second)
 	if err != nil || d < coordinator.MinTTL || d > coordinator.MaxTTL {
@@ -110,7 +114,7 @@ func TTL(v string) (time.Duration, error) {
 	return d, nil
 }
 
-// parseDuration reads a duration of Go, or a whole number of units.
+// parseDuration parses a Go duration, or a whole number of the given unit.
 func parseDuration(v string, unit time.Duration) (time.Duration, error) {
 	if d, err := time.ParseDuration(v); err == nil {
 		return d, nil

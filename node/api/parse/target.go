@@ -8,8 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Target parts a raw request target into path and query. Neither is
-// decoded or tidied: a path is what the client sent.
+// Target splits a raw request target into path and query. It neither decodes nor normalizes them.
 func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {
 		return nil, nil, badRequest("the request target holds a '#': percent-encode it as %23")
@@ -18,10 +17,9 @@ func Target(raw []byte) (path, query []byte, err error) {
 	return path, query, nil
 }
 
-// Key reads bucket/key, where the key is all that follows the first slash,
-// dots and slashes included. Both are percent-decoded exactly once, so that two
-// paths name one key only if they decode to the same bytes. What needs no decoding
-// is a part of one copy of the path.
+// Key parses "bucket/key". The key is everything after the first slash, including dots and further slashes.
+// Both parts are percent-decoded exactly once, so two paths name the same key only if they decode to the same
+// bytes. The result does not point into path.
 func Key(path []byte) (kv.Key, error) {
 	rawBucket, rawName, found := strings.Cut(string(path), "/")
 	if !found {
@@ -45,7 +43,7 @@ func Key(path []byte) (kv.Key, error) {
 	return key, nil
 }
 
-// Unescape decodes %XX once and takes everything else, a plus too, for itself.
+// Unescape decodes each %XX sequence once. All other bytes, including "+", stand for themselves.
 func Unescape(s string) (string, error) {
 	if strings.IndexByte(s, '%') < 0 {
 		return s, nil
@@ -69,7 +67,7 @@ func Unescape(s string) (string, error) {
 	return out.String(), nil
 }
 
-// hexDigit returns the value of the digit at s[i], or -1.
+// hexDigit returns the value of the hexadecimal digit s[i], or -1 if there is no such digit.
 func hexDigit(s string, i int) int {
 	if i >= len(s) {
 		return -1

@@ -2,26 +2,28 @@ package schema
 
 import "time"
 
-// Hearing says which nodes know of a change, by their names.
+// Propagation lists, by name, the nodes that have confirmed a change (Known) and the nodes that have not
+// (Unheard).
 type Hearing struct {
 	Known   []string `json:"known"`
 	Unheard []string `json:"unheard,omitempty"`
 }
 
-// AccessState says whether the cluster is closed, and who has heard of that.
+// AccessState is the request and response body of PUT /access. Closed is true if clients need an access
+// token.
 type AccessState struct {
 	Hearing
 
 	Closed *bool `json:"closed"`
 }
 
-// AccessToken is a token as operators see it, and as they ask for one.
+// AccessToken describes an access token in the responses under /tokens.
 type AccessToken struct {
-	Token   string     `json:"token,omitempty"` // the text, told once
+	Token   string     `json:"token,omitempty"` // the secret text, returned only when the token is created
 	Name    string     `json:"name,omitempty"`
 	Role    string     `json:"role"`
-	Buckets []string   `json:"buckets,omitempty"` // none: all
-	Until   *time.Time `json:"until,omitempty"`   // none: for ever
-	Rate    uint32     `json:"rate,omitempty"`    // requests a second at each node; none: any number
+	Buckets []string   `json:"buckets,omitempty"` // empty for all buckets
+	Until   *time.Time `json:"until,omitempty"`   // expiry time; nil if the token never expires
+	Rate    uint32     `json:"rate,omitempty"`    // requests per second at each node; 0 for no limit
 	Made    *time.Time `json:"made,omitempty"`
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// LookJSON is the answer of /backup/look.
+// BackupTrees is the response to /backup/look: the hash trees of the requested partitions at one node.
 type LookJSON struct {
 	Node       string              `json:"node"`
 	Hashes     int                 `json:"hash_version"`
@@ -21,66 +21,67 @@ type LookJSON struct {
 	Partitions []PartitionLookJSON `json:"partitions"`
 }
 
-// PartitionLookJSON is what an owner has of a partition.
+// PartitionTree summarizes one replica's copy of a partition for a backup.
 type PartitionLookJSON struct {
 	Partition int      `json:"partition"`
 	Reap      uint64   `json:"reap"`
-	Tree      []byte   `json:"tree"` // of hashes, see [merkle.AppendTree]
+	Tree      []byte   `json:"tree"` // hash tree, encoded by [merkle.AppendTree]
 	Away      []string `json:"away,omitempty"`
-	Before    []string `json:"before"` // the owners that stand before this one; never null
-	// Snapshot, Unsettled and NoQuorum are those of [backup.Look], if the request has snapshot=true.
+	Before    []string `json:"before"` // owners that precede this node in the preference list; never null
+	// Snapshot, Unsettled and NoQuorum are set only if the request has snapshot=true. Snapshot identifies the
+	// pinned records. Package backup documents the other two.
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
 	Unsettled bool   `json:"unsettled,omitempty"`
 	NoQuorum  bool   `json:"no_quorum,omitempty"`
 }
 
-// RestoreHead is the first line of what is sent to /backup/records: what the records were
-// read under. Records follow it, as in a pack.
+// RestoreHeader is the first line of the body of PUT /backup/records. It describes the state of the cluster
+// when the backup was made. The records follow, in the format of a backup's pack files.
 type RestoreHead struct {
-	Reap    map[int]uint64    `json:"reap"`    // by the partition that a record names
-	Deletes map[string]uint64 `json:"deletes"` // by bucket
-	// Undelete asks to restore deleted data too, and divides the records that follow into batches.
-	// Nodes of release 0.3 ignore it.
+	Reap    map[int]uint64    `json:"reap"`    // tombstone garbage collection round, by partition
+	Deletes map[string]uint64 `json:"deletes"` // number of deletions, by bucket
+	// Undelete asks to restore data that was deleted since the backup, too. It divides the records that
+	// follow into batches, each of one key. Nodes of release 0.3 ignore it.
 	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
-	// Deleted asks for the same without batches, as release 0.3 does. Lists and streams fail then.
+	// Deleted is the form of Undelete that release 0.3 sends, without batches. It cannot restore deleted
+	// lists and streams.
 	Deleted bool `json:"deleted,omitempty"`
-	// Over says that everything is restored. No records follow.
+	// Finished marks the end of the restore. No records follow.
 	Over bool `json:"over,omitempty"`
 }
 
-// RestoredJSON is the answer to it.
+// RestoreResult is the response to PUT /backup/records. It counts or lists the records by their outcome.
 type RestoredJSON struct {
 	Restored uint64           `json:"restored"`
 	There    uint64           `json:"there"`
 	Deleted  []RestoreKeyJSON `json:"deleted"`
 	Failed   []RestoreKeyJSON `json:"failed"`
 	Expired  uint64           `json:"expired"`
-	// Changed is never null. Nodes of release 0.3 omit it, and count records that were changed,
-	// expired or deleted under There.
+	// Changed lists the records that newer data has replaced. It is never null. Nodes of release 0.3 omit it,
+	// and count changed, expired and deleted records as Present.
 	Changed []RestoreKeyJSON `json:"changed"`
 }
 
-// RestoreKeyJSON names a record, and says why it was not restored.
+// RestoreKey identifies a record that was not restored, with the error if there was one.
 type RestoreKeyJSON struct {
 	Bucket string `json:"bucket"`
 	Key    string `json:"key"`
 	Kind   string `json:"item_kind,omitempty"`
 	Item   string `json:"item,omitempty"`
 	Error  string `json:"error,omitempty"`
-	// Code is that of the error, where it has one: of overloaded and not_ready the record may
-	// be restored in a moment.
+	// Code is the error's code, if it has one. After overloaded or not_ready, a retry may succeed.
 	Code kv.Code `json:"code,omitempty"`
 }
 
-// BackupMade is what nodes are told once a backup of their cluster is complete.
+// BackupInfo describes a completed backup. The backup command sends it to the nodes.
 type BackupMade struct {
-	Time  time.Time `json:"time"`  // when it began
-	Whole bool      `json:"whole"` // no owner was away
-	// Before is when the backup before it began; null if the node was told of none.
+	Time  time.Time `json:"time"`  // when the backup started
+	Whole bool      `json:"whole"` // all replicas were reachable
+	// Previous is when the preceding backup started, or null if the node knows of none.
 	Before *time.Time `json:"before,omitempty"`
 }
 
-// ParseWants reads what [FormatWants] writes.
+// ParseWants parses the format of [FormatWants].
 func ParseWants(v string) ([]backup.Want, error) {
 	var out []backup.Want
 	for part := range strings.SplitSeq(v, ",") {
@@ -110,7 +111,9 @@ func ParseWants(v string) ([]backup.Want, error) {
 	return out, nil
 }
 
-// FormatWants writes partitions with their leaves as the parameter partition has them.
+// FormatWants formats the parameter "partition" of the backup routes: a comma-separated list of partition
+// numbers. A number may be followed by ":" and a hexadecimal bitmap of hash tree leaves, and by "@" and a
+// snapshot id.
 func FormatWants(wants []backup.Want) string {
 	parts := make([]string, len(wants))
 	for i, w := range wants {

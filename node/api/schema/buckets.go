@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/internal/jsontext"
 )
 
-// Bucket is a bucket as clients see it, and as they give it.
+// Bucket holds the properties of a bucket. It is both the request and the response body under /buckets/.
 type Bucket struct {
 	Bucket      string         `json:"bucket"`
 	Policy      string         `json:"policy"`
@@ -20,22 +20,23 @@ type Bucket struct {
 	MaxSiblings int            `json:"max_siblings,omitempty"`
 	Home        *bool          `json:"home,omitempty"`
 
-	// What follows is told, and passed over where clients send it back.
+	// The remaining fields are read-only. The server ignores them in a request.
 
-	// Strict says that a read sees what was written before, where both choose no n, r or w.
+	// Strict is true if a read is guaranteed to see earlier writes, provided that neither overrides n, r or
+	// w.
 	Strict bool `json:"strict"`
-	// NInUse are the n among whose owners requests count that choose none, where there are
-	// several.
+	// NInUse lists the replication factors that the bucket's values may have, if there are several. A request
+	// that does not set n needs its quorum for each of them.
 	NInUse []int `json:"n_in_use,omitempty"`
-	// NPending are the nodes that have yet to bring their values to the present n. Then
-	// requests count by that one alone.
+	// NPending lists the nodes that have yet to migrate their values to the current n. When all are done,
+	// quorums use only the current n.
 	NPending []string  `json:"n_pending,omitempty"`
 	Modified time.Time `json:"modified,omitzero"`
-	// Unheard are the nodes that have not heard of the change yet.
+	// Unheard lists the nodes that have not confirmed the change yet.
 	Unheard []string `json:"unheard,omitempty"`
 }
 
-// NumberOrString is a number or a text, which JSON may give either way.
+// NumberOrString is a setting that JSON may give as a number or as a string, such as 2 or "quorum".
 type NumberOrString string
 
 // UnmarshalJSON implements [json.Unmarshaler].
@@ -58,20 +59,20 @@ func (n NumberOrString) MarshalJSON() ([]byte, error) {
 	return json.Marshal(string(n))
 }
 
-// CopyTime bounds the copying of one page of keys.
+// CopyTimeout is the server's time limit for copying one page of keys to another bucket.
 const CopyTime = time.Minute
 
-// CopiedJSON is what became of a page of keys. Next, if there may be more, is the parameter after of the page
-// that follows.
+// CopyResult is the response to POST /copy/{bucket}, which copies one page of keys. If more keys may follow,
+// Next is the parameter "after" for the next page.
 type CopiedJSON struct {
 	Copied  int           `json:"copied"`
-	Same    int           `json:"same"` // or there, if only missing keys are copied
+	Same    int           `json:"same"` // keys that were already equal or, with missing=true, already existed
 	Deleted int           `json:"deleted"`
 	Failed  []FailedKey   `json:"failed"`
 	Next    jsontext.Text `json:"next,omitempty"`
 }
 
-// FailedKey names a key that was not copied, and says why.
+// FailedKey identifies a key that could not be copied, and gives the reason.
 type FailedKey struct {
 	Key   jsontext.Text `json:"key"`
 	Error string        `json:"error"`

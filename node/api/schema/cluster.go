@@ -7,22 +7,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Cluster is what a node knows of its cluster.
+// Cluster is the response to /cluster: one node's view of the cluster.
 type Cluster struct {
-	Node string `json:"node"`       // the name of the node that answers
-	ID   string `json:"cluster_id"` // empty before the node joined
-	View string `json:"view"`       // the digest of the layouts known
-	// Access says whether clients need access tokens: "closed" or "open"; empty from nodes
-	// that ask nobody for them.
+	Node string `json:"node"`       // name of the responding node
+	ID   string `json:"cluster_id"` // empty until the node has joined a cluster
+	View string `json:"view"`       // digest of the layouts that the node knows
+	// Access is "closed" if clients need an access token, and "open" if not. It is empty on nodes that do not
+	// support tokens.
 	Access string `json:"access,omitempty"`
 	Nodes  []Node `json:"nodes"`
-	// Layout is the newest active layout; nil before one is known.
+	// Layout is the newest active layout, or nil if the node knows none yet.
 	Layout *Layout `json:"layout"`
-	// Change is the change of the layout that is under way; nil if none is.
+	// Change is the rebalancing in progress, or nil if there is none.
 	Change *Change `json:"change"`
 }
 
-// Node is a member of the cluster, or a node seen that is none.
+// Node describes a member of the cluster, or a node that has been seen but is not a member.
 type Node struct {
 	Name       string    `json:"name"`
 	ID         kv.NodeID `json:"id"`
@@ -30,84 +30,84 @@ type Node struct {
 	ClientAddr string    `json:"client_addr,omitempty"`
 	AdminAddr  string    `json:"admin_addr,omitempty"`
 	PeerAddr   string    `json:"peer_addr,omitempty"`
-	Alive      bool      `json:"alive"` // as gossip believes
+	Alive      bool      `json:"alive"` // according to gossip
 	Member     bool      `json:"member"`
 	Start      uint64    `json:"incarnation"`
 	// Gone is set for a member that was removed or replaced, while the layout still lists it.
 	Gone bool `json:"gone,omitempty"`
-	// Weight is the load of a member in proportion to that of others.
+	// Weight is the member's share of the data, relative to the weights of the other members.
 	Weight uint32 `json:"weight"`
-	// Partitions is how many partitions of the layout list the node as an owner
-	// among the first owners of the default n.
+	// Partitions is the number of partitions for which the node is among the first n owners, with the default
+	// n.
 	Partitions int `json:"partitions"`
-	// ClockOff is how far the clock of its machine is ahead of those of most members, if
-	// that is more than a minute either way.
+	// ClockOffset is how many seconds the node's clock is ahead of most members' clocks, or behind if
+	// negative. It is zero unless the offset exceeds a minute.
 	ClockOff float64 `json:"clock_off_seconds,omitempty"`
 
-	// What follows, and AdminAddr, a node tells of itself alone.
-	Version  string   `json:"version,omitempty"`  // of the program
+	// AdminAddr and the remaining fields are set only in a node's description of itself.
+	Version  string   `json:"version,omitempty"`  // release of Starling
 	Store    string   `json:"store,omitempty"`    // "ok", "full", "failed" or "short of open files"
-	Problems []string `json:"problems,omitempty"` // why it is not ready
+	Problems []string `json:"problems,omitempty"` // reasons why the node is not ready
 }
 
-// Layout says who owns what.
+// Layout assigns each partition to its owners.
 type Layout struct {
 	Version uint64 `json:"version"`
 	Hash    string `json:"hash"`
-	// Partitions are the names of each partition's owners, in order.
+	// Partitions lists the names of each partition's owners, in preference order.
 	Partitions [][]string `json:"partitions"`
 	Copies     Copies     `json:"copies"`
 }
 
-// Copies says how many owners of partitions the node reaches, among the first ones of the default n.
+// Copies summarizes how many of each partition's first n owners the node can reach, with the default n.
 type Copies struct {
-	Wanted int `json:"wanted"` // owners of each partition
-	Fewest int `json:"fewest"` // that are there, of any partition
-	// Short counts the partitions of which half of the owners or fewer are there: requests that
-	// ask for a quorum are refused.
+	Wanted int `json:"wanted"` // replicas that each partition should have
+	Fewest int `json:"fewest"` // lowest number of reachable replicas of any partition
+	// BelowQuorum counts the partitions of which at most half of the replicas are reachable. Requests that
+	// need a quorum fail on them.
 	Short int `json:"short"`
 }
 
-// The phases of a change.
+// The phases of a rebalancing, as reported in [Change.Phase].
 const (
-	PhaseCopy    = "copy"     // newcomers copy their share; requests take no notice
-	PhasePaused  = "paused"   // that waits until an operator resumes it
-	PhaseCatchUp = "catch_up" // the layout is in force beside the one before
+	PhaseCopy    = "copy"     // new owners are copying their partitions; requests still use the old layout
+	PhasePaused  = "paused"   // the copying is paused until an operator resumes it
+	PhaseCatchUp = "catch_up" // the new layout is active alongside the old one
 )
 
-// Change is how far a change of the layout is.
+// Change reports the progress of a rebalancing, which changes the cluster's layout.
 type Change struct {
-	Layout uint64 `json:"layout"` // the number of the layout that it leads to
-	From   uint64 `json:"from"`   // and of the one that it began with
-	// InForce are the numbers of the layouts in which requests need their quorums.
+	Layout uint64 `json:"layout"` // version of the target layout
+	From   uint64 `json:"from"`   // version of the layout at the start
+	// InForce lists the versions of the layouts in each of which a request needs its quorum.
 	InForce []uint64 `json:"in_force"`
 	What    string   `json:"what"` // such as "n4 joins"
 	Phase   string   `json:"phase"`
 	Back    bool     `json:"can_be_cancelled"`
-	Seconds float64  `json:"seconds"` // for which it is under way
-	// Still is for how many seconds it came no nearer to its end.
+	Seconds float64  `json:"seconds"` // time since the rebalancing started
+	// StalledSeconds is the time since the rebalancing last made progress.
 	Still float64 `json:"seconds_without_progress"`
-	// Left counts the replicas of partitions that their owners have still to merge, of
-	// Replicas, and Bytes what newcomers have still to fetch, about.
+	// Left is the number of partition replicas that still have to catch up, out of a total of Replicas. Bytes
+	// estimates the data that new owners still have to fetch.
 	Left     uint64 `json:"replicas_left"`
 	Replicas uint64 `json:"replicas"`
 	Bytes    uint64 `json:"bytes_left"`
 	Waits    []Wait `json:"waits_for"`
 }
 
-// Wait is a member for which a change waits.
+// Wait identifies a member that is holding up a rebalancing.
 type Wait struct {
 	Node    string  `json:"node"`
-	Why     string  `json:"why"` // such as "does not answer"
+	Why     string  `json:"why"` // a short phrase for operators
 	Seconds float64 `json:"seconds"`
 }
 
-// Check is one thing that must hold for a node to be ready.
+// Check is the result of one readiness check.
 type Check struct {
 	Name   string
 	OK     bool
 	Detail string
-	// Warning has the detail shown where nothing is in the way of requests.
+	// Warning makes /readyz show the detail even though the check passes.
 	Warning bool
 }
 
@@ -115,37 +115,39 @@ type Check struct {
 // It fails only /readyz?synced, because the node can serve requests from other replicas meanwhile.
 const CheckSynced = "synced"
 
-// Nodes is the state of all nodes, as the one that answers has gathered it.
+// Nodes is the response to /nodes: the state of all nodes, as gathered by the responding node.
 type Nodes struct {
 	Node   string `json:"node"`
 	ID     string `json:"cluster_id"`
 	Access string `json:"access,omitempty"`
-	Dev    bool   `json:"dev,omitempty"` // starling dev runs the nodes: /dev/ ends and starts them
+	Dev    bool   `json:"dev,omitempty"` // "starling dev" runs the nodes, so /dev/ can stop and start them
 	Layout uint64 `json:"layout"`
-	N      int    `json:"n"` // copies of a value that chooses no n
-	// Copies counts the partitions by how many of their first n owners count for reads: from none to all.
+	N      int    `json:"n"` // default number of replicas
+	// Copies is a histogram: Copies[i] is the number of partitions that have i in-sync replicas among their
+	// first n owners.
 	Copies   []int       `json:"copies"`
 	Change   *Change     `json:"change"`
 	Nodes    []NodeState `json:"nodes"`
-	Findings any         `json:"findings"` // the worst first
+	Findings any         `json:"findings"` // the doctor's findings, most severe first
 }
 
-// NodeState is how a node is, as it says itself; of one that does not answer, what the others know.
+// NodeState is a node's own report of its state. For a node that did not reply, it holds only what the other
+// nodes know.
 type NodeState struct {
 	Node
 
-	// Warnings are the checks that keep no request away.
+	// Warnings lists the readiness checks that pass with a warning.
 	Warnings []string     `json:"warnings,omitempty"`
 	Repairs  *RepairState `json:"repairs,omitempty"`
-	Silent   string       `json:"silent,omitempty"` // why the node says nothing
+	Silent   string       `json:"silent,omitempty"` // why the node's own report is missing
 }
 
-// Secrets are what a node says of the cluster's secrets that it knows. It tells nothing of
-// what they are.
+// Secrets is the response to /secrets: the cluster secrets that a node knows. It contains only fingerprints.
 type Secrets struct {
 	Node    string   `json:"node"`
 	Secrets []Secret `json:"secrets"`
-	// Problem is why the node does not go by what its file lists; empty: it does.
+	// Problem says why the node is not using the secrets listed in its secret file. It is empty if the node
+	// is.
 	Problem string `json:"problem,omitempty"`
 }
 
@@ -154,18 +156,18 @@ func (s Secrets) Knows(id string) bool {
 	return slices.ContainsFunc(s.Secrets, func(one Secret) bool { return one.ID == id })
 }
 
-// Secret is one of them.
+// Secret describes one cluster secret without revealing it.
 type Secret struct {
-	ID   string `json:"id"` // a fingerprint
+	ID   string `json:"id"` // fingerprint of the secret
 	Used bool   `json:"used"`
-	// Until is when the last context expires that the node signed by it; nil for one that
-	// is used, or was not.
+	// Until is when the last context token that the node signed with this secret expires. It is nil if the
+	// secret is in use or was never used.
 	Until *time.Time `json:"contexts_until,omitempty"`
 }
 
 // StopVerdict says whether a node may be stopped now, and if not, why.
 type StopVerdict struct {
-	Node    string       `json:"node,omitempty"` // empty for any one member
+	Node    string       `json:"node,omitempty"` // empty if the verdict applies to any single member
 	OK      bool         `json:"ok"`
 	Reasons []StopReason `json:"reasons"`
 }
@@ -180,7 +182,7 @@ type StopReason struct {
 // StopCode identifies a kind of [StopReason] for programs.
 type StopCode string
 
-// The reasons against stopping a node. All but StopTooFewReplicas can pass by themselves.
+// The reasons against stopping a node. All except StopTooFewReplicas can resolve without intervention.
 const (
 	StopNoCluster          StopCode = "no_cluster"
 	StopTooFewReplicas     StopCode = "too_few_replicas"
@@ -192,7 +194,7 @@ const (
 	StopPendingHints       StopCode = "pending_hints"
 )
 
-// ExplainNoCluster returns the reason for a check that was sent to a node without a layout.
+// ExplainNoCluster returns the reason against stopping a node that has not joined a cluster.
 func ExplainNoCluster(node string) StopReason {
 	return StopReason{StopNoCluster, node, node + " has not joined a cluster yet, so it knows nothing about the other replicas"}
 }

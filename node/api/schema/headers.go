@@ -1,8 +1,8 @@
 package schema
 
-// Header fields of our own. A request may carry the first three and any number
-// of metadata fields; one that carries another of this family is refused,
-// because a misspelt context would be a write without one.
+// Starling's own HTTP headers. A request may carry the first three, and any number of metadata headers. The
+// server refuses any other request header with HeaderPrefix, because a misspelled context header would turn
+// into a write without a context.
 const (
 	HeaderContext    = "X-Starling-Context"
 	HeaderWriteID    = "X-Starling-Write-Id"

@@ -7,22 +7,25 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// Replica is what this node holds of one key.
+// Replica is the response to /replica/{bucket}/{key}: all records that one node stores for a key.
 type Replica struct {
 	Node   string           `json:"node"`
 	Bucket string           `json:"bucket"`
 	Key    string           `json:"key"`
-	Record *kvjson.Record   `json:"record"` // null if the node holds none of its own
+	Record *kvjson.Record   `json:"record"` // null if the node stores no record of its own
 	Hints  []*kvjson.Record `json:"hints"`
-	// Quarantine is what it holds in quarantine, absent if it does not.
+	// Quarantine is the node's quarantined record for the key, if it has one.
 	Quarantine *kvjson.Record `json:"quarantine,omitempty"`
 }
 
-// RecordDigest is what it takes to compare a record with another node's.
+// RecordDigest is one line of /replica with brief=true. It has just enough to compare a record with another
+// node's copy.
 type RecordDigest struct {
-	Bucket    string `json:"bucket"`
-	Key       string `json:"key"`
-	Kind      string `json:"item_kind"` // there even if empty: the previous release names no items in this form
+	Bucket string `json:"bucket"`
+	Key    string `json:"key"`
+	// Kind is sent even if empty, to distinguish the line from one of an older release, which does not
+	// identify items.
+	Kind      string `json:"item_kind"`
 	Item      string `json:"item,omitempty"`
 	Partition int    `json:"partition"`
 	Target    string `json:"target,omitempty"`
@@ -30,7 +33,8 @@ type RecordDigest struct {
 	NMax      uint8  `json:"n_max"`
 }
 
-// Explanation is where a key lives and what is there.
+// Explanation is the response to /explain/{bucket}/{key}: the key's preference list, and the record at each
+// node in it.
 type Explanation struct {
 	Node       string         `json:"node"`
 	Bucket     string         `json:"bucket"`
@@ -41,19 +45,20 @@ type Explanation struct {
 	Preference []ReplicaState `json:"preference"`
 }
 
-// ReplicaState is what one node of the preference list holds.
+// ReplicaState describes the record that one node of a preference list stores for a key.
 type ReplicaState struct {
 	Node     string           `json:"node"`
 	ID       kv.NodeID        `json:"id"`
-	Owner    bool             `json:"owner"` // the others could stand in
+	Owner    bool             `json:"owner"` // false for a fallback node
 	Alive    bool             `json:"alive"`
-	Standing bool             `json:"standing"` // its answers count
-	Behind   bool             `json:"behind"`   // lacks something that another one holds
+	Standing bool             `json:"standing"` // the node is in sync, so its replies count toward quorums
+	Behind   bool             `json:"behind"`   // the node lacks a version that another node has
 	Error    string           `json:"error,omitempty"`
-	Hash     string           `json:"hash,omitempty"` // as in /replica; absent if nothing is held
+	Hash     string           `json:"hash,omitempty"` // hash of the record, as in /replica; absent if there is no record
 	Siblings []SiblingSummary `json:"siblings,omitempty"`
 }
 
+// SiblingSummary describes one value of a record, without its bytes.
 type SiblingSummary struct {
 	Dot      string `json:"dot"`
 	Kind     string `json:"kind"`
@@ -62,37 +67,38 @@ type SiblingSummary struct {
 	Checksum string `json:"checksum"`
 }
 
-// Several is a key with several values.
+// KeyWithSiblings is an entry in the response to /siblings: a key that has several concurrent values.
 type Several struct {
 	Bucket string    `json:"bucket"`
-	Key    string    `json:"key"` // percent-encoded, as in the path of a request
+	Key    string    `json:"key"` // percent-encoded, as in a request path
 	Values int       `json:"values"`
-	Since  time.Time `json:"since"` // when the values were last changed, as far as the node saw
+	Since  time.Time `json:"since"` // when the node last saw the values change
 }
 
-// QuarantinePage is a part of what is in quarantine. Next, if there is more,
-// is the parameter after of the page that follows.
+// QuarantinePage is one page of a node's quarantined records. If more follow, Next is the parameter "after"
+// for the next page.
 type QuarantinePage struct {
 	Node    string              `json:"node"`
-	Total   uint64              `json:"total"` // records in quarantine, in all pages
+	Total   uint64              `json:"total"` // number of quarantined records in all pages
 	Records []QuarantinedRecord `json:"records"`
 	Next    string              `json:"next,omitempty"`
 }
 
+// QuarantinedRecord describes a record that a node has set aside because its disk was rolled back.
 type QuarantinedRecord struct {
 	Bucket    string               `json:"bucket"`
-	Key       string               `json:"key"`                 // percent-encoded, as in the path of a request
-	ItemKind  string               `json:"item_kind,omitempty"` // of an item under the key, as in /replica
-	Item      string               `json:"item,omitempty"`      // percent-encoded, too
+	Key       string               `json:"key"`                 // percent-encoded, as in a request path
+	ItemKind  string               `json:"item_kind,omitempty"` // kind of collection, if the record is an item of one
+	Item      string               `json:"item,omitempty"`      // name of the item, percent-encoded
 	Partition int                  `json:"partition"`
-	Since     *time.Time           `json:"since"` // null: unknown
+	Since     *time.Time           `json:"since"` // when the record was quarantined; null if unknown
 	Why       string               `json:"why"`
-	Hash      string               `json:"hash"` // as in /replica
+	Hash      string               `json:"hash"` // hash of the record, as in /replica
 	Siblings  []QuarantinedSibling `json:"siblings"`
 }
 
-// QuarantinedSibling is a value, without its bytes: /replica/{bucket}/{key}
-// shows them.
+// QuarantinedSibling describes one value of a quarantined record. Its bytes are available from
+// /replica/{bucket}/{key}.
 type QuarantinedSibling struct {
 	Dot      string    `json:"dot"`
 	Kind     string    `json:"kind"`
@@ -101,11 +107,12 @@ type QuarantinedSibling struct {
 	Checksum string    `json:"checksum"`
 }
 
-// QuarantineResult says sibling by sibling what became of a record.
+// QuarantineResult is the response to restoring or discarding a quarantined record. It gives the result for
+// each sibling.
 type QuarantineResult struct {
 	Node     string          `json:"node"`
 	Bucket   string          `json:"bucket"`
-	Key      string          `json:"key"` // percent-encoded, as in the path of a request
+	Key      string          `json:"key"` // percent-encoded, as in a request path
 	ItemKind string          `json:"item_kind,omitempty"`
 	Item     string          `json:"item,omitempty"`
 	Hash     string          `json:"hash"`
@@ -113,6 +120,7 @@ type QuarantineResult struct {
 	Siblings []SiblingResult `json:"siblings"`
 }
 
+// SiblingResult says what happened to one sibling of a quarantined record, such as "restored" or "discarded".
 type SiblingResult struct {
 	QuarantinedSibling
 

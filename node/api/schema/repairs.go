@@ -5,133 +5,135 @@ import (
 	"time"
 )
 
-// RepairState is how far this node's replicas are from those of others, as far
-// as it knows. Ages are in seconds.
+// RepairState is the response to /repairs: how far a node's replicas are from being in sync with the others,
+// as far as the node knows. Ages are in seconds.
 type RepairState struct {
 	Node string `json:"node"`
-	// Standing says whether readers may count this node, and why not.
+	// Sync says whether this node's replies count toward read quorums, and if not, why.
 	Standing StandingState `json:"standing"`
-	Hints    []HintState   `json:"hints"` // by node that they are owed to
-	// Found and Healed count keys that were seen to differ, and that were made
-	// equal, since the start.
+	Hints    []HintState   `json:"hints"` // pending hints, by target node
+	// Found and Healed count the keys that were found to differ between replicas, and that were repaired,
+	// since the node started.
 	Found  uint64 `json:"found"`
 	Healed uint64 `json:"healed"`
-	// OldestClean is the age of the oldest comparison, over all partitions and
-	// other owners, that found nothing; null before each has had one.
+	// OldestClean is the age of the oldest anti-entropy comparison that found no difference, over all
+	// partitions and their other replicas. It is null until each has had such a comparison.
 	OldestClean *float64 `json:"oldest_clean_seconds"`
-	// Reads counts the keys that reads had repaired.
+	// Reads counts the keys that read repair has fixed.
 	Reads uint64 `json:"read_repairs"`
-	// Quarantined counts the records in quarantine at the moment, those of a disk
-	// that was set back: neither served nor discarded.
+	// Quarantined is the number of records in quarantine. They come from a disk that was rolled back, and are
+	// neither served nor discarded.
 	Quarantined uint64    `json:"quarantined"`
 	Reap        ReapState `json:"reap"`
-	// Run is the last repair that was asked for; null if none was.
+	// Run is the last repair that an operator started, or null if there was none.
 	Run *RepairRun `json:"run"`
-	// Machine is how the node's machine is; null from nodes of the previous release.
+	// Machine describes the node's host. It is null on nodes of older releases.
 	Machine *Machine `json:"machine"`
 	// Copies says whether data was lost. It is absent on nodes of release 0.3.
 	Copies *CopyState `json:"copies,omitempty"`
-	// Backup is the last backup of the cluster that the node was told of; null if it was of none.
+	// Backup is the last backup of the cluster that was reported to the node, or null if none was.
 	Backup *BackupMade `json:"backup"`
-	// Homeless are the databases for clients of Redis whose keys have no homes, with what speaks
-	// against homes; empty: nothing does.
+	// WithoutHomes lists the Redis databases whose keys have no home, the replica that orders a key's writes.
+	// Each value is the reason why homes cannot be turned on, or empty if they can.
 	Homeless map[string]string `json:"databases_without_homes,omitempty"`
 }
 
-// StandingState says whether readers may count a node.
+// SyncState says whether a node's replies count toward read quorums.
 type StandingState struct {
-	Registered bool   `json:"registered"` // enough members know of this start
-	Fallen     int    `json:"fallen"`     // partitions that are not counted yet
-	Partitions int    `json:"partitions"` // that the node owns
+	Registered bool   `json:"registered"` // enough members have confirmed this start of the node
+	Fallen     int    `json:"fallen"`     // partitions that do not count for reads until they have caught up
+	Partitions int    `json:"partitions"` // partitions that the node owns
 	FallenIn   []int  `json:"fallen_partitions,omitempty"`
 	Cause      string `json:"cause,omitempty"`
-	Doubted    int    `json:"doubted"` // ranges of keys with damaged records
-	Pulled     uint64 `json:"pulled"`  // records fetched to catch up, since the start
+	Doubted    int    `json:"doubted"` // key ranges that contain damaged records
+	Pulled     uint64 `json:"pulled"`  // records fetched to catch up since the node started
 }
 
-// HintState is what is owed to one node.
+// HintState describes the hints that wait for delivery to one node.
 type HintState struct {
 	Node    string  `json:"node"`
 	Count   uint64  `json:"count"`
 	Bytes   uint64  `json:"bytes"`
 	Oldest  float64 `json:"oldest_seconds"`
-	Dropped uint64  `json:"dropped"` // for lack of room, left to comparisons
+	Dropped uint64  `json:"dropped"` // hints dropped for lack of space; anti-entropy repairs those keys
 }
 
-// ReapState is how deletes are removed for good.
+// ReapState is the state of tombstone garbage collection.
 type ReapState struct {
 	Reaped  uint64   `json:"reaped"`
-	Waiting float64  `json:"waiting_seconds"` // of the delete that is due the longest
+	Waiting float64  `json:"waiting_seconds"` // age of the oldest tombstone that is due for collection
 	Missing []string `json:"missing,omitempty"`
-	// Blocked is how long garbage collection has been blocked. Waiting is the age of a delete, so it
-	// starts at reap-after.
+	// Blocked is how long garbage collection has been blocked, starting from zero. Waiting, in contrast, is
+	// the age of a tombstone and starts at the setting reap-after.
 	Blocked float64 `json:"blocked_seconds,omitempty"`
 }
 
-// RepairRun is one repair that was asked for.
+// RepairRun is the progress of a repair that an operator started.
 type RepairRun struct {
 	Began time.Time `json:"began"`
-	Done  int       `json:"done"`  // comparisons of a partition with a node
-	Total int       `json:"total"` // of them
-	Keys  uint64    `json:"keys"`  // that differed
+	Done  int       `json:"done"`  // finished comparisons, each of one partition with one other node
+	Total int       `json:"total"` // number of comparisons in the whole repair
+	Keys  uint64    `json:"keys"`  // keys that differed
 	Heal  uint64    `json:"healed"`
-	Bytes uint64    `json:"bytes"` // that were exchanged
+	Bytes uint64    `json:"bytes"` // bytes exchanged
 	Ended bool      `json:"ended"`
 	Error string    `json:"error,omitempty"`
 }
 
-// Machine is what a node tells of its machine, and of its way to other members.
+// Machine describes a node's host and its connectivity to the other members.
 type Machine struct {
 	// Uptime is how long the node has been running. It is absent on nodes of release 0.3.
 	Uptime float64 `json:"uptime_seconds,omitempty"`
-	// OpenFiles is how many files the process may have open, and FilesNeeded how many its data
-	// and some clients take.
+	// OpenFiles is the process's limit on open files. FilesNeeded is how many the node needs for its data and
+	// some clients.
 	OpenFiles   uint64 `json:"open_files"`
 	FilesNeeded uint64 `json:"open_files_needed"`
-	// DiskFree is the free space, and DiskLeast that below which writes are refused.
+	// DiskFree is the free disk space. Below DiskMinimum, the node refuses writes.
 	DiskFree  uint64 `json:"disk_free_bytes"`
 	DiskLeast uint64 `json:"disk_least_bytes"`
-	// Sync is what most of the latest synced writes took; 0 before the first.
+	// Sync is the typical duration of recent synced writes, or 0 before the first one.
 	Sync float64 `json:"sync_seconds"`
-	// ClockAhead is how far the clock is ahead of those of most members.
+	// ClockAhead is how far the node's clock is ahead of most members' clocks.
 	ClockAhead float64 `json:"clock_ahead_seconds"`
-	// CertificateEnd is when the certificate ends that clients are shown, and CertificateFile
-	// where an operator keeps it; empty: the node makes its own, and another one in time.
+	// CertificateExpiry is when the node's TLS certificate for clients expires. CertificateFile is the file
+	// that the operator has supplied, or empty if the node issues and renews its own certificate.
 	CertificateEnd  time.Time `json:"certificate_end"`
 	CertificateFile string    `json:"certificate_file,omitempty"`
-	// Unreached are the members to which this node can make no connection.
+	// Unreachable lists the members to which this node cannot connect.
 	Unreached []Unreached `json:"unreached,omitempty"`
-	// Deaf are the nodes that are alive, and with which gossip loses all packets.
+	// GossipBlocked lists the live nodes with which all gossip packets are lost.
 	Deaf []string `json:"deaf,omitempty"`
-	// Usurped are the names of nodes for which another data directory was refused of late: their
-	// disk was emptied, or another node was given the name.
+	// NameConflicts lists the node names that a different data directory recently tried to claim. Either the
+	// node's disk was emptied, or a second node was given the same name.
 	Usurped []string `json:"usurped,omitempty"`
 }
 
-// Unreached is a member to which a node can make no connection.
+// UnreachablePeer is a member to which a node cannot connect.
 type Unreached struct {
 	Node    string `json:"node"`
-	Address string `json:"address"` // where the node looks for it
-	// Why is "refused" if nothing listens there, "silent" if nothing answers, or the reason
-	// for which one of the two declines the other, such as "secret".
+	Address string `json:"address"` // address that the node dials
+	// Reason is "refused" if nothing listens at the address, and "silent" if nothing responds. Otherwise it
+	// says why the handshake failed, such as "secret".
 	Why string `json:"why"`
-	// Calls says that the member has a connection to the node: so the member runs.
+	// Inbound is true if the member has a connection to this node, which proves that the member is running.
 	Calls bool `json:"calls,omitempty"`
 }
 
-// The values of Why that name no refusal of a handshake, and the one for another secret.
+// Values of [UnreachablePeer.Reason]. UnreachableSecret means that the two nodes have different cluster
+// secrets.
 const (
 	UnreachedRefused = "refused"
 	UnreachedSilent  = "silent"
 	UnreachedSecret  = "secret"
 )
 
-// CopyState says whether a node's copies of partitions descend from the cluster's original data.
+// CopyState says whether a node's copies of its partitions descend from the cluster's original data, or may
+// have lost it.
 type CopyState struct {
-	// Intact are the partitions whose data the node has kept, or has copied from a node that had.
+	// Intact holds the partitions whose data the node has kept, or has copied from a node that kept it.
 	Intact PartitionSet `json:"intact_bitmap"`
-	// Lost are the partitions of which every replica lost its disk, until an operator acknowledges
-	// that. LostSince is when the node found the first of them.
+	// Lost lists the partitions of which every replica lost its disk, until an operator acknowledges the
+	// loss. LostSince is when the node found the first of them.
 	Lost      []int     `json:"lost_partitions,omitempty"`
 	LostSince time.Time `json:"lost_since,omitzero"`
 }

@@ -2,25 +2,29 @@ package schema
 
 import "github.com/starling-kv/starling/internal/whatif"
 
-// History is a row of samples, each of what happened since the one before.
+// History is a time series of a node's activity. The slices are parallel, and each sample covers the time
+// since the previous one.
 type History struct {
-	At      []int64  `json:"at"` // Unix seconds
+	At      []int64  `json:"at"` // time of each sample, in Unix seconds
 	Refused []uint32 `json:"refused"`
-	Stale   []uint32 `json:"stale"` // answers of replicas that lacked what others held
+	Stale   []uint32 `json:"stale"` // replies from replicas that lacked a version that others had
 	Healed  []uint32 `json:"healed"`
-	Owed    []uint32 `json:"owed"` // hints for other nodes, at that moment
-	// Reads and Writes have the counts of [Latencies], without the zeros at the end.
+	Owed    []uint32 `json:"owed"` // hints waiting for delivery at the time of the sample
+	// Reads and Writes hold a latency histogram for each sample, without trailing zeros. The first bucket
+	// ends at 128 µs, and each further one doubles the bound.
 	Reads  [][]uint32 `json:"reads"`
 	Writes [][]uint32 `json:"writes"`
 }
 
-// WhatIf is the estimate of what requests would have got with another n, r or w.
+// WhatIf is the response to /whatif: an estimate of the staleness and latency that requests would have had
+// with another n, r or w.
 type WhatIf struct {
 	whatif.Report
 
 	Period whatif.Period `json:"period"`
-	// Busiest are buckets that the client may read. A report on one bucket has none.
+	// Busiest lists the busiest of the buckets that the client may read. It is empty in a report on one
+	// bucket.
 	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
-	Nodes   []string          `json:"nodes"`            // whose samples count
-	Silent  map[string]string `json:"silent,omitempty"` // why those of other nodes do not
+	Nodes   []string          `json:"nodes"`            // nodes whose samples are included
+	Silent  map[string]string `json:"silent,omitempty"` // for each other node, why its samples are missing
 }
