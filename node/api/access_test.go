@@ -163,7 +163,7 @@ func TestAccess(t *testing.T) {
 		}
 		fields[caller] = "Authorization: Bearer " + text
 	}
-	requested := 0
+	sent := 0
 	for _, r := range n.routes {
 		if _, ruled := requiredRoles[r.Path]; !ruled {
 			t.Errorf("say in the table needs who may use %s", r.Path)
@@ -179,7 +179,7 @@ func TestAccess(t *testing.T) {
 					need = requiredRoles[r.Path][0]
 				}
 				for caller, field := range fields {
-					requested++
+					sent++
 					table.requireTokens() // an earlier request may have turned authentication off
 					may := caller == "secret" || slices.Contains(strings.Fields(allowedCallers[need]), caller)
 					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
@@ -192,7 +192,7 @@ func TestAccess(t *testing.T) {
 		}
 	}
 	t.Logf("figure: %d routes, %d kinds of caller, %d requests; %d routes are out of reach on the data port",
-		len(n.routes), len(fields), requested, len(adminOnly))
+		len(n.routes), len(fields), sent, len(adminOnly))
 }
 
 // An access error tells the client how to fix it. The audit log records denials and changes, but no secrets.

@@ -1,13 +1,142 @@
 package api
 
 import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
 	"fmt"
+	"io"
+	"net"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/httpd"
 )
+
+// replayConn is an in-memory connection whose client has sent all its bytes and closed its side.
+type replayConn struct {
+	net.Conn
+
+	sent   io.Reader
+	got    bytes.Buffer
+	closed chan struct{}
+}
+
+// replayRequests sends the bytes to a port of the server, and returns the responses once the server has
+// closed the connection.
+func replayRequests(s *Server, p httpd.Port, sent []byte) []byte {
+	wire := &replayConn{sent: bytes.NewReader(sent), closed: make(chan struct{})}
+	s.server.ServeConn(wire, p, false)
+	<-wire.closed
+	return wire.got.Bytes()
+}
+
+func (t *replayConn) Read(b []byte) (int, error) { return t.sent.Read(b) }
+
+func (t *replayConn) Write(b []byte) (int, error) { return t.got.Write(b) }
+
+func (t *replayConn) Close() error { close(t.closed); return nil }
+
+func (t *replayConn) SetDeadline(time.Time) error { return nil }
+
+func (t *replayConn) SetReadDeadline(time.Time) error { return nil }
+
+func (t *replayConn) SetWriteDeadline(time.Time) error { return nil }
+
+func (t *replayConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }
+
+func (t *replayConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
+
+// validatingKV is a KV that fails the test if it receives a request that the API should have refused.
+type validatingKV struct {
+	memoryItems
+
+	t *testing.T
+}
+
+func (v *validatingKV) checkRequest(key kv.Key, o coordinator.Options) {
+	if err := key.Validate(); err != nil {
+		v.t.Errorf("the key %q came through: %v", key, err)
+	}
+	if o.N < 0 || o.N > kv.MaxN || o.Timeout < 0 || o.Timeout > coordinator.MaxTimeout {
+		v.t.Errorf("the options %+v came through", o)
+	}
+}
+
+func (v *validatingKV) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+	v.checkRequest(g.Key, g.Options)
+	return readResult(newValue(1, "milk"), newValue(2, "bread")), nil
+}
+
+func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+	if l.Limit < 0 || l.Limit > coordinator.MaxList {
+		v.t.Errorf("a limit of %d came through", l.Limit)
+	}
+	return coordinator.Listed{}, nil
+}
+
+func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+	v.checkRequest(p.Key, p.Options)
+	if len(p.Value) > 4<<20 {
+		v.t.Errorf("%d bytes came through", len(p.Value))
+	}
+	return coordinator.PutDone{Token: newToken(1, 1), Siblings: 1}, nil
+}
+
+// FuzzConnection sends arbitrary bytes to the server. All responses must be valid HTTP, none may be an
+// internal error, and no invalid request may reach the store.
+func FuzzConnection(f *testing.F) {
+	for _, c := range smugglingCases {
+		if len(c.sent) < 1000 {
+			f.Add([]byte(c.sent))
+		}
+	}
+	f.Add([]byte(formatRequest("PUT", "/kv/b/%00?n=3&w=2&timeout=1s", "Content-Length: 2", "X-Starling-Meta-A: b", `If-Match: "x"`) + "hi" +
+		formatRequest("GET", "/kv/b/k", "Accept: application/json") + formatRequest("HEAD", "/cluster")))
+	store := new(validatingKV)
+	s := newServer(f, store)
+	f.Fuzz(func(t *testing.T, sent []byte) {
+		store.t = t
+		answers := replayRequests(s, httpd.DataPort, sent)
+		if s.server.Usage().HeldBytes != 0 || s.server.Usage().Requests != 0 {
+			t.Error("something was not given back")
+		}
+		checkResponses(t, answers)
+	})
+}
+
+// checkResponses checks that b is a sequence of HTTP responses without server errors. It does not know the
+// requests, so it stops at a response that may belong to a HEAD.
+func checkResponses(t *testing.T, b []byte) {
+	t.Helper()
+	r := bufio.NewReader(bytes.NewReader(b))
+	for {
+		if _, err := r.Peek(1); err != nil {
+			return
+		}
+		resp, err := http.ReadResponse(r, &http.Request{Method: http.MethodGet})
+		if err != nil {
+			t.Fatalf("%v in %q", err, b)
+		}
+		if resp.StatusCode >= http.StatusInternalServerError && resp.StatusCode != http.StatusHTTPVersionNotSupported {
+			t.Fatalf("answered %d: %q", resp.StatusCode, b)
+		}
+		body, err := io.ReadAll(resp.Body)
+		_ = resp.Body.Close()
+		if errors.Is(err, io.ErrUnexpectedEOF) || strings.HasPrefix(string(body), "HTTP/1.1 ") || bytes.Contains(body, []byte("\nHTTP/1.1 ")) {
+			return
+		}
+		if err != nil {
+			t.Fatalf("%v in %q", err, b)
+		}
+	}
+}
 
 // FuzzRoutes sends arbitrary queries and bodies to the routes. No response may be an internal error.
 func FuzzRoutes(f *testing.F) {

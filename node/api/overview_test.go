@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -82,9 +83,9 @@ func TestDevControl(t *testing.T) {
 
 func TestNodes(t *testing.T) {
 	for name, c := range map[string]struct {
-		hintText admin.Told
-		copies   string
-		want     string
+		reply  admin.Told
+		copies string
+		want   string
 	}{
 		"another node answers": {
 			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
@@ -96,7 +97,7 @@ func TestNodes(t *testing.T) {
 		},
 		"an earlier release": {admin.Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
 	} {
-		n := startServer(t, new(fakeKV), func(o *Options) { o.Overview = &fakeOverview{replies: map[string]admin.Told{"n2": c.hintText}} })
+		n := startServer(t, new(fakeKV), func(o *Options) { o.Overview = &fakeOverview{replies: map[string]admin.Told{"n2": c.reply}} })
 		if a := do(t, n.admin, "GET", "/nodes", ""); !strings.Contains(a.body, c.copies) || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %s", name, a.body)
 		}
@@ -149,5 +150,60 @@ func TestContentSecurityPolicy(t *testing.T) {
 	}
 	if v := do(t, n.data, "GET", "/kv/b/k", "", "Sec-Fetch-Site: none"); v.Header.Get("Content-Security-Policy") != "" {
 		t.Errorf("a value for clients has a policy: %v", v.Header)
+	}
+}
+
+// overviewWithSamples returns an overview with one sampled write for each of the buckets.
+func overviewWithSamples(buckets ...string) *fakeOverview {
+	o := new(fakeOverview)
+	for _, name := range buckets {
+		o.ledger.Add(name, epoch, (&whatif.Write{W: 1, Acks: make([]whatif.Ack, 3)}).Counts())
+	}
+	return o
+}
+
+func TestWhatIfAddsUpAllNodes(t *testing.T) {
+	theirs, err := json.Marshal(overviewWithSamples("b", "b", "c").WhatIf(whatif.LastHour))
+	if err != nil {
+		t.Fatal(err)
+	}
+	own, table := overviewWithSamples("b"), new(fakeAccess)
+	own.replies = map[string]admin.Told{
+		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: httpd.NoRouteMessage + ": keys are under /kv/"},
+		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
+	}
+	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) { o.Overview = own })
+	get := func(target string, headers ...string) (got schema.WhatIf) {
+		t.Helper()
+		if a := do(t, n.admin, "GET", target, "", headers...); a.status != http.StatusOK || json.Unmarshal([]byte(a.body), &got) != nil {
+			t.Fatalf("%s: %d %s", target, a.status, a.body)
+		}
+		return got
+	}
+	for target, want := range map[string]uint64{
+		"/whatif/b": 3, "/whatif/b?period=today": 3, "/whatif/b?self=true": 1, "/whatif/c": 1, "/whatif/idle": 0, "/whatif": 4,
+	} {
+		if got := get(target); got.Timed != want {
+			t.Errorf("%s: %+v", target, got)
+		}
+	}
+	got := get("/whatif")
+	if !slices.Contains(got.Nodes, "n2") || len(got.Silent) != 3 || !strings.Contains(got.Silent["n4"], "previous release") ||
+		len(got.Busiest) != 2 || got.Busiest[0].Bucket != "b" {
+		t.Errorf("%+v", got)
+	}
+	for target, want := range map[string]string{"/whatif/b?period=week": "use hour or today", "/whatif/": "bucket", "/whatif/b/k": "bucket"} {
+		if a := do(t, n.admin, "GET", target, ""); a.status != http.StatusBadRequest || !strings.Contains(a.body, want) {
+			t.Errorf("%s: %d %s", target, a.status, a.body)
+		}
+	}
+
+	text, _, err := table.createToken(access.Grant{Role: access.Metrics})
+	if err != nil {
+		t.Fatal(err)
+	}
+	table.requireTokens()
+	if got := get("/whatif", "Authorization: Bearer "+text); got.Timed != 4 || len(got.Busiest) > 0 {
+		t.Errorf("a token that reads no bucket is shown %+v", got)
 	}
 }

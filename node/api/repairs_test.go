@@ -21,8 +21,8 @@ func TestRepairState(t *testing.T) {
 }
 
 func TestStartRepair(t *testing.T) {
-	requested := new(fakeRepairs)
-	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = requested })
+	fake := new(fakeRepairs)
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = fake })
 	for target, want := range map[string]string{
 		"/repair?partition=x":  "number of a partition",
 		"/repair?partition=-1": "number of a partition",
@@ -39,11 +39,11 @@ func TestStartRepair(t *testing.T) {
 	if a := do(t, n.admin, "POST", "/repair", ""); a.status != 202 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	if len(requested.scopes) != 2 || requested.scopes[0].Bucket != "carts" || *requested.scopes[0].Partition != 7 || requested.scopes[0].Node != "n2" ||
-		requested.scopes[1] != (admin.Selection{}) {
-		t.Errorf("asked %+v", requested.scopes)
+	if len(fake.scopes) != 2 || fake.scopes[0].Bucket != "carts" || *fake.scopes[0].Partition != 7 || fake.scopes[0].Node != "n2" ||
+		fake.scopes[1] != (admin.Selection{}) {
+		t.Errorf("asked %+v", fake.scopes)
 	}
-	requested.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}
+	fake.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}
 	if a := do(t, n.admin, "POST", "/repair", ""); a.status != 503 || !strings.Contains(a.body, "under way") {
 		t.Errorf("%d %s", a.status, a.body)
 	}

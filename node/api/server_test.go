@@ -224,7 +224,7 @@ func TestTimeoutWithoutUnit(t *testing.T) {
 	for timeout, hint := range map[string]string{"5": "5 ms were asked for: timeout=5s for seconds", "5ms": "", "61": ""} {
 		for _, method := range []string{"GET", "PUT"} {
 			e := n.do(method, "/kv/b/k?timeout="+timeout, "").decodeError(t)
-			if _, hintText, _ := strings.Cut(e.Message, "; "); e.Code != kv.CodeTimeout || hintText != hint {
+			if _, suffix, _ := strings.Cut(e.Message, "; "); e.Code != kv.CodeTimeout || suffix != hint {
 				t.Errorf("%s %s: %s: %s", method, timeout, e.Code, e.Message)
 			}
 		}

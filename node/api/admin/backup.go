@@ -91,8 +91,8 @@ func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
 	out := schema.RestoreKeyJSON{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
 	if err != nil {
 		out.Error = err.Error()
-		if reply, ok := errors.AsType[*kv.Error](err); ok {
-			out.Code = reply.Code
+		if kvErr, ok := errors.AsType[*kv.Error](err); ok {
+			out.Code = kvErr.Code
 		}
 	}
 	return out

@@ -151,8 +151,8 @@ func mergeKeyLists(from, target coordinator.Listed, deleteExtra bool) (keys []ke
 func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	for range copyAttempts {
 		changed, err = s.Copy(ctx, from, to, missing)
-		reply, ok := errors.AsType[*kv.Error](err)
-		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, reply.Code)
+		kvErr, ok := errors.AsType[*kv.Error](err)
+		transient := ok && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, kvErr.Code)
 		if !transient || deadline.Sleep(ctx, copyRetryDelay) != nil {
 			break
 		}
@@ -183,8 +183,8 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 		switch {
 		case errs[i] != nil:
 			reason := errs[i].Error()
-			if reply, ok := errors.AsType[*kv.Error](errs[i]); ok {
-				reason = reply.Message
+			if kvErr, ok := errors.AsType[*kv.Error](errs[i]); ok {
+				reason = kvErr.Message
 			}
 			out.Failed = append(out.Failed, schema.FailedKey{Key: jsontext.Text(k.Name), Error: reason})
 		case !changed[i]:

@@ -86,14 +86,14 @@ func (s *Service) getNodes(x *httpd.Exchange) error {
 
 // gatherStates requests the state of the other nodes, and returns one entry for each of known.Nodes.
 func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
-	own, reply := s.localState(known), s.Overview.Ask(ctx, "/nodes?self=true")
+	own, replies := s.localState(known), s.Overview.Ask(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
 		if n.Name == known.Node && n.ID == own.ID {
 			states[i] = own
 			continue
 		}
-		states[i] = mergeNodeState(n, reply[n.Name])
+		states[i] = mergeNodeState(n, replies[n.Name])
 	}
 	return states
 }
@@ -332,10 +332,10 @@ func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whati
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	reply := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
-	for _, node := range slices.Sorted(maps.Keys(reply)) {
+	replies := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
+	for _, node := range slices.Sorted(maps.Keys(replies)) {
 		var more whatif.Buckets
-		switch t := reply[node]; {
+		switch t := replies[node]; {
 		case strings.HasPrefix(t.Silent, httpd.NoRouteMessage):
 			out.Silent[node] = "it runs a previous release, which takes no samples"
 		case t.Silent != "":

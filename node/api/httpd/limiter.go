@@ -54,8 +54,8 @@ const (
 	maxWait = time.Second
 )
 
-func newLimiter(maxBytes int, lag func() time.Duration) *limiter {
-	return &limiter{maxLimit: maxBytes, minLimit: min(maxBytes, minRequests), lag: lag, limit: maxBytes}
+func newLimiter(maxLimit int, lag func() time.Duration) *limiter {
+	return &limiter{maxLimit: maxLimit, minLimit: min(maxLimit, minRequests), lag: lag, limit: maxLimit}
 }
 
 // acquire waits until a request is admitted, the timeout passes, or done is closed. It returns the time spent

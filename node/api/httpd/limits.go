@@ -91,8 +91,8 @@ func filesForClients() int {
 	if err != nil {
 		return 1 << 20
 	}
-	maxBytes := int(min(limit, 1<<30))
-	return maxBytes - min(maxBytes/2, max(maxBytes/4, minReservedFiles))
+	files := int(min(limit, 1<<30))
+	return files - min(files/2, max(files/4, minReservedFiles))
 }
 
 // openFiles returns a lower bound on the number of open files, given the newest connection. The kernel

@@ -32,12 +32,12 @@ type memoryItems struct {
 }
 
 // recordRequest locks the store and records a request. It returns the function that unlocks the store.
-func (m *memoryItems) recordRequest(requested any) (func(), error) {
+func (m *memoryItems) recordRequest(req any) (func(), error) {
 	m.mu.Lock()
 	if m.items == nil {
 		m.items = map[kv.Key]string{}
 	}
-	m.requests = append(m.requests, requested)
+	m.requests = append(m.requests, req)
 	return m.mu.Unlock, m.err
 }
 

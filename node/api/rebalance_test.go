@@ -17,27 +17,27 @@ type fakeRebalancer struct {
 	refused      error
 }
 
-func (o *fakeRebalancer) Plan(_ context.Context, requested rebalance.Order) (rebalance.Plan, error) {
-	o.request = requested
-	return rebalance.Plan{Order: requested, Title: "layout 2"}, o.refused
+func (o *fakeRebalancer) Plan(_ context.Context, req rebalance.Order) (rebalance.Plan, error) {
+	o.request = req
+	return rebalance.Plan{Order: req, Title: "layout 2"}, o.refused
 }
 
-func (o *fakeRebalancer) Obey(ctx context.Context, requested rebalance.Order, basis string) (rebalance.Plan, error) {
+func (o *fakeRebalancer) Obey(ctx context.Context, req rebalance.Order, basis string) (rebalance.Plan, error) {
 	o.appliedBasis = basis
-	return o.Plan(ctx, requested)
+	return o.Plan(ctx, req)
 }
 
 func TestChangeRequests(t *testing.T) {
-	requested := new(fakeRebalancer)
-	n := startServer(t, new(fakeKV), func(o *Options) { o.Orders = requested })
+	fake := new(fakeRebalancer)
+	n := startServer(t, new(fakeKV), func(o *Options) { o.Orders = fake })
 	weight, zone := uint32(2), ""
 	want := rebalance.Order{Kind: rebalance.OrderSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
 	const target = "/change?order=set&nodes=n1,n2&weight=2&zone=&minority=true&basis=c0ffee"
-	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || requested.appliedBasis != "" {
+	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || fake.appliedBasis != "" {
 		t.Errorf("%+v", a)
 	}
-	if a := do(t, n.admin, "POST", target, ""); a.status != 200 || requested.appliedBasis != "c0ffee" || !reflect.DeepEqual(requested.request, want) {
-		t.Errorf("%+v, asked %+v", a, requested)
+	if a := do(t, n.admin, "POST", target, ""); a.status != 200 || fake.appliedBasis != "c0ffee" || !reflect.DeepEqual(fake.request, want) {
+		t.Errorf("%+v, asked %+v", a, fake)
 	}
 	if a := do(t, n.data, "POST", target, ""); a.status != 404 {
 		t.Errorf("clients change the layout: %+v", a)
@@ -51,7 +51,7 @@ func TestChangeRequests(t *testing.T) {
 		{&rebalance.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
 		{admin.ErrReplanned, 409, "replanned"},
 	} {
-		requested.refused = c.refused
+		fake.refused = c.refused
 		if a := do(t, n.admin, "POST", "/change?order=join&nodes=n4", ""); a.status != c.status || !strings.Contains(a.body, c.code) {
 			t.Errorf("%v: %+v", c.refused, a)
 		}
