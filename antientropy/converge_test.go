@@ -14,8 +14,16 @@ import (
 
 var (
 	seedFlag = flag.Uint64("seed", 0, "replay only the random run with this seed")
-	runs     = flag.Int("runs", int(trials.Of(150)), "how many random runs to make")
+	runs     = flag.Int("runs", defaultRuns(), "how many random runs to make")
 )
+
+// defaultRuns returns the number of random histories to run. Each is expensive, so the default is small.
+func defaultRuns() int {
+	if trials.All() {
+		return int(trials.Of(150))
+	}
+	return int(trials.Of(50))
+}
 
 // TestReplicasConverge runs random histories on random clusters, and checks that the replicas end up equal.
 // Writes use any n and reach each replica immediately, late or never. The faults include lost, refused and
@@ -35,7 +43,7 @@ func TestReplicasConverge(t *testing.T) {
 }
 
 func TestRunsReplay(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range trials.Of(20) {
 		if a, b := randomRun(t, seed+1), randomRun(t, seed+1); a != b {
 			t.Fatalf("seed %d gave two histories:\n%s", seed+1, firstDifference(a, b))
 		}

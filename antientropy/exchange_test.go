@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -13,7 +14,10 @@ import (
 func TestLargeLeavesAreNotListed(t *testing.T) {
 	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
-		const items = 20_000
+		items := int64(10_000) // listing all their digests would exceed the limit below
+		if trials.All() {
+			items = 20_000
+		}
 		for i := range items {
 			c.writeReplicated(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
 		}

@@ -15,6 +15,7 @@ import (
 	"go.uber.org/goleak"
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -22,7 +23,7 @@ import (
 // TestMain raises the default number of random runs, because they are cheap in this package. Command-line
 // flags override the default.
 func TestMain(m *testing.M) {
-	if err := flag.Set("rapid.checks", "5000"); err != nil {
+	if err := flag.Set("rapid.checks", strconv.FormatUint(trials.Of(5000), 10)); err != nil {
 		panic(err)
 	}
 	flag.Parse()
