@@ -23,7 +23,7 @@ import (
 )
 
 // BinaryVariable is the environment variable that names an existing binary, which [Main] then does not build.
-const BinaryVariable = "STARLING_TEST_BINARY"
+const BinaryVariable = "CHAOS_BINARY"
 
 var (
 	// Binary is the path of the starling binary under test. [Main] sets it.
