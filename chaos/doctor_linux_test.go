@@ -138,8 +138,8 @@ func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 			"func datasync(f *os.File) error {\n", "func datasync(f *os.File) error {\n\t_ = unix.Nanosleep(&unix.Timespec{Nsec: 200e6}, nil)\n",
 		},
 		"../node/store.go": {
-			"Now: time.Now, Clock: NewClock(time.Now)",
-			"Now: " + ahead + ", Clock: NewClock(" + ahead + ")",
+			"Now: time.Now, Clock: core.NewClock(time.Now)",
+			"Now: " + ahead + ", Clock: core.NewClock(" + ahead + ")",
 		},
 	})
 	c.restartLast().AwaitReady()
