@@ -40,7 +40,7 @@ func TestStatusBeforeTheCluster(t *testing.T) {
 	checkGolden(t, "status-joining", starling(t, "", "status", "--endpoint", server).out)
 }
 
-// dumpLineJSON is a line of /replica.
+// dumpLineJSON returns one line of a /replica response.
 func dumpLineJSON(partition int, key, hash, target string) string {
 	const line = `{"bucket":"b","key":%q,"item_kind":"","partition":%d,"target":%q,"hash":%q,"n_max":2}` + "\n"
 	return fmt.Sprintf(line, key, partition, target, hash)

@@ -36,7 +36,8 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// commandLine is the command line.
+// commandLine is the grammar of the program. Kong derives the commands, the flags and the help from its
+// fields.
 type commandLine struct {
 	Dev        labcmd.DevCmd          `cmd:"" help:"Run a cluster on this machine, for development."`
 	Serve      servecmd.ServeCmd      `cmd:"" help:"Run one node."`

@@ -109,7 +109,7 @@ func (f *fakeCluster) recordRequest(name, path string, r *http.Request) int {
 	return f.fault(name, r)
 }
 
-// serveAdmin answers operators.
+// serveAdmin serves the admin routes.
 func (f *fakeCluster) serveAdmin(name, path string, w http.ResponseWriter, r *http.Request) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -86,7 +86,7 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 	}
 	created := starling(t, "", "token", "create", "--role", "write", "--bucket", "carts", "--rate", "1000", "--secret-file", secretFile)
 	made := created.out
-	// Prometheus sends the whole content of a token file.
+	// Standard output must hold only the token, because Prometheus sends the whole content of a token file.
 	if len(strings.Fields(made)) != 1 || !strings.Contains(created.err, "write carts, until 20") ||
 		!strings.Contains(created.err, "known to n1") {
 		t.Errorf("a token: %+v", created)

@@ -36,7 +36,7 @@ type scenario struct {
 	steps []func(*scenarioRun) (any, error)
 }
 
-// scenarioRun is a story being told.
+// scenarioRun is the state that the steps of a running scenario share.
 type scenarioRun struct {
 	t           *testing.T
 	client      *client.Client

@@ -122,8 +122,8 @@ type removalConfirmation struct {
 // IsBool tells the parser that the flag needs no value.
 func (*removalConfirmation) IsBool() bool { return true }
 
-// Decode takes the next word as the names unless it is a flag. If "remove n5 --yes n6" took n6 for
-// another node instead, a mistyped confirmation would remove both.
+// Decode takes the next word as a list of node names unless it is a flag. If "remove n5 --yes n6" treated n6
+// as a second node to remove, a mistyped confirmation would remove both.
 func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error { //nolint:unparam // implements kong.MapperValue
 	c.given = true
 	if !ctx.Scan.Peek().IsValue() {

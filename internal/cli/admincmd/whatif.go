@@ -144,7 +144,7 @@ func printLowerRAdvice(p *base.Page, reads []whatif.Option) {
 	case lower.Missed.Ratio >= minShare:
 		often = "1 of " + humanize.Comma(int64(math.Round(1/lower.Missed.Ratio)))
 	case lower.Missed.High > 0.5:
-		return // too few samples to say anything
+		return // too few samples for a useful estimate
 	}
 	p.Linef("r=%d would save %s at p99, and miss a write in %s reads.", lower.Count, formatLatency(reads[i].P99-lower.P99), often)
 }

@@ -69,7 +69,7 @@ func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error
 	return v, nil
 }
 
-// backupIDFlag is one of the backups.
+// backupIDFlag selects one backup in a repository.
 type backupIDFlag struct {
 	At string `placeholder:"ID" help:"A backup as list shows it; the latest by default."`
 }

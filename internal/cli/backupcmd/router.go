@@ -75,7 +75,7 @@ func rediscoverCluster(ctx context.Context, r base.ClusterFlags, known schema.Cl
 	return c, err
 }
 
-// setCluster goes by what was found.
+// setCluster replaces the router's cluster state and member list.
 func (s *router) setCluster(c schema.Cluster, members []base.AdminEndpoint) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -58,7 +58,8 @@ const (
 	maxRechecks = 4
 )
 
-// Connect finds the cluster.
+// Connect finds the cluster and the admin ports of its members. It also returns the initial description of a
+// new backup of that cluster.
 func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.Creation, error) {
 	found, err := newRouter(ctx, r)
 	if err != nil {

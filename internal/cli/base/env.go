@@ -29,7 +29,8 @@ type Env struct {
 
 // RunningNode is the part of a started node that the serve command uses.
 type RunningNode interface {
-	// Pending returns what the node is waiting for before it can serve requests and has its own data.
+	// Pending returns the conditions that the node still waits for before it can serve requests and has its
+	// own data.
 	Pending() []string
 	// Wait blocks until the node stops, and returns the error that stopped it.
 	Wait() error

@@ -96,6 +96,6 @@ func listenTCP(ctx context.Context, address string) (net.Listener, error) {
 
 func random64() uint64 {
 	var b [8]byte
-	_, _ = rand.Read(b[:]) // never fails
+	_, _ = rand.Read(b[:]) // crypto/rand.Read never fails
 	return binary.LittleEndian.Uint64(b[:])
 }

@@ -131,7 +131,8 @@ func (c *ChaosCmd) stagingConfig(caller base.Caller) *chaos.Staging {
 	return s
 }
 
-// directClient keeps its connections, and uses no proxy, which could not reach the run's own nodes.
+// directClient reuses its connections. It uses no proxy, because a proxy could not reach the nodes that the
+// chaos run starts.
 var directClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 16}}
 
 func openWithoutProxy(ctx context.Context, method, target string) (io.ReadCloser, error) {

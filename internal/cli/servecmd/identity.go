@@ -112,7 +112,7 @@ func HostName() string {
 func createSecret(dir, name, path string) error {
 	d, err := datadir.OpenDir(dir, name, func() uint64 {
 		var b [8]byte
-		_, _ = rand.Read(b[:]) // never fails
+		_, _ = rand.Read(b[:]) // crypto/rand.Read never fails
 		return binary.LittleEndian.Uint64(b[:])
 	})
 	if err != nil {
@@ -122,7 +122,7 @@ func createSecret(dir, name, path string) error {
 		return errors.Join(err, d.Close())
 	}
 	made := make([]byte, secret.Least)
-	_, _ = rand.Read(made) // never fails
+	_, _ = rand.Read(made) // crypto/rand.Read never fails
 	if err := datadir.ReplaceFile(path, []byte(hex.EncodeToString(made)+"\n")); err != nil {
 		return errors.Join(fmt.Errorf("store a new secret: %w", err), d.Close())
 	}

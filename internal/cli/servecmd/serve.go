@@ -199,7 +199,7 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 // name. The other nodes must first notice that this member is down.
 const rejoinPause = 2 * time.Second
 
-// startupPoll is how often a starting node is asked what it is still waiting for.
+// startupPoll is the interval at which serve checks whether a starting node is ready.
 const startupPoll = 100 * time.Millisecond
 
 // serveUntil waits until ctx is done or the node fails, and closes the node. It sends READY=1 to systemd only
