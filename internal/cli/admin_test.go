@@ -67,7 +67,7 @@ func TestStatusReplicas(t *testing.T) {
 	}
 	r = starling(t, "", "status", "--replicas")
 	checkGolden(t, "replicas", r.out)
-	if !strings.Contains(r.err, "see starling repair") {
+	if !strings.Contains(r.err, "run starling repair") {
 		t.Errorf("%+v", r)
 	}
 
@@ -94,7 +94,7 @@ func TestNoAdminPortReachable(t *testing.T) {
 	t.Setenv("STARLING_ENDPOINT", node.URL)
 	for _, args := range [][]string{{"status"}, {"status", "--replicas"}, {"backup", "create", t.TempDir()}} {
 		r := starling(t, "", args...)
-		if r.code == 0 || !strings.Contains(r.err, "not reached from here: run this on the machine of a node") {
+		if r.code == 0 || !strings.Contains(r.err, "unreachable from here: run this on a node's machine") {
 			t.Errorf("%v: %+v", args, r)
 		}
 		if progress := strings.Contains(r.out, "n1    alive"); progress != (len(args) == 1) {
@@ -114,7 +114,7 @@ func TestResolveAdminEndpoint(t *testing.T) {
 	}))
 	defer liar.Close()
 	o := base.ResolveAdminEndpoint(t.Context(), schema.Node{Name: "n1", ClientAddr: strings.TrimPrefix(liar.URL, "http://")})
-	if o.Err == nil || !strings.Contains(o.Err.Error(), "there answers n2") || !strings.Contains(o.Err.Error(), "--admin") {
+	if o.Err == nil || !strings.Contains(o.Err.Error(), "n2 responds there") || !strings.Contains(o.Err.Error(), "--admin") {
 		t.Errorf("another node answers: %v", o.Err)
 	}
 	if o := base.ResolveAdminEndpoint(t.Context(), schema.Node{Name: "n2", ClientAddr: at(1)}); o.Err != nil || o.URL != f.nodes[1].URL {
@@ -160,8 +160,8 @@ func TestRepairRefuses(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"--partition=5000"}, "they are 0 to 3"},
-		{[]string{"--partition=-1"}, "they are 0 to 3"},
+		{[]string{"--partition=5000"}, "use 0 to 3"},
+		{[]string{"--partition=-1"}, "use 0 to 3"},
 		{[]string{"--partition=x"}, "--partition"},
 		{[]string{"--node=nope"}, "no member is named nope"},
 		{[]string{"--bucket=a/b"}, "letters, digits"},

@@ -457,7 +457,7 @@ func TestBackupWarnsWithoutQuorum(t *testing.T) {
 	for stopped, warns := range []bool{false, true} {
 		c.check(c.nodes[2-stopped].Close())
 		r := starling(t, "", "backup", "create", c.repository)
-		if r.code != 0 || strings.Contains(r.err, "could not be read at one moment") != warns {
+		if r.code != 0 || strings.Contains(r.err, "had no consistent snapshot") != warns {
 			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
 		}
 	}

@@ -46,7 +46,7 @@ func TestBenchRun(t *testing.T) {
 func TestBenchRunTable(t *testing.T) {
 	newFakeCluster(t, 1)
 	r := benchRun(t, "--rate=100", "--no-tokens")
-	for _, want := range []string{"open loop, 100 requests a second", "PER SECOND", "sent after it was due"} {
+	for _, want := range []string{"open loop, 100 requests per second", "PER SECOND", "send delay"} {
 		if !strings.Contains(r.out, want) || r.code != 0 {
 			t.Errorf("no %q: %+v", want, r)
 		}

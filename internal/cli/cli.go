@@ -39,47 +39,57 @@ import (
 // commandLine is the grammar of the program. Kong derives the commands, the flags and the help from its
 // fields.
 type commandLine struct {
-	Dev        labcmd.DevCmd          `cmd:"" help:"Run a cluster on this machine, for development."`
-	Serve      servecmd.ServeCmd      `cmd:"" help:"Run one node."`
-	Put        datacmd.PutCmd         `cmd:"" help:"Store a value."`
-	Get        datacmd.GetCmd         `cmd:"" help:"Print a value."`
-	Delete     datacmd.DeleteCmd      `cmd:"" help:"Delete a key."`
-	Counter    datacmd.CounterCmd     `cmd:"" help:"Add to a number, or print it."`
-	Set        datacmd.SetCmd         `cmd:"" help:"Change or list a set."`
-	Hash       datacmd.HashCmd        `cmd:"" help:"Change or list a hash: fields with values."`
-	ZSet       datacmd.ZSetCmd        `cmd:"" name:"zset" help:"Change or list a sorted set: items with scores."`
-	Expire     datacmd.ExpireCmd      `cmd:"" help:"Let a key end, with all that stands under it."`
-	Bucket     datacmd.BucketCmd      `cmd:"" help:"Show and set what buckets have by default, and their limits."`
-	List       datacmd.ListCmd        `cmd:"" help:"List the keys of a bucket."`
-	Watch      datacmd.WatchCmd       `cmd:"" help:"Print keys as they change, or run a command for each."`
-	Status     admincmd.StatusCmd     `cmd:"" help:"Show the cluster, or where a key lives."`
-	Doctor     admincmd.DoctorCmd     `cmd:"" help:"Say what is wrong with the cluster, and what to do about it."`
-	Whatif     admincmd.WhatIfCmd     `cmd:"" help:"Show how stale reads are, and would be with another r or w."`
-	Console    admincmd.ConsoleCmd    `cmd:"" help:"Show the cluster in a browser."`
-	Cluster    admincmd.ClusterCmd    `cmd:"" help:"Change the cluster while it serves: join, leave, remove, replace."`
-	Repair     admincmd.RepairCmd     `cmd:"" help:"Compare replicas now, and make them equal."`
-	Quarantine admincmd.QuarantineCmd `cmd:"" help:"List, restore or discard what a disk that was set back held."`
-	Backup     backupcmd.BackupCmd    `cmd:"" help:"Back up the cluster, restore it, look after backups."`
-	Import     datacmd.ImportCmd      `cmd:"" help:"Store the files of a directory."`
-	Verify     datacmd.VerifyCmd      `cmd:"" help:"Compare the files of a directory with what every node returns."`
-	Bench      labcmd.BenchCmd        `cmd:"" help:"Measure the cluster under load, alone or beside others."`
-	Chaos      labcmd.ChaosCmd        `cmd:"" help:"Inject faults into a cluster under load, and check its promises."`
-	Secret     admincmd.SecretCmd     `cmd:"" help:"Show how far the cluster's secret is replaced."`
-	CA         admincmd.CACmd         `cmd:"" name:"ca" help:"Print what clients trust the nodes by who use HTTPS."`
-	Token      admincmd.TokenCmd      `cmd:"" help:"Make, list and revoke access tokens."`
-	Access     admincmd.AccessCmd     `cmd:"" help:"Close the cluster to who has no access token, or open it."`
-	Completion completionCmd          `cmd:"" help:"Have bash, zsh or fish complete commands and flags."`
-	Version    versionCmd             `cmd:"" help:"Say which version this is."`
-	HelpCmd    helpCmd                `cmd:"" name:"help" help:"Show the help for a command."`
+	Dev   labcmd.DevCmd     `cmd:"" group:"run" help:"Run a development cluster on this machine."`
+	Serve servecmd.ServeCmd `cmd:"" group:"run" help:"Run a node."`
 
-	Release versionFlag `name:"version" help:"Say which version this is."`
+	Put     datacmd.PutCmd     `cmd:"" group:"data" help:"Store a value."`
+	Get     datacmd.GetCmd     `cmd:"" group:"data" help:"Print a value."`
+	Delete  datacmd.DeleteCmd  `cmd:"" group:"data" help:"Delete a key."`
+	List    datacmd.ListCmd    `cmd:"" group:"data" help:"List the keys in a bucket."`
+	Watch   datacmd.WatchCmd   `cmd:"" group:"data" help:"Print changes to keys, or run a command for each."`
+	Expire  datacmd.ExpireCmd  `cmd:"" group:"data" help:"Set or show a key's expiry."`
+	Counter datacmd.CounterCmd `cmd:"" group:"data" help:"Increment or read a counter."`
+	Set     datacmd.SetCmd     `cmd:"" group:"data" help:"Change or list a set."`
+	Hash    datacmd.HashCmd    `cmd:"" group:"data" help:"Change or list a hash (fields with values)."`
+	ZSet    datacmd.ZSetCmd    `cmd:"" group:"data" name:"zset" help:"Change or list a sorted set (items with scores)."`
+	Bucket  datacmd.BucketCmd  `cmd:"" group:"data" help:"Manage buckets and their settings."`
+	Import  datacmd.ImportCmd  `cmd:"" group:"data" help:"Store the files in a directory as keys."`
+	Verify  datacmd.VerifyCmd  `cmd:"" group:"data" help:"Check an imported directory through every node."`
+
+	Status     admincmd.StatusCmd     `cmd:"" group:"admin" help:"Show the nodes, or the replicas of a key."`
+	Doctor     admincmd.DoctorCmd     `cmd:"" group:"admin" help:"Diagnose problems and suggest remedies."`
+	Console    admincmd.ConsoleCmd    `cmd:"" group:"admin" help:"Open the web console."`
+	Cluster    admincmd.ClusterCmd    `cmd:"" group:"admin" help:"Add, remove or replace nodes."`
+	Repair     admincmd.RepairCmd     `cmd:"" group:"admin" help:"Compare and repair replicas now."`
+	Quarantine admincmd.QuarantineCmd `cmd:"" group:"admin" help:"Review records from a rolled-back disk."`
+	Backup     backupcmd.BackupCmd    `cmd:"" group:"admin" help:"Create, restore and manage backups."`
+	Whatif     admincmd.WhatIfCmd     `cmd:"" group:"admin" help:"Estimate stale reads and latency for other quorums."`
+
+	Access admincmd.AccessCmd `cmd:"" group:"security" help:"Turn authentication on (close) or off (open)."`
+	Token  admincmd.TokenCmd  `cmd:"" group:"security" help:"Create, list and revoke access tokens."`
+	CA     admincmd.CACmd     `cmd:"" group:"security" name:"ca" help:"Print the cluster's CA certificate."`
+	Secret admincmd.SecretCmd `cmd:"" group:"security" help:"Show the progress of a secret rotation."`
+
+	Bench      labcmd.BenchCmd `cmd:"" group:"other" help:"Run benchmarks."`
+	Chaos      labcmd.ChaosCmd `cmd:"" group:"other" help:"Inject faults under load and check the guarantees."`
+	Completion completionCmd   `cmd:"" group:"other" help:"Print a completion script for bash, zsh or fish."`
+	Version    versionCmd      `cmd:"" group:"other" help:"Print the version."`
+	HelpCmd    helpCmd         `cmd:"" group:"other" name:"help" help:"Show the help for a command."`
+
+	Release versionFlag `name:"version" help:"Print the version."`
 }
 
-const description = "Starling, a key-value cluster without a leader."
+// commandGroups are the headings under which --help lists the commands.
+var commandGroups = kong.Groups{
+	"run": "Running nodes:", "data": "Reading and writing data:", "admin": "Operating a cluster:", "security": "Security:",
+	"other": "Other commands:",
+}
+
+const description = "Starling is a leaderless, replicated key-value store."
 
 // Help returns the long description that --help prints for the command.
 func (*commandLine) Help() string {
-	return `Begin with a cluster on this machine, and use it from another terminal:
+	return `To try it, start a cluster on this machine, then use it from another terminal:
   starling dev
   starling put carts/ann milk
   starling get carts/ann
@@ -139,7 +149,7 @@ func newParser(ctx context.Context, env *base.Env, c *commandLine) *kong.Kong {
 		return &all.Serve, err
 	}
 	k, err := kong.New(c,
-		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(),
+		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(), commandGroups,
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration)),
 		kong.PostBuild(servecmd.BindVariables), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
@@ -172,7 +182,7 @@ func addCommandList(err error) error {
 	for i, c := range at.Children {
 		names[i] = c.Name
 	}
-	return fmt.Errorf("%w: use %s with %s", err, at.FullPath(), strings.Join(names, ", "))
+	return fmt.Errorf("%w: the subcommands of %s are %s", err, at.FullPath(), strings.Join(names, ", "))
 }
 
 // escapeNegativeNumbers rewrites args so that the parser does not mistake negative numbers for flags. It

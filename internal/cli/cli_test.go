@@ -26,7 +26,7 @@ func TestErrors(t *testing.T) {
 		{[]string{"get", "my carts/ann"}, 0, base.ExitUsage, "letters, digits"},
 		{[]string{"get", "carts/"}, 0, base.ExitUsage, "the key is empty"},
 		{[]string{"put", "carts/ann"}, 0, base.ExitUsage, "--file"},
-		{[]string{"put", "carts/ann", "v", "--file=/etc/hosts"}, 0, base.ExitUsage, "give the value once"},
+		{[]string{"put", "carts/ann", "v", "--file=/etc/hosts"}, 0, base.ExitUsage, "give the value exactly once"},
 		{[]string{"put", "carts/ann", "v", "--write-id=7"}, 0, base.ExitUsage, "UUID of version 7"},
 		{[]string{"get", "carts/ann", "-o", "xml"}, 0, base.ExitUsage, "table"},
 		{[]string{"get", "carts/ann", "--endpoint=localhost"}, 0, base.ExitUsage, "host:port"},
@@ -40,7 +40,7 @@ func TestErrors(t *testing.T) {
 		{[]string{"put", "carts/ann", "v", "--meta", "two words=x"}, 0, base.ExitUsage, "use letters"},
 		{[]string{"delete", "carts/ann"}, 0, base.ExitNotFound, "delete carts/ann: not_found: the key has no value"},
 		{[]string{"get", "carts/ann", nobody, one}, 0, base.ExitNoResponse, "127.0.0.1:1"},
-		{[]string{"status", nobody, one}, 0, base.ExitNoResponse, "name another one by --endpoint"},
+		{[]string{"status", nobody, one}, 0, base.ExitNoResponse, "choose another one with --endpoint"},
 		{[]string{"import", t.TempDir(), "--parallel=0"}, 0, base.ExitUsage, "--parallel"},
 		{[]string{"verify", t.TempDir(), "--parallel=0"}, 0, base.ExitUsage, "--parallel"},
 		{[]string{"import", t.TempDir(), "--bucket=a/b"}, 0, base.ExitUsage, "--bucket"},
@@ -168,6 +168,6 @@ func TestBenchErrors(t *testing.T) {
 		}
 	}
 	if r := starling(t, "", "bench", "--endpoint=http://127.0.0.1:1", "--no-preload"); r.code != base.ExitFailure {
-		t.Errorf("nobody there: %+v", r)
+		t.Errorf("with an unreachable endpoint: %+v", r)
 	}
 }

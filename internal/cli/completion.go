@@ -16,7 +16,8 @@ type completionCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*completionCmd) Help() string {
-	return `It prints what the shell has to run. To have that done at each start of the shell:
+	return `Prints a script that sets up tab completion. To load it in every new shell:
+
   echo 'source <(starling completion bash)' >> ~/.bashrc
   echo 'source <(starling completion zsh)' >> ~/.zshrc
   starling completion fish > ~/.config/fish/completions/starling.fish`

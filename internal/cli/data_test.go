@@ -195,7 +195,7 @@ func TestList(t *testing.T) {
 		t.Errorf("%v: %+v", err, r)
 	}
 	if r := starling(t, "", "list", "nothing", "-o", "json"); r != (result{out: `{"bucket":"nothing","keys":[]}` + "\n"}) {
-		t.Errorf("of nothing: %+v", r)
+		t.Errorf("empty bucket: %+v", r)
 	}
 	for _, args := range []string{"carts/a", "ca%rts", "carts --limit=-1"} {
 		if r := starling(t, "", append([]string{"list"}, strings.Fields(args)...)...); r.code != base.ExitUsage {
@@ -235,7 +235,7 @@ func TestItems(t *testing.T) {
 	}
 	checkGolden(t, "items", log.String())
 	starling(t, "", "counter", "add", "site/visits")
-	if r := starling(t, "", "expire", "site/visits", "30m"); !strings.HasPrefix(r.out, "site/visits ends at 20") {
+	if r := starling(t, "", "expire", "site/visits", "30m"); !strings.HasPrefix(r.out, "site/visits expires at 20") {
 		t.Errorf("%+v", r)
 	}
 }

@@ -151,13 +151,13 @@ func TestDev(t *testing.T) {
 		DevSocket: devcluster.SocketPath(d.base),
 	}
 	if redis := fmt.Sprintf("127.0.0.1:%d", d.base+52); two.Redis.Listen != redis || second.Redis != redis {
-		t.Errorf("second node for clients of Redis: %+v, %+v", two.Redis, second)
+		t.Errorf("Redis port of the second node: %+v, %+v", two.Redis, second)
 	}
 	if !reflect.DeepEqual(two, want) || len(two.Secrets) != 1 || two.Defaults.N != 3 {
 		t.Errorf("second node: got  %+v\nwant %+v", two, want)
 	}
 	if !one.Bootstrap || one.Expect != 2 || two.Bootstrap {
-		t.Errorf("who makes the cluster: %+v, %+v", one, two)
+		t.Errorf("only n1 must bootstrap: %+v, %+v", one, two)
 	}
 
 	if r := d.do("status"); r.code != 0 || !strings.Contains(r.out, "n2    ready") || !strings.Contains(r.out, "REDIS") {
@@ -174,7 +174,7 @@ func TestDev(t *testing.T) {
 		t.Errorf("kill: %+v", r)
 	}
 	if r := d.do("restart", "n3"); r.code != base.ExitFailure || !strings.Contains(r.err, "name one of n1, n2") {
-		t.Errorf("restart of a stranger: %+v", r)
+		t.Errorf("restart of an unknown node: %+v", r)
 	}
 	restarted := d.begin("restart", "n2")
 	if e := d.next(); e.Kind != devcluster.EventReady || e.Name != "n2" || e.PID == second.PID {
@@ -193,7 +193,7 @@ func TestDev(t *testing.T) {
 	d.next()
 	d.next()
 	if r := <-restarted; r.code != base.ExitFailure || r.out != "n1 is ready\nn2 is ready\n" || !strings.Contains(r.err, `no node "n3"`) {
-		t.Errorf("restart of both and a stranger: %+v", r)
+		t.Errorf("restart of both and of an unknown node: %+v", r)
 	}
 	if r := d.do("stop"); r != (result{out: "the cluster is down\n"}) {
 		t.Errorf("stop: %+v", r)

@@ -126,7 +126,7 @@ func TestImportFailures(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := starling(t, "", "import", dir, "--parallel=1")
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "the same command tries them again") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "again to retry them") {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}
 	checkGolden(t, "import-failures", r.out)
@@ -164,7 +164,7 @@ func TestEmptyDirectoryFails(t *testing.T) {
 	if err := os.Symlink("/etc/hosts", filepath.Join(links, "hosts")); err != nil {
 		t.Fatal(err)
 	}
-	for dir, remedy := range map[string]string{t.TempDir(): "holds no file", links: "name what they lead to"} {
+	for dir, remedy := range map[string]string{t.TempDir(): "contains no files", links: "give their target directory"} {
 		for _, command := range []string{"import", "verify"} {
 			if r := starling(t, "", command, dir); r.code != base.ExitFailure || !strings.Contains(r.err, remedy) {
 				t.Errorf("%s: %+v", command, r)
@@ -180,7 +180,7 @@ func TestUnreadableFolder(t *testing.T) {
 	makeUnreadableDirs(t, dir)
 	for _, command := range []string{"import", "verify"} {
 		r := starling(t, "", command, dir)
-		if r.code != base.ExitFailure || !strings.Contains(r.out, "left out: "+dir) || !strings.Contains(r.err, "file name too long") {
+		if r.code != base.ExitFailure || !strings.Contains(r.out, "unreadable: "+dir) || !strings.Contains(r.err, "file name too long") {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}
@@ -265,7 +265,7 @@ func TestImportInterrupted(t *testing.T) {
 		return 0
 	})
 	r := starlingIn(ctx, &base.Env{}, "import", newSite(t), "--parallel=1")
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "the same command goes on") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "again to resume") {
 		t.Errorf("%+v", r)
 	}
 }
@@ -318,7 +318,7 @@ func TestVerifyFindsEverything(t *testing.T) {
 		return 0
 	})
 	r := starling(t, "", "verify", dir)
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "not what the directory holds") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "does not match the directory") {
 		t.Errorf("%+v", r)
 	}
 	checkGolden(t, "verify-failures", f.normalizeAddresses(r.out))

@@ -42,7 +42,7 @@ func TestRealCluster(t *testing.T) {
 	t.Run("HTTPS", func(t *testing.T) { testHTTPS(t, node.Endpoints()[0], filepath.Join(home, "secret")) })
 	t.Run("backups", func(t *testing.T) { testBackups(t, node.Endpoints()[0]) })
 	t.Run("access", func(t *testing.T) { testAccess(t, node.Endpoints()[0], filepath.Join(home, "secret")) })
-	t.Run("stories", func(t *testing.T) {
+	t.Run("scenarios", func(t *testing.T) {
 		outside, err := client.New(node.Endpoints(), client.Config{Attempts: 2})
 		if err != nil {
 			t.Fatal(err)
@@ -88,7 +88,7 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 	made := created.out
 	// Standard output must hold only the token, because Prometheus sends the whole content of a token file.
 	if len(strings.Fields(made)) != 1 || !strings.Contains(created.err, "write carts, until 20") ||
-		!strings.Contains(created.err, "known to n1") {
+		!strings.Contains(created.err, "applied on n1") {
 		t.Errorf("a token: %+v", created)
 	}
 	file := writeFile(t, "token", made)
@@ -143,11 +143,11 @@ func testHTTPS(t *testing.T, endpoint, secretFile string) {
 	foreign := writeFile(t, "foreign.pem", starling(t, "", "ca", "--secret-file", writeFile(t, "secret", testSecret)).out)
 	for _, args := range [][]string{{"get", "carts/ann", "--attempts=1"}, {"status"}} {
 		if r := starling(t, "", append(args, "--ca", foreign)...); r.code != base.ExitNoResponse || !strings.Contains(r.err, "starling ca") {
-			t.Errorf("%v by the authority of another cluster: %+v", args, r)
+			t.Errorf("%v with the CA of another cluster: %+v", args, r)
 		}
 	}
 	if r := starling(t, "", "get", "carts/ann", "--ca", secretFile); r.code != base.ExitUsage || !strings.Contains(r.err, "holds no certificate") {
-		t.Errorf("get by what is no authority: %+v", r)
+		t.Errorf("get with a --ca file that holds no certificate: %+v", r)
 	}
 }
 
@@ -216,24 +216,24 @@ func testBackups(t *testing.T, endpoint string) {
 	expect(1, ".*there is no backup at .*: make one with starling backup create\n", "backup", "restore", place)
 	expect(0, ".*", "put", "saved/ann", "milk")
 	expect(0, ".*", "set", "add", "saved/tags", "a", "b")
-	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all owners asked\n`, "backup", "create", place)
+	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all replicas read\n`, "backup", "create", place)
 	expect(0, ".*", "put", "saved/ann", "eggs")
-	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all owners asked\n`, "backup", "create", place)
+	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all replicas read\n`, "backup", "create", place)
 	expect(0, `ok    .*; backup \d+ s old\n`, "doctor")
-	expect(0, `restored 0, there already \d+\n`, "backup", "restore", place)
+	expect(0, `restored 0, already present \d+\n`, "backup", "restore", place)
 	expect(0, `BACKUP .*\n\S+-2 .*\n`, "backup", "list", place)
 	expect(0, "eggs", "backup", "get", place, "saved/ann")
-	expect(3, ".*has no saved/bob\n", "backup", "get", place, "saved/bob")
+	expect(3, ".*does not contain saved/bob\n", "backup", "get", place, "saved/bob")
 	expect(0, `.*"item":"a".*"item":"b".*`, "backup", "get", place, "saved/tags")
-	expect(0, `.*, all in order\n`, "backup", "verify", place)
+	expect(0, `.*, no damage found\n`, "backup", "verify", place)
 	expect(0, `removed 1 backup and .*\n`, "backup", "prune", place, "--keep", "1")
 	expect(2, ".*--keep 0: use 1 or more\n", "backup", "prune", place, "--keep", "0")
 
 	expect(0, ".*", "delete", "saved/ann")
-	expect(0, `restored 0, there already \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`,
+	expect(0, `restored 0, already present \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`,
 		"backup", "restore", place)
 	expect(3, ".*", "get", "saved/ann")
-	expect(0, `restored 1, there already \d+\n`, "backup", "restore", place, "--deleted")
+	expect(0, `restored 1, already present \d+\n`, "backup", "restore", place, "--deleted")
 	expect(0, "eggs", "get", "saved/ann")
 	packs, err := filepath.Glob(filepath.Join(place, "packs", "*"))
 	if err != nil || len(packs) == 0 {
@@ -249,5 +249,5 @@ func testBackups(t *testing.T, endpoint string) {
 		t.Errorf("%+v", got)
 	}
 	expect(0, `\S+  [\d,]+ keys?, .*\n`, "backup", "create", place, "--full")
-	expect(0, `.*, all in order\n`, "backup", "verify", place)
+	expect(0, `.*, no damage found\n`, "backup", "verify", place)
 }

@@ -70,7 +70,7 @@ func TestQuarantineRefuses(t *testing.T) {
 		{"--bucket=a/b", base.ExitUsage, "letters, digits"},
 		{"restore", base.ExitUsage, "--all"},
 		{"restore --all --key=b/k", base.ExitUsage, "can't be used together"},
-		{"restore --key=b/x", base.ExitFailure, "nothing of b/x is in quarantine"},
+		{"restore --key=b/x", base.ExitFailure, "no record of b/x is in quarantine"},
 		{"discard --all", base.ExitUsage, "--yes"},
 		{"discard --yes", base.ExitUsage, "--key BUCKET/KEY"},
 	} {
@@ -86,7 +86,7 @@ func TestQuarantineRefuses(t *testing.T) {
 
 func TestQuarantineRestore(t *testing.T) {
 	f := newFakeCluster(t, 2)
-	if r := starling(t, "", "quarantine", "restore", "--all"); r.code != 0 || r.out != "nothing to restore is in quarantine\n" {
+	if r := starling(t, "", "quarantine", "restore", "--all"); r.code != 0 || r.out != "there are no quarantined records to restore\n" {
 		t.Errorf("%+v", r)
 	}
 	f.quarantined = map[string][]string{
@@ -158,7 +158,7 @@ func TestQuarantineDiscard(t *testing.T) {
 	}
 	for _, response := range []string{"", "\n", "no\n", "yours\n"} {
 		r := ask(response, "--all")
-		if r.code != base.ExitFailure || !strings.Contains(r.err, "Discard 2 records for good? [y/N] starling: nothing was discarded") {
+		if r.code != base.ExitFailure || !strings.Contains(r.err, "Permanently discard 2 records? [y/N] starling: nothing was discarded") {
 			t.Errorf("%q: %+v", response, r)
 		}
 	}

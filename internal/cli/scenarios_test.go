@@ -27,7 +27,7 @@ func testScenarios(t *testing.T, c *client.Client) {
 	for _, story := range slices.Concat(valueScenarios, collectionScenarios) {
 		fmt.Fprintf(&all, "%s\n  %s\n", story.name, strings.Join(runScenario(t, c, story), "\n  "))
 	}
-	checkGolden(t, "stories", all.String())
+	checkGolden(t, "scenarios", all.String())
 }
 
 // A scenario is a sequence of requests on one key.
@@ -130,7 +130,7 @@ var valueScenarios = []scenario{
 		put("milk", blind), put("eggs", blind), put("eggs", blind), get, head, putWithContext("all"), get, head,
 	}},
 	{"a writer that never reads", []func(*scenarioRun) (any, error){put("milk", blind), put("eggs", blind), putWithContext("flour"), putWithContext("tea"), get}},
-	{"a writer that goes on", []func(*scenarioRun) (any, error){put("milk", blind), putWithContext("eggs"), putWithContext("tea"), get}},
+	{"a writer that reuses its context", []func(*scenarioRun) (any, error){put("milk", blind), putWithContext("eggs"), putWithContext("tea"), get}},
 	{"deletes", []func(*scenarioRun) (any, error){
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
 		func(k *scenarioRun) (any, error) { return k.remove(blind) },
@@ -141,7 +141,7 @@ var valueScenarios = []scenario{
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Overwrite: true}) },
 		get,
 	}},
-	{"a delete beside a write", []func(*scenarioRun) (any, error){
+	{"a write concurrent with another", []func(*scenarioRun) (any, error){
 		put("milk", client.Write{}), get, put("eggs", blind),
 		func(k *scenarioRun) (any, error) {
 			get, err := k.client.Get(k.t.Context(), k.key, client.Read{})
@@ -184,7 +184,7 @@ var valueScenarios = []scenario{
 	{"times to live", []func(*scenarioRun) (any, error){
 		put("milk", client.Write{TTL: time.Hour}), get, put("x", client.Write{TTL: time.Millisecond}),
 	}},
-	{"too much", []func(*scenarioRun) (any, error){put(strings.Repeat("x", 4<<20+1), blind), put(strings.Repeat("x", 4<<20), blind), head}},
+	{"the value size limit", []func(*scenarioRun) (any, error){put(strings.Repeat("x", 4<<20+1), blind), put(strings.Repeat("x", 4<<20), blind), head}},
 	{"lists", []func(*scenarioRun) (any, error){
 		list(client.List{}), put("milk", client.Write{}), list(client.List{}), list(client.List{Siblings: true}), put("eggs", blind),
 		list(client.List{Siblings: true}), list(client.List{Page: 2000}),
@@ -368,7 +368,7 @@ var collectionScenarios = []scenario{
 		},
 		func(k *scenarioRun) (any, error) { return k.client.ZSet(k.key).Delete(k.t.Context(), client.Write{}) },
 	}},
-	{"more than a cluster takes", []func(*scenarioRun) (any, error){
+	{"request limits", []func(*scenarioRun) (any, error){
 		func(k *scenarioRun) (any, error) {
 			many := make([]string, 1001)
 			for i := range many {
@@ -385,7 +385,7 @@ var collectionScenarios = []scenario{
 		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10), "g": "x"}}),
 		put("milk", client.Write{N: 17}), put("milk", client.Write{N: 2, W: "3"}), get,
 	}},
-	{"an end", []func(*scenarioRun) (any, error){
+	{"expiry", []func(*scenarioRun) (any, error){
 		expires, expire(time.Minute), changeSet("ab", ""), expires, expire(time.Minute), expires, changeSet("", "a"), expires,
 		changeSet("", "b"), expires, changeSet("a", ""), expires, expire(time.Hour), expire(0), expires, expire(time.Millisecond),
 	}},
@@ -394,7 +394,7 @@ var collectionScenarios = []scenario{
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Context: k.lastContext}) },
 		put("you", client.Write{Exclusive: true}), get,
 	}},
-	{"all that stands under a key", []func(*scenarioRun) (any, error){
+	{"a value and collections under one key", []func(*scenarioRun) (any, error){
 		changeSet("ab", ""), changeHash(client.HashChange{Set: map[string]string{"name": "Ann"}}), put("milk", client.Write{}),
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Items: true}) },
 		get, listSet(client.Span{}), listHash, expires,

@@ -69,7 +69,7 @@ func (s *nodeProcess) awaitLog(what string) {
 			return
 		}
 	}
-	s.t.Fatalf("the node never logs %s, and last %s: %v", what, last, s.log.Err())
+	s.t.Fatalf("the node never logged %s; last line %s: %v", what, last, s.log.Err())
 }
 
 func (s *nodeProcess) signal(signals ...os.Signal) {
@@ -99,7 +99,7 @@ func TestServeSurvivesSignals(t *testing.T) {
 	s := startNodeProcess(t, in, out, nil)
 	for range 2 {
 		s.signal(syscall.SIGHUP)
-		s.awaitLog("SIGHUP changes nothing")
+		s.awaitLog("ignoring SIGHUP")
 	}
 	if err := in.Close(); err != nil {
 		t.Fatal(err)

@@ -199,7 +199,7 @@ func TestServeListenDefault(t *testing.T) {
 		"10.0.0.7:2":   "--config=" + writeFile(t, "node.toml", `listen = "10.0.0.7:2"`),
 	} {
 		got, r := parseServe(t, "--name=n1", "--dir=/d", arg)
-		if got == nil || got.Listen != want || strings.Contains(r.err, "is no setting") {
+		if got == nil || got.Listen != want || strings.Contains(r.err, "is not a known setting") {
 			t.Errorf("%s: want %s, got %+v, %+v", arg, want, got, r)
 		}
 	}
@@ -220,19 +220,19 @@ func TestServeRefuses(t *testing.T) {
 		{"a table", []string{file("[default]\nn = 3\n")}, `unknown key "default"`},
 		{"a config in a config", []string{file("config = \"x\"\n")}, `unknown key "config"`},
 		{"a hidden key", []string{file("exit-with-stdin = true\n")}, `unknown key "exit-with-stdin"`},
-		{"no TOML", []string{file("zone = \"a\"\nname: n1\n")}, "node.toml: line 2, column 5"},
+		{"invalid TOML", []string{file("zone = \"a\"\nname: n1\n")}, "node.toml: line 2, column 5"},
 		{"a byte order mark", []string{file("\ufeffnames = 1\r\n")}, `unknown key "names"`},
-		{"lines that end as on old machines", []string{file("# mine\rnames = 1\r")}, `unknown key "names"`},
+		{"CR line endings", []string{file("# mine\rnames = 1\r")}, `unknown key "names"`},
 		{"UTF-16", []string{file("n\x00a\x00m\x00e\x00")}, "save it as UTF-8"},
 		{"a no-break space", []string{file("# mine\nname =\u00a0\"n1\"\n")}, "line 2 has a no-break space (U+00A0)"},
 		{"a key with a no-break space", []string{file("name\u00a0= \"n1\"\n")}, "line 1 has a no-break space"},
 		{"typographic quotes", []string{file("name = \u201cn1\u201d\n")}, "line 1 has a typographic quote"},
-		{"a number with a point", []string{file("timeout = 1.5\n")}, "node.toml: timeout: write a text"},
-		{"a text for a number", []string{file("weight = \"much\"\n")}, "--weight"},
+		{"a float", []string{file("timeout = 1.5\n")}, "node.toml: timeout: unsupported value"},
+		{"a string for a number", []string{file("weight = \"much\"\n")}, "--weight"},
 		{"no such file", []string{"--config=/no/such.toml"}, "/no/such.toml"},
-		{"a count", []string{"--name=n", "--dir=/d", "--default-r=most"}, "--default-r"},
-		{"a quorum of no zone", []string{"--name=n", "--dir=/d", "--default-w=local_quorum"}, "--zone"},
-		{"a count too", []string{"--name=n", "--dir=/d", "--default-w=99"}, "--default-w"},
+		{"an invalid read quorum", []string{"--name=n", "--dir=/d", "--default-r=most"}, "--default-r"},
+		{"local_quorum without a zone", []string{"--name=n", "--dir=/d", "--default-w=local_quorum"}, "--zone"},
+		{"an invalid write quorum", []string{"--name=n", "--dir=/d", "--default-w=99"}, "--default-w"},
 		{"a negative delay", []string{"--name=n", "--dir=/d", "--shutdown-delay=-1s"}, "--shutdown-delay"},
 		{"a negative timeout", []string{"--timeout=-1s"}, "--timeout cannot be negative"},
 		{"a negative anti-entropy interval", []string{"--exchange-every=-1s"}, "--exchange-every cannot be negative"},
@@ -242,7 +242,7 @@ func TestServeRefuses(t *testing.T) {
 		{"too many Redis replicas", []string{"--redis-n=99"}, "use 1 to 16 replicas"},
 		{"a negative Redis connection limit", []string{"--redis-connections=-1"}, "cannot be negative"},
 		{"a bad Redis quorum without a Redis port", []string{"--redis-w=most"}, "--redis-w"},
-		{"a size", []string{"--max-value=big"}, "write a size as"},
+		{"a size", []string{"--max-value=big"}, "invalid size"},
 		{"a durability", []string{"--durability=maybe"}, "sync"},
 		{"two secrets", []string{"--name=n", "--dir=/d", "--secret-file=/s"}, "keep one"},
 	}
@@ -386,7 +386,7 @@ func TestServeAlone(t *testing.T) {
 	}
 	secret := filepath.Join(dir, "secret")
 	if !strings.Contains(r.err, secret) {
-		t.Errorf("where the secret lies is not told: %s", r.err)
+		t.Errorf("the log does not name the secret file: %s", r.err)
 	}
 	if info, err := os.Stat(secret); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("secret: %v, %v", info, err)
@@ -449,7 +449,7 @@ func TestServeMakesNoSecondSecret(t *testing.T) {
 	if err := d.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "needs the secret of its cluster") {
+	if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "needs the cluster secret") {
 		t.Errorf("%+v, %+v", cfg, r)
 	}
 }
@@ -461,7 +461,7 @@ func TestMisspeltVariablesAreNamed(t *testing.T) {
 		"STARLING_DEFAULTN":  "did you mean STARLING_DEFAULT_N?",
 		"STARLING_DIRECTORY": "did you mean STARLING_DIR?",
 		"STARLING_LISTNE":    "did you mean STARLING_LISTEN?",
-		"STARLING_SHIP":      "STARLING_SHIP is no setting of this program\"",
+		"STARLING_SHIP":      "STARLING_SHIP is not a known setting\"",
 		// Kubernetes sets these variables if there is a Service named starling.
 		"STARLING_SERVICE_HOST": "", "STARLING_PORT_8701_TCP_ADDR": "", "STARLING_PEER_SERVICE_PORT_GOSSIP": "",
 		"STARLING_ENDPOINT": "", "STARLINGS": "",
@@ -469,13 +469,13 @@ func TestMisspeltVariablesAreNamed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv(name, "x")
 			_, r := parseServe(t, "--name=n", "--dir=/d", "--secret-file="+writeFile(t, "secret", testSecret))
-			if warned := strings.Contains(r.err, "is no setting"); warned != (want != "") || !strings.Contains(r.err, want) {
+			if warned := strings.Contains(r.err, "is not a known setting"); warned != (want != "") || !strings.Contains(r.err, want) {
 				t.Errorf("%s, want %q", r.err, want)
 			}
 		})
 	}
 	t.Setenv("STARLING_SEED", "box1:9001")
 	if cfg, r := parseServe(t); cfg != nil {
-		t.Errorf("a node that was to join a cluster makes one: %+v", r)
+		t.Errorf("a node with a misspelled seeds variable bootstrapped a cluster: %+v", r)
 	}
 }

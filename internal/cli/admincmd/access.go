@@ -20,8 +20,8 @@ import (
 
 // AccessCmd implements starling access.
 type AccessCmd struct {
-	Close accessCloseCmd `cmd:"" help:"Have all nodes ask everybody for an access token."`
-	Open  accessOpenCmd  `cmd:"" help:"Let everybody do everything who reaches a node."`
+	Close accessCloseCmd `cmd:"" help:"Turn authentication on: require an access token."`
+	Open  accessOpenCmd  `cmd:"" help:"Turn authentication off: anyone who can reach a node has full access."`
 }
 
 type accessFlags struct {
@@ -33,8 +33,9 @@ type accessCloseCmd struct{ accessFlags }
 
 // Help returns the long description that --help prints for the command.
 func (*accessCloseCmd) Help() string {
-	return `It holds at once, without a restart, and until starling access open. Clients on other
-machines must then speak HTTPS, too. Give them tokens before: an open cluster takes them.
+	return `Requires an access token for every request. It takes effect immediately, without a restart,
+and lasts until you run starling access open. Clients on other machines must then also use
+HTTPS. Give your clients their tokens first: nodes accept tokens while authentication is off.
 
 Examples:
   starling access close --secret-file secret`
@@ -58,11 +59,11 @@ func (c *accessFlags) setAuthentication(ctx context.Context, env *base.Env, enab
 		return err
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		text := "open to everybody"
+		text := "open: authentication is off"
 		if out.Closed != nil && *out.Closed {
-			text = "closed: everybody needs an access token"
+			text = "closed: authentication is on"
 		}
-		p.Linef("%s, known to %s", text, strings.Join(out.Known, " "))
+		p.Linef("%s; applied on %s", text, strings.Join(out.Known, " "))
 		printUnreached(p, out.Hearing)
 	})
 }
@@ -107,9 +108,9 @@ func sendAccessRequestTo(ctx context.Context, method, target string, text []byte
 
 // TokenCmd implements starling token.
 type TokenCmd struct {
-	Create tokenCreateCmd `cmd:"" help:"Make an access token, and print it."`
-	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the access tokens in force (the default)."`
-	Revoke tokenRevokeCmd `cmd:"" help:"Take access tokens out of force."`
+	Create tokenCreateCmd `cmd:"" help:"Create an access token and print it."`
+	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the valid access tokens (the default)."`
+	Revoke tokenRevokeCmd `cmd:"" help:"Revoke access tokens."`
 }
 
 // accessChangeTimeout limits a request about tokens or authentication. It is long because the node waits for
@@ -128,7 +129,7 @@ func formatBuckets(t schema.AccessToken) string {
 
 func formatExpiry(t schema.AccessToken) string {
 	if t.Until == nil {
-		return "for ever"
+		return "no expiry"
 	}
 	return t.Until.UTC().Format(time.DateOnly)
 }
@@ -137,10 +138,10 @@ type tokenCreateCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Role   string   `required:"true" placeholder:"ROLE" help:"read, write, admin or metrics."`
-	Bucket []string `placeholder:"NAME" help:"For this bucket, or several; a * may end a name. Default: all."`
-	TTL    string   `name:"ttl" placeholder:"TIME" help:"How long it is good, as 720h, or never. Default: 90 days."`
-	Rate   uint32   `placeholder:"COUNT" help:"Requests a second that each node takes with it. Default: any number."`
+	Role   string   `required:"true" placeholder:"ROLE" help:"The token's role: read, write, admin or metrics."`
+	Bucket []string `placeholder:"NAME" help:"Limit the token to these buckets; a name may end in *. Default: all."`
+	TTL    string   `name:"ttl" placeholder:"TIME" help:"Lifetime, such as 720h, or never. Default: 90 days."`
+	Rate   uint32   `placeholder:"COUNT" help:"Maximum requests per second on each node. Default: unlimited."`
 }
 
 // Help returns the long description that --help prints for the command.
@@ -149,8 +150,8 @@ func (*tokenCreateCmd) Help() string {
 only the token, so you can redirect it to a file for --token-file or for Prometheus. The
 description of the token goes to standard error.
 
-A reader may read keys, a writer change them too, an admin do all that operators do. An
-admin of some buckets may change their properties.
+The role read can read keys, write can also change them, and admin can also use the admin
+commands. An admin token that is limited to some buckets can change their properties.
 
 Examples:
   starling token create --role write --bucket carts --secret-file secret
@@ -187,7 +188,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 		if out.Until == nil {
 			until = formatExpiry(out.AccessToken)
 		}
-		p.Linef("%s %s, %s, known to %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
+		p.Linef("%s %s, %s; applied on %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
 		printUnreached(p, out.Hearing)
 	})
 }
@@ -195,7 +196,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
 // printUnreached lists the nodes that have not yet received an access change.
 func printUnreached(p *base.Page, h schema.Hearing) {
 	if len(h.Unheard) > 0 {
-		p.Linef("not known yet to %s: a node that is away learns it when it starts", strings.Join(h.Unheard, " "))
+		p.Linef("not yet applied on %s: a node that is down gets the change when it starts", strings.Join(h.Unheard, " "))
 	}
 }
 
@@ -214,10 +215,10 @@ func (c *tokenListCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	return c.Print(env.Stdout, out.Tokens, func(p *base.Page) {
 		if len(out.Tokens) == 0 {
-			p.Linef("there is no access token: starling token create makes one")
+			p.Linef("there are no access tokens: create one with starling token create")
 			return
 		}
-		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "UNTIL", "MADE")
+		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "EXPIRES", "CREATED")
 		for _, t := range out.Tokens {
 			rate := cmp.Or(strings.TrimPrefix(strconv.FormatUint(uint64(t.Rate), 10), "0"), "-")
 			p.AddRow(t.Name+"...", t.Role, formatBuckets(t), rate, formatExpiry(t), t.Made.UTC().Format(time.DateOnly))
@@ -229,7 +230,7 @@ type tokenRevokeCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Token []string `arg:"" help:"Tokens, or how they begin: st_ and 8 characters."`
+	Token []string `arg:"" help:"The tokens, or their prefixes: st_ and the next 8 characters."`
 }
 
 // revokedInfo is the JSON output for one revoked token.
@@ -249,7 +250,7 @@ func (c *tokenRevokeCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
 		for _, r := range out {
-			p.Linef("%s... is revoked, known to %s", r.Name, strings.Join(r.Known, " "))
+			p.Linef("%s... is revoked; applied on %s", r.Name, strings.Join(r.Known, " "))
 			printUnreached(p, r.Hearing)
 		}
 	})

@@ -27,13 +27,13 @@ type changeFlags struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	DryRun   bool `help:"Show the plan, and do nothing."`
-	Wait     bool `help:"Return once the change is complete."`
-	Minority bool `help:"Decide for all, though half of the members or fewer can be reached."`
+	DryRun   bool `help:"Show the plan without changing anything."`
+	Wait     bool `help:"Wait until the change is complete."`
+	Minority bool `help:"Proceed even if no majority of the members is reachable."`
 }
 
 type confirmFlag struct {
-	Yes bool `help:"Do not ask."`
+	Yes bool `help:"Do not ask for confirmation."`
 }
 
 // confirmer returns the function that asks the user to confirm a plan, or nil if --yes was given.
@@ -41,7 +41,7 @@ func (c confirmFlag) confirmer() confirmFunc {
 	if c.Yes {
 		return nil
 	}
-	return func(w *base.Env, _ rebalance.Plan) bool { return base.Confirm(w, "Go on?") }
+	return func(w *base.Env, _ rebalance.Plan) bool { return base.Confirm(w, "Continue?") }
 }
 
 // confirmFunc asks the user whether to carry out a plan that has just been printed.
@@ -50,7 +50,7 @@ type confirmFunc func(*base.Env, rebalance.Plan) bool
 // confirmByTypingNames confirms a removal by making the user type the names of the nodes.
 func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
 	names := strings.Join(p.Nodes, " ")
-	base.Printf(env.Stderr, "Type %s to go on: ", names)
+	base.Printf(env.Stderr, "Type %s to continue: ", names)
 	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
 	return strings.Join(strings.Fields(response), " ") == names
 }
@@ -62,7 +62,7 @@ const ChangeTimeout = 35 * time.Second
 // confirm the plan.
 func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.Order, confirm confirmFunc) error {
 	if confirm != nil && !c.DryRun && !env.IsTerminal {
-		return base.Usagef("there is no terminal to ask on: add --yes, or --dry-run to see what it would do")
+		return base.Usagef("there is no terminal to ask for confirmation: add --yes, or --dry-run to see the plan")
 	}
 	o.Minority = c.Minority
 	cluster, err := c.FetchCluster(ctx)
@@ -106,7 +106,7 @@ func confirmPlan(ctx context.Context, env *base.Env, target string, confirm conf
 		err = base.PrintPage(env.Stderr, func(p *base.Page) { printPlan(p, plan) })
 	}
 	if err == nil && !confirm(env, plan) {
-		err = errors.New("nothing was changed")
+		err = errors.New("cancelled: nothing was changed")
 	}
 	return plan.Basis, err
 }
@@ -119,7 +119,7 @@ func (c *changeFlags) printAccepted(env *base.Env, plan rebalance.Plan, seen boo
 			printPlan(p, plan)
 		}
 		if !plan.Done && !c.Wait {
-			p.Linef("under way: starling cluster shows how far it is")
+			p.Linef("the change has started: follow its progress with starling cluster")
 		}
 	})
 }
@@ -180,11 +180,11 @@ func printPlan(p *base.Page, plan rebalance.Plan) {
 func describeLoss(p *base.Page, lost []string) {
 	names, k := english.WordSeries(lost, "and"), len(lost)
 	if k == 1 {
-		p.Linef("%s counts as lost, and can never return under its id.", names)
+		p.Linef("%s is treated as lost, and can never return with the same ID.", names)
 		p.Linef("Writes that only %s stored are lost. That can be any write that one replica acknowledged: w=1, or n=1.", names)
 		return
 	}
-	p.Linef("%s count as lost, and can never return under their ids.", names)
+	p.Linef("%s are treated as lost, and can never return with the same IDs.", names)
 	p.Linef("Writes that only these nodes stored are lost. That can be any write that %d or fewer replicas acknowledged, "+
 		"including quorum writes with n=%d or less.", k, 2*k-1)
 }
@@ -266,10 +266,10 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 			s := summarizeCluster(cluster)
 			switch {
 			case s.Change == nil && cluster.Layout.Version == layout:
-				base.Printf(env.Stderr, "layout %d in force: the change is complete\n", layout)
+				base.Printf(env.Stderr, "layout %d is active: the change is complete\n", layout)
 				return nil
 			case s.Change == nil || s.Change.Layout != layout:
-				return fmt.Errorf("layout %d was given up for another one: see starling cluster", layout)
+				return fmt.Errorf("the change to layout %d was cancelled or superseded: see starling cluster", layout)
 			}
 			if now := formatWaits(s.Change); now != reported {
 				reported = now
@@ -277,14 +277,14 @@ func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint6
 			}
 		}
 		if deadline.Sleep(ctx, changePoll) != nil {
-			return fmt.Errorf("nobody waits any more, and the change to layout %d goes on: see starling cluster", layout)
+			return fmt.Errorf("stopped waiting, but the change to layout %d continues: see starling cluster", layout)
 		}
 	}
 }
 
 // fetchClusterFromAny returns the cluster state from the first of the nodes that responds.
 func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, err error) {
-	err = errors.New("no node stays that could be asked: see starling cluster")
+	err = errors.New("no remaining member is known to report the progress: see starling cluster")
 	for _, url := range urls {
 		if err = base.GetJSON(ctx, url+"/cluster", &c); err == nil {
 			return c, nil

@@ -21,15 +21,15 @@ import (
 
 // ClusterCmd implements starling cluster.
 type ClusterCmd struct {
-	Show    clusterShowCmd    `cmd:"" default:"withargs" help:"Say what is in force, and how far a change is (the default)."`
-	Join    clusterJoinCmd    `cmd:"" help:"Make nodes members."`
-	Leave   clusterLeaveCmd   `cmd:"" help:"Have members hand over what they hold, and leave."`
-	Set     clusterSetCmd     `cmd:"" help:"Give members another weight or zone."`
-	Remove  clusterRemoveCmd  `cmd:"" help:"Go on without members whose disks are lost."`
-	Replace clusterReplaceCmd `cmd:"" help:"Put a new node in the place of a member."`
-	Cancel  clusterCancelCmd  `cmd:"" help:"Take back the change under way."`
-	Pause   clusterPauseCmd   `cmd:"" help:"Have the change under way wait."`
-	Resume  clusterResumeCmd  `cmd:"" help:"Have it go on."`
+	Show    clusterShowCmd    `cmd:"" default:"withargs" help:"Show the members and any change in progress (the default)."`
+	Join    clusterJoinCmd    `cmd:"" help:"Add nodes to the cluster."`
+	Leave   clusterLeaveCmd   `cmd:"" help:"Move members' data to other nodes, then drop the members."`
+	Set     clusterSetCmd     `cmd:"" help:"Change the weight or zone of members."`
+	Remove  clusterRemoveCmd  `cmd:"" help:"Drop members whose disks are lost."`
+	Replace clusterReplaceCmd `cmd:"" help:"Replace a member with a new node."`
+	Cancel  clusterCancelCmd  `cmd:"" help:"Cancel the change in progress."`
+	Pause   clusterPauseCmd   `cmd:"" help:"Pause the change in progress."`
+	Resume  clusterResumeCmd  `cmd:"" help:"Resume a paused change."`
 
 	OKToStop        clusterOKToStopCmd        `cmd:"" name:"ok-to-stop" help:"Check whether a node can be stopped safely."`
 	ConfirmStart    clusterConfirmStartCmd    `cmd:"" help:"Let a restarted node serve while half of the members are down."`
@@ -38,9 +38,10 @@ type ClusterCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*ClusterCmd) Help() string {
-	return `The cluster serves all the while. Each command shows what it would do, and asks.
-Then it goes on by itself, whatever becomes of this command and of the node that
-it asked. One change runs at a time; cancel and remove are possible during it.
+	return `The cluster keeps serving during a topology change. Each command shows its plan and asks for
+confirmation. The cluster then completes the change by itself, even if this command or the
+node that it contacted stops. Only one change runs at a time, but you can use cancel and
+remove while it does.
 
 Examples:
   starling cluster
@@ -60,8 +61,8 @@ type clusterJoinCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*clusterJoinCmd) Help() string {
-	return `Start the nodes first, with seeds and the secret of the cluster. They copy their
-share before they count, so that no request waits for them.
+	return `Start the new nodes first, with --seeds and the cluster's secret. They copy their share of
+the data before they count in quorums, so no request waits for them.
 
 Examples:
   starling cluster join n4 n5
@@ -82,9 +83,9 @@ type clusterLeaveCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*clusterLeaveCmd) Help() string {
-	return `Leave the nodes running until the change is complete: the others copy from them.
-A node that has left never returns under its id. Started with an empty directory,
-it may join again.`
+	return `Keep the nodes running until the change is complete, because the others copy data from them.
+A node that has left can never return with the same ID. To add it again, start it with an
+empty data directory.`
 }
 
 // Run makes members hand over their data and leave the cluster.
@@ -97,8 +98,8 @@ type clusterSetCmd struct {
 	confirmFlag
 
 	Nodes  []string `arg:"" name:"node" help:"The members, such as n1."`
-	Weight *uint32  `placeholder:"NUMBER" help:"Its load in proportion to that of others; with 0 it owns nothing."`
-	Zone   *string  `placeholder:"NAME" help:"What fails together with it; empty for none."`
+	Weight *uint32  `placeholder:"NUMBER" help:"Share of the data, relative to other nodes. With 0, it stores none."`
+	Zone   *string  `placeholder:"NAME" help:"Failure domain, such as a data center. Empty for none."`
 }
 
 // Run changes the weight or zone of members.
@@ -110,7 +111,7 @@ type clusterRemoveCmd struct {
 	changeFlags
 
 	Nodes []string            `arg:"" name:"node" help:"The members, such as n5."`
-	Yes   removalConfirmation `help:"Do not ask. Put it after the nodes. As --yes=n5, it also checks their names."`
+	Yes   removalConfirmation `help:"Skip confirmation. Put it after the nodes. --yes=n5 also checks their names."`
 }
 
 // removalConfirmation is the --yes flag of cluster remove, whose value is optional.
@@ -135,11 +136,11 @@ func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error { //nolint:u
 
 // Help returns the long description that --help prints for the command.
 func (*clusterRemoveCmd) Help() string {
-	return `For nodes that do not come back: nobody waits for them any more, and the others
-make up for what they held. Writes that only the removed nodes stored are lost. If
-you remove two or more nodes, that can include acknowledged quorum writes. A removed
-node never returns under its id, so stop its process if it runs. A node that is
-alive should leave instead.
+	return `Use this for nodes that will not come back. The cluster stops waiting for them, and rebuilds
+their replicas from the other nodes. Writes that only the removed nodes stored are lost. If
+you remove two or more nodes, that can include acknowledged quorum writes. A removed node
+can never return with the same ID, so stop its process if it is running. For a healthy node,
+use starling cluster leave instead.
 
 Examples:
   starling cluster remove n5
@@ -149,7 +150,7 @@ Examples:
 // Run removes lost members from the cluster.
 func (c *clusterRemoveCmd) Run(ctx context.Context, env *base.Env) error {
 	if len(c.Yes.nodes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes.nodes)), slices.Sorted(slices.Values(c.Nodes))) {
-		return base.Usagef("--yes names other nodes than are to be removed: name the same")
+		return base.Usagef("--yes names other nodes than the arguments do: the two lists must match")
 	}
 	confirm := confirmByTypingNames
 	if c.Yes.given {
@@ -162,14 +163,14 @@ type clusterReplaceCmd struct {
 	changeFlags
 	confirmFlag
 
-	Old string `arg:"" help:"The member."`
-	New string `arg:"" optional:"" help:"The node that takes its place. Default: a new one of the same name."`
+	Old string `arg:"" help:"The member to replace."`
+	New string `arg:"" optional:"" help:"The new node. Default: a new node with the same name."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*clusterReplaceCmd) Help() string {
-	return `The new node owns what the old one did, and nothing else moves. If the old one does
-not answer, it counts as lost: see starling cluster remove --help.
+	return `The new node takes over exactly the old node's partitions, and no other data moves. If the
+old node does not respond, it is treated as lost: see starling cluster remove --help.
 
 Examples:
   starling cluster replace n2 n6`
@@ -191,9 +192,8 @@ type clusterCancelCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*clusterCancelCmd) Help() string {
-	return `The members become those that there were before the change, with the places that
-they had. Nodes that were to join are none of them, and never return under their
-ids.`
+	return `Returns the cluster to the members and the partition assignment that it had before the
+change. Nodes that were joining do not become members, and can never return with the same IDs.`
 }
 
 // Run cancels the topology change in progress.
@@ -225,12 +225,13 @@ type clusterShowCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Only []string `placeholder:"NODE" help:"Fail if nodes beside these have data of the cluster: for scripts that stop all others."`
+	Only []string `placeholder:"NODE" help:"Fail if the cluster still needs any other node. For scripts that scale down."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*clusterShowCmd) Help() string {
-	return `It says which layout is in force, what changes, since when, and for whom that waits.
+	return `Shows the current layout, which assigns partitions to members. During a topology change, it
+shows what is changing, for how long, and which nodes the change is waiting for.
 
 Examples:
   starling cluster
@@ -261,7 +262,7 @@ func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if cluster.Layout == nil {
-		return fmt.Errorf("%s is in no cluster yet: start one node with --bootstrap", cluster.Node)
+		return fmt.Errorf("%s has not joined a cluster yet: start one node with --bootstrap", cluster.Node)
 	}
 	s := summarizeCluster(cluster)
 	if err := c.Print(env.Stdout, s, func(p *base.Page) { printSummary(p, s) }); err != nil || len(c.Only) == 0 {
@@ -297,7 +298,7 @@ func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 		}
 	}
 	if len(leaving) > 0 {
-		return fmt.Errorf("a change is under way (%s), for which %s may be needed: wait until starling cluster shows none",
+		return fmt.Errorf("a change is in progress (%s) and may still need %s: wait until starling cluster shows no change",
 			s.Change.What, english.WordSeries(leaving, "and"))
 	}
 	return nil
@@ -325,12 +326,12 @@ func printSummary(p *base.Page, s ClusterSummary) {
 		printChange(p, s)
 		return
 	}
-	p.Linef("layout %d in force", s.Layout)
+	p.Linef("layout %d is active", s.Layout)
 	p.AddRow("NODE", "ZONE", "WEIGHT", "REPLICAS", "STATE")
 	for _, m := range s.Members {
 		state := "alive"
 		if !m.Alive {
-			state = "down: start it; or, if its disk is lost: starling cluster remove " + m.Node
+			state = "down: start it or, if its disk is lost, run: starling cluster remove " + m.Node
 		}
 		p.AddRow(m.Node, cmp.Or(m.Zone, "-"), m.Weight, m.Replicas, state)
 	}
@@ -340,11 +341,11 @@ func printSummary(p *base.Page, s ClusterSummary) {
 			others = append(others, name)
 			continue
 		}
-		p.Linef("alive, and no member: a new %s; to have it take the place of the other one: starling cluster replace %s", name, name)
+		p.Linef("a new node named %s is running; to replace the member of that name, run: starling cluster replace %s", name, name)
 	}
 	if len(others) > 0 {
-		p.Linef("alive, and no %s: %s; to have %s join: starling cluster join %s",
-			english.PluralWord(len(others), "member", ""), english.WordSeries(others, "and"),
+		p.Linef("running, but not %s: %s; to add %s, run: starling cluster join %s",
+			english.PluralWord(len(others), "a member", "members"), english.WordSeries(others, "and"),
 			english.PluralWord(len(others), "it", "them"), strings.Join(others, " "))
 	}
 }
@@ -353,13 +354,13 @@ func printSummary(p *base.Page, s ClusterSummary) {
 // can help.
 func printChange(p *base.Page, s ClusterSummary) {
 	c := s.Change
-	p.Linef("layout %d in force; layout %d since %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.What)
+	p.Linef("layout %d is active; changing to layout %d for %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.What)
 	if len(c.InForce) > 1 {
 		numbers := make([]string, len(c.InForce))
 		for i, version := range c.InForce {
 			numbers[i] = strconv.FormatUint(version, 10)
 		}
-		p.Linef("until then layouts %s are in force together: requests need their quorums in each", english.WordSeries(numbers, "and"))
+		p.Linef("layouts %s are active together until the change ends: requests need a quorum in each", english.WordSeries(numbers, "and"))
 	}
 	if c.Left > 0 && c.Phase != schema.PhasePaused {
 		p.Linef("%s of %s replicas left, %s to fetch", humanize.Comma(int64(c.Left)), humanize.Comma(int64(c.Replicas)), humanize.Bytes(c.Bytes))
@@ -369,10 +370,10 @@ func printChange(p *base.Page, s ClusterSummary) {
 		p.Linef("no progress for %s", formatDuration(c.Still))
 	}
 	if c.Phase == schema.PhasePaused {
-		p.AddRow("  paused; to go on:", "starling cluster resume")
+		p.AddRow("  paused; to resume:", "starling cluster resume")
 	}
 	if c.Back {
-		p.AddRow("  to take it back:", "starling cluster cancel")
+		p.AddRow("  to cancel the change:", "starling cluster cancel")
 	}
 }
 
@@ -385,10 +386,10 @@ var waitReasons = []struct {
 	why  rebalance.Reason
 	told string
 }{
-	{rebalance.Differs, " to hear of it"},
+	{rebalance.Differs, " to receive the new layout"},
 	{rebalance.Unsettled, " to finish starting"},
 	{rebalance.Copying, " to catch up"},
-	{rebalance.Owing, " to hand over what it keeps for others and has in quarantine: see starling quarantine"},
+	{rebalance.Owing, " to deliver its hints and empty its quarantine: see starling quarantine"},
 }
 
 // printWaits prints the nodes that a topology change waits for. A node that is down gets its own line and a
@@ -400,18 +401,18 @@ func printWaits(p *base.Page, s ClusterSummary) {
 			waits[w.Why] = append(waits[w.Why], w.Node)
 			continue
 		}
-		what := "it may hold writes that nobody else has"
+		what := "it may have writes that no other node has"
 		isNode := func(m memberRow) bool { return m.Node == w.Node }
 		if s.Change.Phase != schema.PhaseCatchUp && !slices.ContainsFunc(s.Members, isNode) {
-			what = "it was to copy its share"
+			what = "it has yet to copy its share of the data"
 		}
-		p.Linef("waits for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
-		p.AddRow(fmt.Sprintf("  start %s; or, if its disk is lost:", w.Node), "starling cluster remove "+w.Node)
+		p.Linef("waiting for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
+		p.AddRow(fmt.Sprintf("  start %s or, if its disk is lost, run:", w.Node), "starling cluster remove "+w.Node)
 	}
 	for _, r := range waitReasons {
 		if names := waits[r.why.String()]; len(names) > 0 {
 			slices.SortFunc(names, base.CompareNames)
-			p.Linef("waits for %s%s", english.WordSeries(names, "and"), r.told)
+			p.Linef("waiting for %s%s", english.WordSeries(names, "and"), r.told)
 		}
 	}
 }

@@ -27,16 +27,16 @@ import (
 type ConsoleCmd struct {
 	base.ClusterFlags
 
-	Port      uint16 `placeholder:"PORT" help:"Port of this machine for the page. Default: a free one."`
-	NoBrowser bool   `help:"Print the address, and open no browser."`
+	Port      uint16 `placeholder:"PORT" help:"Local port for the console. Default: any free port."`
+	NoBrowser bool   `help:"Print the address without opening a browser."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ConsoleCmd) Help() string {
-	return `The page shows whether the cluster is well, its load, where a key lives, keys with
-several values, and the repairs. This command serves it to browsers of this machine
-alone, and passes what the page asks on to a node, with the token or the secret that the
-command was given. If that node ends, another one takes its place. Ctrl-C ends it.
+	return `The console shows the cluster's health and load, where a key is stored, keys with siblings,
+and repairs. This command serves it to browsers on this machine only, and forwards its
+requests to a node with the token or secret that you gave. If that node goes down, the
+command switches to another one. Press Ctrl-C to stop.
 
 Examples:
   starling console
@@ -56,7 +56,7 @@ func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
 	d := newConsoleHandler(passage)
 	at := "http://" + ln.Addr().String()
 	base.Printf(env.Stdout, "%s%s\n", at, d.pageURL())
-	base.Printf(env.Stderr, "The page is there until Ctrl-C. Who has the address has the rights of this command.\n")
+	base.Printf(env.Stderr, "Press Ctrl-C to stop the console. Anyone with this address has the same access as this command.\n")
 	if !c.NoBrowser {
 		openBrowser(ctx, env.Getenv, at+d.oneTimePath)
 	}
@@ -101,7 +101,7 @@ func (d *consoleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case isPage || subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte("Bearer "+d.key)) == 1:
 		d.proxy.ServeHTTP(w, r)
 	default:
-		writeError(w, http.StatusUnauthorized, kv.Error{Code: kv.CodeNoAccess, Message: "open the address that starling console has printed"})
+		writeError(w, http.StatusUnauthorized, kv.Error{Code: kv.CodeNoAccess, Message: "missing or wrong console key: open the address that starling console printed"})
 	}
 }
 

@@ -58,7 +58,7 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 		t.Errorf("the page: %d %s", status, body)
 	}
 	if h := last.Load(); h.Get("Authorization") != "Bearer st_ours" || h.Get("Cookie")+h.Get("Origin") != "" {
-		t.Errorf("the node was shown %v", h)
+		t.Errorf("the node received the headers %v", h)
 	}
 
 	for i, want := range []int{http.StatusSeeOther, http.StatusUnauthorized} {
@@ -69,11 +69,11 @@ func TestConsoleRequiresItsKey(t *testing.T) {
 
 	nodes[0].Close()
 	if status, body := get("/cluster", d.key); status != http.StatusOK || !strings.Contains(body, `"node":"n2"`) {
-		t.Errorf("after the end of n1: %d %s", status, body)
+		t.Errorf("after n1 stopped: %d %s", status, body)
 	}
 	nodes[1].Close()
-	if status, body := get("/cluster", d.key); status != http.StatusBadGateway || !strings.Contains(body, "does not answer") {
-		t.Errorf("after the end of all: %d %s", status, body)
+	if status, body := get("/cluster", d.key); status != http.StatusBadGateway || !strings.Contains(body, "does not respond") {
+		t.Errorf("after all nodes stopped: %d %s", status, body)
 	}
 }
 

@@ -17,16 +17,16 @@ type DoctorCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	BeforeStart bool   `help:"Check this machine before the first start of its node, as the user that is to run it."`
-	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the configuration of the node."`
+	BeforeStart bool   `help:"Check this machine before a node's first start. Run it as the node's user."`
+	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the node's configuration file."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*DoctorCmd) Help() string {
-	return `It asks all nodes, and prints a line for each thing that is wrong, with what to do about
-it: the worst first. FAIL: a node or some requests fail. WARN: somebody has to see to it.
-docs/runbook.md tells more. The exit code is 0 if nothing is wrong, 1 if something is, and 6
-if no node answers.
+	return `Checks all nodes and prints each problem with its remedy, most severe first. FAIL means that
+a node or some requests are failing. WARN means that something needs attention. See
+docs/runbook.md for details. The exit code is 0 if there are no problems, 1 if there are, and
+6 if no node responds.
 
 Examples:
   starling doctor
@@ -40,7 +40,7 @@ func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.Parse
 		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
 	}
 	if c.Config != "" {
-		return base.Usagef("--config is for --before-start: give both, or neither")
+		return base.Usagef("--config works only with --before-start")
 	}
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {

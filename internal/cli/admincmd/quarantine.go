@@ -22,14 +22,15 @@ import (
 
 // QuarantineCmd implements starling quarantine.
 type QuarantineCmd struct {
-	List    quarantineListCmd    `cmd:"" default:"withargs" help:"List what is in quarantine (the default)."`
-	Restore quarantineRestoreCmd `cmd:"" help:"Write the values of records in quarantine again."`
-	Discard quarantineDiscardCmd `cmd:"" help:"Remove records from quarantine for good."`
+	List    quarantineListCmd    `cmd:"" default:"withargs" help:"List the quarantined records (the default)."`
+	Restore quarantineRestoreCmd `cmd:"" help:"Write quarantined values back to the cluster."`
+	Discard quarantineDiscardCmd `cmd:"" help:"Permanently delete quarantined records."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*QuarantineCmd) Help() string {
-	return `What a node held when its disk was set back, and nobody but a person can judge.
+	return `When a node finds that its disk was rolled back, for example to a snapshot, it quarantines
+the records that it cannot safely serve or delete. An operator must restore or discard them.
 
 Examples:
   starling quarantine
@@ -39,9 +40,9 @@ Examples:
 
 // quarantineFilter selects quarantined records by key, bucket or node.
 type quarantineFilter struct {
-	Key    *base.KeyArg `xor:"which" placeholder:"BUCKET/KEY" help:"Only this key."`
-	Bucket string       `xor:"which" placeholder:"NAME" help:"Only keys of this bucket."`
-	Node   string       `placeholder:"NAME" help:"Only what this node has in quarantine."`
+	Key    *base.KeyArg `xor:"which" placeholder:"BUCKET/KEY" help:"Select only this key."`
+	Bucket string       `xor:"which" placeholder:"NAME" help:"Select only the keys in this bucket."`
+	Node   string       `placeholder:"NAME" help:"Select only the records on this node."`
 }
 
 // validate rejects an invalid bucket name, or a partition or node that the cluster does not have.
@@ -76,20 +77,22 @@ type quarantineListCmd struct {
 	base.OutputFlags
 	quarantineFilter
 
-	Limit int `default:"100" placeholder:"COUNT" help:"So many records of each member; 0 for all. Default: 100."`
+	Limit int `default:"100" placeholder:"COUNT" help:"Maximum number of records per node; 0 for all. Default: 100."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*quarantineListCmd) Help() string {
-	return `WHY is "waits" while the partition is still merged from its other owners; then
-what is needed comes back by itself. "maybe deleted" is a record that no other
-node has, in a partition in which deletes were removed for good since: it may be
-a write that was lost elsewhere, or a deleted one. "not owner" is one that this
-node does not own: a person decides. /replica/BUCKET/KEY?values=true of the
-node's address for operators shows what a record holds.
+	return `The column WHY gives the reason for each record:
 
-Of a set, a hash or a sorted set each item is a record, named by its key, its kind
-and its name. Add item_kind=KIND and item=NAME to see what it holds.
+  waits          The node is still merging the partition from the other replicas.
+                 Records that are needed will return automatically.
+  maybe deleted  No other node has the record, and tombstones in its partition have
+                 been garbage-collected. It is either a lost write or a deleted key.
+  not owner      The node is not a replica of this key. You must decide.
+
+To see a record's values, request /replica/BUCKET/KEY?values=true from the node's admin port.
+Each item of a set, hash or sorted set is a separate record. To see one, add item_kind=KIND
+and item=NAME to that request.
 
 Examples:
   starling quarantine
@@ -101,7 +104,7 @@ Examples:
 // with the others.
 func (c *quarantineListCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Limit < 0 {
-		return base.Usagef("--limit %d: use a number of records, 0 for all", c.Limit)
+		return base.Usagef("--limit %d is negative: give a number of records, or 0 for all", c.Limit)
 	}
 	states, failed := c.fetchStates(ctx, c.ClusterFlags, c.Limit)
 	if states == nil {
@@ -161,7 +164,7 @@ func (c *quarantineFilter) fetchStates(ctx context.Context, r base.ClusterFlags,
 		failed = base.PartialFailure(failed)
 	}
 	if states == nil && failed == nil {
-		failed = errors.New("the cluster has no members yet, and so nothing in quarantine")
+		failed = errors.New("the cluster has no members yet, so nothing is in quarantine")
 	}
 	return states, failed
 }
@@ -219,9 +222,9 @@ func printQuarantine(p *base.Page, states []QuarantineState) {
 		}
 		switch {
 		case s.Error != "":
-			p.AddRow(s.Node, "?", "-", "-", "-", "-", "does not answer")
+			p.AddRow(s.Node, "?", "-", "-", "-", "-", "does not respond")
 		case s.more:
-			p.AddRow(s.Node, "and more", "-", "-", "-", "-", fmt.Sprintf("%s in all: see --limit", humanize.Comma(int64(s.Total))))
+			p.AddRow(s.Node, "and more", "-", "-", "-", "-", fmt.Sprintf("%s in total: raise --limit", humanize.Comma(int64(s.Total))))
 		case len(s.Records) == 0:
 			p.AddRow(s.Node, "nothing", "-", "-", "-", "-", "-")
 		}
@@ -248,20 +251,20 @@ func formatSize(r schema.QuarantinedRecord) string {
 type recordSelection struct {
 	quarantineFilter
 
-	All bool `xor:"which" help:"All records in quarantine."`
+	All bool `xor:"which" help:"Select all quarantined records."`
 }
 
 // fetchSelected returns the selected records of each node, and their total number.
 func (c *recordSelection) fetchSelected(ctx context.Context, r base.ClusterFlags) (states []QuarantineState, count int, failed error) {
 	if !c.All && !c.filtersKeys() {
-		return nil, 0, base.Usagef("say which records: --key BUCKET/KEY, --bucket NAME or --all; starling quarantine lists them")
+		return nil, 0, base.Usagef("select the records with --key BUCKET/KEY, --bucket NAME or --all; starling quarantine lists them")
 	}
 	states, failed = c.fetchStates(ctx, r, 0)
 	for _, s := range states {
 		count += len(s.Records)
 	}
 	if count == 0 && failed == nil && c.Key != nil {
-		failed = fmt.Errorf("nothing of %s/%s is in quarantine: see starling quarantine", c.Key.Bucket, c.Key.Name)
+		failed = fmt.Errorf("no record of %s/%s is in quarantine: see starling quarantine", c.Key.Bucket, c.Key.Name)
 	}
 	return states, count, failed
 }
@@ -301,7 +304,7 @@ func resolveRecords(ctx context.Context, env *base.Env, what string, states []Qu
 		}
 	}
 	if failures > 0 {
-		failed = fmt.Errorf("%s failed for %s of %s; what is wrong may pass, and nothing is done twice if you repeat it: %w",
+		failed = fmt.Errorf("%s failed for %s of %s; the cause may be temporary, and it is safe to run the command again: %w",
 			what, humanize.Comma(int64(failures)), english.Plural(count, "record", ""), first)
 	}
 	return all, failed
@@ -332,18 +335,17 @@ type quarantineRestoreCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*quarantineRestoreCmd) Help() string {
-	return `Every value is written again as a new write that has seen nothing: it replaces
-nothing, and is a sibling of what its key holds. Type, metadata and the time at
-which it expires are kept. Once a quorum of owners has it on disk, the record
-leaves the quarantine. A value that lives already is not written again, nor is
-one that another write replaced. Repeating it adds nothing.
+	return `Writes each value again as a blind write, so it replaces nothing and becomes a sibling of the
+key's current values. Its content type, metadata and expiry are kept. The record leaves the
+quarantine once a quorum of replicas has it on disk. Values that are already present, or that
+a later write replaced, are skipped, so it is safe to repeat the command.
 
-An item of a set, a hash or a sorted set, and a counter, has one value alone: it is
-written only where none is. One that is older than another value there stays in
-quarantine, and so does a later one: set the value that you want.
+A counter or a collection item can have only one value, so it is restored only if it has none
+now. Otherwise the record stays in quarantine, whether it is older or newer: set the value
+that you want yourself.
 
-A record of deletes, or of values that were replaced or have expired, has nothing
-to restore: it stays until it is discarded.
+A record that holds only deletes, replaced values or expired values has nothing to restore.
+It stays in quarantine until you discard it.
 
 Examples:
   starling quarantine restore --key carts/ann
@@ -369,7 +371,7 @@ func (c *quarantineRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 
 func printRestoredRecords(p *base.Page, all []Resolution) {
 	if len(all) == 0 {
-		p.Linef("nothing to restore is in quarantine")
+		p.Linef("there are no quarantined records to restore")
 		return
 	}
 	p.AddRow("NODE", "KEY", "SIBLINGS", "SIZE", "RESULT")
@@ -390,11 +392,11 @@ func printRestoredRecords(p *base.Page, all []Resolution) {
 	}
 	p.Linef("%s restored", countRemoved(all))
 	if idle > 0 {
-		p.Linef("with nothing to restore, and left in quarantine: %s; starling quarantine discard removes such",
+		p.Linef("%s had nothing to restore and stayed in quarantine: use starling quarantine discard to clean up",
 			english.Plural(idle, "record", ""))
 	}
 	if beside > 0 {
-		p.Linef("where another value is, and left in quarantine: %s; set the value that you want, then discard",
+		p.Linef("%s conflicted with a current value and stayed in quarantine: set the value that you want, then discard",
 			english.Plural(beside, "record", ""))
 	}
 }
@@ -405,13 +407,13 @@ var outcomeLabels = []struct {
 	word   string
 }{
 	{quarantine.Restored, "restored"},
-	{quarantine.There, "there already"},
+	{quarantine.There, "already present"},
 	{quarantine.Replaced, "replaced since"},
 	{quarantine.Expired, "expired"},
-	{quarantine.Deletion, "delete"},
-	{quarantine.Beside, "another value there"},
+	{quarantine.Deletion, "tombstone"},
+	{quarantine.Beside, "conflicts with current value"},
 	{quarantine.Nothing, "nothing to restore"},
-	{quarantine.Damaged, "lost by the disk"},
+	{quarantine.Damaged, "damaged on disk"},
 }
 
 // formatOutcome summarizes what happened to the record's siblings.
@@ -435,7 +437,7 @@ func (s Resolution) formatOutcome() string {
 		}
 	}
 	if !s.Removed {
-		parts = append(parts, "stays")
+		parts = append(parts, "still quarantined")
 	}
 	return strings.Join(parts, ", ")
 }
@@ -445,13 +447,13 @@ type quarantineDiscardCmd struct {
 	base.OutputFlags
 	recordSelection
 
-	Yes bool `help:"Do not ask."`
+	Yes bool `help:"Do not ask for confirmation."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*quarantineDiscardCmd) Help() string {
-	return `It lists what it is about to remove, and asks. What is removed is gone: nobody
-else may have it.
+	return `Lists the selected records and asks for confirmation. Discarding cannot be undone, and no
+other node may have a copy.
 
 Examples:
   starling quarantine discard --key carts/ann
@@ -461,7 +463,7 @@ Examples:
 // Run discards the selected records after the user has confirmed.
 func (c *quarantineDiscardCmd) Run(ctx context.Context, env *base.Env) error {
 	if !c.Yes && !env.IsTerminal {
-		return base.Usagef("there is no terminal to ask on: add --yes if you know what is in quarantine")
+		return base.Usagef("there is no terminal to ask for confirmation: review the quarantined records, then add --yes")
 	}
 	states, count, failed := c.fetchSelected(ctx, c.ClusterFlags)
 	if states == nil || c.Key != nil && count == 0 {
@@ -491,7 +493,7 @@ func (c *quarantineDiscardCmd) confirmDiscard(env *base.Env, states []Quarantine
 			return err
 		}
 	}
-	if count > 0 && !c.Yes && !base.Confirm(env, fmt.Sprintf("Discard %s for good?", english.Plural(count, "record", ""))) {
+	if count > 0 && !c.Yes && !base.Confirm(env, fmt.Sprintf("Permanently discard %s?", english.Plural(count, "record", ""))) {
 		return errors.New("nothing was discarded")
 	}
 	return nil

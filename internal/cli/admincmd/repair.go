@@ -23,17 +23,17 @@ type RepairCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Bucket    string `placeholder:"NAME" help:"Only keys of this bucket."`
-	Partition *int   `placeholder:"NUMBER" help:"Only this partition."`
-	Node      string `placeholder:"NAME" help:"Only what this node shares with others."`
+	Bucket    string `placeholder:"NAME" help:"Repair only the keys in this bucket."`
+	Partition *int   `placeholder:"NUMBER" help:"Repair only this partition."`
+	Node      string `placeholder:"NAME" help:"Repair only the partitions that this node stores."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*RepairCmd) Help() string {
-	return `Nodes compare their replicas by themselves, again and again; this has them
-do it now and waits for the end. Without --node every member compares what it
-owns with all other owners. Members that are down are passed over, and it fails
-then: what they share was not compared.
+	return `Nodes compare and repair their replicas continuously (anti-entropy). This command starts a
+round now and waits for it to finish. Without --node, every member compares its partitions
+with all their other replicas. Members that are down are skipped, and the command then fails,
+because their replicas were not compared.
 
 Examples:
   starling repair
@@ -80,7 +80,7 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 		failed = base.PartialFailure(failed)
 	}
 	if failed == nil && slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error != "" }) {
-		return errors.New("not everything could be compared: see what is down with starling status, then repair again")
+		return errors.New("some replicas could not be compared: find the nodes that are down with starling status, then repair again")
 	}
 	return failed
 }
@@ -88,10 +88,10 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 // validate rejects an invalid bucket name or an unknown node.
 func (c *RepairCmd) validate(cluster schema.Cluster) error {
 	if cluster.Layout == nil {
-		return errors.New("there is no layout yet, and so nothing to compare")
+		return errors.New("the cluster has no layout yet, so there are no replicas to compare")
 	}
 	if last := len(cluster.Layout.Partitions) - 1; c.Partition != nil && (*c.Partition < 0 || *c.Partition > last) {
-		return base.Usagef("there is no partition %d: they are 0 to %d, and starling status --key shows that of a key", *c.Partition, last)
+		return base.Usagef("there is no partition %d: use 0 to %d; starling status --key shows a key's partition", *c.Partition, last)
 	}
 	if err := (kv.Key{Bucket: c.Bucket, Name: "any"}).Validate(); c.Bucket != "" && err != nil {
 		return base.Usagef("%w", err)
@@ -132,7 +132,7 @@ func (c *RepairCmd) repairNode(ctx context.Context, env *base.Env, o base.AdminE
 	for done := 0; ; {
 		switch {
 		case state.Run == nil:
-			return schema.RepairRun{}, errors.New("the node was restarted meanwhile: repair again")
+			return schema.RepairRun{}, errors.New("the node restarted during the repair: run the command again")
 		case progress == nil && state.Run.Total > 0:
 			progress = base.NewProgress(env, "repair "+o.Name, "comparisons", state.Run.Total)
 		}

@@ -64,7 +64,7 @@ type recordCopies struct {
 // bypasses the coordinators, so it triggers no read repair.
 func (c *StatusCmd) printReplicaComparison(ctx context.Context, env *base.Env, cluster schema.Cluster) error {
 	if cluster.Layout == nil {
-		return errors.New("there is no layout yet, and so nothing to compare")
+		return errors.New("the cluster has no layout yet, so there are no replicas to compare")
 	}
 	members := base.FindAdminEndpoints(ctx, cluster, base.IsMember)
 	for _, o := range members {
@@ -80,7 +80,7 @@ func (c *StatusCmd) printReplicaComparison(ctx context.Context, env *base.Env, c
 		return err
 	}
 	if report.Divergent+report.Missing > 0 {
-		return errors.New("the replicas are not the same: wait for the repairs, or see starling repair")
+		return errors.New("the replicas differ: wait for anti-entropy, or run starling repair")
 	}
 	return nil
 }
@@ -268,7 +268,7 @@ func (r *recordCopies) hashesByOwner(owners []string) map[string]string {
 }
 
 func printReplicaReport(p *base.Page, r ReplicaReport) {
-	p.Linef("%s, %s divergent, %s missing at an owner, %s hints, %s leftovers", english.Plural(r.Keys, "key", ""),
+	p.Linef("%s, %s divergent, %s missing on a replica, %s hints, %s leftovers", english.Plural(r.Keys, "key", ""),
 		humanize.Comma(int64(r.Divergent)), humanize.Comma(int64(r.Missing)), humanize.Comma(int64(r.Hints)), humanize.Comma(int64(r.Leftover)))
 	p.AddRow("NODE", "RECORDS")
 	for _, n := range slices.SortedFunc(maps.Keys(r.Nodes), base.CompareNames) {
@@ -277,7 +277,7 @@ func printReplicaReport(p *base.Page, r ReplicaReport) {
 	for _, e := range r.Examples {
 		held := make([]string, 0, len(e.Hashes))
 		for _, o := range slices.SortedFunc(maps.Keys(e.Hashes), base.CompareNames) {
-			held = append(held, o+" "+cmp.Or(e.Hashes[o], "nothing"))
+			held = append(held, o+" "+cmp.Or(e.Hashes[o], "missing"))
 		}
 		name := e.Key
 		if e.Kind != "" {
@@ -301,7 +301,7 @@ type replicaDump struct {
 func openDump(ctx context.Context, m base.AdminEndpoint, query string) (*replicaDump, error) {
 	body, err := base.OpenStream(ctx, m.URL+"/replica?brief=true&"+query)
 	if err != nil {
-		return nil, fmt.Errorf("what %s holds: %w", m.Name, err)
+		return nil, fmt.Errorf("read the records of %s: %w", m.Name, err)
 	}
 	d := &replicaDump{member: m, body: body, lines: json.NewDecoder(bufio.NewReader(body))}
 	d.readNext()
@@ -325,7 +325,7 @@ func (d *replicaDump) readPartition(p int, fn func(schema.RecordDigest)) error {
 	case d.err != nil:
 		return d.wrapError(d.err)
 	case d.next.Partition < p:
-		return d.wrapError(fmt.Errorf("partition %d follows a later one: use the command of the node's version", d.next.Partition))
+		return d.wrapError(fmt.Errorf("partition %d is out of order: use the starling binary of the node's release", d.next.Partition))
 	}
 	return nil
 }
@@ -346,14 +346,14 @@ func (d *replicaDump) checkExhausted() error {
 	case d.err != nil:
 		return d.wrapError(d.err)
 	}
-	return d.wrapError(fmt.Errorf("it holds records of partition %d, of which it was not asked", d.next.Partition))
+	return d.wrapError(fmt.Errorf("the node sent records of partition %d, which was not requested", d.next.Partition))
 }
 
 func (d *replicaDump) wrapError(err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) {
 		err = fmt.Errorf("%w: the node was stopped, or its disk has damaged records: see its log", err)
 	}
-	return fmt.Errorf("what %s holds: %w", d.member.Name, err)
+	return fmt.Errorf("read the records of %s: %w", d.member.Name, err)
 }
 
 func (d *replicaDump) close() { _ = d.body.Close() } // nothing can be lost: the body is only read

@@ -29,8 +29,8 @@ func TestCompareOwners(t *testing.T) {
 		{"the same", map[string]schema.RecordDigest{"n1": line("a", 3), "n2": line("a", 3), "n3": line("a", 3)}, 0, 0, 0},
 		{"one differs", map[string]schema.RecordDigest{"n1": line("a", 3), "n2": line("b", 3), "n3": line("a", 3)}, 1, 0, 0},
 		{"one lacks it", map[string]schema.RecordDigest{"n1": line("a", 3), "n3": line("a", 3)}, 0, 1, 0},
-		{"the widest n counts", map[string]schema.RecordDigest{"n1": line("a", 2), "n2": line("b", 3)}, 1, 1, 0},
-		{"held by one that does not own it", map[string]schema.RecordDigest{"n1": line("a", 1), "n4": line("b", 1)}, 0, 0, 1},
+		{"the largest n applies", map[string]schema.RecordDigest{"n1": line("a", 2), "n2": line("b", 3)}, 1, 1, 0},
+		{"a copy on a node that is not a replica", map[string]schema.RecordDigest{"n1": line("a", 1), "n4": line("b", 1)}, 0, 0, 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			d := partitionKeys{}
@@ -82,15 +82,15 @@ func TestReplicaReportsAddUp(t *testing.T) {
 func TestDumpsAreChecked(t *testing.T) {
 	for _, c := range []struct{ name, lines, want string }{
 		{"cut off", dumpLineJSON(0, "k", "1", "") + `{"bucket":`, "see its log"},
-		{"out of order", dumpLineJSON(1, "k", "1", "") + dumpLineJSON(0, "k", "1", ""), "follows a later one"},
-		{"not asked for", dumpLineJSON(0, "k", "1", "") + dumpLineJSON(9, "k", "1", ""), "of which it was not asked"},
+		{"out of order", dumpLineJSON(1, "k", "1", "") + dumpLineJSON(0, "k", "1", ""), "is out of order"},
+		{"not asked for", dumpLineJSON(0, "k", "1", "") + dumpLineJSON(9, "k", "1", ""), "was not requested"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(c.lines)) }))
 			defer server.Close()
 			l := &schema.Layout{Partitions: [][]string{{"n1"}, {"n1"}}}
 			_, err := compareRange(t.Context(), l, []base.AdminEndpoint{{Name: "n1", URL: server.URL}}, 0, 1, func() {})
-			if err == nil || !strings.Contains(err.Error(), c.want) || !strings.Contains(err.Error(), "what n1 holds") {
+			if err == nil || !strings.Contains(err.Error(), c.want) || !strings.Contains(err.Error(), "the records of n1") {
 				t.Errorf("%v", err)
 			}
 		})
@@ -147,7 +147,7 @@ func TestStalledNodeTimesOut(t *testing.T) {
 				caller.HTTPClient = &http.Client{Transport: stallingTransport{prefix: began}}
 				start := time.Now()
 				err := call(base.WithCaller(t.Context(), caller))
-				if base.ExitCode(err) != base.ExitNoResponse || !strings.Contains(err.Error(), "http://n1:1 does not answer: silent for 5s") {
+				if base.ExitCode(err) != base.ExitNoResponse || !strings.Contains(err.Error(), "http://n1:1 does not respond: no data for 5s") {
 					t.Errorf("%s: exit %d, %v", name, base.ExitCode(err), err)
 				}
 				if waited := time.Since(start); waited != base.RequestTimeout {

@@ -15,7 +15,7 @@ import (
 
 // SecretCmd implements starling secret.
 type SecretCmd struct {
-	Status secretStatusCmd `cmd:"" help:"Show which secrets nodes know and use, and whether an old one can go."`
+	Status secretStatusCmd `cmd:"" help:"Show which secrets the nodes have and use, and whether an old one can be removed."`
 }
 
 type secretStatusCmd struct {
@@ -25,11 +25,11 @@ type secretStatusCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*secretStatusCmd) Help() string {
-	return `To replace the secret of a running cluster, write the new one into the file of every
-node, above the old one. Nodes read it at once, and use it once all of them know it.
-The old one can be taken out of the files when this command says so.
+	return `To rotate the secret of a running cluster, add the new secret above the old one in every node's
+secret file. Nodes reload the file immediately, and switch to the new secret once all of them
+have it. Remove the old secret from the files when this command says so.
 
-Secrets are named by fingerprints, which tell nothing of them.
+Secrets are shown as fingerprints, which do not reveal them.
 
 Examples:
   openssl rand -hex 32 | cat - secret > next && cat next > secret
@@ -148,14 +148,14 @@ func printSecrets(p *base.Page, states []secretState, reported []schema.Secrets)
 
 // CACmd implements starling ca.
 type CACmd struct {
-	SecretFile string `type:"path" placeholder:"FILE" env:"STARLING_SECRET_FILE" help:"Secret of the cluster, as for serve."`
+	SecretFile string `type:"path" placeholder:"FILE" env:"STARLING_SECRET_FILE" help:"File with the cluster secret, as for serve."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*CACmd) Help() string {
-	return `Clients that trust what this prints trust every node of the cluster. Where the file
-holds several secrets, there is a certificate for each, so that clients trust the
-next one before nodes use it. It is no secret.
+	return `Clients that trust this certificate can connect to any node of the cluster over HTTPS. The
+certificate is not confidential. If the file holds several secrets, the output has one
+certificate for each, so that clients can trust a new secret before the nodes use it.
 
 Examples:
   starling ca --secret-file /etc/starling/secret > ca.pem
@@ -180,7 +180,7 @@ func (c *CACmd) Run(env *base.Env) error {
 func (c *CACmd) loadSecrets(getenv func(string) string) (secret.Set, error) {
 	variable := getenv(base.SecretVariable)
 	if c.SecretFile == "" && variable == "" {
-		return nil, base.Usagef("name the file with the secret of the cluster by --secret-file, or set %s", base.SecretVariable)
+		return nil, base.Usagef("missing cluster secret: give its file with --secret-file, or set %s", base.SecretVariable)
 	}
 	return base.ReadSecrets(c.SecretFile, variable)
 }

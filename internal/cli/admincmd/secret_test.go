@@ -25,21 +25,21 @@ func TestSecretStates(t *testing.T) {
 		canGo        string
 	}{
 		{
-			"at rest",
+			"no rotation",
 			[]schema.Secrets{node("n1", used(old)), node("n2", used(old))},
 			nil,
 			map[string]string{"old": "in use"},
 			"",
 		},
 		{
-			"one has the next",
+			"one node has the new secret",
 			[]schema.Secrets{node("n1", next, used(old)), node("n2", used(old))},
 			nil,
 			map[string]string{"old": "in use", "next": "write it into the file of n2"},
 			"",
 		},
 		{
-			"below the old one",
+			"the new secret is listed second",
 			[]schema.Secrets{node("n1", used(old), next), node("n2", used(old), next)},
 			nil,
 			map[string]string{"old": "in use", "next": "not in use: to use it, write it above the others"},

@@ -27,25 +27,29 @@ type StatusCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Admin base.NodeURL `placeholder:"URL" help:"Ask this node, at its address for operators, as host:port."`
-	Key   *base.KeyArg `xor:"what" placeholder:"BUCKET/KEY" help:"Show which nodes own the key, and what each of them holds."`
-	N     int          `placeholder:"N" help:"With --key: so many owners, if the key has no more."`
+	Admin base.NodeURL `placeholder:"URL" help:"Query the node with this admin address, as host:port."`
+	Key   *base.KeyArg `xor:"what" placeholder:"BUCKET/KEY" help:"Show the key's replicas and the state of each."`
+	N     int          `placeholder:"N" help:"With --key: number of replicas to show, if the key does not have more."`
 
-	Replicas bool `xor:"what" help:"Compare what all members hold of every key, without repairing anything."`
+	Replicas bool `xor:"what" help:"Compare the replicas of all keys, without repairing them."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*StatusCmd) Help() string {
-	return `What is shown is what one node sees. PRIMARY counts the partitions that a
-node owns first, REPLICA those that it owns after another. HINTS OWED are
-writes that others missed; DIVERGED and HEALED count keys since the node's
-start; CLEAN SINCE is how long ago all that it shares had last been compared
-and found equal. What follows REPLICA is told by each node itself. For what is
-in quarantine see starling quarantine.
+	return `Shows the cluster as one node sees it. Each node reports the columns after REPLICA itself.
 
-With --key, the nodes are in the order in which they own the key or stand in
-for its owners. With --replicas, all members must be up; it fails if owners
-differ.
+  PRIMARY        partitions of which the node is the first replica
+  REPLICA        other partitions that the node stores
+  SYNC           whether the node has its data, and so counts for reads
+  PENDING HINTS  writes that other nodes missed and have yet to receive
+  DIVERGED       keys found to differ between replicas since the node started
+  HEALED         keys repaired since the node started
+  CLEAN SINCE    time since all its partitions were last found equal to their replicas
+
+To list quarantined records, use starling quarantine.
+
+With --key, it lists the key's replicas and then its fallback nodes, in order of preference.
+With --replicas, all members must be up, and the command fails if any replicas differ.
 
 Examples:
   starling status
@@ -108,8 +112,8 @@ func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.N
 
 func printNodes(p *base.Page, c doctor.State) {
 	p.Linef("%s", clusterLine(c.Cluster))
-	p.AddRow("NODE", "STATE", "ZONE", "CLIENTS", "OPERATORS", "PRIMARY", "REPLICA",
-		"STORE", "STANDING", "HINTS OWED", "DIVERGED", "HEALED", "CLEAN SINCE")
+	p.AddRow("NODE", "STATE", "ZONE", "CLIENTS", "ADMIN", "PRIMARY", "REPLICA",
+		"STORE", "SYNC", "PENDING HINTS", "DIVERGED", "HEALED", "CLEAN SINCE")
 	first := countPrimaries(c.Layout)
 	for _, n := range c.Nodes {
 		cells := []any{
@@ -127,13 +131,13 @@ func printNodes(p *base.Page, c doctor.State) {
 	}
 	switch c.Access {
 	case "open":
-		p.Linef("access: open to everybody who reaches a node")
+		p.Linef("access: open (authentication is off)")
 	case "closed":
-		p.Linef("access: closed to who has no access token")
+		p.Linef("access: closed (an access token is required)")
 	}
 	if len(c.Repairs) > 0 { // if no node responded, the command's error gives the reason
 		for _, name := range slices.SortedFunc(maps.Keys(c.Silent), base.CompareNames) {
-			p.Linef("%s does not tell how it is: %s", name, c.Silent[name])
+			p.Linef("%s did not report its state: %s", name, c.Silent[name])
 		}
 	}
 	for _, line := range append(nodeRemarks(c.Nodes), doctor.Homeless(c)...) {
@@ -151,7 +155,7 @@ func nodeRemarks(nodes []schema.Node) []string {
 			lines = append(lines, n.Name+" is not ready: "+problem)
 		}
 		if off := time.Duration(n.ClockOff * float64(time.Second)).Round(time.Second); off != 0 {
-			lines = append(lines, fmt.Sprintf("%s: its clock is off by %v: set it, and have NTP keep it right", n.Name, off))
+			lines = append(lines, fmt.Sprintf("%s: its clock is off by %v: correct it, and keep it synchronized with NTP", n.Name, off))
 		}
 		if n.Version != "" {
 			by[n.Version] = append(by[n.Version], n.Name)
@@ -174,7 +178,7 @@ func formatStore(n schema.Node, r schema.RepairState) string {
 // formatSyncState describes whether a node is in sync, and so counts for reads, and how many records it has
 // in quarantine.
 func formatSyncState(r schema.RepairState) string {
-	s, text := r.Standing, "good"
+	s, text := r.Standing, "in sync"
 	switch {
 	case !s.Registered:
 		text = "starting"
@@ -215,9 +219,9 @@ func formatSeconds(s float64) string {
 
 func clusterLine(c schema.Cluster) string {
 	if c.Layout == nil {
-		return fmt.Sprintf("no cluster yet, as %s sees it: it waits to join one", c.Node)
+		return fmt.Sprintf("%s is waiting to join a cluster", c.Node)
 	}
-	return fmt.Sprintf("cluster %s, layout %d (%s), %d partitions, as %s sees it",
+	return fmt.Sprintf("cluster %s, layout %d (%s), %d partitions, as seen by %s",
 		c.ID, c.Layout.Version, c.Layout.Hash, len(c.Layout.Partitions), c.Node)
 }
 
@@ -226,7 +230,7 @@ func nodeState(n schema.Node) string {
 	case n.Alive && n.Member:
 		return "alive"
 	case n.Alive:
-		return "alive, no member"
+		return "alive, not a member"
 	}
 	return "down"
 }
@@ -239,7 +243,7 @@ func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *base.Env, cluste
 		admin = base.URLFor(ctx, n.AdminAddr)
 	}
 	if admin == "" {
-		return errors.New("the node does not tell its address for operators: give it with --admin")
+		return errors.New("the node does not report its admin address: give it with --admin")
 	}
 	key := kv.Key(*c.Key)
 	target := admin + "/explain/" + key.Bucket + "/" + client.Escape(key.Name)
@@ -254,12 +258,12 @@ func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *base.Env, cluste
 }
 
 func printExplanation(p *base.Page, e schema.Explanation) {
-	p.Linef("%s/%s, hash %s, partition %d, n=%d, as %s sees it", e.Bucket, e.Key, e.KeyHash, e.Partition, e.N, e.Node)
+	p.Linef("%s/%s, hash %s, partition %d, n=%d, as seen by %s", e.Bucket, e.Key, e.KeyHash, e.Partition, e.N, e.Node)
 	p.AddRow("#", "NODE", "ROLE", "STATE", "HOLDS", "SIZE", "CHECKSUM", "DOT")
 	for i, h := range e.Preference {
-		role := "stand-in"
+		role := "fallback"
 		if h.Owner {
-			role = "owner"
+			role = "replica"
 		}
 		if len(h.Siblings) == 0 {
 			p.AddRow(i+1, h.Node, role, formatReplicaState(h), formatEmpty(h), "-", "-", "-")
@@ -278,13 +282,13 @@ func printExplanation(p *base.Page, e schema.Explanation) {
 func formatReplicaState(h schema.ReplicaState) string {
 	switch {
 	case h.Error != "":
-		return "no answer"
+		return "no response"
 	case !h.Alive:
 		return "believed down"
 	case !h.Owner:
 		return "-"
 	case !h.Standing:
-		return "not counted yet"
+		return "catching up"
 	case h.Behind:
 		return "behind"
 	}

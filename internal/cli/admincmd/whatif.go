@@ -24,18 +24,18 @@ type WhatIfCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Today bool `help:"Cover the time since midnight UTC, not the last hour."`
-	N     int  `name:"n" placeholder:"COUNT" help:"Show the table for a smaller number of replicas."`
+	Today bool `help:"Use the samples since midnight UTC instead of the last hour."`
+	N     int  `name:"n" placeholder:"COUNT" help:"Show the table for this smaller replication factor."`
 
-	Bucket string `arg:"" optional:"" help:"BUCKET. Default: all buckets together."`
+	Bucket string `arg:"" optional:"" help:"The bucket. Default: all buckets combined."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*WhatIfCmd) Help() string {
-	return `Each node samples one read and one write in 100, and notes what all owners answer. The
-table shows for each r and w how many reads would have missed an acknowledged write, how
-long requests would have taken, and how many would have failed. Ranges in brackets say how
-sure a figure is. The command changes nothing. docs/watch.md explains the columns.
+	return `Each node samples one in 100 reads and writes, and records how every replica responds. For each
+r and w, the table estimates how many reads would have missed an acknowledged write, how long
+requests would have taken, and how many would have failed. The ranges in parentheses show the
+uncertainty. The command changes nothing. docs/watch.md explains the columns.
 
 Examples:
   starling whatif carts
@@ -46,7 +46,7 @@ Examples:
 // Run prints the estimate of the whole cluster.
 func (c *WhatIfCmd) Run(ctx context.Context, env *base.Env) error {
 	if strings.Contains(c.Bucket, "/") {
-		return base.Usagef("%s: name a bucket alone, such as carts", c.Bucket)
+		return base.Usagef("invalid bucket %s: give only its name, such as carts", c.Bucket)
 	}
 	cluster, err := c.FetchCluster(ctx)
 	if err != nil {
@@ -60,7 +60,7 @@ func (c *WhatIfCmd) Run(ctx context.Context, env *base.Env) error {
 		other := func(o whatif.Option) bool { return o.N != c.N }
 		got.ByR, got.ByW = slices.DeleteFunc(got.ByR, other), slices.DeleteFunc(got.ByW, other)
 		if len(got.ByR)+len(got.ByW) == 0 && got.Surveyed+got.Timed > 0 {
-			return base.Usagef("--n %d: use 1 up to the n of the requests; no node holds the copies of a larger n", c.N)
+			return base.Usagef("no estimate for --n %d: use a value from 1 to the n that the requests use", c.N)
 		}
 	}
 	return c.Print(env.Stdout, got, func(p *base.Page) { printWhatIf(p, &got) })
@@ -89,7 +89,7 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 		of = strings.TrimSuffix(of, "last hour") + "today"
 	}
 	if got.Surveyed+got.Timed == 0 {
-		p.Linef("%s: no samples. Each node samples one request in %d, and keeps its busiest buckets apart.", of, whatif.Every)
+		p.Linef("%s: no samples. Each node samples one request in %d, and tracks only its busiest buckets separately.", of, whatif.Every)
 	} else {
 		p.Linef("%s (since %s UTC): about %s reads, %s surveyed; about %s writes, %s timed", of, got.Since.UTC().Format("15:04"),
 			humanize.Comma(int64(got.Reads)), humanize.Comma(int64(got.Surveyed)),
@@ -108,7 +108,7 @@ func printWhatIf(p *base.Page, got *schema.WhatIf) {
 		p.AddRow(base.Printable(b.Bucket), humanize.Comma(int64(b.Reads)), humanize.Comma(int64(b.Writes)))
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(got.Silent), base.CompareNames) {
-		p.Linef("Requests at %s are left out: %s", name, got.Silent[name])
+		p.Linef("Requests at %s are not included: %s", name, got.Silent[name])
 	}
 }
 

@@ -35,7 +35,7 @@ reads   n=3 r=1  0.29% (0.12-0.71)        none (<0.25%)  140 ms      0.91 ms  4 
         n=3 r=2  none (<0.25%)            none (<0.25%)  -           1.6 ms   11 ms  none (<0.25%)  <- now
 writes  n=3 w=3  -                        -              -           -        -      100% (21-100)  <- now
 r=1 would save 7 ms at p99, and miss a write in 1 of 340 reads.
-Requests at n3 are left out: it does not answer
+Requests at n3 are not included: it does not answer
 `
 	if out.String() != want {
 		t.Errorf("got\n%s\nwant\n%s", &out, want)

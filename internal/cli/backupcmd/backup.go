@@ -24,17 +24,17 @@ import (
 
 // BackupCmd implements starling backup.
 type BackupCmd struct {
-	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster: what changed since the last time is written."`
-	Restore backupRestoreCmd `cmd:"" help:"Bring back what the cluster lacks of a backup."`
-	List    backupListCmd    `cmd:"" help:"List the backups at a place."`
-	Verify  backupVerifyCmd  `cmd:"" help:"Read a backup and say what is damaged."`
-	Get     backupGetCmd     `cmd:"" help:"Print what a backup has of one key."`
-	Prune   backupPruneCmd   `cmd:"" help:"Remove old backups."`
+	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster, writing only the changes since the last backup."`
+	Restore backupRestoreCmd `cmd:"" help:"Restore the data that the cluster is missing."`
+	List    backupListCmd    `cmd:"" help:"List the backups in a repository."`
+	Verify  backupVerifyCmd  `cmd:"" help:"Check a backup for damage."`
+	Get     backupGetCmd     `cmd:"" help:"Print one key from a backup."`
+	Prune   backupPruneCmd   `cmd:"" help:"Delete old backups."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*BackupCmd) Help() string {
-	return `A place is a directory, or s3://BUCKET/PREFIX.
+	return `Backups are stored in a repository, which is a directory or s3://BUCKET/PREFIX.
 
 Examples:
   starling backup create /backup/shop
@@ -44,10 +44,10 @@ Examples:
 
 // repositoryFlags select the backup repository and its encryption key.
 type repositoryFlags struct {
-	Place   string `arg:"" help:"A directory, or s3://BUCKET/PREFIX."`
-	KeyFile string `type:"path" env:"STARLING_BACKUP_KEY_FILE" placeholder:"FILE" help:"A key of age: encrypt and decrypt with it."`
+	Place   string `arg:"" help:"The repository: a directory, or s3://BUCKET/PREFIX."`
+	KeyFile string `type:"path" env:"STARLING_BACKUP_KEY_FILE" placeholder:"FILE" help:"Encrypt and decrypt with this age key."`
 
-	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How an object store is told the bucket: in the path, or in the name of a virtual host."` //nolint:lll // a struct tag cannot be split
+	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How to address the S3 bucket: auto, path or virtual (in the host name)."` //nolint:lll // a struct tag cannot be split
 }
 
 func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error) {
@@ -71,7 +71,7 @@ func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error
 
 // backupIDFlag selects one backup in a repository.
 type backupIDFlag struct {
-	At string `placeholder:"ID" help:"A backup as list shows it; the latest by default."`
+	At string `placeholder:"ID" help:"ID of the backup, as shown by backup list. Default: the latest."`
 }
 
 type backupCreateCmd struct {
@@ -79,16 +79,16 @@ type backupCreateCmd struct {
 	base.OutputFlags
 	repositoryFlags
 
-	Full bool `help:"Write everything anew, as after damage."`
+	Full bool `help:"Write all data again, for example after the repository was damaged."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*backupCreateCmd) Help() string {
-	return `Every write that was acknowledged before is in the backup: of each partition an
-owner first merges what the others hold. Clients are served meanwhile, and come
-first. Where a node fails, another one is asked. Run again after an interruption,
-it goes on from there. In the end the nodes take note of the backup, by which
-starling doctor and alerts judge its age.
+	return `The backup contains every write that was acknowledged before it began, because one replica
+of each partition first merges the data of the others. The cluster keeps serving, and client
+requests have priority. If a node fails, the backup continues on another one. If the command
+is interrupted, run it again to resume. When it finishes, the nodes record the time, so that
+starling doctor and the alerts can tell how old the latest backup is.
 
 Examples:
   starling backup create /backup/shop
@@ -119,10 +119,10 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	m, err := v.Create(ctx, source, creation)
 	progress.Close()
 	if ctx.Err() != nil && c.Full {
-		return errors.New("interrupted: the same command without --full goes on from there")
+		return errors.New("interrupted: run the command again without --full to resume")
 	}
 	if ctx.Err() != nil {
-		return errors.New("interrupted: the same command goes on from there")
+		return errors.New("interrupted: run the same command again to resume")
 	}
 	if err != nil {
 		return err
@@ -130,7 +130,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 	warnAboutUnreachable(env.Stderr, m)
 	source.warnAboutUnsettled(env.Stderr)
 	if source.broadcastJSON(ctx, "/backup/made", schema.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
-		base.Printf(env.Stderr, "warning: no node took note of the backup: starling doctor and alerts go by the one before\n")
+		base.Printf(env.Stderr, "warning: no node recorded this backup, so starling doctor and alerts still use the previous one\n")
 	}
 	return c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
 		keys := english.Plural(int(m.Keys), "key", "")
@@ -142,7 +142,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
 // stays 0, because the backup gets any write with several replicas from the other members.
 func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
 	if len(m.Away) > 0 {
-		base.Printf(to, "warning: the backup lacks what %s alone may hold: see starling status, and run the same command again "+
+		base.Printf(to, "warning: the backup lacks any data that only %s had: see starling status, and run the same command again "+
 			"once all members are up\n", unreachableNames(m))
 	}
 }
@@ -166,9 +166,9 @@ func summarizeBackup(m *backup.Manifest) backupSummary {
 // it missed.
 func describeCoverage(m *backup.Manifest) string {
 	if len(m.Away) == 0 {
-		return "all owners asked"
+		return "all replicas read"
 	}
-	return fmt.Sprintf("not asked, as away: %s; what they alone hold is not in it", unreachableNames(m))
+	return fmt.Sprintf("unreachable: %s; data that only they have is missing", unreachableNames(m))
 }
 
 func unreachableNames(m *backup.Manifest) string {
@@ -233,7 +233,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	})
 	progress.Close()
 	if ctx.Err() != nil {
-		return errors.New("interrupted: the same command goes on from there")
+		return errors.New("interrupted: run the same command again to resume")
 	}
 	if err != nil {
 		return err
@@ -242,7 +242,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 		target.announceRestore(ctx, schema.RestoreHead{Over: true})
 	}
 	if target.oldNodeCounted.Load() {
-		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"there already\"\n")
+		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"already present\"\n")
 	}
 	out := RestoreResult{
 		Restored: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
@@ -253,9 +253,9 @@ func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
 	if len(got.Failed) == 0 {
 		return nil
 	}
-	remedy := "once the cluster is well, the same command goes on from here"
+	remedy := "run the same command again once the cluster is healthy"
 	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.Lost(f.Err) }) {
-		remedy = "an older backup may have them: see starling backup list, and restore it too, with --at"
+		remedy = "an older backup may have them: find it with starling backup list, and restore it with --at"
 	}
 	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
 }
@@ -272,7 +272,7 @@ func recordNames(keys []kv.Key) (names []string) {
 // printRestoreResult prints the outcome of a restore. It lists the changed keys only after --deleted, when
 // the operator is looking for particular keys to come back.
 func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
-	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "there already " + humanize.Comma(int64(r.There))}
+	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "already present " + humanize.Comma(int64(r.There))}
 	for _, skipped := range []struct {
 		label string
 		count int
@@ -343,7 +343,7 @@ func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
 		}
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		p.AddRow("BACKUP", "KEYS", "NEW", "OF", "AWAY")
+		p.AddRow("BACKUP", "KEYS", "NEW", "TOTAL", "NODES MISSED")
 		for i, s := range all {
 			if s.Err != nil {
 				p.AddRow(s.ID, "cannot be read: "+out[i].Error)
@@ -362,8 +362,8 @@ type backupVerifyCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*backupVerifyCmd) Help() string {
-	return `Everything that the backup refers to is read and compared with its hashes. The keys
-that are lost are named, and the exit code is 1.`
+	return `Reads all data that the backup refers to and checks it against its hashes. If any is damaged,
+the command lists the affected keys and exits with code 1.`
 }
 
 // Run verifies a backup, and fails if it is damaged.
@@ -389,12 +389,12 @@ func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
 	}{m.ID, m.Keys, convertFailures(lost)}
 	err = c.Print(env.Stdout, out, func(p *base.Page) {
 		if len(lost) == 0 {
-			p.Linef("%s  %s, all in order", m.ID, english.Plural(int(m.Keys), "key", ""))
+			p.Linef("%s  %s, no damage found", m.ID, english.Plural(int(m.Keys), "key", ""))
 		}
 		base.PrintFailures(p, out.Failed)
 	})
 	if err == nil && len(lost) > 0 {
-		err = errors.New("the backup is damaged: restore brings back the rest, and starling backup create --full writes everything anew")
+		err = errors.New("the backup is damaged: the intact keys can be restored, and starling backup create --full makes a new one")
 	}
 	return err
 }
@@ -403,7 +403,7 @@ type backupPruneCmd struct {
 	base.OutputFlags
 	repositoryFlags
 
-	Keep int `required:"true" placeholder:"COUNT" help:"How many backups stay, the latest ones."`
+	Keep int `required:"true" placeholder:"COUNT" help:"Number of most recent backups to keep."`
 }
 
 // Run removes old backups.
@@ -435,8 +435,8 @@ type backupGetCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*backupGetCmd) Help() string {
-	return `It prints the value; or, with -o json and where there are several or a counter, set,
-hash or sorted set, everything that the backup has of the key, as it is stored.`
+	return `Prints the key's value. If the key has siblings, a counter or a collection, or with -o json,
+it prints all of the key's records in the backup's own format instead.`
 }
 
 // Run prints a key as it is stored in a backup.
@@ -454,7 +454,7 @@ func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if len(records) == 0 {
-		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("the backup %s has no %v", m.ID, kv.Key(c.Key)))
+		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("backup %s does not contain %v", m.ID, kv.Key(c.Key)))
 	}
 	if value, ok := onlyValue(records, env.Now()); ok && !c.IsJSON() {
 		_, err := env.Stdout.Write(value)

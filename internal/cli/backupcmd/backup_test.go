@@ -16,7 +16,7 @@ func TestWarnAboutUnreachable(t *testing.T) {
 	var reported strings.Builder
 	warnAboutUnreachable(&reported, &backup.Manifest{})
 	if reported.Len() > 0 {
-		t.Errorf("of a whole backup: %s", reported.String())
+		t.Errorf("warning for a complete backup: %s", reported.String())
 	}
 	warnAboutUnreachable(&reported, &backup.Manifest{Away: map[string]int{"n2": 3, "n10": 1}})
 	if !strings.Contains(reported.String(), "n2, n10") {

@@ -20,16 +20,16 @@ type BucketCopyCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	From    string `arg:"" help:"The bucket whose keys are copied."`
-	To      string `arg:"" help:"The bucket that gets them. Make it first, by starling bucket set."`
-	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks. Those that clients have deleted there come back."`
-	Delete  bool   `xor:"keys" help:"Delete the keys of TO that FROM lacks."`
+	From    string `arg:"" help:"The source bucket."`
+	To      string `arg:"" help:"The target bucket. Create it first with starling bucket set."`
+	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks, including keys that were deleted there."`
+	Delete  bool   `xor:"keys" help:"Delete the keys in TO that FROM lacks."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*BucketCopyCmd) Help() string {
-	return `Keys that are the same in both buckets are skipped, and those that differ are
-replaced. So a second run takes little time, and goes on after an interruption.
+	return `Keys that are identical in both buckets are skipped, and keys that differ are overwritten.
+A second run is therefore fast, and resumes an interrupted copy.
 
 Examples:
   starling bucket set jobs~one --policy lww --home
@@ -71,7 +71,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	progress.Close()
 	if ctx.Err() != nil {
-		return fmt.Errorf("interrupted after %s: the same command goes on from there", english.Plural(out.Copied+out.Same, "key", ""))
+		return fmt.Errorf("interrupted after %s: run the same command again to resume", english.Plural(out.Copied+out.Same, "key", ""))
 	}
 	if reported, ok := errors.AsType[*kv.Error](err); ok {
 		return base.WithExitCode(base.ExitCode(err), errors.New(reported.Message))
@@ -83,7 +83,7 @@ func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
 		return err
 	}
 	if out.Failed > 0 {
-		return errors.New("some keys were not copied: the same command tries them again")
+		return errors.New("some keys were not copied: run the same command again to retry them")
 	}
 	return nil
 }
@@ -102,9 +102,9 @@ func (r *copyResult) addPage(page schema.CopiedJSON) {
 }
 
 func printCopyResult(p *base.Page, r copyResult, missing bool) {
-	same := "the same"
+	same := "identical"
 	if missing {
-		same = "there already"
+		same = "already present"
 	}
 	line := fmt.Sprintf("copied %s, %s %s", humanize.Comma(int64(r.Copied)), same, humanize.Comma(int64(r.Same)))
 	if r.Deleted > 0 {

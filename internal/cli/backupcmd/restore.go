@@ -138,7 +138,7 @@ func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches [
 			}
 			switch {
 			case k.Code == kv.CodeDiskFull:
-				return out, fmt.Errorf("%s; the same command goes on from here", k.Error)
+				return out, fmt.Errorf("%s; run the same command again to resume", k.Error)
 			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < retryWindow:
 				again[key] = true
 			default:
@@ -265,7 +265,7 @@ func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) e
 			return putJSON(ctx, o.URL+"/buckets/"+name(b), b, &made)
 		})
 		if err != nil {
-			return fmt.Errorf("make bucket %s as it was: %w", name(b), err)
+			return fmt.Errorf("restore the properties of bucket %s: %w", name(b), err)
 		}
 	}
 	return nil

@@ -108,7 +108,7 @@ func (s *router) refreshCluster(ctx context.Context, seen int) error {
 		return ctx.Err() // keep the old state, and try again on the next retry
 	}
 	if c.ID != known.ID || len(c.Layout.Partitions) != len(known.Layout.Partitions) {
-		return errors.New("there answers another cluster by now")
+		return errors.New("the endpoints now belong to a different cluster")
 	}
 	s.setCluster(c, base.FindAdminEndpoints(ctx, c, base.IsMember))
 	return ctx.Err()
@@ -136,7 +136,7 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 			return o, nil
 		}
 	}
-	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("no owner of partition %d answers: see starling status", partition))
+	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("no replica of partition %d responds: see starling status", partition))
 }
 
 func (s *router) reachableMembers() (out []base.AdminEndpoint) {

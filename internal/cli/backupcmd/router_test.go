@@ -68,7 +68,7 @@ func TestRetryUsesNewLayout(t *testing.T) {
 			return nil
 		})
 		if base.ExitCode(err) != base.ExitNoResponse || !slices.Equal(a.names, []string{"n1", "n1", "n1"}) {
-			t.Errorf("%v, %v: n2 never said where it takes operators", a.names, err)
+			t.Errorf("%v, %v: want a failure, because n2 has no admin address", a.names, err)
 		}
 	})
 }

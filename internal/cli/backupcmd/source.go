@@ -187,7 +187,7 @@ func (s *Cluster) warnAboutUnsettled(to io.Writer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if n := len(s.unsettled); n > 0 {
-		base.Printf(to, "warning: %s could not be read at one moment, so buckets with homes may show a part of an atomic change: "+
+		base.Printf(to, "warning: %s had no consistent snapshot, so linearizable buckets may hold part of an atomic change: "+
 			"run the same command again once all members are reachable and run this release\n", english.Plural(n, "partition", ""))
 	}
 }
@@ -234,7 +234,7 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		return nil, err
 	}
 	if got.Hashes != merkle.HashVersion || len(got.Partitions) != len(batch) {
-		return nil, errors.New("it is of a release that this command does not know: use the command of its release")
+		return nil, errors.New("the node runs an incompatible release: use the starling binary of that release")
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -246,13 +246,13 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 			return nil, err
 		}
 		if p.Partition != batch[i].Partition {
-			return nil, fmt.Errorf("it tells of partition %d, of which it was not asked", p.Partition)
+			return nil, fmt.Errorf("the node returned partition %d, which was not requested", p.Partition)
 		}
 		// Owners that precede this one in the layout count as missed too, because this node lacks any write
 		// that only they stored. If one of them is reachable, the layout must have changed.
 		before := p.Before
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
-			return nil, fmt.Errorf("%w: %s owns partition %d before it", errLayoutChanged, before[there], p.Partition)
+			return nil, fmt.Errorf("%w: %s is an earlier replica of partition %d", errLayoutChanged, before[there], p.Partition)
 		}
 		for _, name := range before {
 			if !slices.Contains(p.Away, name) {
@@ -272,7 +272,7 @@ func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error
 	defer s.mu.Unlock()
 	for _, w := range wants {
 		if reported := s.mergedBy[w.Partition]; reported != o.Name {
-			return fmt.Errorf("%w: %s has merged partition %d, and does not answer any more", repository.ErrAgain, reported, w.Partition)
+			return fmt.Errorf("%w: %s has merged partition %d but has stopped responding", repository.ErrAgain, reported, w.Partition)
 		}
 	}
 	return nil
@@ -376,7 +376,7 @@ func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out
 			r.wants = nil
 			return out, nil
 		case errors.Is(err, io.ErrUnexpectedEOF):
-			return nil, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("what it sends broke off: %w", err))
+			return nil, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("the response was cut short: %w", err))
 		case err != nil:
 			return nil, err
 		}
@@ -410,5 +410,5 @@ func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
 			r.wants = r.wants[1:]
 		}
 	}
-	return false, fmt.Errorf("it sends %v, for which it was not asked", key)
+	return false, fmt.Errorf("the node sent %v, which was not requested", key)
 }

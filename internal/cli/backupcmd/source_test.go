@@ -65,7 +65,7 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 	s.unreachable["n1"] = true
 	before.Store([]string{"n1"})
 	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
-		t.Errorf("read at n2, which has merged nothing: %v", err)
+		t.Errorf("reading from n2, which has not merged the partition: %v", err)
 	}
 	if looks, err := s.Look(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Away, []string{"n1"}) {
 		t.Errorf("%+v, %v", looks, err)
@@ -148,7 +148,7 @@ func TestReadClosesResponseBeforeCallback(t *testing.T) {
 	got := make(map[kv.Key]int)
 	err := s.Read(ctx, wantLeaves(records), func(r backup.Record) error {
 		if n := open.Load(); n != 0 {
-			t.Errorf("%d answers are open", n)
+			t.Errorf("%d responses are open during the callback", n)
 		}
 		if got[r.Key]++; len(r.Raw) != 1<<20 {
 			t.Errorf("%v has %d bytes", r.Key, len(r.Raw))
@@ -215,7 +215,7 @@ func TestBrokenConnection(t *testing.T) {
 	for try := range 2 {
 		looks, err := s.Look(t.Context(), 0, 0)
 		if err != nil || len(looks[0].Away) > 0 || s.mergedBy[0] != "n1" {
-			t.Fatalf("away: %v, %s has told, %v", looks[0].Away, s.mergedBy[0], err)
+			t.Fatalf("missed nodes %v, merged by %s, error %v", looks[0].Away, s.mergedBy[0], err)
 		}
 		err = s.Read(t.Context(), wantLeaves(4), func(backup.Record) error { return nil })
 		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {

@@ -65,7 +65,7 @@ func ParseDuration(text string) (time.Duration, error) {
 		d, err = time.ParseDuration(text + "s")
 	}
 	if err != nil {
-		return 0, fmt.Errorf("%q is no duration: write seconds, or a number with its unit, as 250ms, 90s or 36h", text)
+		return 0, fmt.Errorf("invalid duration %q: write seconds, or a number with a unit, such as 250ms, 90s or 36h", text)
 	}
 	return d, nil
 }
@@ -81,7 +81,7 @@ func (k *KeyArg) Decode(ctx *kong.DecodeContext) error {
 	}
 	bucket, name, found := strings.Cut(token.String(), "/")
 	if !found {
-		return errors.New("write it as BUCKET/KEY, such as carts/ann")
+		return errors.New("missing bucket: write the key as BUCKET/KEY, such as carts/ann")
 	}
 	*k = KeyArg{Bucket: bucket, Name: name}
 	return kv.Key(*k).Validate()

@@ -73,8 +73,8 @@ func (r ClusterFlags) AfterApply(ctx context.Context, k *kong.Context, env *Env)
 	var warned sync.Once
 	ctx = bearer.OnExposure(WithCaller(ctx, caller), func(host string) {
 		warned.Do(func() {
-			Printf(env.Stderr, "starling: warning: %s asks for the access token over HTTP, where others may read it on its way: "+
-				"speak HTTPS by --ca, with what starling ca prints\n", host)
+			Printf(env.Stderr, "starling: warning: sending the access token to %s over unencrypted HTTP: "+
+				"to use HTTPS, give --ca the certificate that starling ca prints\n", host)
 		})
 	})
 	if r.CA != "" || known != nil || slices.ContainsFunc(r.Endpoint, IsHTTPS) {
@@ -126,7 +126,7 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 	}
 	words := strings.Fields(string(text))
 	if len(words) == 0 {
-		return "", nil, Usagef("--token-file: %s is empty: starling token create prints a token", r.TokenFile)
+		return "", nil, Usagef("--token-file: %s is empty: create a token with starling token create", r.TokenFile)
 	}
 	return words[0], nil, nil
 }
@@ -136,7 +136,7 @@ func (r ClusterFlags) loadCredentials(env *Env) (token string, known secret.Set,
 func loadSecretFromEnvFile(env *Env, file string) (token string, known secret.Set, err error) {
 	known, err = ReadSecrets(file, "")
 	if unread, ok := errors.AsType[*fs.PathError](err); ok {
-		Printf(env.Stderr, "starling: warning: going on without the secret that %s names: %v\n", secretFileVariable, unread)
+		Printf(env.Stderr, "starling: warning: continuing without the secret file in %s: %v\n", secretFileVariable, unread)
 		return "", nil, nil
 	}
 	if err != nil {
@@ -158,7 +158,7 @@ func (r ClusterFlags) loadRootCAs(known secret.Set) (*x509.CertPool, error) {
 			return nil, Usagef("--ca: %w", err)
 		}
 		if !roots.AppendCertsFromPEM(text) {
-			return nil, Usagef("--ca: %s holds no certificate: starling ca prints one", r.CA)
+			return nil, Usagef("--ca: %s holds no certificate: get the cluster's with starling ca", r.CA)
 		}
 	} else if system, err := x509.SystemCertPool(); err == nil { // on failure, trust no system CA
 		roots = system

@@ -21,13 +21,13 @@ import (
 
 // ClusterFlags are the flags that tell a command how to reach the cluster and authenticate.
 type ClusterFlags struct {
-	Endpoint []NodeURL `env:"STARLING_ENDPOINT" placeholder:"URL" help:"A node, as host:port, or several. Default: those here."`
-	CA       string    `name:"ca" type:"path" env:"STARLING_CA" placeholder:"FILE" help:"Speak HTTPS, and trust what starling ca prints."`
+	Endpoint []NodeURL `env:"STARLING_ENDPOINT" placeholder:"URL" help:"Nodes, as host:port. Default: those on this machine."`
+	CA       string    `name:"ca" type:"path" env:"STARLING_CA" placeholder:"FILE" help:"Use HTTPS, and trust this CA (see starling ca)."`
 
-	TokenFile  string `type:"path" placeholder:"FILE" help:"Show the access token in this file; or set STARLING_TOKEN."`
-	SecretFile string `type:"path" placeholder:"FILE" help:"Be admin by the secret of the cluster, over HTTPS; or set STARLING_SECRET_FILE."`
+	TokenFile  string `type:"path" placeholder:"FILE" help:"File with an access token. Or set STARLING_TOKEN."`
+	SecretFile string `type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret. Or set STARLING_SECRET_FILE."`
 
-	Attempts int `placeholder:"COUNT" help:"Attempts of one request, over all nodes; 8 by default, for import 12."`
+	Attempts int `placeholder:"COUNT" help:"Maximum attempts per request, across all nodes. Default: 8, or 12 for import."`
 }
 
 // localNodes is how many default ports on this machine are tried if the user gives no endpoint.
@@ -78,12 +78,12 @@ func (r ClusterFlags) explainUnreachable(err error) error {
 	case ExitCode(err) != ExitNoResponse || distrusted: // a node responded, and its error already says what to do
 		return err
 	case len(r.Endpoint) > 0:
-		err = fmt.Errorf("%w: start the node, or name another one by --endpoint or STARLING_ENDPOINT", err)
+		err = fmt.Errorf("%w: start the node, or choose another one with --endpoint or STARLING_ENDPOINT", err)
 	case errors.Is(err, syscall.ECONNREFUSED):
-		err = fmt.Errorf("no node listens at 127.0.0.1, ports %d to %d: name one by --endpoint or STARLING_ENDPOINT, as host:port; "+
-			"starling dev starts a cluster to try out", devcluster.DefaultPortBase+1, devcluster.DefaultPortBase+localNodes)
+		err = fmt.Errorf("no node is listening on 127.0.0.1, ports %d to %d: give a node's host:port with --endpoint or STARLING_ENDPOINT, "+
+			"or start a local cluster with starling dev", devcluster.DefaultPortBase+1, devcluster.DefaultPortBase+localNodes)
 	default:
-		err = fmt.Errorf("%w: name another node by --endpoint or STARLING_ENDPOINT", err)
+		err = fmt.Errorf("%w: choose another node with --endpoint or STARLING_ENDPOINT", err)
 	}
 	return WithExitCode(ExitNoResponse, err)
 }
@@ -228,7 +228,7 @@ func IsMember(n schema.Node) bool { return n.Member }
 func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 	if n.ClientAddr == "" {
 		return AdminEndpoint{Name: n.Name, Err: WithExitCode(
-			ExitNoResponse, fmt.Errorf("%s has not been seen since the node that was asked started: start it", n.Name),
+			ExitNoResponse, fmt.Errorf("%s has been down since the queried node started: start it", n.Name),
 		)}
 	}
 	var own schema.Cluster
@@ -236,11 +236,11 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 		return AdminEndpoint{Name: n.Name, Err: err}
 	}
 	if own.Node != n.Name {
-		return AdminEndpoint{Name: n.Name, Err: fmt.Errorf("at %s, the address of %s, there answers %s", n.ClientAddr, n.Name, own.Node)}
+		return AdminEndpoint{Name: n.Name, Err: fmt.Errorf("%s is the address of %s, but %s responds there", n.ClientAddr, n.Name, own.Node)}
 	}
 	o := FindAnyAdminEndpoint(ctx, own)
 	if o.Err == nil && o.Name != n.Name {
-		return AdminEndpoint{Name: n.Name, Err: adminUnreachableError(own, fmt.Errorf("there answers %s", o.Name))}
+		return AdminEndpoint{Name: n.Name, Err: adminUnreachableError(own, fmt.Errorf("%s responds there", o.Name))}
 	}
 	return o
 }
@@ -251,7 +251,7 @@ func ResolveAdminEndpoint(ctx context.Context, n schema.Node) AdminEndpoint {
 func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if self.AdminAddr == "" {
-		return AdminEndpoint{Name: own.Node, Err: fmt.Errorf("%s does not tell its address for operators", own.Node)}
+		return AdminEndpoint{Name: own.Node, Err: fmt.Errorf("%s does not report its admin address", own.Node)}
 	}
 	o := AdminEndpoint{Name: own.Node, URL: URLFor(ctx, dialAddress(self.AdminAddr, self.ClientAddr))}
 	var there schema.Cluster
@@ -262,7 +262,7 @@ func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint
 		return o
 	}
 	if err == nil {
-		err = fmt.Errorf("there answers %s of another cluster", there.Node)
+		err = fmt.Errorf("%s of another cluster responds there", there.Node)
 	}
 	o.Err = adminUnreachableError(own, err)
 	if _, refused := errors.AsType[*kv.Error](err); refused {
@@ -276,10 +276,10 @@ func FindAnyAdminEndpoint(ctx context.Context, own schema.Cluster) AdminEndpoint
 func adminUnreachableError(own schema.Cluster, why error) error {
 	self, _ := FindNode(own.Nodes, own.Node)
 	if _, misfit := errors.AsType[*tls.CertificateVerificationError](why); misfit {
-		return fmt.Errorf("%s takes operators at %s: %w; or, on the machine of a node, --secret-file gets through", own.Node, self.AdminAddr, why)
+		return fmt.Errorf("admin port of %s at %s: %w; or run this on a node's machine with --secret-file", own.Node, self.AdminAddr, why)
 	}
-	return fmt.Errorf("%s takes operators at %s, which is not reached from here: "+
-		"run this on the machine of a node, or have it serve with --admin on an address of your network: %w", own.Node, self.AdminAddr, why)
+	return fmt.Errorf("the admin port of %s at %s is unreachable from here: "+
+		"run this on a node's machine, or start the node with a reachable --admin address: %w", own.Node, self.AdminAddr, why)
 }
 
 // dialAddress returns the address to dial for a node's listen address. If the node listens on all interfaces,

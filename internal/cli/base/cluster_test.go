@@ -37,7 +37,7 @@ func TestAdminEndpointsThroughProxy(t *testing.T) {
 	asked.ID = "another"
 	for _, o := range FindAdminEndpoints(t.Context(), asked, IsMember) {
 		if o.Err == nil {
-			t.Errorf("%s of another cluster is taken for one of this", o.Name)
+			t.Errorf("%s of another cluster was accepted", o.Name)
 		}
 	}
 }

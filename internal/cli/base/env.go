@@ -51,13 +51,13 @@ const (
 )
 
 // ExitCodesHelp describes the exit codes for --help.
-const ExitCodesHelp = `  0  done
-  1  failed; for import and verify: some file did
-  2  the command line, the configuration or the request makes no sense
+const ExitCodesHelp = `  0  success
+  1  failure (for import and verify: at least one file failed)
+  2  invalid command line, configuration or request
   3  the key has no value
-  4  the key has several values
-  5  the write may or may not have happened
-  6  no node answered`
+  4  the key has several values (siblings)
+  5  the write may or may not have been applied
+  6  no node responded`
 
 // exitError is an error that carries its own exit code.
 type exitError struct {

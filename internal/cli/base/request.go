@@ -54,7 +54,7 @@ func CallJSONWithin(ctx context.Context, limit time.Duration, method, target str
 }
 
 // TimeoutError returns the cause to report when a node has sent nothing for the duration d.
-func TimeoutError(d time.Duration) error { return fmt.Errorf("silent for %v", d) }
+func TimeoutError(d time.Duration) error { return fmt.Errorf("no data for %v", d) }
 
 // Open sends a request without a body, and returns the response body if the status is 2xx. The caller must
 // close it. If the node does not respond, the error has the exit code ExitNoResponse.
@@ -97,7 +97,7 @@ func NoResponseError(ctx context.Context, target string, err error) error {
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}
-	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not answer: %w", where, secret.Untrusted(err)))
+	return WithExitCode(ExitNoResponse, fmt.Errorf("%s does not respond: %w", where, secret.Untrusted(err)))
 }
 
 // parseErrorResponse converts a response with an error status into an error.

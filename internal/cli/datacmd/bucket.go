@@ -16,11 +16,11 @@ import (
 
 // BucketCmd implements starling bucket.
 type BucketCmd struct {
-	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets that have properties (the default)."`
-	Show   bucketShowCmd           `cmd:"" help:"Show the properties of a bucket."`
-	Set    bucketSetCmd            `cmd:"" help:"Create a bucket, or change properties of one."`
-	Copy   backupcmd.BucketCopyCmd `cmd:"" help:"Copy the keys of a bucket to another one, while clients go on."`
-	Delete bucketDeleteCmd         `cmd:"" help:"Take the properties of a bucket away."`
+	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets that have their own properties (the default)."`
+	Show   bucketShowCmd           `cmd:"" help:"Show a bucket's properties."`
+	Set    bucketSetCmd            `cmd:"" help:"Create a bucket or change its properties."`
+	Copy   backupcmd.BucketCopyCmd `cmd:"" help:"Copy a bucket's keys to another bucket, without stopping clients."`
+	Delete bucketDeleteCmd         `cmd:"" help:"Delete a bucket's properties."`
 }
 
 // BucketResult is the JSON output for one bucket. Properties that use the cluster's default are omitted.
@@ -59,7 +59,7 @@ func formatTTL(b client.Bucket) string {
 
 // printBuckets prints buckets as a table. A dash means the cluster's default.
 func printBuckets(p *base.Page, all ...client.Bucket) {
-	p.AddRow("BUCKET", "POLICY", "N", "R", "W", "TTL", "LARGEST VALUE", "SIBLINGS", "HOME")
+	p.AddRow("BUCKET", "POLICY", "N", "R", "W", "TTL", "MAX VALUE", "MAX SIBLINGS", "HOME")
 	for _, b := range all {
 		size := ""
 		if b.MaxValue > 0 {
@@ -104,7 +104,7 @@ func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
 		if len(all) == 0 {
-			p.Linef("no bucket has properties of its own: all have the defaults of the cluster")
+			p.Linef("no bucket has its own properties: all use the cluster's defaults")
 			return
 		}
 		printBuckets(p, all...)
@@ -136,18 +136,18 @@ func (c *bucketShowCmd) Run(ctx context.Context, env *base.Env) error {
 func printBucket(p *base.Page, b client.Bucket) {
 	printBuckets(p, b)
 	if !b.Strict {
-		p.Linef("a read may miss what was written just before: r + w is not more than n")
+		p.Linef("reads may miss recent writes, because r + w is not greater than n")
 	}
 	if len(b.NInUse) > 1 {
 		all := make([]string, len(b.NInUse))
 		for i, n := range b.NInUse {
 			all[i] = strconv.Itoa(n)
 		}
-		p.Linef("values may have n of %s, and requests count among the owners for each: waits for %s",
-			strings.Join(all, " and "), strings.Join(b.NPending, ", "))
+		p.Linef("n is changing: requests need a quorum for n=%s until the data is migrated on %s",
+			strings.Join(all, " and n="), strings.Join(b.NPending, ", "))
 	}
 	if len(b.Unheard) > 0 {
-		p.Linef("not heard of by %s yet: such a node learns it within seconds once it is reached", strings.Join(b.Unheard, ", "))
+		p.Linef("not yet applied on %s: a node gets the change within seconds of becoming reachable", strings.Join(b.Unheard, ", "))
 	}
 }
 
@@ -156,20 +156,24 @@ type bucketSetCmd struct {
 	base.OutputFlags
 
 	Name        string         `arg:"" help:"The bucket."`
-	Policy      string         `placeholder:"POLICY" help:"siblings: values written at once all stay. lww: the latest is shown, for good."`
-	N           *int           `placeholder:"N" help:"Replicas."`
-	R           *string        `placeholder:"R" help:"Replicas that must answer a read, as for get."`
-	W           *string        `placeholder:"W" help:"Replicas that must acknowledge a write, as for put."`
-	TTL         *time.Duration `name:"ttl" placeholder:"TIME" help:"How long values are shown that are written without a TTL."`
-	MaxValue    *int           `placeholder:"BYTES" help:"The largest value."`
-	MaxSiblings *int           `placeholder:"COUNT" help:"Most values of one key."`
-	Home        bool           `help:"One owner decides about each key, for good: counters and conditions are exact."`
+	Policy      string         `placeholder:"POLICY" help:"Conflict resolution: siblings or lww (last write wins)."`
+	N           *int           `placeholder:"N" help:"Replication factor."`
+	R           *string        `placeholder:"R" help:"Default read quorum, as for get."`
+	W           *string        `placeholder:"W" help:"Default write quorum, as for put."`
+	TTL         *time.Duration `name:"ttl" placeholder:"TIME" help:"Default TTL for values written without one."`
+	MaxValue    *int           `placeholder:"BYTES" help:"Maximum size of a value."`
+	MaxSiblings *int           `placeholder:"COUNT" help:"Maximum number of siblings per key."`
+	Home        bool           `help:"Make the bucket linearizable. This cannot be undone."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*bucketSetCmd) Help() string {
-	return `A bucket that is there keeps what no flag names. 0, or an empty text, stands for the
-default of the cluster.
+	return `Properties that you do not give keep their current values. To return a property to the
+cluster's default, set it to 0 or to an empty string.
+
+With the policy siblings, concurrent writes are all kept. With lww, the last write wins.
+--home makes the bucket linearizable, so that counters and conditional writes are exact: one
+replica, the key's home, orders its writes. Neither lww nor --home can be undone.
 
 Examples:
   starling bucket set sessions --ttl 30m --policy lww
@@ -217,7 +221,7 @@ type bucketDeleteCmd struct {
 	base.OutputFlags
 
 	Name     string `arg:"" help:"The bucket."`
-	KeepKeys bool   `help:"Leave the keys that it holds, under the defaults of the cluster."`
+	KeepKeys bool   `help:"Keep the bucket's keys, which then use the cluster's defaults."`
 }
 
 // Run deletes a bucket.
@@ -237,9 +241,9 @@ func (c *bucketDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 		Unheard []string `json:"unheard,omitempty"`
 	}{c.Name, true, unheard}
 	return c.Print(env.Stdout, out, func(p *base.Page) {
-		p.Linef("bucket %s has the defaults of the cluster now", c.Name)
+		p.Linef("bucket %s now uses the cluster's defaults", c.Name)
 		if len(unheard) > 0 {
-			p.Linef("not heard of by %s yet", strings.Join(unheard, ", "))
+			p.Linef("not yet applied on %s", strings.Join(unheard, ", "))
 		}
 	})
 }

@@ -19,8 +19,8 @@ import (
 
 // itemFlags are the options that all commands on counters, collections and expiry share.
 type itemFlags struct {
-	N       int           `placeholder:"N" help:"Replicas."`
-	Timeout time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt: seconds, or as 250ms."`
+	N       int           `placeholder:"N" help:"Replication factor."`
+	Timeout time.Duration `placeholder:"TIME" help:"Time limit for each attempt: seconds, or a duration such as 250ms."`
 }
 
 // queryCmd is the common part of the commands that read a counter or a collection.
@@ -29,8 +29,8 @@ type queryCmd struct {
 	base.OutputFlags
 	itemFlags
 
-	R   string      `placeholder:"R" help:"Replicas that must answer, as for get."`
-	Key base.KeyArg `arg:"" help:"BUCKET/KEY."`
+	R   string      `placeholder:"R" help:"Read quorum, as for get."`
+	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
 func (c *queryCmd) readOptions() client.Read { return client.Read{N: c.N, R: c.R, Timeout: c.Timeout} }
@@ -57,7 +57,7 @@ func addCollectionHint(ctx context.Context, cl *client.Client, key kv.Key, faile
 		count func(context.Context, client.Read) (int, error)
 	}{{"set", cl.Set(key).Count}, {"hash", cl.Hash(key).Count}, {"zset", cl.ZSet(key).Count}} {
 		if n, err := kind.count(ctx, client.Read{}); err == nil && n > 0 {
-			return fmt.Errorf("%w, but a %s: %s", failed, kind.name, remedy(kind.name))
+			return fmt.Errorf("%w, but it has a %s: %s", failed, kind.name, remedy(kind.name))
 		}
 	}
 	return failed
@@ -69,10 +69,10 @@ type mutationCmd struct {
 	base.OutputFlags
 	itemFlags
 
-	W       string      `placeholder:"W" help:"Replicas that must acknowledge, as for put."`
-	Sync    *bool       `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
-	WriteID string      `placeholder:"ID" help:"Name of this change, to repeat it: a UUID of version 7."`
-	Key     base.KeyArg `arg:"" help:"BUCKET/KEY."`
+	W       string      `placeholder:"W" help:"Write quorum, as for put."`
+	Sync    *bool       `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
+	WriteID string      `placeholder:"ID" help:"ID that makes this change safe to retry: a version 7 UUID."`
+	Key     base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
 // runMutation calls change with a client, the key, and the write options from the flags.
@@ -116,13 +116,13 @@ func (c *mutationCmd) printRemoved(env *base.Env, removed int, err error) error 
 
 // spanFlags select a range of items in a collection.
 type spanFlags struct {
-	After base.RawText `placeholder:"NAME" help:"Only what comes behind this name."`
-	Limit int          `placeholder:"N" help:"So many at most."`
+	After base.RawText `placeholder:"NAME" help:"List only the names that sort after this one."`
+	Limit int          `placeholder:"N" help:"Maximum number of items."`
 }
 
 func (c spanFlags) toSpan() (client.Span, error) {
 	if c.Limit < 0 {
-		return client.Span{}, base.Usagef("--limit=%d: use a number, or leave it out for all", c.Limit)
+		return client.Span{}, base.Usagef("--limit=%d is negative: give a number of items, or omit it to list all", c.Limit)
 	}
 	return client.Span{After: string(c.After), Limit: c.Limit}, nil
 }
@@ -166,7 +166,7 @@ func parsePairs[V any](args []base.RawText, example string, value func(string) (
 		name, text, found := bytes.Cut(a, []byte("="))
 		v, err := value(string(text))
 		if _, twice := all[string(name)]; !found || err != nil || twice {
-			return nil, base.Usagef("%q: write it as NAME=VALUE, each name once, such as %s", a, example)
+			return nil, base.Usagef("invalid argument %q: use NAME=VALUE, such as %s, and give each name only once", a, example)
 		}
 		all[string(name)] = v
 	}
@@ -183,15 +183,15 @@ func parseScore(text string) (float64, error) {
 
 // CounterCmd implements starling counter.
 type CounterCmd struct {
-	Get    counterGetCmd    `cmd:"" help:"Print the number."`
-	Add    counterAddCmd    `cmd:"" help:"Add to the number."`
-	Set    counterSetCmd    `cmd:"" help:"Put another number in its place."`
-	Delete counterDeleteCmd `cmd:"" help:"Remove the number."`
+	Get    counterGetCmd    `cmd:"" help:"Print the counter's value."`
+	Add    counterAddCmd    `cmd:"" help:"Add to the counter."`
+	Set    counterSetCmd    `cmd:"" help:"Set the counter's value."`
+	Delete counterDeleteCmd `cmd:"" help:"Delete the counter."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*CounterCmd) Help() string {
-	return `What clients add at the same moment all counts.
+	return `Concurrent increments are all counted.
 
 Examples:
   starling counter add site/visits 5
@@ -219,7 +219,7 @@ func (c *counterGetCmd) Run(ctx context.Context, env *base.Env) error {
 type counterAddCmd struct {
 	mutationCmd
 
-	Amount string `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+	Amount string `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
 // Run adds to the counter.
@@ -237,7 +237,7 @@ func (c *counterAddCmd) Run(ctx context.Context, env *base.Env) error {
 func parseNumber(text string) (client.Number, error) {
 	n, err := kv.ParseNumber(text)
 	if err != nil {
-		return n, base.Usagef("%q: write a number, such as 5 or 0.5 (%w)", text, err)
+		return n, base.Usagef("invalid number %q: use a form such as 5 or 0.5 (%w)", text, err)
 	}
 	return n, nil
 }
@@ -245,7 +245,7 @@ func parseNumber(text string) (client.Number, error) {
 type counterSetCmd struct {
 	mutationCmd
 
-	Value string `arg:"" help:"The number."`
+	Value string `arg:"" help:"The new value."`
 }
 
 // Run sets the counter.
@@ -278,13 +278,13 @@ type SetCmd struct {
 	Add    setAddCmd    `cmd:"" help:"Add items."`
 	Remove setRemoveCmd `cmd:"" help:"Remove items."`
 	List   setListCmd   `cmd:"" help:"List the items."`
-	Count  setCountCmd  `cmd:"" help:"Print how many items there are."`
+	Count  setCountCmd  `cmd:"" help:"Print the number of items."`
 	Delete setDeleteCmd `cmd:"" help:"Remove all items."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*SetCmd) Help() string {
-	return `What clients add at the same moment is all there, and what they remove is gone.
+	return `Concurrent changes are merged: every added item is kept, and every removed item is dropped.
 
 Examples:
   starling set add carts/ann milk tea
@@ -357,17 +357,17 @@ func (c *setDeleteCmd) Run(ctx context.Context, env *base.Env) error {
 // HashCmd implements starling hash.
 type HashCmd struct {
 	Set    hashSetCmd    `cmd:"" help:"Set fields."`
-	Add    hashAddCmd    `cmd:"" help:"Add to the number in a field."`
+	Add    hashAddCmd    `cmd:"" help:"Add to a numeric field."`
 	Remove hashRemoveCmd `cmd:"" help:"Remove fields."`
 	Get    hashGetCmd    `cmd:"" help:"Print the value of a field."`
 	List   hashListCmd   `cmd:"" help:"List the fields."`
-	Count  hashCountCmd  `cmd:"" help:"Print how many fields there are."`
+	Count  hashCountCmd  `cmd:"" help:"Print the number of fields."`
 	Delete hashDeleteCmd `cmd:"" help:"Remove all fields."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*HashCmd) Help() string {
-	return `Changes of different fields never meet; of one field the latest value is shown.
+	return `Changes to different fields never conflict. If one field is set concurrently, the last write wins.
 
 Examples:
   starling hash set users/7 name=Ann mail=ann@example.com
@@ -378,7 +378,7 @@ Examples:
 type hashSetCmd struct {
 	mutationCmd
 
-	Field []base.RawText `arg:"" help:"NAME=VALUE."`
+	Field []base.RawText `arg:"" help:"The fields, each as NAME=VALUE."`
 }
 
 // Run sets fields.
@@ -397,7 +397,7 @@ type hashAddCmd struct {
 	mutationCmd
 
 	Field  base.RawText `arg:"" help:"The field."`
-	Amount string       `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+	Amount string       `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
 // Run adds to a field.
@@ -502,15 +502,14 @@ type ZSetCmd struct {
 	Set    zsetSetCmd    `cmd:"" help:"Set scores."`
 	Add    zsetAddCmd    `cmd:"" help:"Add to the score of an item."`
 	Remove zsetRemoveCmd `cmd:"" help:"Remove items."`
-	List   zsetListCmd   `cmd:"" help:"List the items by their scores, or by their names."`
-	Count  zsetCountCmd  `cmd:"" help:"Print how many items there are."`
+	List   zsetListCmd   `cmd:"" help:"List the items by score or by name."`
+	Count  zsetCountCmd  `cmd:"" help:"Print the number of items."`
 	Delete zsetDeleteCmd `cmd:"" help:"Remove all items."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ZSetCmd) Help() string {
-	return `A sorted set: items with scores. What clients add to one score at the same
-moment all counts.
+	return `A sorted set holds items with scores. Concurrent increments of a score are all counted.
 
 Examples:
   starling zset set games/top ann=12.5 bob=3
@@ -521,7 +520,7 @@ Examples:
 type zsetSetCmd struct {
 	mutationCmd
 
-	Item []base.RawText `arg:"" help:"ITEM=SCORE."`
+	Item []base.RawText `arg:"" help:"The items, each as ITEM=SCORE."`
 }
 
 // Run sets scores.
@@ -540,7 +539,7 @@ type zsetAddCmd struct {
 	mutationCmd
 
 	Item   base.RawText `arg:"" help:"The item."`
-	Amount float64      `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+	Amount float64      `arg:"" optional:"" default:"1" help:"The amount to add. Default: 1."`
 }
 
 // Run adds to a score.
@@ -569,10 +568,10 @@ type zsetListCmd struct {
 	queryCmd
 	spanFlags
 
-	By      string  `enum:"score,name" default:"score" help:"Order: score or name."`
-	Highest bool    `help:"The highest scores first."`
-	From    float64 `placeholder:"SCORE" default:"-inf" help:"The lowest score."`
-	To      float64 `placeholder:"SCORE" default:"+inf" help:"The highest score."`
+	By      string  `enum:"score,name" default:"score" help:"Sort by score or by name."`
+	Highest bool    `help:"List the highest scores first."`
+	From    float64 `placeholder:"SCORE" default:"-inf" help:"Minimum score."`
+	To      float64 `placeholder:"SCORE" default:"+inf" help:"Maximum score."`
 }
 
 type scoreJSON struct {
@@ -589,9 +588,9 @@ func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
 	byName, bounded := c.By == "name", c.Highest || !math.IsInf(c.From, 0) || !math.IsInf(c.To, 0)
 	switch {
 	case byName && bounded:
-		return base.Usagef("--highest, --from and --to are for --by score")
+		return base.Usagef("--highest, --from and --to work only with --by score")
 	case !byName && c.After != nil:
-		return base.Usagef("--after is for --by name: use --from with the last score")
+		return base.Usagef("--after works only with --by name: use --from with the last score")
 	}
 	return c.WithClient(ctx, func(cl *client.Client) error {
 		set := cl.ZSet(kv.Key(c.Key))

@@ -58,7 +58,7 @@ func scanDirectory(ctx context.Context, dir, bucket string) (*fileTree, error) {
 		return nil, base.Usagef("%s cannot be read: %w", named, err)
 	}
 	if info, err := os.Stat(root); err != nil || !info.IsDir() {
-		return nil, base.Usagef("%s is no directory", named)
+		return nil, base.Usagef("%s is not a directory", named)
 	}
 	t := &fileTree{root: root, bucket: bucket}
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
@@ -86,11 +86,11 @@ func withoutPath(err error) error {
 func (t *fileTree) checkComplete() error {
 	switch {
 	case len(t.unreadable) > 0:
-		return fmt.Errorf("not all of the directory was looked at, because it cannot be read: %s: %s", t.unreadable[0].Path, t.unreadable[0].Error)
+		return fmt.Errorf("part of the directory was skipped because it cannot be read: %s: %s", t.unreadable[0].Path, t.unreadable[0].Error)
 	case len(t.files) == 0 && t.symlinks > 0:
-		return fmt.Errorf("%s holds no file, only symbolic links, which are not followed: name what they lead to", t.root)
+		return fmt.Errorf("%s contains only symbolic links, which are not followed: give their target directory instead", t.root)
 	case len(t.files) == 0:
-		return fmt.Errorf("%s holds no file: nothing was looked at", t.root)
+		return fmt.Errorf("%s contains no files", t.root)
 	}
 	return nil
 }
@@ -143,7 +143,7 @@ const maxFileBytes = 64 << 20
 
 func (t *fileTree) readFile(f regularFile) ([]byte, error) {
 	if f.size > maxFileBytes {
-		return nil, fmt.Errorf("%d bytes are more than a value may have", f.size)
+		return nil, fmt.Errorf("the file has %d bytes, which exceeds the maximum size of a value", f.size)
 	}
 	return os.ReadFile(filepath.Join(t.root, filepath.FromSlash(f.path)))
 }

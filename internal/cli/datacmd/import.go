@@ -24,25 +24,25 @@ type ImportCmd struct {
 	base.OutputFlags
 
 	Dir      base.RawText  `arg:"" help:"The directory."`
-	Bucket   string        `help:"Bucket to store into; by default the name of the directory."`
-	Keep     bool          `help:"Leave values alone that are there already, whatever they are."`
-	Parallel int           `default:"32" help:"Files in flight at once."`
-	N        int           `placeholder:"N" help:"Replicas."`
-	W        string        `placeholder:"W" help:"Replicas that must acknowledge: a number, one, quorum, all, each_quorum or local_quorum."`
-	Sync     *bool         `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
-	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt."`
+	Bucket   string        `help:"Target bucket. Default: the directory's name."`
+	Keep     bool          `help:"Never replace an existing value."`
+	Parallel int           `default:"32" help:"Number of files to process concurrently."`
+	N        int           `placeholder:"N" help:"Replication factor."`
+	W        string        `placeholder:"W" help:"Write quorum: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sync     *bool         `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
+	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ImportCmd) Help() string {
-	return `Every regular file is stored under its path below DIR, with the type that
-its name stands for. Symbolic links below DIR are skipped. What is stored
-already with the same content is skipped too, so that a second run goes on
-where the first one ended. A failed attempt is repeated at another node.
+	return `Stores every regular file below DIR, with its relative path as the key and a content type
+guessed from its name. Symbolic links below DIR are skipped. So are files that are already
+stored with the same content, which lets a second run resume an interrupted import. Failed
+requests are retried on another node.
 
-Files of two directories that have one path replace each other in one bucket.
-Values are marked with the directory that they came from, so that an import can
-say how many of others it has replaced; --keep replaces none.
+If you import two directories into one bucket, files with the same path overwrite each other.
+Each value records its source directory, so the import can report how many values from other
+sources it replaced. With --keep, it replaces none.
 
 Examples:
   starling import ./site
@@ -252,9 +252,9 @@ func (im *importer) buildResult(took time.Duration) ImportResult {
 func (r ImportResult) exitError(ctx context.Context) error {
 	switch {
 	case ctx.Err() != nil:
-		return fmt.Errorf("interrupted after %d of %d files: the same command goes on from there", r.Stored+r.Already+r.Kept+r.Failed, r.Files)
+		return fmt.Errorf("interrupted after %d of %d files: run the same command again to resume", r.Stored+r.Already+r.Kept+r.Failed, r.Files)
 	case r.Failed > 0:
-		return errors.New("some files could not be stored: the same command tries them again")
+		return errors.New("some files could not be stored: run the same command again to retry them")
 	}
 	return nil
 }
@@ -264,11 +264,11 @@ func printImportResult(p *base.Page, r ImportResult) {
 	p.AddRow("files", humanize.Comma(int64(r.Files)))
 	p.AddRow("bytes", humanize.Comma(r.Bytes))
 	p.AddRow("stored", humanize.Comma(int64(r.Stored)))
-	p.AddRow("stored already", humanize.Comma(int64(r.Already)))
+	p.AddRow("already stored", humanize.Comma(int64(r.Already)))
 	for _, few := range []struct {
 		what  string
 		count int
-	}{{"replaced", r.Replaced}, {"replaced, of others", r.ReplacedOthers}, {"kept", r.Kept}, {"left out", len(r.LeftOut)}} {
+	}{{"replaced", r.Replaced}, {"replaced from elsewhere", r.ReplacedOthers}, {"kept", r.Kept}, {"unreadable", len(r.LeftOut)}} {
 		if few.count > 0 {
 			p.AddRow(few.what, humanize.Comma(int64(few.count)))
 		}
@@ -280,9 +280,9 @@ func printImportResult(p *base.Page, r ImportResult) {
 		p.AddRow("special files skipped", humanize.Comma(int64(r.Special)))
 	}
 	p.AddRow("seconds", fmt.Sprintf("%.1f", r.Seconds))
-	p.AddRow("files a second", humanize.Comma(int64(r.FilesPerSecond)))
+	p.AddRow("files per second", humanize.Comma(int64(r.FilesPerSecond)))
 	if r.ReplacedOthers > 0 {
-		p.Linef("%s of the values replaced were not marked as of this directory: --keep leaves such alone, --bucket stores elsewhere",
+		p.Linef("%s of the replaced values did not come from this directory: use --keep to protect such values, or another --bucket",
 			humanize.Comma(int64(r.ReplacedOthers)))
 	}
 	printUnreadable(p, r.LeftOut)
@@ -292,9 +292,9 @@ func printImportResult(p *base.Page, r ImportResult) {
 func printUnreadable(p *base.Page, all []unreadablePath) {
 	for i, l := range all {
 		if i == base.MaxListed {
-			p.Linef("and %d more were left out", len(all)-base.MaxListed)
+			p.Linef("and %d more unreadable paths", len(all)-base.MaxListed)
 			return
 		}
-		p.Linef("left out: %s: %s", l.Path, l.Error)
+		p.Linef("unreadable: %s: %s", l.Path, l.Error)
 	}
 }

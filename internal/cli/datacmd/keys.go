@@ -24,29 +24,29 @@ import (
 
 // requestFlags are the options that get, put and delete share.
 type requestFlags struct {
-	N       int           `placeholder:"N" help:"Replicas."`
-	R       string        `placeholder:"R" help:"Replicas that must answer a read: a number, one, quorum, all, each_quorum or local_quorum."`
-	Sloppy  bool          `help:"Let other nodes stand in for owners that cannot be reached."`
-	Timeout time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt: seconds, or as 250ms."`
-	Context string        `placeholder:"TOKEN" help:"Context of an earlier answer for this key."`
+	N       int           `placeholder:"N" help:"Replication factor."`
+	R       string        `placeholder:"R" help:"Read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sloppy  bool          `help:"Use fallback nodes in place of unreachable replicas (sloppy quorum)."`
+	Timeout time.Duration `placeholder:"TIME" help:"Time limit for each attempt: seconds, or a duration such as 250ms."`
+	Context string        `placeholder:"TOKEN" help:"Context token from an earlier response for this key."`
 }
 
 // readFlags are the options of a read.
 type readFlags struct {
 	requestFlags
 
-	Hedge     string `placeholder:"WHEN" help:"Ask more replicas than needed: auto, off or all."`
-	Exact     bool   `help:"Ask the home of the key, in a bucket with homes: no later answer contradicts it."`
-	Monotonic bool   `help:"Wait until enough replicas hold the answer that no later read of as many returns less."`
+	Hedge     string `placeholder:"WHEN" help:"Send extra reads to hide slow replicas: auto, off or all."`
+	Exact     bool   `help:"Linearizable read, in a bucket created with --home."`
+	Monotonic bool   `help:"Repair replicas before returning, so that no later read with this quorum is older."`
 }
 
 // writeFlags are the options of a write.
 type writeFlags struct {
 	requestFlags
 
-	W       string `placeholder:"W" help:"Replicas that must acknowledge: a number, one, quorum, all, each_quorum or local_quorum."`
-	Sync    *bool  `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
-	WriteID string `placeholder:"ID" help:"Name of this write, to repeat it: a UUID of version 7."`
+	W       string `placeholder:"W" help:"Write quorum: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sync    *bool  `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
+	WriteID string `placeholder:"ID" help:"ID that makes this write safe to retry: a version 7 UUID."`
 }
 
 func (c readFlags) readOptions() client.Read {
@@ -80,22 +80,24 @@ type PutCmd struct {
 	base.OutputFlags
 	writeFlags
 
-	Key       base.KeyArg       `arg:"" help:"BUCKET/KEY."`
+	Key       base.KeyArg       `arg:"" help:"The key, as BUCKET/KEY."`
 	Value     base.RawText      `arg:"" optional:"" help:"The value, or - to read it from standard input."`
-	File      base.RawText      `placeholder:"FILE" help:"Store the content of FILE."`
-	Type      string            `placeholder:"TYPE" help:"Content type; by default a guess from name and content."`
-	Meta      map[string]string `placeholder:"NAME=VALUE" help:"Metadata to keep with the value."`
-	Blind     bool              `help:"Do not read first: the value becomes a sibling of what is there."`
-	Overwrite bool              `help:"Replace whatever is there, read or not."`
-	Exclusive bool              `help:"Only where no value is: of several at once one succeeds."`
-	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Stop showing the value after this time: seconds, or as 36h."`
+	File      base.RawText      `placeholder:"FILE" help:"Read the value from this file."`
+	Type      string            `placeholder:"TYPE" help:"Content type. Default: guessed from the file name and the content."`
+	Meta      map[string]string `placeholder:"NAME=VALUE" help:"Metadata to store with the value."`
+	Blind     bool              `help:"Do not read the key first. The value becomes a sibling of any existing value."`
+	Overwrite bool              `help:"Replace all current values, without reading them first."`
+	Exclusive bool              `help:"Write only if the key has no value. Only one concurrent writer succeeds."`
+	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Expire the value after this time: seconds, or a duration such as 36h."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*PutCmd) Help() string {
-	return `Without --context, --blind or --overwrite it reads the key first and
-replaces what it finds, siblings too. The new value has only the metadata and
-the TTL that you give.
+	return `Unless you give --context, --blind or --overwrite, the command reads the key first and replaces
+the values that it finds, including siblings (values from concurrent writes). The new value
+has only the metadata and the TTL that you give.
+
+--r and --w take a number, one, quorum, all, each_quorum or local_quorum.
 
 Examples:
   starling put carts/ann milk
@@ -150,7 +152,7 @@ func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
 func (c *PutCmd) readValue(env *base.Env) ([]byte, error) {
 	switch {
 	case (c.Value == nil) == (c.File == nil):
-		return nil, base.Usagef("give the value once: as an argument, as - for standard input, or with --file")
+		return nil, base.Usagef("give the value exactly once: as an argument, as - for standard input, or with --file")
 	case c.File != nil:
 		return os.ReadFile(string(c.File))
 	case string(c.Value) == "-":
@@ -177,7 +179,7 @@ func newWriteResult(key kv.Key, size int, d client.Written) WriteResult {
 
 func warnAboutSiblings(w io.Writer, key kv.Key, d client.Written) {
 	if d.Siblings > 1 {
-		base.Printf(w, "%s has %d values now, because somebody else wrote too: starling get %s shows them\n", key, d.Siblings, base.QuoteKey(key))
+		base.Printf(w, "%s has %d values now, because of a concurrent write: starling get %s shows them\n", key, d.Siblings, base.QuoteKey(key))
 	}
 }
 
@@ -187,14 +189,14 @@ type GetCmd struct {
 	base.OutputFlags
 	readFlags
 
-	Key base.KeyArg `arg:"" help:"BUCKET/KEY."`
+	Key base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*GetCmd) Help() string {
-	return `The value goes to standard output as it is. If there are several, they
-are listed on standard error, and the exit code is 4; -o json prints all of
-them whole.
+	return `Writes the value to standard output unchanged. If concurrent writes have left several values
+(siblings), they are summarized on standard error and the exit code is 4. Use -o json to get
+all of them in full.
 
 Examples:
   starling get carts/ann
@@ -237,7 +239,7 @@ func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	if len(o.Siblings) > 1 {
 		return base.WithExitCode(base.ExitSiblings, fmt.Errorf(
-			"%s has %d values, whose writers had not seen one another; starling put %s VALUE replaces all of them with one",
+			"%s has %d values from concurrent writes; starling put %s VALUE replaces all of them with one",
 			key, len(o.Siblings), base.QuoteKey(key)))
 	}
 	return nil
@@ -266,7 +268,7 @@ func newGetResult(key kv.Key, o client.Object) GetResult {
 }
 
 func printSiblings(p *base.Page, siblings []client.Sibling) {
-	p.AddRow("#", "MODIFIED", "TYPE", "SIZE", "BEGINS")
+	p.AddRow("#", "MODIFIED", "TYPE", "SIZE", "PREVIEW")
 	for i, s := range siblings {
 		p.AddRow(i+1, s.Modified.UTC().Format(time.RFC3339), s.ContentType, humanize.IBytes(uint64(len(s.Data))), previewValue(s.Data))
 	}
@@ -287,16 +289,16 @@ type DeleteCmd struct {
 	base.OutputFlags
 	writeFlags
 
-	Key       base.KeyArg `arg:"" help:"BUCKET/KEY."`
-	Blind     bool        `help:"Do not read first. A cluster refuses that without --overwrite."`
-	Overwrite bool        `help:"Delete whatever is there, read or not."`
-	Items     bool        `help:"Delete all that stands under the key: whatever value, and its sets and hashes."`
+	Key       base.KeyArg `arg:"" help:"The key, as BUCKET/KEY."`
+	Blind     bool        `help:"Do not read the key first. The cluster rejects this without --overwrite."`
+	Overwrite bool        `help:"Delete all current values, without reading them first."`
+	Items     bool        `help:"Delete the key's collections as well as all its values."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*DeleteCmd) Help() string {
-	return `Without --context or --overwrite it reads the key first and deletes what
-it finds, siblings too.
+	return `Unless you give --context or --overwrite, the command reads the key first and deletes the
+values that it finds, including siblings.
 
 Examples:
   starling delete carts/ann
@@ -324,7 +326,7 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 		})
 	}
 	if done.Siblings > 0 {
-		base.Printf(env.Stderr, "%s still has a value, because somebody else wrote too: starling get %s shows it\n", key, base.QuoteKey(key))
+		base.Printf(env.Stderr, "%s still has a value, because of a concurrent write: starling get %s shows it\n", key, base.QuoteKey(key))
 	}
 	return c.Print(env.Stdout, newWriteResult(key, 0, done), func(p *base.Page) { p.Linef("deleted %s", key) })
 }
@@ -333,12 +335,13 @@ func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
 type ExpireCmd struct {
 	mutationCmd
 
-	After string `arg:"" optional:"" help:"Time to live: seconds, or as 30m; never takes the end away. Without it, the end is shown."`
+	After string `arg:"" optional:"" help:"The TTL: seconds, a duration such as 30m, or never."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ExpireCmd) Help() string {
-	return `At its end a key goes with all that stands under it: its value and its items.
+	return `When a key expires, its value and its collections are deleted. TTL is a number of seconds, a
+duration such as 30m, or "never" to remove the expiry. Without it, the expiry is printed.
 
 Examples:
   starling expire carts/ann 30m
@@ -366,10 +369,10 @@ func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
 		out := struct {
 			Expires *time.Time `json:"expires"` // null if the key never expires
 		}{}
-		text := key.String() + " does not end"
+		text := key.String() + " does not expire"
 		if !at.IsZero() {
 			out.Expires = &at
-			text = key.String() + " ends at " + at.UTC().Format(time.RFC3339)
+			text = key.String() + " expires at " + at.UTC().Format(time.RFC3339)
 		}
 		return c.Print(env.Stdout, out, func(p *base.Page) { p.Linef("%s", text) })
 	})
@@ -384,7 +387,7 @@ func (c *ExpireCmd) parseTTL() (time.Duration, error) {
 	case err != nil:
 		return 0, base.Usagef("%w", err)
 	case d <= 0:
-		return 0, base.Usagef("%s: use a second or more, or never; starling delete --items ends a key at once", c.After)
+		return 0, base.Usagef("invalid TTL %s: use at least one second, or never; starling delete --items deletes a key immediately", c.After)
 	}
 	return d, nil
 }
@@ -394,21 +397,21 @@ type ListCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Prefix   base.RawText  `placeholder:"TEXT" help:"Only keys that begin with it."`
-	After    base.RawText  `placeholder:"KEY" help:"Only keys behind this one."`
-	Siblings bool          `help:"Only keys with several values."`
-	Limit    int           `placeholder:"N" help:"So many keys at most."`
-	N        int           `placeholder:"N" help:"Replicas."`
-	R        string        `placeholder:"R" help:"Replicas of a key that must answer, as for get."`
-	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for a page of keys: seconds, or as 250ms."`
+	Prefix   base.RawText  `placeholder:"TEXT" help:"List only the keys with this prefix."`
+	After    base.RawText  `placeholder:"KEY" help:"List only the keys that sort after this one."`
+	Siblings bool          `help:"List only the keys with several values."`
+	Limit    int           `placeholder:"N" help:"Maximum number of keys."`
+	N        int           `placeholder:"N" help:"Replication factor."`
+	R        string        `placeholder:"R" help:"Read quorum, as for get."`
+	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each page of keys: seconds, or a duration such as 250ms."`
 
-	Bucket string `arg:"" help:"BUCKET."`
+	Bucket string `arg:"" help:"The bucket."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ListCmd) Help() string {
-	return `Keys are printed in bytewise order, one in a line: percent-encoded if they
-hold what is not printable, or what looks percent-encoded.
+	return `Prints one key per line, in byte order. A key is percent-encoded if it contains unprintable
+characters or already looks percent-encoded.
 
 Examples:
   starling list carts
@@ -425,10 +428,10 @@ type ListResult struct {
 // Run prints the keys.
 func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
 	if c.Limit < 0 {
-		return base.Usagef("--limit=%d: use a number of keys, or leave it out for all", c.Limit)
+		return base.Usagef("--limit=%d is negative: give a number of keys, or omit it to list all", c.Limit)
 	}
 	if strings.Contains(c.Bucket, "/") {
-		return base.Usagef("%s: name a bucket alone, such as carts; --prefix chooses among its keys", c.Bucket)
+		return base.Usagef("invalid bucket %s: give only its name, such as carts, and select keys with --prefix", c.Bucket)
 	}
 	cl, err := c.NewClient(ctx, nil)
 	if err != nil {

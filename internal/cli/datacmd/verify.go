@@ -23,17 +23,17 @@ type VerifyCmd struct {
 	base.OutputFlags
 
 	Dir      base.RawText  `arg:"" help:"The directory."`
-	Bucket   string        `help:"Bucket to read; by default the name of the directory."`
-	Parallel int           `default:"32" help:"Files in flight at once."`
-	N        int           `placeholder:"N" help:"Replicas that the files were stored with."`
-	R        string        `default:"2" help:"Replicas that must answer each read: a number, one, quorum, all, each_quorum or local_quorum."`
-	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt."`
+	Bucket   string        `help:"Bucket to read. Default: the directory's name."`
+	Parallel int           `default:"32" help:"Number of files to process concurrently."`
+	N        int           `placeholder:"N" help:"Replication factor that the files were stored with."`
+	R        string        `default:"2" help:"Read quorum: a number, one, quorum, all, each_quorum or local_quorum."`
+	Timeout  time.Duration `placeholder:"TIME" help:"Time limit for each attempt."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*VerifyCmd) Help() string {
-	return `Every file of DIR is read back through each live node and compared byte by
-byte. It fails if any differs, is missing, has siblings or cannot be read.
+	return `Reads every file of DIR back through each live node and compares it byte by byte. The command
+fails if any file differs, is missing, has siblings or cannot be read.
 
 Examples:
   starling verify ./site
@@ -162,7 +162,7 @@ func verifyExitError(ctx context.Context, results []verifyResult) error {
 	alive := 0
 	for _, v := range results {
 		if v.Equal != v.Files {
-			return errors.New("what the cluster returned is not what the directory holds")
+			return errors.New("the cluster's data does not match the directory")
 		}
 		if v.Alive {
 			alive++

@@ -23,23 +23,22 @@ type WatchCmd struct {
 	base.ClusterFlags
 	base.OutputFlags
 
-	Prefix base.RawText `placeholder:"TEXT" help:"Only keys that begin with it."`
-	Now    bool         `help:"Leave out what is there already."`
-	Cursor string       `type:"path" placeholder:"FILE" help:"Go on where the last watch with this file ended."`
-	Exec   string       `placeholder:"COMMAND" help:"Run it in a shell for each change, in place of printing that."`
+	Prefix base.RawText `placeholder:"TEXT" help:"Watch only the keys with this prefix."`
+	Now    bool         `help:"Skip the existing keys, and report only new changes."`
+	Cursor string       `type:"path" placeholder:"FILE" help:"Save the position in this file, and resume from it."`
+	Exec   string       `placeholder:"COMMAND" help:"Run this shell command for each change, instead of printing it."`
 
-	Bucket string `arg:"" help:"BUCKET."`
+	Bucket string `arg:"" help:"The bucket."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*WatchCmd) Help() string {
-	return `A line is printed for each key that changes, and first for each that there
-is: the key, a tab and its value; -o json prints all that is known, one
-object in a line. Ctrl-C ends the watch.
+	return `Prints a line for each existing key, and then for each key that changes: the key, a tab and
+the value. With -o json, it prints one object per line with the full event. Press Ctrl-C to stop.
 
-The command of --exec gets the value on standard input, the key in
-STARLING_KEY, and set, deleted or reset in STARLING_CHANGE. A key that expires
-counts as deleted, with STARLING_EXPIRED=true. One command runs at a time.
+The --exec command gets the value on standard input, the key in STARLING_KEY, and one of set,
+deleted or reset in STARLING_CHANGE. An expired key counts as deleted, with
+STARLING_EXPIRED=true. Only one command runs at a time.
 
 Examples:
   starling watch carts
@@ -50,7 +49,7 @@ Examples:
 // Run prints changes until ctx is done.
 func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 	if strings.Contains(c.Bucket, "/") {
-		return base.Usagef("%s: name a bucket alone, such as carts; --prefix chooses among its keys", c.Bucket)
+		return base.Usagef("invalid bucket %s: give only its name, such as carts, and select keys with --prefix", c.Bucket)
 	}
 	what := client.Watch{Prefix: string(c.Prefix), Now: c.Now}
 	if c.Cursor != "" {
@@ -78,7 +77,7 @@ func (c *WatchCmd) Run(ctx context.Context, env *base.Env) error {
 		if c.Cursor != "" && e.Cursor != what.Cursor {
 			what.Cursor = e.Cursor
 			if err := datadir.ReplaceFile(c.Cursor, []byte(e.Cursor+"\n")); err != nil {
-				return fmt.Errorf("keep the cursor: %w", err)
+				return fmt.Errorf("save the cursor: %w", err)
 			}
 		}
 	}
@@ -105,7 +104,7 @@ func (c *WatchCmd) handleEvent(ctx context.Context, env *base.Env, e client.Even
 func describeEvent(e client.Event) string {
 	switch {
 	case e.Reset:
-		return "(reset: all that there is follows)"
+		return "(reset: all current keys follow)"
 	case e.Expired:
 		return "(expired)"
 	case e.Deleted:

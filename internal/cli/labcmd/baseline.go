@@ -18,18 +18,18 @@ import (
 // baselineFlags are shared by the baseline servers, which show how fast this machine can serve requests
 // without Starling.
 type baselineFlags struct {
-	Listen        string `default:"127.0.0.1:18701" help:"Address for clients."`
-	Admin         string `default:"127.0.0.1:18801" help:"Address for operators: /readyz and /debug/pprof/."`
-	ExitWithStdin bool   `help:"End when standard input ends."`
+	Listen        string `default:"127.0.0.1:18701" help:"Address of the client port."`
+	Admin         string `default:"127.0.0.1:18801" help:"Address of the admin port, which serves /readyz and /debug/pprof/."`
+	ExitWithStdin bool   `help:"Exit when standard input is closed."`
 }
 
 type benchSkeletonCmd struct {
 	baselineFlags
 
 	Name   string   `default:"n1" help:"Name of this node."`
-	Dir    string   `required:"true" type:"path" help:"Directory for its data."`
-	Peer   string   `default:"127.0.0.1:18901" help:"Address for the other nodes."`
-	Others []string `required:"true" placeholder:"HOST:PORT" help:"Peer addresses of the other two."`
+	Dir    string   `required:"true" type:"path" help:"Data directory."`
+	Peer   string   `default:"127.0.0.1:18901" help:"Address of the peer port."`
+	Others []string `required:"true" placeholder:"HOST:PORT" help:"Peer addresses of the other two nodes."`
 }
 
 // Run runs one node of the three-node quorum baseline until ctx is done or the node fails.

@@ -28,18 +28,18 @@ import (
 
 // BenchCmd implements starling bench.
 type BenchCmd struct {
-	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Put a cluster under load (the default)."`
-	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Measure Starling beside the machine's limits and other stores."`
+	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Run a load against a cluster (the default)."`
+	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Compare Starling with baselines and other stores."`
 
-	Gray     labCmd[lab.Gray, *lab.Gray]         `cmd:"" help:"Measure what a node that is neither well nor gone does to requests."`
-	Return   labCmd[lab.Return, *lab.Return]     `cmd:"" help:"Measure how a node that missed writes catches up, and what clients feel of it."`
-	Change   labCmd[lab.Change, *lab.Change]     `cmd:"" help:"Measure what clients feel of a node that joins, and how long that takes."`
-	Overload labCmd[lab.Overload, *lab.Overload] `cmd:"" help:"Measure what far more load than the cluster can take does to it."`
-	Memory   labCmd[lab.Memory, *lab.Memory]     `cmd:"" help:"Measure the memory of one node that holds many small keys."`
-	Growth   labCmd[lab.Growth, *lab.Growth]     `cmd:"" help:"Measure the processor time of a request as keys or nodes grow many."`
-	TLS      labCmd[lab.TLS, *lab.TLS]           `cmd:"" name:"tls" help:"Measure what TLS costs, against a cluster without."`
-	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Measure requests on counters, sets and hashes beside those on plain values."`
-	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with the stale reads that clients see."`
+	Gray     labCmd[lab.Gray, *lab.Gray]         `cmd:"" help:"Measure the effect of a slow or half-failed node."`
+	Return   labCmd[lab.Return, *lab.Return]     `cmd:"" help:"Measure how a node catches up on missed writes, and the effect on clients."`
+	Change   labCmd[lab.Change, *lab.Change]     `cmd:"" help:"Measure how long a join takes, and the effect on clients."`
+	Overload labCmd[lab.Overload, *lab.Overload] `cmd:"" help:"Measure behavior under far more load than the cluster can serve."`
+	Memory   labCmd[lab.Memory, *lab.Memory]     `cmd:"" help:"Measure the memory use of a node with many small keys."`
+	Growth   labCmd[lab.Growth, *lab.Growth]     `cmd:"" help:"Measure CPU time per request as keys or nodes are added."`
+	TLS      labCmd[lab.TLS, *lab.TLS]           `cmd:"" name:"tls" help:"Measure the cost of TLS."`
+	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Compare counters, sets and hashes with plain values."`
+	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with real stale reads."`
 
 	Skeleton benchSkeletonCmd `cmd:"" hidden:"" help:"Run one node of the quorum skeleton."`
 	Echo     benchEchoCmd     `cmd:"" hidden:"" help:"Run the echo server."`
@@ -47,7 +47,7 @@ type BenchCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*BenchCmd) Help() string {
-	return `Without a command it puts a cluster under load: see starling bench run --help.
+	return `Without a subcommand, this runs a load against a cluster: see starling bench run --help.
 
 Examples:
   starling bench --own 3 --workload mix
@@ -124,34 +124,34 @@ type benchRunCmd struct {
 	base.OutputFlags
 	lab.Load
 
-	Own int               `placeholder:"NODES" help:"Start a cluster of so many nodes for this, and stop it after."`
-	Dir string            `type:"path" placeholder:"DIR" help:"With --own: keep the data here; else it goes at the end."`
-	Set map[string]string `placeholder:"KEY=VALUE" help:"With --own: a key of starling serve for every node, such as durability=async."`
+	Own int               `placeholder:"NODES" help:"Start a temporary cluster with this many nodes."`
+	Dir string            `type:"path" placeholder:"DIR" help:"With --own: keep the data here instead of deleting it."`
+	Set map[string]string `placeholder:"KEY=VALUE" help:"With --own: a serve setting for every node, such as durability=async."`
 
-	PortBase int `default:"18700" placeholder:"PORT" help:"With --own: port before that of the first node."`
+	PortBase int `default:"18700" placeholder:"PORT" help:"With --own: node i gets the client port PORT+i."`
 
-	Distribution string        `enum:",uniform,zipf,latest" default:"" help:"Of keys: uniform, zipf or latest; else that of the workload."`
-	Rate         float64       `placeholder:"PER-SECOND" help:"Open loop: requests a second, their latency counted from when they were due."`
-	Duration     time.Duration `default:"10s" help:"Load that counts."`
-	Bucket       string        `default:"bench" help:"Bucket of the keys."`
-	Fill         bool          `name:"preload" default:"true" negatable:"" help:"Write all keys first."`
-	Tokens       bool          `default:"true" negatable:"" help:"Writes carry the token of their key's last answer; else they overwrite."`
-	WriteIDs     bool          `name:"write-ids" help:"Writes carry a write id each, as those of the Go client do."`
+	Distribution string        `enum:",uniform,zipf,latest" default:"" help:"Keys: uniform, zipf or latest. Default: set by the workload."`
+	Rate         float64       `placeholder:"PER-SECOND" help:"Open loop: requests per second. Latency counts from the scheduled time."`
+	Duration     time.Duration `default:"10s" help:"Length of the measured load."`
+	Bucket       string        `default:"bench" help:"Bucket for the keys."`
+	Fill         bool          `name:"preload" default:"true" negatable:"" help:"Write all keys before measuring."`
+	Tokens       bool          `default:"true" negatable:"" help:"Send each key's latest context with writes, instead of overwriting."`
+	WriteIDs     bool          `name:"write-ids" help:"Send a write ID with each write, as the Go client does."`
 
-	N    int    `placeholder:"N" help:"Replicas."`
-	R    string `placeholder:"R" help:"Replicas that must answer a read."`
-	W    string `placeholder:"W" help:"Replicas that must acknowledge a write."`
-	Sync *bool  `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
+	N    int    `placeholder:"N" help:"Replication factor."`
+	R    string `placeholder:"R" help:"Read quorum."`
+	W    string `placeholder:"W" help:"Write quorum."`
+	Sync *bool  `negatable:"" help:"Wait for fsync before acknowledging. --no-sync does not wait."`
 
-	SVG string `type:"path" placeholder:"FILE" help:"Write a picture of the latencies and the throughput."`
+	SVG string `type:"path" placeholder:"FILE" help:"Write a chart of latency and throughput to this file."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*benchRunCmd) Help() string {
-	return `The load is a closed loop, in which each connection sends its next request
-when the last one is answered, or with --rate an open one. The load generator
-takes its share of the processors: on the machine of the nodes it is part of
-what is measured. Workload E of YCSB is missing: it scans, and there are no scans.
+	return `By default the load is a closed loop: each connection sends its next request when it gets a
+response. With --rate it is an open loop. The load generator needs CPU too, which affects the
+results if it runs on the same machine as the nodes. YCSB workload E is not available,
+because it needs range scans.
 
 Examples:
   starling bench run --own 3 --workload b --keys 1000000 --overwrites 2
@@ -234,7 +234,7 @@ func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env
 func printLoadResult(p *base.Page, r bench.Result) {
 	loop := "closed loop"
 	if r.Rate > 0 {
-		loop = fmt.Sprintf("open loop, %g requests a second", r.Rate)
+		loop = fmt.Sprintf("open loop, %g requests per second", r.Rate)
 	}
 	p.Linef("workload %s, %s keys of %d bytes (%s), values of %d bytes, %d connections, %s, %gs", r.Workload.Name,
 		humanize.Comma(r.Keys), r.KeySize, r.Workload.Keys, r.ValueSize, r.Connections, loop, r.Seconds)
@@ -244,11 +244,11 @@ func printLoadResult(p *base.Page, r bench.Result) {
 	}
 	printLatencyRow(p, "all", r.Done, r.Seconds, r.Latency)
 	if r.CPU != nil {
-		p.Linef("processor: servers %.2f s for 100,000 requests, %.2f cores; load generator %.2f cores; other processes %.2f cores",
+		p.Linef("CPU: servers %.2f s per 100,000 requests, %.2f cores; load generator %.2f cores; other processes %.2f cores",
 			r.CPU.Per100k, r.CPU.Servers/r.Seconds, r.CPU.Client/r.Seconds, r.CPU.Others/r.Seconds)
 	}
 	if r.Lag != nil {
-		p.Linef("sent after it was due: p50 %.2f ms, p99 %.2f ms, part of the latencies above", r.Lag.P50, r.Lag.P99)
+		p.Linef("send delay: p50 %.2f ms, p99 %.2f ms, included in the latencies above", r.Lag.P50, r.Lag.P99)
 	}
 	printCounts(p, r)
 }
@@ -266,9 +266,9 @@ func printCounts(p *base.Page, r bench.Result) {
 		n    int64
 	}{
 		{"reads found no value", r.Missing},
-		{"answers told of several values", r.Conflicts},
+		{"responses had siblings", r.Conflicts},
 		{"writes had to read their key first", r.Resolving},
-		{"requests were due and never sent: the cluster does not keep up with this rate", r.Unsent},
+		{"scheduled requests were never sent: the cluster cannot keep up with this rate", r.Unsent},
 	} {
 		if c.n > 0 {
 			p.Linef("%s %s", humanize.Comma(c.n), c.what)
@@ -297,7 +297,7 @@ func newLoadProgress(env *base.Env, length time.Duration) *loadProgress {
 }
 
 func (l *loadProgress) reportSecond(s bench.Second) {
-	text := fmt.Sprintf("%s a second, p99 %.2f ms", humanize.Comma(int64(s.Rate())), s.Latency.P99)
+	text := fmt.Sprintf("%s per second, p99 %.2f ms", humanize.Comma(int64(s.Rate())), s.Latency.P99)
 	if s.Failed > 0 {
 		text += fmt.Sprintf(", %s failed", humanize.Comma(s.Failed))
 	}

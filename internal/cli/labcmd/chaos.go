@@ -24,27 +24,32 @@ type ChaosCmd struct {
 
 	// The --cluster flag has no environment variable, because STARLING_ENDPOINT may name a production
 	// cluster.
-	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Load these nodes of a running cluster, and start none."`
-	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Inject --faults there: FILE inject|heal KIND NODE."`
-	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this port for operators."`
-	Homes      bool           `group:"staging" help:"Make a bucket with homes."`
-	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Speak HTTPS, and trust what starling ca prints."`
-	TokenFile  string         `group:"staging" type:"path" placeholder:"FILE" help:"Show the access token in this file."`
-	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Be admin by the secret of the cluster, over HTTPS."`
+	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."`
+	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Script for --faults, run as: FILE inject|heal KIND NODE."`
+	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this admin port."`
+	Homes      bool           `group:"staging" help:"Also create a linearizable bucket (home=true)."`
+	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust the CA certificate in this file."`
+	TokenFile  string         `group:"staging" type:"path" placeholder:"FILE" help:"Send the access token in this file."`
+	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*ChaosCmd) Help() string {
-	return `Starts a cluster, injects one fault after the other under load, and checks that
-no acknowledged write is lost, that Redis commands are linearizable, and that
-restored backups are consistent. The exit code is 1 if a promise was broken.
+	return `Starts a cluster and injects one fault after another under load. It checks that no
+acknowledged write is lost, that Redis commands are linearizable, and that restored backups
+are consistent. The exit code is 1 if a guarantee was violated.
 
-Faults for any user:
+Faults that any user can inject:
+
   kill, kill-all, pause, restart-empty, restart-old, layout, descriptors
-With root, in namespaces that leave the machine's network and mounts alone:
+
+Faults that need root (they run in namespaces, so the machine's network and mounts are safe):
+
   cut, one-way, bridge, flap, delay, loss, duplicate, corrupt,
   slow-disk, frozen-disk, full-disk, failing-disk, power-cut, memory, processor
-With --source:
+
+Faults that need --source:
+
   clock
 
 Examples:
@@ -114,7 +119,7 @@ func (c *ChaosCmd) run(ctx context.Context, env *base.Env, s chaos.Setup) error 
 		return err
 	}
 	if report.Broken() {
-		err = errors.Join(err, errors.New("a promise was broken: the report and the logs are in "+report.Dir))
+		err = errors.Join(err, errors.New("a guarantee was violated: the report and the logs are in "+report.Dir))
 	}
 	return errors.Join(err, c.Print(env.Stdout, report, func(p *base.Page) { p.Text.WriteString(report.String()) }))
 }

@@ -25,22 +25,22 @@ import (
 
 // DevCmd implements starling dev.
 type DevCmd struct {
-	PortBase int `default:"8700" placeholder:"PORT" help:"Port before that of the first node."`
+	PortBase int `default:"8700" placeholder:"PORT" help:"Node i gets the client port PORT+i."`
 
 	Run     devRunCmd     `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
 	Status  devStatusCmd  `cmd:"" help:"List the processes of the running cluster."`
-	Restart devRestartCmd `cmd:"" help:"Restart a node, or start it again after its end."`
-	Kill    devKillCmd    `cmd:"" help:"Kill a node, as kill -9 does."`
-	Pause   devPauseCmd   `cmd:"" help:"Suspend a node: it keeps its connections, and answers nothing."`
-	Resume  devResumeCmd  `cmd:"" help:"Let a paused node go on."`
-	Add     devAddCmd     `cmd:"" help:"Start new nodes, and have them join."`
-	Remove  devRemoveCmd  `cmd:"" help:"Have nodes leave, and remove their data."`
+	Restart devRestartCmd `cmd:"" help:"Restart nodes, or start nodes that have exited."`
+	Kill    devKillCmd    `cmd:"" help:"Kill nodes with SIGKILL."`
+	Pause   devPauseCmd   `cmd:"" help:"Suspend nodes: they keep their connections but do not respond."`
+	Resume  devResumeCmd  `cmd:"" help:"Resume paused nodes."`
+	Add     devAddCmd     `cmd:"" help:"Start new nodes and add them to the cluster."`
+	Remove  devRemoveCmd  `cmd:"" help:"Take nodes out of the cluster and delete their data."`
 	Stop    devStopCmd    `cmd:"" help:"Stop the running cluster."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*DevCmd) Help() string {
-	return `Without a command it runs a cluster: see starling dev run --help.
+	return `Without a subcommand, this starts a cluster: see starling dev run --help.
 
 Examples:
   starling dev --nodes 5
@@ -52,20 +52,19 @@ type devRunCmd struct {
 	base.OutputFlags
 
 	Nodes int               `default:"5" help:"Number of nodes, at most 99."`
-	Zones int               `help:"Number of zones over which the nodes are dealt; 0 for none."`
-	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here; else it goes at the end."`
-	Set   map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
+	Zones int               `help:"Number of zones to spread the nodes over; 0 for none."`
+	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here instead of deleting it on exit."`
+	Set   map[string]string `placeholder:"KEY=VALUE" help:"A serve setting for every node, such as durability=async."`
 }
 
 // Help returns the long description that --help prints for the command.
 func (*devRunCmd) Help() string {
-	return `When the cluster is ready, a line for each node is printed; with -o json,
-an object for each node and for everything that happens to one later. With
---dir, the same command starts the same cluster again.
+	return `Prints a line for each node when the cluster is ready. With -o json, it prints an object for
+each node and for every later start or exit. With --dir, running the same command again
+restarts the same cluster with its data.
 
-Node i listens on 127.0.0.1 for clients on port 8700+i, for operators on 8800+i,
-for its peers on 8900+i, for gossip on 9000+i and for clients of Redis on
-8750+i; --port-base moves all of them.
+Node i listens on 127.0.0.1. Its client port is 8700+i, its Redis port 8750+i, its admin port
+8800+i, its peer port 8900+i and its gossip port 9000+i. --port-base shifts all of them.
 
 Examples:
   starling dev --nodes 5
@@ -191,7 +190,7 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 		if e.Redis != "" {
 			redis = "  redis " + e.Redis
 		}
-		base.Printf(p.out, "%-4s pid %-8d %s  operators %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
+		base.Printf(p.out, "%-4s pid %-8d %s  admin %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
 		if p.ready++; p.ready == p.nodes {
 			end := "stops the cluster and deletes its data, which --dir would keep"
 			if p.keepsData {
@@ -205,12 +204,12 @@ func (p *devPrinter) printEvent(e devcluster.Event) {
 }
 
 func (p *devPrinter) printExit(e devcluster.Event) {
-	base.Printf(p.out, "%-4s pid %-8d ended: %s", e.Name, e.PID, e.How)
+	base.Printf(p.out, "%-4s pid %-8d exited: %s", e.Name, e.PID, e.How)
 	if e.Asked {
 		base.Printf(p.out, "\n")
 		return
 	}
-	base.Printf(p.out, "; bring it back: starling dev restart %s%s\n", e.Name, p.portFlag())
+	base.Printf(p.out, "; to restart it: starling dev restart %s%s\n", e.Name, p.portFlag())
 	if strings.HasPrefix(e.How, "exit status") {
 		for _, line := range e.Output {
 			base.Printf(p.out, "     | %s\n", line)
@@ -243,7 +242,7 @@ func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		return err
 	}
 	return c.Print(env.Stdout, list, func(p *base.Page) {
-		p.AddRow("NODE", "STATE", "PID", "CLIENTS", "OPERATORS", "REDIS", "LOG")
+		p.AddRow("NODE", "STATE", "PID", "CLIENTS", "ADMIN", "REDIS", "LOG")
 		for _, s := range list {
 			pid := "-"
 			if s.PID != 0 {
@@ -279,8 +278,8 @@ type devPauseCmd struct {
 
 // Help returns the long description that --help prints for the command.
 func (*devPauseCmd) Help() string {
-	return `For the others that is a node which hangs, not one which is down: its connections
-stand, and they find out by its silence.`
+	return `To the other nodes, a paused node looks hung rather than down: its connections stay open, and
+they notice only when their requests time out.`
 }
 
 // Run suspends the nodes.
@@ -294,7 +293,7 @@ type devResumeCmd struct {
 
 // Run resumes the paused nodes.
 func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
-	return dev.controlConcurrently(ctx, env, devcluster.OpResume, c.Names, "goes on")
+	return dev.controlConcurrently(ctx, env, devcluster.OpResume, c.Names, "is resumed")
 }
 
 // controlConcurrently applies op to the named nodes concurrently. For each success it prints the node's name
@@ -336,7 +335,7 @@ func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
 }
 
 type devAddCmd struct {
-	Count int `arg:"" optional:"" default:"1" help:"How many. Default: 1."`
+	Count int `arg:"" optional:"" default:"1" help:"Number of nodes to add. Default: 1."`
 }
 
 // Run starts new nodes, and returns once they are members.
@@ -394,7 +393,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) erro
 		}
 	}
 	if len(alive)+len(down) < len(c.Names) {
-		return base.Usagef("some of %s are no nodes of this cluster: see starling dev status", strings.Join(c.Names, ", "))
+		return base.Usagef("at least one of %s is not a node of this cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
 	// Remove the members that are down first, because no other member can leave until then.
 	for _, o := range []rebalance.Order{{Kind: rebalance.OrderRemove, Nodes: down}, {Kind: rebalance.OrderLeave, Nodes: alive}} {

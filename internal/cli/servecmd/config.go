@@ -57,7 +57,7 @@ func openConfig(path string, flags []*kong.Flag) (kong.Resolver, error) {
 		return nil, fmt.Errorf("--%s: %w", configFlag, err)
 	}
 	if bytes.IndexByte(text, 0) >= 0 {
-		return nil, fmt.Errorf("%s is no UTF-8 text, but perhaps UTF-16: save it as UTF-8", path)
+		return nil, fmt.Errorf("%s is not UTF-8 text, and may be UTF-16: save it as UTF-8", path)
 	}
 	if !bytes.Contains(text, []byte("\n")) {
 		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // some editors end lines with a bare carriage return
@@ -100,7 +100,7 @@ func describeInvisibleCharacter(text []byte) string {
 			name = "an invisible character"
 		}
 		if name != "" {
-			return fmt.Sprintf("; line %d has %s (%U): type a plain one", line, name, r)
+			return fmt.Sprintf("; line %d has %s (%U): replace it with a plain character", line, name, r)
 		}
 	}
 	return ""
@@ -173,7 +173,7 @@ func toFlagValue(path, key string, value any) (string, error) {
 		}
 		return strings.Join(items, ","), nil
 	}
-	return "", fmt.Errorf("%s: %s: write a text, a whole number, true, false or a list of texts", path, key)
+	return "", fmt.Errorf("%s: %s: unsupported value: use a string, an integer, true, false or a list of strings", path, key)
 }
 
 // unknownVariable is an environment variable that has the STARLING_ prefix but that the program does not use.
@@ -183,7 +183,7 @@ type unknownVariable struct {
 }
 
 func (s unknownVariable) String() string {
-	text := s.name + " is no setting of this program"
+	text := s.name + " is not a known setting"
 	if s.nearest != "" {
 		text += ": did you mean " + s.nearest + "?"
 	}

@@ -83,7 +83,7 @@ func (c *ServeCmd) resolveIdentity(getenv func(string) string, log *zap.Logger) 
 		return nil
 	}
 	c.SecretFile = made
-	log.Info("making a cluster of this node alone: others need its secret to join", zap.String("secret", made))
+	log.Info("creating a single-node cluster: other nodes need its secret to join", zap.String("secret", made))
 	return createSecret(c.Dir, c.Name, made)
 }
 
@@ -133,7 +133,7 @@ func createSecret(dir, name, path string) error {
 // given. It warns if the file is world-readable.
 func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 	if path == "" && variable == "" {
-		return nil, base.Usagef("the node needs the secret of its cluster: openssl rand -hex 32 > secret; chmod 600 secret; and --secret-file secret")
+		return nil, base.Usagef("the node needs the cluster secret: give its file with --secret-file; " + "for a new cluster, create one with: openssl rand -hex 32 > secret; chmod 600 secret")
 	}
 	s, err := base.ReadSecrets(path, variable)
 	if err != nil {
@@ -141,8 +141,8 @@ func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 	}
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o007 != 0 {
 		// This is only a warning, because containers mount secrets with such permissions.
-		log.Warn("everybody on this machine can read the secret of the cluster: unless it is a container of its own, "+
-			"chmod 600 the file, and replace the secret if others were here", zap.String("file", path))
+		log.Warn("every user on this machine can read the cluster secret: unless the node has its own container, "+
+			"chmod 600 the file, and rotate the secret if others may have read it", zap.String("file", path))
 	}
 	return s, nil
 }

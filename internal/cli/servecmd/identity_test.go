@@ -30,13 +30,13 @@ func TestSecret(t *testing.T) {
 		name, path, variable, want string
 	}{
 		{"hex file", secretFile(testSecret+"\n", 0o600), "", ""},
-		{"file of a group", secretFile(testSecret, 0o640), "", ""},
+		{"group-readable file", secretFile(testSecret, 0o640), "", ""},
 		{"variable", "", testSecret, ""},
 		{"base64", "", "WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo=", ""},
 		{"base64 without padding", "", "WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo", ""},
 		{"none", "", "", "openssl rand -hex 32"},
 		{"both", "/s", testSecret, "keep one"},
-		{"as containers mount it", secretFile(testSecret, 0o444), "", ""},
+		{"world-readable file", secretFile(testSecret, 0o444), "", ""},
 		{"short", "", testSecret[:62], "31 bytes: use 32 or more"},
 		{"empty", secretFile("\n", 0o600), "", "there is no secret"},
 		{"neither", "", "correct horse battery staple", "neither hex nor base64"},

@@ -113,23 +113,23 @@ func enableHugePages(heap byteSize) {
 func logResources(log *zap.Logger, m memoryBudget) {
 	files, err := fdlimit.Get()
 	if err != nil {
-		log.Warn("the limit of open files is not known", zap.Error(err))
+		log.Warn("cannot read the open file limit", zap.Error(err))
 	}
-	log.Info("what the node may use", zap.String("memory", humanize.IBytes(uint64(m.limit))),
+	log.Info("resource limits", zap.String("memory", humanize.IBytes(uint64(m.limit))),
 		zap.String("record_cache", humanize.IBytes(uint64(m.cache))),
 		zap.Int("threads", runtime.GOMAXPROCS(0)), zap.Uint64("open_files", files))
 	if m.limit > 0 && m.limit-m.cache < minHeap {
-		log.Warn("memory is short: the garbage collector will take much of the processors; allow more",
+		log.Warn("the memory limit is too low, so garbage collection will use much CPU: raise the limit",
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("record_cache", humanize.IBytes(uint64(m.cache))),
 			zap.String("needed", humanize.IBytes(uint64(minHeap+m.cache))), doctor.Memory.Field())
 	}
 	if has, err := memlimit.FromSystem(); err == nil && uint64(m.limit) > has {
-		log.Warn("memory-limit is more than the machine has: the kernel will end the node; lower it",
+		log.Warn("memory-limit is more than the machine has, so the kernel may kill the node: lower it",
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("machine", humanize.IBytes(has)), doctor.Memory.Field())
 	}
 	if files < node.LeastFiles {
-		log.Warn("few open files are allowed: clients are refused early, and the store cannot grow large; "+
-			"raise the limit (ulimit -n, LimitNOFILE of systemd)", zap.Uint64("open_files", files), doctor.OpenFiles.Field())
+		log.Warn("the open file limit is low, which restricts client connections and the size of the store: "+
+			"raise it with ulimit -n or systemd's LimitNOFILE", zap.Uint64("open_files", files), doctor.OpenFiles.Field())
 	}
 }
 

@@ -19,7 +19,7 @@ func TestHeapUsesHugePages(t *testing.T) {
 		t.Skip(err)
 	}
 	if !regexp.MustCompile(`VmFlags:.* hg\b`).Match(smaps) {
-		t.Error("no part of the memory is to have large pages")
+		t.Error("no memory mapping is marked for huge pages")
 	}
 }
 

@@ -16,17 +16,17 @@ func TestMemory(t *testing.T) {
 		want         memoryBudget
 		fails        bool
 	}{
-		{name: "nothing is said", want: memoryBudget{448 * mib, 224 * mib}},
+		{name: "defaults", want: memoryBudget{448 * mib, 224 * mib}},
 		{name: "a large container", container: 4096 * mib, want: memoryBudget{448 * mib, 224 * mib}},
-		{name: "a small one", container: 300 * mib, want: memoryBudget{270 * mib, 135 * mib}},
-		{name: "a flag ranks before the container", limit: size(512), container: 300 * mib, want: memoryBudget{512 * mib, 256 * mib}},
+		{name: "a small container", container: 300 * mib, want: memoryBudget{270 * mib, 135 * mib}},
+		{name: "the flag overrides the container", limit: size(512), container: 300 * mib, want: memoryBudget{512 * mib, 256 * mib}},
 		{name: "no limit", limit: size(0), container: 300 * mib, want: memoryBudget{0, 224 * mib}},
-		{name: "Go's limit covers the cache", gomemlimit: "150MiB", want: memoryBudget{150 * mib, 38 * mib}},
-		{name: "and ranks before the flag", gomemlimit: "1GiB", limit: size(300), want: memoryBudget{1024 * mib, 512 * mib}},
-		{name: "and is off", gomemlimit: "off", container: 300 * mib, want: memoryBudget{0, 224 * mib}},
-		{name: "and bounds a cache that was asked for", gomemlimit: "150MiB", cache: size(200), want: memoryBudget{150 * mib, 75 * mib}},
-		{name: "so does the container", cache: size(200), container: 200 * mib, want: memoryBudget{180 * mib, 90 * mib}},
-		{name: "a heap comes before a cache", limit: size(100), want: memoryBudget{100 * mib, 0}},
+		{name: "GOMEMLIMIT includes the cache", gomemlimit: "150MiB", want: memoryBudget{150 * mib, 38 * mib}},
+		{name: "GOMEMLIMIT overrides the flag", gomemlimit: "1GiB", limit: size(300), want: memoryBudget{1024 * mib, 512 * mib}},
+		{name: "GOMEMLIMIT is off", gomemlimit: "off", container: 300 * mib, want: memoryBudget{0, 224 * mib}},
+		{name: "GOMEMLIMIT caps an explicit cache size", gomemlimit: "150MiB", cache: size(200), want: memoryBudget{150 * mib, 75 * mib}},
+		{name: "the container caps an explicit cache size", cache: size(200), container: 200 * mib, want: memoryBudget{180 * mib, 90 * mib}},
+		{name: "the heap has priority over the cache", limit: size(100), want: memoryBudget{100 * mib, 0}},
 		{name: "no cache", cache: size(0), want: memoryBudget{448 * mib, 0}},
 		{name: "a cache of more than half", limit: size(300), cache: size(200), fails: true},
 	} {

@@ -29,74 +29,74 @@ import (
 
 // ServeCmd implements starling serve.
 type ServeCmd struct {
-	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of these settings but this one."`
+	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of the other settings."`
 
-	Name string `help:"Name of this node, unique in the cluster and the same at every start."`
-	Dir  string `type:"path" help:"Directory for the data of this node."`
+	Name string `help:"Name of this node. It must be unique in the cluster and never change."`
+	Dir  string `type:"path" help:"Data directory."`
 
-	Listen         string   `default:"${listen}" help:"Address for clients."`
-	Admin          string   `default:"127.0.0.1:8801" help:"Address for operators: whoever reaches it sees everything."`
-	Peer           string   `default:"127.0.0.1:8901" help:"Address for the other nodes."`
-	Gossip         string   `default:"127.0.0.1:9001" help:"Address for membership, TCP and UDP."`
-	AdvertiseHost  string   `placeholder:"HOST" help:"Where others reach this node; by default the host of --peer."`
-	AdvertisePorts []string `placeholder:"REACHED:LISTENED" help:"Where others use other ports: the map, as docker run -p has it."`
-	Seeds          []string `placeholder:"HOST:PORT" help:"Gossip addresses of other nodes, one or more."`
-	SecretFile     string   `type:"path" placeholder:"FILE" help:"Secret of the cluster in hex or base64; or set STARLING_SECRET."`
+	Listen         string   `default:"${listen}" help:"Address of the client port (HTTP)."`
+	Admin          string   `default:"127.0.0.1:8801" help:"Address of the admin port. It exposes all data, so restrict access."`
+	Peer           string   `default:"127.0.0.1:8901" help:"Address for requests from other nodes."`
+	Gossip         string   `default:"127.0.0.1:9001" help:"Address for membership gossip (TCP and UDP)."`
+	AdvertiseHost  string   `placeholder:"HOST" help:"Host at which others reach this node. Default: the host of --peer."`
+	AdvertisePorts []string `placeholder:"REACHED:LISTENED" help:"Port mappings, as in docker run -p, if others use different ports."`
+	Seeds          []string `placeholder:"HOST:PORT" help:"Gossip addresses of one or more other nodes."`
+	SecretFile     string   `type:"path" placeholder:"FILE" help:"File with the cluster secret, in hex or base64. Or set STARLING_SECRET."`
 
-	TLSCert string `name:"tls-cert" type:"path" placeholder:"FILE" help:"Certificate for HTTPS, as PEM. Default: one that the secret signs."`
-	TLSKey  string `name:"tls-key" type:"path" placeholder:"FILE" help:"Its key. Both files are read again when they change."`
+	TLSCert string `name:"tls-cert" type:"path" placeholder:"FILE" help:"PEM certificate for HTTPS. Default: signed by the cluster's CA."`
+	TLSKey  string `name:"tls-key" type:"path" placeholder:"FILE" help:"Key for --tls-cert. Both files are reloaded when they change."`
 
-	Access string `enum:"open,closed" default:"open" help:"closed: nodes ask for access tokens, unless an operator has opened the cluster."`
+	Access string `enum:"open,closed" default:"open" help:"closed requires access tokens, unless an operator turns that off."`
 
-	AllowedHosts []string `placeholder:"NAME" help:"Names under which browsers may reach this node on loopback, beside localhost; * for all."`
-	CORSOrigins  []string `name:"cors-origins" help:"Web pages that may use this node, as https://shop.example; * for all."`
+	AllowedHosts []string `placeholder:"NAME" help:"Host names besides localhost that browsers may use on loopback; * for any."`
+	CORSOrigins  []string `name:"cors-origins" help:"Web origins allowed to call this node, such as https://shop.example; * for any."`
 
-	Join        string `enum:"auto,manual" default:"auto" help:"Become a member once all members are up; manual: when an operator says so."`
-	RejoinEmpty bool   `help:"If the data directory is empty and the name is a member's that is down, take its place."`
+	Join        string `enum:"auto,manual" default:"auto" help:"auto joins once all members are up; manual waits for cluster join."`
+	RejoinEmpty bool   `help:"If the data directory is empty, replace the member of this name once it is down."`
 
-	Zone   string `help:"What this node shares with others that may fail together, such as a data centre."`
-	Weight uint32 `default:"1" help:"Share of the keys, relative to other nodes."`
+	Zone   string `help:"Failure domain of this node, such as a data center."`
+	Weight uint32 `default:"1" help:"Share of the data, relative to other nodes."`
 
-	Bootstrap  bool `help:"Make a new cluster if this node is part of none. Give it to exactly one node."`
-	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for so many nodes, this one included."`
-	Partitions int  `default:"1024" help:"With --bootstrap: partitions of the key space, a power of two."`
+	Bootstrap  bool `help:"Create a new cluster if this node is in none. Set it on exactly one node."`
+	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for this many nodes, including this one."`
+	Partitions int  `default:"1024" help:"With --bootstrap: number of partitions, a power of two."`
 
-	DefaultN   int           `default:"3" help:"Replicas. This and what follows is for requests that do not choose."`
-	DefaultR   string        `default:"quorum" help:"Replicas that answer a read: a number, one, quorum, all, each_quorum or local_quorum."`
-	DefaultW   string        `default:"quorum" help:"Replicas that must acknowledge a write, in the same words."`
-	Timeout    time.Duration `default:"5s" help:"Time for a request."`
-	Durability string        `enum:"sync,async" default:"sync" help:"Acknowledge a write when it is synced to disk, or async."`
+	DefaultN   int           `default:"3" help:"Default replication factor."`
+	DefaultR   string        `default:"quorum" help:"Default read quorum."`
+	DefaultW   string        `default:"quorum" help:"Default write quorum."`
+	Timeout    time.Duration `default:"5s" help:"Default time limit for a request."`
+	Durability string        `enum:"sync,async" default:"sync" help:"Default durability: acknowledge after fsync (sync) or before (async)."`
 
-	Redis            string   `placeholder:"HOST:PORT" help:"Address for clients of Redis, such as 127.0.0.1:6379. Default: none."`
-	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~slot to redis-7~slot, then redis-8~one to redis-15~one."` //nolint:lll // a struct tag cannot be split
-	RedisN           int      `placeholder:"NODES" help:"For clients of Redis: replicas."`
-	RedisR           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that answer a read."`
-	RedisW           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that must acknowledge a write."`
-	RedisDurability  string   `enum:",sync,async" default:"" help:"For clients of Redis: sync or async. Default of these four: as for others."`
-	RedisConnections int      `default:"10000" help:"Clients of Redis at once."`
-	RedisMemory      byteSize `default:"64MiB" help:"Memory for what clients of Redis send and are sent."`
+	Redis            string   `placeholder:"HOST:PORT" help:"Address of the Redis port, such as 127.0.0.1:6379. Default: off."`
+	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for Redis databases 0, 1 and so on."`
+	RedisN           int      `placeholder:"NODES" help:"Replication factor for Redis clients. Default: --default-n."`
+	RedisR           string   `placeholder:"COUNT" help:"Read quorum for Redis clients. Default: --default-r."`
+	RedisW           string   `placeholder:"COUNT" help:"Write quorum for Redis clients. Default: --default-w."`
+	RedisDurability  string   `enum:",sync,async" default:"" help:"sync or async, for Redis clients. Default: --durability."`
+	RedisConnections int      `default:"10000" help:"Maximum number of Redis connections."`
+	RedisMemory      byteSize `default:"64MiB" help:"Memory for the requests and replies of Redis clients."`
 
-	MaxValue byteSize `default:"4MiB" help:"Largest value."`
-	MinFree  byteSize `default:"0" help:"Free disk space below which writes are refused; at least what the storage engine needs."`
+	MaxValue byteSize `default:"4MiB" help:"Maximum size of a value."`
+	MinFree  byteSize `default:"0" help:"Refuse writes below this much free disk space, or the storage engine's minimum if higher."`
 
-	ExchangeEvery time.Duration `default:"30s" help:"Compare replicas with each other node so often."`
-	ReapAfter     time.Duration `default:"48h" help:"Remove deletes for good when they are so old. Watchers away for longer begin anew."`
-	ReapEvery     time.Duration `default:"1m" help:"Look so often for what can be removed."`
-	ScrubEvery    time.Duration `default:"24h" help:"Read the whole disk once in so long, and repair what is damaged."`
+	ExchangeEvery time.Duration `default:"30s" help:"Interval between anti-entropy rounds with each other node."`
+	ReapAfter     time.Duration `default:"48h" help:"Garbage-collect tombstones at this age. Watchers offline for longer start over."`
+	ReapEvery     time.Duration `default:"1m" help:"Interval between rounds of tombstone garbage collection."`
+	ScrubEvery    time.Duration `default:"24h" help:"Read the whole disk and repair damaged records once per this interval."`
 
-	MemoryLimit *byteSize `placeholder:"SIZE" help:"Memory to aim at; 0: no limit. GOMEMLIMIT ranks before it. Default: 448MiB at most."`
+	MemoryLimit *byteSize `placeholder:"SIZE" help:"Soft memory limit; 0 for none. GOMEMLIMIT overrides it. Default: at most 448MiB."`
 
-	RecordCache *byteSize `placeholder:"SIZE" help:"Of that, memory for copies of the records in use; 0: none. Default: half of it."`
+	RecordCache *byteSize `placeholder:"SIZE" help:"Part of the memory limit for caching records; 0 for none. Default: half."`
 
 	ShutdownDelay time.Duration `default:"0s" help:"Keep serving for this long after SIGTERM, until load balancers stop sending requests."`
 
-	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"debug, info, warn or error."`
-	LogFormat string `enum:"json,console" default:"json" help:"json or console."`
+	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"Log level: debug, info, warn or error."`
+	LogFormat string `enum:"json,console" default:"json" help:"Log format: json or console."`
 
-	PlainPeers    bool `hidden:"" help:"Speak no TLS with other nodes: for measurements."`
-	ExitWithStdin bool `hidden:"" help:"End when standard input ends."`
+	PlainPeers    bool `hidden:"" help:"Do not use TLS between nodes. For benchmarks only."`
+	ExitWithStdin bool `hidden:"" help:"Exit when standard input is closed."`
 
-	DevSocket string `hidden:"" help:"Let operators end and start nodes here: for starling dev."`
+	DevSocket string `hidden:"" help:"Control socket of starling dev, through which the console stops and starts nodes."`
 
 	hasIdentity      bool // whether the user gave a name, a directory, seeds or a secret
 	unknownVariables []unknownVariable
@@ -111,13 +111,17 @@ const (
 
 // Help returns the long description that --help prints for the command.
 func (*ServeCmd) Help() string {
-	return `Without a name, a directory, seeds and a secret the node is a cluster of its
-own, with its data in ./starling-data. A node that has run before finds its name,
-and a secret that was made for it, in its directory.
+	return `Without a name, a directory, seeds or a secret, the node forms a single-node cluster and stores
+its data in ./starling-data. A node that has run before reads its name, and any secret that was
+generated for it, from its directory.
 
-Each setting is a flag (--default-n=3), a variable (STARLING_DEFAULT_N=3)
-and a key of the file (default-n = 3). Flags rank before variables, and both
-before the file.
+Each setting is available as a flag (--default-n=3), an environment variable
+(STARLING_DEFAULT_N=3) and a key in the configuration file (default-n = 3). Flags override
+variables, and both override the file.
+
+The read and write quorums take a number, one, quorum, all, each_quorum or local_quorum.
+The Redis port has 16 databases by default, which use the buckets redis-0~slot to redis-7~slot
+and redis-8~one to redis-15~one.
 
 Examples:
   starling serve
@@ -168,8 +172,8 @@ func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
 		ctx = base.UntilEOF(ctx, env.Stdin)
 	}
 	ctx, release := base.IgnoreServerSignals(ctx, func() {
-		log.Info("SIGHUP changes nothing: the files of the secret, the certificate and its key are read again whenever they change, " +
-			"other settings when the node is restarted")
+		log.Info("ignoring SIGHUP: the secret, certificate and key files are reloaded whenever they change, " +
+			"and other settings need a restart")
 	})
 	defer release()
 	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
@@ -237,7 +241,7 @@ func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error 
 // NOTIFY_SOCKET.
 func notifyServiceManager(log *zap.Logger, state string) {
 	if _, err := daemon.SdNotify(false, state); err != nil {
-		log.Warn("the manager of services cannot be told: see NOTIFY_SOCKET", zap.String("state", state), zap.Error(err))
+		log.Warn("cannot notify the service manager: check NOTIFY_SOCKET", zap.String("state", state), zap.Error(err))
 	}
 }
 
@@ -265,10 +269,10 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 		return node.Config{}, err
 	}
 	if c.Name == "" {
-		return node.Config{}, base.Usagef("the node needs a name, the same one at every start: --name n1")
+		return node.Config{}, base.Usagef("the node needs a name that never changes, such as --name n1")
 	}
 	if c.Dir == "" {
-		return node.Config{}, base.Usagef("the node needs a directory for its data: --dir /var/lib/starling")
+		return node.Config{}, base.Usagef("the node needs a data directory, such as --dir /var/lib/starling")
 	}
 	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable), log)
 	if err != nil {
@@ -361,7 +365,7 @@ type byteSize uint64
 func (s *byteSize) UnmarshalText(b []byte) error {
 	n, err := humanize.ParseBytes(string(b))
 	if err != nil {
-		return fmt.Errorf("%q: write a size as 1048576, 512KiB or 4MiB", b)
+		return fmt.Errorf("invalid size %q: use a form such as 1048576, 512KiB or 4MiB", b)
 	}
 	*s = byteSize(n)
 	return nil
