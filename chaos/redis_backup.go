@@ -29,7 +29,7 @@ const (
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
 	// inconsistentWarning is part of the warning that starling backup create prints if it could not take a
 	// consistent snapshot of a group of keys.
-	inconsistentWarning = "could not be read at one moment"
+	inconsistentWarning = "had no consistent snapshot"
 )
 
 // backupResults counts the outcomes of the backups in a run.

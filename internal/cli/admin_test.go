@@ -51,7 +51,8 @@ func dumpLineJSON(partition int, key, hash, target string) string {
 func TestStatusReplicas(t *testing.T) {
 	f := newFakeCluster(t, 2)
 	f.dumps = map[string]string{
-		"n1": dumpLineJSON(0, "same", "1", "") + dumpLineJSON(0, "here", "1", "") + dumpLineJSON(2, "differs", "1", "") + dumpLineJSON(3, "hint", "1", "n2"),
+		"n1": dumpLineJSON(0, "same", "1", "") + dumpLineJSON(0, "here", "1", "") +
+			dumpLineJSON(2, "differs", "1", "") + dumpLineJSON(3, "hint", "1", "n2"),
 		"n2": dumpLineJSON(0, "same", "1", "") + dumpLineJSON(2, "differs", "2", "") + dumpLineJSON(3, "there", "1", ""),
 	}
 	r := starling(t, "", "status", "--replicas", "-o", "json")

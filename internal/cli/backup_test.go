@@ -358,7 +358,8 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 
 // source connects to the cluster in the same way as the backup commands.
 func (c *backupCluster) source() *backupcmd.Cluster {
-	s, _, err := backupcmd.Connect(c.t.Context(), base.ClusterFlags{Endpoint: []base.NodeURL{base.NodeURL("http://" + c.configs[0].Listen)}}, &base.Env{Now: time.Now})
+	flags := base.ClusterFlags{Endpoint: []base.NodeURL{base.NodeURL("http://" + c.configs[0].Listen)}}
+	s, _, err := backupcmd.Connect(c.t.Context(), flags, &base.Env{Now: time.Now})
 	c.check(err)
 	return s
 }

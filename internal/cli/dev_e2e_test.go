@@ -224,7 +224,8 @@ func TestDevEndsWithItsContext(t *testing.T) {
 func TestDevReportsABadSetting(t *testing.T) {
 	d := startDev(t, "--nodes=2", "--set", "durability=maybe")
 	r := d.end()
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "--durability") || !strings.Contains(r.err, "exited before the cluster was ready") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "--durability") ||
+		!strings.Contains(r.err, "exited before the cluster was ready") {
 		t.Errorf("%+v", r)
 	}
 }

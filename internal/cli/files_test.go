@@ -225,7 +225,8 @@ func TestImportOfTwoDirectories(t *testing.T) {
 	if got := run(ann); got.Stored != 3 || got.Replaced != 0 {
 		t.Errorf("first: %+v", got)
 	}
-	if got := run(bob, "--keep"); got.Stored != 1 || got.Kept != 2 || got.Already != 1 || got.Replaced != 0 || f.storedValues()["/www/a"] != "ann" {
+	if got := run(bob, "--keep"); got.Stored != 1 || got.Kept != 2 || got.Already != 1 || got.Replaced != 0 ||
+		f.storedValues()["/www/a"] != "ann" {
 		t.Errorf("of another directory, with --keep: %+v, %q", got, f.storedValues())
 	}
 	if got := run(bob); got.Stored != 2 || got.Replaced != 2 || got.ReplacedOthers != 2 || f.storedValues()["/www/a"] != "bob" {

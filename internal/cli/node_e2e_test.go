@@ -146,7 +146,8 @@ func testHTTPS(t *testing.T, endpoint, secretFile string) {
 			t.Errorf("%v with the CA of another cluster: %+v", args, r)
 		}
 	}
-	if r := starling(t, "", "get", "carts/ann", "--ca", secretFile); r.code != base.ExitUsage || !strings.Contains(r.err, "holds no certificate") {
+	if r := starling(t, "", "get", "carts/ann", "--ca", secretFile); r.code != base.ExitUsage ||
+		!strings.Contains(r.err, "holds no certificate") {
 		t.Errorf("get with a --ca file that holds no certificate: %+v", r)
 	}
 }

@@ -140,7 +140,8 @@ func TestQuarantineRestoreFails(t *testing.T) {
 		return 0
 	})
 	r := starling(t, "", "quarantine", "restore", "--bucket=b")
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "restore failed for 1 of 2 records") || !strings.Contains(r.err, "b/first at n1") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "restore failed for 1 of 2 records") ||
+		!strings.Contains(r.err, "b/first at n1") {
 		t.Errorf("%+v", r)
 	}
 	if !strings.Contains(r.out, "failed\n") || !strings.Contains(r.out, "1 record restored") || len(f.quarantined["n1"]) != 1 {
@@ -171,7 +172,8 @@ func TestQuarantineDiscard(t *testing.T) {
 	}
 	r := starling(t, "", "quarantine", "discard", "--all", "--yes", "-o", "json")
 	var out []admincmd.Resolution
-	if err := json.Unmarshal([]byte(r.out), &out); err != nil || r.code != 0 || len(out) != 1 || !out[0].Removed || len(f.quarantined["n1"]) != 0 {
+	if err := json.Unmarshal([]byte(r.out), &out); err != nil || r.code != 0 || len(out) != 1 || !out[0].Removed ||
+		len(f.quarantined["n1"]) != 0 {
 		t.Errorf("%v: %+v; left: %v", err, r, f.quarantined)
 	}
 }

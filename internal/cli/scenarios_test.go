@@ -33,8 +33,11 @@ func testScenarios(t *testing.T, c *client.Client) {
 // A scenario is a sequence of requests on one key.
 type scenario struct {
 	name  string
-	steps []func(*scenarioRun) (any, error)
+	steps []step
 }
+
+// A step sends one request, and returns a printable form of the response.
+type step = func(*scenarioRun) (any, error)
 
 // scenarioRun is the state that the steps of a running scenario share.
 type scenarioRun struct {
@@ -84,7 +87,7 @@ func head(k *scenarioRun) (any, error) {
 
 // list returns a step that writes a second key, whose name extends the scenario's key with awkward bytes, and
 // then lists the keys with that prefix.
-func list(l client.List) func(*scenarioRun) (any, error) {
+func list(l client.List) step {
 	return func(k *scenarioRun) (any, error) {
 		other := k.key
 		other.Name += " +%\xff"
@@ -103,16 +106,16 @@ func list(l client.List) func(*scenarioRun) (any, error) {
 	}
 }
 
-func put(data string, w client.Write) func(*scenarioRun) (any, error) {
+func put(data string, w client.Write) step {
 	return func(k *scenarioRun) (any, error) { return k.put(data, w) }
 }
 
 // putWithContext returns a step that writes with the context token of the latest response.
-func putWithContext(data string) func(*scenarioRun) (any, error) {
+func putWithContext(data string) step {
 	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Context: k.lastContext}) }
 }
 
-func putWithID(id func(*scenarioRun) kv.WriteID, data string) func(*scenarioRun) (any, error) {
+func putWithID(id func(*scenarioRun) kv.WriteID, data string) step {
 	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Blind: true, WriteID: id(k)}) }
 }
 
@@ -125,13 +128,13 @@ func oldID(*scenarioRun) kv.WriteID {
 var blind = client.Write{Blind: true}
 
 var valueScenarios = []scenario{
-	{"a value", []func(*scenarioRun) (any, error){get, head, put("milk", client.Write{}), get, head, put("eggs", client.Write{}), get}},
-	{"siblings", []func(*scenarioRun) (any, error){
+	{"a value", []step{get, head, put("milk", client.Write{}), get, head, put("eggs", client.Write{}), get}},
+	{"siblings", []step{
 		put("milk", blind), put("eggs", blind), put("eggs", blind), get, head, putWithContext("all"), get, head,
 	}},
-	{"a writer that never reads", []func(*scenarioRun) (any, error){put("milk", blind), put("eggs", blind), putWithContext("flour"), putWithContext("tea"), get}},
-	{"a writer that reuses its context", []func(*scenarioRun) (any, error){put("milk", blind), putWithContext("eggs"), putWithContext("tea"), get}},
-	{"deletes", []func(*scenarioRun) (any, error){
+	{"a writer that never reads", []step{put("milk", blind), put("eggs", blind), putWithContext("flour"), putWithContext("tea"), get}},
+	{"a writer that reuses its context", []step{put("milk", blind), putWithContext("eggs"), putWithContext("tea"), get}},
+	{"deletes", []step{
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
 		func(k *scenarioRun) (any, error) { return k.remove(blind) },
 		put("milk", client.Write{}),
@@ -141,7 +144,7 @@ var valueScenarios = []scenario{
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Overwrite: true}) },
 		get,
 	}},
-	{"a write concurrent with another", []func(*scenarioRun) (any, error){
+	{"a write concurrent with another", []step{
 		put("milk", client.Write{}), get, put("eggs", blind),
 		func(k *scenarioRun) (any, error) {
 			get, err := k.client.Get(k.t.Context(), k.key, client.Read{})
@@ -149,7 +152,7 @@ var valueScenarios = []scenario{
 		},
 		put("tea", client.Write{}), get, put("late", blind), get,
 	}},
-	{"a foreign context", []func(*scenarioRun) (any, error){
+	{"a foreign context", []step{
 		put("milk", client.Write{Context: "nonsense"}),
 		func(k *scenarioRun) (any, error) {
 			other := k.key
@@ -161,11 +164,11 @@ var valueScenarios = []scenario{
 			return k.put("milk", client.Write{Context: w.Context})
 		},
 	}},
-	{"write ids", []func(*scenarioRun) (any, error){
+	{"write ids", []step{
 		putWithID(sameID, "milk"), putWithID(sameID, "milk"), get, putWithID(sameID, "eggs"), get, putWithID(oldID, "tea"),
 		put("all", client.Write{}), putWithID(sameID, "milk"), get,
 	}},
-	{"conditions", []func(*scenarioRun) (any, error){
+	{"conditions", []step{
 		put("x", client.Write{Blind: true, IfMatch: "*"}),
 		put("milk", client.Write{Blind: true, IfNoneMatch: "*"}),
 		put("eggs", client.Write{Blind: true, IfNoneMatch: "*"}),
@@ -180,18 +183,18 @@ var valueScenarios = []scenario{
 		put("again", client.Write{Blind: true, IfNoneMatch: "*"}),
 		get,
 	}},
-	{"overwriting", []func(*scenarioRun) (any, error){put("milk", blind), put("eggs", blind), put("tea", client.Write{Overwrite: true}), get}},
-	{"times to live", []func(*scenarioRun) (any, error){
+	{"overwriting", []step{put("milk", blind), put("eggs", blind), put("tea", client.Write{Overwrite: true}), get}},
+	{"times to live", []step{
 		put("milk", client.Write{TTL: time.Hour}), get, put("x", client.Write{TTL: time.Millisecond}),
 	}},
-	{"the value size limit", []func(*scenarioRun) (any, error){put(strings.Repeat("x", 4<<20+1), blind), put(strings.Repeat("x", 4<<20), blind), head}},
-	{"lists", []func(*scenarioRun) (any, error){
+	{"the value size limit", []step{put(strings.Repeat("x", 4<<20+1), blind), put(strings.Repeat("x", 4<<20), blind), head}},
+	{"lists", []step{
 		list(client.List{}), put("milk", client.Write{}), list(client.List{}), list(client.List{Siblings: true}), put("eggs", blind),
 		list(client.List{Siblings: true}), list(client.List{Page: 2000}),
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
 		list(client.List{}),
 	}},
-	{"an update", []func(*scenarioRun) (any, error){
+	{"an update", []step{
 		put("milk", blind), put("eggs", blind),
 		func(k *scenarioRun) (any, error) {
 			return k.recordWrite(k.client.Update(k.t.Context(), k.key, func(o client.Object) (client.Value, error) {
@@ -207,8 +210,8 @@ func runScenario(t *testing.T, c *client.Client, s scenario) []string {
 	t.Helper()
 	k := &scenarioRun{t: t, client: c, key: kv.Key{Bucket: "stories", Name: s.name}, id: kv.NewWriteID(time.Now(), func() uint64 { return 7 })}
 	reported := make([]string, 0, len(s.steps))
-	for _, step := range s.steps {
-		what, err := step(k)
+	for _, send := range s.steps {
+		what, err := send(k)
 		line := fmt.Sprint(what)
 		if e, ok := errors.AsType[*client.Error](err); ok {
 			line = fmt.Sprintf("%s: %s, outcome %q, context %v", e.Op, client.CodeOf(err), e.Outcome, client.ContextOf(err) != "")
@@ -218,13 +221,13 @@ func runScenario(t *testing.T, c *client.Client, s scenario) []string {
 	return reported
 }
 
-func increment(by int64) func(*scenarioRun) (any, error) {
+func increment(by int64) step {
 	return func(k *scenarioRun) (any, error) {
 		return k.client.Counter(k.key).Add(k.t.Context(), by, client.Write{})
 	}
 }
 
-func changeSet(add, remove string) func(*scenarioRun) (any, error) {
+func changeSet(add, remove string) step {
 	return func(k *scenarioRun) (any, error) {
 		return k.client.Set(k.key).Change(k.t.Context(), letters(add), letters(remove), client.Write{})
 	}
@@ -251,13 +254,13 @@ func collectAll[T any](items iter.Seq2[T, error]) (any, error) {
 	return fmt.Sprintf("%q", fmt.Sprint(out)), nil
 }
 
-func listSet(s client.Span) func(*scenarioRun) (any, error) {
+func listSet(s client.Span) step {
 	return func(k *scenarioRun) (any, error) {
 		return collectAll(k.client.Set(k.key).Items(k.t.Context(), s, client.Read{}))
 	}
 }
 
-func changeHash(c client.HashChange) func(*scenarioRun) (any, error) {
+func changeHash(c client.HashChange) step {
 	return func(k *scenarioRun) (any, error) {
 		return k.client.Hash(k.key).Change(k.t.Context(), c, client.Write{})
 	}
@@ -267,20 +270,20 @@ func listHash(k *scenarioRun) (any, error) {
 	return collectAll(k.client.Hash(k.key).Items(k.t.Context(), client.Span{}, client.Read{}))
 }
 
-func changeZSet(c client.ZSetChange) func(*scenarioRun) (any, error) {
+func changeZSet(c client.ZSetChange) step {
 	return func(k *scenarioRun) (any, error) {
 		return k.client.ZSet(k.key).Change(k.t.Context(), c, client.Write{})
 	}
 }
 
-func byScore(s client.Scores) func(*scenarioRun) (any, error) {
+func byScore(s client.Scores) step {
 	return func(k *scenarioRun) (any, error) {
 		return collectAll(k.client.ZSet(k.key).ByScore(k.t.Context(), s, client.Read{}))
 	}
 }
 
 // expire returns a step that sets the key's TTL and reports the time left.
-func expire(after time.Duration) func(*scenarioRun) (any, error) {
+func expire(after time.Duration) step {
 	return func(k *scenarioRun) (any, error) {
 		at, err := k.client.Expire(k.t.Context(), k.key, after, client.Write{})
 		return formatTimeLeft(at), err
@@ -300,7 +303,7 @@ func formatTimeLeft(at time.Time) string {
 }
 
 var collectionScenarios = []scenario{
-	{"a counter", []func(*scenarioRun) (any, error){
+	{"a counter", []step{
 		func(k *scenarioRun) (any, error) { return k.client.Counter(k.key).Get(k.t.Context(), client.Read{}) },
 		increment(5), increment(-7),
 		func(k *scenarioRun) (any, error) {
@@ -323,7 +326,7 @@ var collectionScenarios = []scenario{
 		},
 		get,
 	}},
-	{"a set", []func(*scenarioRun) (any, error){
+	{"a set", []step{
 		listSet(client.Span{}), changeSet("abcde", ""), changeSet("ax", "bcy"), listSet(client.Span{}),
 		list(client.List{}), list(client.List{Siblings: true}), listSet(client.Span{Limit: 2}), listSet(client.Span{After: "a\xff", Limit: 10}),
 		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Has(k.t.Context(), "d", client.Read{}) },
@@ -334,7 +337,7 @@ var collectionScenarios = []scenario{
 		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Delete(k.t.Context(), client.Write{}) },
 		listSet(client.Span{}), list(client.List{}),
 	}},
-	{"a hash", []func(*scenarioRun) (any, error){
+	{"a hash", []step{
 		changeHash(client.HashChange{Set: map[string]string{"name": "Ann", "age": "41", "base64:": "\xff"}}), listHash,
 		changeHash(client.HashChange{Add: map[string]client.Number{"age": {Whole: 1}, "logins": {Whole: 1}}, Remove: []string{"name", "x"}}),
 		listHash,
@@ -353,7 +356,7 @@ var collectionScenarios = []scenario{
 		},
 		func(k *scenarioRun) (any, error) { return k.client.Hash(k.key).Delete(k.t.Context(), client.Write{}) },
 	}},
-	{"a sorted set", []func(*scenarioRun) (any, error){
+	{"a sorted set", []step{
 		changeZSet(client.ZSetChange{Set: map[string]float64{"ann": 12.5, "cid": 12.5, "eve": 1e6}, Add: map[string]float64{"bob": 3}}),
 		changeZSet(client.ZSetChange{Add: map[string]float64{"ann": 1}, Remove: []string{"eve"}}),
 		byScore(client.Scores{}), byScore(client.Scores{Highest: true, Limit: 2}), byScore(client.Scores{From: new(3.0), To: new(12.5)}),
@@ -368,7 +371,7 @@ var collectionScenarios = []scenario{
 		},
 		func(k *scenarioRun) (any, error) { return k.client.ZSet(k.key).Delete(k.t.Context(), client.Write{}) },
 	}},
-	{"request limits", []func(*scenarioRun) (any, error){
+	{"request limits", []step{
 		func(k *scenarioRun) (any, error) {
 			many := make([]string, 1001)
 			for i := range many {
@@ -385,16 +388,16 @@ var collectionScenarios = []scenario{
 		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10), "g": "x"}}),
 		put("milk", client.Write{N: 17}), put("milk", client.Write{N: 2, W: "3"}), get,
 	}},
-	{"expiry", []func(*scenarioRun) (any, error){
+	{"expiry", []step{
 		expires, expire(time.Minute), changeSet("ab", ""), expires, expire(time.Minute), expires, changeSet("", "a"), expires,
 		changeSet("", "b"), expires, changeSet("a", ""), expires, expire(time.Hour), expire(0), expires, expire(time.Millisecond),
 	}},
-	{"a lock", []func(*scenarioRun) (any, error){
+	{"a lock", []step{
 		put("me", client.Write{Exclusive: true, TTL: time.Minute}), put("you", client.Write{Exclusive: true}), get,
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Context: k.lastContext}) },
 		put("you", client.Write{Exclusive: true}), get,
 	}},
-	{"a value and collections under one key", []func(*scenarioRun) (any, error){
+	{"a value and collections under one key", []step{
 		changeSet("ab", ""), changeHash(client.HashChange{Set: map[string]string{"name": "Ann"}}), put("milk", client.Write{}),
 		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Items: true}) },
 		get, listSet(client.Span{}), listHash, expires,

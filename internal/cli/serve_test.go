@@ -381,7 +381,8 @@ func TestServeAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	first, r := parseServe(t)
-	if first == nil || first.Dir != dir || first.Name != servecmd.HostName() || !first.Bootstrap || first.Expect != 1 || len(first.Secrets) != 1 {
+	if first == nil || first.Dir != dir || first.Name != servecmd.HostName() || !first.Bootstrap || first.Expect != 1 ||
+		len(first.Secrets) != 1 {
 		t.Fatalf("first start: %+v, %+v", first, r)
 	}
 	secret := filepath.Join(dir, "secret")

@@ -161,7 +161,8 @@ func printPlan(p *base.Page, plan rebalance.Plan) {
 			free = humanize.Bytes(s.Free)
 		}
 		p.AddRow(s.Name, cmp.Or(s.Zone, "-"), s.Weight,
-			formatTransition(strconv.Itoa(s.Replicas), strconv.Itoa(s.NextReplicas)), formatTransition(humanize.Bytes(s.Bytes), humanize.Bytes(s.NextBytes)), free)
+			formatTransition(strconv.Itoa(s.Replicas), strconv.Itoa(s.NextReplicas)),
+			formatTransition(humanize.Bytes(s.Bytes), humanize.Bytes(s.NextBytes)), free)
 	}
 	if len(plan.Shares) > 0 {
 		p.Linef("moves %s of %s replicas, %s, %s", humanize.Comma(int64(plan.Moved)), humanize.Comma(int64(plan.Replicas)),

@@ -280,7 +280,7 @@ func (s ClusterSummary) checkOnlyNeeded(names []string) error {
 		}
 	}
 	if len(members) > 0 {
-		return fmt.Errorf("%s %s of the cluster: before you stop %s for good:  starling cluster leave %s --wait",
+		return fmt.Errorf("%s %s of the cluster: before you stop %s permanently, run: starling cluster leave %s --wait",
 			english.WordSeries(members, "and"), english.PluralWord(len(members), "is a member", "are members"),
 			english.PluralWord(len(members), "it", "them"), strings.Join(members, " "))
 	}

@@ -16,13 +16,15 @@ func TestClusterOnly(t *testing.T) {
 		t.Errorf("non-members are reported as needed: %v", err)
 	}
 	s.Change = &schema.Change{What: "n3 leaves", Waits: []schema.Wait{{Node: "n3"}, {Node: "n1"}}}
-	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err == nil || !strings.Contains(err.Error(), "(n3 leaves) and may still need n3 and n9") {
+	if err := s.checkOnlyNeeded([]string{"n1", "n2"}); err == nil ||
+		!strings.Contains(err.Error(), "(n3 leaves) and may still need n3 and n9") {
 		t.Errorf("a node that leaves may be stopped: %v", err)
 	}
 	if err := s.checkOnlyNeeded([]string{"n1", "n2", "n3", "n9"}); err != nil {
 		t.Errorf("no node is to be stopped, but got: %v", err)
 	}
-	if err := s.checkOnlyNeeded([]string{"n2"}); err == nil || !strings.Contains(err.Error(), "n1 is a member of the cluster: before you stop it") {
+	if err := s.checkOnlyNeeded([]string{"n2"}); err == nil ||
+		!strings.Contains(err.Error(), "n1 is a member of the cluster: before you stop it") {
 		t.Errorf("a member may be stopped: %v", err)
 	}
 }

@@ -101,7 +101,9 @@ func (d *consoleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case isPage || subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte("Bearer "+d.key)) == 1:
 		d.proxy.ServeHTTP(w, r)
 	default:
-		writeError(w, http.StatusUnauthorized, kv.Error{Code: kv.CodeNoAccess, Message: "missing or wrong console key: open the address that starling console printed"})
+		writeError(w, http.StatusUnauthorized, kv.Error{
+			Code: kv.CodeNoAccess, Message: "missing or wrong console key: open the address that starling console printed",
+		})
 	}
 }
 

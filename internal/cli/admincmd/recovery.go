@@ -178,7 +178,8 @@ func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, env *base.Env) erro
 	if err := c.requireConfirmation(env, "Stop reporting the loss of data in "+what+"?"); err != nil {
 		return err
 	}
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, func(n schema.Node) bool { return n.Alive && state.Repairs[n.Name].Copies != nil }) {
+	isSelected := func(n schema.Node) bool { return n.Alive && state.Repairs[n.Name].Copies != nil }
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, isSelected) {
 		if o.Err == nil {
 			o.Err = base.CallJSON(ctx, http.MethodPost, o.URL+"/acknowledge-loss", new(schema.RepairState))
 		}

@@ -63,7 +63,8 @@ func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
 	}
 	var outcomes []repairResult
 	var failed error
-	for _, o := range base.FindAdminEndpoints(ctx, cluster, func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }) {
+	isSelected := func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, isSelected) {
 		run, err := c.repairNode(ctx, env, o)
 		if err != nil {
 			run.Error = err.Error()

@@ -114,7 +114,9 @@ func CompareReplicas(ctx context.Context, env *base.Env, l *schema.Layout, membe
 }
 
 // compareRange compares the partitions from first to last. It keeps only one partition in memory at a time.
-func compareRange(ctx context.Context, l *schema.Layout, members []base.AdminEndpoint, first, last int, compared func()) (ReplicaReport, error) {
+func compareRange(
+	ctx context.Context, l *schema.Layout, members []base.AdminEndpoint, first, last int, compared func(),
+) (ReplicaReport, error) {
 	total := newReplicaReport()
 	if last < first {
 		return total, nil

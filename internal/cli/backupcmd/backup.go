@@ -62,7 +62,9 @@ func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error
 		}
 	}
 	var err error
-	v.Place, err = repository.Open(c.Place, repository.Options{Getenv: env.Getenv, Addressing: c.AddressingStyle, Waits: base.NewWaitReporter(env)})
+	v.Place, err = repository.Open(c.Place, repository.Options{
+		Getenv: env.Getenv, Addressing: c.AddressingStyle, Waits: base.NewWaitReporter(env),
+	})
 	if err != nil {
 		return nil, base.Usagef("%w", err)
 	}

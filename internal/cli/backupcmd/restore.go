@@ -71,7 +71,7 @@ func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repo
 func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.Restored, err error) {
 	var mu sync.Mutex
 	of := func(b backup.KeyBatch) int { return s.PartitionOf(b.Records[0].Key) }
-	err = callOwnersWithRetry(ctx, s.router, batches, of, perRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
 		got, err := s.restoreAt(ctx, o, batch)
 		if err != nil {
 			return err
@@ -79,7 +79,8 @@ func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch,
 		mu.Lock()
 		defer mu.Unlock()
 		return countRestored(&out, got)
-	})
+	}
+	err = callOwnersWithRetry(ctx, s.router, batches, of, perRequest, call)
 	return out, err
 }
 

@@ -136,7 +136,8 @@ func (s *router) firstReachableOwner(partition int) (base.AdminEndpoint, error) 
 			return o, nil
 		}
 	}
-	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("no replica of partition %d responds: see starling status", partition))
+	err := fmt.Errorf("no replica of partition %d responds: see starling status", partition)
+	return base.AdminEndpoint{}, base.WithExitCode(base.ExitNoResponse, err)
 }
 
 func (s *router) reachableMembers() (out []base.AdminEndpoint) {

@@ -23,12 +23,13 @@ type callRecorder struct {
 
 func (a *callRecorder) persist(t *testing.T, response func(name string, time int) error) error {
 	t.Helper()
-	return callOwnersWithRetry(t.Context(), a.router, []int{0}, func(p int) int { return p }, 1, func(_ context.Context, o base.AdminEndpoint, _ []int) error {
+	call := func(_ context.Context, o base.AdminEndpoint, _ []int) error {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		a.names = append(a.names, o.Name)
 		return response(o.Name, len(a.names))
-	})
+	}
+	return callOwnersWithRetry(t.Context(), a.router, []int{0}, func(p int) int { return p }, 1, call)
 }
 
 var errRefused = base.WithExitCode(base.ExitNoResponse, errors.New("connection refused"))

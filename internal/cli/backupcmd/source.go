@@ -96,7 +96,7 @@ func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look,
 			releaseSnapshots(ctx, fmt.Sprint(target))
 		}
 	}
-	looks, err := s.queryPartitions(ctx, first, last, func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error) {
+	fetch := func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error) {
 		got, err := fetchSnapshot(ctx, o, wants)
 		var held []backup.Want
 		for _, p := range got.Partitions {
@@ -114,7 +114,8 @@ func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look,
 		}
 		taken.Store(target, true)
 		return got, err
-	})
+	}
+	looks, err := s.queryPartitions(ctx, first, last, fetch)
 	if err != nil {
 		release()
 		return nil, nil, err
@@ -203,13 +204,14 @@ func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch tr
 		wants[i] = backup.Want{Partition: first + i, Leaves: make([]uint8, merkle.Leaves)}
 	}
 	out := make([]backup.Look, len(wants))
-	err := callOwnersWithRetry(ctx, s.router, wants, partitionOf, partitionsPerRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
 		looks, err := s.queryOwner(ctx, o, batch, fetch)
 		for _, l := range looks {
 			out[l.Partition-first] = l
 		}
 		return err
-	})
+	}
+	err := callOwnersWithRetry(ctx, s.router, wants, partitionOf, partitionsPerRequest, call)
 	return out, err
 }
 
@@ -288,9 +290,10 @@ func (s *Cluster) Deletes() map[string]uint64 {
 // callAnyOwner calls fn with a reachable owner of partition 0, and fails over to other owners. It serves
 // requests that any member can handle.
 func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
-	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
+	call := func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
 		return fn(ctx, o)
-	})
+	}
+	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, call)
 }
 
 // fetchBuckets returns the properties of all buckets, each as a JSON document.
@@ -324,7 +327,7 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 		}
 		return failed
 	}
-	left, err := callOwners(ctx, s.router, wants, partitionOf, partitionsPerRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+	call := func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
 		for rest := newRecordCursor(s, batch); len(rest.wants) > 0; {
 			if err := s.checkMergedBy(o, rest.wants); err != nil {
 				return err
@@ -338,7 +341,8 @@ func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.
 			}
 		}
 		return nil
-	})
+	}
+	left, err := callOwners(ctx, s.router, wants, partitionOf, partitionsPerRequest, call)
 	switch {
 	case failed != nil:
 		return failed

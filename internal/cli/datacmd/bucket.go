@@ -69,7 +69,8 @@ func printBuckets(p *base.Page, all ...client.Bucket) {
 		if b.Home {
 			home = "yes"
 		}
-		p.AddRow(b.Name, b.Policy, numberOrDash(b.N), orDash(b.R), orDash(b.W), orDash(formatTTL(b)), orDash(size), numberOrDash(b.MaxSiblings), home)
+		p.AddRow(b.Name, b.Policy, numberOrDash(b.N), orDash(b.R), orDash(b.W),
+			orDash(formatTTL(b)), orDash(size), numberOrDash(b.MaxSiblings), home)
 	}
 }
 

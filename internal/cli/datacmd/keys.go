@@ -232,7 +232,9 @@ func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
 	key := kv.Key(c.Key)
 	o, err := cl.Get(ctx, key, c.readOptions())
 	if err != nil {
-		return addCollectionHint(ctx, cl, key, err, func(kind string) string { return "starling " + kind + " list " + base.QuoteKey(key) + " shows it" })
+		return addCollectionHint(ctx, cl, key, err, func(kind string) string {
+			return "starling " + kind + " list " + base.QuoteKey(key) + " shows it"
+		})
 	}
 	if err := c.printObject(env, key, o); err != nil {
 		return err

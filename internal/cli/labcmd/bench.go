@@ -203,7 +203,8 @@ func (c *benchRunCmd) Run(ctx context.Context, env *base.Env) (err error) {
 	if err != nil {
 		return err
 	}
-	return errors.Join(c.Print(env.Stdout, result, func(p *base.Page) { printLoadResult(p, result) }), lab.WriteFile(c.SVG, picture.Run(result)))
+	err = c.Print(env.Stdout, result, func(p *base.Page) { printLoadResult(p, result) })
+	return errors.Join(err, lab.WriteFile(c.SVG, picture.Run(result)))
 }
 
 func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env *base.Env) *bench.HTTP {

@@ -25,10 +25,10 @@ type ChaosCmd struct {
 	// The --cluster flag has no environment variable, because STARLING_ENDPOINT may name a production
 	// cluster.
 	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Use these nodes of a running cluster instead of starting one."`
-	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Script for --faults, run as: FILE inject|heal KIND NODE."`
+	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Fault script: FILE inject|heal KIND NODE."`
 	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this admin port."`
 	Homes      bool           `group:"staging" help:"Also create a linearizable bucket (home=true)."`
-	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust the CA certificate in this file."`
+	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Use HTTPS, and trust this CA certificate."`
 	TokenFile  string         `group:"staging" type:"path" placeholder:"FILE" help:"Send the access token in this file."`
 	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Act as admin over HTTPS, using the cluster secret."`
 }

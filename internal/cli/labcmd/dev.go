@@ -420,7 +420,9 @@ func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names [
 
 // changeTopology submits a topology change to the development cluster and waits until it is complete. If
 // accepted is not nil, it is called as soon as the cluster has accepted the change.
-func (*DevCmd) changeTopology(ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.Order, accepted func() error) error {
+func (*DevCmd) changeTopology(
+	ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.Order, accepted func() error,
+) error {
 	var r base.ClusterFlags
 	for _, s := range list {
 		if s.State == "ready" && !o.Names(s.Name) {

@@ -35,13 +35,16 @@ const (
 func (c *ServeCmd) AfterApply(k *kong.Context) error { //nolint:unparam // kong requires this signature
 	_, c.hasIdentity = os.LookupEnv(base.SecretVariable)
 	c.unknownVariables = findUnknownVariables(k.Model, os.Environ())
+	isMisspelled := func(variable string) bool {
+		return slices.ContainsFunc(c.unknownVariables, func(s unknownVariable) bool { return s.nearest == variable })
+	}
 	for _, f := range k.Selected().Flags {
 		switch f.Name {
 		case "name", "dir", "seeds", "secret-file":
-			c.hasIdentity = c.hasIdentity || f.Set || slices.ContainsFunc(c.unknownVariables, func(s unknownVariable) bool { return s.nearest == f.Envs[0] })
+			c.hasIdentity = c.hasIdentity || f.Set || isMisspelled(f.Envs[0])
 		}
 	}
-	c.hasIdentity = c.hasIdentity || slices.ContainsFunc(c.unknownVariables, func(s unknownVariable) bool { return s.nearest == base.SecretVariable })
+	c.hasIdentity = c.hasIdentity || isMisspelled(base.SecretVariable)
 	return nil
 }
 
@@ -133,7 +136,8 @@ func createSecret(dir, name, path string) error {
 // given. It warns if the file is world-readable.
 func loadSecret(path, variable string, log *zap.Logger) (secret.Set, error) {
 	if path == "" && variable == "" {
-		return nil, base.Usagef("the node needs the cluster secret: give its file with --secret-file; " + "for a new cluster, create one with: openssl rand -hex 32 > secret; chmod 600 secret")
+		return nil, base.Usagef("the node needs the cluster secret: give its file with --secret-file; " +
+			"for a new cluster, create one with: openssl rand -hex 32 > secret; chmod 600 secret")
 	}
 	s, err := base.ReadSecrets(path, variable)
 	if err != nil {
