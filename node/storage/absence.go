@@ -12,7 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// appendHashes appends those of the storage keys that come with a record.
+// appendHashes appends the hash of a record's storage key. For an item, it also appends the hash of the key
+// of its collection's item count.
 func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	hashes = append(hashes, xxhash.Sum64(at.Bytes()))
 	if at.Slot.Key.Kind != 0 {
@@ -21,8 +22,8 @@ func appendHashes(hashes []uint64, at keys.Address) []uint64 {
 	return hashes
 }
 
-// newKey is a record of the node's own where there was none, by the hash of its
-// storage key; or it is not known which ones are new.
+// newKey identifies a newly created local record by the hash of its storage key. If unknown is set, it says
+// instead that the set of keys in the leaf is unknown.
 type newKey struct {
 	partition uint16
 	leaf      uint8
@@ -30,8 +31,7 @@ type newKey struct {
 	hash      uint64
 }
 
-// addKeys is called once the trees show new keys. The caller holds mu, as that of the next
-// functions does.
+// addKeys adds new keys to the Bloom filters, after the trees have been updated. ts.mu must be held.
 func (ts *trees) addKeys(added []newKey) {
 	for _, k := range added {
 		ts.noteScannedKey(k)
@@ -57,8 +57,8 @@ func (ts *trees) filtersOf(partition uint16) *keyfilter.Filters {
 	return known
 }
 
-// leafCountLocked returns how many records all trees have in a leaf, and whether they have
-// nothing there.
+// leafCountLocked returns the number of records in a leaf across all trees of the partition, and whether the
+// leaf is empty in all of them. ts.mu must be held.
 func (ts *trees) leafCountLocked(partition uint16, leaf uint8) (n int, empty bool) {
 	empty = true
 	for _, t := range ts.ofPartition(partition) {
@@ -68,7 +68,7 @@ func (ts *trees) leafCountLocked(partition uint16, leaf uint8) (n int, empty boo
 	return n, empty
 }
 
-// leafCount returns how many records all trees have in a leaf.
+// leafCount returns the number of records in a leaf across all trees of the partition.
 func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -76,7 +76,8 @@ func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	return n
 }
 
-// setLeafKeys notes the keys of a leaf, by their hashes, if it is as it was when they were read.
+// setLeafKeys rebuilds the Bloom filter of a leaf from the hashes of its keys. It does nothing if the leaf
+// differs from was, its state when the keys were read.
 func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -85,8 +86,8 @@ func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes [
 	}
 }
 
-// mayHold reports whether a leaf may have had a record, by the hash of its storage key,
-// and how many it has.
+// mayHold reports whether a leaf may ever have contained the storage key with the given hash. It also returns
+// the number of records in the leaf.
 func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, records int) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -94,10 +95,11 @@ func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, r
 	return !empty && !ts.filterExcludes(partition, leaf, hash), records
 }
 
-// pendingKeys are the keys of a commit that is under way, which the trees do not show yet.
+// pendingKeys is a bit set over the hashes of the new keys in the running commit, which the Bloom filters do
+// not contain yet.
 type pendingKeys [256]uint64
 
-// addPending is called before the engine shows new keys to readers.
+// addPending marks new keys as pending. It must be called before the engine makes them visible to readers.
 func (ts *trees) addPending(added []newKey) {
 	if len(added) == 0 {
 		return
@@ -109,15 +111,15 @@ func (ts *trees) addPending(added []newKey) {
 	}
 }
 
-// isAbsent reports whether a leaf surely never had a record, by the hash of its storage key,
-// and is not about to get one: then there is no need to look for it.
+// isAbsent reports whether a leaf has certainly never contained the storage key with the given hash, and the
+// running commit does not add it. A reader can then skip the engine lookup.
 func (ts *trees) isAbsent(partition uint16, leaf uint8, hash uint64) bool {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
 	return ts.isAbsentLocked(partition, leaf, hash)
 }
 
-// isAbsentLocked is never for who holds mu.
+// isAbsentLocked is like isAbsent, but ts.mu must be held.
 func (ts *trees) isAbsentLocked(partition uint16, leaf uint8, hash uint64) bool {
 	if ts.pending[hash>>6%uint64(len(ts.pending))]&(1<<(hash%64)) != 0 {
 		return false
@@ -125,8 +127,8 @@ func (ts *trees) isAbsentLocked(partition uint16, leaf uint8, hash uint64) bool 
 	return ts.filterExcludes(partition, leaf, hash)
 }
 
-// filterExcludes reports whether it is known that a leaf never had a record, by the hash of its
-// storage key. The caller holds mu.
+// filterExcludes reports whether a leaf's Bloom filter rules out the storage key with the given hash. ts.mu
+// must be held.
 func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool {
 	if known := ts.filters[partition]; known != nil {
 		return !known.Has(leaf, hash)
@@ -134,18 +136,16 @@ func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool 
 	return ts.fresh
 }
 
-// MayHold reports whether the node may have had a record of its own in a slot in which
-// none is found: then [Store.CheckLeaf] tells whether the disk has lost one. It reads
-// memory only.
+// MayHold reports whether the node may ever have had a local record in slot. If it does and no record is
+// found, [Store.CheckLeaf] can tell whether the disk lost one. MayHold does not read the disk.
 func (s *Store) MayHold(slot kv.Slot) bool {
 	may, _ := s.trees.mayHold(slot.Partition, slot.Key.Leaf(), xxhash.Sum64(keys.SlotAddress(slot).Bytes()))
 	return may
 }
 
-// loadSlotChecked is stored for whoever may fill a slot that is empty. What took the place of a
-// record that the disk has lost would pass for all that the node had of the key: so it is
-// made sure first that there was none. In a wide leaf that takes too long, and is left to
-// [Options.Suspect].
+// loadSlotChecked is loadSlot for callers that may write to the slot. If the slot is empty, it first verifies
+// that the disk has not lost a record there, because a new record would pass for everything that the node
+// knew about the key. For a large leaf that check is too slow, so it is left to [Options.OnSuspect].
 func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {
@@ -170,7 +170,7 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 			return entryState{}, err
 		}
 	}
-	return r.loadSlot(slot, key, repair) // it may be there again
+	return r.loadSlot(slot, key, repair) // the repair may have restored the record
 }
 
 func (s *Store) reportSuspect(partition uint16, leaf uint8, lost bool) {

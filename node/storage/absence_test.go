@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// suspicions are the calls of [storage.Options.Suspect].
+// suspicions records the calls of [storage.Options.OnSuspect].
 type suspicions struct {
 	leaves []uint8
 	lost   int
@@ -25,7 +25,7 @@ func (s *suspicions) note(_ uint16, leaf uint8, lost bool) {
 	}
 }
 
-// leafCount returns slots of one leaf.
+// slotsInOneLeaf returns n slots whose keys belong to the same Merkle leaf.
 func inLeaf(n int) []kv.Slot {
 	slots := []kv.Slot{slot("0")}
 	for i := 1; len(slots) < n; i++ {
@@ -36,7 +36,7 @@ func inLeaf(n int) []kv.Slot {
 	return slots
 }
 
-// lose removes a record from the disk without a word.
+// loseRecord makes a record disappear from the disk without causing a read error.
 func lose(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 	t.Helper()
 	sorted := slices.SortedFunc(slices.Values(among), compareNames)
@@ -47,9 +47,8 @@ func lose(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 
 func compareNames(a, b kv.Slot) int { return slices.Compare([]byte(a.Key.Name), []byte(b.Key.Name)) }
 
-// Who writes a key that the disk has lost finds out before the write is decided: what
-// takes the place of the record is not all that the node had. In leaves of any size, after a
-// start and without one.
+// A write to a key whose record the disk has lost reports the loss before it is applied, because the new
+// record lacks the lost versions. The test covers several leaf sizes, with and without a restart.
 func TestWriteOfALostKey(t *testing.T) {
 	for _, n := range []int{1, 2, 8, 9, 40} {
 		for _, restarts := range []bool{false, true} {
@@ -90,7 +89,7 @@ func TestWriteOfALostKey(t *testing.T) {
 	}
 }
 
-// Of nearly all keys that are new it is known that they are, and their leaf is not read.
+// The Bloom filters recognize nearly all new keys as new, so that their leaves need not be read.
 func TestNewKeysAreKnown(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	missed := 0
@@ -110,7 +109,7 @@ func TestNewKeysAreKnown(t *testing.T) {
 	}
 }
 
-// A wide leaf is not compared by writes: somebody else is to look soon.
+// A write does not check a large leaf itself, but reports it through OnSuspect.
 func TestWideLeafIsSuspected(t *testing.T) {
 	var found suspicions
 	disk, o, slots := memory.New(), options(1), inLeaf(1100)
@@ -138,7 +137,8 @@ func TestWideLeafIsSuspected(t *testing.T) {
 	}
 }
 
-// A leaf that stays damaged until other owners can be reached is made anew once.
+// A damaged leaf is rebuilt only once, even if RebuildLeaf is called repeatedly while no other replica can
+// repair it.
 func TestLeafIsMadeAnewOnce(t *testing.T) {
 	disk, slots := memory.New(), inLeaf(40)
 	s, mint := open(t, disk, options(1)), minter()
@@ -160,7 +160,7 @@ func TestLeafIsMadeAnewOnce(t *testing.T) {
 	}
 }
 
-// What the trees do not tell of, because the disk has lost their pages, is found all the same.
+// A record remains readable even if the Merkle trees omit it because the disk lost their pages.
 func TestLostPagesHideNothing(t *testing.T) {
 	disk, slots := memory.New(), inLeaf(3)
 	s, mint := open(t, disk, options(1)), minter()
@@ -186,7 +186,7 @@ func TestLostPagesHideNothing(t *testing.T) {
 	}
 }
 
-// A disk that has lost the count of starts has records all the same.
+// A store that has lost its start count is not mistaken for an empty one.
 func TestLostStarts(t *testing.T) {
 	disk, at := memory.New(), slot("ann")
 	s := open(t, disk, options(1))

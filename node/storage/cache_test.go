@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// cache keeps everything, but that every forgets-th read misses.
+// lossyCache is a cache in which every n-th read misses, where n is missEvery. If missEvery is 0, it keeps
+// everything.
 type cache struct {
 	memory.Cache
 
@@ -37,12 +38,12 @@ func cached(c engine.Cache) storage.Options {
 	return o
 }
 
-// What is read is never older than what was acknowledged or read before, however
-// reads, commits and what the cache forgets follow one another.
+// A read never returns a value older than one that was acknowledged or read before, however reads, commits
+// and evictions interleave.
 func TestCacheIsNeverStale(t *testing.T) {
 	s := open(t, memory.New(), cached(newCache(7)))
 	const keys, writes, readers = 4, 3000, 4
-	var seen [keys]atomic.Int64 // the highest that was acknowledged or read
+	var seen [keys]atomic.Int64 // highest value of each key that was acknowledged or read
 	see := func(k, n int) {
 		old := seen[k].Load()
 		for int64(n) > old && !seen[k].CompareAndSwap(old, int64(n)) {
@@ -83,7 +84,7 @@ func TestCacheIsNeverStale(t *testing.T) {
 	}
 }
 
-// counting is a cache that counts what it is given.
+// countingCache counts the calls of Set.
 type counting struct {
 	*cache
 
@@ -95,8 +96,8 @@ func (c *counting) Set(key, value []byte) {
 	c.cache.Set(key, value)
 }
 
-// Of several writes of a key in one commit readers are given the last alone: some
-// may have seen it in the engine by then.
+// If one commit writes a key several times, only the last value is cached, because readers may already have
+// seen it in the engine.
 func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
 	var hold sync.Mutex
 	copies := &counting{cache: newCache(0)}
@@ -130,7 +131,7 @@ func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
 	}
 }
 
-// number returns the number that a key holds, 0 if none.
+// readNumber returns the number stored under a key, or 0 if there is none.
 func number(t *testing.T, s *storage.Store, key int) int {
 	t.Helper()
 	r, err := s.Get(slot(strconv.Itoa(key)))
@@ -149,7 +150,7 @@ func TestCacheFollowsCommits(t *testing.T) {
 	at := slot("key")
 	mustSubmit(t, s, at, false, put(mint, []byte("small"), all))
 	mustGet(t, s, at)
-	// Siblings that no write has seen make the record too large for the cache.
+	// Concurrent writes add siblings until the record is too large for the cache.
 	big := bytes.Repeat([]byte("x"), kv.InlineLimit)
 	for range 20 {
 		mustSubmit(t, s, at, false, put(mint, big, skipPayload))
@@ -182,14 +183,13 @@ func TestCacheAfterAFailedCommit(t *testing.T) {
 	disk.FailSync(1, errors.New("input/output error"))
 	wantError(t, "update", submit(s, at, true, put(mint, []byte("two"), all)), storage.ErrFailed)
 	before := s.Stats().CacheMiss
-	mustGet(t, s, at) // either may be there: what counts is what the engine shows
+	mustGet(t, s, at) // either value is correct, as long as it comes from the engine
 	if s.Stats().CacheMiss == before {
 		t.Error("what is cached outlived a commit whose outcome is open")
 	}
 }
 
-// A copy in memory must not keep the disk from being mended, nor the trees from
-// following it.
+// A cached record must not prevent the repair of its damaged copy on disk, or the update of the Merkle trees.
 func TestCacheHidesNoDamage(t *testing.T) {
 	mint := minter()
 	unlessThere := func(old kv.Record, session uint64) (storage.Change, error) {
@@ -203,8 +203,8 @@ func TestCacheHidesNoDamage(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		rebuild bool
-		updates []storage.Update // of each key of the leaf
-		refused bool             // the first of them, of the damaged record
+		updates []storage.Update // updates to apply to each key of the damaged leaf
+		refused bool             // the first update of the damaged record must be rejected
 	}{
 		{"mended", false, []storage.Update{repair}, false},
 		{"rebuilt and mended", true, []storage.Update{repair}, false},
@@ -241,7 +241,7 @@ func TestCacheHidesNoDamage(t *testing.T) {
 	}
 }
 
-// damagedLeaf damages a record and returns its leaf.
+// damagedLeaf damages one record and returns its Merkle leaf.
 func damagedLeaf(t *testing.T, s *storage.Store, disk *memory.Disk) uint8 {
 	t.Helper()
 	if !disk.Flip("r", 7, 200) {

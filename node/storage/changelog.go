@@ -19,24 +19,24 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// changeTracker say when records changed on this disk, for watchers. Nothing is noted before [Store.Watched] is called
-// first.
+// changeTracker tracks the sequence numbers of changes to local records, for watchers. No numbers are
+// assigned until [Store.EnableWatch] has been called for the first time.
 //
-// A moment is given as a change is planned, and known to readers once all changes up to it are committed: a reader
-// that has come to a known moment has missed nothing before it.
+// A change gets its sequence number when it is planned. Readers see the number only after all changes up to
+// it are committed, so a reader that has reached a number has missed no earlier change.
 type changeTracker struct {
-	assigned  kv.Moment     // of the committing goroutine
-	committed atomic.Uint64 // a [kv.Moment]
+	assigned  kv.Moment     // used only by the commit goroutine
+	committed atomic.Uint64 // last sequence number visible to readers
 
 	mu      sync.RWMutex
-	newest  [][]kv.Moment         // by partition and leaf: the last change, or 0, which is unknown
-	floor   kv.Moment             // what was forgotten before, nobody knows
-	removed map[uint16]kv.Moment  // by partition: the last change of what is forgotten
-	logs    map[string]*changeLog // by bucket: its last changes, while somebody watches
-	hasLogs atomic.Bool           // recent has some, or had
+	newest  [][]kv.Moment         // sequence number of the last change, by partition and leaf; 0 if unknown
+	floor   kv.Moment             // removals before this sequence number are not tracked
+	removed map[uint16]kv.Moment  // by partition, the highest sequence number of any removed record
+	logs    map[string]*changeLog // recent changes of each watched bucket
+	hasLogs atomic.Bool           // logs has been non-empty at some time
 }
 
-// floorAddress is where the floor is kept, and removedAddress what was forgotten of a partition.
+// floorAddress locates the stored floor: the sequence number before which removals are not tracked.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
 const removedPrefix = "forgot/"
@@ -45,7 +45,7 @@ func removedAddress(partition uint16) keys.Address {
 	return keys.Address{Space: keys.SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
 }
 
-// loadChangeTracker reads what earlier starts have left.
+// loadChangeTracker restores the floor and the removal history that earlier starts have stored.
 func (s *Store) loadChangeTracker() error { //nolint:unparam // as all that is loaded
 	t := &s.changes
 	t.assigned = kv.FirstMoment(s.Starts())
@@ -54,7 +54,7 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // as all that is l
 	if !s.Takes(kv.SchemaTimes) {
 		return nil
 	}
-	t.floor = t.assigned // unless the disk knows better
+	t.floor = t.assigned // the safe default, used if the stored history is unreadable
 	payload, _, err := s.loadPayload(floorAddress, floorAddress.Bytes())
 	if err != nil || payload == nil {
 		return nil //nolint:nilerr // what is damaged is unknown: all before this start
@@ -84,14 +84,14 @@ func decodeSeq(payload []byte) (kv.Moment, error) {
 	return m, r.Close()
 }
 
-// Moment returns the last moment up to which all changes can be read.
+// Sequence returns the sequence number up to which all changes are committed and readable.
 func (s *Store) Moment() kv.Moment { return kv.Moment(s.changes.committed.Load()) }
 
-// Watched has the store note from now on when its records change. It waits for its turn, the
-// first time alone.
+// EnableWatch makes the store assign sequence numbers to changes from now on. Only the first call waits for
+// the commit goroutine.
 func (s *Store) Watched() error { return s.Take(kv.SchemaTimes) }
 
-// raiseFloor notes that before a moment, which is now, the disk may have forgotten anything.
+// raiseFloor advances the current sequence number to to, and records that removals before it are not tracked.
 func (r *round) raiseFloor(to kv.Moment) error {
 	_, err := r.applyEntry(floorAddress, func([]byte) ([]byte, error) { return encodeSeq(to), nil })
 	if err != nil {
@@ -105,14 +105,15 @@ func (r *round) raiseFloor(to kv.Moment) error {
 	return nil
 }
 
-// nextSeq returns that of the next change.
+// nextSeq assigns the next sequence number.
 func (r *round) nextSeq() kv.Moment {
 	t := &r.s.changes
 	t.assigned = max(t.assigned, kv.FirstMoment(r.s.Starts())) + 1
 	return t.assigned
 }
 
-// assignSeq notes when an own record changes, and what is forgotten with one that goes.
+// assignSeq gives the change of a local record a sequence number. A quiet change leaves the record's old
+// number in place, and a deletion is added to the removal history.
 func (r *round) assignSeq(x *stagedSlot) {
 	if x.slot.Target != 0 || !r.s.Takes(kv.SchemaTimes) {
 		return
@@ -129,7 +130,8 @@ func (r *round) assignSeq(x *stagedSlot) {
 	}
 }
 
-// recordRemoval notes when what is removed had changed last.
+// recordRemoval adds a deleted record to the removal history of its partition. was is the sequence number of
+// the record's last change.
 func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	t := &r.s.changes
 	t.mu.Lock()
@@ -142,7 +144,8 @@ func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	r.plan.entry = append(r.plan.entry, engine.Op{Key: key, Value: keys.Seal(key, append(keys.NewEnvelope(8), encodeSeq(was)...))})
 }
 
-// queueChange notes a change that is in the batch now.
+// queueChange remembers a change that has been added to the batch, so that publishChanges can report it after
+// the commit.
 func (r *round) queueChange(x *stagedSlot) {
 	if x.seq == 0 {
 		return
@@ -160,7 +163,7 @@ func (r *round) queueChange(x *stagedSlot) {
 	})
 }
 
-// publishChanges makes the changes of a commit known.
+// publishChanges makes the sequence numbers and changes of a finished commit visible to watchers.
 func (r *round) publishChanges() {
 	if r.lastSeq == 0 {
 		return
@@ -191,15 +194,15 @@ func (t *changeTracker) newestSlot(partition uint16, leaf uint8) *kv.Moment {
 	return &t.newest[partition][leaf]
 }
 
-// Floor returns before which moment the disk may have forgotten anything.
+// Floor returns the sequence number before which the store has not tracked the removal of records.
 func (s *Store) Floor() kv.Moment {
 	s.changes.mu.RLock()
 	defer s.changes.mu.RUnlock()
 	return s.changes.floor
 }
 
-// Memory returns since when the disk knows what was removed from it, and by partition when what is
-// removed had changed last.
+// RemovalHistory returns the sequence number since which removals are tracked and, for each partition, the
+// highest sequence number of any record that was removed.
 func (s *Store) Memory() (floor kv.Moment, removed map[uint16]kv.Moment) {
 	t := &s.changes
 	t.mu.RLock()
@@ -207,8 +210,8 @@ func (s *Store) Memory() (floor kv.Moment, removed map[uint16]kv.Moment) {
 	return t.floor, maps.Clone(t.removed)
 }
 
-// Changed lists the leaves of a partition, from one on, in which records may have changed after a
-// moment. It reads memory only.
+// ChangedLeaves returns the leaves of a partition, starting at from, whose records may have changed after the
+// sequence number since. It does not read the disk.
 func (s *Store) Changed(partition uint16, from uint8, since kv.Moment) (leaves []uint8) {
 	t := &s.changes
 	t.mu.RLock()
@@ -236,8 +239,9 @@ func (t *changeTracker) newestOf(partition uint16, leaf uint8) kv.Moment {
 	return t.newest[partition][leaf]
 }
 
-// ScanNews calls fn with the records of a leaf that have changed after a moment, of keys of a bucket with a
-// prefix. Records without a moment count as changed at the floor.
+// ScanChanges calls fn for each record of a leaf that has changed after the sequence number since, and whose
+// key is in bucket and begins with prefix. A record without a sequence number counts as changed at
+// [Store.Floor].
 func (s *Store) ScanNews(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
 	t := &s.changes
 	t.mu.RLock()
@@ -262,7 +266,8 @@ func (s *Store) ScanNews(partition uint16, leaf uint8, bucket, prefix string, si
 	return err
 }
 
-// setNewestIfUnknown notes the last change of a leaf, unless there was one since it was read.
+// setNewestIfUnknown sets the sequence number of a leaf's last change to the result of a scan, unless a
+// commit has set it in the meantime.
 func (t *changeTracker) setNewestIfUnknown(partition uint16, leaf uint8, last kv.Moment) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -283,22 +288,22 @@ func decodeChange(payload []byte) (scannedChange, error) {
 }
 
 const (
-	// maxChangeLogLen is how many changes of a watched bucket are kept in memory, maxWatchedBuckets of how
-	// many buckets, and changeLogIdle for how long after somebody asked for them.
+	// The limits of the in-memory change logs: the number of changes per bucket, the number of buckets, and
+	// the time after its last read at which a log may be evicted.
 	maxChangeLogLen   = 8192
 	maxWatchedBuckets = 256
 	changeLogIdle     = time.Minute
 )
 
-// ErrWatched says that too many buckets are watched at once.
+// ErrTooManyWatches means that the limit on concurrently watched buckets has been reached.
 var ErrWatched = errors.New("too many buckets are watched at once")
 
-// changeLog are the last changes in a bucket, in the order of their moments.
+// changeLog holds the most recent changes in a watched bucket, ordered by sequence number.
 type changeLog struct {
-	from     kv.Moment // all that came after it are there
+	from     kv.Moment // the log contains every change after this sequence number
 	changes  []kv.News
 	lastRead time.Time
-	wake     chan struct{} // closed with the next change; nil: nobody waits
+	wake     chan struct{} // closed at the next change; nil if no reader is waiting
 }
 
 func (r *changeLog) add(n kv.News) {
@@ -314,9 +319,12 @@ func (r *changeLog) add(n kv.News) {
 	}
 }
 
-// News returns the changes in a bucket after a moment, in their order, and up to when these are all.
-// If there are none yet, it waits for the next one until ctx ends; since zero it waits for nothing. whole is false if memory does not
-// reach back so far: then the records tell.
+// Changes returns, in order, the changes in a bucket after the sequence number since. The list is complete up
+// to the sequence number until. If there are no changes yet, it waits for one or for the end of ctx. If since
+// is zero, it returns the current sequence number immediately.
+//
+// complete is false if the in-memory log does not reach back to since. The caller must then use
+// [Store.ScanChanges].
 func (s *Store) News(ctx context.Context, bucket string, since kv.Moment) (changes []kv.News, until kv.Moment, complete bool, err error) {
 	for {
 		if err := s.startChangeLog(bucket); err != nil {
@@ -337,7 +345,8 @@ func (s *Store) News(ctx context.Context, bucket string, since kv.Moment) (chang
 	}
 }
 
-// changesAfter returns the changes after a moment, or what is closed when there is one.
+// changesAfter returns the logged changes of a bucket after *since. If there are none, wake is closed at the
+// next change.
 func (t *changeTracker) changesAfter(bucket string, since *kv.Moment, now time.Time) (changes []kv.News, until kv.Moment, complete bool, wake chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -346,7 +355,7 @@ func (t *changeTracker) changesAfter(bucket string, since *kv.Moment, now time.T
 		return nil, known, false, nil
 	}
 	r.lastRead = now
-	if *since >= known { // moments that were given and not committed leave a gap
+	if *since >= known { // skip sequence numbers that were assigned but never committed
 		*since = max(*since, r.from)
 	}
 	if *since < r.from {
@@ -359,7 +368,7 @@ func (t *changeTracker) changesAfter(bucket string, since *kv.Moment, now time.T
 	return changes, known, true, r.wake
 }
 
-// startChangeLog has the last changes of a bucket kept from now on.
+// startChangeLog starts to log the changes of a bucket in memory, unless they are logged already.
 func (s *Store) startChangeLog(bucket string) error {
 	t := &s.changes
 	t.mu.RLock()

@@ -23,7 +23,7 @@ func changedSince(t *testing.T, s *storage.Store, since kv.Moment) (names string
 	return names
 }
 
-// Moments go on over restarts, and what a step leaves quiet keeps its own.
+// Sequence numbers keep increasing across restarts, and a quiet change keeps the record's old number.
 func TestTimesOfChanges(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -59,7 +59,7 @@ func TestTimesOfChanges(t *testing.T) {
 	}
 }
 
-// A removal is remembered by when the record had changed last.
+// The removal history survives a restart, and holds the sequence number of the removed record's last change.
 func TestForgotten(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -80,7 +80,8 @@ func TestForgotten(t *testing.T) {
 	}
 }
 
-// A caller that asks again from the returned moment misses nothing, and waits for the next change.
+// A caller that repeats Changes with the returned sequence number misses nothing, and waits for the next
+// change.
 func TestNews(t *testing.T) {
 	s := open(t, memory.New(), options(1))
 	if err := s.Watched(); err != nil {

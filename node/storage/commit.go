@@ -14,9 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// commitLoop is the goroutine that commits: while one round is on its way to the
-// disk, the next gathers in the queue. It ends, and closes the engine, after
-// Close.
+// commitLoop is the commit goroutine. While it writes one round to disk, the tasks of the next round
+// accumulate in the queue. After Close it drains the queue and closes the engine.
 func (s *Store) commitLoop() {
 	defer close(s.done)
 	var tasks []task
@@ -37,7 +36,7 @@ func (s *Store) commitLoop() {
 	s.cache.Reset()
 }
 
-// commitTasks applies the tasks in their order and answers each.
+// commitTasks applies the tasks in order, commits their changes, and completes each task.
 func (r *round) commitTasks(tasks []task) {
 	for i := range tasks {
 		if r.err != nil || r.s.counts.failed.Load() {
@@ -50,7 +49,7 @@ func (r *round) commitTasks(tasks []task) {
 	r.finishRound()
 }
 
-// rejectAll answers tasks that will not be applied.
+// rejectAll completes tasks with an error, without applying them.
 func (s *Store) rejectAll(tasks []task) {
 	for _, t := range tasks {
 		s.counts.updates.Add(1)
@@ -72,8 +71,7 @@ func (s *Store) rejectionError() error {
 	return ErrDiskFull
 }
 
-// runTask queues a task and waits for its answer. It must not be called by the
-// committing goroutine.
+// runTask queues a task and waits for its result. The commit goroutine must not call it.
 func (s *Store) runTask(t task) error {
 	result := make(chan error, 1)
 	t.done = func(err error) { result <- err }
@@ -83,41 +81,39 @@ func (s *Store) runTask(t task) error {
 	return <-result
 }
 
-// entryState is what an entry holds and, within a round, what the round made of it:
-// what later tasks of the same round are given to see, since the engine does
-// not hold it yet.
+// entryState is the decoded content of one engine entry, either as stored or as changed by the current round.
 type entryState struct {
 	record  kv.Record
-	digest  uint64 // of a record of the node's own that is not absent
-	payload []byte // of anything else
+	digest  uint64 // digest of a local record; 0 if the record is absent or a hint
+	payload []byte // content of an entry that is not a record
 	ref     keys.Reference
 }
 
-// round is one turn of the committing goroutine. It is done after finish; its
-// room, which the engine's MaxBatch bounds, serves the next one.
+// round is one iteration of the commit goroutine: a batch of tasks that are committed together. The next
+// round reuses its buffers, whose size the engine's MaxBatch bounds.
 type round struct {
 	s             *Store
 	written       roundCache
-	batch         engine.Batch   // not yet committed
-	deltas        []merkle.Delta // of the trees, by exactly the records in batch
-	newKeys       []newKey       // that are new with them
-	changes       []kv.News      // what of the batch is to be told to who watches
-	changedLeaves []leafID       // where there is any, whether somebody watches or not
-	lastSeq       kv.Moment      // of the last change in the batch
-	sync          bool           // a task asked for it, and there is something to sync
-	done          []func(error)  // to be called once the round is committed, and synced if sync says so
-	afterSync     []func(error)  // to be called after a sync that runs aside
-	tx            Tx             // of the step that is being applied
-	plan          writePlan      // of its changes
-	losses        int            // how often a leaf was found to have lost records
-	err           error          // of the engine: the outcome is open
+	batch         engine.Batch   // operations that are not committed yet
+	deltas        []merkle.Delta // changes to the Merkle trees for exactly the records in batch
+	newKeys       []newKey       // keys that batch adds to the Merkle trees
+	changes       []kv.News      // changes in batch that are to be reported to watchers
+	changedLeaves []leafID       // leaves with visible changes in batch, whether or not anyone watches
+	lastSeq       kv.Moment      // sequence number of the last change in batch
+	sync          bool           // a task requested a sync, and there is unsynced data
+	done          []func(error)  // callbacks to run after the commit, and after its sync if sync is set
+	afterSync     []func(error)  // callbacks to run after a background sync
+	tx            Tx             // transaction of the step that is being applied
+	plan          writePlan      // operations of the step that is being applied
+	losses        int            // number of times that a leaf was found to have lost records
+	err           error          // error of the engine; the outcome of the commit may be unknown
 
-	itemCounts     []*itemCount // of items; the batch gets those that changed
+	itemCounts     []*itemCount // item counts that the round has touched; changed ones go into batch
 	itemCountIndex map[kv.Slot]int
-	itemsSize      int // what these count towards the batch, at most
+	itemsSize      int // upper bound of the bytes that the changed item counts add to batch
 }
 
-// reset makes it ready for the next turn.
+// reset prepares r for the next round.
 func (r *round) reset() {
 	r.written.reset()
 	r.batch.Reset()
@@ -132,8 +128,8 @@ func (r *round) reset() {
 	}
 }
 
-// applyTask runs one task and adds what it changes to the batch. Errors that
-// concern the task alone are answered at once.
+// applyTask runs one task and adds its changes to the batch. If the task fails without affecting the rest of
+// the round, it is completed immediately.
 func (r *round) applyTask(t *task) {
 	wrote, err := r.runTask(t)
 	if err != nil && r.err == nil {
@@ -142,7 +138,7 @@ func (r *round) applyTask(t *task) {
 		return
 	}
 	async := r.s.asyncSync.observeUpdate(t.sync)
-	// A task that changed nothing may have seen what is not synced yet.
+	// Even a task that wrote nothing needs a sync if it may have read unsynced data.
 	if t.sync && (wrote || r.hasPending() || r.s.unsynced) {
 		if async {
 			r.afterSync = append(r.afterSync, t.done)
@@ -160,14 +156,13 @@ func (r *round) runTask(t *task) (wrote bool, err error) {
 	return r.applyStep(t.step)
 }
 
-// hasPending reports whether there is something to commit.
+// hasPending reports whether the round has anything to commit.
 func (r *round) hasPending() bool {
 	return r.batch.Len() > 0 || len(r.deltas) > 0 || r.itemsSize > 0 || r.s.index.unsaved
 }
 
-// loadSlot returns what the slot with a storage key holds, as the round has made
-// it so far. To mend it is to look at the disk: the cache does not know what
-// became of it there.
+// loadSlot returns the record in slot, including the changes made earlier in this round. With repair it
+// bypasses the record cache, which would hide damage on disk.
 func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, error) {
 	if known, ok := r.written.get(key); ok {
 		return known, nil
@@ -184,7 +179,8 @@ func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, err
 	return found, err
 }
 
-// recordWrite notes what the round made of a slot.
+// recordWrite remembers the new state of a slot for later tasks of the round. It also tracks the target of a
+// hint record, or reports a local record to [Options.OnChange].
 func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	r.written.put(key, state)
 	switch {
@@ -195,8 +191,7 @@ func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 	}
 }
 
-// loadEntry returns what is stored at an address that holds no record, as the round
-// has made it so far.
+// loadEntry returns an entry that is not a record, including the changes made earlier in this round.
 func (r *round) loadEntry(at keys.Address, key []byte) (entryState, error) {
 	if known, ok := r.written.get(key); ok {
 		return known, nil
@@ -222,8 +217,8 @@ func (r *round) applyEntry(at keys.Address, apply func([]byte) ([]byte, error)) 
 	return true, r.putEntry(key, value, old.ref)
 }
 
-// putEntry stores under key, or removes if it is nil, what is no record. old is
-// the reference of what was there.
+// putEntry stores value under key, or deletes the entry if value is nil. The entry must not be a record. old
+// refers to the parts of the previous value, which are deleted.
 func (r *round) putEntry(key, value []byte, old keys.Reference) error {
 	r.plan.reset()
 	next := r.plan.addMeta(key, value, old, r.s.opts.Random)
@@ -234,15 +229,14 @@ func (r *round) putEntry(key, value []byte, old keys.Reference) error {
 	return nil
 }
 
-// addPlan adds a plan to the batch, so that at no moment a crash can leave an entry
-// whose pieces it lost:
+// addPlan adds a plan to the batch in such a way that no crash can keep an entry but lose its pieces:
 //
-//   - an entry goes into one transaction with its new pieces if they fit;
-//     otherwise the pieces go before, and are synced before the entry follows;
-//   - the pieces that an entry keeps are either in the batch, to which the entry
-//     is added, or in earlier transactions, which are synced first.
+//   - An entry and its new pieces go into one transaction if they fit. Otherwise the pieces are committed and
+//     synced first.
+//   - If an entry reuses existing pieces, these are either in the same batch, or in earlier transactions,
+//     which are synced first.
 //
-// An entry and its deltas of the trees are never apart.
+// An entry and its changes to the Merkle trees always share a transaction.
 func (r *round) addPlan(p *writePlan) error {
 	pieces, entry := opsSize(p.pieces), opsSize(p.entry)+deltasSize(len(p.deltas))+itemsSize(p.items)
 	limit := r.s.engine.MaxBatch() - indexMarkBytes
@@ -253,7 +247,7 @@ func (r *round) addPlan(p *writePlan) error {
 		for _, op := range p.pieces {
 			r.makeRoom(op.Size())
 			r.batch.Add(op)
-			r.s.committing.start() // the disk has not stalled as long as it takes piece after piece
+			r.s.committing.start() // restart the stall timer: a disk that keeps accepting pieces is not stalled
 		}
 		r.flush(true)
 	} else {
@@ -277,14 +271,14 @@ func opsSize(ops []engine.Op) int {
 	return n
 }
 
-// makeRoom commits the batch if it has no room for size more bytes.
+// makeRoom commits the batch if size more bytes would not fit into it.
 func (r *round) makeRoom(size int) {
 	if r.batch.Size()+deltasSize(len(r.deltas))+r.itemsSize+size > r.s.engine.MaxBatch()-indexMarkBytes || len(r.deltas) > maxEntryDeltas {
 		r.flush(false)
 	}
 }
 
-// flush commits the batch; with sync it and all before it are durable then.
+// flush commits the batch. With sync, it also makes this batch and all earlier ones durable.
 func (r *round) flush(sync bool) {
 	s := r.s
 	if r.err != nil || !r.hasPending() && (!sync || !s.unsynced) {
@@ -325,7 +319,8 @@ func (r *round) flush(sync bool) {
 	r.batch.Reset()
 }
 
-// finishRound ends the round: what is left is committed and the tasks are answered.
+// finishRound commits the rest of the batch and completes the round's tasks, except those that wait for a
+// background sync.
 func (r *round) finishRound() {
 	if r.hasPending() {
 		r.advanceCheckpoint()
@@ -343,11 +338,12 @@ func (r *round) finishRound() {
 	r.s.completeAll(r.done, r.err)
 }
 
-// handleCommitError draws the consequences of a failed commit and returns the error for
-// those whom it concerns. Dots given in this session may have been sent to
-// other replicas and are not stored here: the session ends. If the outcome is
-// unclear, writes end too: after a failed sync the operating system may have
-// dropped what it could not write, and call the next sync a success.
+// handleCommitError handles a failed commit and returns the error for the affected tasks. It starts a new
+// session, because the round's writes may have reached other replicas without being stored here, and their
+// version numbers (dots) must not be issued again.
+//
+// Unless the disk was merely full, it also stops all writes. After a failed sync, the operating system may
+// drop the pages that it could not write, and report the next sync as successful.
 func (s *Store) handleCommitError(err error) error {
 	s.newSession()
 	if errors.Is(err, ErrDiskFull) {
@@ -363,22 +359,23 @@ func (s *Store) handleCommitError(err error) error {
 	return err
 }
 
-// roundCache are what a round has made of entries so far, by storage key. They are
-// large for the values of a map, and their room serves one round after the other.
+// roundCache holds the entries that the current round has read or written, by storage key. Later tasks of the
+// round read them here, because the engine does not have the writes yet. The entries are large, so they live
+// in a slice that the next round reuses, rather than in a map.
 type roundCache struct {
-	byHash        map[uint64]int // of the newest in list whose key has that hash
+	byHash        map[uint64]int // key hash to the index in list of the newest entry with that hash
 	list          []cachedEntry
-	hasDuplicates bool // one was kept twice: a commit may hold several operations on it
+	hasDuplicates bool // a key was put twice, so a commit may contain several operations on it
 }
 
-// cachedEntry is what a round has made of the entry under key.
+// cachedEntry is the state of the entry under key in the current round.
 type cachedEntry struct {
 	entryState
 	key  []byte
-	prev int // the place of one whose key has the same hash, or -1
+	prev int // index of the previous entry with the same key hash, or -1
 }
 
-// maxRetainedEntries is the number of results of which a round may leave the room behind.
+// maxRetainedEntries is the largest size of a roundCache whose memory is kept for the next round.
 const maxRetainedEntries = 512
 
 func newRoundCache() roundCache { return roundCache{byHash: make(map[uint64]int)} }
@@ -391,8 +388,8 @@ func (rs *roundCache) get(key []byte) (entryState, bool) {
 	return rs.list[i].entryState, true
 }
 
-// findIndex returns the index of key in list. If the key is not there, ok is false, and i is the
-// index of the newest entry with the same hash, or -1.
+// findIndex returns the index of key in list. If the key is not there, ok is false, and i is the index of the
+// newest entry with the same hash, or -1.
 func (rs *roundCache) findIndex(hash uint64, key []byte) (i int, ok bool) {
 	newest, ok := rs.byHash[hash]
 	if !ok {
@@ -406,7 +403,7 @@ func (rs *roundCache) findIndex(hash uint64, key []byte) (i int, ok bool) {
 	return newest, false
 }
 
-// put notes what became of an entry. It keeps the key.
+// put sets the state of the entry under key. It retains the key.
 func (rs *roundCache) put(key []byte, now entryState) {
 	hash := xxhash.Sum64(key)
 	i, ok := rs.findIndex(hash, key)
@@ -418,7 +415,7 @@ func (rs *roundCache) put(key []byte, now entryState) {
 	rs.list = append(rs.list, cachedEntry{key: key, entryState: now, prev: i})
 }
 
-// reset empties them.
+// reset empties the cache.
 func (rs *roundCache) reset() {
 	if len(rs.list) > maxRetainedEntries {
 		*rs = newRoundCache()
@@ -429,20 +426,21 @@ func (rs *roundCache) reset() {
 	rs.list, rs.hasDuplicates = rs.list[:0], false
 }
 
-// While most updates ask for no sync, aside runs a sync beside later commits, and only the
-// updates that asked for it wait. Otherwise the committing goroutine syncs itself, and updates
-// that arrive meanwhile form the next round. aside belongs to that goroutine.
+// asyncSyncer decides whether a sync runs in the background. While most updates need no sync, it does, and
+// only the updates that requested it wait. Otherwise the commit goroutine syncs, and the updates that arrive
+// meanwhile form the next round. Only the commit goroutine uses an asyncSyncer.
 type asyncSyncer struct {
-	engine         engine.Syncer // nil: it cannot
-	unsyncedCredit int           // goes up with each update that asks for no sync, and down with each other
+	engine         engine.Syncer // nil if the engine cannot sync in the background
+	unsyncedCredit int           // rises with each update that needs no sync, and falls with each update that does
 	waiting        []func(error)
 	running        bool
 }
 
-// maxUnsyncedCredit is how many updates in a row have to ask for a sync before all wait for it.
+// maxUnsyncedCredit is the number of consecutive synced updates after which syncs always run in the commit
+// goroutine.
 const maxUnsyncedCredit = 256
 
-// observeUpdate notes whether an update asks for a sync, and reports whether that is to run aside.
+// observeUpdate counts an update, and reports whether it requested a sync that should run in the background.
 func (a *asyncSyncer) observeUpdate(sync bool) bool {
 	async := sync && a.engine != nil && a.unsyncedCredit > 0
 	if sync {
@@ -453,8 +451,8 @@ func (a *asyncSyncer) observeUpdate(sync bool) bool {
 	return async
 }
 
-// startAsyncSync begins a sync if somebody waits for one and none runs. That it has ended is a
-// task like others, for which the committing goroutine waits in any case.
+// startAsyncSync starts a background sync if updates are waiting for one and none is running. The end of the
+// sync is queued as an ordinary task, which the commit goroutine awaits even after Close.
 func (s *Store) startAsyncSync() {
 	a := &s.asyncSync
 	switch {

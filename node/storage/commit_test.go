@@ -69,7 +69,7 @@ func TestFailedCommitOrSyncEndsWrites(t *testing.T) {
 	}
 }
 
-// Updates that were queued when a round failed are answered and not applied.
+// Updates that are still queued when a round fails receive an error and are not applied.
 func TestQueuedUpdatesOfAFailedStore(t *testing.T) {
 	disk, o := memory.New(), options(1)
 	o.BatchLen = 1
@@ -157,8 +157,7 @@ func TestWatermarkRefusesWritesAndTakesThemAgain(t *testing.T) {
 	}
 }
 
-// That there is room again is seen without a write: those that would hand over
-// what they keep ask for it first.
+// Stats notices freed space without a write. Other nodes check for space before they hand over their hints.
 func TestRoomIsSeenWithoutAWrite(t *testing.T) {
 	free, now := uint64(1000), int64(0)
 	o := options(1)
@@ -183,8 +182,7 @@ func TestOpenOnAFullDisk(t *testing.T) {
 	wantError(t, "open", err, storage.ErrDiskFull)
 }
 
-// An answer without error to an update that asked for sync says that what the
-// update saw is on disk, also if it changed nothing itself.
+// When a synced update succeeds, the data that it read is on disk, even if the update itself changed nothing.
 func TestSyncOfWhatOthersWrote(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
@@ -239,11 +237,11 @@ func TestAsyncWritesDoNotSync(t *testing.T) {
 	}
 }
 
-// op is one random update of the serial model.
+// op is one random write.
 type op struct {
 	key   string
 	value []byte
-	blind bool // a sibling instead of a replacement
+	blind bool // add a sibling instead of replacing the value
 	sync  bool
 }
 
@@ -267,11 +265,10 @@ func (o op) apply(mint func() vclock.Actor) apply {
 	return put(mint, o.value, all)
 }
 
-// Whatever happens concurrently, it is as if the updates had been applied one
-// by one in the order in which Apply was called.
+// Concurrent updates have the same effect as applying them one by one, in the order of their Apply calls.
 func TestConcurrentUpdatesAreSerial(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
-	model := map[string]kv.Record{} // of the committing goroutine
+	model := map[string]kv.Record{} // used only by the commit goroutine
 	var wg sync.WaitGroup
 	for worker := range uint64(8) {
 		wg.Go(func() {
@@ -309,8 +306,8 @@ func sameRecord(a, b kv.Record) bool {
 	return string(kv.AppendLocal(nil, a)) == string(kv.AppendLocal(nil, b))
 }
 
-// An engine may lose any part of what was not synced. Whatever part it is, a
-// record must not be left that refers to a value, or parts, that are gone.
+// An engine may lose any subset of the unsynced commits. No such loss may leave a record that refers to a
+// missing value or part.
 func TestNoLossLeavesDanglingReferences(t *testing.T) {
 	scenarios := map[string]func(s *storage.Store, mint func() vclock.Actor) error{
 		"a value larger than a transaction": func(s *storage.Store, mint func() vclock.Actor) error {
@@ -353,9 +350,8 @@ func TestNoLossLeavesDanglingReferences(t *testing.T) {
 	}
 }
 
-// The disk fails at a random commit, its power is cut, and it forgets a random
-// part of what was not synced, in any order. What was acknowledged with sync is
-// there, and no record refers to a value that is gone.
+// The disk fails at a random commit, loses power, and drops a random subset of the unsynced commits. Every
+// write that was acknowledged with sync survives, and no record refers to a missing value.
 func TestCrashes(t *testing.T) {
 	for seed := range trials.Of(100) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { crashOnce(t, seed) })
@@ -366,7 +362,7 @@ func crashOnce(t *testing.T, seed uint64) {
 	t.Helper()
 	random := rand.New(rand.NewPCG(seed, 1))
 	disk := memory.New()
-	disk.SetMaxBatch(engine.MinMaxBatch + random.IntN(1<<20)) // some updates fit into no transaction
+	disk.SetMaxBatch(engine.MinMaxBatch + random.IntN(1<<20)) // some updates do not fit into one transaction
 	mint, durable := minter(), map[string]vclock.Clock{}
 	for start := range uint64(3) {
 		o := options(seed*10 + start)
@@ -389,15 +385,15 @@ func crashOnce(t *testing.T, seed uint64) {
 	checkCrashed(t, s, durable)
 }
 
-// runUntilFailure submits updates without waiting for them and returns, of each
-// key, the clock of the last update that was answered as synced.
+// runUntilFailure submits a series of updates without waiting in between. It returns, for each key, the clock
+// of the last update that was acknowledged as synced.
 func runUntilFailure(t *testing.T, s *storage.Store, random *rand.Rand, mint func() vclock.Actor) map[string]vclock.Clock {
 	t.Helper()
 	const updates = 40
 	syncs := []int{0, 5, 30}[random.IntN(3)]
 	type answer struct {
 		key    string
-		synced vclock.Clock // nil if nothing was promised
+		synced vclock.Clock // clock of the update; nil unless it was acknowledged as synced
 	}
 	answers := make(chan answer, updates)
 	for i := range uint64(updates) {
@@ -444,13 +440,13 @@ func checkCrashed(t *testing.T, s *storage.Store, durable map[string]vclock.Cloc
 	}
 }
 
-// slowSync is an engine that takes a second to sync, beside commits or as a part of them.
+// slowSyncEngine takes one second for each sync, whether in the background or as part of a commit.
 type slowSync struct {
 	engine.Engine
 
 	syncs int
 	err   error
-	hang  time.Duration // added to that second
+	hang  time.Duration // extra time that each sync takes
 }
 
 func (e *slowSync) Commit(b *engine.Batch, sync bool) error {
@@ -468,7 +464,7 @@ func (e *slowSync) BeginSync() func() error {
 	}
 }
 
-// TestSyncAside asks for a sync among updates that need none, and the other way round.
+// When most updates need no sync, a synced update does not delay them.
 func TestSyncAside(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		eng := &slowSync{Engine: memory.New().Open()}
@@ -515,7 +511,7 @@ func TestSyncAsideFails(t *testing.T) {
 		mustSubmit(t, s, slot("plain"), false, put(mint, []byte("x"), all))
 		eng.err = errDisk
 		answers := make(chan error, 2)
-		for _, name := range []string{"one", "two"} { // the second one waits for the sync after
+		for _, name := range []string{"one", "two"} { // the second update waits for the following sync
 			go func() { answers <- submit(s, slot(name), true, put(mint, []byte("x"), all)) }()
 			synctest.Wait()
 		}
@@ -529,7 +525,7 @@ func TestSyncAsideFails(t *testing.T) {
 	})
 }
 
-// Stalled grows while a sync hangs, also one that runs beside commits. It stays 0 on a disk that is always slow.
+// Stalled grows while a sync hangs, even a background sync. It stays 0 on a disk that is always slow.
 func TestStalled(t *testing.T) {
 	for _, aside := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {

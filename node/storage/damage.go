@@ -12,16 +12,16 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// tryRepair has the engine check what it keeps of a range in which a read met damage,
-// and reports whether the read is worth another try.
+// tryRepair asks the engine to verify and repair a key range, if err reports damage. It reports whether the
+// failed read is worth retrying.
 func (s *Store) tryRepair(err error, from, to []byte) bool {
 	c, ok := s.engine.(engine.Checker)
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
 
-// Patrol has the engine check some of its files, if it can, so that each is read
-// once in a time: it is to be called every second, by one goroutine. It calls lost
-// with each leaf of which the files have lost records, whenever that was found.
+// Patrol verifies some of the engine's files, if the engine supports that, so that each file is read once per
+// interval every. One goroutine must call it once a second. It calls lost for each Merkle leaf from which the
+// engine has lost records, no matter when the engine found the loss.
 func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error {
 	c, ok := s.engine.(engine.Checker)
 	if !ok {
@@ -46,8 +46,8 @@ func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uin
 	return err
 }
 
-// emptyCache empties the record cache: while a record was hidden, an older
-// version of it may have been found.
+// emptyCache empties the record cache and the live indexes. While damage hid a record, a reader may have
+// cached an older version of it.
 func (s *Store) emptyCache() error {
 	return s.runTask(task{run: func(r *round) (bool, error) {
 		r.flush(false)
@@ -58,7 +58,7 @@ func (s *Store) emptyCache() error {
 	}})
 }
 
-// leavesIn returns the leaves whose records a range of storage keys may hold.
+// leavesIn returns the Merkle leaves whose records may lie in a key range.
 func (s *Store) leavesIn(r engine.Range) []leafID {
 	s.trees.mu.RLock()
 	partitions := len(s.trees.partitions)
@@ -77,8 +77,9 @@ func (s *Store) leavesIn(r engine.Range) []leafID {
 	return ids
 }
 
-// markLostLeaves notes the leaves of which the engine lost records before the store was
-// opened. If it lost a part of the trees too, nothing tells whether it did.
+// markLostLeaves durably marks as damaged the leaves from which the engine lost records before the store was
+// opened. If the engine also lost part of the Merkle trees, the leaves cannot be checked, so all leaves in
+// the lost ranges are marked.
 func (s *Store) markLostLeaves(lost []engine.Range) error {
 	treesToo := overlapsTrees(lost)
 	var b engine.Batch
@@ -103,13 +104,12 @@ func (s *Store) markLostLeaves(lost []engine.Range) error {
 	return s.engine.Commit(&b, true)
 }
 
-// overlapsTrees reports whether one of the ranges may hold a part of the trees or of
-// their journal.
+// overlapsTrees reports whether any of the ranges may contain checkpointed Merkle trees or their journal.
 func overlapsTrees(lost []engine.Range) bool {
 	return overlapsAnySpace(lost, keys.SpaceJournal, keys.SpacePage)
 }
 
-// overlapsIndex reports whether one of the ranges may hold a part of the index of keys.
+// overlapsIndex reports whether any of the ranges may contain entries of the key index.
 func overlapsIndex(lost []engine.Range) bool {
 	return overlapsAnySpace(lost, keys.SpaceIndex, keys.SpaceItems, keys.SpaceScore)
 }
@@ -125,18 +125,18 @@ func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 	return false
 }
 
-// damagedPrefix begins the names of the store's own facts that a leaf of the
-// trees was made anew: partition u16, leaf u8 follow. Such a fact goes with the
-// commit that hides the damage: from then on nothing else on the disk tells of
-// it, and what takes the place of a lost record need not be all that it held.
+// damagedPrefix starts the names of the metadata entries that mark a Merkle leaf as damaged. It is followed
+// by: partition u16, leaf u8. The mark is written in the commit that rebuilds the leaf, because afterwards
+// nothing else on disk reveals the damage, and a record that replaces a lost one may lack some of its
+// versions.
 const damagedPrefix = "damaged/"
 
 func damagedAddress(partition uint16, leaf uint8) keys.Address {
 	return keys.Address{Space: keys.SpaceStore, Name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
 }
 
-// Damaged calls fn with each leaf that was made anew from what could be read, in
-// this start or an earlier one, unless [Store.Trust] was called for it since.
+// ScanDamagedLeaves calls fn for each leaf that is marked as damaged. A leaf is marked when it is rebuilt
+// from its readable records, and stays marked across restarts until [Store.TrustLeaf] is called.
 func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
 	from, to := keys.PrefixRange(append([]byte{byte(keys.SpaceStore)}, damagedPrefix...))
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
@@ -148,9 +148,9 @@ func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
 	})
 }
 
-// Trust forgets that a leaf was made anew, in its turn among the updates, and
-// removes what is damaged in it still: no other owner had anything to put in its
-// place. If that fails the next start knows of the leaf again, which does no harm.
+// TrustLeaf queues a task that removes the damage mark of a leaf. The task also deletes the leaf's records
+// that are still damaged, since no other replica had a replacement for them. If the task fails, the leaf is
+// still marked after a restart, which is harmless.
 func (s *Store) Trust(partition uint16, leaf uint8) error {
 	return s.queue.put(task{
 		run:  func(r *round) (bool, error) { return r.trustLeaf(partition, leaf) },
@@ -159,7 +159,7 @@ func (s *Store) Trust(partition uint16, leaf uint8) error {
 }
 
 func (r *round) trustLeaf(partition uint16, leaf uint8) (wrote bool, err error) {
-	r.flush(false) // so that trees and engine are of one moment
+	r.flush(false) // make the trees and the engine reflect the same commits
 	found, d, err := r.s.readLeaf(partition, leaf, ignoreAddress)
 	if err != nil {
 		return false, err
@@ -174,14 +174,14 @@ func (r *round) trustLeaf(partition uint16, leaf uint8) (wrote bool, err error) 
 	return wrote || len(d.keys) > 0, err
 }
 
-// isMarkedDamaged reports whether it is noted already.
+// isMarkedDamaged reports whether a leaf is already marked as damaged.
 func (r *round) isMarkedDamaged(partition uint16, leaf uint8) (bool, error) {
 	at := damagedAddress(partition, leaf)
 	noted, err := r.loadEntry(at, at.Bytes())
 	return noted.payload != nil, err
 }
 
-// markDamaged adds to the round that a leaf is made anew.
+// markDamaged adds a leaf's damage mark to the batch.
 func (r *round) markDamaged(partition uint16, leaf uint8) {
 	key := damagedAddress(partition, leaf).Bytes()
 	r.plan.reset()
@@ -190,10 +190,9 @@ func (r *round) markDamaged(partition uint16, leaf uint8) {
 	r.written.put(key, next)
 }
 
-// CheckValues reads the external values of the records of a leaf, and calls lost
-// with each that is damaged or missing while its record refers to it. checked is
-// how many were read. Damaged records are left to [Store.CheckLeaf]. It is safe
-// beside writes.
+// CheckValues reads the large values of a leaf's records, and calls lost for each one that is damaged or
+// missing. It returns the number of values checked. Damaged records are left to [Store.CheckLeaf]. It is safe
+// during writes.
 func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (checked int, err error) {
 	if s.LeafEmpty(partition, leaf) {
 		return 0, nil
@@ -225,12 +224,12 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 	return len(all), nil
 }
 
-// isValueIntact reports whether a value can be read that a record refers to. One
-// that was replaced since counts as held.
+// isValueIntact reports whether the large value v of the record in slot is readable. A value that has been
+// replaced in the meantime counts as intact.
 func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	if at := keys.ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
-		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden it
+		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden the value until the repair
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {
 		return err == nil, err
@@ -238,7 +237,7 @@ func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	r, err := s.OnDisk(slot)
 	switch {
 	case errors.Is(err, ErrCorrupt):
-		return true, nil // it is repaired as a whole
+		return true, nil // a damaged record is repaired together with its values
 	case err != nil:
 		return false, fmt.Errorf("value %v: %w", v.Dot, err)
 	}

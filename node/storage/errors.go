@@ -7,28 +7,24 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Errors that callers match with [errors.Is]. What is returned wraps them with
-// the particulars.
+// Errors of the store. They are returned wrapped with details, so match them with [errors.Is].
 var (
-	// ErrBusy: the queue of updates is full. Nothing was applied; try again
-	// later.
+	// ErrBusy means that the write queue is full. Nothing was applied, and the caller may retry later.
 	ErrBusy = errors.New("too many updates are waiting for the disk")
 
-	// ErrFailed: a commit or a sync failed before, so that nobody knows what the
-	// disk holds of it. Reads go on; writes need a restart of the process, which
-	// reads the disk anew.
+	// ErrFailed means that a commit or sync has failed, so the state of the disk is unknown. Reads continue.
+	// Writes require a restart of the process, which rereads the disk.
 	ErrFailed = errors.New("writes ended after a disk error: check the disk, then restart the node")
 
-	// ErrMissingBlob: a record refers to an external value that was neither
-	// supplied nor kept. It is wrapped by a [MissingBlobError].
+	// ErrMissingBlob means that a record refers to a large value that is neither supplied nor already stored.
+	// A [MissingBlobError] wraps it.
 	ErrMissingBlob = errors.New("external values are missing")
 
-	// ErrBadBlob: a supplied external value has not the length or checksum that
-	// its record states.
+	// ErrBadBlob means that a supplied large value does not have the length or checksum stated in its record.
 	ErrBadBlob = errors.New("external value does not match its record")
 
-	// ErrLeaf: a leaf of the hash trees and the records beneath it differ, or a
-	// record is damaged. Only other replicas know what is missing here.
+	// ErrLeafMismatch means that a leaf of the Merkle trees does not match its records, or that one of them
+	// is damaged. Only other replicas can tell what is missing.
 	ErrLeaf error = engine.DamageError("records and hash tree differ")
 )
 

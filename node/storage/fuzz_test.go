@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// FuzzPayloads covers the entries that the store keeps beside its records.
+// FuzzPayloads fuzzes the decoders of the store's entries.
 func FuzzPayloads(f *testing.F) {
 	var tree merkle.Tree
 	tree.Apply(merkle.Added(merkle.ID{}, 7, 0xfeed))

@@ -20,8 +20,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// options are those of the tests: seeded, and with a clock that stands still. A
-// store may be opened with them while another, whose disk has crashed, still ends.
+// options returns store options with seeded randomness and a stopped clock. Random takes a lock, because a
+// new store may use the options while a crashed one is still shutting down.
 func options(seed uint64) storage.Options {
 	var mu sync.Mutex
 	random := rand.New(rand.NewPCG(seed, 0))
@@ -33,7 +33,7 @@ func options(seed uint64) storage.Options {
 	return storage.Options{Random: draw, Now: func() time.Time { return time.Unix(1, 0) }}
 }
 
-// open opens a store on disk that the test closes, if the disk has not crashed.
+// open opens a store on disk, and closes it when the test ends.
 func open(tb testing.TB, disk *memory.Disk, o storage.Options) *storage.Store {
 	tb.Helper()
 	s, err := storage.Open(disk.Open(), o)
@@ -60,7 +60,7 @@ func hint(target kv.NodeID, name string) kv.Slot {
 
 type apply = func(kv.Record, uint64) (storage.Change, error)
 
-// submit submits an update and waits for its answer.
+// submit submits an update and waits for its result.
 func submit(s *storage.Store, at kv.Slot, sync bool, fn apply) error {
 	done := make(chan error, 1)
 	err := s.Submit(storage.Update{Slot: at, Sync: sync, Apply: fn, Done: func(err error) { done <- err }})
@@ -86,13 +86,13 @@ func mustGet(tb testing.TB, s *storage.Store, at kv.Slot) kv.Record {
 	return r
 }
 
-// minter mints actors 1, 2, 3 and so on.
+// minter returns a function that generates the actors 1, 2, 3 and so on.
 func minter() func() vclock.Actor {
 	var last vclock.Actor
 	return func() vclock.Actor { last++; return last }
 }
 
-// sibling is a value, inline if it is small.
+// sibling returns a sibling for value, which is stored inline if it is small.
 func sibling(value []byte) kv.Sibling {
 	s := kv.Sibling{Kind: kv.KindValue, N: 1, Length: uint64(len(value)), Checksum: xxhash.Sum64(value)}
 	if s.External = len(value) > kv.InlineLimit; !s.External {
@@ -101,7 +101,8 @@ func sibling(value []byte) kv.Sibling {
 	return s
 }
 
-// put writes a value by an author who had seen what seen returns of the record.
+// put returns an update that writes value. seen selects the versions of the old record that the write
+// replaces.
 func put(mint func() vclock.Actor, value []byte, seen func(kv.Record) vclock.Clock) apply {
 	return func(old kv.Record, session uint64) (storage.Change, error) {
 		next, dot := old.Put(sibling(value), seen(old), session, mint, time.Time{})
@@ -117,7 +118,7 @@ func same(kv.Record, uint64) (storage.Change, error) { return storage.Change{Sam
 
 func remove(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil }
 
-// values returns the live values of a record, external ones read.
+// values returns the live values of a record, and reads large ones from the store.
 func values(s *storage.Store, at kv.Slot, r kv.Record) ([]string, error) {
 	var out []string
 	for _, v := range r.Live {
@@ -136,7 +137,7 @@ func values(s *storage.Store, at kv.Slot, r kv.Record) ([]string, error) {
 	return out, nil
 }
 
-// text returns n bytes that tell seeds apart.
+// text returns n pseudo-random bytes that depend on seed.
 func text(seed uint64, n int) []byte {
 	b := make([]byte, n)
 	source := rand.NewChaCha8([32]byte(fmt.Appendf(nil, "%032d", seed)))
@@ -144,8 +145,8 @@ func text(seed uint64, n int) []byte {
 	return b
 }
 
-// countEntries returns the number of storage keys that an engine holds, apart from the
-// store's own and the trees.
+// countEntries returns the number of entries on disk, excluding the store's own metadata, the Merkle trees
+// and the key index.
 func countEntries(tb testing.TB, disk *memory.Disk) int {
 	tb.Helper()
 	n := 0

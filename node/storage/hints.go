@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Missed notes that a node, an owner of a key, missed a write of it.
+// Missed records that a replica of a key missed a write to it.
 type Missed = hints.Missed
 
 var (
@@ -21,13 +21,12 @@ var (
 	_ hints.KeptRecords = (*Store)(nil)
 )
 
-// SubmitMissed adds and then removes entries in the serial order of the store,
-// unsynced. What is added gets an Edition of its own and replaces what is there,
-// unread: a search for each would cost client writes more than the entry. An
-// entry of another Edition than the one to be removed stays. done is told of
-// each of remove whether it was there and is no longer. An error given to done
-// leaves that open; otherwise of done and of the error the same holds as of
-// [Store.Submit].
+// SubmitMissed queues a task that adds and then removes missed-write entries, without a sync. Each added
+// entry gets a new random Edition and overwrites any existing entry without reading it, because the lookup
+// would cost more than the write. An entry is removed only if its Edition still matches.
+//
+// done receives, for each element of remove, whether the entry was removed; after an error that is unknown.
+// In other respects, done and the returned error behave as in [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
 		if err := keys.CheckKey(m.Key); err != nil {
@@ -40,7 +39,7 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 	if err := s.space.Admit(purposeOf(len(add) == 0)); err != nil {
 		return err
 	}
-	var removed []bool // of the committing goroutine
+	var removed []bool // last sequence number assigned; only the commit goroutine uses it
 	return s.queue.put(task{
 		size: missedBytes * (len(add) + len(remove)), done: func(err error) { done(removed, err) },
 		run: func(r *round) (wrote bool, err error) {
@@ -50,10 +49,11 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 	})
 }
 
-// missedBytes is about what an entry takes in the queue.
+// missedBytes estimates the queue space that one missed-write entry takes.
 const missedBytes = 128
 
-// applyMissed says also which entries it removed.
+// applyMissed adds and removes missed-write entries in the round. removed tells which elements of remove were
+// deleted.
 func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, err error) {
 	for _, m := range add {
 		m.Edition = r.s.opts.Random()
@@ -72,8 +72,8 @@ func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, e
 	return wrote, removed, nil
 }
 
-// removeMissed removes an entry that is as m was found. A damaged one, which
-// nobody can replay, goes too.
+// removeMissed removes the missed-write entry m if its Edition is unchanged. It also removes a damaged entry,
+// which cannot be replayed.
 func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	at := missedAddress(m)
 	key := at.Bytes()
@@ -85,7 +85,7 @@ func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	return true, r.putEntry(key, nil, keys.Reference{})
 }
 
-// loadMissed returns the entry at an address, the zero Missed if there is none.
+// loadMissed returns the missed-write entry at an address, or the zero value if there is none.
 func (r *round) loadMissed(at keys.Address, key []byte) (Missed, error) {
 	found, err := r.loadEntry(at, key)
 	if err != nil || found.payload == nil {
@@ -109,8 +109,8 @@ func decodeMissed(payload []byte) (Missed, error) {
 	return m, nil
 }
 
-// ScanMissed calls fn with every entry for a node, ordered by partition, leaf
-// and key, with the same promises as [Store.ScanPartition].
+// ScanMissed calls fn with every write that target has missed, ordered by partition, leaf and key. It gives
+// the same guarantees as [Store.ScanPartition].
 func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
 	from, to := keys.TargetRange(keys.SpaceMissed, target)
 	return scanEntries(s, from, to, decodeMissed, func(at keys.Address, m Missed) error {
@@ -119,18 +119,16 @@ func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
 	})
 }
 
-// MissedTargets returns, sorted, the nodes that missed a write. It seeks from
-// one to the next, whatever the number of entries.
+// MissedTargets returns the sorted ids of the nodes that have missed a write. It needs one seek per node,
+// regardless of the number of entries.
 func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceMissed) }
 
-// HintTargets returns, sorted, the nodes for which there are hints, and leaves
-// out [kv.Quarantine]. It seeks from one to the next, whatever the number of
-// hints.
+// HintTargets returns the sorted ids of the nodes for which the store holds hint records, excluding
+// [kv.Quarantine]. It needs one seek per node, regardless of the number of records.
 func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceHint) }
 
-// DropHint removes the hint in slot if its record still has that digest, and
-// else leaves it, unsynced. Of done and of the error the same holds as of
-// [Store.Submit].
+// DropHint queues an unsynced update that deletes the hint record in slot, but only if it still has the given
+// digest. done and the returned error behave as in [Store.Submit].
 func (s *Store) DropHint(slot kv.Slot, digest uint64, done func(error)) error {
 	return s.Submit(Update{Slot: slot, Done: done, Apply: func(old kv.Record, _ uint64) (Change, error) {
 		differs := kv.Digest(slot.Key, kv.AppendRecord(nil, old)) != digest
@@ -138,20 +136,20 @@ func (s *Store) DropHint(slot kv.Slot, digest uint64, done func(error)) error {
 	}})
 }
 
-// KeptFor returns, sorted, the nodes for which there may be hints,
-// [kv.Quarantine] left out: all for which there are, and perhaps some for which there
-// were. It reads memory only. The slice is shared: read only.
+// KeptFor returns the sorted ids of the nodes for which the store may hold hint records, excluding
+// [kv.Quarantine]. It can include nodes whose records have all been deleted. It does not read the disk. The
+// caller must not modify the slice.
 func (s *Store) KeptFor() []kv.NodeID { return *s.targets.Load() }
 
-// loadTargets notes for whom there are hints.
+// loadTargets initializes the list of nodes for which the store holds hint records.
 func (s *Store) loadTargets() error {
 	targets, err := s.seekTargets(keys.SpaceHint)
 	s.targets.Store(&targets)
 	return err
 }
 
-// noteTarget notes that there may be hints for a node. It is called by the committing
-// goroutine, before it stores one.
+// noteTarget adds a node to the list of hint targets. The commit goroutine calls it before it commits a hint
+// record for that node.
 func (s *Store) noteTarget(id kv.NodeID) {
 	old := *s.targets.Load()
 	at, known := slices.BinarySearch(old, id)
@@ -192,15 +190,15 @@ func missedAddress(m Missed) keys.Address {
 	return keys.Address{Space: keys.SpaceMissed, Slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
 }
 
-// ScanHints calls fn with every hint that is held for a node, with the same
-// promises as [Store.ScanPartition].
+// ScanHints calls fn with every hint record that the store holds for target. It gives the same guarantees as
+// [Store.ScanPartition].
 func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error {
 	from, to := keys.TargetRange(keys.SpaceHint, target)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
-// ScanKept does so with the hints for a node of one partition, from behind a key on, and
-// with their digests.
+// ScanKept is like [Store.ScanHints] for one partition, and also passes each record's digest. Unless after is
+// zero, it starts after that key.
 func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
 	first, _ := keys.TargetRange(keys.SpaceHint, target)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))

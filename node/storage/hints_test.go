@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// away is the one other node. While it is not there, it misses everything.
+// fakePeer is the only other node. It cannot be reached until it is marked as up.
 type away struct {
 	mu    sync.Mutex
 	there bool
@@ -47,7 +47,7 @@ func (a *away) Owners(uint16, int) []kv.NodeID { return []kv.NodeID{1, 9} }
 
 func (a *away) Digest() uint64 { return 1 }
 
-// replaying runs the hints of node 1 over a store, until stop is called.
+// startHintReplay runs the hint log and replayer of node 1 on a store, until stop is called.
 func replaying(t *testing.T, s *storage.Store, a *away) (l *hints.Log, r *hints.Replayer, stop func()) {
 	t.Helper()
 	l = hints.NewLog(hints.LogConfig{Store: s, Mark: func(kv.NodeID, uint16) {}, Now: time.Now, Log: zap.NewNop()})
@@ -65,8 +65,8 @@ func replaying(t *testing.T, s *storage.Store, a *away) (l *hints.Log, r *hints.
 	}
 }
 
-// The store keeps hints as package hints expects: over a restart, counted, and
-// until each was taken.
+// The store meets the needs of package hints: hints survive a restart, are counted, and stay until they are
+// delivered.
 func TestHintsOverTheStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 500
@@ -109,7 +109,7 @@ func TestHintsOverTheStore(t *testing.T) {
 	})
 }
 
-// editMissed edits entries, and checks which of them that removes.
+// editMissed adds and removes missed-write entries, and checks which ones were removed.
 func editMissed(tb testing.TB, s *storage.Store, add, remove []storage.Missed, want ...bool) {
 	tb.Helper()
 	done := make(chan error, 1)
@@ -165,7 +165,7 @@ func TestMissed(t *testing.T) {
 	}
 }
 
-// A hint is dropped as it was seen, and no other.
+// DropHint deletes a hint record only if it is unchanged.
 func TestDropHint(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	at := hint(5, "a")

@@ -8,31 +8,30 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// The index lists the keys of a bucket in the order of their names, whatever their
-// partitions. Its entries are written by the transactions that create the first record
-// under a key, or remove the last, and hold nothing: to overwrite a record leaves the
-// index as it is. [indexer] makes it for data that have none.
+// The key index lists the keys of a bucket in name order, across all partitions. An entry is written by the
+// transaction that creates the first record under a key, and deleted by the transaction that removes the
+// last. Entries have no payload, so overwriting a record does not touch the index. [indexer] builds the index
+// if it is missing.
 
-// Listed is a key under which the node holds something of its own.
+// ListEntry describes a key for which the node has a local record or local items.
 type Listed struct {
 	Slot    kv.Slot
-	Record  kv.Record // absent if there are items alone, or if the disk has lost it
-	Digest  uint64    // of the record
-	Damaged bool      // the record cannot be read
+	Record  kv.Record // main record; absent if the key has only items, or if the disk lost the record
+	Digest  uint64    // digest of Record
+	Damaged bool      // the main record cannot be read
 	Items   []Collection
 }
 
-// Collection is what a node holds of the items of one kind under a key.
+// Collection summarizes the node's items of one kind under a key.
 type Collection struct {
 	kv.Items
 
 	Kind kv.ItemKind
 }
 
-// List returns the first keys of a bucket whose names begin with prefix and come after
-// one, at most so many, in bytewise order, with what the node holds of each; more says
-// that others follow. A key that comes or goes meanwhile may be missed. While the index
-// is not complete, the error is an [IndexError].
+// List returns up to limit keys of a bucket in bytewise order. It lists only names that begin with prefix and
+// sort after the name after. more reports whether further keys follow. A key that is created or removed
+// during the call may be missed. While the key index is being built, the error is an [IndexError].
 func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed, more bool, err error) {
 	if err := keys.CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
 		return nil, false, err
@@ -54,7 +53,8 @@ func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed,
 	return entries, more, nil
 }
 
-// scanIndex returns the entries of the first names, those of one name side by side.
+// scanIndex returns the key index entries of the first limit matching names. The entries of one name are
+// adjacent.
 func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
 	from, to := keys.IndexRange(bucket, prefix, after)
 	names := 0
@@ -75,7 +75,7 @@ func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.S
 
 func skipPayload([]byte) (struct{}, error) { return struct{}{}, nil }
 
-// appendListEntry adds to keys what the node holds where the index has an entry.
+// appendListEntry reads the record or item count that an index entry points to, and adds it to entries.
 func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
 	own := kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}
 	if n := len(*entries); n == 0 || (*entries)[n-1].Slot != own {
@@ -105,12 +105,12 @@ func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
 	return nil
 }
 
-// removeStaleIndexEntry removes the entry of a record that is not there: a crash took the record alone,
-// or it was lost to damage and its leaf made anew. While the disk hides the record, the
-// entry stays. If it cannot be removed now, the next listing tries again.
+// removeStaleIndexEntry queues the removal of an index entry whose record is missing. That happens when a
+// crash loses only the record, or when the record was damaged and its leaf has been rebuilt. The entry stays
+// as long as damage merely hides the record. If the removal fails, the next listing tries again.
 func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	_ = s.queue.put(task{done: func(error) {}, run: func(r *round) (bool, error) {
-		r.flush(false) // so that trees and engine are of one moment
+		r.flush(false) // make the trees and the engine reflect the same commits
 		found, err := r.loadSlot(own, keys.SlotAddress(own).Bytes(), true)
 		if err != nil || !found.record.Absent() || s.checkLeaf(own.Partition, own.Key.Leaf()) != nil {
 			return false, nil //nolint:nilerr // who reads the record is told
@@ -120,7 +120,7 @@ func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	}})
 }
 
-// addIndexChange adds what a change of a record does to the index.
+// addIndexChange adds the key index updates for replacing the record old with next.
 func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 	was, is := !old.record.Absent(), !next.record.Absent()
 	switch {
@@ -129,7 +129,9 @@ func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 		if slot.Key.Kind == kv.ItemZSet {
 			p.addScoreChange(slot, old.record, next.record)
 		}
-	case !is: // also if it was not there: a crash may have taken its creation, or an earlier removal
+	// Delete the entry even if there was no record: a crash may have lost the record's creation, or an
+	// earlier deletion of the entry.
+	case !is:
 		p.entry = append(p.entry, engine.Op{Key: keys.IndexAddress(slot).Bytes(), Delete: true})
 	case !was:
 		p.entry = append(p.entry, indexOp(slot))

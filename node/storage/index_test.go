@@ -20,10 +20,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// place puts a key into one of three partitions, always into the same.
+// slotOf maps a key deterministically to one of three partitions.
 func place(k kv.Key) kv.Slot { return kv.Slot{Partition: uint16(k.Own().Hash() % 3), Key: k} }
 
-// compareIndex compares all that the index lists with what the records make.
+// compareIndex checks that listing the key index gives the same result as scanning the records.
 func compareIndex(tb testing.TB, s *storage.Store) {
 	tb.Helper()
 	want := map[string][]storage.Listed{}
@@ -68,7 +68,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 	}
 }
 
-// score gives a member some score, at some time.
+// putScore returns an update that gives a sorted set member a random score and timestamp.
 func score(mint func() vclock.Actor, random *rand.Rand) apply {
 	s := sibling(strconv.AppendInt(nil, int64(random.IntN(9)-4), 10))
 	s.Stamp = kv.HLC(random.IntN(10))
@@ -78,8 +78,8 @@ func score(mint func() vclock.Actor, random *rand.Rand) apply {
 	}
 }
 
-// compareScores compares what the index has of sorted sets with the scores of members. It
-// may have more, of what a crash took.
+// compareScores checks the score index of a sorted set against its members. Unless exactly is set, the index
+// may also contain stale entries left by a crash.
 func compareScores(tb testing.TB, s *storage.Store, own kv.Slot, exactly bool) {
 	tb.Helper()
 	every := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 1000}
@@ -106,7 +106,7 @@ func compareScores(tb testing.TB, s *storage.Store, own kv.Slot, exactly bool) {
 	}
 }
 
-// pages lists a bucket in pages of a size.
+// listAll lists a whole bucket in pages of the given size.
 func pages(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (all []storage.Listed) {
 	tb.Helper()
 	after := ""
@@ -128,7 +128,7 @@ func pages(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (al
 func told(keys []storage.Listed) string {
 	var b strings.Builder
 	for _, l := range keys {
-		if l.Record.Absent() && l.Items == nil { // a crash took the record alone: the listing removes the entry
+		if l.Record.Absent() && l.Items == nil { // a crash lost only the record; listing removes the stale entry
 			continue
 		}
 		fmt.Fprintf(&b, "%d %q %016x", l.Slot.Partition, l.Slot.Key.Name, l.Digest)
@@ -142,7 +142,7 @@ func told(keys []storage.Listed) string {
 
 var indexNames = []string{"a", "a\x00", "a\x00b", "a\x01", "ab", "b", "\x00", "\xff", "\xff\xff", "ba"}
 
-// touchKey submits one random change of a key or of items under it.
+// touchKey submits one random change to a key or to its items.
 func touchKey(l treeRun, answers chan<- error) error {
 	done := func(err error) { answers <- err }
 	k := kv.Key{Bucket: []string{"a", "b", "ab"}[l.random.IntN(3)], Name: indexNames[l.random.IntN(len(indexNames))]}
@@ -172,7 +172,7 @@ func touchKey(l treeRun, answers chan<- error) error {
 	return l.s.Submit(storage.Update{Slot: place(k), Sync: l.random.IntN(8) == 0, Apply: l.change(), Done: done})
 }
 
-// Whatever part of what was not synced a crash takes, the index is that of the records.
+// The key index matches the records, whichever unsynced commits a crash loses.
 func TestIndexSurvivesCrashes(t *testing.T) {
 	for seed := range trials.Of(100) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -227,7 +227,7 @@ func TestScores(t *testing.T) {
 	if err != nil || len(all) < 10 {
 		t.Fatal(all, err)
 	}
-	for range 300 { // any page of any range
+	for range 300 { // check random pages of random ranges
 		q := kv.Scores{
 			From: float64(random.IntN(12) - 6), To: float64(random.IntN(12) - 6), Reverse: random.IntN(2) == 0, Limit: 1 + random.IntN(20),
 		}
@@ -274,7 +274,7 @@ func TestListByPrefix(t *testing.T) {
 	}
 }
 
-// awaitIndex waits until the index is complete.
+// awaitIndex waits until the key index is complete.
 func awaitIndex(tb testing.TB, s *storage.Store) {
 	tb.Helper()
 	for {
@@ -285,12 +285,12 @@ func awaitIndex(tb testing.TB, s *storage.Store) {
 			}
 			return
 		}
-		mustSubmit(tb, s, place(kv.Key{Bucket: "b", Name: "a"}), false, same) // turns of the store
+		mustSubmit(tb, s, place(kv.Key{Bucket: "b", Name: "a"}), false, same) // wait for one round of the commit goroutine
 	}
 }
 
-// forgetIndex makes of a disk what a version leaves there that knows of no index: it
-// counts a start, and writes and removes records alone.
+// dropIndex makes a disk look as if a release without a key index had written it. It deletes the whole index
+// if all is set, and otherwise half of the name entries.
 func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 	tb.Helper()
 	eng := disk.Open()
@@ -312,7 +312,7 @@ func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 	}
 }
 
-// A disk without an index gets one in the background, beside updates and over crashes.
+// A store without a key index builds one in the background, despite concurrent updates and crashes.
 func TestIndexIsMade(t *testing.T) {
 	for seed := range trials.Of(4) {
 		disk, mint, random := memory.New(), minter(), rand.New(rand.NewPCG(seed, 1))
@@ -326,7 +326,7 @@ func TestIndexIsMade(t *testing.T) {
 		forgetIndex(t, disk, true)
 		for round := range 3 {
 			s = open(t, disk, options(seed))
-			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // later it may have been made
+			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // in later rounds the index may be complete
 				t.Error("listed without an index")
 			}
 			l, answers := treeRun{s: s, random: random, mint: mint}, make(chan error, 1)
@@ -343,7 +343,7 @@ func TestIndexIsMade(t *testing.T) {
 	}
 }
 
-// What is damaged is noticed by who reads it, and made anew.
+// A reader that finds a damaged index entry triggers a rebuild of the index.
 func TestDamagedIndexIsMadeAnew(t *testing.T) {
 	for _, damage := range []string{"b", "c", "sindex"} {
 		for n := range 3 {
@@ -369,7 +369,7 @@ func TestDamagedIndexIsMadeAnew(t *testing.T) {
 	}
 }
 
-// An entry that vanished without a word is missed by the scrub.
+// CheckIndex restores index entries that have silently disappeared.
 func TestCheckIndex(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))

@@ -16,45 +16,46 @@ import (
 )
 
 const (
-	// indexStepRecords is how many records are indexed, and wipeStepEntries how many entries are
-	// removed, in one turn among the updates, which wait for it.
+	// One step of the indexer indexes about indexStepRecords records, or deletes up to wipeStepEntries old
+	// entries. Writes wait during a step.
 	indexStepRecords = 256
 	wipeStepEntries  = 1024
-	// stepsPerMark is after how many steps it is noted how far the index is: a crash
-	// repeats no more.
+	// stepsPerMark is the number of steps after which the indexer saves its progress. At most that many steps
+	// are repeated after a crash.
 	stepsPerMark = 64
-	// maxIndexedOnOpen is the number of records that are indexed before the store opens.
+	// maxIndexedOnOpen is the largest number of records for which the index is built during Open rather than
+	// in the background.
 	maxIndexedOnOpen = 4096
 )
 
-// IndexError says that the index of keys is being made, and how far that is.
+// IndexError reports that the key index is still being built, and how far the build has come.
 type IndexError struct{ Done, Records uint64 }
 
 func (e *IndexError) Error() string {
 	return fmt.Sprintf("the index of keys is being made: %d of about %d records are in it", e.Done, e.Records)
 }
 
-// indexPhase is what is to be done for the index. It is stored.
+// indexPhase is the state of the key index. Its values are stored on disk.
 type indexPhase uint8
 
 const (
-	indexStale    indexPhase = 0 // what there is must go
-	indexBuilding indexPhase = 1 // the records of leaves before next are in it
+	indexStale    indexPhase = 0 // the existing entries must be deleted
+	indexBuilding indexPhase = 1 // the leaves before indexMark.next are indexed
 	indexComplete indexPhase = 2
 )
 
-// indexMark says what holds of the index on this disk. A version that knows of no index
-// leaves the mark as it is and counts its starts: so the next one that does finds out.
+// indexMark is the stored state of the key index. A release without an index increments the store's start
+// count but not the count in the mark, so the next release with an index can tell that the index is stale.
 type indexMark struct {
-	starts uint64 // the last start that kept the index
+	starts uint64 // number of the last start that maintained the index
 	phase  indexPhase
 	next   leafID
 }
 
-// indexFormat is that of the entries. Those of another one are made anew.
+// indexFormat is the format version of the index entries. An index of another version is rebuilt.
 const indexFormat = 1
 
-// indexMarkBytes is what the mark counts towards a batch.
+// indexMarkBytes is the space that every batch reserves for an [indexMark].
 const indexMarkBytes = engine.OpOverhead + 64
 
 var indexMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "index"}
@@ -73,24 +74,23 @@ func decodeIndexMark(payload []byte) (indexMark, bool) {
 	return m, r.Close() == nil && format == indexFormat && m.phase <= indexComplete
 }
 
-// indexer makes the index of keys where it is missing or wrong, in the background, a
-// few records at a time, each in a turn of the committing goroutine: so it can miss no
-// update.
+// indexer builds the key index in the background if it is missing or damaged. It indexes a few records at a
+// time, each time as a task of the commit goroutine, so it cannot miss a concurrent write.
 type indexer struct {
 	backgroundJob
 
-	wake        chan struct{} // holds a token when the index may have become incomplete
+	wake        chan struct{} // signaled when the index may need to be rebuilt
 	ready       atomic.Bool
-	done, total atomic.Uint64 // records
+	done, total atomic.Uint64 // number of records indexed so far, and in all
 
-	// Of the committing goroutine:
+	// Only the commit goroutine uses the following fields.
 	mark    indexMark
-	unsaved bool   // the next transaction takes the mark along
-	wiped   []byte // entries up to here are gone
+	unsaved bool   // the next transaction must write mark
+	wiped   []byte // last storage key deleted from the stale index
 	steps   int
 }
 
-// readyError returns why the index cannot be read, nil if it can.
+// readyError returns an [IndexError] while the index is being built, and nil once it is complete.
 func (x *indexer) readyError() error {
 	if x.ready.Load() {
 		return nil
@@ -98,8 +98,8 @@ func (x *indexer) readyError() error {
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// loadMark reads what earlier starts left and returns how that is to be noted with the
-// count of this one.
+// loadMark reads the stored state of the index, and treats the index as stale unless the previous start
+// maintained it. It returns the operation that saves the state with the new start count.
 func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
@@ -115,8 +115,8 @@ func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	return m.writeOp(), nil
 }
 
-// invalidate makes the index incomplete. The next transaction notes that, whatever it is
-// for. It is called by the committing goroutine, or before that runs.
+// invalidate marks the index as stale and wakes the indexer. The next transaction of any kind saves the mark.
+// Only the commit goroutine may call invalidate, once that goroutine runs.
 func (x *indexer) invalidate() {
 	x.ready.Store(false)
 	x.done.Store(0)
@@ -127,7 +127,8 @@ func (x *indexer) invalidate() {
 	}
 }
 
-// requestRebuild makes the index incomplete in its turn among the updates: an entry is damaged.
+// requestRebuild makes the index unavailable and queues its invalidation. Readers call it when they find a
+// damaged entry.
 func (x *indexer) requestRebuild() {
 	x.ready.Store(false)
 	_ = x.s.queue.put(task{done: func(error) {}, run: func(*round) (bool, error) {
@@ -136,15 +137,15 @@ func (x *indexer) requestRebuild() {
 	}})
 }
 
-// open indexes a small number of records before the store opens, and has the others
-// indexed once it is.
+// open builds the index immediately if the store has few records. Otherwise the build is left to the
+// background goroutine.
 func (x *indexer) open() error {
 	x.total.Store(x.s.trees.recordCount())
 	r := &round{s: x.s, written: newRoundCache()}
 	for x.total.Load() <= maxIndexedOnOpen && x.mark.phase != indexComplete {
 		err := x.runStep(r)
 		if errors.Is(err, ErrDiskFull) {
-			break // later, when there is room
+			break // the background goroutine continues once space is free
 		}
 		if err != nil {
 			return err
@@ -161,7 +162,7 @@ func (x *indexer) open() error {
 	return nil
 }
 
-// start has the index completed in the background whenever it is not, until the end.
+// start launches the goroutine that rebuilds the index whenever it is incomplete, until the store is closed.
 func (x *indexer) start() {
 	x.running.Go(func() {
 		for {
@@ -179,7 +180,7 @@ func (x *indexer) start() {
 	})
 }
 
-// submitStep does one step between the updates.
+// submitStep runs one step of the build in the commit goroutine and waits for it.
 func (x *indexer) submitStep() error {
 	if err := x.s.space.Admit(watermark.ForRecords); err != nil {
 		return err
@@ -187,8 +188,8 @@ func (x *indexer) submitStep() error {
 	return x.s.runTask(task{run: func(r *round) (bool, error) { return true, x.runStep(r) }})
 }
 
-// runStep removes some entries, or indexes some records. It is on its way to the disk then;
-// what failed is done again by the next one.
+// runStep deletes some stale entries or indexes some records, and commits the result. If it fails, the next
+// step repeats the work.
 func (x *indexer) runStep(r *round) error {
 	m := &x.mark
 	switch m.phase {
@@ -205,7 +206,7 @@ func (x *indexer) runStep(r *round) error {
 		}
 		x.steps++
 		saves := !more || x.steps%stepsPerMark == 0
-		if r.flush(saves); r.err != nil { // what the mark says is on the disk before it
+		if r.flush(saves); r.err != nil { // the entries must be durable before the mark that covers them
 			return r.err
 		}
 		x.done.Add(records)
@@ -221,7 +222,7 @@ func (x *indexer) runStep(r *round) error {
 	return nil
 }
 
-// wipeIndex removes some entries of the index, and reports whether any may be left.
+// wipeIndex deletes some entries of the stale key index, and reports whether more may be left.
 func (r *round) wipeIndex() (left bool, err error) {
 	if r.flush(false); r.err != nil {
 		return true, r.err
@@ -255,10 +256,10 @@ func (r *round) wipeIndex() (left bool, err error) {
 	return n == wipeStepEntries, r.err
 }
 
-// reindexLeaves makes the entries for the records of the leaves from first to last anew. An
-// entry of a record that is not there stays: see [Store.removeStaleIndexEntry].
+// reindexLeaves rebuilds the key index entries for the leaves from first to last. It does not delete the
+// entries of missing records; [Store.removeStaleIndexEntry] does.
 func (r *round) reindexLeaves(first, last leafID) error {
-	if r.flush(false); r.err != nil { // so that the engine holds what the round has made
+	if r.flush(false); r.err != nil { // the scans below must see this round's writes
 		return r.err
 	}
 	found, err := r.s.computeIndex(first, last)
@@ -267,7 +268,7 @@ func (r *round) reindexLeaves(first, last leafID) error {
 	}
 	from, to := leavesRange(keys.SpaceItems, first, last)
 	noted, err := scanReadable(r.s, from, to, skipPayload, func(at keys.Address, _ struct{}) error {
-		r.setItemCount(itemCount{slot: at.Slot}) // unless there are some
+		r.setItemCount(itemCount{slot: at.Slot}) // reset the count; it is set again below if items exist
 		return r.err
 	})
 	if err != nil {
@@ -287,9 +288,9 @@ func (r *round) reindexLeaves(first, last leafID) error {
 	return r.err
 }
 
-// indexContents is what records make of the index.
+// indexContents holds the index entries and item counts that a set of records should have.
 type indexContents struct {
-	entries []indexEntry // of keys with a record of their own, and of scores
+	entries []indexEntry // entries for main records and for the scores of sorted set members
 	items   []itemCount
 }
 
@@ -298,7 +299,7 @@ type indexEntry struct {
 	op   engine.Op
 }
 
-// computeIndex returns what the records of the leaves from first to last make.
+// computeIndex derives the index contents from the records in the leaves from first to last.
 func (s *Store) computeIndex(first, last leafID) (found indexContents, err error) {
 	from, to := leavesRange(keys.SpaceRecord, first, last)
 	_, err = scanReadable(s, from, to, decodeDigested, func(at keys.Address, d digestedRecord) error {
@@ -311,7 +312,7 @@ func (s *Store) computeIndex(first, last leafID) (found indexContents, err error
 			found.entries = append(found.entries, indexEntry{at.Slot, scoreOp(at.Slot, score, last)})
 		}
 		slot := keys.ItemsAddress(at.Slot).Slot
-		if n := len(found.items); n == 0 || found.items[n-1].slot != slot { // those of one key and kind are side by side
+		if n := len(found.items); n == 0 || found.items[n-1].slot != slot { // the items of one collection are adjacent
 			found.items = append(found.items, itemCount{slot: slot})
 		}
 		x := &found.items[len(found.items)-1]
@@ -321,9 +322,8 @@ func (s *Store) computeIndex(first, last leafID) (found indexContents, err error
 	return found, err
 }
 
-// CheckIndex looks whether the index has the records of a leaf, and has them entered if
-// not, in their turn among the updates. It must not be called by the committing
-// goroutine.
+// CheckIndex verifies that the key index covers the records of a leaf, and reindexes the leaf if it does not.
+// The commit goroutine must not call it.
 func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	id := leafID{partition, leaf}
 	want, err := s.computeIndex(id, id)
@@ -348,7 +348,7 @@ func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	return err
 }
 
-// verifyEntry returns nil if there is an undamaged entry under key.
+// verifyEntry returns nil if an undamaged entry exists under key.
 func (s *Store) verifyEntry(key []byte) error {
 	envelope, err := s.engine.Get(key)
 	if err == nil {
@@ -357,7 +357,7 @@ func (s *Store) verifyEntry(key []byte) error {
 	return err
 }
 
-// setItemCount notes what was found of a collection, whatever the index has of it.
+// setItemCount overwrites the item count of a collection with x, regardless of the stored count.
 func (r *round) setItemCount(x itemCount) {
 	size := itemsSize([]itemsChange{{slot: x.slot}})
 	r.makeRoom(size + deltasSize(1))
@@ -371,8 +371,8 @@ func (r *round) setItemCount(x itemCount) {
 	r.addItemCount(&x)
 }
 
-// journalLeaf lists the leaf of a slot in the journal: the index was given what a crash may
-// take from the records.
+// journalLeaf lists the leaf of slot in the next journal entry, without changing its digest. The index
+// entries being written derive from records that a crash may lose, and recovery must then reindex the leaf.
 func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {
@@ -380,8 +380,8 @@ func (r *round) journalLeaf(slot kv.Slot) {
 	}
 }
 
-// leavesRange returns the range of the leaves from first to last in a space that is
-// ordered by them.
+// leavesRange returns the key range of the leaves from first to last, in a space whose keys begin with
+// partition and leaf.
 func leavesRange(s keys.Space, first, last leafID) (from, to []byte) {
 	key := func(id leafID) []byte {
 		return append(binary.BigEndian.AppendUint16([]byte{byte(s)}, id.partition), id.leaf)

@@ -29,11 +29,11 @@ func decodeItems(payload []byte) (kv.Items, error) {
 	return i, nil
 }
 
-// itemsOf is what one item counts.
+// itemsOf returns the contribution of one item to the summary of its collection.
 func itemsOf(r entryState) kv.Items { return kv.ItemsOf(r.record, r.digest) }
 
-// ItemsOf returns what the node holds of the items of one kind under the key in a slot.
-// While the index is not complete, the error is an [IndexError].
+// ItemsOf returns a summary of the node's items of one kind under a key. own is the slot of the key's main
+// record. While the key index is being built, the error is an [IndexError].
 func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	if err := s.index.readyError(); err != nil {
 		return kv.Items{}, err
@@ -46,8 +46,8 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	return decodeItems(payload)
 }
 
-// KindsOf returns those of the kinds of which the node may have items under the key in a slot: of most keys none.
-// KindsOf reads no disk. While the index is not complete, the error is an [IndexError].
+// KindsOf returns the subset of kinds for which the key in slot own may have items. For most keys that is
+// none. It does not read the disk. While the key index is being built, the error is an [IndexError].
 func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, err error) {
 	if err := s.index.readyError(); err != nil {
 		return nil, err
@@ -67,50 +67,51 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 	return found, nil
 }
 
-// itemsChange is how the items of one kind under a key change.
+// itemsChange is a change to the summary of one collection.
 type itemsChange struct {
-	slot  kv.Slot // its key has no item's name
+	slot  kv.Slot // slot of the collection; its key has no item name
 	delta kv.Items
 }
 
-// appendItems appends that an item of a slot was replaced.
+// appendItems appends to dst the change that results from replacing the item in slot.
 func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsChange {
 	slot = keys.ItemsAddress(slot).Slot
 	by := kv.Replaced(old, next)
-	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // nearly always, if there are several
+	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // the items of one step nearly always share a collection
 		dst[last].delta = dst[last].delta.Plus(by)
 		return dst
 	}
 	return append(dst, itemsChange{slot, by})
 }
 
-// itemCount is what the round has made of the number of items of one kind under a key.
+// itemCount is the summary of one collection, including the changes of the current round.
 type itemCount struct {
 	kv.Items
 
-	slot    kv.Slot // its key has no item's name
-	stored  bool    // the engine has an entry
-	changed bool    // and it is to be another
+	slot    kv.Slot // slot of the collection; its key has no item name
+	stored  bool    // the engine has an entry for the collection
+	changed bool    // the entry must be rewritten
 }
 
-// itemCountBytes is what an entry counts towards a batch beside its keys, at most.
+// itemCountBytes is an upper bound of the bytes that an item count and its index entry add to a batch,
+// excluding their keys.
 const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItemsBytes
 
-// itemsSize returns what the entries for some changes count towards a batch, at most.
+// itemsSize returns an upper bound of the bytes that the item counts for changes add to a batch.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		n += itemCountBytes + 3*c.slot.Key.Size() // each 0 of a name is written as two bytes in the index
+		n += itemCountBytes + 3*c.slot.Key.Size() // the key occurs twice, and escaping may double its size in the index
 	}
 	return n
 }
 
-// countItems adds changes of items, which are written once for each key and transaction.
+// countItems applies changes to the round's item counts. Each count is written only once per transaction.
 func (r *round) countItems(changes []itemsChange) {
 	r.itemsSize += itemsSize(changes)
 	for _, c := range changes {
 		x := r.itemCountFor(c.slot)
 		if x.Items, x.changed = x.Plus(c.delta), true; int64(x.Records) < 0 || int64(x.Shown) < 0 {
-			r.s.index.invalidate() // it was wrong before
+			r.s.index.invalidate() // a negative count means that the stored count was wrong
 			x.Items = kv.Items{}
 		}
 		if x.Shown == 0 {
@@ -119,7 +120,7 @@ func (r *round) countItems(changes []itemsChange) {
 	}
 }
 
-// itemCountFor returns what the round has made of an entry so far.
+// itemCountFor returns the round's item count for a collection, and loads it on first use.
 func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	if i, ok := r.itemCountIndex[slot]; ok {
 		return r.itemCounts[i]
@@ -130,7 +131,7 @@ func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 	if err == nil {
 		x.Items, err = decodeItems(payload)
 	}
-	if err != nil { // no write fails for it
+	if err != nil { // an unreadable count invalidates the index but does not fail the write
 		r.s.index.invalidate()
 	}
 	x.stored = payload != nil || err != nil
@@ -146,7 +147,7 @@ func (r *round) addItemCount(x *itemCount) *itemCount {
 	return x
 }
 
-// writeItemCounts adds to the batch what was counted since the last transaction.
+// writeItemCounts adds to the batch the item counts that have changed since the last transaction.
 func (r *round) writeItemCounts() {
 	if r.itemsSize == 0 {
 		return
@@ -172,16 +173,15 @@ func (r *round) writeItemCounts() {
 	}
 }
 
-// ScanItems calls fn with the items of one kind under a key, in the order of their
-// names, from first on, with the same promises as [Store.ScanPartition]. own is the
-// slot of the key's own record.
+// ScanItems calls fn with the items of a collection in name order, starting at first. own is the slot of the
+// key's main record. It gives the same guarantees as [Store.ScanPartition].
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
 	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
 }
 
-// AnyItem returns the name of an item of one kind under a key, which a random number chooses
-// among all that have a record, removed ones too; empty if there is none.
+// AnyItem returns the name of the item of a collection that a random number selects, or "" if there are no
+// items. Removed items whose tombstone still exists can be selected too.
 func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name string, err error) {
 	items, err := s.ItemsOf(own, kind)
 	if err != nil || items.Records == 0 {
@@ -207,14 +207,16 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 }
 
 const (
-	// manyRemoved is the number of removed items from which on it pays to skip them.
+	// manyRemoved is the number of removed items at which a live (in-memory) index of a collection pays off.
 	manyRemoved = 128
-	// longWalk is the number of items from which on it pays to find a position in memory.
+	// longWalk is the number of items above which finding a position with a live index is cheaper than
+	// scanning to it.
 	longWalk = 1024
 )
 
-// readLiveIndex calls fn with the live index of a collection, which it builds if need be. It returns false if there is no room
-// for one, or another read is building it. It must not be called by the committing goroutine.
+// readLiveIndex calls fn with the live (in-memory) index of a collection, and builds the index first if
+// necessary. It returns false if there is no memory for it, or if another read is building it. The commit
+// goroutine must not call it.
 func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*liveindex.Index)) bool {
 	if s.live.Read(own, kind, since, fn) {
 		return true
@@ -229,22 +231,24 @@ func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn fu
 	return s.live.Build(own, kind, since, betweenCommits, scan) && s.live.Read(own, kind, since, fn)
 }
 
-// HasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
+// HasManyRemoved reports whether a collection has so many removed or expired items that building an in-memory
+// index of the rest pays off.
 func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // 0 if some have expired
+	shown, _ := items.Count(since) // returns 0 if some items have expired
 	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
-// LiveItems returns the names of up to limit items from first on, in order, without those that show nothing of since or
-// later. If ok is false, [Store.ScanItems] must tell: few items are removed, or there is no room for an index.
+// LiveItems returns the names of up to limit items in order, starting at first. It omits removed items and
+// items last written before since. If ok is false, the caller must use [Store.ScanItems]: either few items
+// are removed, or there is no memory for an index.
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
 	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *liveindex.Index) { names = x.Names(first, limit) })
 	return names, ok
 }
 
-// AnyLiveItem is [Store.AnyItem], but in a large collection it chooses only among the items that show something of since
-// or later.
+// AnyLiveItem is like [Store.AnyItem], but in a large collection it skips removed items and items last
+// written before since.
 func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
 	choose := func(x *liveindex.Index) { name = x.PickName(random) }
 	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {
@@ -253,22 +257,22 @@ func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since 
 	return s.AnyItem(own, kind, random)
 }
 
-// A scan costs far more than a look at a record in memory. So the items of a small
-// collection are also kept together in the cache, under the sum of their digests: what is
-// kept under another sum than the present one is not theirs any more.
+// An engine scan costs far more than a cache lookup, so the items of a small collection are also cached
+// together as one entry. The entry includes the XOR of the items' digests, and is stale once that differs
+// from the collection's current XOR.
 
-// MaxKept is how many records a collection has at most that is kept together.
+// MaxSmallCollection is the largest number of item records in a collection that is cached as a whole.
 const MaxKept = 64
 
-// Item is an item with its record.
+// Item is one element of a collection, with its record.
 type Item struct {
 	Name   string
 	Record kv.Record
 }
 
-// Collection returns the items of one kind under a key, in the order of their names, if
-// they are few and surely all that were ever stored. own is the slot of the key's own
-// record. Without scan it returns only what is kept in memory. The records have no Mine.
+// SmallCollection returns all items of a collection in name order. own is the slot of the key's main record.
+// ok is false if the collection is too large, or if the result might be incomplete. Unless scan is set, the
+// items are read only from the cache. The Mine field of the returned records is zero.
 func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
 	summary, err := s.ItemsOf(own, kind)
 	if err != nil || summary.Records > MaxKept {
@@ -291,7 +295,8 @@ func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []It
 	return s.scanCollection(own, kind, summary, key)
 }
 
-// scanCollection scans a small collection and keeps it.
+// scanCollection reads a small collection from the engine, checks it against summary, and caches it under
+// key.
 func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, key []byte) (items []Item, ok bool) {
 	var found kv.Items
 	encoded := binary.AppendUvarint(binary.BigEndian.AppendUint64(nil, summary.Sum), summary.Records)
@@ -305,7 +310,7 @@ func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, 
 		return nil
 	})
 	if err != nil || found.Sum != summary.Sum || found.Records != summary.Records {
-		return nil, false // it changed meanwhile, or the disk hides some
+		return nil, false // the collection changed during the scan, or damage hides some items
 	}
 	if len(encoded) <= readcache.MaxRecordBytes && s.cache.Backend != nil {
 		s.cache.Backend.Set(key, encoded)
@@ -317,14 +322,16 @@ func (s *Store) scanDigested(from, to []byte, fn func(keys.Address, digestedReco
 	return scanEntries(s, from, to, decodeDigested, fn)
 }
 
-// collectionKey is a key of the cache that the engine has not.
+// collectionKey returns the cache key of a whole collection. Its first byte is 0, so it differs from every
+// storage key.
 func collectionKey(own kv.Slot, kind kv.ItemKind) []byte {
 	key := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
 	key[0] = 0
 	return key
 }
 
-// decodeCollection returns what is kept, if it is what is there now.
+// decodeCollection decodes a cached collection. ok is false if the collection does not match summary and is
+// therefore stale.
 func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	rd := wire.NewReader(b)
 	if rd.Uint64() != summary.Sum || rd.Uvarint() != summary.Records {
@@ -342,8 +349,9 @@ func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	return items, rd.Close() == nil
 }
 
-// HasItems reports whether any slot holds, as the step has made it so far, an item of
-// a kind under key whose name begins with prefix. One that cannot be read counts too.
+// HasItems reports whether the store has an item of the given kind under key whose name begins with prefix.
+// It considers local, hint and quarantined records, includes this step's changes, and also counts damaged
+// items.
 func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error) {
 	for i := range tx.slots {
 		x := &tx.slots[i]
@@ -354,7 +362,7 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 		}
 	}
 	if !tx.round.s.Takes(kv.SchemaItems) {
-		return false, nil // no item was ever stored
+		return false, nil // the store has never held an item
 	}
 	for _, target := range append([]kv.NodeID{0, kv.Quarantine}, tx.HintTargets()...) {
 		mayHave, err := tx.mayHaveHints(target, partition)
@@ -372,8 +380,8 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 	return false, nil
 }
 
-// mayHaveHints reports whether there may be hints for a node in a partition: mostly there are
-// none, and one look saves many. Who keeps its own records is not asked.
+// mayHaveHints reports whether the store may have hint records for target in a partition. Usually it has
+// none, and this one lookup saves many. For target 0, the local records, it returns true without a lookup.
 func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	if target == 0 {
 		return true, nil
@@ -395,8 +403,8 @@ func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 
 var errFound = errors.New("found")
 
-// hasRecord reports whether a record is stored under a key that begins with prefix,
-// and the step has not removed it.
+// hasRecord reports whether a record exists whose storage key begins with prefix, taking into account the
+// changes of this step and its round.
 func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	for _, written := range tx.round.written.list {
 		if bytes.HasPrefix(written.key, prefix) && tx.recordExists(written.key, false) {
@@ -416,8 +424,8 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	return false, err
 }
 
-// recordExists reports whether a record is there after what the step and its round made of
-// it; otherwise tells of one that neither has touched.
+// recordExists reports whether a record exists after the changes of this step and its round. It returns
+// ifUntouched if neither has touched the record.
 func (tx *Tx) recordExists(key []byte, ifUntouched bool) bool {
 	if i := tx.findKey(key); i >= 0 && tx.slots[i].isKnown() {
 		return !tx.slots[i].currentRecord().Absent()

@@ -19,8 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// However a small collection changes, what is returned of it is what is stored, whether it
-// is kept in memory or not.
+// After any change, SmallCollection returns the stored items, both from a scan and from the cache.
 func TestCollectionIsWhatIsStored(t *testing.T) {
 	o := options(1)
 	o.Cache = &memory.Cache{}
@@ -38,7 +37,7 @@ func TestCollectionIsWhatIsStored(t *testing.T) {
 		if _, ok := s.Collection(own, kv.ItemSet, false); ok {
 			kept++
 		}
-		for _, scan := range []bool{true, false} { // the second time from memory
+		for _, scan := range []bool{true, false} { // the second call reads from the cache
 			got, ok := s.Collection(own, kv.ItemSet, scan)
 			var want []storage.Item
 			err := s.ScanItems(own, kv.ItemSet, "", func(name string, r kv.Record) error {
@@ -55,7 +54,7 @@ func TestCollectionIsWhatIsStored(t *testing.T) {
 			}
 		}
 	}
-	if kept > 60 { // only where the last change left nothing
+	if kept > 60 { // without a scan, only an empty collection can be returned after a change
 		t.Errorf("%d times what was kept before a change passed for what is there", kept)
 	}
 }
@@ -73,7 +72,7 @@ func TestLargeCollectionsAreNotKept(t *testing.T) {
 	}
 }
 
-// shelf remembers which records there are.
+// itemModel is a model of which records exist.
 type shelf struct {
 	t     *testing.T
 	seed  uint64
@@ -92,7 +91,7 @@ func (s *shelf) pick() kv.Slot {
 	return at
 }
 
-// step makes some changes, and compares what the store says of items.
+// step makes random changes, and compares the result of HasItems with the model.
 func (s *shelf) step(tx *storage.Tx) error {
 	for range s.rnd.IntN(4) {
 		at, c := s.pick(), storage.Change{}
@@ -111,8 +110,7 @@ func (s *shelf) step(tx *storage.Tx) error {
 	return nil
 }
 
-// Steps know which items there are, whether an earlier commit stored them, the same
-// one or the step itself.
+// HasItems sees items from earlier commits, from earlier steps of the same round, and from the step itself.
 func TestHasItems(t *testing.T) {
 	for seed := range trials.Of(200) {
 		s := open(t, memory.New(), options(1))
@@ -149,7 +147,8 @@ func (e *scanCounter) Scan(from, to []byte, fn func(key, value []byte) error) er
 	})
 }
 
-// A live index agrees with the records through changes during and after its construction, and spares reads all scans.
+// A live index matches the records despite changes during and after its construction, and reads that use it
+// do not scan.
 func TestLiveIndex(t *testing.T) {
 	eng := &scanCounter{Engine: memory.New().Open()}
 	s, err := storage.Open(eng, options(1))
@@ -173,7 +172,7 @@ func TestLiveIndex(t *testing.T) {
 			at := place(own.Key.Of(kv.ItemZSet, strconv.Itoa(random.IntN(3000))))
 			all.Add(1)
 			for s.Submit(storage.Update{Slot: at, Apply: fn, Done: func(error) { all.Done() }}) != nil {
-				mustSubmit(t, s, own, false, same) // the queue is full
+				mustSubmit(t, s, own, false, same) // the queue is full, so wait for it to drain
 			}
 		}
 	}

@@ -11,44 +11,41 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// journal is how the trees survive. Each transaction that writes records of the
-// node's own carries one entry with the deltas of exactly these records, so
-// that both are lost or neither. Entries are numbered without gaps. A
-// [checkpoint] now and then writes the trees as pages and deletes the entries
-// that the pages contain. When the store is opened, the entries are replayed
-// onto the pages.
+// journal makes the in-memory Merkle trees recoverable. Each transaction that writes local records includes
+// one journal entry with the tree deltas of exactly these records, so a crash loses both or neither. Entries
+// are numbered consecutively. From time to time a [checkpoint] writes the trees as pages and deletes the
+// entries that the pages cover. Open replays the remaining entries onto the pages.
 //
-// A crash may take any of the transactions that were not synced. Deltas commute,
-// but a record that was written twice may have lost the first of the two alone:
-// the second delta then starts from a digest that the tree never held. So, if
-// an entry is missing that is followed by others, the leaves that those others
-// touch, and only they, are made anew from the records. For that each
-// transaction that writes a record has an entry, and lists the leaf, whether its
-// digest changes or not.
+// A crash may lose any of the unsynced transactions. Deltas commute, but if a record was written twice and
+// only the first write is lost, the second delta starts from a digest that the tree never contained. So if
+// the entry numbers have a gap, Open rebuilds from their records the leaves that the entries after the gap
+// touch. For this to work, an entry lists the leaf of every record written, even if its digest is unchanged.
 //
-// Only the committing goroutine touches it.
+// Only the commit goroutine uses the journal.
 type journal struct {
-	first, next    uint64 // entries from first on and before next may be there
-	entries, bytes int    // since the last checkpoint began
+	first, next    uint64 // the entries that may exist are numbered first to next-1
+	entries, bytes int    // number and size of the entries written since the last checkpoint began
 	checkpoint     *checkpoint
-	damagedKeys    [][]byte // damaged keys that go with the next checkpoint
+	damagedKeys    [][]byte // storage keys of damaged entries, which the next checkpoint deletes
 }
 
-// checkpoint is the writing of pages, which goes along with the updates: a part in each
-// round's transaction, and syncs beside them. Its pages hold the trees of the moment at
-// which it began, and are written once all entries up to then are durable, so that no page
-// ever contains what a crash may take. Once the pages are synced, the mark says up to where
-// entries are needed no more, and those are deleted. Whatever part of this a crash takes,
-// pages and entries still make the trees: each page says which entries it contains, and no
-// entry goes before all pages are durable.
+// checkpoint is a running job that writes the changed Merkle trees as pages. It does not block writes: each
+// round commits a part of it, and its syncs run in the background.
+//
+// The pages hold the trees as of the start of the checkpoint. They are written only after all journal entries
+// up to that point are durable, so a page never contains a write that a crash can lose. Once the pages are
+// synced, the journal mark is advanced and the entries up to it are deleted.
+//
+// The trees can be recovered after a crash at any stage, because each page names the last entry that it
+// covers, and no entry is deleted until all pages are durable.
 type checkpoint struct {
-	lastEntry uint64 // the last entry that the pages contain
+	lastEntry uint64 // number of the last journal entry that the pages cover
 	trees     []frozenTree
 	stage     checkpointStage
-	requested checkpointStage // a sync was asked for that leads there
+	requested checkpointStage // stage that a requested background sync will advance to
 }
 
-// checkpointStage is what a checkpoint does next.
+// checkpointStage is the next action of a checkpoint.
 type checkpointStage uint8
 
 const (
@@ -58,27 +55,25 @@ const (
 	deleteEntries
 )
 
-// What a checkpoint adds to a round at least.
+// The work that a checkpoint adds to one round: at least checkpointBytes of pages, or up to checkpointDeletes
+// deletions of journal entries.
 const (
 	checkpointBytes   = 32 << 10
 	checkpointDeletes = 64
 )
 
-// pageBudget returns up to how many bytes pages are added to a batch of that size, where
-// one transaction takes most: as much as the round writes itself. The last page may go
-// beyond that.
+// pageBudget returns how many bytes of pages to add to a batch of the given size, if a transaction holds
+// limit bytes. The budget grows with the batch, up to half a transaction. The last page may exceed it.
 func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
-// maxEntryDeltas bounds the deltas of one entry, except for those of a single
-// step.
+// maxEntryDeltas limits the number of deltas in one journal entry. The deltas of one step are never split,
+// and may exceed it.
 const maxEntryDeltas = 8 << 10
 
-// journalMarkAddress is where the number of the last entry is that pages made
-// superfluous.
+// journalMarkAddress locates the journal mark: the number of the last entry that all pages cover.
 var journalMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "trees"}
 
-// deltasSize returns what the entry with n deltas counts towards a batch, at
-// most.
+// deltasSize returns an upper bound of the bytes that a journal entry with n deltas adds to a batch.
 func deltasSize(n int) int {
 	if n == 0 {
 		return 0
@@ -86,27 +81,28 @@ func deltasSize(n int) int {
 	return engine.OpOverhead + 16 + keys.EnvelopeBytes + merkle.MaxDeltasHeader + n*merkle.MaxDeltaBytes
 }
 
-// nextEntryOp returns the operation that writes the next entry.
+// nextEntryOp returns the operation that writes the next journal entry.
 func (j *journal) nextEntryOp(deltas []merkle.Delta) engine.Op {
 	key := keys.JournalAddress(j.next).Bytes()
 	envelope := keys.NewEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
 	return engine.Op{Key: key, Value: keys.Seal(key, merkle.AppendDeltas(envelope, deltas))}
 }
 
-// entryCommitted notes that the next entry, with n deltas, is committed.
+// entryCommitted advances the journal after an entry with n deltas has been committed.
 func (j *journal) entryCommitted(n int) {
 	j.next++
 	j.entries++
 	j.bytes += n * merkle.MaxDeltaBytes
 }
 
-// needsCheckpoint reports whether as much was written since the last checkpoint began as the options
-// want to see replayed.
+// needsCheckpoint reports whether the entries written since the last checkpoint began have reached the limits
+// in o.
 func (j *journal) needsCheckpoint(o *Options) bool {
 	return j.entries >= o.JournalLen || j.bytes >= o.JournalBytes
 }
 
-// maybeCheckpoint begins one after a round if it is due, and has the disk sync for it.
+// maybeCheckpoint runs after each round. It begins a checkpoint if one is due, and arranges the sync that a
+// running checkpoint is waiting for.
 func (s *Store) maybeCheckpoint() {
 	if s.counts.failed.Load() {
 		return
@@ -119,7 +115,7 @@ func (s *Store) maybeCheckpoint() {
 	}
 }
 
-// checkpointAll makes whole checkpoints until the journal is empty.
+// checkpointAll runs checkpoints to completion until the journal is empty.
 func (s *Store) checkpointAll() error {
 	for {
 		r := round{s: s}
@@ -141,8 +137,8 @@ func (s *Store) checkpointAll() error {
 	}
 }
 
-// finalCheckpoint leaves nothing to be replayed. If that cannot be, the entries
-// are still there. The error says that the disk failed.
+// finalCheckpoint empties the journal on Close, so that the next Open has nothing to replay. If the disk is
+// full or the engine is closed, the entries simply remain. An error means that the disk failed.
 func (s *Store) finalCheckpoint() error {
 	if s.counts.failed.Load() {
 		return nil
@@ -154,17 +150,17 @@ func (s *Store) finalCheckpoint() error {
 	return err
 }
 
-// beginCheckpoint freezes the trees between two rounds.
+// beginCheckpoint freezes the changed trees for a new checkpoint. It must be called between two rounds.
 func (s *Store) beginCheckpoint() {
 	j := &s.journal
 	j.checkpoint = &checkpoint{lastEntry: j.next - 1, trees: s.trees.freezeDirty()}
 	j.entries, j.bytes = 0, 0
 }
 
-// needsSync reports whether a checkpoint waits until what it wrote is durable.
+// needsSync reports whether the checkpoint is waiting for a sync.
 func (c *checkpoint) needsSync() bool { return c.stage == syncEntries || c.stage == syncPages }
 
-// syncCheckpoint moves a checkpoint on once all that is committed is durable.
+// syncCheckpoint advances c to its next stage once all commits so far are durable.
 func (s *Store) syncCheckpoint(c *checkpoint) {
 	next := c.stage + 1
 	switch {
@@ -173,7 +169,7 @@ func (s *Store) syncCheckpoint(c *checkpoint) {
 	case s.asyncSync.engine == nil:
 		r := round{s: s}
 		if r.flush(true); r.err != nil {
-			_ = s.handleCommitError(r.err) // whoever comes next is told
+			_ = s.handleCommitError(r.err) // later writes receive the error
 			return
 		}
 		c.stage = next
@@ -187,8 +183,7 @@ func (s *Store) syncCheckpoint(c *checkpoint) {
 	}
 }
 
-// advanceCheckpoint commits a part of what a checkpoint writes, together with what the round has to
-// commit.
+// advanceCheckpoint adds the next part of the running checkpoint, if any, to the batch and commits the batch.
 func (r *round) advanceCheckpoint() {
 	c := r.s.journal.checkpoint
 	if c == nil || c.needsSync() || r.err != nil {
@@ -205,7 +200,7 @@ func (r *round) advanceCheckpoint() {
 	}
 }
 
-// addPages adds some pages to the batch. What it returns is to be called once they are
+// addPages adds some of the checkpoint's pages to the batch. The caller must call done once they are
 // committed.
 func (r *round) addPages(c *checkpoint) (done func()) {
 	var pages []engine.Op
@@ -222,8 +217,8 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 	}
 }
 
-// deleteEntries has the batch set the mark and delete some entries that the pages contain.
-// What it returns is to be called once that is committed.
+// deleteEntries adds to the batch the new journal mark and the deletion of some entries that the pages cover.
+// The caller must call done once the batch is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()
@@ -245,13 +240,14 @@ func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	}
 }
 
-// frozenTree is a tree as it was at one moment.
+// frozenTree is an immutable snapshot of a Merkle tree.
 type frozenTree struct {
 	id     merkle.ID
 	leaves *merkle.Tree
 }
 
-// A pageOp is the number of the last entry that it contains, then the tree.
+// pageOp returns the operation that writes the tree as a page. A page holds the number of the last journal
+// entry that it covers, followed by the tree.
 func (f frozenTree) pageOp(lastEntry uint64) engine.Op {
 	key := keys.PageAddress(f.id).Bytes()
 	envelope := binary.AppendUvarint(keys.NewEnvelope(4<<10), lastEntry)

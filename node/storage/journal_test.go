@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Whatever a round writes, the pages that go along with it fit into one transaction.
+// The checkpoint pages that one round adds fit into one transaction, whatever the size of the round's batch.
 func TestPagesFit(t *testing.T) {
 	full := new(merkle.Tree)
 	for i := range full {

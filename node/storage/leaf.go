@@ -13,11 +13,11 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// leafSet is one leaf of the trees of a partition, by n_max, without those that
-// are empty.
+// leafSet holds one leaf of each Merkle tree of a partition, keyed by the tree's n_max. Empty leaves are
+// omitted.
 type leafSet map[uint8]merkle.Leaf
 
-// digestedRecord is a record with what its digest is made of.
+// digestedRecord is a record together with the canonical encoding from which its digest is computed.
 type digestedRecord struct {
 	record    kv.Record
 	canonical []byte
@@ -39,22 +39,21 @@ func decodeOutlined(payload []byte) (digestedRecord, error) {
 
 func (d digestedRecord) digest(key kv.Key) uint64 { return kv.Digest(key, d.canonical) }
 
-// ScanLeaf calls fn with every record of a leaf and with its digest, with the
-// same promises as [Store.ScanPartition].
+// ScanLeaf calls fn with every record of a Merkle leaf and its digest. It gives the same guarantees as
+// [Store.ScanPartition].
 func (s *Store) ScanLeaf(partition uint16, leaf uint8, fn func(key kv.Key, r kv.Record, digest uint64) error) error {
 	return s.ScanLeaves(partition, leaf, leaf, kv.Key{}, fn)
 }
 
-// ScanLeaves does so with the leaves from first to last, whose records are
-// contiguous, from the record that comes after a key of theirs; from their first
-// one if that is zero. If damaged records were left out before fn failed, the
-// error matches [ErrCorrupt] as well as fn's, and [DamagedLeaves] tells where they are.
+// ScanLeaves is like [Store.ScanLeaf] for the leaves from first to last. Unless after is zero, the scan
+// starts after that key, which must belong to one of the leaves. If the scan skipped damaged records, the
+// error matches [ErrCorrupt] in addition to any error of fn, and [DamagedLeaves] returns their leaves.
 func (s *Store) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, after, decodeDigested, fn)
 }
 
-// ScanOutlines is ScanLeaves for who compares replicas: of the records fn gets NMax and
-// Clock alone.
+// ScanOutlines is like [Store.ScanLeaves], but decodes only the NMax and Clock of each record, which is
+// enough to compare replicas.
 func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, kv.Key{}, decodeOutlined, fn)
 }
@@ -87,7 +86,7 @@ func (s *Store) scanLeaves(
 	return errors.Join(err, damaged)
 }
 
-// leavesError says in which leaves records are damaged.
+// leavesError is a scan error that lists the leaves with damaged records.
 type leavesError struct {
 	error
 
@@ -96,8 +95,8 @@ type leavesError struct {
 
 func (e *leavesError) Unwrap() error { return e.error }
 
-// DamagedLeaves returns the leaves in which records were left out, according to an error
-// of [Store.ScanLeaves].
+// DamagedLeaves returns the leaves in which [Store.ScanLeaves] skipped damaged records, given the error that
+// it returned.
 func DamagedLeaves(err error) []uint8 {
 	if e, ok := errors.AsType[*leavesError](err); ok {
 		return e.leaves
@@ -105,21 +104,18 @@ func DamagedLeaves(err error) []uint8 {
 	return nil
 }
 
-// LeafEmpty reports whether the trees have no record in a leaf, without a look
-// at the disk.
+// LeafEmpty reports whether a leaf has no records according to the Merkle trees. It does not read the disk.
 func (s *Store) LeafEmpty(partition uint16, leaf uint8) bool {
 	return len(s.trees.getLeaf(partition, leaf)) == 0
 }
 
-// CheckLeaf compares the records of a leaf with the trees. It returns nil if
-// they agree, [ErrLeaf] if they do not or if a record is damaged, and any other
-// error if that could not be found out. It is safe beside writes: only where
-// they interfere it begins in its turn among them, so that it must not be
-// called by the committing goroutine.
+// CheckLeaf compares the records of a leaf with the Merkle trees. It returns nil if they match,
+// [ErrLeafMismatch] if they differ or a record is damaged, and another error if the check failed. It is safe
+// during writes. It may wait for the commit goroutine, which therefore must not call it.
 func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
 	if s.trees.leafCount(partition, leaf) <= keyfilter.LargeLeaf {
-		// The trees follow a commit a moment after the engine shows it: what differs is
-		// looked at again.
+		// The trees are updated shortly after a commit becomes visible in the engine, so a mismatch may be
+		// transient. It is checked again below.
 		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeaf) {
 			return err
 		}
@@ -143,8 +139,8 @@ func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// readLeaf makes a leaf of all trees of a partition from the records that can
-// be read, and calls met with each.
+// readLeaf computes a leaf of all trees of a partition from its readable records, and calls visit for each
+// record.
 func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address)) (leafSet, scanDamage, error) {
 	from, to := keys.LeafRange(partition, leaf)
 	sets, d, err := s.readLeaves(from, to, visit)
@@ -153,8 +149,7 @@ func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address))
 
 func ignoreAddress(keys.Address) {}
 
-// readLeaves does so for all leaves in a range of storage keys that does not
-// leave a partition.
+// readLeaves is like readLeaf for all leaves in a key range, which must lie within one partition.
 func (s *Store) readLeaves(from, to []byte, visit func(keys.Address)) (map[uint8]leafSet, scanDamage, error) {
 	sets := make(map[uint8]leafSet)
 	d, err := scanReadable(s, from, to, decodeDigested, func(at keys.Address, r digestedRecord) error {
@@ -169,18 +164,18 @@ func (s *Store) readLeaves(from, to []byte, visit func(keys.Address)) (map[uint8
 	return sets, d, err
 }
 
-// RebuildLeaf makes a leaf of all trees of a partition anew from the records
-// that can be read, and removes what has no key of a record: a damaged one became
-// that, which nobody would ever replace. An error says that nothing will happen; done is called once
-// otherwise, as that of an [Update] is.
+// RebuildLeaf queues a task that recomputes a leaf of the Merkle trees from its readable records. The task
+// also deletes entries whose storage key is damaged, because no write would ever replace them. If RebuildLeaf
+// returns nil, done is called exactly once, as for an [Update]. Otherwise nothing happens.
 func (s *Store) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
 	run := func(r *round) (bool, error) { return true, r.rebuildLeaf(partition, leaf) }
 	return s.queue.put(task{run: run, done: done})
 }
 
-// rebuildLeaf adds to the round what is wrong with a leaf of the trees.
+// rebuildLeaf recomputes and reindexes a leaf from its readable records, marks it as damaged, and adds the
+// corrections of the Merkle trees to the round.
 func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
-	r.flush(false) // so that trees and engine are of one moment
+	r.flush(false) // make the trees and the engine reflect the same commits
 	if r.err != nil {
 		return r.err
 	}
@@ -192,9 +187,10 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	if err != nil {
 		return err
 	}
-	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf)) // since it was noted
+	// the damage is new, or has grown since the leaf was marked
+	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf))
 	if lost {
-		// What was read from the cache may be what the disk has lost.
+		// The caches may still hold records that the disk has lost.
 		r.losses++
 		r.written.reset()
 		r.s.cache.Reset()
@@ -215,8 +211,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// correctionDeltas returns the deltas that turn what the trees have of a leaf into
-// what was found.
+// correctionDeltas returns the deltas that change a leaf of the Merkle trees from have to found.
 func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkle.Delta {
 	all := make(leafSet)
 	maps.Copy(all, have)
@@ -230,23 +225,23 @@ func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkl
 	return out
 }
 
-// A leaf that holds a large collection takes long to read: writes neither wait for that
-// nor keep it from an end, and whoever else wants to know waits for the one who reads.
+// Reading a leaf that holds a large collection takes a long time. The code below checks such a leaf without
+// blocking writes and without being disturbed by them. Concurrent checks of one leaf share one scan.
 
-// leafChecks are the leaves that are being compared with their records. It is safe for
-// concurrent use.
+// leafChecks tracks the leaves that are being compared with their records. It is safe for concurrent use.
 type leafChecks struct {
 	mu      sync.Mutex
 	running map[leafID]*leafCheck
 }
 
-// leafCheck is one comparison.
+// leafCheck is a running comparison of one leaf with its records.
 type leafCheck struct {
 	done chan struct{}
-	err  error // once that is closed
+	err  error // result of the comparison; valid once done is closed
 }
 
-// runShared runs check unless it is under way, and returns what it came to.
+// runShared runs check and returns its result. If the leaf is already being checked, it waits for that
+// check's result instead.
 func (c *leafChecks) runShared(id leafID, check func() error) error {
 	c.mu.Lock()
 	c2, joins := c.running[id]
@@ -270,7 +265,8 @@ func (c *leafChecks) runShared(id leafID, check func() error) error {
 	return c2.err
 }
 
-// leafScan is a scan of a leaf, and what its trees had when it began.
+// leafScan holds the result of scanning a leaf's records (got), and the state of the leaf in the Merkle trees
+// when the scan began (want).
 type leafScan struct {
 	want, got leafSet
 	hashes    []uint64
@@ -278,14 +274,14 @@ type leafScan struct {
 	err       error
 }
 
-// checkLeafConcurrently compares a leaf with its records as both were at one moment, while writes go
-// on.
+// checkLeafConcurrently compares a leaf of the Merkle trees with its records, taking both from the same point
+// in time. Writes continue during the scan.
 func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 	var r leafScan
 	ended := make(chan struct{})
 	err := s.runTask(task{run: func(*round) (bool, error) {
-		// Between two commits trees and engine agree, and a scan shows the moment of its
-		// beginning.
+		// The trees and the engine agree between two commits, and a scan sees the state at its start. So hold
+		// up the commit goroutine only until the scan has started.
 		r.want = s.trees.beginLeafScan(partition, leaf)
 		begun := make(chan struct{})
 		begin := sync.OnceFunc(func() { close(begun) })
@@ -311,7 +307,7 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 	return err
 }
 
-// verify returns [ErrLeaf] if the records are not what the trees say.
+// verify returns [ErrLeafMismatch] if the scanned records are damaged or do not match the Merkle trees.
 func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	name := fmt.Sprintf("leaf %d of partition %d", leaf, partition)
 	switch {
@@ -327,8 +323,8 @@ func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// beginLeafScan returns a leaf of the trees, and has the keys noted that it gets from then on,
-// until studied is called.
+// beginLeafScan returns the current state of a leaf, and starts to collect the keys that are added to it
+// until endLeafScan is called.
 func (ts *trees) beginLeafScan(partition uint16, leaf uint8) leafSet {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -339,8 +335,8 @@ func (ts *trees) beginLeafScan(partition uint16, leaf uint8) leafSet {
 	return ts.getLeafLocked(partition, leaf)
 }
 
-// endLeafScan makes known the keys that were in a leaf when its study began, by their hashes,
-// and those that came since. None says that it is not known which there were.
+// endLeafScan rebuilds the Bloom filter of a leaf from the key hashes that the scan found, plus the keys
+// added during the scan. If hashes is empty, the leaf's keys are unknown and the filter is left as it is.
 func (ts *trees) endLeafScan(partition uint16, leaf uint8, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -359,7 +355,7 @@ func (ts *trees) endLeafScan(partition uint16, leaf uint8, hashes []uint64) {
 	ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
 }
 
-// noteScannedKey notes new keys of leaves that are being read. mu is held.
+// noteScannedKey remembers a new key if its leaf is being scanned. ts.mu must be held.
 func (ts *trees) noteScannedKey(k newKey) {
 	id := leafID{k.partition, k.leaf}
 	if since, ok := ts.scans[id]; ok {

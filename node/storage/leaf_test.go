@@ -62,7 +62,7 @@ func TestScanLeafFollowsTheTree(t *testing.T) {
 	}
 }
 
-// A partition can be read in parts, and any run of its leaves.
+// ScanLeaves can read a partition in several calls, and any range of its leaves.
 func TestScanLeaves(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for i := range 300 {
@@ -122,7 +122,7 @@ func TestScanLeaves(t *testing.T) {
 	wantError(t, "after no key", s.ScanLeaves(3, 0, 255, kv.Key{Name: "x"}, nil), storage.ErrBadKey)
 }
 
-// Damage is told of also where the one who reads has enough.
+// A scan reports the damage that it has skipped, even if the callback stops it early.
 func TestScanTellsOfDamageBeforeItsEnd(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
@@ -143,8 +143,8 @@ func TestScanTellsOfDamageBeforeItsEnd(t *testing.T) {
 
 var errEnough = errors.New("enough")
 
-// A large leaf is compared while it is written to; afterwards it is known of all its keys,
-// the new ones too, that they are there, and of others that they never were.
+// A large leaf can be checked during writes. Afterwards its Bloom filter contains all its keys, including the
+// new ones, and excludes most other keys.
 func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))

@@ -13,26 +13,25 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Change is what an update makes of a record.
+// Change describes how an update modifies a record.
 type Change struct {
-	// Record replaces what is stored; an absent one removes it.
+	// Record replaces the stored record. An absent record deletes it.
 	Record kv.Record
-	// Encoded is what [kv.AppendRecord] makes of Record, where that is known; nil
-	// elsewhere. It is not kept.
+	// Encoded optionally holds the result of [kv.AppendRecord] for Record, which saves encoding it again. The
+	// store does not retain the slice.
 	Encoded []byte
-	// Blobs are the external values that Record holds live and the old record
-	// did not. Others are ignored, save that a blob of a value held before is
-	// written again, which repairs a damaged one.
+	// Blobs holds the large (external) values that Record refers to and the old record did not. A blob for a
+	// value that is already stored is written again, which repairs a damaged value. Other blobs are ignored.
 	Blobs []kv.Blob
-	// Quiet says that clients are shown what they were shown before: who watches is not told.
+	// Quiet marks a change that clients cannot observe. Watchers are not notified of it.
 	Quiet bool
-	// Same says that there is nothing to write: what is stored is as it should
-	// be. Record and Blobs are ignored.
+	// Unchanged says that the stored record is already correct, so nothing is written. Record and Blobs are
+	// ignored.
 	Same bool
 }
 
-// MissingBlobError says which external values a record refers to that were
-// neither supplied nor kept. It wraps [ErrMissingBlob].
+// MissingBlobError lists the large values that a record refers to but that are neither supplied nor already
+// stored. It wraps [ErrMissingBlob].
 type MissingBlobError struct {
 	Slot kv.Slot
 	Dots []vclock.Dot
@@ -45,31 +44,32 @@ func (e *MissingBlobError) Error() string {
 // Unwrap returns [ErrMissingBlob].
 func (e *MissingBlobError) Unwrap() error { return ErrMissingBlob }
 
-// writePlan is one or several changes turned into operations. After an error it is of
-// no use.
+// writePlan holds the engine operations for one or more changes. After a method has returned an error, the
+// plan must be reset.
 type writePlan struct {
-	// pieces are new and immutable. They must be durable no later than entry.
+	// pieces writes the new, immutable pieces of large values and entries. They must become durable no later
+	// than the operations in entry.
 	pieces []engine.Op
-	// entry holds the record and the deletion of what it no longer refers to.
+	// entry writes the records, and deletes the pieces that they have stopped referring to.
 	entry []engine.Op
-	// reusesPieces is set if the record refers to values that earlier commits wrote.
+	// reusesPieces is set if a record refers to large values that earlier commits wrote.
 	reusesPieces bool
-	// deltas are the changes of the trees that go with entry, keys what is new in them, and
-	// items the changes of the numbers of items.
+	// These are committed together with entry: the changes to the Merkle trees, the keys that are new to the
+	// trees, and the changes to item counts.
 	deltas  []merkle.Delta
 	newKeys []newKey
 	items   []itemsChange
 }
 
-// reset empties the plan and keeps its memory.
+// reset empties the plan and keeps its memory for reuse.
 func (p *writePlan) reset() {
 	clear(p.pieces)
 	clear(p.entry)
 	*p = writePlan{pieces: p.pieces[:0], entry: p.entry[:0], deltas: p.deltas[:0], newKeys: p.newKeys[:0], items: p.items[:0]}
 }
 
-// addChange adds the change of what slot holds under its storage key, and returns
-// what it holds then. The errors are [ErrBadBlob] and [ErrMissingBlob].
+// addChange adds the operations that apply c to the record in slot, whose storage key is key. It returns the
+// new state of the entry. It fails with [ErrBadBlob], [ErrMissingBlob] or [ErrTooLarge].
 func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change, id func() uint64) (next entryState, err error) {
 	if err := p.addValues(slot, old.record, c); err != nil {
 		return entryState{}, err
@@ -104,7 +104,7 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 // maxLocalHeaderBytes is the largest size of the node-local header that precedes a stored record.
 const maxLocalHeaderBytes = 25
 
-// encode returns an envelope with the record in it.
+// encode returns an unsealed envelope that contains the new record.
 func (c *Change) encode() []byte {
 	if c.Encoded == nil {
 		return kv.AppendLocal(keys.NewEnvelope(maxLocalHeaderBytes+kv.SizeHint(c.Record)), c.Record)
@@ -112,9 +112,9 @@ func (c *Change) encode() []byte {
 	return append(kv.AppendMine(keys.NewEnvelope(maxLocalHeaderBytes+len(c.Encoded)), c.Record.Mine), c.Encoded...)
 }
 
-// appendDeltas appends how the trees change when old in slot becomes next. There
-// is at least one, if it changes nothing: what else becomes of the leaf may depend
-// on this record having been written, see [trees].
+// appendDeltas appends the changes to the Merkle trees for replacing old with next. It appends at least one
+// delta even if the digest is unchanged, because crash recovery must know every leaf that was written; see
+// [journal].
 func appendDeltas(dst []merkle.Delta, slot kv.Slot, old, next entryState) []merkle.Delta {
 	leaf := slot.Key.Leaf()
 	from := merkle.ID{Partition: slot.Partition, NMax: old.record.NMax}
@@ -131,7 +131,7 @@ func appendDeltas(dst []merkle.Delta, slot kv.Slot, old, next entryState) []merk
 	return append(dst, merkle.Replaced(to, leaf, old.digest, next.digest))
 }
 
-// addValues adds the external values of a change.
+// addValues adds the operations that write a change's new large values and delete those that it drops.
 func (p *writePlan) addValues(slot kv.Slot, old kv.Record, c Change) error {
 	var missing []vclock.Dot
 	for _, v := range c.Record.Live {
@@ -176,8 +176,8 @@ func holdsExternal(r kv.Record, d vclock.Dot) bool {
 	return ok && r.Live[i].Value.External
 }
 
-// addMeta adds storing fact under key, or removing it if it is nil, and returns what
-// the entry holds then.
+// addMeta adds the operations that store a metadata value under key, or delete the entry if value is nil. It
+// returns the new state of the entry.
 func (p *writePlan) addMeta(key, value []byte, oldRef keys.Reference, id func() uint64) (next entryState) {
 	if !oldRef.IsZero() {
 		p.entry = append(p.entry, keys.DeletePieces(keys.PartAddress(oldRef.ID), oldRef.Length)...)

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A record whose encoding is known is stored as one that must be encoded.
+// A change stores the same bytes whether or not it supplies the record's encoding.
 func TestEncodedOnceIsEncodedAlike(t *testing.T) {
 	value := kv.Sibling{Kind: kv.KindValue, N: 3, Length: 3, Inline: []byte("tea")}
 	rec, _ := kv.Record{}.Put(value, nil, 7, func() vclock.Actor { return 5 }, time.Time{})

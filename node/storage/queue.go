@@ -2,38 +2,38 @@ package storage
 
 import "sync"
 
-// task is one turn in the serial order of the committing goroutine.
+// task is a unit of work for the commit goroutine, which runs tasks one at a time in queue order.
 type task struct {
 	size int
-	sync bool // done with nil means: on disk
-	// run adds what the task changes to the round and says whether it does. An
-	// error is answered at once; nothing was added then. Nil: step does.
+	sync bool // success must not be reported until the data is on disk
+	// run adds the task's changes to the round, and reports whether there were any. If it returns an error,
+	// it must have added nothing, and the task fails immediately. If run is nil, step is used instead.
 	run  func(*round) (wrote bool, err error)
 	step func(*Tx) error
 	done func(error)
 }
 
-// queue holds the tasks that wait for the committing goroutine, bounded in
-// number and bytes. It is safe for concurrent use; one goroutine takes.
+// queue holds the tasks that wait for the commit goroutine, and limits their number and total size. Any
+// goroutine may add tasks, but only one may take them.
 type queue struct {
 	maxLen, maxBytes int
 
-	wake chan struct{} // holds a token when there may be something new to see
+	wake chan struct{} // signaled when a task is added or the queue is closed
 
 	mu        sync.Mutex
 	tasks     []task
 	bytes     int
-	rejectErr error // why nothing more is taken in
-	closed    bool  // await reports the end once the queue is empty, and nothing is expected
-	expected  int   // tasks that are expected
+	rejectErr error // error that put returns; nil while tasks are accepted
+	closed    bool  // awaitTask returns false once no task is queued or expected
+	expected  int   // number of tasks announced by expectTask that have not arrived
 }
 
 func newQueue(maxLen, maxBytes int) *queue {
 	return &queue{maxLen: maxLen, maxBytes: maxBytes, wake: make(chan struct{}, 1)}
 }
 
-// put appends t, or returns why it does not. An empty queue takes a task of any
-// size, so that none is refused for ever.
+// put appends t, or returns the reason for rejecting it. An empty queue accepts a task of any size, so that
+// no task is rejected forever.
 func (q *queue) put(t task) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -50,8 +50,8 @@ func (q *queue) put(t task) error {
 	return nil
 }
 
-// expectTask announces a task that arrive will add later, even if the queue is full or refuses
-// other tasks.
+// expectTask announces a task that putExpected will add later, even if the queue is full or rejects other
+// tasks.
 func (q *queue) expectTask() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -66,7 +66,7 @@ func (q *queue) putExpected(t task) {
 	q.notify()
 }
 
-// awaitTask waits until there is a task. It returns false after the end.
+// awaitTask waits until a task is queued. It returns false once the queue is closed and drained.
 func (q *queue) awaitTask() bool {
 	for {
 		q.mu.Lock()
@@ -82,8 +82,8 @@ func (q *queue) awaitTask() bool {
 	}
 }
 
-// takeBatch moves the oldest tasks to dst, up to the bounds given, but at least one
-// if there is any.
+// takeBatch moves the oldest tasks to dst, within the given limits. It always takes at least one task if the
+// queue is not empty.
 func (q *queue) takeBatch(dst []task, maxLen, maxBytes int) []task {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -99,7 +99,7 @@ func (q *queue) takeBatch(dst []task, maxLen, maxBytes int) []task {
 	return dst
 }
 
-// rejectWith makes put return err from now on. The first reason stays.
+// rejectWith makes put return err from now on. Only the first call has an effect.
 func (q *queue) rejectWith(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -108,7 +108,7 @@ func (q *queue) rejectWith(err error) {
 	}
 }
 
-// close makes await return false once the queue is empty.
+// close makes awaitTask return false once the queue is drained.
 func (q *queue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -116,7 +116,7 @@ func (q *queue) close() {
 	q.notify()
 }
 
-// depth returns how much is waiting.
+// depth returns the number and total size of the waiting tasks.
 func (q *queue) depth() (tasks, bytes int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

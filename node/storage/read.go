@@ -14,9 +14,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Get returns the record in slot, the zero Record if there is none. That there
-// is none is what this disk says; whether it counts is for the caller to know.
-// Damage is [ErrCorrupt]. The record is the caller's.
+// Get returns the record in slot, or the zero Record if this disk has none. The caller must decide whether
+// that absence can be trusted; see [Store.MayHold]. A damaged record yields [ErrCorrupt]. The caller owns the
+// returned record.
 func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
@@ -26,8 +26,8 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 	return r, err
 }
 
-// GetUnless returns the record in slot and its digest by [kv.Digest]. If the digest is
-// known, the record is left out, which spares decoding it. Without a record both are zero.
+// GetIfChanged returns the record in slot and its [kv.Digest]. If the digest equals known, it skips decoding
+// and returns a zero record. If there is no record, both results are zero.
 func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
@@ -46,8 +46,8 @@ func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint6
 	return r, digest, nil
 }
 
-// OnDisk is [Store.Get] without the record cache, whose records may be a moment
-// behind the values that they refer to: for whoever looks for damage.
+// GetUncached is like [Store.Get], but bypasses the record cache. Checks for damage use it, because a cached
+// record may briefly refer to large values that a commit has already deleted.
 func (s *Store) OnDisk(slot kv.Slot) (kv.Record, error) {
 	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
@@ -57,8 +57,8 @@ func (s *Store) OnDisk(slot kv.Slot) (kv.Record, error) {
 	return r, err
 }
 
-// getRecord returns the record stored at, whose key is given, its encoding as it is
-// stored, and, if it has parts, where they are. A copy of it will do.
+// getRecord returns the record at an address, its stored encoding, and the reference to its parts, if any.
+// key must be the address's storage key. Local records are read through the cache.
 func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.Reference, error) {
 	if at.Space != keys.SpaceRecord {
 		return s.readRecord(at, key)
@@ -74,10 +74,11 @@ func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.
 	return r, payload, ref, nil
 }
 
-// loadCached is load through the record cache, of a record or a number of items.
+// loadCached is like loadPayload, but uses the Bloom filters and the record cache. The address must be that
+// of a local record or an item count.
 func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
-	if at.Space == keys.SpaceItems && isAbsent() { // of most keys
+	if at.Space == keys.SpaceItems && isAbsent() { // most keys have no items, so consult the filter before the cache
 		return nil, keys.Reference{}, nil
 	}
 	if payload, ok := s.cache.Get(key); ok {
@@ -97,7 +98,7 @@ func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference,
 	return payload, ref, nil
 }
 
-// readRecord is record without the cache.
+// readRecord is like getRecord, but bypasses the cache.
 func (s *Store) readRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.Reference, error) {
 	payload, ref, err := s.loadPayload(at, key)
 	if err != nil || payload == nil {
@@ -118,11 +119,11 @@ func decodeRecord(payload []byte) (kv.Record, error) {
 	return r, nil
 }
 
-// Value returns the external value that the record in slot holds under dot,
-// with the length in bytes and the checksum that the record states.
-// [ErrNotFound] says that the value was replaced since the record was read:
-// read it again. If the record still holds the value, its disk lost it. The
-// bytes are the caller's.
+// Value returns a large value of the record in slot. dot identifies the value, and length and checksum are
+// those stated in the record. The caller owns the returned bytes.
+//
+// [ErrNotFound] usually means that the value was replaced after the record was read, so read the record
+// again. If the record still refers to the value, the disk has lost it.
 func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]byte, error) {
 	at := keys.ValueAddress(slot, dot)
 	data, err := readValue(s.engine, at, length, checksum)
@@ -143,18 +144,18 @@ func readValue(e engine.Getter, at keys.Address, length, checksum uint64) ([]byt
 	return data, err
 }
 
-// ScanPartition calls fn with every record of a partition, in the order of its
-// storage keys, as they were at one moment; a record of more than 256 KiB may
-// be newer. Damaged records are left out; if there are any, the error after the
-// last call of fn is [ErrCorrupt]. An error of fn ends the scan and is returned
-// as it is. The record is fn's to keep.
+// ScanPartition calls fn with every local record of a partition, in storage key order. The scan sees a
+// consistent state, except that a record larger than 256 KiB may be newer. fn may retain the record.
+//
+// Damaged records are skipped, and make the scan return [ErrCorrupt] at its end. If fn returns an error, the
+// scan stops and returns it unwrapped.
 func (s *Store) ScanPartition(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	from, to := keys.PartitionRange(partition)
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
-// GetMeta returns the fact stored under name, nil if there is none. The bytes
-// are the caller's.
+// GetMeta returns the metadata value stored under name, or nil if there is none. The caller owns the returned
+// bytes.
 func (s *Store) GetMeta(name string) ([]byte, error) {
 	payload, _, err := s.loadMeta(name)
 	return payload, err
@@ -165,17 +166,17 @@ func (s *Store) loadMeta(name string) ([]byte, keys.Reference, error) {
 	return s.loadPayload(at, at.Bytes())
 }
 
-// ScanMeta calls fn with every fact whose name begins with prefix, in the order
-// of names, with the same promises as [Store.ScanPartition].
+// ScanMeta calls fn with every metadata entry whose name begins with prefix, in name order. It gives the same
+// guarantees as [Store.ScanPartition].
 func (s *Store) ScanMeta(prefix string, fn func(name string, value []byte) error) error {
 	from, to := keys.MetaRange(prefix)
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
 	return scanEntries(s, from, to, identity, func(at keys.Address, value []byte) error { return fn(at.Name, value) })
 }
 
-// loadPayload returns the payload stored at, nil if there is none. A part that is
-// missing was deleted by a writer that replaced the entry, which is then read
-// again; if the entry is still the same, it is damaged.
+// loadPayload reads the payload at an address from the engine, or returns nil if there is none. If a part is
+// missing, a writer has probably replaced the entry, so the entry is read again. If it is unchanged, it is
+// damaged.
 func (s *Store) loadPayload(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	var before []byte
 	for repaired := false; ; {
@@ -204,8 +205,8 @@ func (s *Store) loadPayload(at keys.Address, key []byte) ([]byte, keys.Reference
 	}
 }
 
-// scanEntries calls fn with every entry between from and to that can be decoded. If
-// there are others, the error after the last call of fn is [ErrCorrupt].
+// scanEntries calls fn with every entry in [from, to) that can be decoded. If it skipped any entries, it
+// returns [ErrCorrupt] at the end.
 func scanEntries[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(keys.Address, T) error) error {
 	d, err := scanReadable(s, from, to, decode, fn)
 	if err != nil {
@@ -214,7 +215,7 @@ func scanEntries[T any](s *Store, from, to []byte, decode func([]byte) (T, error
 	return d.err()
 }
 
-// scanDamage is what a scan left out.
+// scanDamage lists the damaged entries that a scan skipped, with the error of the first.
 type scanDamage struct {
 	keys  [][]byte
 	first error
@@ -227,8 +228,8 @@ func (d scanDamage) err() error {
 	return fmt.Errorf("%d damaged entries were left out, the first: %w", len(d.keys), d.first)
 }
 
-// scanReadable calls fn with every entry between from and to that can be
-// decoded and counts the others. An error says that the scan did not reach to.
+// scanReadable calls fn with every entry in [from, to) that can be decoded, and returns the keys of the
+// others. An error means that the scan stopped early.
 func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(keys.Address, T) error) (scanDamage, error) {
 	var d scanDamage
 	last := from
@@ -236,7 +237,7 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 		last = key
 		at, payload, err := s.decodeEntry(key, envelope)
 		if payload == nil && err == nil {
-			return nil // removed since the scan began
+			return nil // the entry was removed after the scan began
 		}
 		var value T
 		if err == nil {
@@ -254,12 +255,13 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 		return nil
 	})
 	if errors.Is(err, ErrCorrupt) {
-		s.tryRepair(err, last, to) // for whoever reads it again
+		s.tryRepair(err, last, to) // so that the next read of the range can succeed
 	}
 	return d, err
 }
 
-// decodeEntry takes apart what a scan found under key.
+// decodeEntry parses the key and unseals the envelope of an entry that a scan found. The payload is nil if
+// the entry has been removed since.
 func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) {
 	at, err := keys.ParseAddress(key)
 	if err != nil {
@@ -268,12 +270,12 @@ func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) 
 	}
 	payload, _, err := keys.UnsealEntry(s.engine, key, envelope)
 	switch {
-	case errors.Is(err, ErrNotFound): // its parts were replaced since the scan began
+	case errors.Is(err, ErrNotFound): // the entry's parts were replaced after the scan began
 		payload, _, err = s.loadPayload(at, key)
 		return at, payload, err
-	case errors.Is(err, ErrCorrupt): // the engine may be able to mend it
+	case errors.Is(err, ErrCorrupt): // loadPayload asks the engine to repair the entry
 		reloaded, _, reloadErr := s.loadPayload(at, key)
-		if reloaded == nil && reloadErr == nil { // it was never there: its key was another one
+		if reloaded == nil && reloadErr == nil { // the repair showed that the key itself was damaged
 			return at, nil, s.wrapReadError(at, err)
 		}
 		return at, reloaded, reloadErr
@@ -283,7 +285,7 @@ func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) 
 	return at, payload, nil
 }
 
-// wrapReadError names the address in an error and counts damage.
+// wrapReadError adds the address to err, and counts the error in the statistics if it reports damage.
 func (s *Store) wrapReadError(at keys.Address, err error) error {
 	if errors.Is(err, ErrCorrupt) || errors.Is(err, ErrFormat) {
 		s.counts.corrupt.Add(1)
@@ -291,10 +293,10 @@ func (s *Store) wrapReadError(at keys.Address, err error) error {
 	return fmt.Errorf("%v: %w", at, err)
 }
 
-// errNotEmpty ends a scan that has found what it was for.
+// errNotEmpty stops a scan at its first entry.
 var errNotEmpty = errors.New("there is an entry")
 
-// Empty reports whether the store holds no record and no hint.
+// Empty reports whether the store contains neither local records nor hint records.
 func (s *Store) Empty() (bool, error) {
 	for _, sp := range []keys.Space{keys.SpaceRecord, keys.SpaceHint} {
 		from, to := sp.Range()
@@ -309,9 +311,9 @@ func (s *Store) Empty() (bool, error) {
 	return true, nil
 }
 
-// ScanSlots calls fn with every slot that holds a record or a hint, damaged or
-// not, those in quarantine left out, as they were at one moment. An error of fn
-// ends the scan and is returned as it is.
+// ScanSlots calls fn with the slot of every local record and then of every hint record, including damaged
+// records but excluding quarantined ones. Each of the two scans sees a consistent state. If fn returns an
+// error, the scan stops and returns it unwrapped.
 func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 	for _, sp := range []keys.Space{keys.SpaceRecord, keys.SpaceHint} {
 		from, to := sp.Range()
@@ -332,18 +334,17 @@ func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 	return nil
 }
 
-// ScanQuarantine calls fn with every record in quarantine of a partition, with
-// the same promises as [Store.ScanPartition].
+// ScanQuarantine calls fn with every quarantined record of a partition. It gives the same guarantees as
+// [Store.ScanPartition].
 func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	prefix, _ := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
 	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
-// ScanQuarantineAfter calls fn with every record in quarantine of all
-// partitions, ordered as in [Store.ScanPartition], that comes after the one of
-// this partition and key, from the first if the key is zero. It makes the same
-// promises.
+// ScanQuarantineAfter calls fn with the quarantined records of all partitions, starting after the given
+// partition and key, or at the beginning if key is zero. It has the same order and guarantees as
+// [Store.ScanPartition].
 func (s *Store) ScanQuarantineAfter(partition uint16, key kv.Key, fn func(kv.Slot, kv.Record) error) error {
 	from, to := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
 	if key != (kv.Key{}) {

@@ -11,11 +11,10 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// loadTrees makes the trees from their pages and the journal; from the records
-// only what these cannot tell, see [journal]: the leaves that a crash made
-// doubtful, or everything if a page or an entry is damaged or of another
-// version of hashes, and also if the engine has lost a part of them. The committing
-// goroutine does not run yet.
+// loadTrees restores the Merkle trees from their checkpointed pages and the [journal]. It reads records only
+// in two cases. After a gap in the journal, it rebuilds the leaves that may be affected. It rebuilds all
+// trees if a page or entry is damaged or has another hash version, or if lost says that the engine lost some
+// of them. It runs before the commit goroutine starts.
 func (s *Store) loadTrees(lost bool) error {
 	l := treeLoader{s: s, pageEntry: make(map[merkle.ID]uint64), suspect: make(map[leafID]struct{})}
 	if err := l.readAll(); err != nil {
@@ -29,7 +28,7 @@ func (s *Store) loadTrees(lost bool) error {
 		if err := l.rebuildAll(); err != nil {
 			return err
 		}
-		s.index.invalidate() // it follows the same transactions
+		s.index.invalidate() // the key index was written by the same transactions
 	case l.gap:
 		if err := l.rebuildSuspect(); err != nil {
 			return err
@@ -37,8 +36,8 @@ func (s *Store) loadTrees(lost bool) error {
 	default:
 		return nil
 	}
-	// Otherwise the next start would do it again, and for more leaves. Without
-	// room it has to.
+	// Checkpoint the rebuilt leaves. Otherwise the next start would rebuild them again, along with more
+	// leaves. On a full disk that cannot be avoided.
 	err := s.checkpointAll()
 	if err == nil {
 		r := round{s: s}
@@ -51,15 +50,15 @@ func (s *Store) loadTrees(lost bool) error {
 	return err
 }
 
-// treeLoader is what a store that is being opened finds of its trees.
+// treeLoader holds the state of restoring the Merkle trees during Open.
 type treeLoader struct {
 	s         *Store
-	mark      uint64               // no page lacks an entry up to here
-	pageEntry map[merkle.ID]uint64 // the last entry that each page contains
+	mark      uint64               // every page covers the journal entries up to this number
+	pageEntry map[merkle.ID]uint64 // number of the last journal entry that each page covers
 
-	expected uint64 // the number of the next entry after the mark
-	damage   error  // why pages and journal do not make the trees
-	gap      bool   // an entry is missing
+	expected uint64 // number that the next journal entry after the mark should have
+	damage   error  // reason why the pages and the journal cannot be used, or nil
+	gap      bool   // a journal entry is missing
 	suspect  map[leafID]struct{}
 }
 
@@ -94,8 +93,8 @@ func (l *treeLoader) readMark() error {
 	return nil
 }
 
-// scanSpace calls fn with every entry of a space. What cannot be read, and what fn
-// returns an error for, is damage.
+// scanSpace calls fn with every entry of a key space. An unreadable entry, or an error from fn, is recorded
+// in l.damage.
 func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) error) error {
 	from, to := space.Range()
 	return l.s.engine.Scan(from, to, func(key, envelope []byte) error {
@@ -116,9 +115,8 @@ func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) e
 	})
 }
 
-// noteDamage notes a value that is not what was written under key. It goes once
-// all pages are written anew: a page by being overwritten, anything else as
-// junk. Nothing in the key is relied on.
+// noteDamage records that the entry under key failed its checksum. The next checkpoint overwrites the entry
+// if it is a page, and deletes it otherwise. The key itself may be damaged too.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
 	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {
@@ -134,7 +132,7 @@ func (l *treeLoader) loadPage(at keys.Address, payload []byte) error {
 	return err
 }
 
-// replayEntry replays one journal entry. They come in the order of their numbers.
+// replayEntry applies one journal entry to the trees. It is called in the order of entry numbers.
 func (l *treeLoader) replayEntry(at keys.Address, payload []byte) error {
 	j := &l.s.journal
 	j.first, j.next = min(j.first, at.ID), max(j.next, at.ID+1)
@@ -156,7 +154,7 @@ func (l *treeLoader) replayEntry(at keys.Address, payload []byte) error {
 	return err
 }
 
-// rebuildAll makes all trees from the records that can be read.
+// rebuildAll recomputes all Merkle trees from the readable records.
 func (l *treeLoader) rebuildAll() error {
 	ts := &l.s.trees
 	ts.clear()
@@ -172,8 +170,7 @@ func (l *treeLoader) rebuildAll() error {
 	return err
 }
 
-// rebuildSuspect makes the leaves from the records about which the journal may
-// be wrong.
+// rebuildSuspect recomputes from their records the leaves that were written after a gap in the journal.
 func (l *treeLoader) rebuildSuspect() error {
 	ids := slices.SortedFunc(maps.Keys(l.suspect), leafID.compare)
 	for len(ids) > 0 {
@@ -186,12 +183,11 @@ func (l *treeLoader) rebuildSuspect() error {
 	return nil
 }
 
-// seekRecords is how many records can be read about as fast as the first of a
-// range is found.
+// seekRecords is the number of records that a scan reads in about the time that starting a new scan takes.
 const seekRecords = 32
 
-// scanGroupLen returns how many of the leaves, from the first on, are best read by
-// one scan, with all that lies between them.
+// scanGroupLen returns how many of the first leaves in ids lie so close together that one scan should read
+// them all.
 func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	n := 1
 	for n < len(ids) && ids[n].partition == ids[0].partition {
@@ -209,7 +205,8 @@ func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	return n
 }
 
-// rebuildLeaves makes leaves of one partition, in their order, by one scan.
+// rebuildLeaves recomputes and reindexes leaves with one scan. The leaves must be sorted and belong to one
+// partition.
 func (l *treeLoader) rebuildLeaves(ids []leafID) error {
 	partition := ids[0].partition
 	from, _ := keys.LeafRange(partition, ids[0].leaf)

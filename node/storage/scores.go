@@ -11,14 +11,14 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Members of sorted sets have a second entry in the index, at their score, which holds the
-// latest stamp of what they show. It is written by the transaction that changes either. A
-// crash may leave one where the member is not any more: who reads the index looks at the
-// members, too.
+// Each member of a sorted set has an entry in the score index, keyed by its score. The entry holds the
+// timestamp of the member's latest value, and is written by the transaction that changes the score or the
+// timestamp. A crash may leave an entry at a member's old score, so readers must also look up the member's
+// record.
 
-// Scores returns the first places of a range of a sorted set, without members that show
-// nothing of since or later. own is the slot of the key's own record. With exact, q.Skip
-// counts no entry that a crash has left behind.
+// Scores returns the page of a sorted set that q selects, and reports whether more members follow. It omits
+// removed members and members last written before since. own is the slot of the key's main record. With
+// exact, q.Skip does not count stale entries that a crash left in the score index.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||
@@ -35,8 +35,9 @@ func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (plac
 	return s.scoresFromRecords(own, &q, since)
 }
 
-// CountScores returns how many members a range of a sorted set has, without those that show
-// nothing of since or later. With exact, it counts no entry that a crash has left behind.
+// CountScores returns the number of members of a sorted set in the range q. It omits removed members and
+// members last written before since. With exact, it does not count stale entries that a crash left in the
+// score index.
 func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (n uint64, err error) {
 	count := func(x *liveindex.Index) {
 		from, to := x.ScoreBounds(&q)
@@ -60,7 +61,8 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 	return n, err
 }
 
-// scanScoreIndex calls fn with the entries of a range. With verify, it leaves out those whose members have another score.
+// scanScoreIndex calls fn with the score index entries in the range q. With verify, it skips entries whose
+// member has a different score.
 func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(keys.Address) error) error {
 	from, to := keys.ScoresRange(own, q)
 	scan := s.engine.Scan
@@ -69,7 +71,7 @@ func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify b
 	}
 	return scan(from, to, func(key, envelope []byte) error {
 		at, payload, err := s.decodeEntry(key, envelope)
-		// It has no payload if it was removed since the scan began.
+		// The payload is nil if the entry was removed after the scan began.
 		if err != nil || len(payload) != stampBytes || kv.HLC(binary.BigEndian.Uint64(payload)) < since {
 			return err
 		}
@@ -83,7 +85,7 @@ func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify b
 	})
 }
 
-// scoresFromIndex reads the index.
+// scoresFromIndex implements [Store.Scores] with the score index on disk.
 func (s *Store) scoresFromIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool) (places []kv.Place, more bool, err error) {
 	passed := 0
 	err = s.scanScoreIndex(own, q, since, verify, func(at keys.Address) error {
@@ -103,7 +105,8 @@ func (s *Store) scoresFromIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify 
 	return places, false, err
 }
 
-// scoresFromRecords reads all members, while there is no index.
+// scoresFromRecords implements [Store.Scores] by reading and sorting all members. It is used while the score
+// index is unavailable.
 func (s *Store) scoresFromRecords(own kv.Slot, q *kv.Scores, since kv.HLC) (places []kv.Place, more bool, err error) {
 	err = s.ScanItems(own, kv.ItemZSet, "", func(name string, r kv.Record) error {
 		score, ok := r.Score()
@@ -118,7 +121,7 @@ func (s *Store) scoresFromRecords(own kv.Slot, q *kv.Scores, since kv.HLC) (plac
 	return places[:n], n < len(places), err
 }
 
-// addScoreChange adds what a change of a member does to its entry.
+// addScoreChange adds the score index updates for replacing the sorted set member old with next.
 func (p *writePlan) addScoreChange(slot kv.Slot, old, next kv.Record) {
 	was, wasThere := old.Score()
 	is, isThere := next.Score()
@@ -137,7 +140,8 @@ func (p *writePlan) addScoreChange(slot kv.Slot, old, next kv.Record) {
 
 const stampBytes = 8
 
-// scoreOp enters a member whose latest stamp is given.
+// scoreOp returns the operation that writes a member's score index entry. last is the timestamp of the
+// member's latest value.
 func scoreOp(slot kv.Slot, score float64, last kv.HLC) engine.Op {
 	key := keys.ScoreAddress(slot, score).Bytes()
 	return engine.Op{Key: key, Value: keys.Seal(key, binary.BigEndian.AppendUint64(keys.NewEnvelope(stampBytes), uint64(last)))}

@@ -10,16 +10,15 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// Snapshot is a store's records and their values at one moment between two transactions. Writes
-// do not wait for it, but the disk keeps replaced data until it is released. It is safe for
-// concurrent use.
+// Snapshot is a view of a store's records and their values between two transactions. It does not block
+// writes, but the disk keeps replaced data until the snapshot is released. It is safe for concurrent use.
 type Snapshot struct {
 	store  *Store
 	engine engine.EngineSnapshot
 }
 
-// Snapshot returns a snapshot, and the Merkle trees that some partitions have in it. It must not
-// be called by the committing goroutine.
+// Snapshot returns a snapshot, together with the Merkle trees of the given partitions at the same point in
+// time. The commit goroutine must not call it.
 func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) {
 	snapshot, trees := &Snapshot{store: s}, make([]merkle.Tree, len(partitions))
 	var failed error
@@ -42,8 +41,8 @@ func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) 
 // Release frees the snapshot. Reads that begin later return [ErrClosed].
 func (s *Snapshot) Release() { s.engine.Release() }
 
-// ScanLeaves calls fn with the records of the leaves from first to last, and with their digests.
-// It stops with [ErrCorrupt] at a damaged record. An error of fn ends the scan and is returned.
+// ScanLeaves calls fn with every record of the Merkle leaves from first to last, and with its digest. It
+// stops with [ErrCorrupt] at a damaged record. If fn returns an error, the scan stops and returns it.
 func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisitor) error {
 	from, _ := keys.LeafRange(partition, first)
 	_, to := keys.LeafRange(partition, last)
@@ -58,7 +57,7 @@ func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisi
 		}
 		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))
 	})
-	s.store.tryRepair(err, from, to) // for the next snapshot
+	s.store.tryRepair(err, from, to) // so that the next snapshot can read the range
 	return err
 }
 

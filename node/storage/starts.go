@@ -12,17 +12,16 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// startsAddress is where the count of starts is kept, with the schema.
+// startsAddress locates the entry that holds the schema version and the start count.
 var startsAddress = keys.Address{Space: keys.SpaceStore, Name: "starts"}
 
-// Starts returns how often the store was opened, this time included, or what
-// the count was raised to. It is durable: a store whose count falls was set
-// back to an earlier state.
+// Starts returns the start count: how often the store has been opened, including this time, unless
+// [Store.RaiseStarts] has raised it. The count is durable, so a decrease shows that the disk was rolled back.
 func (s *Store) Starts() uint64 { return s.starts.Load() }
 
-// RaiseStarts makes [Store.Starts] at least to, durably: nil says that it is
-// on disk. A node whose disk was set back goes on beyond what its peers know.
-// It waits for its turn; the errors are those of [Store.Submit] and of a commit.
+// RaiseStarts durably raises [Store.Starts] to at least to. A node whose disk was rolled back uses it to move
+// past the count that its peers remember. It waits for the commit goroutine, and returns the errors of
+// [Store.Submit] or of the commit.
 func (s *Store) RaiseStarts(to uint64) error {
 	if err := s.space.Admit(watermark.ForMetadata); err != nil {
 		return err
@@ -54,8 +53,8 @@ func (s *Store) RaiseStarts(to uint64) error {
 	}
 }
 
-// countStart counts this start durably, and with it checks that the directory
-// is of a schema that this version knows.
+// countStart durably increments the start count. It also checks that this release supports the store's schema
+// version.
 func (s *Store) countStart() error {
 	key, schema := startsAddress.Bytes(), kv.SchemaPlain
 	envelope, err := s.engine.Get(key)
@@ -86,12 +85,13 @@ func (s *Store) countStart() error {
 	return s.engine.Commit(&b, true)
 }
 
-// Takes reports whether the directory may hold what a schema stands for. It begins with the
-// first one, and older versions refuse it from a later one on.
+// HasSchema reports whether the store's schema version is at least schema. A store starts with the oldest
+// version, and releases refuse to open a store whose version they do not know.
 func (s *Store) Takes(schema kv.Schema) bool { return s.schema.Load() >= uint64(schema) }
 
-// Take makes it so, durably. It waits for its turn, and does so by itself before the first
-// record that needs it.
+// RaiseSchema durably raises the store's schema version to at least schema, and waits for the commit
+// goroutine to do so. The store also raises the version automatically before it writes the first record that
+// requires it.
 func (s *Store) Take(schema kv.Schema) error {
 	if s.Takes(schema) {
 		return nil
@@ -99,8 +99,8 @@ func (s *Store) Take(schema kv.Schema) error {
 	return s.runTask(task{sync: true, run: func(r *round) (bool, error) { return true, r.raiseSchema(schema) }})
 }
 
-// ensureSchema makes sure that older versions do not open the directory any more, before the
-// first change that they could not read.
+// ensureSchema raises the schema version if the change c requires it. Older releases then refuse to open the
+// store, instead of misreading the record.
 func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 	if r.s.Takes(kv.SchemaLatest) || c.Same {
 		return nil
@@ -112,7 +112,7 @@ func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 }
 
 func (r *round) raiseSchema(schema kv.Schema) error {
-	if schema >= kv.SchemaTimes && !r.s.Takes(kv.SchemaTimes) { // earlier changes have no moments
+	if schema >= kv.SchemaTimes && !r.s.Takes(kv.SchemaTimes) { // earlier changes have no sequence numbers
 		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
 			return err
 		}

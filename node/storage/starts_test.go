@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// schemaOf returns the schema that a disk names at its first start: the last bytes of the fact
-// are the schema and the count of starts.
+// schemaOf returns the schema version stored on a disk. It relies on the schema and the start count being the
+// last two bytes of their entry.
 func schemaOf(t *testing.T, disk *memory.Disk) byte {
 	t.Helper()
 	eng := disk.Open()
@@ -23,8 +23,8 @@ func schemaOf(t *testing.T, disk *memory.Disk) byte {
 	return b[len(b)-2]
 }
 
-// Versions that know schema 2 alone refuse a directory of schema 3 by its number,
-// and must open every other.
+// The schema version rises only when a record requires it, because older releases refuse to open a store with
+// a newer version.
 func TestSchemaRisesWithWhatNeedsIt(t *testing.T) {
 	counter, _, err := kv.Record{}.Add(kv.Number{Whole: 1}, kv.Author{N: 1, Mint: minter()})
 	if err != nil {

@@ -9,37 +9,37 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// State says whether a store takes writes.
+// State says whether a store accepts writes.
 type State uint8
 
-// String returns the state as a word.
+// String returns the name of the state.
 func (s State) String() string { return [...]string{"ok", "full", "failed", "short of open files"}[s] }
 
-// The states of a store. Reads go on in all of them.
+// The states of a store. Reads work in all of them.
 const (
 	StateOK     State = iota
-	StateFull         // free space is under the watermark
-	StateFailed       // a commit or sync failed
-	StateShort        // the engine waits for open files
+	StateFull         // free space is below the watermark
+	StateFailed       // a commit or sync has failed
+	StateShort        // the engine is waiting for file descriptors or memory maps
 )
 
-// Stats is what a store has done since it was opened, and how it is.
+// Stats holds a store's current state, and counters since it was opened.
 type Stats struct {
 	State     State
-	Updates   uint64        // turns of the serial order that were answered, whatever the answer
-	Commits   uint64        // transactions of the engine
-	Syncs     uint64        // of them with a sync
-	Bytes     uint64        // given to the engine, keys included
-	Corrupt   uint64        // damaged values met by reads
-	Disk      engine.Damage // that the engine found in its files
-	CacheHits uint64        // reads of records that a copy in memory answered
-	CacheMiss uint64        // and those that none did
-	CacheWarm uint64        // records that were cached in the background after the start
-	Rebuilt   uint64        // leaves of hash trees that were made anew from records
-	QueueLen  int           // updates waiting
-	Free      uint64        // free space when last looked at, 0 if never
+	Updates   uint64        // tasks completed by the commit goroutine, successful or not
+	Commits   uint64        // engine transactions
+	Syncs     uint64        // syncs performed, in the commit goroutine or in the background
+	Bytes     uint64        // bytes written to the engine, including keys
+	Corrupt   uint64        // damaged entries encountered by reads
+	Disk      engine.Damage // damage that the engine found in its files
+	CacheHits uint64        // reads served by the record cache
+	CacheMiss uint64        // reads that missed the record cache
+	CacheWarm uint64        // records loaded into the cache in the background after Open
+	Rebuilt   uint64        // Merkle leaves that were rebuilt from their records
+	QueueLen  int           // updates waiting for the commit goroutine
+	Free      uint64        // free disk space at the last measurement, or 0 if there was none
 
-	Sync time.Duration // that most of the latest synced commits took, 0 before the first
+	Sync time.Duration // median duration of the recent syncs, or 0 before the first
 }
 
 type counters struct {
@@ -47,7 +47,7 @@ type counters struct {
 	failed                                           atomic.Bool
 }
 
-// Stats returns figures for metrics.
+// Stats returns the store's current statistics.
 func (s *Store) Stats() Stats {
 	free, full := s.space.Status()
 	st := Stats{
@@ -75,7 +75,7 @@ func (s *Store) Stats() Stats {
 	return st
 }
 
-// Size returns what the data take on the disk, about; 0 if the engine does not know.
+// Size returns the approximate disk usage in bytes, or 0 if the engine does not report it.
 func (s *Store) Size() uint64 {
 	if sized, ok := s.engine.(engine.Sized); ok {
 		return sized.Size()
@@ -83,7 +83,7 @@ func (s *Store) Size() uint64 {
 	return 0
 }
 
-// Tables returns how many open files the data take, about; 0 if the engine does not know.
+// Tables returns the approximate number of files that the engine keeps open, or 0 if it does not report that.
 func (s *Store) Tables() int {
 	if sized, ok := s.engine.(engine.Sized); ok {
 		return sized.Tables()
@@ -91,7 +91,7 @@ func (s *Store) Tables() int {
 	return 0
 }
 
-// syncTimes are how long the latest synced commits took. It is safe for concurrent use.
+// syncTimes holds the durations of the most recent syncs. It is safe for concurrent use.
 type syncTimes struct {
 	mu   sync.Mutex
 	took [32]time.Duration
@@ -105,8 +105,8 @@ func (s *syncTimes) add(d time.Duration) {
 	s.seen++
 }
 
-// median returns what most of them took: one slow sync says nothing of the disk. It is 0 before
-// the first.
+// median returns the median of the recent durations, or 0 if there are none. The median ignores a single slow
+// sync, which says little about the disk.
 func (s *syncTimes) median() time.Duration {
 	s.mu.Lock()
 	took := slices.Clone(s.took[:min(s.seen, len(s.took))])
@@ -121,7 +121,7 @@ func (s *syncTimes) median() time.Duration {
 // stopwatch times an operation while it runs. One goroutine starts and stops it, and any may read it.
 type stopwatch struct {
 	mu    sync.Mutex
-	begun time.Time // zero while it is stopped
+	begun time.Time // start of the operation; zero while the stopwatch is stopped
 }
 
 func (w *stopwatch) start() { w.set(time.Now()) }
@@ -143,8 +143,9 @@ func (w *stopwatch) elapsed() time.Duration {
 	return time.Since(w.begun)
 }
 
-// Stalled returns how long the current commit or sync has run beyond twice the usual time of a sync. It tells a disk
-// that hangs from one that is always slow, and from a long queue. It is 0 while the store is idle.
+// Stalled returns by how much the current commit or sync has exceeded twice the median sync time. This
+// distinguishes a hung disk from a disk that is always slow, and from a long queue. It returns 0 while the
+// store is idle.
 func (s *Store) Stalled() time.Duration {
 	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncTimes.median(), 0)
 }

@@ -12,42 +12,37 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// Step is a read-modify-write of records, hints and facts: all of it, or nothing.
+// Step is an atomic read-modify-write of any number of records and metadata entries.
 type Step struct {
-	// Sync asks that Done means: on disk. Otherwise it means: handed to the
-	// operating system, which a crash of the process survives and a power cut
-	// may not.
+	// Sync delays Done until the data is on disk. Without Sync, Done means that the operating system has the
+	// data, which then survives a process crash but possibly not a power failure.
 	Sync bool
 
-	// Size is about how many bytes the step brings along, for the bounds of the
-	// queue.
+	// Size is the approximate number of bytes that the step holds. It counts against [Options.QueueBytes].
 	Size int
 
-	// Frees says that the step makes room in the end, as a delete does: it is taken on a disk
-	// that is too full for others.
+	// FreesSpace marks a step that eventually frees disk space, such as a delete. Such a step is still
+	// accepted when the disk is too full for other writes.
 	Frees bool
 
-	// Run reads what there is and says what becomes of it. It is called at most
-	// once, by the one goroutine that commits, after all steps submitted before
-	// this one. It must return at once: it may send to a channel that has room, it
-	// must not wait. If it returns an error, nothing changes and the error goes to
-	// Done; otherwise all changes are stored in one transaction of the engine, or
-	// none of them. The transaction must be small enough: otherwise Done is given
-	// [ErrTooLarge], and nothing changes. The Tx is not to be used after Run. Run
-	// is not called if the store failed.
+	// Run reads and changes data through the Tx, which it must not retain. The commit goroutine calls it at
+	// most once, after all steps submitted earlier, and not at all if the store has failed. Run must not
+	// block, but it may send to a channel with free capacity.
+	//
+	// If Run returns an error, nothing changes and Done receives the error. Otherwise all changes are stored
+	// in one engine transaction. If they do not fit into one, nothing changes and Done receives
+	// [ErrTooLarge].
 	Run func(*Tx) error
 
-	// Done is called exactly once if SubmitStep returned nil: with nil once the
-	// changes are stored, or with the error. If Run made changes, an error leaves
-	// open whether they are stored, [ErrMissingBlob], [ErrBadBlob] and
-	// [ErrTooLarge] apart, after which they are not. Done is called by the
-	// committing goroutine and must return at once; it may submit steps.
+	// Done is called exactly once if SubmitStep returned nil. It receives nil once the changes are stored.
+	// After [ErrMissingBlob], [ErrBadBlob], [ErrTooLarge] or an error of Run, nothing was stored; after other
+	// errors the outcome is unknown. The commit goroutine calls Done, so it must not block, but it may submit
+	// steps.
 	Done func(error)
 }
 
-// SubmitStep queues a step and returns at once. Steps are applied in the order of
-// their submission. An error says that nothing will happen: [ErrBusy], [ErrDiskFull],
-// [ErrShort], [ErrFailed] or [ErrClosed].
+// SubmitStep queues a step and returns immediately. Steps are applied in the order of their submission. If it
+// returns [ErrBusy], [ErrDiskFull], [ErrShortage], [ErrFailed] or [ErrClosed], the step was not queued.
 func (s *Store) SubmitStep(step Step) error { return s.submitFor(step, purposeOf(step.Frees)) }
 
 func (s *Store) submitFor(step Step, u watermark.Purpose) error {
@@ -64,41 +59,43 @@ func purposeOf(frees bool) watermark.Purpose {
 	return watermark.ForRecords
 }
 
-// Tx is what the Run of a [Step] reads from and writes to. Its room serves one step after
-// the other: most are of one record.
+// Tx gives the Run function of a [Step] access to the store. It buffers the step's reads and changes. Its
+// memory is reused for the next step, since most steps touch only one record.
 type Tx struct {
 	round     *round
-	slots     []stagedSlot // in the order in which they were first read or changed
-	meta      []stagedMeta // likewise
+	slots     []stagedSlot // slots in the order in which they were first read or changed
+	meta      []stagedMeta // metadata entries in the order in which they were first read or changed
 	slotIndex map[string]int
-	hasHints  map[kv.Slot]bool // whether there were hints for a target in a partition
-	losses    int              // of the round, as the step began
-	err       error            // of a change that could not be noted
+	hasHints  map[kv.Slot]bool // cached results of mayHaveHints, by target and partition
+	losses    int              // value of round.losses when the step began
+	err       error            // error of a SetMeta call, which fails the step
 }
 
-// maxLinearSlots is how many slots are searched one by one. A step of more has a map of them.
+// maxLinearSlots is the number of slots up to which a step searches them linearly. A larger step builds a
+// map.
 const maxLinearSlots = 8
 
-// largeStepSlots is the number of slots from which on a step takes long to compute. That time does not count as [Store.Stalled].
+// largeStepSlots is the number of slots above which a step takes long to compute. That time does not count
+// towards [Store.Stalled].
 const largeStepSlots = 4096
 
-// stagedSlot is a slot that the step has read, and what it makes of it.
+// stagedSlot holds the old state of a slot and the step's change to it.
 type stagedSlot struct {
 	slot    kv.Slot
-	key     []byte // its storage key
+	key     []byte // storage key of the slot
 	old     entryState
-	read    bool // old is known
-	damaged bool // it counts as absent
+	read    bool // old has been loaded
+	damaged bool // the stored record is damaged and is treated as absent
 	changed bool
 	change  Change
 	next    entryState
-	seq     kv.Moment // of the change; 0: it is not noted
+	seq     kv.Moment // sequence number of the change, or 0 if none was assigned
 }
 
-// isKnown reports whether the step knows what the slot holds.
+// isKnown reports whether the step has read or overwritten the slot, and so knows its content.
 func (x *stagedSlot) isKnown() bool { return x.read || x.changed && !x.change.Same }
 
-// currentRecord returns the record as the step has made it so far, if that is known.
+// currentRecord returns the record including the step's change. The result is valid only if isKnown is true.
 func (x *stagedSlot) currentRecord() kv.Record {
 	if x.changed && !x.change.Same {
 		return x.change.Record
@@ -114,15 +111,16 @@ type stagedMeta struct {
 	value   []byte
 }
 
-// Session returns the session in which new actors are minted.
+// Session returns the store's current session; see [Store.Session].
 func (tx *Tx) Session() uint64 { return tx.round.s.Session() }
 
-// Get returns the record in slot, as the step has made it so far. The errors
-// are those of [Store.Get].
+// Get returns the record in slot, including the changes made by this step. It returns the same errors as
+// [Store.Get].
 func (tx *Tx) Get(slot kv.Slot) (kv.Record, error) { return tx.get(slot, false) }
 
-// GetMended is like Get, but a damaged record counts as absent, so that it can be replaced by what other replicas
-// hold. Values that only this disk held are lost. The trees of its leaf are made anew in the same commit.
+// GetForRepair is like Get, but treats a damaged record as absent, so that the step can replace it with data
+// from other replicas. Versions that only this disk held are lost. The record's Merkle leaf is rebuilt in the
+// same commit.
 func (tx *Tx) GetMended(slot kv.Slot) (kv.Record, error) { return tx.get(slot, true) }
 
 func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
@@ -147,8 +145,8 @@ func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
 	return old.record, nil
 }
 
-// Fact returns the fact stored under name, as the step has made it so far, nil
-// if there is none. The bytes are not to be changed.
+// Meta returns the metadata value stored under name, including the changes made by this step, or nil if there
+// is none. The caller must not modify the bytes.
 func (tx *Tx) Fact(name string) ([]byte, error) {
 	x, err := tx.stageMeta(name)
 	if err != nil {
@@ -176,13 +174,12 @@ func (tx *Tx) stageMeta(name string) (*stagedMeta, error) {
 	return &tx.meta[len(tx.meta)-1], nil
 }
 
-// HintTargets returns, sorted, the nodes for which there may be hints,
-// [kv.Quarantine] left out: all for which there are, as of this step.
+// HintTargets returns the sorted ids of the nodes for which the store may hold hint records as of this step,
+// excluding [kv.Quarantine]. It never omits a node that has some.
 func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.KeptFor() }
 
-// Put changes what slot holds. Of several changes of a slot the last one
-// counts, and replaces what was there before the step; external values that it
-// holds may have come with an earlier one.
+// Put changes the record in slot. If a step changes a slot more than once, only the last change is stored,
+// but it may refer to blobs that earlier changes supplied.
 func (tx *Tx) Put(slot kv.Slot, c Change) {
 	i := tx.findSlot(slot)
 	if i < 0 {
@@ -195,7 +192,7 @@ func (tx *Tx) Put(slot kv.Slot, c Change) {
 	x.changed, x.change = true, c
 }
 
-// SetFact stores a fact under name, or removes it if value is nil.
+// SetMeta stores a metadata value under name, or deletes the entry if value is nil.
 func (tx *Tx) SetFact(name string, value []byte) {
 	x, err := tx.stageMeta(name)
 	if err == nil {
@@ -208,7 +205,7 @@ func (tx *Tx) SetFact(name string, value []byte) {
 	x.changed, x.value = true, value
 }
 
-// findSlot returns the place of a slot among those staged, or -1.
+// findSlot returns the index of slot in tx.slots, or -1.
 func (tx *Tx) findSlot(slot kv.Slot) int {
 	if tx.slotIndex != nil {
 		return tx.findKey(keys.SlotAddress(slot).Bytes())
@@ -235,7 +232,7 @@ func (tx *Tx) findKey(key []byte) int {
 	return -1
 }
 
-// Reserve makes room for n more slots. A step with very many of them would otherwise copy its list again and again.
+// Reserve allocates space for n more slots, which saves a very large step from growing its list repeatedly.
 func (tx *Tx) Reserve(n int) { tx.slots = slices.Grow(tx.slots, n) }
 
 func (tx *Tx) stageSlot(x stagedSlot) int {
@@ -255,10 +252,10 @@ func (tx *Tx) stageSlot(x stagedSlot) int {
 	return i
 }
 
-// reset makes it ready for the next step.
+// reset prepares tx for the next step.
 func (tx *Tx) reset() {
 	if clear(tx.slots); len(tx.slots) > largeStepSlots {
-		tx.slots = nil // the room of a very large step is not kept
+		tx.slots = nil // release the memory of a very large step
 	}
 	clear(tx.meta)
 	*tx = Tx{round: tx.round, slots: tx.slots[:0], meta: tx.meta[:0], losses: tx.round.losses}
@@ -294,7 +291,7 @@ func (r *round) applyStep(run func(*Tx) error) (wrote bool, err error) {
 	return true, nil
 }
 
-// buildPlan joins the changes into that of the round.
+// buildPlan turns the step's changes into the round's write plan, and reports whether anything changes.
 func (tx *Tx) buildPlan() (changes bool, err error) {
 	if err := cmp.Or(tx.err, tx.prepareCommit()); err != nil {
 		return false, err
@@ -324,8 +321,8 @@ func (tx *Tx) buildPlan() (changes bool, err error) {
 	return changes, nil
 }
 
-// planSlot joins the change of one slot. A record is read again if its leaf has since been found to have lost
-// records.
+// planSlot adds the change of one slot to the write plan. It rereads the old record if any leaf has been
+// found to have lost records since the step began.
 func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	r := tx.round
 	if !x.damaged && (!x.read || tx.losses != r.losses) {
@@ -338,8 +335,8 @@ func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	return err
 }
 
-// prepareCommit does what must be in the engine before the changes, and may commit what the
-// round has gathered.
+// prepareCommit validates the changed keys, rebuilds the leaves of damaged records, and raises the schema
+// version if necessary. It may commit the round's pending batch.
 func (tx *Tx) prepareCommit() error {
 	r := tx.round
 	for i := range tx.slots {
@@ -366,23 +363,21 @@ func (tx *Tx) prepareCommit() error {
 type Update struct {
 	Slot kv.Slot
 
-	// Sync, Size, Frees and Done are as in [Step].
+	// Sync, Size, FreesSpace and Done have the same meaning as in [Step].
 	Sync  bool
 	Size  int
 	Frees bool
 	Done  func(error)
 
-	// Mend has a damaged record count as absent: see [Tx.GetMended].
+	// Repair treats a damaged record as absent; see [Tx.GetForRepair].
 	Mend bool
 
-	// Apply decides what becomes of the record, as Run does in [Step]. It is given the
-	// session in which new actors are minted, and not called if the record is damaged
-	// and not to be mended.
+	// Apply computes the change from the old record, under the same rules as [Step.Run]. session is the value
+	// of [Store.Session]. Apply is not called for a damaged record unless Repair is set.
 	Apply func(old kv.Record, session uint64) (Change, error)
 }
 
-// Submit queues an update, as [Store.SubmitStep] queues a step. It also fails with
-// [ErrBadKey].
+// Submit queues an update, as [Store.SubmitStep] queues a step. It can also fail with [ErrBadKey].
 func (s *Store) Submit(u Update) error {
 	if err := keys.CheckKey(u.Slot.Key); err != nil {
 		return err
@@ -400,9 +395,9 @@ func (s *Store) Submit(u Update) error {
 	}})
 }
 
-// SubmitMeta queues a step that changes the fact stored under name. apply is given nil if
-// there is no such fact, and removes the fact by returning nil. Facts are few and small:
-// they may use half of the space that the low watermark keeps free.
+// SubmitMeta queues a step that changes the metadata entry called name. apply receives nil if the entry does
+// not exist, and deletes it by returning nil. Metadata is small, so it may be written until free space falls
+// to [Options.MetaWater].
 func (s *Store) SubmitMeta(name string, apply func(old []byte) ([]byte, error), sync bool, done func(error)) error {
 	if err := keys.CheckMetaName(name); err != nil {
 		return err
@@ -420,8 +415,8 @@ func (s *Store) SubmitMeta(name string, apply func(old []byte) ([]byte, error), 
 	}}, watermark.ForMetadata)
 }
 
-// Wait submits something to a store, whose answer goes to done, and returns that
-// answer, or why ctx ended before. What was submitted goes on then.
+// Wait calls submit, which must queue a write with the given done callback, and waits for the write's result.
+// If ctx ends first, Wait returns its cause, and the write still proceeds.
 func Wait(ctx context.Context, submit func(done func(error)) error) error {
 	done := make(chan error, 1)
 	if err := submit(func(err error) { done <- err }); err != nil {

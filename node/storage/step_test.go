@@ -59,7 +59,7 @@ func TestStepIsOne(t *testing.T) {
 	checkTrees(t, s, 3)
 }
 
-// Two changes of one record in a step: the second holds what came with the first.
+// If a step changes a record twice, the second change may refer to the blobs of the first.
 func TestStepKeepsValues(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	done := make(chan error, 1)

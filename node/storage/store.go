@@ -16,71 +16,65 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// Options are what a [Store] is opened with. Random and Now are required; a
-// zero elsewhere stands for the default.
+// Options configures a [Store]. Random and Now are required. For the other fields, zero selects the default.
 type Options struct {
-	// Random returns 64 random bits. It is called by one goroutine at a time.
+	// Random returns 64 random bits. It is never called concurrently.
 	Random func() uint64
-	// Now is the clock that says when to look at the free space again. It is
-	// safe for concurrent use.
+	// Now returns the current time, which schedules free space checks and the eviction of change logs. It
+	// must be safe for concurrent use.
 	Now func() time.Time
 
-	// Free returns the free space of the engine's disk in bytes. It is safe for
-	// concurrent use and returns at once. Nil: writes are never refused for
-	// lack of space.
+	// Free returns the free space on the engine's disk, in bytes. It must be fast and safe for concurrent
+	// use. If it is nil, writes are never refused for lack of space.
 	Free func() (uint64, error)
-	// LowWater is the free space in bytes below which writes are refused, and
-	// HighWater, no less, that above which they are taken again; by default a
-	// tenth more than LowWater. [Watermark] proposes one.
+	// Writes are refused once the free space falls below LowWater bytes, until it reaches HighWater again.
+	// HighWater must be at least LowWater, and defaults to a tenth more. [watermark.DefaultLow] suggests a
+	// value for LowWater.
 	LowWater, HighWater uint64
-	// FactWater is the free space below which the store does not open and takes no
-	// facts. Default: half of LowWater. Updates that free space are taken down to a quarter
-	// of the way from there to LowWater.
+	// MetaWater is the free space below which the store refuses even to open or to write metadata. It
+	// defaults to half of LowWater. Updates that free space are accepted down to a quarter of the way from
+	// MetaWater to LowWater.
 	FactWater uint64
-	// SpaceEvery and SpaceBytes say when to look at the free space again: after
-	// so long (default 250 ms) or so many bytes written (default 16 MiB).
+	// The free space is measured again after SpaceEvery has passed (default 250 ms) or SpaceBytes have been
+	// written (default 16 MiB).
 	SpaceEvery time.Duration
 	SpaceBytes int
 
-	// QueueLen (default 8192) and QueueBytes (default 64 MiB) bound the updates
-	// that wait; beyond them Submit returns [ErrBusy].
+	// QueueLen (default 8192) and QueueBytes (default 64 MiB) limit the waiting updates. Beyond these limits,
+	// Submit returns [ErrBusy].
 	QueueLen, QueueBytes int
-	// BatchLen (default 2048) and BatchBytes (default 8 MiB) bound the updates
-	// that share one sync.
+	// BatchLen (default 2048) and BatchBytes (default 8 MiB) limit the updates in one round, which share a
+	// sync.
 	BatchLen, BatchBytes int
-	// Gather is called before the updates that wait are taken for a round, by the
-	// committing goroutine. Whoever was answered by the last round may have the
-	// next update ready: to let them run first makes the rounds several times
-	// larger under load and costs nothing without. Default [runtime.Gosched].
+	// BeforeRound is called by the commit goroutine before it takes the waiting updates for a round. The
+	// default is [runtime.Gosched], which lets the callers of the previous round submit their next updates
+	// first. Under load that makes rounds several times larger, and otherwise it costs nothing.
 	Gather func()
-	// Changed, if set, is called with each own record that changes, by the committing
-	// goroutine, before that is committed.
+	// OnChange, if set, is called by the commit goroutine for each changed local record, before the change is
+	// committed.
 	Changed func(partition uint16, key kv.Key, r kv.Record)
-	// Answered, if set, is called after each answer to an update, by the
-	// committing goroutine: a simulation lets what that sets off happen first.
+	// AfterDone, if set, is called by the commit goroutine after it completes each update. The simulation
+	// uses it to let the woken goroutines run first.
 	Answered func()
-	// Failed, if set, is called once if writes end until the store is opened again,
-	// with the reason, by the committing goroutine.
+	// OnFailure, if set, is called once by the commit goroutine when a disk error stops all writes until the
+	// store is reopened.
 	Failed func(error)
-	// Suspect, if set, is called with each leaf that is to be compared with its records
-	// soon, by [Store.CheckLeaf]: a write found nothing where there may have been a
-	// record. lost says that the disk has surely lost some: what is read in the leaf is not
-	// all that the node had until it was merged from the other owners. It is called by the
-	// committing goroutine, before what is written takes their place, and returns at once.
+	// OnSuspect, if set, is called when a write finds no record in a slot that may have had one. The callee
+	// should soon verify the leaf with [Store.CheckLeaf]. If lost is true, the disk has certainly lost
+	// records, and reads of the leaf are incomplete until it has been repaired from other replicas. The
+	// commit goroutine calls OnSuspect before the write is applied, so it must not block.
 	Suspect func(partition uint16, leaf uint8, lost bool)
-	// JournalLen (default 32768) and JournalBytes (default 8 MiB) are so many
-	// entries, one for each transaction, and bytes about how the hash trees
-	// changed, after which the trees are written as pages. A start replays up to
-	// three times as much.
+	// A checkpoint of the Merkle trees begins after JournalLen journal entries (default 32768; one per
+	// transaction) or JournalBytes of them (default 8 MiB). Open replays up to three times that much.
 	JournalLen, JournalBytes int
-	// Cache is the record cache; the store owns it and empties it at the end.
-	// Nil: every read goes to the engine.
+	// Cache is the record cache. The store owns it and empties it on Close. If it is nil, every read goes to
+	// the engine.
 	Cache engine.Cache
-	// Warm is how many bytes of Cache are filled with records from the disk, in
-	// the background, once the store is open. 0: reads and writes fill it.
+	// WarmBytes is the amount of Cache to fill from disk in the background after Open. If it is 0, only reads
+	// and writes fill the cache.
 	Warm int
-	// Strained reports, at once, whether the machine does not keep up: that is
-	// done more slowly then. Nil: never.
+	// Overloaded, if set, reports whether the machine is overloaded, in which case cache warming and indexing
+	// slow down. It must not block.
 	Strained func() bool
 }
 
@@ -111,8 +105,7 @@ func (o Options) validate() error {
 	return nil
 }
 
-// Store keeps records, hints, external values and facts on an [Engine]. All
-// methods may be called by many goroutines at once.
+// Store keeps records, hints, large values and metadata in an [engine.Engine]. It is safe for concurrent use.
 type Store struct {
 	engine    engine.Engine
 	opts      Options
@@ -131,28 +124,26 @@ type Store struct {
 
 	leafChecks leafChecks
 	journal    journal
-	// lastDamage is what the engine had found by the last patrol, which alone
-	// touches it.
+	// lastDamage is the damage that the engine had found as of the last Patrol. Only Patrol uses it.
 	lastDamage engine.Damage
 
-	// targets are the nodes for which there may be hints, sorted. The slice never
-	// changes: the committing goroutine stores another one.
+	// targets holds the sorted ids of the nodes for which there may be hint records. The slice is immutable:
+	// the commit goroutine replaces it.
 	targets atomic.Pointer[[]kv.NodeID]
-	schema  atomic.Uint64 // a [kv.Schema], once it is durable
-	// unsynced is set while commits are done that no sync covers. Only the
-	// committing goroutine touches it.
+	schema  atomic.Uint64 // durable schema version, a [kv.Schema]
+	// unsynced is set while some commits have not been synced. Only the commit goroutine uses it.
 	unsynced  bool
 	asyncSync asyncSyncer
 
 	closing  sync.Once
-	done     chan struct{} // closed when the committing goroutine has ended
-	closeErr error         // readable then
+	done     chan struct{} // closed when the commit goroutine has exited
+	closeErr error         // result of Close; valid once done is closed
 
-	committing, syncing stopwatch // of the current round, and of the sync that runs aside
+	committing, syncing stopwatch // time the current round and the background sync
 }
 
-// Open returns a store on engine, which it owns from then on: also if Open
-// fails, the engine is closed.
+// Open returns a store on top of eng. The store takes ownership of the engine, and closes it even if Open
+// fails.
 func Open(eng engine.Engine, o Options) (*Store, error) {
 	s, err := open(eng, o)
 	if err != nil {
@@ -206,7 +197,7 @@ func open(eng engine.Engine, o Options) (*Store, error) {
 	if err := s.loadTrees(overlapsTrees(lost)); err != nil {
 		return nil, err
 	}
-	// What has lost the count of starts may have records, or have lost them.
+	// A start count of 1 does not prove that the store is new, because the disk may have lost the count.
 	s.trees.fresh = s.Starts() == 1 && len(lost) == 0 && s.trees.recordCount() == 0
 	if overlapsIndex(lost) {
 		s.index.invalidate()
@@ -214,14 +205,13 @@ func open(eng engine.Engine, o Options) (*Store, error) {
 	return s, errors.Join(s.markLostLeaves(lost), s.index.open())
 }
 
-// Session returns the number of the present session: random, never zero, drawn
-// anew by every Open and after every failed commit. An actor that was minted for a
-// record in another session must give no more dots: some that it gave may have
-// reached other replicas and be missing here.
+// Session returns the id of the current session, a nonzero random number that changes with every Open and
+// after every failed commit. A vector clock actor from another session must not be used for further writes:
+// some of its writes may have reached other replicas but be missing here, and their counters would be reused.
 func (s *Store) Session() uint64 { return s.session.Load() }
 
-// Close refuses new updates, finishes those that wait, and closes the engine.
-// It waits for all that and may be called more than once.
+// Close rejects new updates, waits for the queued ones to finish, and closes the engine. It may be called
+// more than once.
 func (s *Store) Close() error {
 	s.closing.Do(func() {
 		s.warmer.stop()
@@ -243,8 +233,8 @@ func (s *Store) newSession() {
 	}
 }
 
-// Recover calls fn with how much there was of what the process before this one wrote
-// last. Until that has returned without an error, each start says it again.
+// Recover calls fn with the state in which the engine found its write-ahead log. A loss is reported again at
+// every start until fn has returned nil.
 func (s *Store) Recover(fn func(engine.End) error) error {
 	r, ok := s.engine.(engine.Replayer)
 	if !ok {

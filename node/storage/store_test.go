@@ -167,8 +167,7 @@ func TestMetaErrorAndSame(t *testing.T) {
 	}
 }
 
-// Facts and records go through one order: what a fact's update sees of the
-// records before it, and the other way round.
+// Metadata updates and record updates are applied in one common order.
 func TestMetaAndRecordsHaveOneOrder(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	var order []string
@@ -202,8 +201,8 @@ func TestMetaAndRecordsHaveOneOrder(t *testing.T) {
 	}
 }
 
-// hold keeps the committing goroutine busy until the function it returns is
-// called, so that what is submitted meanwhile becomes one round.
+// blockCommits blocks the commit goroutine until release is called, so that the updates submitted in between
+// form one round.
 func hold(tb testing.TB, s *storage.Store) (release func()) {
 	tb.Helper()
 	began, end := make(chan struct{}), make(chan struct{})
@@ -368,7 +367,7 @@ func TestOpenRefuses(t *testing.T) {
 	wantError(t, "open a damaged store", err, storage.ErrCorrupt)
 }
 
-// A store must do nothing that a bubble of virtual time cannot hold.
+// A store works inside a synctest bubble, as the simulation requires.
 func TestInVirtualTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, err := storage.Open(memory.New().Open(), options(1))
@@ -399,7 +398,7 @@ func TestInVirtualTime(t *testing.T) {
 	})
 }
 
-// What is in quarantine is read on from any place.
+// A scan of the quarantined records can resume after any of them.
 func TestScanQuarantineAfter(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, at := range []kv.Slot{

@@ -11,37 +11,37 @@ import (
 	"github.com/starling-kv/starling/node/storage/internal/keyfilter"
 )
 
-// trees are the hash trees over the records that are the node's own, one for
-// each partition and n_max. They follow each commit of the engine once it is
-// done. Any goroutine may read them; the committing one writes.
+// trees holds the Merkle trees over the local records, one for each partition and n_max (the largest
+// replication factor of a record). The commit goroutine updates them after each engine commit, and any
+// goroutine may read them.
 type trees struct {
 	mu         sync.RWMutex
-	partitions [][]tree                  // by partition, which are numbered from 0, then by n_max
-	summaries  []atomic.Pointer[summary] // by partition: nil once it has changed
-	fresh      bool                      // this is the first start of the store, which had nothing
+	partitions [][]tree                  // trees indexed by partition, each list sorted by n_max
+	summaries  []atomic.Pointer[summary] // cached summary of each partition; nil after a change
+	fresh      bool                      // the store was empty when it was opened, for the first time
 	filters    map[uint16]*keyfilter.Filters
-	scans      map[leafID][]newKey // leaves that are being read: the keys that came since
+	scans      map[leafID][]newKey // keys added to each leaf since a running scan of it began
 	pending    pendingKeys
 }
 
-// tree is small and its leaves are elsewhere, so that a change of a leaf touches
-// little memory: it costs what it misses in the processor's caches.
+// tree is one Merkle tree. The leaves are behind a pointer to keep the struct small, because the cost of
+// updating a leaf is dominated by CPU cache misses.
 type tree struct {
 	nmax   uint8
-	dirty  bool // it has changed since it was frozen; of the committing goroutine
-	frozen bool // a checkpoint may still read the leaves: they are copied before they change
+	dirty  bool // changed since the last checkpoint began; only the commit goroutine uses this
+	frozen bool // a checkpoint may still read leaves, so they must be copied before a change
 	leaves *merkle.Tree
 }
 
-// TreeRoot says what a tree of a partition holds.
+// TreeRoot summarizes one Merkle tree of a partition.
 type TreeRoot struct {
 	NMax  uint8
 	Root  merkle.Node
-	Count uint64 // of records
+	Count uint64 // number of records in the tree
 }
 
-// Trees returns the trees of a partition that are not empty, by n_max, all as
-// of one moment. It reads memory only.
+// Trees returns the roots of a partition's non-empty Merkle trees at one point in time, sorted by n_max. It
+// does not read the disk.
 func (s *Store) Trees(partition uint16) []TreeRoot {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -54,7 +54,7 @@ func (s *Store) Trees(partition uint16) []TreeRoot {
 	return roots
 }
 
-// Widest returns the largest n_max of the node's own records. It reads memory only.
+// MaxN returns the largest replication factor (n_max) of any local record. It does not read the disk.
 func (s *Store) Widest() (limit uint8) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -68,8 +68,8 @@ func (s *Store) Widest() (limit uint8) {
 	return limit
 }
 
-// TreeOf returns a copy of a tree, the zero one if it is empty. It reads memory
-// only.
+// TreeOf returns a copy of the Merkle tree over a partition's records with exactly the given n_max, or the
+// zero tree if there are none. It does not read the disk.
 func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -81,16 +81,15 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	return merkle.Tree{}
 }
 
-// Tree returns the tree of all records of a partition with at least that
-// n_max, as of one moment: a record whose n_max grows is never missed between
-// two trees. It reads memory only.
+// Tree returns the combined Merkle tree over a partition's records whose n_max is least or higher. The trees
+// are read atomically, so a record that moves between them is never missed. It does not read the disk.
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	return s.trees.mergeTrees(partition, least)
 }
 
-// mergeTrees is TreeFrom for who holds mu.
+// mergeTrees implements [Store.Tree]. ts.mu must be held.
 func (ts *trees) mergeTrees(partition uint16, least uint8) (all merkle.Tree) {
 	for _, t := range ts.ofPartition(partition) {
 		if t.nmax >= least {
@@ -100,16 +99,16 @@ func (ts *trees) mergeTrees(partition uint16, least uint8) (all merkle.Tree) {
 	return all
 }
 
-// summary is what [Store.Summary] returned last. Nodes compare all partitions with one
-// another, and few change between two comparisons.
+// summary caches the last result of [Store.Summary] for a partition. Anti-entropy compares all partitions
+// repeatedly, and few of them change between two comparisons.
 type summary struct {
-	first uint8 // the smallest n_max of the trees in it
+	first uint8 // smallest n_max of the trees that the summary includes
 	inner merkle.Summary
 	count uint64
 }
 
-// Summary returns the nodes beneath the root of [Store.Tree], and how many records that
-// tree has. It reads memory only.
+// Summary returns the children of the root of [Store.Tree], and the number of records in that tree. It does
+// not read the disk.
 func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -128,8 +127,8 @@ func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, co
 	return now.inner, now.count
 }
 
-// CountBelow returns how many records of a partition have an n_max below that. It
-// reads memory only.
+// CountBelow returns the number of a partition's records whose n_max is less than nmax. It does not read the
+// disk.
 func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
@@ -142,7 +141,7 @@ func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	return count
 }
 
-// ofPartition returns the trees of a partition.
+// ofPartition returns the Merkle trees of a partition, sorted by n_max.
 func (ts *trees) ofPartition(partition uint16) []tree {
 	if int(partition) >= len(ts.partitions) {
 		return nil
@@ -150,14 +149,14 @@ func (ts *trees) ofPartition(partition uint16) []tree {
 	return ts.partitions[partition]
 }
 
-// getLeaf returns one leaf of all trees of a partition.
+// getLeaf returns one leaf of each Merkle tree of a partition.
 func (ts *trees) getLeaf(partition uint16, leaf uint8) leafSet {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
 	return ts.getLeafLocked(partition, leaf)
 }
 
-// getLeafLocked is leaf for who holds mu.
+// getLeafLocked is like getLeaf, but ts.mu must be held.
 func (ts *trees) getLeafLocked(partition uint16, leaf uint8) leafSet {
 	set := make(leafSet)
 	for _, t := range ts.ofPartition(partition) {
@@ -168,8 +167,8 @@ func (ts *trees) getLeafLocked(partition uint16, leaf uint8) leafSet {
 	return set
 }
 
-// applyDeltas makes changes of which the engine has made the like, and which brought those
-// keys.
+// applyDeltas updates the trees for a commit that the engine has applied, and adds the commit's new keys to
+// the Bloom filters.
 func (ts *trees) applyDeltas(deltas []merkle.Delta, added ...newKey) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -186,8 +185,8 @@ func (ts *trees) applyDeltas(deltas []merkle.Delta, added ...newKey) {
 	}
 }
 
-// mutableTree returns a tree that is to change, a new one if there is none, until it is called
-// again.
+// mutableTree returns a tree for modification, and creates it if necessary. The pointer is valid until the
+// next call.
 func (ts *trees) mutableTree(id merkle.ID) *tree {
 	if missing := int(id.Partition) + 1 - len(ts.partitions); missing > 0 {
 		ts.partitions = append(ts.partitions, make([][]tree, missing)...)
@@ -210,15 +209,15 @@ func (ts *trees) mutableTree(id merkle.ID) *tree {
 	return t
 }
 
-// isDirty reports whether there is anything to freeze.
+// isDirty reports whether any tree has changed since the last checkpoint began.
 func (ts *trees) isDirty() bool {
 	return slices.ContainsFunc(ts.partitions, func(list []tree) bool {
 		return slices.ContainsFunc(list, func(t tree) bool { return t.dirty })
 	})
 }
 
-// freezeDirty returns every tree that has changed since it was called last, in their order, as
-// it is now. It forgets those that have become empty.
+// freezeDirty returns snapshots of the trees that have changed since its last call, sorted by partition and
+// n_max. It then drops the trees that are empty.
 func (ts *trees) freezeDirty() []frozenTree {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -254,7 +253,8 @@ func (id leafID) compare(o leafID) int {
 	return cmp.Or(cmp.Compare(id.partition, o.partition), cmp.Compare(id.leaf, o.leaf))
 }
 
-// next returns the next leaf. There is none after the last one of the last partition.
+// next returns the following leaf. It must not be relied on for the last leaf of the last partition, where it
+// wraps around.
 func (id leafID) next() leafID {
 	if id.leaf++; id.leaf == 0 {
 		id.partition++
@@ -262,7 +262,7 @@ func (id leafID) next() leafID {
 	return id
 }
 
-// recordCount returns how many there are in all trees.
+// recordCount returns the number of records in all trees.
 func (ts *trees) recordCount() (n uint64) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
@@ -274,8 +274,8 @@ func (ts *trees) recordCount() (n uint64) {
 	return n
 }
 
-// nextSpan returns the last leaf up to which those from first on hold about so many records,
-// and whether there may be records behind it.
+// nextSpan returns the last leaf of a span that starts at first and holds about limit records. It also
+// returns the number of records in the span, and whether more may follow.
 func (ts *trees) nextSpan(first leafID, limit uint64) (last leafID, records uint64, more bool) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()

@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// checkTrees compares all trees of some partitions with what the records make.
+// checkTrees verifies every Merkle leaf of the given partitions with CheckLeaf.
 func checkTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 	tb.Helper()
 	for _, p := range partitions {
@@ -30,7 +30,8 @@ func checkTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 	}
 }
 
-// compareTrees does the same by one scan, and the records may not be damaged.
+// compareTrees recomputes the Merkle trees of the given partitions by a scan, and compares them with the
+// store's. No record may be damaged.
 func compareTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 	tb.Helper()
 	for _, p := range partitions {
@@ -66,15 +67,14 @@ func compareTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 	}
 }
 
-// treeRun is one opening of a store whose trees are watched.
+// workload submits random changes to one open store.
 type treeRun struct {
 	s      *storage.Store
 	random *rand.Rand
 	mint   func() vclock.Actor
 }
 
-// touch submits one random change, of all kinds that there are, and does not
-// wait for it.
+// touch submits one random change of any kind, without waiting for it.
 func (l treeRun) touch(answers chan<- error) error {
 	done := func(err error) { answers <- err }
 	sync := l.random.IntN(8) == 0
@@ -117,8 +117,8 @@ func put2(tx *storage.Tx, a kv.Slot, changeA apply, b kv.Slot, changeB apply) er
 	return nil
 }
 
-// change is a random one: a value of some n, large or small, a removal, or one
-// that no replica sees.
+// change returns a random update: a small or large value with a random replication factor, a removal, or a
+// change to node-local fields only.
 func (l treeRun) change() apply {
 	n := uint8(1 + l.random.IntN(3))
 	size := 10
@@ -155,9 +155,8 @@ func treeOptions(seed uint64, random *rand.Rand) storage.Options {
 	return o
 }
 
-// Whatever part of what was not synced a crash takes, whatever transactions and
-// checkpoints were under way, and however often: the trees are those of the
-// records.
+// The Merkle trees match the records after repeated crashes, whichever unsynced commits are lost, even during
+// a checkpoint.
 func TestTreesSurviveCrashes(t *testing.T) {
 	rebuilt := uint64(0)
 	for seed := range trials.Of(300) {
@@ -168,7 +167,7 @@ func TestTreesSurviveCrashes(t *testing.T) {
 	}
 }
 
-// besides is an engine that syncs beside commits.
+// asyncSyncEngine adds background syncs to an engine.
 type besides struct{ engine.Engine }
 
 func (e besides) BeginSync() func() error {
@@ -194,9 +193,9 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 		runTrees(t, treeRun{s: s, random: random, mint: mint}, disk)
 		disk.Heal()
 		switch random.IntN(4) {
-		case 0: // the process is killed: the next one finds everything
+		case 0: // the process is killed, which loses no commits
 			disk.Open()
-		case 1: // a clean end
+		case 1: // a clean shutdown
 		default:
 			disk.Crash(memory.LoseSome(random.Uint64()))
 		}
@@ -215,7 +214,8 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 	return rebuilt
 }
 
-// entries counts the keys with a prefix. It ends the store on the disk.
+// countPrefix returns the number of storage keys with a prefix. It reopens the disk, which cuts off any store
+// that is using it.
 func entries(tb testing.TB, disk *memory.Disk, prefix string) int {
 	tb.Helper()
 	n := 0
@@ -226,7 +226,7 @@ func entries(tb testing.TB, disk *memory.Disk, prefix string) int {
 	return n
 }
 
-// runTrees makes some changes, during which the disk may fail.
+// runTrees submits random changes, during which the disk may fail, and then checks the Merkle trees.
 func runTrees(t *testing.T, l treeRun, disk *memory.Disk) {
 	t.Helper()
 	l.run(t, disk, l.touch)
@@ -235,7 +235,7 @@ func runTrees(t *testing.T, l treeRun, disk *memory.Disk) {
 	}
 }
 
-// run submits some changes of a kind, during which the disk may fail.
+// run submits a random number of changes through touch, during which the disk may fail.
 func (l treeRun) run(t *testing.T, disk *memory.Disk, touch func(answers chan<- error) error) {
 	t.Helper()
 	if l.random.IntN(3) == 0 {
@@ -256,13 +256,13 @@ func (l treeRun) run(t *testing.T, disk *memory.Disk, touch func(answers chan<- 
 		}
 	}
 	for range n {
-		if err := <-answers; err != nil { // a disk that fails is part of the test
+		if err := <-answers; err != nil { // injected disk failures are expected
 			continue
 		}
 	}
 }
 
-// fill writes n records of 1 KiB and less into two partitions.
+// fill writes n records of up to 1 KiB into two partitions.
 func fill(tb testing.TB, s *storage.Store, mint func() vclock.Actor, n int) {
 	tb.Helper()
 	for i := range n {
@@ -273,8 +273,7 @@ func fill(tb testing.TB, s *storage.Store, mint func() vclock.Actor, n int) {
 
 func roots(s *storage.Store) []storage.TreeRoot { return append(s.Trees(0), s.Trees(1)...) }
 
-// A process that ends in any way but by a power cut finds its trees without
-// reading a record.
+// After a clean shutdown or a killed process, Open restores the Merkle trees without reading any record.
 func TestTreesAreNotRebuilt(t *testing.T) {
 	for _, end := range []string{"closed", "killed"} {
 		disk, mint, o := memory.New(), minter(), options(1)
@@ -298,8 +297,7 @@ func TestTreesAreNotRebuilt(t *testing.T) {
 	}
 }
 
-// A lost transaction makes those leaves doubtful that later ones touched, and no
-// others.
+// After a crash loses a transaction, only the leaves that later transactions touched are rebuilt.
 func TestOnlyDoubtfulLeavesAreRebuilt(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
@@ -327,7 +325,7 @@ func TestOnlyDoubtfulLeavesAreRebuilt(t *testing.T) {
 	compareTrees(t, s, 0, 1)
 }
 
-// Only so many entries wait to be replayed, at any time.
+// Checkpoints limit the number of journal entries that must be replayed.
 func TestJournalIsBounded(t *testing.T) {
 	disk, o := memory.New(), options(1)
 	o.JournalLen = 20
@@ -359,8 +357,8 @@ func TestEmptyTreesAreForgotten(t *testing.T) {
 	}
 }
 
-// Damage to pages, journal or mark is noticed by a start, which makes the trees
-// from the records; the next start has nothing more to do.
+// Open detects damage to a page, a journal entry or the journal mark, and rebuilds the trees from the
+// records. The next Open rebuilds nothing.
 func TestDamagedTreesAreMadeAnew(t *testing.T) {
 	for _, damage := range []string{"t", "d", "strees"} {
 		for n := range 3 {
@@ -386,7 +384,7 @@ func TestDamagedTreesAreMadeAnew(t *testing.T) {
 	}
 }
 
-// A crash while the trees are made anew leaves the next start to do it.
+// If a crash interrupts the rebuilding of the Merkle trees, the next Open completes it.
 func TestCrashWhileTreesAreMadeAnew(t *testing.T) {
 	for seed := range trials.Of(100) {
 		disk, mint, o := memory.New(), minter(), options(1)
@@ -407,7 +405,7 @@ func TestCrashWhileTreesAreMadeAnew(t *testing.T) {
 	}
 }
 
-// damageRecord flips a bit of a record of partition 3 and returns its key.
+// damageRecord flips a bit in a record of partition 3 and returns the record's key.
 func damageRecord(t *testing.T, s *storage.Store, disk *memory.Disk, n int) kv.Key {
 	t.Helper()
 	if !disk.Flip("r", n, 99) {
@@ -470,7 +468,8 @@ func TestMend(t *testing.T) {
 	checkTrees(t, open(t, disk, options(2)), 3)
 }
 
-// What hides damage from the next start tells it so, until the leaf is trusted.
+// A rebuild or repair that hides damage marks the leaf as damaged. The mark survives restarts until TrustLeaf
+// is called.
 func TestDamagedLeavesAreRemembered(t *testing.T) {
 	for _, tt := range []struct {
 		name string
@@ -552,8 +551,7 @@ func TestMendOfNothing(t *testing.T) {
 	}
 }
 
-// A record that vanished without a word is missed by its tree, until that is
-// made to follow.
+// CheckLeaf detects a record that has silently disappeared, until the leaf is rebuilt.
 func TestVanishedRecordIsNoticed(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")
@@ -584,7 +582,7 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 	}
 }
 
-// Checks beside writes find nothing wrong.
+// Concurrent writes do not make CheckLeaf report a mismatch.
 func TestCheckLeafBesideWrites(t *testing.T) {
 	disk, o := memory.New(), options(1)
 	o.JournalLen = 10

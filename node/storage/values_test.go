@@ -65,8 +65,8 @@ func TestSiblingsKeepTheirValues(t *testing.T) {
 	}
 }
 
-// A hint and a record of the same dot hold a value each: the one must not take
-// the other's along.
+// A hint record and a local record with the same dot each have their own copy of a large value, so deleting
+// one does not affect the other.
 func TestHintsShareNoValues(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	owned, held := slot("key"), hint(7, "key")
@@ -110,7 +110,7 @@ func TestBlobThatDoesNotMatch(t *testing.T) {
 	}
 }
 
-// Blobs of inline or dead dots are not stored.
+// Blobs for inline values, or for versions that the record does not contain, are not stored.
 func TestUselessBlobsAreIgnored(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -143,8 +143,7 @@ func TestSuppliedBlobRepairsADamagedValue(t *testing.T) {
 	}
 }
 
-// TestCheckValues finds what the disk lost of what records refer to, and nothing
-// else.
+// CheckValues reports exactly the large values that are damaged or missing.
 func TestCheckValues(t *testing.T) {
 	disk, at, mint := memory.New(), slot("key"), minter()
 	eng := disk.Open()
@@ -172,12 +171,12 @@ func TestCheckValues(t *testing.T) {
 		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), skipPayload))
 	}
 	mustSubmit(t, s, at, true, put(mint, []byte("inline"), skipPayload))
-	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), skipPayload)) // is in nobody's leaf
+	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), skipPayload)) // a hint record belongs to no leaf
 	live := mustGet(t, s, at).Live
 	check(leaf, 3)
 	check(leaf+1, 0)
 	disk.Flip("v", 0, 500)
-	disk.Flip("v", 5, 9999) // the second piece of the third
+	disk.Flip("v", 5, 9999) // the second piece of the third value
 	check(leaf, 3, live[0].Dot, live[2].Dot)
 	hide(t, eng, "v", 2)
 	check(leaf, 3, live[0].Dot, live[1].Dot, live[2].Dot)
@@ -187,11 +186,11 @@ func TestCheckValues(t *testing.T) {
 		})
 	}
 	check(leaf, 3)
-	disk.Flip("r", 0, 99) // a damaged record is repaired as a whole, and its values with it
+	disk.Flip("r", 0, 99) // a damaged record is repaired together with its values, so they are not checked
 	check(leaf, 0)
 }
 
-// hide removes the n-th entry that begins with prefix, as a damaged block does.
+// deleteNth deletes the n-th entry whose key begins with prefix, to simulate a damaged block.
 func hide(t *testing.T, e engine.Engine, prefix string, n int) {
 	t.Helper()
 	var batch engine.Batch
@@ -209,7 +208,7 @@ func hide(t *testing.T, e engine.Engine, prefix string, n int) {
 	}
 }
 
-// manySiblings makes a record of n siblings of 4 KiB each.
+// manySiblings returns an update that writes a record with n siblings of 4 KiB each.
 func manySiblings(mint func() vclock.Actor, n int) apply {
 	return func(old kv.Record, session uint64) (storage.Change, error) {
 		next := old
@@ -224,8 +223,8 @@ func manySiblings(mint func() vclock.Actor, n int) apply {
 	}
 }
 
-// A record grows beyond any limit of an engine when many clients write without
-// having read; repair must be able to store it.
+// Many concurrent writes can grow a record beyond any engine limit. The store must accept it anyway, or it
+// could not be repaired.
 func TestLargeRecords(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
@@ -250,7 +249,7 @@ func TestLargeRecords(t *testing.T) {
 	}
 }
 
-// A large record that is replaced in the round that wrote it leaves no parts.
+// A large record that is replaced in the same round that wrote it leaves no parts behind.
 func TestLargeRecordsOfOneRound(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
@@ -270,8 +269,7 @@ func TestLargeRecordsOfOneRound(t *testing.T) {
 	}
 }
 
-// The record is replaced at each step of a scan and between the reads of its
-// parts. Whoever reads sees one of its states.
+// Reads and scans see a complete version of a large record, even while it is being replaced continuously.
 func TestLargeRecordsAreReadWhole(t *testing.T) {
 	s, mint, at := open(t, memory.New(), options(1)), minter(), slot("key")
 	mustSubmit(t, s, at, false, manySiblings(mint, 100))
@@ -345,7 +343,7 @@ func TestDamageIsNamedAndNeverServed(t *testing.T) {
 	wantError(t, "scan", err, storage.ErrCorrupt)
 }
 
-// What a damaged record holds is not known here, so nothing may be built on it.
+// The content of a damaged record is unknown, so an ordinary update of it is rejected.
 func TestDamagedRecordTakesNoUpdate(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")

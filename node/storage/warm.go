@@ -10,32 +10,30 @@ import (
 )
 
 const (
-	// warmStepRecords is how many records are read at once. A scan keeps old versions
-	// and deleted tables, so that none goes on for long.
+	// warmStepRecords is the number of records that one scan of the cache warmer reads. Scans must be short,
+	// because each one pins old versions and deleted tables.
 	warmStepRecords = 512
-	// stepPause is the time between two steps, several times what one takes, as a
-	// node that was just started has enough to do; and busyStepPause that while updates
-	// wait or the machine does not keep up.
+	// stepPause is the pause between two steps of a background job. It is several times the duration of a
+	// step, because a node that has just started is busy. busyStepPause applies while updates are waiting or
+	// the machine is overloaded.
 	stepPause     = 10 * time.Millisecond
 	busyStepPause = 20 * time.Millisecond
 )
 
-// errStopScan ends a scan that has read as much as one is to read.
+// errStopScan stops a scan that has read enough.
 var errStopScan = errors.New("enough for one step")
 
-// warmer fills the record cache of a store that was just opened with what the
-// disk holds: otherwise each record in use would have to be searched for once,
-// which costs several times as much as to come across it in a scan. It adds what
-// it finds as readers do. Damage it leaves to them, to be told once.
+// warmer fills the record cache from disk after Open. Otherwise each record in use would need one engine
+// lookup, which costs several times as much as reading it in a scan. The warmer adds records under the same
+// rules as readers. It leaves damaged records for readers to report, so that they are counted only once.
 type warmer struct {
 	backgroundJob
 
-	remaining int // bytes that are still to be filled
+	remaining int // number of bytes still to be loaded
 }
 
-// start begins to fill the cache in the background, with the records of a random
-// partition first: nodes that hold the same records and are started together do
-// not all know the same part of them.
+// start begins to fill the cache in the background. It starts at a random partition, so that replicas which
+// start together do not all cache the same records.
 func (w *warmer) start() {
 	if w.remaining <= 0 || w.s.cache.Backend == nil {
 		return
@@ -49,7 +47,7 @@ func (w *warmer) start() {
 	})
 }
 
-// fillRange adds the records of a range and reports whether there is room for more.
+// fillRange caches the records in a key range, and reports whether warming should continue.
 func (w *warmer) fillRange(from, to []byte) bool {
 	for from != nil {
 		if !w.pauseBetweenSteps() {
@@ -57,14 +55,14 @@ func (w *warmer) fillRange(from, to []byte) bool {
 		}
 		var err error
 		if from, err = w.warmStep(from, to); err != nil || w.remaining <= 0 {
-			return false // readers are told of the error, if they meet it
+			return false // a reader that hits the same error will report it
 		}
 	}
 	return true
 }
 
-// warmStep adds the first records of a range and returns where the others begin, nil
-// if there are none.
+// warmStep caches the first records of a key range. It returns the key at which to continue, or nil at the
+// end of the range.
 func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 	cache, n := &w.s.cache, 0
 	commits := cache.BeginScan()
@@ -87,8 +85,8 @@ func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 	return next, err
 }
 
-// intactPayload returns the encoded record that a scan found under key, if it is
-// undamaged and all in one piece.
+// intactPayload returns the encoded record in an envelope. ok is false if the record is damaged or stored in
+// parts.
 func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
 	payload, err := keys.Unseal(key, envelope)
 	if err != nil || !keys.IsWhole(envelope) {
@@ -98,20 +96,21 @@ func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
 	return payload, err == nil
 }
 
-// backgroundJob is what a store does beside its requests, and for which it gives way.
+// backgroundJob is the common part of the cache warmer and the indexer: a goroutine that works in small steps
+// and yields to requests.
 type backgroundJob struct {
 	s       *Store
-	stopped chan struct{} // closed when the store ends
+	stopped chan struct{} // closed when the store is closed
 	running sync.WaitGroup
 }
 
-// stop waits until nothing more is done.
+// stop ends the job and waits for its goroutine to exit.
 func (b *backgroundJob) stop() {
 	close(b.stopped)
 	b.running.Wait()
 }
 
-// pauseBetweenSteps leaves the machine to others for a while, and reports whether to go on.
+// pauseBetweenSteps sleeps to leave the machine to other work. It returns false if the job has been stopped.
 func (b *backgroundJob) pauseBetweenSteps() bool {
 	pause := stepPause
 	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Strained != nil && b.s.opts.Strained() {

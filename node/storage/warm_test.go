@@ -14,17 +14,17 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// spread returns the i-th of many slots in some partitions.
+// spreadSlot returns the i-th slot of a series that spans five partitions.
 func spread(i int) kv.Slot {
 	at := slot(strconv.Itoa(i))
 	at.Partition = uint16(i % 5)
 	return at
 }
 
-// one returns the i-th of some slots in one partition.
+// numberedSlot returns the i-th slot of a series within one partition.
 func one(i int) kv.Slot { return slot(strconv.Itoa(i)) }
 
-// filled returns a disk with so many records.
+// filledDisk returns a disk that holds the given number of records.
 func filled(t *testing.T, records int, at func(int) kv.Slot) *memory.Disk {
 	t.Helper()
 	disk, mint := memory.New(), minter()
@@ -44,8 +44,7 @@ func warmed(room int) storage.Options {
 	return o
 }
 
-// What a start finds on the disk is read from memory, and damage is told once, to
-// who reads it.
+// After warming, reads are served from the cache. A damaged record is counted only once, when it is read.
 func TestWarmCache(t *testing.T) {
 	const records = 2000
 	synctest.Test(t, func(t *testing.T) {
@@ -80,12 +79,12 @@ func TestWarmCacheIsBounded(t *testing.T) {
 	})
 }
 
-// overtaken has writes committed after a scan has read records, and before
-// anybody is given what it found.
+// racingEngine commits writes after a scan has read its records, but before the scan passes them to its
+// callback.
 type overtaken struct {
 	engine.Engine
 
-	store atomic.Pointer[storage.Store] // nil: nothing is written
+	store atomic.Pointer[storage.Store] // store to write to; while nil, scans cause no writes
 	write func(*storage.Store)
 }
 
@@ -118,7 +117,7 @@ func TestWarmCacheIsNeverStale(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		e.store.Store(s) // the first step waits a moment
+		e.store.Store(s) // in time, because the warmer pauses before its first step
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 5 {
 			t.Errorf("only %d copies", n)

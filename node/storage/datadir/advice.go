@@ -13,20 +13,20 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// MoreFiles tells operators what ends a shortage of open files.
+// OpenFilesAdvice tells operators how to fix a shortage of file descriptors.
 const MoreFiles = "raise the limit of open files (ulimit -n, LimitNOFILE of systemd)"
 
-// Caused reports whether one of these errors of the operating system is behind err. It
-// knows them by their words, too: badger keeps no other trace of them.
+// CausedBy reports whether err was caused by one of the given system errors. It also compares error texts,
+// because badger keeps only the text of the errors that it passes on.
 func Caused(err error, by ...syscall.Errno) bool {
 	return err != nil && slices.ContainsFunc(by, func(e syscall.Errno) bool {
 		return errors.Is(err, e) || strings.Contains(err.Error(), e.Error())
 	})
 }
 
-// Advise adds to an error of opening the data directory dir what the operator can do. Only
-// damage that was found asks for another directory, and nothing asks to empty one: this node
-// cannot know whether others have copies.
+// AddAdvice appends a remedy for the operator to an error from opening the data directory dir. It suggests
+// another directory only if damage was found. It never suggests emptying this one, because the node cannot
+// know whether other nodes have copies of its data.
 func Advise(dir string, err error) error {
 	var advice string
 	switch {
@@ -54,7 +54,7 @@ func Advise(dir string, err error) error {
 	return fmt.Errorf("%w: %s", err, advice)
 }
 
-// permissionAdvice says how a directory becomes that of the user and the group of this process.
+// permissionAdvice explains how to make dir accessible to the given user and group.
 func permissionAdvice(dir string, user, group int) string {
 	if user == 0 {
 		return "the node runs as root, and is refused all the same: see the options of the mount, chattr and SELinux"

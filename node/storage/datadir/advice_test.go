@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Each cause has its own cure, and only damage that was found speaks of another directory.
+// Each cause gets its own advice, and only the advice for damaged or missing files mentions an empty
+// directory.
 func TestAdvise(t *testing.T) {
 	dir := t.TempDir()
 	at := func(err error) error { return &fs.PathError{Op: "open", Path: dir + "/engine/MANIFEST", Err: err} }

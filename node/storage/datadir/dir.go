@@ -1,3 +1,12 @@
+// Package datadir manages the data directory of a node.
+//
+// A directory contains a marker file named STARLING, a lock file named LOCK, and the folder of a storage
+// engine. The marker is a JSON document with the format version, the node's id and name, the cluster id, and
+// whether an engine has ever been opened. It is always replaced atomically and durably.
+//
+// The package ensures that at most one process uses a directory, that a node never opens the directory of
+// another node, cluster or program, and that an engine whose files have disappeared does not start empty. Its
+// errors tell the operator how to fix the problem.
 package datadir
 
 import (
@@ -16,22 +25,20 @@ import (
 
 const lockName = "LOCK"
 
-// Errors of [OpenDir] and the methods of [Dir]. What is returned names the
-// directory and the remedy.
+// Errors of [Open] and of the methods of [Dir]. They are returned wrapped, with the path of the directory and
+// a remedy.
 var (
-	// ErrInUse: another process has the directory open.
+	// ErrInUse means that another process has the directory open.
 	ErrInUse = errors.New("directory is in use")
-	// ErrForeign: the directory belongs to another node or cluster, or to
-	// something else altogether.
+	// ErrForeign means that the directory belongs to another node, another cluster or another program.
 	ErrForeign = errors.New("directory belongs to another")
-	// ErrIncomplete: files that the directory must hold are gone.
+	// ErrIncomplete means that required files are missing from the directory.
 	ErrIncomplete = errors.New("directory is incomplete")
 )
 
-// Dir is the directory of one node, locked against other processes. Its marker
-// says whose it is and whether an engine holds data in it. BindCluster, TakeOver, Renew,
-// Recorded and EngineOpened, which change the marker, are called by one goroutine at a time;
-// the other methods by any.
+// Dir is an open data directory, locked against other processes. BindCluster, TakeOver, Renew, ClearPending
+// and MarkEngineOpened rewrite the marker file and must not be called concurrently with each other. The other
+// methods are safe for concurrent use.
 type Dir struct {
 	path string
 	lock *os.File
@@ -40,24 +47,24 @@ type Dir struct {
 	marker marker
 }
 
-// Identity is whose a directory is.
+// Identity describes the node that a directory belongs to.
 type Identity struct {
 	Node    kv.NodeID
 	Name    string
-	Cluster [16]byte // zero until [Dir.BindCluster]
-	Emptied bool     // since [Dir.TakeOver], until [Dir.Recorded]
+	Cluster [16]byte // id of the cluster; zero until [Dir.BindCluster]
+	Emptied bool     // the node's previous disk was lost; set by [Dir.TakeOver], reset by [Dir.ClearPending]
 
-	Former  kv.NodeID // that it was before the last [Dir.Renew]; 0: none
-	Renewed bool      // since then, until [Dir.Recorded]
+	Former  kv.NodeID // node id before the last [Dir.Renew], or 0
+	Renewed bool      // the data belongs to Former and is invalid; set by [Dir.Renew], reset by [Dir.ClearPending]
 }
 
-// OpenDir opens the directory of the node called name and locks it until Close
-// or the end of the process, however that comes. A directory that does not
-// exist or is empty becomes this node's, under an id from random, which returns
-// 64 random bits. Refused are a directory that another process uses
-// ([ErrInUse]), one of another node or with files of something else
-// ([ErrForeign]), one of an unknown format ([ErrFormat]), and one whose marker
-// cannot be read ([ErrCorrupt]).
+// Open opens the data directory of the node called name, and locks it until Close is called or the process
+// exits. A missing or empty directory is initialized for the node, with a node id drawn from random, which
+// returns 64 random bits.
+//
+// Open fails with [ErrInUse] if another process uses the directory, with [ErrForeign] if it belongs to
+// another node or contains unrelated files, with [engine.ErrFormat] if its format is unknown, and with
+// [engine.ErrCorrupt] if its marker file is damaged.
 func OpenDir(path, name string, random func() uint64) (*Dir, error) {
 	d, err := openDir(path, name, random)
 	if err != nil {
@@ -66,7 +73,7 @@ func OpenDir(path, name string, random func() uint64) (*Dir, error) {
 	return d, nil
 }
 
-// CheckDir returns the error of [OpenDir] as far as it can be told without writing.
+// Check returns the error that [Open] would return, as far as that can be determined without writing.
 func CheckDir(path, name string) error {
 	m, err := readMarker(path)
 	switch {
@@ -84,7 +91,7 @@ func CheckDir(path, name string) error {
 	return nil
 }
 
-// Nearest returns path or, if nothing is there, the directory above that would hold it.
+// NearestExisting returns path if it exists, and otherwise its closest ancestor that exists.
 func Nearest(path string) string {
 	path = filepath.Clean(path)
 	for parent := filepath.Dir(path); path != parent; path, parent = parent, filepath.Dir(parent) {
@@ -99,7 +106,7 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 	if name == "" {
 		return nil, errors.New("a node needs a name")
 	}
-	// Before anything is written there: is it a node's, or going to be?
+	// Before writing anything, check that the directory belongs to a node or is empty.
 	if _, err := readMarker(path); errors.Is(err, fs.ErrNotExist) {
 		if err := checkNoForeignFiles(path); err != nil {
 			return nil, err
@@ -130,7 +137,7 @@ func checkNoForeignFiles(path string) error {
 	return err
 }
 
-// loadIdentity reads the marker under the lock, or makes one.
+// loadIdentity reads the marker file, or creates it if it is missing. The directory must be locked.
 func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	m, err := readMarker(d.path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -146,14 +153,15 @@ func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	if m.Node == name {
 		return nil
 	}
-	// Another node may have taken the name since the former one had it.
+	// The directory was renewed, and another node may have taken its old name. Adopt the new name.
 	return d.updateMarker(func(m *marker) error {
 		m.Node = name
 		return nil
 	})
 }
 
-// checkName refuses a node of another name, unless the one that had the directory is gone.
+// checkName returns [ErrForeign] if the marker names a different node. A renewed directory accepts any name,
+// because its former node has left the cluster.
 func (m marker) checkName(path, name string) error {
 	if m.Node == name || m.Former != 0 {
 		return nil
@@ -171,7 +179,7 @@ func (d *Dir) createMarker(name string, random func() uint64) error {
 		return err
 	}
 	d.marker = m
-	// The directory itself may be new: its name must survive as well.
+	// The directory may have just been created, so make its entry in the parent directory durable too.
 	return SyncDir(filepath.Dir(filepath.Clean(d.path)))
 }
 
@@ -182,8 +190,8 @@ func randomNodeID(random func() uint64) (id kv.NodeID) {
 	return id
 }
 
-// lockDir takes the lock of a directory. The kernel holds it for the open file:
-// it goes with the process, also by kill -9. The pid in the file is for people.
+// lockDir locks a directory and returns the open lock file. The kernel releases the lock when the process
+// exits, even after kill -9. The pid in the file serves only to inform operators.
 func lockDir(path string) (*os.File, error) {
 	name := filepath.Join(path, lockName)
 	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o600)
@@ -213,13 +221,13 @@ func writePID(f *os.File) error {
 	return err
 }
 
-// Path returns where the directory is.
+// Path returns the path of the directory.
 func (d *Dir) Path() string { return d.path }
 
-// New reports whether no engine has been opened in the directory yet.
+// IsNew reports whether no engine has ever been opened in the directory.
 func (d *Dir) New() bool { return !d.currentMarker().Engine.Initialised }
 
-// Identity returns whose the directory is.
+// Identity returns the identity of the node that the directory belongs to.
 func (d *Dir) Identity() Identity {
 	m := d.currentMarker()
 	return Identity{Node: m.NodeID, Name: m.Node, Cluster: m.Cluster, Emptied: m.Emptied, Former: m.Former, Renewed: m.Renewed}
@@ -231,8 +239,8 @@ func (d *Dir) currentMarker() marker {
 	return d.marker
 }
 
-// BindCluster records durably that the node belongs to a cluster. It does
-// nothing if that is recorded already, and returns [ErrForeign] if another is.
+// BindCluster durably records that the node belongs to a cluster. It does nothing if that cluster is already
+// recorded, and returns [ErrForeign] if a different one is.
 func (d *Dir) BindCluster(id [16]byte) error {
 	if id == ([16]byte{}) {
 		return errors.New("data directory: a cluster id is not zero")
@@ -247,8 +255,8 @@ func (d *Dir) BindCluster(id [16]byte) error {
 	})
 }
 
-// TakeOver makes the directory that of the node id, whose own was lost, durably.
-// It must hold no record.
+// TakeOver durably assigns the directory to an existing node whose own directory was lost. The directory must
+// not contain any records.
 func (d *Dir) TakeOver(id kv.NodeID) error {
 	return d.updateMarker(func(m *marker) error {
 		m.NodeID, m.Emptied = id, true
@@ -256,8 +264,8 @@ func (d *Dir) TakeOver(id kv.NodeID) error {
 	})
 }
 
-// Renew makes the directory that of a new node, durably: the one that it was is gone
-// for good, and what it holds counts no more.
+// Renew durably gives the directory a new node id. It is used when the previous node has permanently left the
+// cluster, which makes the directory's data invalid.
 func (d *Dir) Renew(random func() uint64) error {
 	return d.updateMarker(func(m *marker) error {
 		m.NodeID, m.Former, m.Renewed, m.Emptied = randomNodeID(random), m.NodeID, true, false
@@ -265,8 +273,8 @@ func (d *Dir) Renew(random func() uint64) error {
 	})
 }
 
-// Recorded says that it is durably known elsewhere that the node's disk was lost, or
-// that what it holds counts no more.
+// ClearPending resets the Emptied and Renewed flags. Call it once the loss of the disk, or the invalidation
+// of its data, is durably recorded elsewhere.
 func (d *Dir) Recorded() error {
 	return d.updateMarker(func(m *marker) error {
 		m.Emptied, m.Renewed = false, false
@@ -274,10 +282,9 @@ func (d *Dir) Recorded() error {
 	})
 }
 
-// EnginePath returns the folder for an engine of the given kind. sentinel is
-// the file, beneath the folder, without which the engine would start empty: if
-// the marker says that the engine holds data and the sentinel is gone, the
-// error is [ErrIncomplete], and the engine must not be opened.
+// EnginePath returns the folder for an engine of the given kind. sentinel names a file in that folder without
+// which the engine would start empty. If an engine was opened before and the sentinel is missing, EnginePath
+// returns [ErrIncomplete], and the engine must not be opened.
 func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 	state := d.currentMarker().Engine
 	path := filepath.Join(d.path, "engine")
@@ -297,8 +304,8 @@ func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 	return path, nil
 }
 
-// EngineOpened records durably that an engine of the given kind is there: from
-// then on its files must be.
+// MarkEngineOpened durably records that the directory contains an engine of the given kind. From then on,
+// [Dir.EnginePath] requires its files to exist.
 func (d *Dir) EngineOpened(kind string) error {
 	return d.updateMarker(func(m *marker) error {
 		m.Engine = engineState{Kind: kind, Initialised: true}
@@ -306,7 +313,7 @@ func (d *Dir) EngineOpened(kind string) error {
 	})
 }
 
-// updateMarker changes the marker durably, if change changes it.
+// updateMarker applies change to the marker, and durably rewrites the file if the marker changed.
 func (d *Dir) updateMarker(change func(*marker) error) error {
 	old := d.currentMarker()
 	m := old
@@ -325,17 +332,17 @@ func (d *Dir) updateMarker(change func(*marker) error) error {
 	return nil
 }
 
-// Space returns the free and the total bytes of the file system, as the process
-// may use them.
+// Space returns the bytes available to this process on the directory's file system, and the file system's
+// total size.
 func (d *Dir) Space() (free, total uint64, err error) { return DiskSpace(d.path) }
 
-// Free returns the free bytes of the file system.
+// Free returns the bytes available to this process on the directory's file system.
 func (d *Dir) Free() (uint64, error) {
 	free, _, err := d.Space()
 	return free, err
 }
 
-// Close releases the directory. It may be called more than once.
+// Close unlocks the directory. It may be called more than once.
 func (d *Dir) Close() error {
 	if err := d.lock.Close(); err != nil && !errors.Is(err, os.ErrClosed) {
 		return fmt.Errorf("data directory: %w", err)

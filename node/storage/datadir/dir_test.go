@@ -18,7 +18,7 @@ import (
 
 func fixed(id uint64) func() uint64 { return func() uint64 { return id } }
 
-// mustOpenDir opens a directory of node anna.
+// mustOpenDir opens a directory for a node named anna.
 func mustOpenDir(t *testing.T, path string, random func() uint64) *datadir.Dir {
 	t.Helper()
 	d, err := datadir.OpenDir(path, "anna", random)
@@ -40,7 +40,7 @@ func mustClose(t *testing.T, d *datadir.Dir) {
 	}
 }
 
-// wantRefusal checks that an error is of its kind and names what to do.
+// wantRefusal checks that err matches kind and contains each of words.
 func wantRefusal(t *testing.T, err, kind error, words ...string) {
 	t.Helper()
 	if !errors.Is(err, kind) {
@@ -120,8 +120,8 @@ func TestDirMayBeTheTopOfAFileSystem(t *testing.T) {
 	mustOpenDir(t, path, fixed(1))
 }
 
-// A crash during the first start leaves the lock, and perhaps half a marker
-// under its temporary name.
+// A crash during the first start leaves the lock file, and possibly a partial marker file under its temporary
+// name.
 func TestDirOfACrashedFirstStart(t *testing.T) {
 	path := t.TempDir()
 	for name, text := range map[string]string{"LOCK": "123\n", "STARLING.tmp": `{"for`} {
@@ -174,7 +174,7 @@ func TestDirInUse(t *testing.T) {
 	mustOpenDir(t, path, fixed(1))
 }
 
-// The lock goes with its process, also if that had no chance to release it.
+// The lock is released when its process is killed.
 func TestDirOfAKilledProcess(t *testing.T) {
 	path := t.TempDir()
 	child := enginetest.SelfCommand("-test.run=^TestHoldDir$")
@@ -198,7 +198,7 @@ func TestDirOfAKilledProcess(t *testing.T) {
 	mustOpenDir(t, path, fixed(1))
 }
 
-// TestHoldDir is the child of TestDirOfAKilledProcess.
+// TestHoldDir is the child process of TestDirOfAKilledProcess.
 func TestHoldDir(t *testing.T) {
 	path := os.Getenv("HOLD_DIR")
 	if path == "" {
@@ -206,7 +206,7 @@ func TestHoldDir(t *testing.T) {
 	}
 	mustOpenDir(t, path, fixed(1))
 	_, _ = os.Stdout.WriteString("held\n")
-	select {} // until killed
+	select {} // block until the parent kills this process
 }
 
 func TestDirKnowsItsEngine(t *testing.T) {
@@ -282,8 +282,8 @@ func TestDirTakeOver(t *testing.T) {
 	}
 }
 
-// A directory that was renewed is that of a new node, and closed to releases that
-// would serve what it held, until that is put away.
+// A renewed directory has a new node id. Until ClearPending, its marker has a format that releases which
+// would serve the old data reject.
 func TestDirRenew(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDir(t, path, fixed(7))
@@ -315,7 +315,7 @@ func TestDirRenew(t *testing.T) {
 		t.Errorf("identity %+v, want %+v", d.Identity(), want)
 	}
 	mustClose(t, d)
-	// The name may be another node's by now.
+	// A renewed directory accepts a new name, because another node may have taken the old one.
 	d, err := datadir.OpenDir(path, "bert", fixed(8))
 	if err != nil {
 		t.Fatal(err)

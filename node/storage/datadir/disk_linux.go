@@ -6,6 +6,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// blockSize is the unit in which a file system counts its blocks: Frsize. Bsize is
-// the size that it likes to be read in, which may be larger, as in FUSE.
+// blockSize returns the unit of a file system's block counts, which is Frsize. Bsize is the preferred I/O
+// size and may be larger, for example with FUSE.
 func blockSize(st *unix.Statfs_t) uint64 { return uint64(cmp.Or(st.Frsize, st.Bsize)) }

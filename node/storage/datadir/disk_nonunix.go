@@ -8,7 +8,8 @@ import (
 	"os"
 )
 
-// On these systems a store works only in memory, which is all that client/clienttest needs.
+// errNeedsUnix is returned on systems that support only in-memory stores, which are all that
+// client/clienttest needs.
 var errNeedsUnix = fmt.Errorf("%w: a data directory needs Linux, macOS or FreeBSD", errors.ErrUnsupported)
 
 // DiskSpace always fails, because this system does not support data directories.

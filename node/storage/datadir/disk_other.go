@@ -4,5 +4,5 @@ package datadir
 
 import "golang.org/x/sys/unix"
 
-// blockSize is the unit in which a file system counts its blocks.
+// blockSize returns the unit of a file system's block counts.
 func blockSize(st *unix.Statfs_t) uint64 { return uint64(st.Bsize) }

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// DiskSpace returns the free and the total bytes of the file system that holds
-// path, as the process may use them.
+// DiskSpace returns the bytes available to this process on the file system that contains path, and the file
+// system's total size.
 func DiskSpace(path string) (free, total uint64, err error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(path, &st); err != nil {

@@ -6,8 +6,8 @@ import (
 	"path/filepath"
 )
 
-// ReplaceFile makes text the content of the file path at once and durably:
-// after a crash the file has its old content or the new. The folder must exist.
+// ReplaceFile atomically and durably replaces the content of the file at path with text. After a crash, the
+// file has either its old or its new content. The parent directory must exist.
 func ReplaceFile(path string, text []byte) error {
 	temporary := path + ".tmp"
 	f, err := os.OpenFile(temporary, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
@@ -24,7 +24,7 @@ func ReplaceFile(path string, text []byte) error {
 	return SyncDir(filepath.Dir(path))
 }
 
-// SyncDir makes the names in a folder durable.
+// SyncDir makes the entries of a directory durable.
 func SyncDir(path string) error {
 	f, err := os.Open(path)
 	if err != nil {

@@ -16,29 +16,28 @@ import (
 const (
 	markerName   = "STARLING"
 	markerFormat = 1
-	// renewedFormat is that of a directory that was renewed, until nothing in it
-	// counts any more: the first release would serve what it held.
+	// renewedFormat is the marker format while [Identity.Renewed] is set. The first release rejects this
+	// format; it would otherwise serve the invalid data.
 	renewedFormat = 2
 )
 
-// marker is the content of the file that makes a directory a node's. It says
-// whose the directory is and what must be in it.
+// marker is the content of the marker file, which identifies the node that owns a directory and says which
+// files must exist.
 type marker struct {
 	Format  int         `json:"format"`
 	NodeID  kv.NodeID   `json:"node_id"`
 	Node    string      `json:"node"`
 	Cluster hexID       `json:"cluster,omitzero"`
 	Engine  engineState `json:"engine,omitzero"`
-	// Emptied says that the node's disk was lost, and that nothing else records
-	// that yet.
+	// Emptied says that the node's previous disk was lost, and that this is not yet recorded anywhere else.
 	Emptied bool `json:"emptied,omitzero"`
-	// Former is the node that the directory was last, and which is gone for good.
-	// Nothing else records yet that what is in it does not count while Renewed.
+	// Former is the previous node id of the directory; that node has permanently left the cluster. Renewed is
+	// set until it is recorded elsewhere that the directory's data is invalid.
 	Former  kv.NodeID `json:"former,omitzero"`
 	Renewed bool      `json:"renewed,omitzero"`
 }
 
-// minFormat is the oldest one that says all of m.
+// minFormat returns the oldest marker format that can represent m.
 func (m marker) minFormat() int {
 	if m.Renewed {
 		return renewedFormat
@@ -46,14 +45,14 @@ func (m marker) minFormat() int {
 	return markerFormat
 }
 
-// engineState says that an engine was opened in the directory, after which it
-// may hold acknowledged writes.
+// engineState records that an engine was opened in the directory, which may therefore contain acknowledged
+// writes.
 type engineState struct {
 	Kind        string `json:"kind"`
 	Initialised bool   `json:"initialised"`
 }
 
-// hexID is sixteen bytes, in JSON thirty-two hexadecimal digits.
+// hexID is a 16-byte id that is encoded in JSON as 32 hexadecimal digits.
 type hexID [16]byte
 
 func (h hexID) MarshalText() ([]byte, error) { return []byte(hex.EncodeToString(h[:])), nil }
@@ -66,8 +65,7 @@ func (h *hexID) UnmarshalText(b []byte) error {
 	return err
 }
 
-// readMarker returns the marker in dir; an error that is [fs.ErrNotExist] says
-// that there is none.
+// readMarker reads the marker file in dir. If there is none, the error matches [fs.ErrNotExist].
 func readMarker(dir string) (marker, error) {
 	path := filepath.Join(dir, markerName)
 	text, err := os.ReadFile(path)
@@ -98,9 +96,8 @@ func parseMarker(text []byte) (marker, error) {
 	return m, nil
 }
 
-// Owner returns the name of the node whose directory is at path, and whether that
-// is in a cluster, without opening the directory. The name is empty if it is no
-// node's yet.
+// ReadOwner returns the name of the node that the directory at path belongs to, and whether that node is in a
+// cluster. It does not lock the directory. The name is empty if the directory has no owner yet.
 func Owner(path string) (name string, inCluster bool, err error) {
 	m, err := readMarker(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -112,7 +109,7 @@ func Owner(path string) (name string, inCluster bool, err error) {
 	return m.Node, m.Cluster != hexID{}, nil
 }
 
-// writeMarker replaces the marker in dir durably, or leaves the old one.
+// writeMarker atomically and durably replaces the marker file in dir.
 func writeMarker(dir string, m marker) error {
 	m.Format = m.minFormat()
 	text, err := json.MarshalIndent(m, "", "  ")
@@ -122,8 +119,8 @@ func writeMarker(dir string, m marker) error {
 	return ReplaceFile(filepath.Join(dir, markerName), append(text, '\n'))
 }
 
-// findForeignFile returns a name in dir that a node did not put there, if there is one.
-// The top of a file system may hold lost+found.
+// findForeignFile returns the name of an entry in dir that a starting node did not create, or "" if there is
+// none. It allows lost+found, because dir may be the root of a file system.
 func findForeignFile(dir string) (string, error) {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -1,3 +1,11 @@
+// Package engine defines the interfaces between a store and the storage engine beneath it.
+//
+// An [Engine] is an ordered map of byte strings that commits a [Batch] atomically. It knows nothing about
+// records. Its central guarantee is that a synced commit makes all earlier commits durable, while a crash may
+// lose any subset of the later ones. Optional abilities, such as [Syncer] and [Checker], are separate
+// interfaces.
+//
+// Package badgerengine implements an engine on disk, and package memory one for tests and the simulation.
 package engine
 
 import (
@@ -5,50 +13,46 @@ import (
 	"time"
 )
 
-// Engine is an ordered map of byte strings on a disk. Keys are ordered
-// bytewise. All methods but Commit may be called by many goroutines at once,
-// also during a Commit; after Close they return [ErrClosed].
+// Engine is a persistent map of byte strings, ordered bytewise by key. All methods except Commit are safe for
+// concurrent use, even during a Commit. After Close, they return [ErrClosed].
 //
-// What an engine promises about crashes:
+// An engine gives these guarantees about crashes:
 //
-//   - a batch is there wholly or not at all;
-//   - once a Commit with sync returned nil, its batch and every batch committed
-//     before it survive anything that the disk survives;
-//   - of the later batches any part may be lost, not only the last ones;
-//   - what Open finds on the disk counts as synced.
+//   - A batch survives completely or not at all.
+//   - Once a Commit with sync has returned nil, its batch and all earlier batches survive any failure that
+//     the disk survives.
+//   - Any subset of the later batches may be lost, not only the most recent ones.
+//   - The data that an engine finds on disk when it is opened counts as synced.
 //
-// Package enginetest holds the tests that every engine passes.
+// Package enginetest contains the tests that every engine must pass.
 type Engine interface {
-	// Get returns the value of key, which the caller owns, or [ErrNotFound].
+	// Get returns the value of key, or [ErrNotFound]. The caller owns the returned slice.
 	Get(key []byte) ([]byte, error)
 
-	// Scan calls fn for each key from <= key < to in ascending order, as they
-	// were at one moment between the call and the first fn; a nil to is the end
-	// of all keys. Key and value are fn's to keep. An error of fn ends the scan
-	// and is returned as it is.
+	// Scan calls fn for each key in [from, to) in ascending order. A nil to means no upper bound. The scan
+	// sees a consistent state, taken between the call of Scan and the first call of fn. fn may retain key and
+	// value. If fn returns an error, Scan stops and returns it unwrapped.
 	Scan(from, to []byte, fn func(key, value []byte) error) error
 
-	// ScanBack is Scan in descending order.
+	// ScanBack is like Scan, but in descending order.
 	ScanBack(from, to []byte, fn func(key, value []byte) error) error
 
-	// Snapshot returns the present state, which later commits do not change. It
-	// does not delay commits or Close.
+	// Snapshot returns a view of the current state that later commits do not change. An open snapshot delays
+	// neither commits nor Close.
 	Snapshot() (EngineSnapshot, error)
 
-	// Commit applies b at once and, if sync, makes it and all earlier batches
-	// durable; an empty b with sync makes the earlier ones durable. It keeps
-	// the slices of b's operations, not b itself. It is called by one goroutine
-	// at a time. After an error that wraps [ErrDiskFull] or [ErrTooLarge]
-	// nothing of b was applied; after any other error nobody knows, and reads
-	// may see b or not.
+	// Commit applies b atomically. With sync, it also makes b and all earlier batches durable, even if b is
+	// empty. It may retain the keys and values in b, but not b itself. Calls must not overlap.
+	//
+	// After an error that wraps [ErrDiskFull] or [ErrTooLarge], nothing was applied. After any other error
+	// the outcome is unknown, and reads may or may not see b.
 	Commit(b *Batch, sync bool) error
 
-	// MaxBatch returns the largest [Batch.Size] that Commit takes, at least
-	// [MinMaxBatch].
+	// MaxBatch returns the largest [Batch.Size] that Commit accepts, which is at least [MinMaxBatch].
 	MaxBatch() int
 
-	// Close makes all batches durable and releases the engine, after the reads
-	// under way. It is called once no Commit is under way.
+	// Close waits for the reads in progress, makes all batches durable, and releases the engine. It must not
+	// be called during a Commit.
 	Close() error
 }
 
@@ -57,8 +61,8 @@ type Getter interface {
 	Get(key []byte) ([]byte, error)
 }
 
-// EngineSnapshot is the state of an [Engine] at one moment. Its methods may be called
-// concurrently. Reads that begin after Release, or after the engine's Close, return [ErrClosed].
+// Snapshot is the state of an [Engine] at one point in time. It is safe for concurrent use. Reads that begin
+// after Release, or after the engine's Close, return [ErrClosed].
 type EngineSnapshot interface {
 	Getter
 
@@ -76,28 +80,27 @@ type Viewer interface {
 	View(prefix []byte, fn func(value []byte) bool)
 }
 
-// Waiter is an engine that waits for the end of shortages of the system, such as
-// of open files, where others would fail.
+// Waiter is an engine that waits when the system runs out of a resource, such as file descriptors, instead of
+// failing.
 type Waiter interface {
-	// Short returns why writes wait at the moment, nil if they do not.
+	// Shortage returns the reason why writes are currently waiting, or nil if they are not.
 	Short() error
 }
 
-// Sized is an engine that knows what it takes on the disk.
+// Sizer is an engine that can report its disk usage.
 type Sized interface {
-	// Size returns the bytes of what is stored, about.
+	// Size returns the approximate size of the stored data, in bytes.
 	Size() uint64
-	// Tables returns the number of files that are open for it.
+	// Tables returns the number of table files that the engine keeps open.
 	Tables() int
 }
 
-// MinMaxBatch is the least that an engine's MaxBatch may return, in bytes: one
-// chunk of a value and the small operations that go with it.
+// MinMaxBatch is the smallest value that [Engine.MaxBatch] may return, in bytes. It leaves room for one 256
+// KiB piece of a large value and the small operations that accompany it.
 const MinMaxBatch = 512 << 10
 
-// OpOverhead is what an operation counts towards [Batch.Size] besides its key
-// and value. It is generous: an engine must be able to turn its limits on both
-// the bytes and the number of operations into a limit on the size.
+// OpOverhead is the number of bytes that each operation adds to [Batch.Size] besides its key and value. It is
+// generous, so that an engine can express its limits on both bytes and operation count as one size limit.
 const OpOverhead = 128
 
 // Op sets the value of a key or, if Delete is set, removes the key.
@@ -106,22 +109,23 @@ type Op struct {
 	Delete     bool
 }
 
-// Size is what the operation counts towards [Batch.Size].
+// Size returns the number of bytes that the operation adds to [Batch.Size].
 func (o Op) Size() int { return len(o.Key) + len(o.Value) + OpOverhead }
 
-// Batch is a list of operations to be applied in their order and at once. The
-// zero Batch is empty. It is not safe for concurrent use.
+// Batch is a list of operations that are applied atomically and in order. The zero value is an empty batch. A
+// Batch is not safe for concurrent use.
 type Batch struct {
 	ops  []Op
 	size int
 }
 
-// Set adds setting key to value. The batch keeps both slices.
+// Set adds an operation that sets key to value. The batch retains both slices.
 func (b *Batch) Set(key, value []byte) { b.Add(Op{Key: key, Value: value}) }
 
-// Delete adds removing key, which need not exist. The batch keeps the slice.
+// Delete adds an operation that removes key, which need not exist. The batch retains the slice.
 func (b *Batch) Delete(key []byte) { b.Add(Op{Key: key, Delete: true}) }
 
+// Add appends operations to the batch, which retains their keys and values.
 func (b *Batch) Add(ops ...Op) {
 	for _, op := range ops {
 		b.size += op.Size()
@@ -129,7 +133,7 @@ func (b *Batch) Add(ops ...Op) {
 	b.ops = append(b.ops, ops...)
 }
 
-// Ops returns the operations, oldest first; they stay the batch's.
+// Ops returns the operations in the order in which they were added. The batch still owns the slice.
 func (b *Batch) Ops() []Op { return b.ops }
 
 // Len returns the number of operations.
@@ -139,7 +143,7 @@ func (b *Batch) Len() int { return len(b.ops) }
 // each operation.
 func (b *Batch) Size() int { return b.size }
 
-// PayloadSize returns the bytes of all keys and values alone.
+// PayloadSize returns the total size of the keys and values, without the overhead per operation.
 func (b *Batch) PayloadSize() int { return b.size - OpOverhead*len(b.ops) }
 
 // Reset empties the batch and keeps its memory.
@@ -148,78 +152,79 @@ func (b *Batch) Reset() {
 	b.ops, b.size = b.ops[:0], 0
 }
 
-// Cache keeps encoded records in memory, so that those in use need not be looked
-// for in the engine. It may forget anything at any moment, and is safe for
-// concurrent use. What it is given stays the caller's. Nodes use that of package
+// Cache keeps encoded records in memory to save engine lookups. It may evict any entry at any time, must not
+// retain the slices that it is given, and is safe for concurrent use. Nodes use the implementation in package
 // recordcache.
 type Cache interface {
-	// HasGet appends what is kept under key to dst.
+	// HasGet appends the value cached under key to dst, and reports whether there is one.
 	HasGet(dst, key []byte) (value []byte, ok bool)
 	Set(key, value []byte)
 	Del(key []byte)
-	// Reset forgets everything and gives its memory back.
+	// Reset removes all entries and releases their memory.
 	Reset()
 }
 
-// Syncer is an engine that syncs beside later commits.
+// Syncer is implemented by engines that can sync concurrently with later commits.
 type Syncer interface {
-	// BeginSync is called between two commits. What it returns makes all batches so far
-	// durable. Any goroutine calls that once, and it has returned before BeginSync is
-	// called again.
+	// BeginSync returns a function that makes all batches committed so far durable. BeginSync must be called
+	// between two commits. The function must be called exactly once, from any goroutine, and must return
+	// before the next BeginSync.
 	BeginSync() (sync func() error)
 }
 
-// Checker is an engine that finds damage of its files by checksums, and repairs
-// what it can. All methods may be called by many goroutines at once.
+// Checker is an engine that detects damage to its files by checksums, and repairs it where possible. Its
+// methods are safe for concurrent use.
 type Checker interface {
 	Engine
 
-	// Check reads whatever may hold keys from <= key < to, as [Engine.Scan] has them.
+	// Check verifies the files that may hold keys in the range [from, to). As in [Engine.Scan], a nil to
+	// means no upper bound.
 	Check(from, to []byte) error
-	// Patrol reads what was last read longer ago than that, or part of it: it is to
-	// be called every second.
+	// Patrol verifies some of the files that have not been verified within the interval every. It must be
+	// called once a second.
 	Patrol(every time.Duration) error
-	// Damage returns what was found since the engine was opened.
+	// Damage returns the damage found since the engine was opened.
 	Damage() Damage
-	// Lost returns the ranges of keys of which entries were lost, each once.
+	// Lost returns the key ranges in which entries were lost. Each range is returned only once.
 	Lost() []Range
 }
 
-// Damage counts what an engine has found and repaired in its files.
+// Damage counts the damaged parts that an engine has found in its files.
 type Damage struct {
-	Mended uint64 // parts that are again as they were written
-	Lost   uint64 // parts of which entries were lost
+	Mended uint64 // number of damaged parts that were restored exactly
+	Lost   uint64 // number of damaged parts from which entries were lost
 }
 
-// Range is from <= key < To of storage keys; a nil To is the end of all keys.
+// Range is the interval of storage keys [From, To). A nil To means no upper bound.
 type Range struct{ From, To []byte }
 
+// Overlaps reports whether r and o have a key in common.
 func (r Range) Overlaps(o Range) bool {
 	return (o.To == nil || bytes.Compare(r.From, o.To) < 0) && (r.To == nil || bytes.Compare(o.From, r.To) < 0)
 }
 
-// End is how much a disk has of what was written last, by a process that was killed
-// or that ended with the operating system. A larger one is worse.
+// LogState describes how much of its write-ahead log an engine recovered after the process or the machine
+// crashed. A larger value is worse.
 type End uint8
 
-// The ends. What was being written when the process ended may be missing in all.
+// The log states. In each of them, the writes that were in progress during the crash may be missing.
 const (
-	// EndWhole lacks nothing else.
+	// LogIntact means that no completed write is missing.
 	EndWhole End = iota
-	// EndGap lacks something although later writes are there. That is usual where the
-	// operating system ended too: what it lacks was not synced.
+	// LogGap means that some writes are missing although later ones survived. This is normal after an
+	// operating system crash, because the missing writes were not synced.
 	EndGap
-	// EndLost lacks what was on the disk, and was damaged there.
+	// LogDamaged means that writes which had reached the disk were lost to damage.
 	EndLost
 )
 
-// Replayer is an engine that replays a log of what was written last when it is opened.
+// Replayer is an engine that replays a write-ahead log when it is opened.
 type Replayer interface {
 	Engine
 
-	// End says how much there was, now and at earlier starts since the last ForgetEnd.
+	// LogState returns the worst state in which the log was found at any start since the last ClearLogState.
 	End() End
-	// ForgetEnd is called once the node has dealt with what End says: later starts
-	// need not be told of it again.
+	// ClearLogState is called once the node has handled the result of LogState, so that later starts do not
+	// report it again.
 	ForgetEnd() error
 }

@@ -6,39 +6,38 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// DamageError is an error that other replicas can heal. It matches [kv.ErrDamaged].
+// DamageError is an error about damaged data that other replicas can repair. It matches [kv.ErrDamaged].
 type DamageError string
 
 func (h DamageError) Error() string { return string(h) }
 
+// Is reports whether err is [kv.ErrDamaged].
 func (h DamageError) Is(err error) bool { return err == kv.ErrDamaged }
 
 // Errors of engines.
 var (
-	// ErrNotFound: an engine holds no value under the key, or a chunk of an
-	// external value is missing: it was replaced meanwhile, so read the record
-	// again.
+	// ErrNotFound means that the engine has no value for a key. When reading a large value, it means that a
+	// piece is missing because the value was replaced: read the record again.
 	ErrNotFound = errors.New("not found")
 
-	// ErrCorrupt: what the disk returned is not what was written there. It says
-	// nothing about what the key holds; only other replicas know.
+	// ErrCorrupt means that the disk returned something other than what was written. Only other replicas can
+	// tell what the key holds.
 	ErrCorrupt error = DamageError("stored data are damaged")
 
-	// ErrFormat: the data were written by a version of the program that this
-	// one does not know.
+	// ErrFormat means that the data was written in a format that this version does not support.
 	ErrFormat = errors.New("stored data are of an unknown format")
 
-	// ErrDiskFull: there is too little free space to write. Reads go on, and
-	// writes are taken again once space is freed.
+	// ErrDiskFull means that there is too little free space to write. Reads continue, and writes resume once
+	// space is freed.
 	ErrDiskFull = errors.New("the disk is full")
 
-	// ErrShort: the process has no open file or memory map left for the engine.
-	// Writes are taken again once it has.
+	// ErrShortage means that the process has run out of file descriptors or memory maps for the engine.
+	// Writes resume once some are available.
 	ErrShort = errors.New("the node has no open files left for its storage")
 
-	// ErrClosed: the store or engine was closed.
+	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")
 
-	// ErrTooLarge: more bytes than one transaction of the engine takes.
+	// ErrTooLarge means that a write does not fit into one transaction of the engine.
 	ErrTooLarge = errors.New("too large for one transaction")
 )

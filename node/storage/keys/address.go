@@ -1,3 +1,15 @@
+// Package keys defines the store's disk format: the storage keys of all entries, the checksummed envelope
+// around each value, and the pieces into which large values are split.
+//
+// The format has these invariants:
+//
+//   - Different addresses have different storage keys, and [ParseAddress] accepts only keys that
+//     [Address.Bytes] produces.
+//   - Entries that are read together are contiguous, such as the records of a partition or the items of a
+//     collection.
+//   - A value is valid only under the key for which it was sealed.
+//
+// Existing data directories depend on every byte of it.
 package keys
 
 import (
@@ -13,79 +25,85 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A Space is the first byte of every storage key. All integers behind it are
-// of fixed width, big end first, so that bytewise order is numeric order.
+// A Space is the first byte of a storage key, and determines the layout of the rest. All integers in a key
+// are big-endian and of fixed width, so that byte order equals numeric order.
 type Space byte
 
+// The key spaces. Their values are part of the disk format.
 const (
-	// SpaceRecord: partition u16, leaf u8, kind of item u8, generation u24, bucket
-	// length u8, bucket, name; of an item name length u16, name, item. The records
-	// of a partition are contiguous, so that handing one over is one scan, within it
-	// those of a leaf of its trees, and there the items of a key and kind.
+	// SpaceRecord holds the node's local records. The key is: partition u16, leaf u8, item kind u8,
+	// generation u24, bucket length u8, bucket, name. For a collection item, the name is replaced by: name
+	// length u16, name, item name.
+	//
+	// The records of a partition are contiguous, so one scan transfers the partition. Within it, the records
+	// of each Merkle leaf are contiguous, and within a leaf the items of each collection.
 	SpaceRecord Space = 'r'
-	// SpaceHint: target u64, then as SpaceRecord. The hints for one target are
-	// contiguous.
+	// SpaceHint holds records on behalf of other nodes. The key is the target node u64, followed by the
+	// layout of SpaceRecord, so the records for one target are contiguous.
 	SpaceHint Space = 'h'
-	// SpaceMissed: target u64, then as SpaceRecord: that the target missed a
-	// write of the key.
+	// SpaceMissed holds entries saying that a target node missed a write to a key. The key is the target node
+	// u64, followed by the layout of SpaceRecord.
 	SpaceMissed Space = 'n'
-	// SpaceValue: partition u16, actor u64, counter u64, chunk u16: a piece of
-	// an external value of a record. Dots are unique, so that no key is needed.
+	// SpaceValue holds the pieces of large values, which are stored outside their records. The key is:
+	// partition u16, actor u64, counter u64, piece u16. Actor and counter form the dot, the unique id of the
+	// write, so the record's key is not needed.
 	SpaceValue Space = 'v'
-	// SpaceHintValue: target u64, then as SpaceValue: a piece of an external
-	// value of a hint. Hints share no values with records or with one another,
-	// so that each record alone decides when its values go.
+	// SpaceHintValue holds the pieces of the large values of hint records. The key is the target node u64,
+	// followed by the layout of SpaceValue. A hint record shares no value with any other record, so its
+	// values can be deleted without reading other records.
 	SpaceHintValue Space = 'w'
-	// SpacePart: id u64, part u16: a piece of a record or fact that is too large
-	// for one entry.
+	// SpacePart holds the pieces of records and metadata values that are too large for one entry. The key is:
+	// id u64, piece u16.
 	SpacePart Space = 'p'
-	// SpaceJournal: number u64: how one transaction changed the trees.
+	// SpaceJournal holds, for each transaction, its changes to the Merkle trees. The key is the entry number
+	// u64.
 	SpaceJournal Space = 'd'
-	// SpacePage: partition u16, n u8: a tree.
+	// SpacePage holds checkpointed Merkle trees, one per entry. The key is: partition u16, n_max u8.
 	SpacePage Space = 't'
-	// SpaceIndex: bucket length u8, bucket, name in which 0 is written as 0 255, then
-	// 0 0, partition u16, kind of item u8: that the node has a record of the key, or
-	// items of that kind under it. So names are in bytewise order.
+	// SpaceIndex holds the key index. An entry says that the node has a record for a key, or items of one
+	// kind under it. The key is: bucket length u8, bucket, name, the bytes 0 0, partition u16, item kind u8.
+	// A zero byte in the name is escaped as 0 255, so that names sort bytewise.
 	SpaceIndex Space = 'b'
-	// SpaceItems: as SpaceRecord of an item without its name: how many items of that
-	// kind the node has under a key.
+	// SpaceItems holds the number of items in each collection. The key has the layout of an item in
+	// SpaceRecord, without the item name.
 	SpaceItems Space = 'c'
-	// SpaceScore: as SpaceRecord of a member of a sorted set, with its score, u64, before
-	// its name: so members are in the order of their scores.
+	// SpaceScore holds the members of sorted sets in score order. The key has the layout of a member in
+	// SpaceRecord, with the score u64 inserted before the member's name.
 	SpaceScore Space = 'z'
-	// SpaceMeta: name. Facts of the layers above.
+	// SpaceMeta holds the metadata of the store's callers. The key is the entry's name.
 	SpaceMeta Space = 'm'
-	// SpaceStore: name. The store's own facts.
+	// SpaceStore holds the store's own metadata. The key is the entry's name.
 	SpaceStore Space = 's'
 )
 
-// hasTarget reports whether keys of the space go on with the node that their
-// record is held for.
+// hasTarget reports whether keys in the space begin with the id of a target node.
 func (s Space) hasTarget() bool {
 	return s == SpaceHint || s == SpaceHintValue || s == SpaceMissed
 }
 
-// generation tells a bucket from an earlier one of the same name that was deleted.
-// Buckets cannot be deleted yet, so there is one. It takes the lower three bytes of
-// a word, the kind of item the upper one.
+// generation is reserved to distinguish a bucket from a deleted bucket of the same name. Buckets cannot be
+// deleted, so it is constant. It occupies the lower three bytes of a word whose upper byte is the item kind.
 const generation uint32 = 0
 
-// maxMetaName bounds the name of a fact, in bytes.
+// maxMetaName is the maximum length of a metadata name, in bytes.
 const maxMetaName = 1 << 10
 
-// Address is a storage key taken apart. Which fields count depends on the
-// space; the others are zero.
+// Address is a parsed storage key. Its space determines which fields are used; the others are zero.
 type Address struct {
 	Space Space
-	Slot  kv.Slot    // of records, hints and what was missed whole, of values without the key; of the index without an item's name
-	Dot   vclock.Dot // of values
-	ID    uint64     // of parts, and the number of a journal entry
-	NMax  uint8      // of trees; their partition is in slot
-	Piece uint16     // of values and parts: the place of the piece
-	Name  string     // of facts
-	Score float64    // of members of sorted sets
+	// Slot locates a record or a missed write. For a large value it has no key, and for a key index entry no
+	// item name.
+	Slot  kv.Slot
+	Dot   vclock.Dot // id of the write that created a large value
+	ID    uint64     // id of a set of parts, or number of a journal entry
+	NMax  uint8      // n_max of a Merkle tree; its partition is in Slot
+	Piece uint16     // index of the piece within a large value or a set of parts
+	Name  string     // name of a metadata entry
+	Score float64    // score of a sorted set member
 }
 
+// SlotAddress returns the address of the record in slot s: a hint record if s has a target, and a local
+// record otherwise.
 func SlotAddress(s kv.Slot) Address {
 	if s.Target != 0 {
 		return Address{Space: SpaceHint, Slot: s}
@@ -93,8 +111,8 @@ func SlotAddress(s kv.Slot) Address {
 	return Address{Space: SpaceRecord, Slot: s}
 }
 
-// ValueAddress is the address of the first chunk of the value that a record in
-// slot s holds under d.
+// ValueAddress returns the address of the first piece of a large value. The value belongs to the record in
+// slot s and was written with dot d.
 func ValueAddress(s kv.Slot, d vclock.Dot) Address {
 	a := Address{Space: SpaceValue, Slot: kv.Slot{Target: s.Target, Partition: s.Partition}, Dot: d}
 	if s.Target != 0 {
@@ -103,20 +121,24 @@ func ValueAddress(s kv.Slot, d vclock.Dot) Address {
 	return a
 }
 
+// PartAddress returns the address of the first part of the large entry with the given id.
 func PartAddress(id uint64) Address { return Address{Space: SpacePart, ID: id} }
 
+// JournalAddress returns the address of an entry in the journal of the Merkle trees.
 func JournalAddress(number uint64) Address { return Address{Space: SpaceJournal, ID: number} }
 
+// PageAddress returns the address of a checkpointed Merkle tree.
 func PageAddress(id merkle.ID) Address {
 	return Address{Space: SpacePage, Slot: kv.Slot{Partition: id.Partition}, NMax: id.NMax}
 }
 
-// TreeID names the tree whose page is at a.
+// TreeID returns the id of the Merkle tree that is checkpointed at a.
 func (a Address) TreeID() merkle.ID { return merkle.ID{Partition: a.Slot.Partition, NMax: a.NMax} }
 
+// MetaAddress returns the address of a metadata entry.
 func MetaAddress(name string) Address { return Address{Space: SpaceMeta, Name: name} }
 
-// withPiece returns the address of the i-th piece beside a.
+// withPiece returns the address of piece i of the value or entry at a.
 func (a Address) withPiece(i int) Address {
 	a.Piece = uint16(i)
 	return a
@@ -125,7 +147,7 @@ func (a Address) withPiece(i int) Address {
 // PiecesEnd returns the first key after all pieces of the value or entry at a.
 func (a Address) PiecesEnd() []byte { return Successor(a.withPiece(MaxPieces - 1).Bytes()) }
 
-// Bytes returns the storage key.
+// Bytes encodes the address as a storage key.
 func (a Address) Bytes() []byte {
 	b := make([]byte, 0, 26+a.Slot.Key.Size()+len(a.Name))
 	b = append(b, byte(a.Space))
@@ -159,7 +181,7 @@ func (a Address) Bytes() []byte {
 	return b
 }
 
-// appendKey appends leaf, kind, generation, bucket and name, and of an item its name.
+// appendKey appends the leaf, item kind, generation, bucket, name and item name of k to b.
 func appendKey(b []byte, k kv.Key) []byte {
 	b = append(b, k.Leaf())
 	b = binary.BigEndian.AppendUint32(b, uint32(k.Kind)<<24|generation)
@@ -170,7 +192,7 @@ func appendKey(b []byte, k kv.Key) []byte {
 	return append(append(b, k.Name...), k.Item...)
 }
 
-// ParseAddress reads what [Address.Bytes] writes and refuses anything else.
+// ParseAddress decodes a storage key. It rejects any input that [Address.Bytes] cannot produce.
 func ParseAddress(b []byte) (Address, error) {
 	r := wire.NewReader(b)
 	a := Address{Space: Space(r.Byte())}
@@ -221,7 +243,7 @@ func readName(r *wire.Reader) string {
 	return name
 }
 
-// readKey reads what [appendKey] writes, and refuses what check does.
+// readKey decodes the output of [appendKey]. It makes r fail if check rejects the key.
 func readKey(r *wire.Reader, check func(kv.Key) error) kv.Key {
 	leaf, word := r.Byte(), r.Uint32()
 	n := int(r.Byte())
@@ -246,8 +268,8 @@ func readKey(r *wire.Reader, check func(kv.Key) error) kv.Key {
 	return k
 }
 
-// CheckKey refuses keys that an address cannot hold. What a bucket may be named
-// is not judged here: see [kv.Key.Validate].
+// CheckKey returns [ErrBadKey] if k cannot be encoded in a storage key. It does not check which characters a
+// bucket name may contain; [kv.Key.Validate] does.
 func CheckKey(k kv.Key) error {
 	switch {
 	case k.Bucket == "" || len(k.Bucket) > kv.MaxBucketBytes:
@@ -261,7 +283,7 @@ func CheckKey(k kv.Key) error {
 	return nil
 }
 
-// String names what the address holds, for errors.
+// String describes the entry at the address, for use in error messages.
 func (a Address) String() string {
 	switch a.Space {
 	case SpaceRecord:
@@ -292,29 +314,33 @@ func (a Address) String() string {
 	return "unknown entry"
 }
 
-// LeafOf returns the leaf in whose range a key lies.
+// LeafOf returns the Merkle leaf that is encoded in the storage key of a local record or an item count.
 func LeafOf(key []byte) uint8 { return key[3] }
 
-// SetKind makes the storage key that of items of another kind.
+// SetKind overwrites the item kind in the storage key of a local record or an item count.
 func SetKind(key []byte, kind kv.ItemKind) { key[4] = byte(kind) }
 
-// ErrBadKey: a key that cannot be stored: an empty or overlong bucket or
-// name.
+// ErrBadKey means that a key cannot be stored, for example because its bucket or name is empty or too long.
 var ErrBadKey = errors.New("key cannot be stored")
 
+// IndexAddress returns the address of the key index entry for the record in slot, or for its collection if it
+// is an item.
 func IndexAddress(slot kv.Slot) Address {
 	return Address{Space: SpaceIndex, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
+// ItemsAddress returns the address of the item count of the collection that slot belongs to.
 func ItemsAddress(slot kv.Slot) Address {
 	return Address{Space: SpaceItems, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
+// ScoreAddress returns the address of the score index entry for the sorted set member in slot.
 func ScoreAddress(slot kv.Slot, score float64) Address {
 	return Address{Space: SpaceScore, Slot: slot, Score: score}
 }
 
-// appendIndexName appends a bucket and the beginning of a name so that names sort.
+// appendIndexName appends a bucket and a name or name prefix. It escapes zero bytes so that names sort
+// bytewise.
 func appendIndexName(b []byte, bucket, name string) []byte {
 	b = append(append(b, byte(len(bucket))), bucket...)
 	for {
@@ -327,7 +353,7 @@ func appendIndexName(b []byte, bucket, name string) []byte {
 	}
 }
 
-// readIndexKey reads the rest of a key of the index.
+// readIndexKey decodes a key of [SpaceIndex], after its first byte.
 func readIndexKey(r *wire.Reader) kv.Slot {
 	n := int(r.Byte())
 	rest := string(r.Rest())
@@ -361,8 +387,8 @@ func readIndexKey(r *wire.Reader) kv.Slot {
 	return kv.Slot{Partition: binary.BigEndian.Uint16([]byte(rest[:2])), Key: k}
 }
 
-// keyValidator returns what refuses keys that an address cannot hold: of a record, or of a
-// collection of items.
+// keyValidator returns the function that validates the key of a collection, or the key of a record if
+// collection is false.
 func keyValidator(collection bool) func(kv.Key) error {
 	if collection {
 		return checkCollection
@@ -370,7 +396,8 @@ func keyValidator(collection bool) func(kv.Key) error {
 	return CheckKey
 }
 
-// checkCollection refuses keys that name no collection of items.
+// checkCollection returns [ErrBadKey] unless k names a collection: it must have an item kind but no item
+// name.
 func checkCollection(k kv.Key) error {
 	if k.Kind == 0 || k.Item != "" {
 		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
@@ -380,16 +407,16 @@ func checkCollection(k kv.Key) error {
 
 const scoreBytes = 8
 
-// appendScore appends a score so that the bytes are in the order of the numbers.
+// appendScore appends a score in an encoding whose byte order equals numeric order.
 func appendScore(b []byte, f float64) []byte {
-	bits := math.Float64bits(f + 0) // 0 for -0
+	bits := math.Float64bits(f + 0) // adding 0 turns -0 into 0
 	if bits>>63 != 0 {
 		return binary.BigEndian.AppendUint64(b, ^bits)
 	}
 	return binary.BigEndian.AppendUint64(b, bits|1<<63)
 }
 
-// cutScore returns the score before a name, and the name.
+// cutScore splits b into the encoded score at its start and the member name that follows.
 func cutScore(b string) (float64, string) {
 	if len(b) < scoreBytes {
 		return 0, ""
@@ -401,7 +428,8 @@ func cutScore(b string) (float64, string) {
 	return math.Float64frombits(^bits), b[scoreBytes:]
 }
 
-// checkScoredMember refuses keys whose item is not a member of a sorted set behind its score.
+// checkScoredMember returns [ErrBadKey] unless k's item is an encoded score followed by the name of a sorted
+// set member.
 func checkScoredMember(k kv.Key) error {
 	if k.Kind != kv.ItemZSet || len(k.Item) < scoreBytes {
 		return fmt.Errorf("%w: %v has no score", ErrBadKey, k)
@@ -410,6 +438,7 @@ func checkScoredMember(k kv.Key) error {
 	return CheckKey(k)
 }
 
+// CheckMetaName returns [ErrBadKey] if name is empty or too long for a metadata entry.
 func CheckMetaName(name string) error {
 	if name == "" || len(name) > maxMetaName {
 		return fmt.Errorf("%w: the name of a fact has 1 to %d bytes, not %d", ErrBadKey, maxMetaName, len(name))
@@ -417,20 +446,23 @@ func CheckMetaName(name string) error {
 	return nil
 }
 
-// TargetOf reads the target of a key in a space that is ordered by targets, also
-// if the rest of the key is damaged.
+// TargetOf returns the target node of a storage key in a space whose keys begin with one. It works even if
+// the rest of the key is damaged.
 func TargetOf(key []byte) kv.NodeID {
 	r := wire.NewReader(key[1:])
 	return kv.NodeID(r.Uint64())
 }
 
+// ItemsPrefix returns the common prefix of the storage keys of a collection's items. own is the slot of the
+// key's main record.
 func ItemsPrefix(own kv.Slot, kind kv.ItemKind) []byte {
 	return SlotAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
 }
 
-// CutItemName splits the storage key of an item before the item's name. ok is false for any other key.
+// CutItemName splits the storage key of a local item into the prefix of its collection and the item name. ok
+// is false for any other key.
 func CutItemName(key []byte) (prefix, name []byte, ok bool) {
-	const bucketAt = 9 // behind space, partition, leaf, kind, generation and the length of the bucket
+	const bucketAt = 9 // offset of the bucket: after space, partition, leaf, kind, generation and bucket length
 	if Space(key[0]) != SpaceRecord || len(key) < bucketAt || key[4] == 0 {
 		return nil, nil, false
 	}

@@ -18,8 +18,8 @@ var allSpaces = []Space{
 	SpacePart, SpaceJournal, SpacePage, SpaceMeta, SpaceStore, SpaceIndex, SpaceItems, SpaceScore,
 }
 
-// addresses draws addresses of the spaces given, close to one another so that
-// they collide if they can.
+// addresses generates addresses in the given spaces. It draws from few values, so that encodings that can
+// collide do.
 func addresses(spaces ...Space) *rapid.Generator[Address] {
 	return rapid.Custom(func(t *rapid.T) Address {
 		number := func(label string, limit int) int { return rapid.IntRange(0, limit).Draw(t, label) }
@@ -96,9 +96,8 @@ func TestAddressesHaveDistinctKeys(t *testing.T) {
 	})
 }
 
-// Records are ordered by partition, leaf, kind of item, bucket length, bucket and
-// name; items then by name length first, and by item; hints and notes of what was missed
-// by target before all that.
+// Records sort by partition, leaf, item kind, bucket length, bucket and name. Items sort by name length
+// before name, and then by item name. Hint records and missed writes sort by target first.
 func TestAddressOrder(t *testing.T) {
 	order := func(a, b Address) int {
 		return cmp.Or(
@@ -122,7 +121,7 @@ func TestAddressOrder(t *testing.T) {
 	})
 }
 
-// The index is ordered by bucket length, bucket and name.
+// The key index sorts by bucket length, bucket and name.
 func TestIndexOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := addresses(SpaceIndex).Draw(t, "a"), addresses(SpaceIndex).Draw(t, "b")

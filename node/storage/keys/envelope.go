@@ -9,27 +9,28 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Every value that the store gives to an engine is sealed in an envelope:
+// Every value that the store passes to an engine is wrapped in an envelope:
 //
 //	format u8, kind u8, checksum u64 (xxhash64), payload
 //
-// The checksum covers the storage key too, so that a value that turns up under
-// another key, by a flipped bit in a key or a misdirected read, is refused.
+// The checksum also covers the storage key. So a value is rejected if it appears under the wrong key, for
+// example after a bit flip in the key or a misdirected read.
 const (
 	envelopeFormat = 1
-	EnvelopeBytes  = 10
+	// EnvelopeBytes is the size of the header that precedes the payload.
+	EnvelopeBytes = 10
 )
 
-// payloadKind says what a payload is.
+// payloadKind says how to interpret the payload of an envelope.
 type payloadKind byte
 
 const (
-	kindWhole payloadKind = 0 // the thing itself
-	kindParts payloadKind = 1 // a reference to its parts, see parts.go
+	kindWhole payloadKind = 0 // the payload is the data itself
+	kindParts payloadKind = 1 // the payload is a [Reference] to parts that hold the data
 )
 
-// NewEnvelope returns room for an envelope with a payload of about size bytes,
-// to be appended to and then closed with [sealAs].
+// NewEnvelope returns an empty envelope with capacity for a payload of size bytes. Append the payload to it,
+// then call [Seal].
 func NewEnvelope(size int) []byte { return make([]byte, EnvelopeBytes, EnvelopeBytes+size) }
 
 // Seal fills in the header of an envelope that holds a whole payload and will be stored under key. It returns the envelope.
@@ -45,15 +46,14 @@ func Unseal(key, envelope []byte) ([]byte, error) {
 // IsWhole reports whether a sealed envelope holds the data itself, rather than a reference to parts.
 func IsWhole(envelope []byte) bool { return payloadKind(envelope[1]) == kindWhole }
 
-// sealAs closes an envelope from [NewEnvelope] that is to be stored under key.
+// sealAs fills in the header of an envelope from [NewEnvelope] that will be stored under key.
 func sealAs(k payloadKind, key, envelope []byte) []byte {
 	envelope[0], envelope[1] = envelopeFormat, byte(k)
 	binary.BigEndian.PutUint64(envelope[2:], envelopeChecksum(key, envelope))
 	return envelope
 }
 
-// openEnvelope returns the payload of an envelope that was found under key, whose
-// storage it shares. Errors are [ErrCorrupt] or [ErrFormat].
+// openEnvelope is like [Unseal], but also returns the kind of the payload.
 func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
 	if len(envelope) < EnvelopeBytes {
 		return 0, nil, fmt.Errorf("%w: envelope of %d bytes", engine.ErrCorrupt, len(envelope))
@@ -67,15 +67,15 @@ func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
 	return payloadKind(envelope[1]), envelope[EnvelopeBytes:], nil
 }
 
-// Sealed reports whether value, found under key, is what the store gave to an
-// engine. An engine may ask it about files that are damaged.
+// IsSealed reports whether value is an intact envelope for key. An engine can use it to salvage entries from
+// a damaged file.
 func Sealed(key, value []byte) bool {
 	_, _, err := openEnvelope(key, value)
 	return err == nil
 }
 
-// envelopeChecksum hashes the key first and uses that as the seed, so that no byte
-// can move between key, format, kind and payload unnoticed.
+// envelopeChecksum returns the checksum of an envelope. The hash of the key serves as the seed, so moving a
+// byte between the key and the payload changes the result.
 func envelopeChecksum(key, envelope []byte) uint64 {
 	var d xxhash.Digest
 	d.ResetWithSeed(xxhash.Sum64(key))

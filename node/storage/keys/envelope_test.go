@@ -35,7 +35,7 @@ func TestEnvelopeNoticesEveryFlippedBit(t *testing.T) {
 	}
 }
 
-// A byte must not be able to move between the key and the payload.
+// The checksum covers the storage key, and the boundary between key and payload.
 func TestEnvelopeIsBoundToItsKey(t *testing.T) {
 	if _, _, err := openEnvelope([]byte("another"), sealed("key", "payload")); !errors.Is(err, engine.ErrCorrupt) {
 		t.Errorf("under another key: %v, want ErrCorrupt", err)

@@ -10,20 +10,23 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// What is too large for one entry is stored in pieces of pieceBytes, the last
-// one shorter: external values under their dots, and large records and facts
-// under an id of their own that the entry refers to. Pieces never change; each
-// is written with or before what refers to it and deleted with what refers to
-// it no more. A reader that misses a piece has been overtaken by a writer.
+// Data that is too large for one entry is stored in pieces of pieceBytes; the last piece may be shorter. The
+// pieces of a large value are keyed by its dot (the id of the write). The pieces of a large record or
+// metadata value are called parts, and are keyed by a random id that the entry refers to.
+//
+// Pieces are immutable. They are written no later than the entry that refers to them, and deleted by the
+// commit that drops the reference. So if a reader finds a piece missing, a writer has replaced the entry in
+// the meantime.
 const (
 	pieceBytes = 256 << 10
-	MaxPieces  = 1 << 16
+	// MaxPieces is the largest number of pieces per value, because a piece number has 16 bits.
+	MaxPieces = 1 << 16
 )
 
-// PieceCount returns how many pieces hold length bytes.
+// PieceCount returns the number of pieces needed for length bytes.
 func PieceCount(length uint64) uint64 { return (length + pieceBytes - 1) / pieceBytes }
 
-// SetPieces returns the operations that write data in pieces from first on.
+// SetPieces returns the operations that write data in pieces, starting at the address first.
 func SetPieces(first Address, data []byte) []engine.Op {
 	ops := make([]engine.Op, 0, PieceCount(uint64(len(data))))
 	for i := 0; len(data) > 0; i++ {
@@ -35,7 +38,7 @@ func SetPieces(first Address, data []byte) []engine.Op {
 	return ops
 }
 
-// DeletePieces returns the operations that delete what SetPieces wrote.
+// DeletePieces returns the operations that delete the pieces that [SetPieces] wrote for length bytes.
 func DeletePieces(first Address, length uint64) []engine.Op {
 	ops := make([]engine.Op, 0, PieceCount(length))
 	for i := range int(PieceCount(length)) {
@@ -44,8 +47,8 @@ func DeletePieces(first Address, length uint64) []engine.Op {
 	return ops
 }
 
-// ReadPieces reads length bytes from the pieces from first on. It returns
-// [ErrNotFound] if a piece is missing.
+// ReadPieces reads length bytes from the pieces that start at the address first. It returns
+// [engine.ErrNotFound] if a piece is missing.
 func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	count := PieceCount(length)
 	if count > MaxPieces {
@@ -69,16 +72,19 @@ func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	return data, nil
 }
 
-// minViewedPieces is the number of pieces from which a [Viewer] pays: its buffers take about as much as one Get of two pieces.
+// minViewedPieces is the number of pieces at which an [engine.Viewer] pays off. Its buffers need about as
+// much memory as reading two pieces with Get.
 const minViewedPieces = 3
 
-// viewPieces appends pieces to the empty data, from the first one up to one that is missing or damaged. Badger's Get
-// copies a piece three times, so that the garbage of a few large reads would exceed the memory set aside for responses.
+// viewPieces appends pieces to data, which must be empty, and stops at the first one that is missing or
+// damaged. It avoids Get because badger's Get copies a piece three times, so the garbage of a few large reads
+// would exceed the memory reserved for responses.
 func viewPieces(e engine.Viewer, first Address, length uint64, data []byte) []byte {
 	prefix := first.withPiece(0).Bytes()
-	prefix = prefix[:len(prefix)-2] // without the number of the piece
+	prefix = prefix[:len(prefix)-2] // strip the piece number
 	e.View(prefix, func(envelope []byte) bool {
-		_, piece, err := openEnvelope(first.withPiece(len(data)/pieceBytes).Bytes(), envelope) // fails for the envelope of another key
+		// fails if the envelope belongs to another key
+		_, piece, err := openEnvelope(first.withPiece(len(data)/pieceBytes).Bytes(), envelope)
 		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), pieceBytes) {
 			return false
 		}
@@ -97,14 +103,15 @@ func readPiece(e engine.Getter, key []byte) ([]byte, error) {
 	return piece, err
 }
 
-// Reference is the payload of kind kindParts: where the parts of a large record
-// or fact are. The zero reference refers to nothing.
+// Reference locates the parts of a record or metadata value that is too large for one entry. The zero value
+// means that the entry has no parts.
 type Reference struct {
-	ID       uint64 // drawn anew for each write, so that parts never change
+	ID       uint64 // random id, drawn for each write so that parts are never overwritten
 	Length   uint64
-	Checksum uint64 // xxhash64 of the whole
+	Checksum uint64 // xxhash64 of the complete data
 }
 
+// IsZero reports whether r refers to no parts.
 func (r Reference) IsZero() bool { return r == Reference{} }
 
 func (r Reference) appendTo(dst []byte) []byte {
@@ -122,9 +129,9 @@ func parseReference(b []byte) (Reference, error) {
 	return ref, nil
 }
 
-// SealEntry returns the operations that store under key what follows the header
-// of envelope: the entry itself, and before it the parts, if it needs any, and
-// the reference to them. The id is used only in that case.
+// SealEntry returns the operations that store the payload of an unsealed envelope under key. A small payload
+// goes into entry itself. A large one is split into parts, under an id obtained from id, and entry holds the
+// reference ref to them.
 func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry engine.Op, ref Reference) {
 	payload := envelope[EnvelopeBytes:]
 	if len(payload) <= pieceBytes {
@@ -134,8 +141,8 @@ func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry
 	return SetPieces(PartAddress(ref.ID), payload), engine.Op{Key: key, Value: sealAs(kindParts, key, ref.appendTo(NewEnvelope(32)))}, ref
 }
 
-// UnsealEntry returns the payload of an entry found under key, reading its
-// parts if it has any. It returns [ErrNotFound] if a part is missing.
+// UnsealEntry returns the payload of the entry found under key, and reads its parts from e if it has any. It
+// returns [engine.ErrNotFound] if a part is missing.
 func UnsealEntry(e engine.Getter, key, envelope []byte) ([]byte, Reference, error) {
 	k, payload, err := openEnvelope(key, envelope)
 	switch {

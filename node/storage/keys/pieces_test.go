@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// mapEngine is the least that reading needs.
+// mapEngine is a minimal engine that supports only Get.
 type mapEngine map[string][]byte
 
 func (m mapEngine) Get(key []byte) ([]byte, error) {
@@ -74,7 +74,8 @@ func TestPiecesOfAllLengths(t *testing.T) {
 	}
 }
 
-// viewingEngine is a mapEngine with a View that gives up after some values, as at a damaged block.
+// viewingEngine is a mapEngine whose View stops after a number of values, as a real engine does at a damaged
+// block.
 type viewingEngine struct {
 	mapEngine
 
@@ -128,7 +129,7 @@ func TestEntriesOfAllLengths(t *testing.T) {
 	}
 }
 
-// A part of another write of the same length must not pass for this one's.
+// Parts from two different writes of the same length are detected as corrupt.
 func TestPartsMustMakeTheWhole(t *testing.T) {
 	at, e := MetaAddress("fact"), mapEngine{}
 	for seed := range uint64(2) {
@@ -148,7 +149,7 @@ func FuzzUnsealEntry(f *testing.F) {
 	f.Add(complete.Value[EnvelopeBytes:], byte(kindWhole))
 	f.Add(parts.Value[EnvelopeBytes:], byte(kindParts))
 	f.Fuzz(func(t *testing.T, payload []byte, k byte) {
-		// Sealed again, so that what lies behind the checksum is reached.
+		// Seal the input, so that it passes the checksum and reaches the decoder.
 		envelope := sealAs(payloadKind(k), key, append(NewEnvelope(len(payload)), payload...))
 		got, ref, err := UnsealEntry(mapEngine{}, key, envelope)
 		if err == nil && ref.IsZero() && !bytes.Equal(got, payload) {

@@ -12,31 +12,29 @@ import (
 // Range returns the range of all keys in the space.
 func (s Space) Range() (from, to []byte) { return PrefixRange([]byte{byte(s)}) }
 
-// PartitionRange returns the range of the records of a partition.
+// PartitionRange returns the key range of the local records in a partition.
 func PartitionRange(partition uint16) (from, to []byte) {
 	return PrefixRange(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition))
 }
 
-// LeafRange returns the range of the records of one leaf of a partition.
+// LeafRange returns the key range of the local records in one Merkle leaf of a partition.
 func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
 	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
 }
 
-// ItemsRange returns the range of the items of one kind under a key, from the one
-// named from on.
+// ItemsRange returns the key range of the items of one collection, starting at the item named first.
 func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
 	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
 	_, to = PrefixRange(at)
 	return append(at, first...), to
 }
 
-// TargetRange returns the range of what a space that is ordered by targets
-// holds for a node.
+// TargetRange returns the key range of one target node. The keys of space s must begin with a target.
 func TargetRange(s Space, target kv.NodeID) (from, to []byte) {
 	return PrefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
 }
 
-// MetaRange returns the range of the facts whose names begin with prefix.
+// MetaRange returns the key range of the metadata entries whose names begin with prefix.
 func MetaRange(prefix string) (from, to []byte) {
 	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
 }
@@ -45,12 +43,14 @@ func MetaRange(prefix string) (from, to []byte) {
 func IndexRange(bucket, prefix, after string) (from, to []byte) {
 	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
 	if after != "" && after >= prefix {
-		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
+		// skips the entries of after itself, but not those of longer names
+		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1)
 	}
 	return from, to
 }
 
-// ScoresRange returns the range of storage keys that holds what is asked for.
+// ScoresRange returns the key range of the score index entries that q selects. own is the slot of the sorted
+// set's main record.
 func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
 	at := func(p kv.Place) []byte {
 		return ScoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).Bytes()
@@ -67,8 +67,8 @@ func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
 	return from, to
 }
 
-// PrefixRange returns the range of all keys that begin with prefix, whose first
-// byte is a space and so never the last byte value.
+// PrefixRange returns the range of all keys that begin with prefix. The prefix must begin with a [Space],
+// which is never 0xff, so the range always has an upper bound.
 func PrefixRange(prefix []byte) (from, to []byte) {
 	to = append([]byte(nil), prefix...)
 	for to[len(to)-1] == 0xff {
@@ -78,11 +78,11 @@ func PrefixRange(prefix []byte) (from, to []byte) {
 	return prefix, to
 }
 
-// Successor returns the key that comes next after a key.
+// Successor returns the smallest key that is greater than key.
 func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
-// Irreplaceable reports whether a range may hold facts, which nobody else has. An
-// engine does not give up any part of it.
+// IsIrreplaceable reports whether a key range may contain metadata, of which no other node has a copy. An
+// engine must not discard damaged data in such a range.
 func Irreplaceable(r engine.Range) bool {
 	for _, s := range []Space{SpaceMeta, SpaceStore} {
 		if from, to := s.Range(); r.Overlaps(engine.Range{from, to}) {

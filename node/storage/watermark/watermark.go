@@ -1,3 +1,9 @@
+// Package watermark refuses writes before a disk fills up, because an engine with memory-mapped files crashes
+// on a full disk.
+//
+// A [Guard] refuses ordinary writes once free space falls below the low watermark, and accepts them again
+// when it reaches the high watermark. Deletes may use part of the space below the low watermark, and metadata
+// a larger part, so that a full node can still free space and follow the cluster.
 package watermark
 
 import (
@@ -8,40 +14,43 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Purpose is what an update takes space for.
+// Purpose classifies a write. It determines how much of the reserved free space the write may use.
 type Purpose int
 
+// The purposes of a write.
 const (
+	// ForRecords is an ordinary write, which may not use the reserved space.
 	ForRecords  Purpose = iota
-	ForRemovals         // deletes, and what goes for good: they free space in the end
-	ForMetadata         // the few small facts that the node needs to go on, such as a layout
+	ForRemovals         // deletes and garbage collection, which eventually free space
+	ForMetadata         // small metadata that the node needs to keep working, such as the cluster layout
 )
 
-// gauge judges free space with hysteresis: full below low, and from then on
-// until high is reached again.
+// gauge decides with hysteresis whether the disk is full. It becomes full when free space falls below low,
+// and stays full until free space reaches high.
 type gauge struct {
 	low, high uint64
-	meta      uint64 // facts are refused below it
+	meta      uint64 // free space below which metadata writes are refused too
 	free      uint64
 	full      bool
 }
 
-// withFree returns the gauge after free bytes were found.
+// withFree returns the gauge updated for a measurement of free bytes.
 func (g gauge) withFree(free uint64) gauge {
 	g.free = free
 	g.full = free < g.low || g.full && free < g.high
 	return g
 }
 
-// hasRoom reports whether there is room. Removals and facts may use a part of the margin.
+// hasRoom reports whether a write for the given purpose is allowed. Removals and metadata may use part of the
+// space below the low watermark.
 func (g gauge) hasRoom(u Purpose) bool { return g.free >= g.requiredFree(u) }
 
-// requiredFree returns the free space from which on a write is admitted.
+// requiredFree returns the free space that a write for the given purpose requires.
 func (g gauge) requiredFree(u Purpose) uint64 {
 	switch {
 	case u == ForMetadata:
 		return g.meta
-	case u == ForRemovals: // small, so that the engine never takes all that it can at once
+	case u == ForRemovals: // removals are small, so the engine will not need its whole reserve at once
 		return g.meta + (g.low-min(g.low, g.meta))/4
 	case g.full:
 		return g.high
@@ -49,23 +58,24 @@ func (g gauge) requiredFree(u Purpose) uint64 {
 	return g.low
 }
 
-// queueSlack is what may still be written when a watermark has been passed: the
-// default bounds of what waits, and of what is written between two looks.
+// queueSlack is the amount that may still be written after free space has crossed a watermark: the store's
+// default queue size plus the default number of bytes between two measurements.
 const queueSlack = 80 << 20
 
-// LeastFree is the lowest watermark at which an engine may write that can need
-// reserve bytes beyond what is stored: that and what may be waiting. An engine
-// that maps its files into memory dies when the disk is full.
+// MinLow returns the lowest safe low watermark for an engine that may need reserve bytes beyond its stored
+// data. It adds room for queued writes. The margin matters because an engine with memory-mapped files crashes
+// on a full disk.
 func LeastFree(reserve uint64) uint64 { return reserve + queueSlack }
 
-// Watermark proposes a low watermark for a disk of total bytes: [LeastFree], at
-// least 256 MiB, and 2% of the disk up to 8 GiB.
+// DefaultLow returns the default low watermark for a disk of total bytes: 2% of the disk up to 8 GiB, but at
+// least 256 MiB and at least [MinLow].
 func Watermark(total, reserve uint64) uint64 {
 	return max(LeastFree(reserve), 256<<20, min(total/50, 8<<30))
 }
 
-// HighWatermark returns the free space at which a full disk takes writes again: a tenth above low. On a small disk it is at
-// most a quarter of the space for data above low, because the engine's log and its last tables stay after a compaction.
+// High returns the free space at which a full disk accepts writes again, which is a tenth above low. On a
+// small disk the difference is at most a quarter of the space for data, because the engine's log and last
+// tables remain even after a compaction.
 func HighWatermark(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
 // Config configures a [Guard].
@@ -88,19 +98,20 @@ func NewGuard(cfg Config) *Guard {
 	return &Guard{cfg: cfg, gauge: gauge{low: cfg.Low, high: cfg.High, meta: cfg.Meta}}
 }
 
-// Guard asks for the free space now and then and refuses writes below it.
-// It is safe for concurrent use.
+// Guard measures the free disk space periodically and refuses writes when it is too low. It is safe for
+// concurrent use.
 type Guard struct {
 	cfg Config
 
 	mu         sync.Mutex
 	gauge      gauge
 	measuredAt time.Time
-	written    int // since then
+	written    int // bytes written since measuredAt
 }
 
-// Admit returns [ErrDiskFull] if there is no room, and [ErrShort] for what is no fact and
-// would have to wait for the end of a shortage.
+// Admit returns nil if a write for the given purpose may proceed. It returns [engine.ErrDiskFull] if there is
+// too little space. While the engine reports a shortage, it returns that error for all writes except
+// metadata.
 func (w *Guard) Admit(u Purpose) error {
 	if u != ForMetadata && w.cfg.Shortage != nil {
 		if err := w.cfg.Shortage(); err != nil {
@@ -121,7 +132,7 @@ func (w *Guard) Admit(u Purpose) error {
 	return nil
 }
 
-// AddWritten tells how many bytes were committed.
+// AddWritten records that n bytes were committed, and measures the free space if that is due.
 func (w *Guard) AddWritten(n int) {
 	if w.cfg.Free == nil {
 		return
@@ -134,19 +145,20 @@ func (w *Guard) AddWritten(n int) {
 	}
 }
 
-// claimRefresh reports whether it is time to look, to one caller only.
+// claimRefresh reports whether a new measurement is due. Only one of several concurrent callers gets true.
 func (w *Guard) claimRefresh() bool {
 	now := w.cfg.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if since := now.Sub(w.measuredAt); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval { // clocks may go back
+	// the clock may jump backwards
+	if since := now.Sub(w.measuredAt); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval {
 		return false
 	}
 	w.measuredAt, w.written = now, 0
 	return true
 }
 
-// Refresh asks for the free space. If nobody knows, the last answer stands.
+// Refresh measures the free space. If that fails, the previous measurement stays in effect.
 func (w *Guard) Refresh() {
 	if w.cfg.Free == nil {
 		return
@@ -160,8 +172,8 @@ func (w *Guard) Refresh() {
 	w.gauge = w.gauge.withFree(free)
 }
 
-// Status returns how it stands. It looks where that is due: whoever waits with
-// its writes for space to be freed would otherwise wait for a write.
+// Status returns the free space and whether the disk counts as full. It measures again if that is due, so
+// that a caller which waits for free space before writing sees the space become available.
 func (w *Guard) Status() (free uint64, full bool) {
 	if w.cfg.Free != nil && w.claimRefresh() {
 		w.Refresh()

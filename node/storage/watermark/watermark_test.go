@@ -67,7 +67,7 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 	step("without an answer the last one stands", 4, false)
 }
 
-// While the engine waits, records are refused and facts wait with it.
+// During a shortage, record writes are refused, but metadata writes are admitted.
 func TestShortage(t *testing.T) {
 	w := NewGuard(Config{Shortage: func() error { return engine.ErrShort }})
 	if err := w.Admit(ForRecords); !errors.Is(err, engine.ErrShort) {

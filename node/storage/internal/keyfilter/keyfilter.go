@@ -1,3 +1,8 @@
+// Package keyfilter keeps a growable Bloom filter of storage keys for each leaf of a partition's Merkle tree.
+//
+// The store uses the filters to tell a key that never existed from a key whose record the disk may have lost,
+// without reading the disk. A filter has no false negatives. Filters live only in memory, so after a restart
+// a leaf's filter matches every key until the store has verified the leaf and rebuilt the filter.
 package keyfilter
 
 import (
@@ -6,28 +11,26 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Filters tells of most keys which the leaves of a partition lack that they never had
-// them. That takes no look at the disk, which may have lost a record. It is kept in memory: of a
-// leaf that held records when the store was opened nothing is known until [Store.CheckLeaf] has
-// found it in order. How many items a key has is stored under a key of its own, which is
-// known with the first of them.
+// Filters holds a Bloom filter for each Merkle leaf of one partition. It is not safe for concurrent use.
 type Filters struct {
-	first [merkle.Leaves]uint64   // a filter of one word for each leaf
-	more  map[uint8][]bloomFilter // those that follow it, each with room for as many keys as came before
+	first [merkle.Leaves]uint64   // first filter of each leaf, one word long
+	more  map[uint8][]bloomFilter // further filters of each leaf, each sized for as many keys as preceded it
 }
 
-// ResetLeaf makes the first filter of a leaf the only one.
+// ResetLeaf replaces the filters of a leaf with the one-word filter first: 0 matches no key, and [MatchAll]
+// every key.
 func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
 	delete(k.more, leaf)
 	k.first[leaf] = first
 }
 
+// Has reports whether the key with the given hash may have been added to a leaf.
 func (k *Filters) Has(leaf uint8, hash uint64) bool {
 	return bloomFilter(k.first[leaf:int(leaf)+1]).mayContain(hash) ||
 		slices.ContainsFunc(k.more[leaf], func(f bloomFilter) bool { return f.mayContain(hash) })
 }
 
-// Add adds a key to a leaf that has so many records with it.
+// Add adds a key hash to a leaf. records is the number of records in the leaf, including the new one.
 func (k *Filters) Add(leaf uint8, hash uint64, records int) {
 	if k.Has(leaf, hash) {
 		return
@@ -43,7 +46,7 @@ func (k *Filters) Add(leaf uint8, hash uint64, records int) {
 	last.addHash(hash)
 }
 
-// ReplaceLeaf makes the keys of a leaf all that are known.
+// ReplaceLeaf rebuilds the filters of a leaf from the hashes of all its keys.
 func (k *Filters) ReplaceLeaf(leaf uint8, hashes []uint64) {
 	k.ResetLeaf(leaf, 0)
 	for _, hash := range hashes {
@@ -51,8 +54,8 @@ func (k *Filters) ReplaceLeaf(leaf uint8, hashes []uint64) {
 	}
 }
 
-// NewFilters returns what is known of the keys of a partition: of a store that was never
-// closed, that there are none.
+// NewFilters returns the filters for one partition. If the store is fresh, that is, known to be empty, they
+// match no key. Otherwise they match every key until [Filters.ReplaceLeaf] is called.
 func NewFilters(fresh bool) *Filters {
 	k := &Filters{more: make(map[uint8][]bloomFilter)}
 	for leaf := range k.first {
@@ -65,17 +68,20 @@ func NewFilters(fresh bool) *Filters {
 
 const (
 	numProbes       = 8
-	firstFilterKeys = 6    // that a word has room for
-	bitsPerKey      = 16   // of the filters that follow
-	LargeLeaf       = 1024 // records; a leaf of more takes long to compare, so it should rarely have to be
+	firstFilterKeys = 6  // capacity of a leaf's first filter, in keys
+	bitsPerKey      = 16 // size of the further filters
+	// LargeLeaf is the number of records above which a leaf is slow to scan. The filters of such a leaf use
+	// bitsPerKeyLarge, so that false positives, which cause scans, are rare.
+	LargeLeaf       = 1024
 	bitsPerKeyLarge = 32
-	MatchAll        = ^uint64(0)
+	// MatchAll is the one-word filter of a leaf whose keys are unknown.
+	MatchAll = ^uint64(0)
 )
 
 // bloomFilter is a Bloom filter over the hashes of storage keys.
 type bloomFilter []uint64
 
-// capacity returns for how many keys it has room.
+// capacity returns the number of keys that the filter is sized for.
 func (f bloomFilter) capacity() int {
 	if n := 64 * len(f) / bitsPerKey; n <= LargeLeaf {
 		return n
@@ -102,7 +108,7 @@ func (f bloomFilter) mayContain(hash uint64) bool {
 	return true
 }
 
-// newBloomFilter returns one with room for so many keys.
+// newBloomFilter returns an empty filter sized for n keys.
 func newBloomFilter(n int) bloomFilter {
 	bits := bitsPerKey
 	if n > LargeLeaf {

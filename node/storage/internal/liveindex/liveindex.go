@@ -1,3 +1,12 @@
+// Package liveindex keeps in-memory indexes of the live items of large collections.
+//
+// On disk, a read must skip every removed item of a collection until its tombstone is garbage-collected, and
+// a count or rank must visit every member. A live index avoids that: it lists the existing items in name
+// order, and for a sorted set also in score order. The first read that needs an index builds it from the
+// records, and every commit updates it.
+//
+// An index is never older than a record that its reader has seen. All indexes share one memory limit. Without
+// an index, reads are slower but return the same results.
 package liveindex
 
 import (
@@ -15,35 +24,31 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// On disk, a read must step over every removed item of a collection until that item is garbage-collected, and a count or
-// a rank must step over every member. For collections where this hurts, the store keeps a live index in memory: the
-// names of the items that exist, in order, and for a sorted set also in the order of their scores. The first read that
-// needs one builds it from the records. Every commit updates it. Without an index, reads are slower but return the same.
-
 const (
-	// maxBytes bounds the memory of all live indexes.
+	// maxBytes limits the total memory of all live indexes.
 	maxBytes = 64 << 20
-	// idleTimeout is how long an index must go unread before it may be evicted. Indexes that are in use stay, so
-	// that collections which do not all fit are not scanned over and over.
+	// idleTimeout is how long an index must go unread before it may be evicted. Indexes in use are never
+	// evicted for others, so that collections which do not all fit are not scanned over and over.
 	idleTimeout = time.Minute
-	// indexOverhead is what an index takes beside its items.
+	// indexOverhead is the memory that an index needs in addition to its items, in bytes.
 	indexOverhead = 1 << 10
 )
 
-// Index lists the items of one collection that show something stamped at since or later.
+// Index lists the live items of one collection: those with a value that was written at or after the cutoff
+// time since. Its methods may be called only within the callback of [Registry.Read].
 type Index struct {
-	prefix string // of the storage keys of the items
+	prefix string // common prefix of the items' storage keys
 	kind   kv.ItemKind
 	since  kv.HLC
 
-	// The mutex of [Registry] guards these:
+	// The mutex of the [Registry] guards the following fields.
 	state      indexState
 	byName     sortedList
 	byScore    sortedList   // empty unless the collection is a sorted set
-	backlog    []itemChange // committed while the index is built
+	backlog    []itemChange // changes committed while the index is being built
 	bytes      int
 	lastRead   time.Time
-	committing chan struct{} // closed once the index has the commit that is under way; nil if there is none
+	committing chan struct{} // closed once the running commit is applied to the index; nil if there is none
 }
 
 type indexState uint8
@@ -51,10 +56,10 @@ type indexState uint8
 const (
 	stateBuilding indexState = iota
 	stateReady
-	stateTooLarge // the index holds nothing, and keeps reads from building it again for a while
+	stateTooLarge // the index is an empty placeholder that stops reads from rebuilding it for a while
 )
 
-// itemChange is the new state of an item. Its score is NaN if it has none.
+// itemChange is the new state of an item. Its score is NaN if the item has none.
 type itemChange struct {
 	kv.Place
 
@@ -71,7 +76,7 @@ func (x *Index) changeOf(name string, r kv.Record) itemChange {
 	return c
 }
 
-// sizeOf is about how much memory an item takes.
+// sizeOf estimates the memory that one item needs, in bytes.
 func (x *Index) sizeOf(name string) int {
 	if x.kind == kv.ItemZSet {
 		return 72 + len(name)
@@ -79,7 +84,7 @@ func (x *Index) sizeOf(name string) int {
 	return 40 + len(name)
 }
 
-// applyChange returns by how many bytes the index grows. Applying a change a second time does no harm.
+// applyChange applies c and returns the number of bytes by which the index grew. It is idempotent.
 func (x *Index) applyChange(c itemChange) (grown int) {
 	if old, found := x.byName.remove(c.Place); found {
 		x.byScore.remove(old)
@@ -94,7 +99,8 @@ func (x *Index) applyChange(c itemChange) (grown int) {
 	return grown + x.sizeOf(c.Name)
 }
 
-// ScoreBounds returns the positions in byScore of the first member of a range, and of the first behind it.
+// ScoreBounds returns the positions, in score order, of the first member in the range q and of the first
+// member after it.
 func (x *Index) ScoreBounds(q *kv.Scores) (from, to int) {
 	from = x.byScore.countWhile(func(p kv.Place) bool {
 		return p.Score < q.From || !q.Reverse && q.After != nil && p.Compare(*q.After) <= 0
@@ -124,7 +130,7 @@ func (x *Index) PickName(random uint32) string {
 	return x.byName.slice(at, at+1)[0].Name
 }
 
-// Places is [Store.Scores].
+// Places returns the page of sorted set members that q selects, and reports whether more follow.
 func (x *Index) Places(q *kv.Scores) (places []kv.Place, more bool) {
 	from, to := x.ScoreBounds(q)
 	left := max(0, to-from-q.Skip)
@@ -138,19 +144,20 @@ func (x *Index) Places(q *kv.Scores) (places []kv.Place, more bool) {
 	return places, n < left
 }
 
-// Registry holds the live indexes of a store. The zero value is empty, and safe for concurrent use.
+// Registry holds the live indexes of a store. The zero value is ready to use, and safe for concurrent use.
 type Registry struct {
-	inUse atomic.Bool // of is not empty
+	inUse atomic.Bool // byPrefix is not empty
 
 	mu       sync.Mutex
-	byPrefix map[string]*Index // by prefix
+	byPrefix map[string]*Index // indexes by the storage key prefix of their items
 	bytes    int
 
-	touched []*Index // by the commit that is under way; only the committing goroutine uses it
+	touched []*Index // indexes that the running commit changes; only the commit goroutine uses this
 }
 
-// Read calls fn with the index of a collection, and reports whether there is one. The index then has every commit that
-// the caller may have seen a part of.
+// Read calls fn with the index of a collection, and reports whether there is one. It first waits for a
+// running commit that changes the collection, so the index is never older than a record that the caller has
+// read.
 func (l *Registry) Read(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*Index)) bool {
 	if !l.inUse.Load() {
 		return false
@@ -175,8 +182,8 @@ func (l *Registry) Read(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*In
 	return true
 }
 
-// accountGrowth accounts for the growth of an index. If the indexes no longer fit, even without the idle ones, it empties x and
-// returns false. l.mu is held.
+// accountGrowth adds grown bytes to the size of x. If the indexes exceed the memory limit even after the idle
+// ones are evicted, it empties x and returns false. l.mu must be held.
 func (l *Registry) accountGrowth(x *Index, grown int) bool {
 	if x.bytes, l.bytes = x.bytes+grown, l.bytes+grown; l.bytes > maxBytes {
 		l.dropIdle(x)
@@ -190,7 +197,7 @@ func (l *Registry) accountGrowth(x *Index, grown int) bool {
 	return false
 }
 
-// dropIdle forgets the indexes that are not in use, apart from one. l.mu is held.
+// dropIdle evicts all idle indexes except keep. l.mu must be held.
 func (l *Registry) dropIdle(keep *Index) {
 	for _, x := range l.byPrefix {
 		if x != keep && x.isIdle() {
@@ -203,7 +210,7 @@ func (x *Index) isIdle() bool {
 	return x.state != stateBuilding && time.Since(x.lastRead) > idleTimeout
 }
 
-// dropIndex forgets an index. l.mu is held.
+// dropIndex removes x from the registry. l.mu must be held.
 func (l *Registry) dropIndex(x *Index) {
 	if l.byPrefix[x.prefix] == x {
 		delete(l.byPrefix, x.prefix)
@@ -212,7 +219,8 @@ func (l *Registry) dropIndex(x *Index) {
 	}
 }
 
-// Reset forgets all indexes, because records have changed without a commit.
+// Reset drops all indexes. The store calls it when records have changed without a commit, through damage or
+// its repair.
 func (l *Registry) Reset() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -221,7 +229,8 @@ func (l *Registry) Reset() {
 	}
 }
 
-// BeginCommit is called before the engine may show ops to readers, and committed after that.
+// BeginCommit makes readers of the indexes that ops change wait for EndCommit. It must be called before ops
+// are passed to the engine.
 func (l *Registry) BeginCommit(ops []engine.Op) {
 	if !l.inUse.Load() {
 		return
@@ -237,7 +246,8 @@ func (l *Registry) BeginCommit(ops []engine.Op) {
 	}
 }
 
-// EndCommit applies a commit of the engine, which has returned err, to the indexes.
+// EndCommit applies ops to the indexes, after the engine's Commit has returned err. If the commit failed, it
+// drops the affected indexes.
 func (l *Registry) EndCommit(e engine.Getter, ops []engine.Op, err error) {
 	if len(l.touched) == 0 {
 		return
@@ -274,7 +284,7 @@ func recordOf(e engine.Getter, op engine.Op) (kv.Record, error) {
 	return kv.DecodeLocal(payload)
 }
 
-// applyOrDefer applies a change to an index, or keeps it until the index is built. l.mu is held.
+// applyOrDefer applies a change to x, or saves it for later if x is still being built. l.mu must be held.
 func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 	if x.state == stateReady {
 		l.accountGrowth(x, x.applyChange(c))
@@ -284,7 +294,8 @@ func (l *Registry) applyOrDefer(x *Index, c itemChange) {
 	l.accountGrowth(x, x.sizeOf(c.Name))
 }
 
-// mayBuild reports whether x may take the place of the index that its collection has, if any. l.mu is held.
+// mayBuild reports whether x may be built: its collection has no index and there is memory for one, or the
+// existing index is idle or has a different cutoff. l.mu must be held.
 func (l *Registry) mayBuild(x *Index) bool {
 	if old := l.byPrefix[x.prefix]; old != nil {
 		return old.state == stateReady && old.since != x.since || old.isIdle()
@@ -295,8 +306,8 @@ func (l *Registry) mayBuild(x *Index) bool {
 	return l.bytes+indexOverhead <= maxBytes
 }
 
-// registerBuild has commits note their changes in x from now on, and reports whether x is to be built. It is called by the
-// committing goroutine, so that no commit is under way.
+// registerBuild adds x to the registry, so that later commits save their changes for it. It reports whether x
+// should be built. It must be called while no commit is in progress.
 func (l *Registry) registerBuild(x *Index) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -314,14 +325,16 @@ func (l *Registry) registerBuild(x *Index) bool {
 	return l.accountGrowth(x, indexOverhead)
 }
 
-// reserveMemory is resize for an index that is being built. It returns false if building is no longer of use.
+// reserveMemory accounts for size more bytes in an index that is being built. It returns false if the build
+// should be abandoned.
 func (l *Registry) reserveMemory(x *Index, size int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.byPrefix[x.prefix] == x && x.state == stateBuilding && l.accountGrowth(x, size)
 }
 
-// finishBuild makes an index ready, given the items that a scan has found in the order of their names.
+// finishBuild fills x with the scanned items, which are in name order, and makes it available to readers. If
+// the scan failed, it drops x.
 func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 	byName := newSortedList(items, func(a, b kv.Place) int { return strings.Compare(a.Name, b.Name) })
 	items = slices.DeleteFunc(items, func(p kv.Place) bool { return math.IsNaN(p.Score) })
@@ -336,7 +349,7 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 	default:
 		x.state, x.byName, x.byScore, x.lastRead = stateReady, byName, byScore, time.Now()
 		grown := 0
-		for _, c := range x.backlog { // the scan may have seen some of these changes
+		for _, c := range x.backlog { // the scan may already have seen some of these changes
 			grown += x.applyChange(c) - x.sizeOf(c.Name)
 		}
 		x.backlog = nil

@@ -7,14 +7,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// sortedList holds items in order, and finds them by their positions. It keeps them in chunks, so that an insertion
-// moves few of them and a position is the sum of few lengths.
+// sortedList holds items in order and supports lookup by position. It stores them in chunks, so an insertion
+// moves only a few items, and a position is the sum of a few chunk lengths.
 type sortedList struct {
 	compare func(a, b kv.Place) int
-	chunks  [][]kv.Place // none is empty
+	chunks  [][]kv.Place // the items in order; no chunk is empty
 }
 
-// listChunk is the length of a new chunk. One that reaches twice this length is split.
+// listChunk is the length of a new chunk. A chunk is split when it reaches twice this length.
 const listChunk = 256
 
 // newSortedList returns a list of copies of the items, which must be sorted.
@@ -67,7 +67,8 @@ func (l *sortedList) remove(p kv.Place) (removed kv.Place, found bool) {
 	return removed, true
 }
 
-// countWhile returns how many of the first items satisfy before, which must hold for a prefix of the list.
+// countWhile returns the number of leading items for which before is true. before must be true for a prefix
+// of the list and false for the rest.
 func (l *sortedList) countWhile(before func(kv.Place) bool) (n int) {
 	complete := sort.Search(len(l.chunks), func(c int) bool { return !before(l.chunks[c][len(l.chunks[c])-1]) })
 	for _, chunk := range l.chunks[:complete] {
@@ -82,7 +83,7 @@ func (l *sortedList) countWhile(before func(kv.Place) bool) (n int) {
 
 func (l *sortedList) len() int { return l.countWhile(func(kv.Place) bool { return true }) }
 
-// slice returns copies of the items at the positions from <= i < to, as far as there are any.
+// slice returns copies of the items at the positions [from, to), clipped to the length of the list.
 func (l *sortedList) slice(from, to int) (items []kv.Place) {
 	for _, chunk := range l.chunks {
 		if to <= max(from, 0) {

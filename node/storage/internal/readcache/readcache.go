@@ -1,3 +1,8 @@
+// Package readcache keeps the store's record cache consistent with its engine.
+//
+// Once a commit has been acknowledged, the cache holds nothing older, and successive reads of a key never go
+// back in time. Readers and the commit goroutine coordinate through per-stripe commit counters, so no lock is
+// held during an engine read.
 package readcache
 
 import (
@@ -10,26 +15,28 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// MaxRecordBytes is the size in bytes of the largest encoded record that is cached:
-// larger ones would push out many that cost as much to find.
+// MaxRecordBytes is the size of the largest encoded record that is cached. A larger record would evict many
+// small ones, each of which is just as expensive to look up.
 const MaxRecordBytes = 16 << 10
 
-// Coherent keeps a [Cache] true to the engine: once a commit is answered, what
-// is cached is no older. A commit replaces what is cached once the engine shows it.
-// Readers add what they found, unless a commit in the same stripe was under way
-// since they began to look: it may be older. They do not return it either if
-// something is cached by then, or who comes after them could be given less.
+// Coherent keeps an [engine.Cache] consistent with the engine. A commit replaces cached records as soon as
+// the engine shows the new ones.
 //
-// Nothing is cached of what has parts elsewhere, nor that there is nothing.
+// A reader adds the record that it read from the engine, unless a commit touched the key's lock stripe during
+// the read: the record might then be stale. In that case the reader returns the cached record, if there is
+// one. Otherwise a later reader could get an older record than this reader did.
+//
+// Records that are stored in parts are not cached, and neither is the absence of a record.
 type Coherent struct {
-	Backend engine.Cache // nil: nothing is cached
+	Backend engine.Cache // nil if caching is off
 	stripes [numStripes]stripe
 
+	// Hits and Misses count the results of Get. Warmed is for the caller to count the records that it
+	// preloads.
 	Hits, Misses, Warmed atomic.Uint64
 }
 
-// isCached reports whether what is stored under a key is cached: records, and how many
-// items a key has.
+// isCached reports whether a storage key is of a kind that is cached: a local record or an item count.
 func isCached(key []byte) bool {
 	return keys.Space(key[0]) == keys.SpaceRecord || keys.Space(key[0]) == keys.SpaceItems
 }
@@ -38,8 +45,8 @@ const numStripes = 256
 
 type stripe struct {
 	mu       sync.Mutex
-	commits  uint64 // records that were committed
-	inFlight int    // records that are being committed
+	commits  uint64 // number of finished writes to keys in the stripe
+	inFlight int    // number of writes to keys in the stripe that are being committed
 }
 
 func (s *stripe) commitCount() (commits uint64) {
@@ -48,14 +55,16 @@ func (s *stripe) commitCount() (commits uint64) {
 	return s.commits
 }
 
-// isUnchanged reports whether no commit was under way since look returned commits. mu
-// is held.
+// isUnchanged reports whether no commit has touched the stripe since commitCount returned commits. s.mu must
+// be held.
 func (s *stripe) isUnchanged(commits uint64) bool { return s.inFlight == 0 && s.commits == commits }
 
+// StripeOf returns the index of the lock stripe that key belongs to.
 func StripeOf(key []byte) uint64 { return xxhash.Sum64(key) % numStripes }
 
 func (c *Coherent) stripeFor(key []byte) *stripe { return &c.stripes[StripeOf(key)] }
 
+// Get returns the cached payload of key, and counts a hit or a miss.
 func (c *Coherent) Get(key []byte) ([]byte, bool) {
 	if c.Backend == nil {
 		return nil, false
@@ -69,8 +78,8 @@ func (c *Coherent) Get(key []byte) ([]byte, bool) {
 	return payload, ok
 }
 
-// BeginRead is to be called before the engine is asked for key, and what it returns
-// given to found.
+// BeginRead must be called before key is read from the engine. Pass its result to AddIfCurrent and
+// GetIfNewer.
 func (c *Coherent) BeginRead(key []byte) (commits uint64) {
 	if c.Backend == nil {
 		return 0
@@ -78,7 +87,7 @@ func (c *Coherent) BeginRead(key []byte) (commits uint64) {
 	return c.stripeFor(key).commitCount()
 }
 
-// BeginScan is look for all keys, by their stripes.
+// BeginScan is like BeginRead for all keys. Index its result with [StripeOf].
 func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 	for i := range c.stripes {
 		commits[i] = c.stripes[i].commitCount()
@@ -86,8 +95,8 @@ func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 	return commits
 }
 
-// AddIfCurrent adds what the engine holds under key, unless it may have been replaced
-// since look returned commits. It reports whether it did.
+// AddIfCurrent caches a payload that was read from the engine, unless a commit may have replaced it since
+// BeginRead returned commits. It reports whether the payload was cached.
 func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref keys.Reference) bool {
 	if c.Backend == nil || payload == nil || !ref.IsZero() || len(payload) > MaxRecordBytes {
 		return false
@@ -102,8 +111,8 @@ func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref 
 	return true
 }
 
-// GetIfNewer returns what is cached under key if a commit may have come between
-// since look returned commits.
+// GetIfNewer returns the cached payload of key, but only if a commit may have changed the key since BeginRead
+// returned commits.
 func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
 	if c.Backend == nil {
 		return nil, false
@@ -118,8 +127,8 @@ func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bo
 	return c.Backend.HasGet(nil, key)
 }
 
-// BeginCommit is called by the committing goroutine before the engine may show ops
-// to readers, and committed after it.
+// BeginCommit stops readers from caching the keys in ops until EndCommit. The commit goroutine calls it
+// before it passes ops to the engine.
 func (c *Coherent) BeginCommit(ops []engine.Op) {
 	if c.Backend == nil {
 		return
@@ -134,10 +143,10 @@ func (c *Coherent) BeginCommit(ops []engine.Op) {
 	}
 }
 
-// EndCommit follows a commit of the engine that showed ops to readers, or failed
-// and may have done so. again says that there may be several on one key: readers
-// have been shown the last of them, and are never given the others. Only the
-// committing goroutine calls it, before it answers for any of them.
+// EndCommit updates the cache after the engine's Commit has returned err. If the commit failed, it evicts the
+// keys, because the engine may or may not show the new values. hasDuplicates says that ops may write a key
+// more than once; only the last write is cached, because readers may already have seen it in the engine. The
+// commit goroutine calls EndCommit before it acknowledges any of the writes.
 func (c *Coherent) EndCommit(ops []engine.Op, hasDuplicates bool, err error) {
 	if c.Backend == nil {
 		return
@@ -153,7 +162,7 @@ func (c *Coherent) EndCommit(ops []engine.Op, hasDuplicates bool, err error) {
 	}
 }
 
-// lastOpByKey returns the place of the last operation on each key.
+// lastOpByKey returns the index of the last operation on each key.
 func lastOpByKey(ops []engine.Op) map[string]int {
 	last := make(map[string]int, len(ops))
 	for i, op := range ops {
@@ -162,8 +171,8 @@ func lastOpByKey(ops []engine.Op) map[string]int {
 	return last
 }
 
-// applyOp makes what is cached of a key what op made of it, unless the same commit
-// replaced that.
+// applyOp updates the cache for one committed operation. If replaced is set, a later operation of the same
+// commit writes the key, and only the counters change.
 func (c *Coherent) applyOp(op engine.Op, replaced bool, err error) {
 	s := c.stripeFor(op.Key)
 	s.mu.Lock()
@@ -181,7 +190,7 @@ func (c *Coherent) applyOp(op engine.Op, replaced bool, err error) {
 	c.Backend.Set(op.Key, payload)
 }
 
-// cacheablePayload returns the record that an operation stores, if it is one to cache.
+// cacheablePayload returns the payload that op stores, and reports whether it may be cached.
 func cacheablePayload(op engine.Op) ([]byte, bool) {
 	if op.Delete || !keys.IsWhole(op.Value) || len(op.Value) > keys.EnvelopeBytes+MaxRecordBytes {
 		return nil, false
@@ -189,12 +198,12 @@ func cacheablePayload(op engine.Op) ([]byte, bool) {
 	return op.Value[keys.EnvelopeBytes:], true
 }
 
-// Reset forgets everything. Only the committing goroutine calls it.
+// Reset empties the cache. Only the commit goroutine calls it.
 func (c *Coherent) Reset() {
 	if c.Backend == nil {
 		return
 	}
-	for i := range c.stripes { // or who is reading could add what it found before
+	for i := range c.stripes { // stops reads in progress from caching what they found before the reset
 		c.stripes[i].mu.Lock()
 		c.stripes[i].commits++
 		c.stripes[i].mu.Unlock()
