@@ -41,7 +41,7 @@ func lose(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 	t.Helper()
 	sorted := slices.SortedFunc(slices.Values(among), compareNames)
 	if !disk.Misplace("r", slices.Index(sorted, at), 8*9) {
-		t.Fatal("there is no such record")
+		t.Fatal("no such record")
 	}
 }
 
@@ -71,18 +71,18 @@ func TestWriteOfALostKey(t *testing.T) {
 			at := slots[n/2]
 			lose(t, disk, at, slots)
 			if !s.MayHold(at) {
-				t.Errorf("%d records: the lost key passes for one that was never there", n)
+				t.Errorf("%d records: MayHold is false for the lost key", n)
 			}
 			mustSubmit(t, s, at, true, func(old kv.Record, session uint64) (storage.Change, error) {
 				if found.lost != 1 {
-					t.Errorf("%d records, restarts %v: the write was decided before the loss was told", n, restarts)
+					t.Errorf("%d records, restarts %v: the write was applied before the loss was reported", n, restarts)
 				}
 				return put(mint, []byte("y"), all)(old, session)
 			})
 			noted := false
 			err := s.Damaged(func(_ uint16, leaf uint8) { noted = leaf == at.Key.Leaf() })
 			if err != nil || !noted || found.lost != 1 {
-				t.Errorf("%d records, restarts %v: told %+v, noted %v, %v", n, restarts, found, noted, err)
+				t.Errorf("%d records, restarts %v: reported %+v, marked as damaged %v, %v", n, restarts, found, noted, err)
 			}
 			checkTrees(t, s, 3)
 		}
@@ -100,12 +100,12 @@ func TestNewKeysAreKnown(t *testing.T) {
 		}
 		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
 		if !s.MayHold(at) {
-			t.Fatal("a record that is there is said to be new")
+			t.Fatal("MayHold is false for an existing record")
 		}
 	}
-	t.Logf("%d of 4000 might have been there", missed)
+	t.Logf("%d false positives among 4000 new keys", missed)
 	if missed > 400 {
-		t.Errorf("%d of 4000 new keys might have been there", missed)
+		t.Errorf("%d false positives among 4000 new keys, want at most 400", missed)
 	}
 }
 
@@ -124,7 +124,7 @@ func TestWideLeafIsSuspected(t *testing.T) {
 	s = open(t, disk, o)
 	mustSubmit(t, s, slots[1050], false, put(mint, []byte("x"), all))
 	if len(found.leaves) != 1 || found.lost != 0 {
-		t.Fatalf("after a start: %+v", found)
+		t.Fatalf("after a restart: got %+v, want one suspected leaf and no loss", found)
 	}
 	if err := s.CheckLeaf(3, slots[0].Key.Leaf()); err != nil {
 		t.Fatal(err)
@@ -133,7 +133,7 @@ func TestWideLeafIsSuspected(t *testing.T) {
 		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
 	}
 	if len(found.leaves) > 2 {
-		t.Errorf("once it is compared: %+v", found)
+		t.Errorf("the leaf is still reported after CheckLeaf: %+v", found)
 	}
 }
 
@@ -156,7 +156,7 @@ func TestLeafIsMadeAnewOnce(t *testing.T) {
 		}
 	}
 	if got := s.Stats().Rebuilt; got != 1 {
-		t.Errorf("made anew %d times", got)
+		t.Errorf("the leaf was rebuilt %d times, want 1", got)
 	}
 }
 
@@ -176,12 +176,12 @@ func TestLostPagesHideNothing(t *testing.T) {
 	}
 	s = open(t, disk, options(2))
 	if !s.LeafEmpty(3, slots[0].Key.Leaf()) {
-		t.Fatal("the trees know of the record")
+		t.Fatal("the trees still contain the record")
 	}
 	for _, at := range slots[1:] {
 		mustSubmit(t, s, at, true, put(mint, []byte("x"), all))
 		if mustGet(t, s, slots[0]).Absent() {
-			t.Error("a record that is there is not found")
+			t.Error("an existing record was not found")
 		}
 	}
 }

@@ -80,7 +80,7 @@ func TestCacheIsNeverStale(t *testing.T) {
 	close(done)
 	running.Wait()
 	if st := s.Stats(); st.CacheHits == 0 || st.CacheMiss == 0 {
-		t.Errorf("%d hits and %d misses test nothing", st.CacheHits, st.CacheMiss)
+		t.Errorf("%d hits and %d misses, want some of each", st.CacheHits, st.CacheMiss)
 	}
 }
 
@@ -124,10 +124,10 @@ func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
 		}
 	}
 	if commits := s.Stats().Commits - before; commits != 1 || copies.given != 1 {
-		t.Errorf("%d commits gave %d copies to the cache, want one of one", commits, copies.given)
+		t.Errorf("got %d commits and %d cache writes, want 1 and 1", commits, copies.given)
 	}
 	if n := number(t, s, 0); n != writes {
-		t.Errorf("holds %d", n)
+		t.Errorf("the key holds %d, want the last value", n)
 	}
 }
 
@@ -165,11 +165,11 @@ func TestCacheFollowsCommits(t *testing.T) {
 	}
 	mustSubmit(t, s, at, false, put(mint, []byte("small again"), all))
 	if r := mustGet(t, s, at); len(r.Live) != 1 {
-		t.Fatalf("holds %v", r.Live)
+		t.Fatalf("the key holds %v, want one value", r.Live)
 	}
 	mustSubmit(t, s, at, false, remove)
 	if r := mustGet(t, s, at); !r.Absent() {
-		t.Errorf("removed, and holds %v", r)
+		t.Errorf("the removed key still holds %v", r)
 	}
 	checkTrees(t, s, 3)
 }
@@ -185,7 +185,7 @@ func TestCacheAfterAFailedCommit(t *testing.T) {
 	before := s.Stats().CacheMiss
 	mustGet(t, s, at) // either value is correct, as long as it comes from the engine
 	if s.Stats().CacheMiss == before {
-		t.Error("what is cached outlived a commit whose outcome is open")
+		t.Error("the record is still cached after a commit with an unknown outcome")
 	}
 }
 
@@ -206,9 +206,9 @@ func TestCacheHidesNoDamage(t *testing.T) {
 		updates []storage.Update // updates to apply to each key of the damaged leaf
 		refused bool             // the first update of the damaged record must be rejected
 	}{
-		{"mended", false, []storage.Update{repair}, false},
-		{"rebuilt and mended", true, []storage.Update{repair}, false},
-		{"rebuilt, written and mended", true, []storage.Update{write, repair}, true},
+		{"repaired", false, []storage.Update{repair}, false},
+		{"rebuilt and repaired", true, []storage.Update{repair}, false},
+		{"rebuilt, written and repaired", true, []storage.Update{write, repair}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			disk := memory.New()
@@ -252,6 +252,6 @@ func damagedLeaf(t *testing.T, s *storage.Store, disk *memory.Disk) uint8 {
 			return uint8(leaf)
 		}
 	}
-	t.Fatal("the damage is not noticed")
+	t.Fatal("the damage was not detected")
 	return 0
 }

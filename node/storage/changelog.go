@@ -46,7 +46,7 @@ func removedAddress(partition uint16) keys.Address {
 }
 
 // loadChangeTracker restores the floor and the removal history that earlier starts have stored.
-func (s *Store) loadChangeTracker() error { //nolint:unparam // as all that is loaded
+func (s *Store) loadChangeTracker() error { //nolint:unparam // has the same signature as the other load methods
 	t := &s.changes
 	t.assigned = kv.FirstMoment(s.Starts())
 	t.committed.Store(uint64(t.assigned))
@@ -57,11 +57,11 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // as all that is l
 	t.floor = t.assigned // the safe default, used if the stored history is unreadable
 	payload, _, err := s.loadPayload(floorAddress, floorAddress.Bytes())
 	if err != nil || payload == nil {
-		return nil //nolint:nilerr // what is damaged is unknown: all before this start
+		return nil //nolint:nilerr // without a readable floor, all history before this start is unknown
 	}
 	floor, err := decodeSeq(payload)
 	if err != nil {
-		return nil //nolint:nilerr // likewise
+		return nil //nolint:nilerr // a damaged floor is treated like a missing one
 	}
 	from, to := keys.PrefixRange(keys.Address{Space: keys.SpaceStore, Name: removedPrefix}.Bytes())
 	err = scanEntries(s, from, to, decodeSeq, func(at keys.Address, last kv.Moment) error {
@@ -296,7 +296,7 @@ const (
 )
 
 // ErrTooManyWatches means that the limit on concurrently watched buckets has been reached.
-var ErrWatched = errors.New("too many buckets are watched at once")
+var ErrWatched = errors.New("too many buckets are being watched: close a watch and retry")
 
 // changeLog holds the most recent changes in a watched bucket, ordered by sequence number.
 type changeLog struct {

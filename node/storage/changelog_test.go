@@ -39,7 +39,7 @@ func TestTimesOfChanges(t *testing.T) {
 	}
 	began := s.Moment()
 	if got := changedSince(t, s, 0) + changedSince(t, s, began); got != "a" {
-		t.Errorf("changed at first, and since: %q, want what there was, and nothing", got)
+		t.Errorf("changes since 0 and since watching began: %q, want only the existing record, once", got)
 	}
 	put("b", "1", false)
 	first := s.Moment()
@@ -76,7 +76,7 @@ func TestForgotten(t *testing.T) {
 	}
 	s = open(t, disk, options(2))
 	if floor, removed := s.Memory(); removed[3] != changed || floor == 0 || floor > changed {
-		t.Errorf("floor %d, forgot %v, want %d in partition 3", floor, removed, changed)
+		t.Errorf("floor %d, removed %v, want %d in partition 3", floor, removed, changed)
 	}
 }
 
@@ -111,7 +111,7 @@ func TestNews(t *testing.T) {
 			t.Fatal(err, complete)
 		}
 		for _, n := range changes {
-			got += n.Key.Name //nolint:perfsprint // a few letters
+			got += n.Key.Name //nolint:perfsprint // the string has only a few bytes
 		}
 		since = until
 	}
@@ -119,9 +119,9 @@ func TestNews(t *testing.T) {
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if changes, _, complete, err := s.News(ended, "bucket", since); got != "ab" || len(changes) > 0 || !complete || err != nil {
-		t.Errorf("told %q, then %v, %v, %v", got, changes, complete, err)
+		t.Errorf("got changes %q, then %v, %v, %v", got, changes, complete, err)
 	}
 	if _, _, complete, err := s.News(t.Context(), "bucket", 1); complete || err != nil {
-		t.Errorf("memory reaches back to the beginning: %v, %v", complete, err)
+		t.Errorf("changes since 1: complete = %v, %v; want incomplete", complete, err)
 	}
 }

@@ -51,19 +51,19 @@ func TestFailedCommitOrSyncEndsWrites(t *testing.T) {
 				wantError(t, "its cause", err, errDisk)
 			}
 			if s.Session() == session {
-				t.Error("the session goes on after a failed commit: dots that were sent can be used again")
+				t.Error("the session is unchanged after a failed commit, so dots could be reused")
 			}
 			wantError(t, "a later update", submit(s, slot("later"), false, same), storage.ErrFailed)
-			wantError(t, "a later fact", meta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil }), storage.ErrFailed)
+			wantError(t, "a later metadata update", meta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil }), storage.ErrFailed)
 			if mustGet(t, s, slot("before")).Absent() {
-				t.Error("reads ended too")
+				t.Error("a record is unreadable after the failure")
 			}
 			if st := s.Stats(); st.State != storage.StateFailed {
 				t.Errorf("the store is %v", st.State)
 			}
-			wantError(t, "what was told", <-told, errDisk)
+			wantError(t, "the error passed to the failure callback", <-told, errDisk)
 			if len(told) > 0 {
-				t.Error("it was told again")
+				t.Error("the failure callback was called more than once")
 			}
 		})
 	}
@@ -104,7 +104,7 @@ func TestDiskFullOfTheEngineIsNotTheEnd(t *testing.T) {
 	disk.SetCapacity(1)
 	wantError(t, "on a full disk", submit(s, slot("b"), true, put(mint, []byte("x"), all)), storage.ErrDiskFull)
 	if s.Session() == session {
-		t.Error("the session goes on after a refused commit: dots that were sent can be used again")
+		t.Error("the session is unchanged after a refused commit, so dots could be reused")
 	}
 	if mustGet(t, s, slot("a")).Absent() || !mustGet(t, s, slot("b")).Absent() {
 		t.Error("want the first record only")
@@ -146,13 +146,13 @@ func TestWatermarkRefusesWritesAndTakesThemAgain(t *testing.T) {
 			t.Errorf("record with %d free: %v, want %v", step.free, err, step.records)
 		}
 		if err := fact(); !errors.Is(err, step.meta) {
-			t.Errorf("fact with %d free: %v, want %v", step.free, err, step.meta)
+			t.Errorf("metadata with %d free: %v, want %v", step.free, err, step.meta)
 		}
 		if full := s.Stats().State == storage.StateFull; full != (step.records != nil) {
 			t.Errorf("with %d free the store says full=%v", step.free, full)
 		}
 		if mustGet(t, s, slot("100")).Absent() {
-			t.Error("reads ended")
+			t.Error("a record is unreadable on a full disk")
 		}
 	}
 }
@@ -191,12 +191,12 @@ func TestSyncOfWhatOthersWrote(t *testing.T) {
 	disk.Crash(memory.LoseAll)
 	s2 := open(t, disk, options(2))
 	if mustGet(t, s2, at).Absent() {
-		t.Error("gone after a power cut")
+		t.Error("the record was lost in a power failure")
 	}
 	before := s2.Stats()
 	mustSubmit(t, s2, at, true, same)
 	if after := s2.Stats(); after.Syncs != before.Syncs {
-		t.Error("synced again what was on disk")
+		t.Error("the store synced although all data was on disk")
 	}
 }
 
@@ -218,7 +218,7 @@ func TestSyncOfWhatTheSameRoundWrote(t *testing.T) {
 	}
 	disk.Crash(memory.LoseAll)
 	if mustGet(t, open(t, disk, options(2)), at).Absent() {
-		t.Error("gone after a power cut")
+		t.Error("the record was lost in a power failure")
 	}
 }
 
@@ -229,11 +229,11 @@ func TestAsyncWritesDoNotSync(t *testing.T) {
 	mustSubmit(t, s, at, false, put(mint, text(1, 9000), all))
 	mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
 	if after := s.Stats().Syncs; after != before {
-		t.Errorf("%d syncs", after-before)
+		t.Errorf("got %d syncs, want 0", after-before)
 	}
 	disk.Crash(memory.LoseAll)
 	if !mustGet(t, open(t, disk, options(2)), at).Absent() {
-		t.Error("the memory engine kept what was not synced")
+		t.Error("an unsynced record survived the crash")
 	}
 }
 
@@ -322,13 +322,13 @@ func TestNoLossLeavesDanglingReferences(t *testing.T) {
 				submit(s, slot("key"), false, put(mint, text(2, 5000), skipPayload)),
 				submit(s, slot("key"), false, put(mint, []byte("small"), skipPayload)))
 		},
-		"a value that gives way to another": func(s *storage.Store, mint func() vclock.Actor) error {
+		"a value that is replaced": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
 				submit(s, slot("key"), false, put(mint, text(1, 5000), all)),
 				submit(s, slot("key"), false, put(mint, text(2, 5000), all)),
 				submit(s, slot("key"), false, put(mint, text(3, 5000), skipPayload)))
 		},
-		"large records that give way to others": func(s *storage.Store, mint func() vclock.Actor) error {
+		"large records that are replaced": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
 				submit(s, slot("key"), false, manySiblings(mint, 80)),
 				submit(s, slot("key"), false, manySiblings(mint, 90)),
@@ -486,10 +486,10 @@ func TestSyncAside(t *testing.T) {
 			go func() { synced <- took("synced", true) }()
 			synctest.Wait()
 			if waited := took("beside", false); waited != 0 {
-				t.Errorf("an update that asks for no sync waited %v for one", waited)
+				t.Errorf("an unsynced update waited %v for a sync", waited)
 			}
 			if waited := <-synced; waited != time.Second {
-				t.Errorf("an update was synced after %v", waited)
+				t.Errorf("a synced update took %v, want 1s", waited)
 			}
 		}
 		go func() { _ = submit(s, slot("last"), true, put(mint, []byte("x"), all)) }()
@@ -548,7 +548,7 @@ func TestStalled(t *testing.T) {
 				go func() { synced <- submit(s, slot("synced"), true, put(mint, []byte("x"), all)) }()
 				time.Sleep(c.after)
 				if got := s.Stalled(); got != c.want {
-					t.Errorf("aside %v, sync %d: stalled for %v, want %v", aside, i, got, c.want)
+					t.Errorf("background sync %v, sync %d: stalled for %v, want %v", aside, i, got, c.want)
 				}
 				if err := <-synced; err != nil {
 					t.Fatal(err)
@@ -556,7 +556,7 @@ func TestStalled(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 			if got := s.Stalled(); got != 0 {
-				t.Errorf("aside %v: an idle store is stalled for %v", aside, got)
+				t.Errorf("background sync %v: an idle store is stalled for %v", aside, got)
 			}
 		})
 	}

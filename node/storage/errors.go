@@ -14,7 +14,7 @@ var (
 
 	// ErrFailed means that a commit or sync has failed, so the state of the disk is unknown. Reads continue.
 	// Writes require a restart of the process, which rereads the disk.
-	ErrFailed = errors.New("writes ended after a disk error: check the disk, then restart the node")
+	ErrFailed = errors.New("writes stopped after a disk error: check the disk, then restart the node")
 
 	// ErrMissingBlob means that a record refers to a large value that is neither supplied nor already stored.
 	// A [MissingBlobError] wraps it.
@@ -25,7 +25,7 @@ var (
 
 	// ErrLeafMismatch means that a leaf of the Merkle trees does not match its records, or that one of them
 	// is damaged. Only other replicas can tell what is missing.
-	ErrLeaf error = engine.DamageError("records and hash tree differ")
+	ErrLeaf error = engine.DamageError("records do not match the Merkle tree")
 )
 
 // Errors of the lower layers that a [Store] passes on. They are repeated here so that callers need only this package.

@@ -33,7 +33,7 @@ func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err
 			return err
 		}
 		if m.Target == 0 || m.Target == kv.Quarantine {
-			return fmt.Errorf("%w: node %v misses no writes", ErrBadKey, m.Target)
+			return fmt.Errorf("%w: %v is not a valid target for a missed write", ErrBadKey, m.Target)
 		}
 	}
 	if err := s.space.Admit(purposeOf(len(add) == 0)); err != nil {
@@ -160,7 +160,7 @@ func (s *Store) noteTarget(id kv.NodeID) {
 	s.targets.Store(&next)
 }
 
-var errFoundTarget = errors.New("the first was enough")
+var errFoundTarget = errors.New("found a target")
 
 func (s *Store) seekTargets(space keys.Space) ([]kv.NodeID, error) {
 	var targets []kv.NodeID

@@ -88,22 +88,22 @@ func TestHintsOverTheStore(t *testing.T) {
 		_, r, stop := replaying(t, s, other)
 		time.Sleep(10 * time.Second)
 		if owed := r.Stats().Owed; len(owed) != 1 || owed[0].Missed.Count != n || owed[0].Kept.Count != n {
-			t.Errorf("owed %+v", owed)
+			t.Errorf("wrong hint backlog after the restart: %+v", owed)
 		}
 		other.mu.Lock()
 		other.there = true
 		other.mu.Unlock()
 		time.Sleep(10 * time.Second)
 		if owed := r.Stats().Owed; len(owed) > 0 {
-			t.Errorf("still owed: %+v", owed)
+			t.Errorf("hints are still pending: %+v", owed)
 		}
 		stop()
 		if len(other.took) != 2*n {
-			t.Errorf("%d keys were taken", len(other.took))
+			t.Errorf("the peer received %d keys, want all", len(other.took))
 		}
 		for _, targets := range []func() ([]kv.NodeID, error){s.MissedTargets, s.HintTargets} {
 			if left, err := targets(); err != nil || len(left) > 0 {
-				t.Errorf("left for %v, %v", left, err)
+				t.Errorf("hints are left for %v, %v", left, err)
 			}
 		}
 	})
@@ -150,7 +150,7 @@ func TestMissed(t *testing.T) {
 	editMissed(t, s, []storage.Missed{missed(9, "a", 30)}, nil)
 	editMissed(t, s, nil, seen, false)
 	if left := missedOf(t, s, 9); len(left) != 1 || left[0].Edition == seen[0].Edition {
-		t.Errorf("a removal took along what was missed since: %+v", left)
+		t.Errorf("removing an old edition affected the newer entry: %+v", left)
 	}
 	editMissed(t, s, nil, append(missedOf(t, s, 9), seen...), true, false)
 	seen = missedOf(t, s, 2)
@@ -192,10 +192,10 @@ func TestDropHint(t *testing.T) {
 	mustSubmit(t, s, at, false, put(mint, big, all))
 	after := drop(before)
 	if after.Absent() {
-		t.Error("it was dropped although it had changed")
+		t.Error("the hint was dropped although it had changed")
 	}
 	if left := drop(after); !left.Absent() {
-		t.Errorf("left is %+v", left)
+		t.Errorf("the hint was not dropped: %+v", left)
 	}
 	drop(kv.Record{})
 	if targets, err := s.HintTargets(); err != nil || len(targets) != 0 {

@@ -113,7 +113,7 @@ func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 		r.flush(false) // make the trees and the engine reflect the same commits
 		found, err := r.loadSlot(own, keys.SlotAddress(own).Bytes(), true)
 		if err != nil || !found.record.Absent() || s.checkLeaf(own.Partition, own.Key.Leaf()) != nil {
-			return false, nil //nolint:nilerr // who reads the record is told
+			return false, nil //nolint:nilerr // a reader of the record will get the error
 		}
 		r.batch.Delete(keys.IndexAddress(own).Bytes())
 		return true, nil

@@ -60,7 +60,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 	for _, bucket := range []string{"a", "b", "ab"} {
 		slices.SortFunc(want[bucket], func(a, b storage.Listed) int { return cmp.Compare(a.Slot.Key.Name, b.Slot.Key.Name) })
 		if got, want := told(pages(tb, s, bucket, "", 3)), told(want[bucket]); got != want {
-			tb.Fatalf("bucket %s: the index lists\n%s\nthe records make\n%s", bucket, got, want)
+			tb.Fatalf("bucket %s: the index lists\n%s\nthe records give\n%s", bucket, got, want)
 		}
 		for _, l := range want[bucket] {
 			compareScores(tb, s, l.Slot, false)
@@ -327,7 +327,7 @@ func TestIndexIsMade(t *testing.T) {
 		for round := range 3 {
 			s = open(t, disk, options(seed))
 			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // in later rounds the index may be complete
-				t.Error("listed without an index")
+				t.Error("List succeeded without an index")
 			}
 			l, answers := treeRun{s: s, random: random, mint: mint}, make(chan error, 1)
 			for range 100 {

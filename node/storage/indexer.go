@@ -32,7 +32,7 @@ const (
 type IndexError struct{ Done, Records uint64 }
 
 func (e *IndexError) Error() string {
-	return fmt.Sprintf("the index of keys is being made: %d of about %d records are in it", e.Done, e.Records)
+	return fmt.Sprintf("the key index is being built: %d of about %d records are indexed", e.Done, e.Records)
 }
 
 // indexPhase is the state of the key index. Its values are stored on disk.

@@ -55,7 +55,7 @@ func TestCollectionIsWhatIsStored(t *testing.T) {
 		}
 	}
 	if kept > 60 { // without a scan, only an empty collection can be returned after a change
-		t.Errorf("%d times what was kept before a change passed for what is there", kept)
+		t.Errorf("a stale cached collection was returned: %d results without a scan", kept)
 	}
 }
 
@@ -68,7 +68,7 @@ func TestLargeCollectionsAreNotKept(t *testing.T) {
 		mustSubmit(t, s, item, false, put(mint, []byte("v"), all))
 	}
 	if got, ok := s.Collection(own, kv.ItemSet, true); ok {
-		t.Errorf("%d items", len(got))
+		t.Errorf("SmallCollection returned %d items of a large collection", len(got))
 	}
 }
 
@@ -105,7 +105,7 @@ func (s *shelf) step(tx *storage.Tx) error {
 		want = want || is && at.Key.Own() == key.Own() && at.Key.Kind == kv.ItemSet && strings.HasPrefix(at.Key.Item, prefix)
 	}
 	if got, err := tx.HasItems(3, key, kv.ItemSet, prefix); err != nil || got != want {
-		s.t.Errorf("seed %d: %v has members that begin with %q: %v, %v; there is %v", s.seed, key, prefix, got, err, s.there)
+		s.t.Errorf("seed %d: %v has members that begin with %q: %v, %v; model: %v", s.seed, key, prefix, got, err, s.there)
 	}
 	return nil
 }
@@ -157,7 +157,7 @@ func TestLiveIndex(t *testing.T) {
 	}
 	defer s.Close()
 	own, mint, random := place(kv.Key{Bucket: "a", Name: "top"}), minter(), rand.New(rand.NewPCG(1, 2))
-	tombstone := func(old kv.Record, session uint64) (storage.Change, error) { //nolint:unparam // it is an apply
+	tombstone := func(old kv.Record, session uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
 		next, _ := old.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, old.Clock, session, mint, time.Time{})
 		return storage.Change{Record: next}, nil
 	}
@@ -233,7 +233,7 @@ func TestAnyItem(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	own := place(kv.Key{Bucket: "a", Name: "cart"})
 	if name, err := s.AnyItem(own, kv.ItemSet, 7); err != nil || name != "" {
-		t.Errorf("%q of nothing, %v", name, err)
+		t.Errorf("AnyItem of an empty collection = %q, %v", name, err)
 	}
 	for i := range 5 {
 		mustSubmit(t, s, place(own.Key.Of(kv.ItemSet, strconv.Itoa(i))), false, put(mint, []byte("x"), all))

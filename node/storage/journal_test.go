@@ -18,7 +18,7 @@ func TestPagesFit(t *testing.T) {
 	for _, limit := range []int{engine.MinMaxBatch, 10 * engine.MinMaxBatch} {
 		for _, batch := range []int{0, checkpointBytes, limit / 2, limit} {
 			if size := pageBudget(batch, limit) + largest.Size(); size > limit-indexMarkBytes {
-				t.Errorf("beside a batch of %d bytes come pages of %d, of %d at most", batch, size, limit)
+				t.Errorf("a batch of %d bytes gets %d bytes of pages, but the limit is %d", batch, size, limit)
 			}
 		}
 	}

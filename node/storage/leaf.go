@@ -318,7 +318,7 @@ func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	case len(r.damage.keys) > 0:
 		return fmt.Errorf("%s: %w: %w", name, ErrLeaf, r.damage.err())
 	case !maps.Equal(r.got, r.want):
-		return fmt.Errorf("%s: %w: the tree has %v by n_max, the records make %v", name, ErrLeaf, r.want, r.got)
+		return fmt.Errorf("%s: %w: by n_max, the tree has %v but the records give %v", name, ErrLeaf, r.want, r.got)
 	}
 	return nil
 }

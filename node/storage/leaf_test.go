@@ -54,7 +54,7 @@ func TestScanLeafFollowsTheTree(t *testing.T) {
 			return nil
 		})
 		if err != nil || got != want[leaf] {
-			t.Fatalf("leaf %d makes %+v, %v, the tree has %+v", leaf, got, err, want[leaf])
+			t.Fatalf("the records of leaf %d give %+v, %v, the tree has %+v", leaf, got, err, want[leaf])
 		}
 		if empty := s.LeafEmpty(3, uint8(leaf)); empty != (got.Count == 0) || !s.LeafEmpty(4, uint8(leaf)) {
 			t.Errorf("leaf %d is empty: %v, it has %d records", leaf, empty, got.Count)
@@ -104,7 +104,7 @@ func TestScanLeaves(t *testing.T) {
 	err := s.ScanOutlines(3, 0, 255, func(k kv.Key, r kv.Record, digest uint64) error {
 		if complete := mustGet(t, s, kv.Slot{Partition: 3, Key: k}); r.NMax != complete.NMax || !slices.Equal(r.Clock, complete.Clock) ||
 			digest != kv.Digest(k, kv.AppendRecord(nil, complete)) {
-			t.Errorf("the outline of %v is %v under %x", k, r, digest)
+			t.Errorf("wrong outline of %v: %v with digest %x", k, r, digest)
 		}
 		outlines++
 		return nil
@@ -113,13 +113,13 @@ func TestScanLeaves(t *testing.T) {
 		t.Errorf("%d outlines of %d records: %v", outlines, len(want), err)
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("in parts there are %d records, at once %d", len(got), len(want))
+		t.Errorf("the resumed scans returned %d records, a single scan %d", len(got), len(want))
 	}
 	some := slices.DeleteFunc(slices.Clone(want), func(k kv.Key) bool { return k.Leaf() < 10 || k.Leaf() > 20 })
 	if got := scan(10, 20, kv.Key{}, 1000); len(some) == 0 || !slices.Equal(got, some) {
 		t.Errorf("leaves 10 to 20 hold %v, want %v", got, some)
 	}
-	wantError(t, "after no key", s.ScanLeaves(3, 0, 255, kv.Key{Name: "x"}, nil), storage.ErrBadKey)
+	wantError(t, "scan after an invalid key", s.ScanLeaves(3, 0, 255, kv.Key{Name: "x"}, nil), storage.ErrBadKey)
 }
 
 // A scan reports the damage that it has skipped, even if the callback stops it early.
@@ -162,7 +162,7 @@ func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 	}
 	s = open(t, disk, options(2))
 	if !s.MayHold(item(kv.ItemSet, 5000)) {
-		t.Error("after a start it is known what is not there, without a look")
+		t.Error("MayHold ruled out a key after a restart, before the leaf was checked")
 	}
 	stop, checked := make(chan struct{}), make(chan error, 8)
 	var writers sync.WaitGroup
@@ -191,7 +191,7 @@ func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 	writers.Wait()
 	for i := range written {
 		if !s.MayHold(item(kv.ItemHash, i)) {
-			t.Fatalf("item %d of %d that were written meanwhile passes for one that never was there", i, written)
+			t.Fatalf("MayHold is false for item %d of the %d written during the check", i, written)
 		}
 	}
 	wrong := 0
@@ -201,6 +201,6 @@ func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 		}
 	}
 	if wrong > 100 {
-		t.Errorf("of %d in 1000 items that never were there it is not known", wrong)
+		t.Errorf("MayHold is true for %d of 1000 items that never existed", wrong)
 	}
 }

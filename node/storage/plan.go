@@ -162,7 +162,7 @@ func (p *writePlan) addValues(slot kv.Slot, old kv.Record, c Change) error {
 
 func checkBlob(v kv.Version, b kv.Blob) error {
 	if uint64(len(b.Data)) != v.Value.Length || xxhash.Sum64(b.Data) != v.Value.Checksum {
-		return fmt.Errorf("%w: %d bytes with checksum %016x, the record states %d with %016x",
+		return fmt.Errorf("%w: got %d bytes with checksum %016x, want %d bytes with checksum %016x",
 			ErrBadBlob, len(b.Data), xxhash.Sum64(b.Data), v.Value.Length, v.Value.Checksum)
 	}
 	if keys.PieceCount(v.Value.Length) > keys.MaxPieces {

@@ -17,7 +17,7 @@ func TestEncodedOnceIsEncodedAlike(t *testing.T) {
 		rec.Mine = mine
 		plain, known := Change{Record: rec}, Change{Record: rec, Encoded: kv.AppendRecord(nil, rec)}
 		if got, want := known.encode(), plain.encode(); !bytes.Equal(got, want) {
-			t.Errorf("mine %+v: stored as\n%x, encoded anew it is\n%x", mine, got, want)
+			t.Errorf("mine %+v: with Encoded:\n%x\nwithout:\n%x", mine, got, want)
 		}
 	}
 }

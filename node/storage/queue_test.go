@@ -16,7 +16,7 @@ func TestQueueBounds(t *testing.T) {
 		{"by number", []int{1, 1, 1, 1}, []bool{true, true, true, false}},
 		{"by bytes", []int{60, 40, 1}, []bool{true, true, false}},
 		{"a smaller one fits", []int{60, 50, 40}, []bool{true, false, true}},
-		{"one of any size", []int{1000, 1}, []bool{true, false}},
+		{"the first task may have any size", []int{1000, 1}, []bool{true, false}},
 	}
 	for _, tt := range tests {
 		q := newQueue(3, 100)

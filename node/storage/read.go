@@ -139,7 +139,7 @@ func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]
 func readValue(e engine.Getter, at keys.Address, length, checksum uint64) ([]byte, error) {
 	data, err := keys.ReadPieces(e, at, length)
 	if err == nil && xxhash.Sum64(data) != checksum {
-		err = fmt.Errorf("%w: checksum %016x where the record states %016x", ErrCorrupt, xxhash.Sum64(data), checksum)
+		err = fmt.Errorf("%w: value has checksum %016x, want %016x", ErrCorrupt, xxhash.Sum64(data), checksum)
 	}
 	return data, err
 }
@@ -225,7 +225,7 @@ func (d scanDamage) err() error {
 	if len(d.keys) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d damaged entries were left out, the first: %w", len(d.keys), d.first)
+	return fmt.Errorf("skipped %d damaged entries; first error: %w", len(d.keys), d.first)
 }
 
 // scanReadable calls fn with every entry in [from, to) that can be decoded, and returns the keys of the
@@ -294,7 +294,7 @@ func (s *Store) wrapReadError(at keys.Address, err error) error {
 }
 
 // errNotEmpty stops a scan at its first entry.
-var errNotEmpty = errors.New("there is an entry")
+var errNotEmpty = errors.New("the store is not empty")
 
 // Empty reports whether the store contains neither local records nor hint records.
 func (s *Store) Empty() (bool, error) {

@@ -138,7 +138,7 @@ func parseStarts(payload []byte) (schema kv.Schema, starts uint64, err error) {
 	r := wire.NewReader(payload)
 	schema = kv.Schema(r.Uvarint())
 	if r.Err() == nil && (schema < kv.SchemaPlain || schema > kv.SchemaLatest) {
-		return 0, 0, fmt.Errorf("%w: schema %d, this version knows %d to %d: start the version that wrote it",
+		return 0, 0, fmt.Errorf("%w: found schema %d, but this version supports %d to %d: run the version that wrote the data",
 			ErrFormat, schema, kv.SchemaPlain, kv.SchemaLatest)
 	}
 	starts = r.Uvarint()

@@ -43,7 +43,7 @@ func TestSchemaRisesWithWhatNeedsIt(t *testing.T) {
 		do   apply
 		want byte
 	}{
-		{"a part of a list", part, store(mustRecord("v")), 5},
+		{"a list chunk", part, store(mustRecord("v")), 5},
 		{"a value", slot("k"), store(mustRecord("v")), 2},
 		{"an item", member, store(mustRecord("v")), 3},
 		{"a counter", slot("k"), store(counter), 3},
@@ -80,6 +80,6 @@ func TestRaiseStarts(t *testing.T) {
 	}
 	disk.Crash(memory.LoseAll)
 	if s = open(t, disk, options(2)); s.Starts() != 11 {
-		t.Errorf("%d starts after a power cut, want 11", s.Starts())
+		t.Errorf("%d starts after a power failure, want 11", s.Starts())
 	}
 }

@@ -38,7 +38,7 @@ func TestStepIsOne(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := s.Stats().Commits - before; n != 1 {
-		t.Errorf("%d commits for a step", n)
+		t.Errorf("one step took %d commits, want 1", n)
 	}
 	refused := errors.New("refused")
 	wantError(t, "step", step(func(tx *storage.Tx) error { return errors.Join(fill(tx), refused) }), refused)
@@ -54,7 +54,7 @@ func TestStepIsOne(t *testing.T) {
 		}
 	}
 	if got, err := s.GetMeta("fact"); err != nil || string(got) != "1" {
-		t.Errorf("fact %q, %v", got, err)
+		t.Errorf("metadata = %q, %v", got, err)
 	}
 	checkTrees(t, s, 3)
 }

@@ -100,7 +100,7 @@ func (o Options) validate() error {
 	case o.Random == nil || o.Now == nil:
 		return errors.New("storage options: Random and Now are required")
 	case o.HighWater < o.LowWater:
-		return fmt.Errorf("storage options: high watermark %d is under low watermark %d: raise it", o.HighWater, o.LowWater)
+		return fmt.Errorf("storage options: high watermark %d is below low watermark %d: raise it", o.HighWater, o.LowWater)
 	}
 	return nil
 }

@@ -27,7 +27,7 @@ func TestPutGetRemove(t *testing.T) {
 		t.Errorf("values %q, %v", got, err)
 	}
 	if r.Mine.Session != s.Session() {
-		t.Errorf("minted under session %d, it is %d", r.Mine.Session, s.Session())
+		t.Errorf("the record has session %d, want %d", r.Mine.Session, s.Session())
 	}
 	mustSubmit(t, s, at, true, remove)
 	if r := mustGet(t, s, at); !r.Absent() {
@@ -61,7 +61,7 @@ func TestErrorOfApplyChangesNothing(t *testing.T) {
 		t.Errorf("stored %+v", r)
 	}
 	if after := s.Stats(); after.Commits != before.Commits || after.Updates != before.Updates+1 {
-		t.Errorf("counted %+v, before %+v", after, before)
+		t.Errorf("stats are %+v, were %+v; want one more update and no commit", after, before)
 	}
 }
 
@@ -85,7 +85,7 @@ func TestKeysThatCannotBeStored(t *testing.T) {
 	}
 	for _, name := range []string{"", string(make([]byte, 2000))} {
 		err := s.SubmitMeta(name, func(old []byte) ([]byte, error) { return old, nil }, false, func(error) {})
-		wantError(t, "submit fact", err, storage.ErrBadKey)
+		wantError(t, "submit metadata", err, storage.ErrBadKey)
 	}
 }
 
@@ -136,7 +136,7 @@ func TestMeta(t *testing.T) {
 		return nil
 	})
 	if want := []string{"layout/1=xx", "layout/2=x"}; err != nil || !slices.Equal(got, want) {
-		t.Errorf("facts %q, %v, want %q", got, err, want)
+		t.Errorf("metadata %q, %v, want %q", got, err, want)
 	}
 	large := text(1, 700<<10)
 	for _, value := range [][]byte{{}, large, []byte("small"), nil} {
@@ -144,7 +144,7 @@ func TestMeta(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got, err := s.GetMeta("other"); err != nil || string(got) != string(value) || (got == nil) != (value == nil) {
-			t.Errorf("fact of %d bytes read as %d bytes, %v", len(value), len(got), err)
+			t.Errorf("metadata value of %d bytes read as %d bytes, %v", len(value), len(got), err)
 		}
 	}
 	if n := countEntries(t, disk); n != 2 {
@@ -154,7 +154,7 @@ func TestMeta(t *testing.T) {
 
 func TestMetaErrorAndSame(t *testing.T) {
 	s, refused := open(t, memory.New(), options(1)), errors.New("refused")
-	wantError(t, "fact", meta(s, "a", true, func([]byte) ([]byte, error) { return []byte("x"), refused }), refused)
+	wantError(t, "metadata update", meta(s, "a", true, func([]byte) ([]byte, error) { return []byte("x"), refused }), refused)
 	if got, err := s.GetMeta("a"); got != nil || err != nil {
 		t.Errorf("stored %q, %v", got, err)
 	}
@@ -163,7 +163,7 @@ func TestMetaErrorAndSame(t *testing.T) {
 		t.Fatal(err)
 	}
 	if after := s.Stats().Commits; after != before {
-		t.Errorf("%d commits for nothing", after-before)
+		t.Errorf("%d commits for an unchanged value, want 0", after-before)
 	}
 }
 
@@ -302,7 +302,7 @@ func TestCloseFinishesWhatWaits(t *testing.T) {
 		}
 	}
 	if answers != 10 {
-		t.Errorf("%d of 10 updates were answered before Close returned", answers)
+		t.Errorf("%d of 10 updates completed before Close returned", answers)
 	}
 	wantError(t, "submit", submit(s, slot("a"), false, same), storage.ErrClosed)
 	_, err = s.Get(slot("0"))
@@ -310,7 +310,7 @@ func TestCloseFinishesWhatWaits(t *testing.T) {
 	s = open(t, disk, options(2))
 	for i := range 10 {
 		if mustGet(t, s, slot(strconv.Itoa(i))).Absent() {
-			t.Errorf("update %d is gone", i)
+			t.Errorf("update %d was lost", i)
 		}
 	}
 }
@@ -335,7 +335,7 @@ func TestEveryOpenIsAStartAndABoot(t *testing.T) {
 		}
 	}
 	if len(sessions) != 4 || sessions[0] {
-		t.Errorf("session %v, want four that are not zero", sessions)
+		t.Errorf("sessions %v, want four distinct nonzero ids", sessions)
 	}
 }
 
@@ -355,7 +355,7 @@ func TestOpenRefuses(t *testing.T) {
 	o := options(1)
 	o.LowWater, o.HighWater = 2, 1
 	if _, err = storage.Open(memory.New().Open(), o); err == nil {
-		t.Error("opened with a high watermark under the low one")
+		t.Error("opened with a high watermark below the low watermark")
 	}
 	disk := memory.New()
 	s := open(t, disk, options(1))
@@ -387,7 +387,7 @@ func TestInVirtualTime(t *testing.T) {
 		time.Sleep(time.Hour)
 		synctest.Wait()
 		if answers != 20 {
-			t.Errorf("%d of 20 answers after an hour", answers)
+			t.Errorf("%d of 20 updates completed after an hour", answers)
 		}
 		if r := mustGet(t, s, slot("key")); r.Clock.Counter(1) != 20 {
 			t.Errorf("clock %v after 20 writes", r.Clock)
@@ -425,5 +425,5 @@ func TestScanQuarantineAfter(t *testing.T) {
 			t.Errorf("after %v: %v, %v", at, slots, err)
 		}
 	}
-	wantError(t, "after no key", s.ScanQuarantineAfter(1, kv.Key{Bucket: "b"}, note), storage.ErrBadKey)
+	wantError(t, "scan after an invalid key", s.ScanQuarantineAfter(1, kv.Key{Bucket: "b"}, note), storage.ErrBadKey)
 }

@@ -47,21 +47,21 @@ func compareTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 		}
 		roots := s.Trees(p)
 		if len(roots) != len(want) {
-			tb.Fatalf("partition %d has the trees %+v, its records make %d", p, roots, len(want))
+			tb.Fatalf("partition %d has the trees %+v, but its records give %d trees", p, roots, len(want))
 		}
 		for _, root := range roots {
 			if got := s.TreeOf(p, root.NMax); got != want[root.NMax] || got.Root() != root.Root || got.Count() != root.Count {
-				tb.Fatalf("partition %d: the tree of n %d is not that of its records", p, root.NMax)
+				tb.Fatalf("partition %d: the tree for n_max %d does not match its records", p, root.NMax)
 			}
 		}
 		var from merkle.Tree
 		for n := uint8(kv.MaxN); n > 0; n-- {
 			tree := want[n]
 			if from.Add(&tree); s.Tree(p, n) != from {
-				tb.Fatalf("partition %d: the tree from n %d on is not the sum of those of its records", p, n)
+				tb.Fatalf("partition %d: the combined tree for n_max >= %d does not match its records", p, n)
 			}
 			if inner, count := s.Summary(p, n); inner != from.Inner() || count != from.Count() {
-				tb.Fatalf("partition %d: the summary from n %d on is not that of its tree", p, n)
+				tb.Fatalf("partition %d: the summary for n_max >= %d does not match its tree", p, n)
 			}
 		}
 	}
@@ -163,7 +163,7 @@ func TestTreesSurviveCrashes(t *testing.T) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { rebuilt += crashTrees(t, seed) })
 	}
 	if rebuilt == 0 {
-		t.Error("no crash ever made a leaf doubtful")
+		t.Error("no crash caused a leaf to be rebuilt")
 	}
 }
 
@@ -209,7 +209,7 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 		t.Fatal(err)
 	}
 	if n := entries(t, disk, "d"); n != 0 {
-		t.Errorf("%d entries of the journal are left after a clean end", n)
+		t.Errorf("%d journal entries are left after a clean shutdown", n)
 	}
 	return rebuilt
 }
@@ -333,7 +333,7 @@ func TestJournalIsBounded(t *testing.T) {
 	fill(t, s, minter(), 500)
 	disk.Crash(func(int, int) bool { return false })
 	if n := entries(t, disk, "d"); n == 0 || n > 3*o.JournalLen {
-		t.Errorf("%d entries of the journal, want at most %d", n, 3*o.JournalLen)
+		t.Errorf("%d journal entries, want at most %d", n, 3*o.JournalLen)
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -348,7 +348,7 @@ func TestEmptyTreesAreForgotten(t *testing.T) {
 	mustSubmit(t, s, slot("b"), false, remove)
 	for range 2 {
 		if got := s.Trees(3); got != nil {
-			t.Errorf("trees %+v of nothing", got)
+			t.Errorf("an empty partition has the trees %+v", got)
 		}
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
@@ -371,7 +371,7 @@ func TestDamagedTreesAreMadeAnew(t *testing.T) {
 			}
 			s := open(t, disk, o)
 			if s.Stats().Rebuilt == 0 {
-				t.Errorf("%s %d: the damage was not noticed", damage, n)
+				t.Errorf("%s %d: the damage was not detected", damage, n)
 			}
 			checkTrees(t, s, 0, 1)
 			want := roots(s)
@@ -416,7 +416,7 @@ func damageRecord(t *testing.T, s *storage.Store, disk *memory.Disk, n int) kv.K
 			return slot(strconv.Itoa(i)).Key
 		}
 	}
-	t.Fatal("the damage is not noticed")
+	t.Fatal("the damage was not detected")
 	return kv.Key{}
 }
 
@@ -431,7 +431,7 @@ func TestMend(t *testing.T) {
 		wantError(t, "check", s.CheckLeaf(3, key.Leaf()), storage.ErrLeaf)
 		at := kv.Slot{Partition: 3, Key: key}
 		repaired := mustRecord("mended")
-		replace := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // an Apply
+		replace := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
 			if !old.Absent() {
 				t.Errorf("the damaged record was given to Apply as %+v", old)
 			}
@@ -460,7 +460,7 @@ func TestMend(t *testing.T) {
 			}
 		}
 		if got := mustGet(t, s, at); !sameRecord(got, repaired) {
-			t.Errorf("mended as %+v", got)
+			t.Errorf("the repaired record is %+v", got)
 		}
 		checkTrees(t, s, 3)
 	}
@@ -478,7 +478,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 		{"rebuilt", func(s *storage.Store, at kv.Slot, done func(error)) error {
 			return s.RebuildLeaf(at.Partition, at.Key.Leaf(), done)
 		}},
-		{"mended", func(s *storage.Store, at kv.Slot, done func(error)) error {
+		{"repaired", func(s *storage.Store, at kv.Slot, done func(error)) error {
 			return s.Submit(storage.Update{Slot: at, Mend: true, Done: done, Apply: func(kv.Record, uint64) (storage.Change, error) {
 				return storage.Change{Record: mustRecord("mended")}, nil
 			}})
@@ -547,7 +547,7 @@ func TestMendOfNothing(t *testing.T) {
 			t.Error(err)
 		}
 		_, err := s.Get(at)
-		wantError(t, "get after", err, want)
+		wantError(t, "Get after the repair", err, want)
 	}
 }
 
@@ -578,7 +578,7 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 	}
 	checkTrees(t, s, 3)
 	if got := s.Trees(3); got != nil {
-		t.Errorf("trees %+v of nothing", got)
+		t.Errorf("an empty partition has the trees %+v", got)
 	}
 }
 

@@ -78,7 +78,7 @@ func TestHintsShareNoValues(t *testing.T) {
 	mustSubmit(t, s, held, false, copied)
 	mustSubmit(t, s, held, false, remove)
 	if _, err := values(s, owned, mustGet(t, s, owned)); err != nil {
-		t.Errorf("the record's value went with the hint: %v", err)
+		t.Errorf("deleting the hint deleted the local record's value: %v", err)
 	}
 }
 
@@ -157,12 +157,12 @@ func TestCheckValues(t *testing.T) {
 		var got []vclock.Dot
 		checked, err := s.CheckValues(at.Partition, leaf, func(k kv.Key, v kv.Version) {
 			if k != at.Key {
-				t.Errorf("a value of %v", k)
+				t.Errorf("reported a value of the wrong key %v", k)
 			}
 			got = append(got, v.Dot)
 		})
 		if err != nil || checked != want || !slices.Equal(got, lost) {
-			t.Errorf("%d checked, lost are %v, %v; want %d and %v", checked, got, err, want, lost)
+			t.Errorf("checked %d, lost %v, %v; want %d and %v", checked, got, err, want, lost)
 		}
 	}
 	leaf := at.Key.Leaf()
@@ -334,10 +334,10 @@ func TestDamageIsNamedAndNeverServed(t *testing.T) {
 	_, err := s.Get(slot("large"))
 	wantError(t, "the large record", err, storage.ErrCorrupt)
 	if st := s.Stats(); damaged == 0 || st.Corrupt == 0 {
-		t.Errorf("damage was met %d times and counted %d times", damaged, st.Corrupt)
+		t.Errorf("reads hit damage %d times and counted %d times", damaged, st.Corrupt)
 	}
 	err = s.ScanPartition(slot("").Partition, func(k kv.Key, _ kv.Record) error {
-		t.Errorf("scan served %v", k)
+		t.Errorf("the scan returned the damaged record %v", k)
 		return nil
 	})
 	wantError(t, "scan", err, storage.ErrCorrupt)

@@ -21,7 +21,7 @@ const (
 )
 
 // errStopScan stops a scan that has read enough.
-var errStopScan = errors.New("enough for one step")
+var errStopScan = errors.New("scan stopped early")
 
 // warmer fills the record cache from disk after Open. Otherwise each record in use would need one engine
 // lookup, which costs several times as much as reading it in a scan. The warmer adds records under the same

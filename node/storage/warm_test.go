@@ -55,7 +55,7 @@ func TestWarmCache(t *testing.T) {
 		s := open(t, disk, warmed(1<<20))
 		time.Sleep(time.Minute)
 		if st := s.Stats(); st.CacheWarm != records-1 || st.Corrupt != 0 {
-			t.Errorf("%d copies of %d records, one of them damaged, of which %d reads tell", st.CacheWarm, records, st.Corrupt)
+			t.Errorf("cached %d of %d records and counted %d as corrupt; want all but one, and 0", st.CacheWarm, records, st.Corrupt)
 		}
 		damaged := 0
 		for i := range records {
@@ -64,7 +64,7 @@ func TestWarmCache(t *testing.T) {
 			}
 		}
 		if st := s.Stats(); damaged != 1 || st.Corrupt != 1 || st.CacheMiss != 1 {
-			t.Errorf("%d damaged records, %d told, %d reads of the disk; want one each", damaged, st.Corrupt, st.CacheMiss)
+			t.Errorf("%d damaged records, %d counted, %d cache misses; want one each", damaged, st.Corrupt, st.CacheMiss)
 		}
 	})
 }
@@ -74,7 +74,7 @@ func TestWarmCacheIsBounded(t *testing.T) {
 		s := open(t, filled(t, 2000, spread), warmed(50_000))
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 100 || n > 1000 {
-			t.Errorf("%d copies in 50,000 bytes", n)
+			t.Errorf("cached %d records in 50,000 bytes, want 100 to 1000", n)
 		}
 	})
 }
@@ -120,13 +120,13 @@ func TestWarmCacheIsNeverStale(t *testing.T) {
 		e.store.Store(s) // in time, because the warmer pauses before its first step
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 5 {
-			t.Errorf("only %d copies", n)
+			t.Errorf("only %d records were cached", n)
 		}
 		if r := mustGet(t, s, one(4)); !r.Absent() {
-			t.Errorf("removed, and holds %v", r)
+			t.Errorf("the removed key still holds %v", r)
 		}
 		if r := mustGet(t, s, one(5)); len(r.Live) != 1 || string(r.Live[0].Value.Inline) != "new" {
-			t.Errorf("written anew, and holds %v", r)
+			t.Errorf("the overwritten key holds %v, want the new value", r)
 		}
 		if err := s.Close(); err != nil {
 			t.Error(err)

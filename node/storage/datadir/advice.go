@@ -14,7 +14,7 @@ import (
 )
 
 // OpenFilesAdvice tells operators how to fix a shortage of file descriptors.
-const MoreFiles = "raise the limit of open files (ulimit -n, LimitNOFILE of systemd)"
+const MoreFiles = "raise the open file limit (ulimit -n, or LimitNOFILE in systemd)"
 
 // CausedBy reports whether err was caused by one of the given system errors. It also compares error texts,
 // because badger keeps only the text of the errors that it passes on.
@@ -35,17 +35,17 @@ func Advise(dir string, err error) error {
 	case Caused(err, syscall.EACCES, syscall.EPERM):
 		advice = permissionAdvice(dir, os.Getuid(), os.Getgid())
 	case Caused(err, syscall.EROFS):
-		advice = "mount the file system for writing; if it was, see dmesg for an error of the disk"
+		advice = "mount the file system read-write; if it was mounted that way, check dmesg for disk errors"
 	case Caused(err, syscall.EIO, syscall.ESTALE, syscall.ENOTCONN, syscall.ENODEV, syscall.ENXIO):
-		advice = "the disk or the mount fails, and the data may be whole: see dmesg, and mount it again"
+		advice = "the disk or mount is failing, but the data may be intact: check dmesg, then mount it again"
 	case Caused(err, syscall.ENOLCK, syscall.EOPNOTSUPP):
-		advice = "the file system lacks locks or other things that a node needs: use one on a local disk"
+		advice = "the file system does not support locks or another required feature: use a file system on a local disk"
 	case Caused(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
 		advice = MoreFiles
 	case errors.Is(err, engine.ErrDiskFull), Caused(err, syscall.ENOSPC, syscall.EDQUOT):
-		advice = "free some space outside of this directory, or give it a larger disk"
+		advice = "free some space outside this directory, or move it to a larger disk"
 	case errors.Is(err, ErrIncomplete):
-		advice = "mount all file systems of the directory, and put back files that were moved; if they are lost, " + kv.KeepDirectory
+		advice = "mount all file systems of the directory and restore any files that were moved; if they are lost, " + kv.KeepDirectory
 	case errors.Is(err, engine.ErrCorrupt):
 		advice = kv.KeepDirectory
 	default:
@@ -57,10 +57,10 @@ func Advise(dir string, err error) error {
 // permissionAdvice explains how to make dir accessible to the given user and group.
 func permissionAdvice(dir string, user, group int) string {
 	if user == 0 {
-		return "the node runs as root, and is refused all the same: see the options of the mount, chattr and SELinux"
+		return "the node runs as root but access is still denied: check the mount options, chattr and SELinux"
 	}
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
-		return fmt.Sprintf("the node runs as user %d: make the directory as root with install -d -m 700 -o %d -g %d %s", user, user, group, dir)
+		return fmt.Sprintf("the node runs as user %d: as root, create the directory with install -d -m 700 -o %d -g %d %s", user, user, group, dir)
 	}
-	return fmt.Sprintf("the node runs as user %d: give it its files as root with chown -R %d:%d %s", user, user, group, dir)
+	return fmt.Sprintf("the node runs as user %d: as root, give it ownership with chown -R %d:%d %s", user, user, group, dir)
 }

@@ -30,9 +30,9 @@ func TestAdvise(t *testing.T) {
 		{at(unix.EACCES), user},
 		{fmt.Errorf("%w: %w", engine.ErrCorrupt, at(unix.EACCES)), user},
 		{errors.New("badger: open 000001.sst: permission denied"), user},
-		{at(unix.EROFS), "mount the file system for writing"},
-		{at(unix.EIO), "see dmesg"},
-		{fmt.Errorf("%w: %w", engine.ErrCorrupt, at(unix.EIO)), "see dmesg"},
+		{at(unix.EROFS), "mount the file system read-write"},
+		{at(unix.EIO), "check dmesg"},
+		{fmt.Errorf("%w: %w", engine.ErrCorrupt, at(unix.EIO)), "check dmesg"},
 		{at(unix.ENOTCONN), "mount it again"},
 		{at(unix.ENOLCK), "local disk"},
 		{at(unix.EMFILE), "ulimit -n"},
@@ -47,9 +47,9 @@ func TestAdvise(t *testing.T) {
 		if !errors.Is(got, c.err) || !strings.Contains(got.Error(), c.says) {
 			t.Errorf("%v: %v, want %q", c.err, got, c.says)
 		}
-		damaged := errors.Is(c.err, datadir.ErrIncomplete) || c.err == engine.ErrCorrupt //nolint:errorlint // and nothing beside it
+		damaged := errors.Is(c.err, datadir.ErrIncomplete) || c.err == engine.ErrCorrupt //nolint:errorlint // must not match a wrapped ErrCorrupt
 		if strings.Contains(got.Error(), "empty") != damaged {
-			t.Errorf("advice on a whole directory speaks of an empty one, or that on a damaged one does not: %v", got)
+			t.Errorf("advice must mention an empty directory if and only if the data is damaged: %v", got)
 		}
 	}
 	if err := datadir.Advise(dir, nil); err != nil {

@@ -31,7 +31,7 @@ var (
 	// ErrInUse means that another process has the directory open.
 	ErrInUse = errors.New("directory is in use")
 	// ErrForeign means that the directory belongs to another node, another cluster or another program.
-	ErrForeign = errors.New("directory belongs to another")
+	ErrForeign = errors.New("directory belongs to another node, cluster or program")
 	// ErrIncomplete means that required files are missing from the directory.
 	ErrIncomplete = errors.New("directory is incomplete")
 )
@@ -104,7 +104,7 @@ func Nearest(path string) string {
 
 func openDir(path, name string, random func() uint64) (*Dir, error) {
 	if name == "" {
-		return nil, errors.New("a node needs a name")
+		return nil, errors.New("the node name must not be empty")
 	}
 	// Before writing anything, check that the directory belongs to a node or is empty.
 	if _, err := readMarker(path); errors.Is(err, fs.ErrNotExist) {
@@ -131,7 +131,7 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 func checkNoForeignFiles(path string) error {
 	name, err := findForeignFile(path)
 	if err == nil && name != "" {
-		err = fmt.Errorf("%w: %s holds %q but no file %s: choose an empty directory, or put the file back if this is a node's",
+		err = fmt.Errorf("%w: %s contains %q but no %s file: choose an empty directory, or restore that file if this is a data directory",
 			ErrForeign, path, name, markerName)
 	}
 	return err
@@ -166,7 +166,7 @@ func (m marker) checkName(path, name string) error {
 	if m.Node == name || m.Former != 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is the directory of node %q, this node is called %q: choose another directory or name",
+	return fmt.Errorf("%w: %s belongs to node %q, but this node is called %q: choose another directory or name",
 		ErrForeign, path, m.Node, name)
 }
 
@@ -201,7 +201,7 @@ func lockDir(path string) (*os.File, error) {
 	err = tryLock(f)
 	if errors.Is(err, ErrInUse) {
 		holder, _ := io.ReadAll(io.LimitReader(f, 32))
-		err = fmt.Errorf("%w: %s is held by process %s: stop it, or choose another directory",
+		err = fmt.Errorf("%w: %s is locked by process %s: stop it, or choose another directory",
 			ErrInUse, path, strings.TrimSpace(string(holder)))
 	}
 	if err == nil {
@@ -243,11 +243,11 @@ func (d *Dir) currentMarker() marker {
 // recorded, and returns [ErrForeign] if a different one is.
 func (d *Dir) BindCluster(id [16]byte) error {
 	if id == ([16]byte{}) {
-		return errors.New("data directory: a cluster id is not zero")
+		return errors.New("data directory: the cluster id must not be zero")
 	}
 	return d.updateMarker(func(m *marker) error {
 		if m.Cluster != (hexID{}) && m.Cluster != id {
-			return fmt.Errorf("%w: %s belongs to cluster %x, not %x: choose another directory to join this one",
+			return fmt.Errorf("%w: %s belongs to cluster %x, not %x: choose another directory to join this cluster",
 				ErrForeign, d.path, m.Cluster, id)
 		}
 		m.Cluster = id
@@ -292,11 +292,11 @@ func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 		return path, nil
 	}
 	if state.Kind != kind {
-		return "", fmt.Errorf("data directory: %w: %s holds an engine of kind %q, not %q", ErrForeign, d.path, state.Kind, kind)
+		return "", fmt.Errorf("data directory: %w: %s contains an engine of kind %q, not %q", ErrForeign, d.path, state.Kind, kind)
 	}
 	_, err := os.Stat(filepath.Join(path, sentinel))
 	if errors.Is(err, fs.ErrNotExist) {
-		err = fmt.Errorf("%w: %s held data: %w", ErrIncomplete, d.path, err)
+		err = fmt.Errorf("%w: %s contained data, but a required file is missing: %w", ErrIncomplete, d.path, err)
 	}
 	if err != nil {
 		return "", fmt.Errorf("data directory: %w", err)

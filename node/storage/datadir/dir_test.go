@@ -59,7 +59,7 @@ func TestDirKeepsItsIdentity(t *testing.T) {
 	d := mustOpenDir(t, path, func() uint64 { x := draws[0]; draws = draws[1:]; return x })
 	want := datadir.Identity{Node: 42, Name: "anna"}
 	if got := d.Identity(); got != want {
-		t.Errorf("new directory of %+v, want %+v", got, want)
+		t.Errorf("identity of a new directory is %+v, want %+v", got, want)
 	}
 	want.Cluster = [16]byte{1, 2, 3}
 	for range 2 {
@@ -71,7 +71,7 @@ func TestDirKeepsItsIdentity(t *testing.T) {
 	mustClose(t, d)
 	d = mustOpenDir(t, path, fixed(7))
 	if got := d.Identity(); got != want {
-		t.Errorf("opened again it is of %+v, want %+v", got, want)
+		t.Errorf("identity after reopening is %+v, want %+v", got, want)
 	}
 }
 
@@ -82,10 +82,10 @@ func TestDirRefusesAnotherCluster(t *testing.T) {
 	}
 	wantRefusal(t, d.BindCluster([16]byte{2}), datadir.ErrForeign, "belongs to cluster 01", "another directory")
 	if err := d.BindCluster([16]byte{}); err == nil {
-		t.Error("bound to no cluster")
+		t.Error("BindCluster accepted a zero cluster id")
 	}
 	if got := d.Identity().Cluster; got != [16]byte{1} {
-		t.Errorf("cluster %x", got)
+		t.Errorf("cluster id changed to %x", got)
 	}
 }
 
@@ -108,7 +108,7 @@ func TestDirRefusesForeignFiles(t *testing.T) {
 	wantRefusal(t, err, datadir.ErrForeign, `"photo.jpg"`, "empty directory")
 	left, err := os.ReadDir(path)
 	if err != nil || len(left) != 1 {
-		t.Errorf("%d files in somebody else's directory, %v, want its own only", len(left), err)
+		t.Errorf("the foreign directory has %d files (%v), want only the original one", len(left), err)
 	}
 }
 
@@ -138,10 +138,10 @@ func TestDirWithAMarkerThatCannotBe(t *testing.T) {
 		kind           error
 		words          []string
 	}{
-		{"cut", "}", "", engine.ErrCorrupt, []string{"backup"}},
-		{"no node", `"00000000000000ff"`, `"0000000000000000"`, engine.ErrCorrupt, []string{"it names no node"}},
+		{"truncated", "}", "", engine.ErrCorrupt, []string{"backup"}},
+		{"no node", `"00000000000000ff"`, `"0000000000000000"`, engine.ErrCorrupt, []string{"the node id or name is missing"}},
 		{"bad id", `"00000000000000ff"`, `"xy"`, engine.ErrCorrupt, []string{"16 hexadecimal digits"}},
-		{"later format", `"format": 1`, `"format": 3`, engine.ErrFormat, []string{"format 3", "start the version that wrote it"}},
+		{"later format", `"format": 1`, `"format": 3`, engine.ErrFormat, []string{"format 3", "run the version that wrote it"}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestDirWithAMarkerThatCannotBe(t *testing.T) {
 			}
 			changed := bytes.ReplaceAll(text, []byte(tt.from), []byte(tt.to))
 			if bytes.Equal(changed, text) {
-				t.Fatalf("marker %s holds no %s", text, tt.from)
+				t.Fatalf("marker %s does not contain %s", text, tt.from)
 			}
 			if err := os.WriteFile(file, changed, 0o600); err != nil {
 				t.Fatal(err)
@@ -202,7 +202,7 @@ func TestDirOfAKilledProcess(t *testing.T) {
 func TestHoldDir(t *testing.T) {
 	path := os.Getenv("HOLD_DIR")
 	if path == "" {
-		t.Skip("run by another test only")
+		t.Skip("runs only as a child process of TestDirOfAKilledProcess")
 	}
 	mustOpenDir(t, path, fixed(1))
 	_, _ = os.Stdout.WriteString("held\n")
@@ -257,7 +257,7 @@ func TestReplaceFile(t *testing.T) {
 		}
 	}
 	if err := datadir.ReplaceFile(filepath.Join(path, "no", "folder"), nil); err == nil {
-		t.Error("replaced a file in a folder that is not there")
+		t.Error("ReplaceFile succeeded in a missing directory")
 	}
 }
 
@@ -278,7 +278,7 @@ func TestDirTakeOver(t *testing.T) {
 		t.Errorf("identity %+v, want node 9, emptied", got)
 	}
 	if err := d.Recorded(); err != nil || d.Identity().Emptied {
-		t.Errorf("still emptied once recorded (%v)", err)
+		t.Errorf("Emptied is still set after it was cleared (%v)", err)
 	}
 }
 

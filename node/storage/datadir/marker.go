@@ -75,7 +75,7 @@ func readMarker(dir string) (marker, error) {
 	m, err := parseMarker(text)
 	switch {
 	case errors.Is(err, engine.ErrFormat):
-		return marker{}, fmt.Errorf("%s: %w: start the version that wrote it", path, err)
+		return marker{}, fmt.Errorf("%s: %w: run the version that wrote it", path, err)
 	case err != nil:
 		return marker{}, fmt.Errorf("%s: %w", path, err)
 	}
@@ -89,9 +89,9 @@ func parseMarker(text []byte) (marker, error) {
 	}
 	switch {
 	case m.Format != markerFormat && m.Format != renewedFormat:
-		return marker{}, fmt.Errorf("%w: format %d, this version knows %d", engine.ErrFormat, m.Format, renewedFormat)
+		return marker{}, fmt.Errorf("%w: found format %d, but this version supports up to %d", engine.ErrFormat, m.Format, renewedFormat)
 	case m.NodeID == 0 || m.Node == "":
-		return marker{}, fmt.Errorf("%w: it names no node", engine.ErrCorrupt)
+		return marker{}, fmt.Errorf("%w: the node id or name is missing", engine.ErrCorrupt)
 	}
 	return m, nil
 }

@@ -22,10 +22,10 @@ var (
 
 	// ErrCorrupt means that the disk returned something other than what was written. Only other replicas can
 	// tell what the key holds.
-	ErrCorrupt error = DamageError("stored data are damaged")
+	ErrCorrupt error = DamageError("stored data is damaged")
 
 	// ErrFormat means that the data was written in a format that this version does not support.
-	ErrFormat = errors.New("stored data are of an unknown format")
+	ErrFormat = errors.New("stored data has an unknown format")
 
 	// ErrDiskFull means that there is too little free space to write. Reads continue, and writes resume once
 	// space is freed.
@@ -33,7 +33,7 @@ var (
 
 	// ErrShortage means that the process has run out of file descriptors or memory maps for the engine.
 	// Writes resume once some are available.
-	ErrShort = errors.New("the node has no open files left for its storage")
+	ErrShort = errors.New("the node has run out of file descriptors or memory maps for its storage")
 
 	// ErrClosed means that the store or engine is closed.
 	ErrClosed = errors.New("storage is closed")

@@ -273,9 +273,9 @@ func readKey(r *wire.Reader, check func(kv.Key) error) kv.Key {
 func CheckKey(k kv.Key) error {
 	switch {
 	case k.Bucket == "" || len(k.Bucket) > kv.MaxBucketBytes:
-		return fmt.Errorf("%w: its bucket has %d bytes, 1 to %d are allowed", ErrBadKey, len(k.Bucket), kv.MaxBucketBytes)
+		return fmt.Errorf("%w: the bucket name has %d bytes, but must have 1 to %d", ErrBadKey, len(k.Bucket), kv.MaxBucketBytes)
 	case k.Name == "" || len(k.Name) > kv.MaxKeyBytes:
-		return fmt.Errorf("%w: its name has %d bytes, 1 to %d are allowed", ErrBadKey, len(k.Name), kv.MaxKeyBytes)
+		return fmt.Errorf("%w: the key name has %d bytes, but must have 1 to %d", ErrBadKey, len(k.Name), kv.MaxKeyBytes)
 	}
 	if err := k.CheckItem(); err != nil {
 		return fmt.Errorf("%w: %w", ErrBadKey, err)
@@ -291,25 +291,25 @@ func (a Address) String() string {
 	case SpaceHint:
 		return fmt.Sprintf("hint %v of partition %d for node %v", a.Slot.Key, a.Slot.Partition, a.Slot.Target)
 	case SpaceMissed:
-		return fmt.Sprintf("note of a write of %v in partition %d that node %v missed", a.Slot.Key, a.Slot.Partition, a.Slot.Target)
+		return fmt.Sprintf("missed write of %v in partition %d for node %v", a.Slot.Key, a.Slot.Partition, a.Slot.Target)
 	case SpaceValue:
 		return fmt.Sprintf("value %v of partition %d", a.Dot, a.Slot.Partition)
 	case SpaceHintValue:
 		return fmt.Sprintf("value %v of partition %d for node %v", a.Dot, a.Slot.Partition, a.Slot.Target)
 	case SpaceIndex:
-		return fmt.Sprintf("entry of %v, kind %v, in the index of keys", a.Slot.Key.Own(), a.Slot.Key.Kind)
+		return fmt.Sprintf("key index entry of %v, kind %v", a.Slot.Key.Own(), a.Slot.Key.Kind)
 	case SpaceItems:
-		return fmt.Sprintf("number of items of %v, kind %v", a.Slot.Key.Own(), a.Slot.Key.Kind)
+		return fmt.Sprintf("item count of %v, kind %v", a.Slot.Key.Own(), a.Slot.Key.Kind)
 	case SpaceScore:
-		return fmt.Sprintf("entry of %v in the index of scores", a.Slot.Key)
+		return fmt.Sprintf("score index entry of %v", a.Slot.Key)
 	case SpacePart:
 		return fmt.Sprintf("parts %016x", a.ID)
 	case SpaceJournal:
-		return fmt.Sprintf("entry %d of the trees' journal", a.ID)
+		return fmt.Sprintf("Merkle tree journal entry %d", a.ID)
 	case SpacePage:
-		return fmt.Sprintf("tree of partition %d and n %d", a.Slot.Partition, a.NMax)
+		return fmt.Sprintf("Merkle tree of partition %d with n_max %d", a.Slot.Partition, a.NMax)
 	case SpaceMeta, SpaceStore:
-		return fmt.Sprintf("fact %q", a.Name)
+		return fmt.Sprintf("metadata entry %q", a.Name)
 	}
 	return "unknown entry"
 }
@@ -400,7 +400,7 @@ func keyValidator(collection bool) func(kv.Key) error {
 // name.
 func checkCollection(k kv.Key) error {
 	if k.Kind == 0 || k.Item != "" {
-		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
+		return fmt.Errorf("%w: %v is not a collection", ErrBadKey, k)
 	}
 	return CheckKey(k.Of(k.Kind, "-"))
 }
@@ -441,7 +441,7 @@ func checkScoredMember(k kv.Key) error {
 // CheckMetaName returns [ErrBadKey] if name is empty or too long for a metadata entry.
 func CheckMetaName(name string) error {
 	if name == "" || len(name) > maxMetaName {
-		return fmt.Errorf("%w: the name of a fact has 1 to %d bytes, not %d", ErrBadKey, maxMetaName, len(name))
+		return fmt.Errorf("%w: a metadata name must have 1 to %d bytes, not %d", ErrBadKey, maxMetaName, len(name))
 	}
 	return nil
 }

@@ -116,7 +116,7 @@ func TestAddressOrder(t *testing.T) {
 		kind := rapid.SampledFrom([]Space{SpaceRecord, SpaceHint, SpaceMissed}).Draw(t, "kind")
 		a, b := addresses(kind).Draw(t, "a"), addresses(kind).Draw(t, "b")
 		if bytes.Compare(a.Bytes(), b.Bytes()) != order(a, b) {
-			t.Fatalf("%+v and %+v are out of order", a, b)
+			t.Fatalf("%+v and %+v are encoded in the wrong order", a, b)
 		}
 	})
 }
@@ -133,7 +133,7 @@ func TestIndexOrder(t *testing.T) {
 			cmp.Compare(a.Slot.Key.Kind, b.Slot.Key.Kind),
 		)
 		if bytes.Compare(a.Bytes(), b.Bytes()) != want {
-			t.Fatalf("%+v and %+v are out of order", a, b)
+			t.Fatalf("%+v and %+v are encoded in the wrong order", a, b)
 		}
 	})
 }
@@ -146,7 +146,7 @@ func TestScoreOrder(t *testing.T) {
 			return ScoreAddress(kv.Slot{Key: kv.Key{Bucket: "b", Name: "k", Kind: kv.ItemZSet, Item: p.Name}}, p.Score).Bytes()
 		}
 		if a, b := draw(), draw(); bytes.Compare(at(a), at(b)) != a.Compare(b) {
-			t.Fatalf("%+v and %+v are out of order", a, b)
+			t.Fatalf("%+v and %+v are encoded in the wrong order", a, b)
 		}
 	})
 }
@@ -181,16 +181,16 @@ func TestRangesHoldTheirOwn(t *testing.T) {
 		partition := rapid.SampledFrom([]uint16{0, 1, 2, 255, 65535}).Draw(t, "partition")
 		from, to := PartitionRange(partition)
 		if inside(a, from, to) != (a.Space == SpaceRecord && a.Slot.Partition == partition) {
-			t.Fatalf("range of partition %d and %+v", partition, a)
+			t.Fatalf("the range of partition %d wrongly includes or excludes %+v", partition, a)
 		}
 		target := rapid.SampledFrom([]kv.NodeID{1, 2, 1<<64 - 1}).Draw(t, "target")
 		from, to = TargetRange(SpaceHint, target)
 		if inside(a, from, to) != (a.Space == SpaceHint && a.Slot.Target == target) {
-			t.Fatalf("range of target %v and %+v", target, a)
+			t.Fatalf("the range of target %v wrongly includes or excludes %+v", target, a)
 		}
 		from, to = MetaRange("a")
 		if inside(a, from, to) != (a.Space == SpaceMeta && strings.HasPrefix(a.Name, "a")) {
-			t.Fatalf("range of facts and %+v", a)
+			t.Fatalf("the metadata range wrongly includes or excludes %+v", a)
 		}
 	})
 }
@@ -221,11 +221,11 @@ func TestParseAddressRefuses(t *testing.T) {
 		"unknown kind":       otherKind,
 		"item without name":  item[:len(item)-1],
 		"item without key":   item[:len(item)-2],
-		"hint for no node":   append([]byte{'h', 0, 0, 0, 0, 0, 0, 0, 0}, record[1:]...),
+		"hint without target":   append([]byte{'h', 0, 0, 0, 0, 0, 0, 0, 0}, record[1:]...),
 		"value without dot":  append([]byte{'v'}, make([]byte, 20)...),
 		"trailing byte":      append(PartAddress(1).Bytes(), 0),
-		"fact without name":  []byte("m"),
-		"overlong fact name": append([]byte("m"), make([]byte, maxMetaName+1)...),
+		"metadata without name":  []byte("m"),
+		"overlong metadata name": append([]byte("m"), make([]byte, maxMetaName+1)...),
 		"overlong name":      append(bytes.Clone(record), make([]byte, kv.MaxKeyBytes)...),
 	}
 	for name, b := range tests {

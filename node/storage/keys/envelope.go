@@ -56,10 +56,10 @@ func sealAs(k payloadKind, key, envelope []byte) []byte {
 // openEnvelope is like [Unseal], but also returns the kind of the payload.
 func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
 	if len(envelope) < EnvelopeBytes {
-		return 0, nil, fmt.Errorf("%w: envelope of %d bytes", engine.ErrCorrupt, len(envelope))
+		return 0, nil, fmt.Errorf("%w: envelope of %d bytes is too short", engine.ErrCorrupt, len(envelope))
 	}
 	if got, want := envelopeChecksum(key, envelope), binary.BigEndian.Uint64(envelope[2:]); got != want {
-		return 0, nil, fmt.Errorf("%w: checksum %016x where %016x is stored", engine.ErrCorrupt, got, want)
+		return 0, nil, fmt.Errorf("%w: computed checksum %016x, stored checksum %016x", engine.ErrCorrupt, got, want)
 	}
 	if envelope[0] != envelopeFormat {
 		return 0, nil, fmt.Errorf("%w: envelope format %d", engine.ErrFormat, envelope[0])

@@ -41,7 +41,7 @@ func TestEnvelopeIsBoundToItsKey(t *testing.T) {
 		t.Errorf("under another key: %v, want ErrCorrupt", err)
 	}
 	if bytes.Equal(sealed("ab", "c")[2:EnvelopeBytes], sealed("a", "bc")[2:EnvelopeBytes]) {
-		t.Error("ab + c and a + bc have one checksum")
+		t.Error("ab + c and a + bc have the same checksum")
 	}
 }
 

@@ -52,7 +52,7 @@ func DeletePieces(first Address, length uint64) []engine.Op {
 func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	count := PieceCount(length)
 	if count > MaxPieces {
-		return nil, fmt.Errorf("%w: a length of %d bytes", engine.ErrCorrupt, length)
+		return nil, fmt.Errorf("%w: invalid length of %d bytes", engine.ErrCorrupt, length)
 	}
 	data := make([]byte, 0, min(length, 16<<20))
 	if viewer, ok := e.(engine.Viewer); ok && count >= minViewedPieces {
@@ -151,7 +151,7 @@ func UnsealEntry(e engine.Getter, key, envelope []byte) ([]byte, Reference, erro
 	case k == kindWhole:
 		return payload, Reference{}, nil
 	case k != kindParts:
-		return nil, Reference{}, fmt.Errorf("%w: payload of kind %d", engine.ErrFormat, k)
+		return nil, Reference{}, fmt.Errorf("%w: unknown payload kind %d", engine.ErrFormat, k)
 	}
 	ref, err := parseReference(payload)
 	if err != nil {
@@ -162,7 +162,7 @@ func UnsealEntry(e engine.Getter, key, envelope []byte) ([]byte, Reference, erro
 		return nil, Reference{}, err
 	}
 	if xxhash.Sum64(complete) != ref.Checksum {
-		return nil, Reference{}, fmt.Errorf("%w: the parts do not make the whole", engine.ErrCorrupt)
+		return nil, Reference{}, fmt.Errorf("%w: checksum mismatch in the reassembled parts", engine.ErrCorrupt)
 	}
 	return complete, ref, nil
 }

@@ -62,7 +62,7 @@ func TestPiecesOfAllLengths(t *testing.T) {
 		}
 		if n > 0 {
 			if _, err := ReadPieces(e, PartAddress(1), uint64(n)+1); err == nil {
-				t.Errorf("%d bytes: one more was read", n)
+				t.Errorf("%d bytes: reading one byte more succeeded", n)
 			}
 			if _, err := ReadPieces(e, PartAddress(2), uint64(n)); !errors.Is(err, engine.ErrNotFound) {
 				t.Errorf("%d bytes under another id: %v, want ErrNotFound", n, err)

@@ -127,7 +127,7 @@ func (w *Guard) Admit(u Purpose) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.gauge.hasRoom(u) {
-		return fmt.Errorf("%w: %d bytes are free, writes need %d", engine.ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
+		return fmt.Errorf("%w: %d bytes are free, but writes require %d", engine.ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
 	}
 	return nil
 }

@@ -19,9 +19,9 @@ func TestGauge(t *testing.T) {
 	}{
 		{"plenty", []reading{{1000, true, true}}},
 		{"at the low mark", []reading{{100, true, true}}},
-		{"under it", []reading{{99, false, true}}},
-		{"facts use more of the margin", []reading{{50, false, true}, {49, false, false}}},
-		{"removals use less of it", []reading{{62, false, true}, {61, false, true}}},
+		{"below the low mark", []reading{{99, false, true}}},
+		{"metadata uses more of the margin", []reading{{50, false, true}, {49, false, false}}},
+		{"removals use less of the margin", []reading{{62, false, true}, {61, false, true}}},
 		{"refuses until the high mark", []reading{{99, false, true}, {100, false, true}, {149, false, true}, {150, true, true}}},
 		{"full once more", []reading{{99, false, true}, {150, true, true}, {100, true, true}, {99, false, true}}},
 	}
@@ -30,7 +30,7 @@ func TestGauge(t *testing.T) {
 		for i, r := range tt.readings {
 			g = g.withFree(r.free)
 			if g.hasRoom(ForRecords) != r.records || g.hasRoom(ForMetadata) != r.facts || g.hasRoom(ForRemovals) != (r.free >= 62) {
-				t.Errorf("%s: reading %d of %d free: records %v, removals %v, facts %v",
+				t.Errorf("%s: reading %d of %d free: records %v, removals %v, metadata %v",
 					tt.name, i, r.free, g.hasRoom(ForRecords), g.hasRoom(ForRemovals), g.hasRoom(ForMetadata))
 			}
 		}
@@ -49,7 +49,7 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 		t.Helper()
 		err := w.Admit(ForRecords)
 		if looks != wantLooks || errors.Is(err, engine.ErrDiskFull) != wantFull {
-			t.Errorf("%s: %d looks and %v, want %d and full=%v", name, looks, err, wantLooks, wantFull)
+			t.Errorf("%s: %d measurements and %v, want %d and full=%v", name, looks, err, wantLooks, wantFull)
 		}
 	}
 	step("the first time", 1, false)
@@ -62,19 +62,19 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 	step("after few bytes", 2, true)
 	w.AddWritten(1)
 	step("after many bytes", 3, false)
-	free, broken = 0, errors.New("no answer")
+	free, broken = 0, errors.New("statfs failed")
 	now = now.Add(time.Second)
-	step("without an answer the last one stands", 4, false)
+	step("a failed measurement keeps the last result", 4, false)
 }
 
 // During a shortage, record writes are refused, but metadata writes are admitted.
 func TestShortage(t *testing.T) {
 	w := NewGuard(Config{Shortage: func() error { return engine.ErrShort }})
 	if err := w.Admit(ForRecords); !errors.Is(err, engine.ErrShort) {
-		t.Errorf("a record: %v", err)
+		t.Errorf("record write: %v, want a shortage error", err)
 	}
 	if err := w.Admit(ForMetadata); err != nil {
-		t.Errorf("a fact: %v", err)
+		t.Errorf("metadata write: %v, want nil", err)
 	}
 }
 
@@ -87,7 +87,7 @@ func TestWatermark(t *testing.T) {
 		{4000 * gib, gib, 8 * gib},
 	} {
 		if low := Watermark(tt.total, tt.reserve); low != tt.low {
-			t.Errorf("of %d with reserve %d: %d, want %d", tt.total, tt.reserve, low, tt.low)
+			t.Errorf("low watermark for %d bytes with reserve %d is %d, want %d", tt.total, tt.reserve, low, tt.low)
 		}
 	}
 }
