@@ -112,8 +112,8 @@ func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	r, _ := kv.Record{}.Put(s, nil, 1, mint, time.Time{})
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
-	late := admin.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
-	if fates := n.Backups().Restore(t.Context(), []admin.Late{late}, true); fates[0].What != admin.LateExpired {
+	lag := admin.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
+	if fates := n.Backups().Restore(t.Context(), []admin.Late{lag}, true); fates[0].What != admin.LateExpired {
 		t.Errorf("%+v", fates)
 	}
 	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {

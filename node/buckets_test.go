@@ -45,9 +45,9 @@ func TestBucketChangesConverge(t *testing.T) {
 	if a, b := loadBuckets(t, nodes[0]), loadBuckets(t, nodes[1]); a.Digest() != b.Digest() || len(a.Names()) != 1 {
 		t.Errorf("the bucket tables differ: %+v and %+v", a, b)
 	}
-	unheard, err := nodes[0].BucketAdmin().Put(ctx, "sessions", bucket.Change{Properties: bucket.Properties{TTL: time.Hour}})
-	if err != nil || !slices.Equal(unheard, []string{"n3"}) {
-		t.Errorf("Put with n3 down: missed %v, error %v; want n3 missed", unheard, err)
+	unreached, err := nodes[0].BucketAdmin().Put(ctx, "sessions", bucket.Change{Properties: bucket.Properties{TTL: time.Hour}})
+	if err != nil || !slices.Equal(unreached, []string{"n3"}) {
+		t.Errorf("Put with n3 down: missed %v, error %v; want n3 missed", unreached, err)
 	}
 	stopped.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, stopped)
@@ -55,9 +55,9 @@ func TestBucketChangesConverge(t *testing.T) {
 	if got, want := loadBuckets(t, back), loadBuckets(t, nodes[0]); got.Digest() != want.Digest() {
 		t.Errorf("the restarted node has the buckets %v", got.Names())
 	}
-	unheard, err = back.BucketAdmin().Delete(ctx, "sessions", false)
-	if e := bucketAt(nodes[1], "sessions"); err != nil || len(unheard) > 0 || !e.Deleted {
-		t.Errorf("Delete: missed %v, error %v, entry on another node %+v", unheard, err, e)
+	unreached, err = back.BucketAdmin().Delete(ctx, "sessions", false)
+	if e := bucketAt(nodes[1], "sessions"); err != nil || len(unreached) > 0 || !e.Deleted {
+		t.Errorf("Delete: missed %v, error %v, entry on another node %+v", unreached, err, e)
 	}
 }
 

@@ -34,19 +34,19 @@ func TestLagMeterSleepsWhenUnused(t *testing.T) {
 		const before = time.Second
 		s.lag.Store(int64(before))
 		time.Sleep(time.Minute)
-		if late := s.averageLag(); late != before {
-			t.Errorf("lag changed to %v although the meter should have been asleep", late)
+		if lag := s.averageLag(); lag != before {
+			t.Errorf("lag changed to %v although the meter should have been asleep", lag)
 		}
 		time.Sleep(2 * lagSampleInterval)
-		if late := s.averageLag(); late >= before {
-			t.Errorf("lag is still %v: the meter did not wake up", late)
+		if lag := s.averageLag(); lag >= before {
+			t.Errorf("lag is still %v: the meter did not wake up", lag)
 		}
 		for range 1000 {
 			time.Sleep(lagSampleInterval)
 			s.averageLag()
 		}
-		if late := s.averageLag(); late > time.Millisecond {
-			t.Errorf("lag = %v after ten seconds on an idle machine", late)
+		if lag := s.averageLag(); lag > time.Millisecond {
+			t.Errorf("lag = %v after ten seconds on an idle machine", lag)
 		}
 	})
 }

@@ -54,13 +54,13 @@ type callBackResult struct{ peer, gossip string }
 // majorityFailure returns the number of replies that report a problem, and one of the problems, if they come
 // from a majority of the nodes that were asked. Otherwise it returns 0. A missing reply does not count as a
 // failure, because the other node may be slow or unreachable itself.
-func majorityFailure(asked int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
+func majorityFailure(requested int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
 	for _, a := range replies {
 		if p := problem(a); p != "" {
 			failed, why = failed+1, p
 		}
 	}
-	if 2*failed <= asked {
+	if 2*failed <= requested {
 		return 0, ""
 	}
 	return failed, why
@@ -96,7 +96,7 @@ func (c *inboundProber) run() {
 	c.started.Store(true)
 	failed := 0
 	for wait := callRetryDelay / 2; deadline.Sleep(c.running, wait) == nil; {
-		asked, replied, why := c.runRound()
+		requested, replied, why := c.runRound()
 		if why == "" {
 			failed = 0
 		} else {
@@ -104,7 +104,7 @@ func (c *inboundProber) run() {
 		}
 		c.recordRound(why, failed)
 		switch {
-		case asked == 0 || why != "":
+		case requested == 0 || why != "":
 			wait = callRetryDelay
 		case replied == 0: // back off while no node replies
 			wait = min(2*wait, callInterval)
@@ -132,7 +132,7 @@ func (c *inboundProber) recordRound(why string, failed int) {
 
 // runRound asks a few random live nodes to call back, and returns the diagnosis. It picks only nodes of the
 // same cluster, because others would reject the connection.
-func (c *inboundProber) runRound() (asked, replied int, why string) {
+func (c *inboundProber) runRound() (requested, replied int, why string) {
 	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer
 	for _, p := range c.gossip.Peers() {
@@ -160,15 +160,15 @@ func (c *inboundProber) runRound() (asked, replied int, why string) {
 
 // diagnoseResults returns a message for the operator if a majority of the nodes could not call back, and ""
 // otherwise.
-func (c *inboundProber) diagnoseResults(asked int, replies []callBackResult) string {
+func (c *inboundProber) diagnoseResults(requested int, replies []callBackResult) string {
 	const text = "%d of %d other nodes cannot reach this node at %s, the address that it advertises for %s (%s): " +
 		"after a crash and a restart at a new address, this resolves itself within about ten seconds; otherwise " +
 		"set --advertise-host to an address of this machine that they can reach, make --%s (%s) listen on it, and open the port"
-	if n, why := majorityFailure(asked, replies, func(a callBackResult) string { return a.peer }); n > 0 {
-		return fmt.Sprintf(text, n, asked, c.peerAddress(), "its peers", why, "peer", c.listeners.peer.Addr())
+	if n, why := majorityFailure(requested, replies, func(a callBackResult) string { return a.peer }); n > 0 {
+		return fmt.Sprintf(text, n, requested, c.peerAddress(), "its peers", why, "peer", c.listeners.peer.Addr())
 	}
-	if n, why := majorityFailure(asked, replies, func(a callBackResult) string { return a.gossip }); n > 0 {
-		return fmt.Sprintf(text, n, asked, c.gossip.Address(), "gossip", why, "gossip", c.cfg.Gossip)
+	if n, why := majorityFailure(requested, replies, func(a callBackResult) string { return a.gossip }); n > 0 {
+		return fmt.Sprintf(text, n, requested, c.gossip.Address(), "gossip", why, "gossip", c.cfg.Gossip)
 	}
 	return ""
 }

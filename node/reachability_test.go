@@ -11,10 +11,10 @@ import (
 func TestMajorityDecidesWhetherANodeIsReached(t *testing.T) {
 	reached, refused := callBackResult{}, callBackResult{peer: "refused"}
 	tests := []struct {
-		name    string
-		asked   int
-		replies []callBackResult
-		failed  int
+		name      string
+		requested int
+		replies   []callBackResult
+		failed    int
 	}{
 		{"no other nodes", 0, nil, 0},
 		{"no replies", 3, nil, 0},
@@ -25,7 +25,7 @@ func TestMajorityDecidesWhetherANodeIsReached(t *testing.T) {
 		{"two of four fail", 4, []callBackResult{refused, reached, refused, reached}, 0},
 	}
 	for _, tt := range tests {
-		failed, why := majorityFailure(tt.asked, tt.replies, func(a callBackResult) string { return a.peer })
+		failed, why := majorityFailure(tt.requested, tt.replies, func(a callBackResult) string { return a.peer })
 		if failed != tt.failed || (failed > 0) != (why == "refused") {
 			t.Errorf("%s: %d fail (%q), want %d", tt.name, failed, why, tt.failed)
 		}

@@ -136,17 +136,17 @@ func TestCleanupAfterRebalancing(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFor(t, "no node holds unowned records", func() bool {
-		held, surplus := uint64(0), uint64(0)
+		held, unowned := uint64(0), uint64(0)
 		for _, n := range nodes {
 			if len(n.Views().Durable().Retired()) == 0 {
 				return false // this node has not received the new layout yet
 			}
-			surplus += n.RepairStats().Cleanup.Surplus
+			unowned += n.RepairStats().Cleanup.Surplus
 			for p := range uint16(partitions) {
 				held += n.Store().CountBelow(p, 255)
 			}
 		}
-		return surplus == 0 && held == 3*keys
+		return unowned == 0 && held == 3*keys
 	})
 	dropped := uint64(0)
 	for i := range keys {

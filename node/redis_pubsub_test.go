@@ -85,10 +85,10 @@ func TestKeyspaceNotifications(t *testing.T) {
 		{"SREM seen ann", "seen", "del"},
 	} {
 		runRedis(t, nodes[1+i%2], step.command)
-		for heard := false; !heard; { // skip duplicates of earlier events
+		for received := false; !received; { // skip duplicates of earlier events
 			select {
 			case m := <-messages:
-				heard = m.Channel == "__keyspace@0__:"+step.key && m.Payload == step.event
+				received = m.Channel == "__keyspace@0__:"+step.key && m.Payload == step.event
 			case <-ctx.Done():
 				t.Fatalf("%s: no %s for %s", step.command, step.event, step.key)
 			}

@@ -93,9 +93,9 @@ func (m *repairService) Discard(ctx context.Context, key kv.Key, hash string) (q
 
 func (m *repairService) hintStates() []schema.HintState {
 	now := time.Now()
-	owed := m.RepairStats().Hints.Owed
-	out := make([]schema.HintState, 0, len(owed))
-	for _, o := range owed {
+	pending := m.RepairStats().Hints.Owed
+	out := make([]schema.HintState, 0, len(pending))
+	for _, o := range pending {
 		h := schema.HintState{
 			Node: m.NodeName(o.Target), Dropped: o.Dropped,
 			Count: uint64(o.Missed.Count + o.Kept.Count), Bytes: uint64(o.Missed.Bytes + o.Kept.Bytes),

@@ -8,10 +8,10 @@ import (
 func TestPacer(t *testing.T) {
 	var p pacer
 	now := time.Unix(1, 0)
-	step := func(after, late, want time.Duration) {
+	step := func(after, lag, want time.Duration) {
 		t.Helper()
 		now = now.Add(after)
-		if got := p.nextPause(now, time.Millisecond, late); got != want {
+		if got := p.nextPause(now, time.Millisecond, lag); got != want {
 			t.Errorf("pause = %v, want %v", got, want)
 		}
 	}

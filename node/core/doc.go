@@ -6,7 +6,7 @@
 //
 // Invariants:
 //   - The disk, the network, the system clock and failure detection come from the caller, through [World], [Discovery] and the transport.
-//     All randomness that affects behavior comes from [World.Random], so that a simulation replays from its seed.
+//     Random delays and choices come from [World.Random], so that a simulation replays from its seed.
 //   - A node accepts no records until enough members have stored the number of its current start, and it has learned their layouts,
 //     shared tables, clocks and garbage collection progress.
 //   - A node id that has left the cluster never returns. Its data directory continues under a new id, with its records in quarantine.

@@ -250,7 +250,7 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	if u.kinds, err = u.coordinator.Stands(ctx, u.options, u.key); err != nil {
 		return err
 	}
-	// Leave a Redis key alone that was created again with another type. It would end up with two types.
+	// Skip a Redis key that was created again with another type, because it would end up with two types.
 	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.Held(k) }) {
 		u.setFate(admin.LateChanged, positions...)
 		return nil
