@@ -31,10 +31,10 @@ const (
 	queueBucket = "redis-8~one"
 )
 
-// TestUpgradeWithRedisClients upgrades a cluster to this release and downgrades it again, one node at a time,
-// CHAOS_ROUNDS times. Meanwhile Redis clients write through every running node and read through all of them,
-// and a watcher follows their keys. No command may fail, be lost or be applied twice, and no read may be
-// stale.
+// TestUpgradeWithRedisClients upgrades all nodes but one to this release and downgrades them again, CHAOS_ROUNDS
+// times, and then upgrades all nodes. A downgrade is possible only while a member runs the previous release.
+// Meanwhile Redis clients write through every running node and read through all of them, and a watcher follows
+// their keys. No command may fail, be lost or be applied twice, and no read may be stale.
 func TestUpgradeWithRedisClients(t *testing.T) {
 	previous := previousRelease(t)
 	cycles, _ := roundsAndRand(t)
@@ -45,18 +45,22 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 	s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // Redis database 1 uses this bucket if it exists
 	l := startRedisLoad(t, s)
 	l.run("before the upgrade", l.clients, func() {})
-	for range cycles {
-		for _, s.Program = range []string{clustertest.Binary, previous} {
-			for i, p := range nodes {
-				restart := fmt.Sprintf("the restart of %s as %s", p.Name, s.Program)
-				l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
-				l.run("after "+restart, l.clients, func() {})
-			}
-			// The clients are idle while the bucket gets homes, because a write that overlaps this change may
-			// have an unknown outcome.
-			s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
+	restartAs := func(program string, count int) {
+		s.Program = program
+		for i, p := range nodes[:count] {
+			restart := fmt.Sprintf("the restart of %s as %s", p.Name, program)
+			l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
+			l.run("after "+restart, l.clients, func() {})
 		}
 	}
+	for range cycles {
+		restartAs(clustertest.Binary, founders-1)
+		// The clients are idle while the bucket gets homes, because a write that overlaps this change may
+		// have an unknown outcome.
+		s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
+		restartAs(previous, founders-1)
+	}
+	restartAs(clustertest.Binary, founders)
 	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated, no stale read", l.acked.Load())
 }
 
