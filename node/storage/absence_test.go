@@ -26,7 +26,7 @@ func (s *suspicions) note(_ uint16, leaf uint8, lost bool) {
 }
 
 // slotsInOneLeaf returns n slots whose keys belong to the same Merkle leaf.
-func inLeaf(n int) []kv.Slot {
+func slotsInOneLeaf(n int) []kv.Slot {
 	slots := []kv.Slot{slot("0")}
 	for i := 1; len(slots) < n; i++ {
 		if at := slot(strconv.Itoa(i)); at.Key.Leaf() == slots[0].Key.Leaf() {
@@ -37,7 +37,7 @@ func inLeaf(n int) []kv.Slot {
 }
 
 // loseRecord makes a record disappear from the disk without causing a read error.
-func lose(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
+func loseRecord(t *testing.T, disk *memory.Disk, at kv.Slot, among []kv.Slot) {
 	t.Helper()
 	sorted := slices.SortedFunc(slices.Values(among), compareNames)
 	if !disk.Misplace("r", slices.Index(sorted, at), 8*9) {
@@ -53,11 +53,11 @@ func TestWriteOfALostKey(t *testing.T) {
 	for _, n := range []int{1, 2, 8, 9, 40} {
 		for _, restarts := range []bool{false, true} {
 			var found suspicions
-			disk, o, slots := memory.New(), options(1), inLeaf(n)
+			disk, o, slots := memory.New(), options(1), slotsInOneLeaf(n)
 			o.Suspect = found.note
 			s, mint := open(t, disk, o), minter()
 			for _, at := range slots {
-				mustSubmit(t, s, at, true, put(mint, []byte("x"), all))
+				mustSubmit(t, s, at, true, put(mint, []byte("x"), replaceAll))
 			}
 			if restarts {
 				if err := s.Close(); err != nil {
@@ -69,7 +69,7 @@ func TestWriteOfALostKey(t *testing.T) {
 				t.Fatalf("%d records, before any was lost: suspected %v", n, found.leaves)
 			}
 			at := slots[n/2]
-			lose(t, disk, at, slots)
+			loseRecord(t, disk, at, slots)
 			if !s.MayHold(at) {
 				t.Errorf("%d records: MayHold is false for the lost key", n)
 			}
@@ -77,7 +77,7 @@ func TestWriteOfALostKey(t *testing.T) {
 				if found.lost != 1 {
 					t.Errorf("%d records, restarts %v: the write was applied before the loss was reported", n, restarts)
 				}
-				return put(mint, []byte("y"), all)(old, session)
+				return put(mint, []byte("y"), replaceAll)(old, session)
 			})
 			noted := false
 			err := s.Damaged(func(_ uint16, leaf uint8) { noted = leaf == at.Key.Leaf() })
@@ -90,7 +90,7 @@ func TestWriteOfALostKey(t *testing.T) {
 }
 
 // The Bloom filters recognize nearly all new keys as new, so that their leaves need not be read.
-func TestNewKeysAreKnown(t *testing.T) {
+func TestFiltersExcludeNewKeys(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	missed := 0
 	for i := range 4000 {
@@ -98,7 +98,7 @@ func TestNewKeysAreKnown(t *testing.T) {
 		if s.MayHold(at) {
 			missed++
 		}
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 		if !s.MayHold(at) {
 			t.Fatal("MayHold is false for an existing record")
 		}
@@ -110,19 +110,19 @@ func TestNewKeysAreKnown(t *testing.T) {
 }
 
 // A write does not check a large leaf itself, but reports it through OnSuspect.
-func TestWideLeafIsSuspected(t *testing.T) {
+func TestLargeLeafIsReportedAsSuspect(t *testing.T) {
 	var found suspicions
-	disk, o, slots := memory.New(), options(1), inLeaf(1100)
+	disk, o, slots := memory.New(), options(1), slotsInOneLeaf(1100)
 	s, mint := open(t, disk, o), minter()
 	for _, at := range slots[:1050] {
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	o.Suspect = found.note
 	s = open(t, disk, o)
-	mustSubmit(t, s, slots[1050], false, put(mint, []byte("x"), all))
+	mustSubmit(t, s, slots[1050], false, put(mint, []byte("x"), replaceAll))
 	if len(found.leaves) != 1 || found.lost != 0 {
 		t.Fatalf("after a restart: got %+v, want one suspected leaf and no loss", found)
 	}
@@ -130,7 +130,7 @@ func TestWideLeafIsSuspected(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, at := range slots[1051:] {
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 	}
 	if len(found.leaves) > 2 {
 		t.Errorf("the leaf is still reported after CheckLeaf: %+v", found)
@@ -139,11 +139,11 @@ func TestWideLeafIsSuspected(t *testing.T) {
 
 // A damaged leaf is rebuilt only once, even if RebuildLeaf is called repeatedly while no other replica can
 // repair it.
-func TestLeafIsMadeAnewOnce(t *testing.T) {
-	disk, slots := memory.New(), inLeaf(40)
+func TestLeafIsRebuiltOnce(t *testing.T) {
+	disk, slots := memory.New(), slotsInOneLeaf(40)
 	s, mint := open(t, disk, options(1)), minter()
 	for _, at := range slots[:2] {
-		mustSubmit(t, s, at, true, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, true, put(mint, []byte("x"), replaceAll))
 	}
 	if !disk.Flip("r", 0, 99) {
 		t.Fatal("no record to damage")
@@ -162,9 +162,9 @@ func TestLeafIsMadeAnewOnce(t *testing.T) {
 
 // A record remains readable even if the Merkle trees omit it because the disk lost their pages.
 func TestLostPagesHideNothing(t *testing.T) {
-	disk, slots := memory.New(), inLeaf(3)
+	disk, slots := memory.New(), slotsInOneLeaf(3)
 	s, mint := open(t, disk, options(1)), minter()
-	mustSubmit(t, s, slots[0], true, put(mint, []byte("x"), all))
+	mustSubmit(t, s, slots[0], true, put(mint, []byte("x"), replaceAll))
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -179,7 +179,7 @@ func TestLostPagesHideNothing(t *testing.T) {
 		t.Fatal("the trees still contain the record")
 	}
 	for _, at := range slots[1:] {
-		mustSubmit(t, s, at, true, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, true, put(mint, []byte("x"), replaceAll))
 		if mustGet(t, s, slots[0]).Absent() {
 			t.Error("an existing record was not found")
 		}
@@ -187,10 +187,10 @@ func TestLostPagesHideNothing(t *testing.T) {
 }
 
 // A store that has lost its start count is not mistaken for an empty one.
-func TestLostStarts(t *testing.T) {
+func TestLostStartCount(t *testing.T) {
 	disk, at := memory.New(), slot("ann")
 	s := open(t, disk, options(1))
-	mustSubmit(t, s, at, true, put(minter(), []byte("milk"), all))
+	mustSubmit(t, s, at, true, put(minter(), []byte("milk"), replaceAll))
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}

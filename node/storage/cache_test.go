@@ -16,23 +16,23 @@ import (
 
 // lossyCache is a cache in which every n-th read misses, where n is missEvery. If missEvery is 0, it keeps
 // everything.
-type cache struct {
+type lossyCache struct {
 	memory.Cache
 
-	forgets int64
-	reads   atomic.Int64
+	missEvery int64
+	reads     atomic.Int64
 }
 
-func newCache(forgets int64) *cache { return &cache{forgets: forgets} }
+func newLossyCache(missEvery int64) *lossyCache { return &lossyCache{missEvery: missEvery} }
 
-func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
-	if n := c.reads.Add(1); c.forgets > 0 && n%c.forgets == 0 {
+func (c *lossyCache) HasGet(dst, key []byte) ([]byte, bool) {
+	if n := c.reads.Add(1); c.missEvery > 0 && n%c.missEvery == 0 {
 		c.Del(key)
 	}
 	return c.Cache.HasGet(dst, key)
 }
 
-func cached(c engine.Cache) storage.Options {
+func optionsWithCache(c engine.Cache) storage.Options {
 	o := options(1)
 	o.Cache = c
 	return o
@@ -41,7 +41,7 @@ func cached(c engine.Cache) storage.Options {
 // A read never returns a value older than one that was acknowledged or read before, however reads, commits
 // and evictions interleave.
 func TestCacheIsNeverStale(t *testing.T) {
-	s := open(t, memory.New(), cached(newCache(7)))
+	s := open(t, memory.New(), optionsWithCache(newLossyCache(7)))
 	const keys, writes, readers = 4, 3000, 4
 	var seen [keys]atomic.Int64 // highest value of each key that was acknowledged or read
 	see := func(k, n int) {
@@ -62,7 +62,7 @@ func TestCacheIsNeverStale(t *testing.T) {
 				}
 				k := i % keys
 				least := int(seen[k].Load())
-				got := number(t, s, k)
+				got := readNumber(t, s, k)
 				if got < least {
 					t.Errorf("key %d is %d after %d was seen", k, got, least)
 					return
@@ -74,7 +74,7 @@ func TestCacheIsNeverStale(t *testing.T) {
 	mint := minter()
 	for i := 1; i <= writes; i++ {
 		k := i % keys
-		mustSubmit(t, s, slot(strconv.Itoa(k)), false, put(mint, []byte(strconv.Itoa(i)), all))
+		mustSubmit(t, s, slot(strconv.Itoa(k)), false, put(mint, []byte(strconv.Itoa(i)), replaceAll))
 		see(k, i)
 	}
 	close(done)
@@ -85,23 +85,23 @@ func TestCacheIsNeverStale(t *testing.T) {
 }
 
 // countingCache counts the calls of Set.
-type counting struct {
-	*cache
+type countingCache struct {
+	*lossyCache
 
-	given int
+	sets int
 }
 
-func (c *counting) Set(key, value []byte) {
-	c.given++
-	c.cache.Set(key, value)
+func (c *countingCache) Set(key, value []byte) {
+	c.sets++
+	c.lossyCache.Set(key, value)
 }
 
 // If one commit writes a key several times, only the last value is cached, because readers may already have
 // seen it in the engine.
-func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
+func TestCacheGetsLastWriteOfCommit(t *testing.T) {
 	var hold sync.Mutex
-	copies := &counting{cache: newCache(0)}
-	o := cached(copies)
+	copies := &countingCache{lossyCache: newLossyCache(0)}
+	o := optionsWithCache(copies)
 	o.Gather = func() {
 		hold.Lock()
 		defer hold.Unlock()
@@ -112,7 +112,7 @@ func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
 	before := s.Stats().Commits
 	hold.Lock()
 	for i := range writes {
-		u := storage.Update{Slot: slot("0"), Apply: put(mint, []byte(strconv.Itoa(i+1)), all), Done: func(err error) { done <- err }}
+		u := storage.Update{Slot: slot("0"), Apply: put(mint, []byte(strconv.Itoa(i+1)), replaceAll), Done: func(err error) { done <- err }}
 		if err := s.Submit(u); err != nil {
 			t.Fatal(err)
 		}
@@ -123,16 +123,16 @@ func TestCacheIsGivenTheLastOfACommit(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if commits := s.Stats().Commits - before; commits != 1 || copies.given != 1 {
-		t.Errorf("got %d commits and %d cache writes, want 1 and 1", commits, copies.given)
+	if commits := s.Stats().Commits - before; commits != 1 || copies.sets != 1 {
+		t.Errorf("got %d commits and %d cache writes, want 1 and 1", commits, copies.sets)
 	}
-	if n := number(t, s, 0); n != writes {
+	if n := readNumber(t, s, 0); n != writes {
 		t.Errorf("the key holds %d, want the last value", n)
 	}
 }
 
 // readNumber returns the number stored under a key, or 0 if there is none.
-func number(t *testing.T, s *storage.Store, key int) int {
+func readNumber(t *testing.T, s *storage.Store, key int) int {
 	t.Helper()
 	r, err := s.Get(slot(strconv.Itoa(key)))
 	if err != nil || r.Absent() {
@@ -146,14 +146,14 @@ func number(t *testing.T, s *storage.Store, key int) int {
 }
 
 func TestCacheFollowsCommits(t *testing.T) {
-	s, mint := open(t, memory.New(), cached(newCache(0))), minter()
+	s, mint := open(t, memory.New(), optionsWithCache(newLossyCache(0))), minter()
 	at := slot("key")
-	mustSubmit(t, s, at, false, put(mint, []byte("small"), all))
+	mustSubmit(t, s, at, false, put(mint, []byte("small"), replaceAll))
 	mustGet(t, s, at)
 	// Concurrent writes add siblings until the record is too large for the cache.
 	big := bytes.Repeat([]byte("x"), kv.InlineLimit)
 	for range 20 {
-		mustSubmit(t, s, at, false, put(mint, big, skipPayload))
+		mustSubmit(t, s, at, false, put(mint, big, replaceNone))
 		before := s.Stats()
 		if n := len(mustGet(t, s, at).Live); n < 2 {
 			t.Fatalf("%d siblings", n)
@@ -163,7 +163,7 @@ func TestCacheFollowsCommits(t *testing.T) {
 			break
 		}
 	}
-	mustSubmit(t, s, at, false, put(mint, []byte("small again"), all))
+	mustSubmit(t, s, at, false, put(mint, []byte("small again"), replaceAll))
 	if r := mustGet(t, s, at); len(r.Live) != 1 {
 		t.Fatalf("the key holds %v, want one value", r.Live)
 	}
@@ -176,12 +176,12 @@ func TestCacheFollowsCommits(t *testing.T) {
 
 func TestCacheAfterAFailedCommit(t *testing.T) {
 	disk := memory.New()
-	s, mint := open(t, disk, cached(newCache(0))), minter()
+	s, mint := open(t, disk, optionsWithCache(newLossyCache(0))), minter()
 	at := slot("key")
-	mustSubmit(t, s, at, true, put(mint, []byte("one"), all))
+	mustSubmit(t, s, at, true, put(mint, []byte("one"), replaceAll))
 	mustGet(t, s, at)
 	disk.FailSync(1, errors.New("input/output error"))
-	wantError(t, "update", submit(s, at, true, put(mint, []byte("two"), all)), storage.ErrFailed)
+	wantError(t, "update", submit(s, at, true, put(mint, []byte("two"), replaceAll)), storage.ErrFailed)
 	before := s.Stats().CacheMiss
 	mustGet(t, s, at) // either value is correct, as long as it comes from the engine
 	if s.Stats().CacheMiss == before {
@@ -196,10 +196,10 @@ func TestCacheHidesNoDamage(t *testing.T) {
 		if !old.Absent() {
 			return storage.Change{Same: true}, nil
 		}
-		return put(mint, []byte("mended"), all)(old, session)
+		return put(mint, []byte("mended"), replaceAll)(old, session)
 	}
 	repair := storage.Update{Mend: true, Apply: unlessThere}
-	write := storage.Update{Apply: put(mint, []byte("written"), all)}
+	write := storage.Update{Apply: put(mint, []byte("written"), replaceAll)}
 	for _, tt := range []struct {
 		name    string
 		rebuild bool
@@ -212,21 +212,21 @@ func TestCacheHidesNoDamage(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			disk := memory.New()
-			s := open(t, disk, cached(newCache(0)))
+			s := open(t, disk, optionsWithCache(newLossyCache(0)))
 			for i := range 100 {
-				mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), all))
+				mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), replaceAll))
 			}
 			leaf, done := damagedLeaf(t, s, disk), make(chan error, 1)
-			answer := func(err error) { done <- err }
+			result := func(err error) { done <- err }
 			if tt.rebuild {
-				if err := errors.Join(s.RebuildLeaf(3, leaf, answer), <-done); err != nil {
+				if err := errors.Join(s.RebuildLeaf(3, leaf, result), <-done); err != nil {
 					t.Fatal(err)
 				}
 			}
 			var refused bool
 			for i := range 100 {
 				for _, u := range tt.updates {
-					if u.Slot, u.Done = slot(strconv.Itoa(i)), answer; u.Slot.Key.Leaf() != leaf {
+					if u.Slot, u.Done = slot(strconv.Itoa(i)), result; u.Slot.Key.Leaf() != leaf {
 						continue
 					}
 					err := errors.Join(s.Submit(u), <-done)

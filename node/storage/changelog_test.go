@@ -24,7 +24,7 @@ func changedSince(t *testing.T, s *storage.Store, since kv.Moment) (names string
 }
 
 // Sequence numbers keep increasing across restarts, and a quiet change keeps the record's old number.
-func TestTimesOfChanges(t *testing.T) {
+func TestSequenceNumbers(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
 	put := func(name, value string, quiet bool) {
@@ -60,7 +60,7 @@ func TestTimesOfChanges(t *testing.T) {
 }
 
 // The removal history survives a restart, and holds the sequence number of the removed record's last change.
-func TestForgotten(t *testing.T) {
+func TestRemovalHistory(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
 	if err := s.Watched(); err != nil {
@@ -82,7 +82,7 @@ func TestForgotten(t *testing.T) {
 
 // A caller that repeats Changes with the returned sequence number misses nothing, and waits for the next
 // change.
-func TestNews(t *testing.T) {
+func TestChanges(t *testing.T) {
 	s := open(t, memory.New(), options(1))
 	if err := s.Watched(); err != nil {
 		t.Fatal(err)

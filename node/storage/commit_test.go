@@ -21,7 +21,7 @@ import (
 
 var errDisk = errors.New("input/output error")
 
-func TestFailedCommitOrSyncEndsWrites(t *testing.T) {
+func TestFailedCommitOrSyncStopsWrites(t *testing.T) {
 	fail := map[string]func(*memory.Disk){
 		"commit": func(d *memory.Disk) { d.FailCommit(1, errDisk) },
 		"sync":   func(d *memory.Disk) { d.FailSync(1, errDisk) },
@@ -29,40 +29,40 @@ func TestFailedCommitOrSyncEndsWrites(t *testing.T) {
 	for name, plan := range fail {
 		t.Run(name, func(t *testing.T) {
 			disk := memory.New()
-			o, told := options(1), make(chan error, 4)
-			o.Failed = func(err error) { told <- err }
+			o, failures := options(1), make(chan error, 4)
+			o.Failed = func(err error) { failures <- err }
 			s, mint := open(t, disk, o), minter()
-			mustSubmit(t, s, slot("before"), true, put(mint, []byte("x"), all))
+			mustSubmit(t, s, slot("before"), true, put(mint, []byte("x"), replaceAll))
 			session := s.Session()
 			plan(disk)
-			release := hold(t, s)
-			answers := make(chan error, 4)
+			release := blockCommits(t, s)
+			results := make(chan error, 4)
 			for i := range 4 {
-				u := storage.Update{Slot: slot(strconv.Itoa(i)), Sync: i == 2, Apply: put(mint, []byte("x"), all)}
-				u.Done = func(err error) { answers <- err }
+				u := storage.Update{Slot: slot(strconv.Itoa(i)), Sync: i == 2, Apply: put(mint, []byte("x"), replaceAll)}
+				u.Done = func(err error) { results <- err }
 				if err := s.Submit(u); err != nil {
 					t.Fatal(err)
 				}
 			}
 			release()
 			for range 4 {
-				err := <-answers
+				err := <-results
 				wantError(t, "an update of the failed round", err, storage.ErrFailed)
 				wantError(t, "its cause", err, errDisk)
 			}
 			if s.Session() == session {
 				t.Error("the session is unchanged after a failed commit, so dots could be reused")
 			}
-			wantError(t, "a later update", submit(s, slot("later"), false, same), storage.ErrFailed)
-			wantError(t, "a later metadata update", meta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil }), storage.ErrFailed)
+			wantError(t, "a later update", submit(s, slot("later"), false, noChange), storage.ErrFailed)
+			wantError(t, "a later metadata update", submitMeta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil }), storage.ErrFailed)
 			if mustGet(t, s, slot("before")).Absent() {
 				t.Error("a record is unreadable after the failure")
 			}
 			if st := s.Stats(); st.State != storage.StateFailed {
 				t.Errorf("the store is %v", st.State)
 			}
-			wantError(t, "the error passed to the failure callback", <-told, errDisk)
-			if len(told) > 0 {
+			wantError(t, "the error passed to the failure callback", <-failures, errDisk)
+			if len(failures) > 0 {
 				t.Error("the failure callback was called more than once")
 			}
 		})
@@ -75,13 +75,13 @@ func TestQueuedUpdatesOfAFailedStore(t *testing.T) {
 	o.BatchLen = 1
 	s, mint := open(t, disk, o), minter()
 	disk.FailCommit(1, errDisk)
-	release := hold(t, s)
-	answers, applied := make(chan error, 3), 0
+	release := blockCommits(t, s)
+	results, applied := make(chan error, 3), 0
 	for i := range 3 {
-		u := storage.Update{Slot: slot(strconv.Itoa(i)), Done: func(err error) { answers <- err }}
+		u := storage.Update{Slot: slot(strconv.Itoa(i)), Done: func(err error) { results <- err }}
 		u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
 			applied++
-			return put(mint, []byte("x"), all)(old, session)
+			return put(mint, []byte("x"), replaceAll)(old, session)
 		}
 		if err := s.Submit(u); err != nil {
 			t.Fatal(err)
@@ -89,20 +89,20 @@ func TestQueuedUpdatesOfAFailedStore(t *testing.T) {
 	}
 	release()
 	for range 3 {
-		wantError(t, "update", <-answers, storage.ErrFailed)
+		wantError(t, "update", <-results, storage.ErrFailed)
 	}
 	if applied != 1 {
 		t.Errorf("%d updates were applied, want the first only", applied)
 	}
 }
 
-func TestDiskFullOfTheEngineIsNotTheEnd(t *testing.T) {
+func TestEngineDiskFullIsRecoverable(t *testing.T) {
 	disk := memory.New()
 	s, mint := open(t, disk, options(1)), minter()
-	mustSubmit(t, s, slot("a"), true, put(mint, []byte("x"), all))
+	mustSubmit(t, s, slot("a"), true, put(mint, []byte("x"), replaceAll))
 	session := s.Session()
 	disk.SetCapacity(1)
-	wantError(t, "on a full disk", submit(s, slot("b"), true, put(mint, []byte("x"), all)), storage.ErrDiskFull)
+	wantError(t, "on a full disk", submit(s, slot("b"), true, put(mint, []byte("x"), replaceAll)), storage.ErrDiskFull)
 	if s.Session() == session {
 		t.Error("the session is unchanged after a refused commit, so dots could be reused")
 	}
@@ -110,10 +110,10 @@ func TestDiskFullOfTheEngineIsNotTheEnd(t *testing.T) {
 		t.Error("want the first record only")
 	}
 	disk.SetCapacity(0)
-	mustSubmit(t, s, slot("b"), true, put(mint, []byte("x"), all))
+	mustSubmit(t, s, slot("b"), true, put(mint, []byte("x"), replaceAll))
 }
 
-func TestWatermarkRefusesWritesAndTakesThemAgain(t *testing.T) {
+func TestWatermarkStopsAndResumesWrites(t *testing.T) {
 	var free atomic.Uint64
 	var now atomic.Int64
 	free.Store(1000)
@@ -124,11 +124,11 @@ func TestWatermarkRefusesWritesAndTakesThemAgain(t *testing.T) {
 	s, mint := open(t, memory.New(), o), minter()
 	write := func(name string) error {
 		now.Add(1000)
-		return submit(s, slot(name), true, put(mint, []byte("x"), all))
+		return submit(s, slot(name), true, put(mint, []byte("x"), replaceAll))
 	}
 	fact := func() error {
 		now.Add(1000)
-		return meta(s, "fact", true, func([]byte) ([]byte, error) { return strconv.AppendInt(nil, now.Load(), 10), nil })
+		return submitMeta(s, "fact", true, func([]byte) ([]byte, error) { return strconv.AppendInt(nil, now.Load(), 10), nil })
 	}
 	steps := []struct {
 		free          uint64
@@ -158,7 +158,7 @@ func TestWatermarkRefusesWritesAndTakesThemAgain(t *testing.T) {
 }
 
 // Stats notices freed space without a write. Other nodes check for space before they hand over their hints.
-func TestRoomIsSeenWithoutAWrite(t *testing.T) {
+func TestStatsNoticesFreedSpace(t *testing.T) {
 	free, now := uint64(1000), int64(0)
 	o := options(1)
 	o.Free, o.LowWater, o.HighWater = func() (uint64, error) { return free, nil }, 100, 200
@@ -183,29 +183,29 @@ func TestOpenOnAFullDisk(t *testing.T) {
 }
 
 // When a synced update succeeds, the data that it read is on disk, even if the update itself changed nothing.
-func TestSyncOfWhatOthersWrote(t *testing.T) {
+func TestSyncCoversEarlierRounds(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
-	mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
-	mustSubmit(t, s, at, true, same)
+	mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
+	mustSubmit(t, s, at, true, noChange)
 	disk.Crash(memory.LoseAll)
 	s2 := open(t, disk, options(2))
 	if mustGet(t, s2, at).Absent() {
 		t.Error("the record was lost in a power failure")
 	}
 	before := s2.Stats()
-	mustSubmit(t, s2, at, true, same)
+	mustSubmit(t, s2, at, true, noChange)
 	if after := s2.Stats(); after.Syncs != before.Syncs {
 		t.Error("the store synced although all data was on disk")
 	}
 }
 
-func TestSyncOfWhatTheSameRoundWrote(t *testing.T) {
+func TestSyncCoversSameRound(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
-	release := hold(t, s)
+	release := blockCommits(t, s)
 	done := make(chan error, 2)
-	for i, fn := range []apply{put(mint, []byte("x"), all), same} {
+	for i, fn := range []apply{put(mint, []byte("x"), replaceAll), noChange} {
 		if err := s.Submit(storage.Update{Slot: at, Sync: i == 1, Apply: fn, Done: func(err error) { done <- err }}); err != nil {
 			t.Fatal(err)
 		}
@@ -226,8 +226,8 @@ func TestAsyncWritesDoNotSync(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
 	before := s.Stats().Syncs
-	mustSubmit(t, s, at, false, put(mint, text(1, 9000), all))
-	mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+	mustSubmit(t, s, at, false, put(mint, text(1, 9000), replaceAll))
+	mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 	if after := s.Stats().Syncs; after != before {
 		t.Errorf("got %d syncs, want 0", after-before)
 	}
@@ -260,9 +260,9 @@ func randomOp(random *rand.Rand, n uint64, syncs int) op {
 
 func (o op) apply(mint func() vclock.Actor) apply {
 	if o.blind {
-		return put(mint, o.value, skipPayload)
+		return put(mint, o.value, replaceNone)
 	}
-	return put(mint, o.value, all)
+	return put(mint, o.value, replaceAll)
 }
 
 // Concurrent updates have the same effect as applying them one by one, in the order of their Apply calls.
@@ -311,28 +311,28 @@ func sameRecord(a, b kv.Record) bool {
 func TestNoLossLeavesDanglingReferences(t *testing.T) {
 	scenarios := map[string]func(s *storage.Store, mint func() vclock.Actor) error{
 		"a value larger than a transaction": func(s *storage.Store, mint func() vclock.Actor) error {
-			return submit(s, slot("key"), false, put(mint, text(1, 1<<20), all))
+			return submit(s, slot("key"), false, put(mint, text(1, 1<<20), replaceAll))
 		},
 		"a record larger than a transaction": func(s *storage.Store, mint func() vclock.Actor) error {
 			return submit(s, slot("key"), false, manySiblings(mint, 300))
 		},
 		"a record that keeps a value of an earlier one": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
-				submit(s, slot("key"), false, put(mint, text(1, 5000), skipPayload)),
-				submit(s, slot("key"), false, put(mint, text(2, 5000), skipPayload)),
-				submit(s, slot("key"), false, put(mint, []byte("small"), skipPayload)))
+				submit(s, slot("key"), false, put(mint, text(1, 5000), replaceNone)),
+				submit(s, slot("key"), false, put(mint, text(2, 5000), replaceNone)),
+				submit(s, slot("key"), false, put(mint, []byte("small"), replaceNone)))
 		},
 		"a value that is replaced": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
-				submit(s, slot("key"), false, put(mint, text(1, 5000), all)),
-				submit(s, slot("key"), false, put(mint, text(2, 5000), all)),
-				submit(s, slot("key"), false, put(mint, text(3, 5000), skipPayload)))
+				submit(s, slot("key"), false, put(mint, text(1, 5000), replaceAll)),
+				submit(s, slot("key"), false, put(mint, text(2, 5000), replaceAll)),
+				submit(s, slot("key"), false, put(mint, text(3, 5000), replaceNone)))
 		},
 		"large records that are replaced": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
 				submit(s, slot("key"), false, manySiblings(mint, 80)),
 				submit(s, slot("key"), false, manySiblings(mint, 90)),
-				submit(s, slot("key"), false, put(mint, []byte("small"), all)))
+				submit(s, slot("key"), false, put(mint, []byte("small"), replaceAll)))
 		},
 	}
 	for name, run := range scenarios {
@@ -391,14 +391,14 @@ func runUntilFailure(t *testing.T, s *storage.Store, random *rand.Rand, mint fun
 	t.Helper()
 	const updates = 40
 	syncs := []int{0, 5, 30}[random.IntN(3)]
-	type answer struct {
+	type result struct {
 		key    string
 		synced vclock.Clock // clock of the update; nil unless it was acknowledged as synced
 	}
-	answers := make(chan answer, updates)
+	results := make(chan result, updates)
 	for i := range uint64(updates) {
 		o := randomOp(random, i, syncs)
-		a := answer{key: o.key}
+		a := result{key: o.key}
 		u := storage.Update{Slot: slot(o.key), Sync: o.sync, Size: len(o.value)}
 		u.Apply = func(old kv.Record, session uint64) (storage.Change, error) {
 			c, err := o.apply(mint)(old, session)
@@ -409,16 +409,16 @@ func runUntilFailure(t *testing.T, s *storage.Store, random *rand.Rand, mint fun
 			if err != nil || !o.sync {
 				a.synced = nil
 			}
-			answers <- a
+			results <- a
 		}
 		if err := s.Submit(u); err != nil {
 			wantError(t, "submit", err, storage.ErrFailed)
-			answers <- a
+			results <- a
 		}
 	}
 	synced := map[string]vclock.Clock{}
 	for range updates {
-		a := <-answers
+		a := <-results
 		synced[a.key] = synced[a.key].Merge(a.synced)
 	}
 	return synced
@@ -441,7 +441,7 @@ func checkCrashed(t *testing.T, s *storage.Store, durable map[string]vclock.Cloc
 }
 
 // slowSyncEngine takes one second for each sync, whether in the background or as part of a commit.
-type slowSync struct {
+type slowSyncEngine struct {
 	engine.Engine
 
 	syncs int
@@ -449,14 +449,14 @@ type slowSync struct {
 	hang  time.Duration // extra time that each sync takes
 }
 
-func (e *slowSync) Commit(b *engine.Batch, sync bool) error {
+func (e *slowSyncEngine) Commit(b *engine.Batch, sync bool) error {
 	if sync {
 		return e.BeginSync()()
 	}
 	return e.Engine.Commit(b, false)
 }
 
-func (e *slowSync) BeginSync() func() error {
+func (e *slowSyncEngine) BeginSync() func() error {
 	return func() error {
 		e.syncs++
 		time.Sleep(time.Second + e.hang)
@@ -465,9 +465,9 @@ func (e *slowSync) BeginSync() func() error {
 }
 
 // When most updates need no sync, a synced update does not delay them.
-func TestSyncAside(t *testing.T) {
+func TestBackgroundSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		eng := &slowSync{Engine: memory.New().Open()}
+		eng := &slowSyncEngine{Engine: memory.New().Open()}
 		s, err := storage.Open(eng, options(1))
 		if err != nil {
 			t.Fatal(err)
@@ -475,7 +475,7 @@ func TestSyncAside(t *testing.T) {
 		mint := minter()
 		took := func(name string, sync bool) time.Duration {
 			began := time.Now()
-			mustSubmit(t, s, slot(name), sync, put(mint, []byte("x"), all))
+			mustSubmit(t, s, slot(name), sync, put(mint, []byte("x"), replaceAll))
 			return time.Since(began)
 		}
 		if took("first", true) != time.Second || took("second", false) != 0 {
@@ -492,7 +492,7 @@ func TestSyncAside(t *testing.T) {
 				t.Errorf("a synced update took %v, want 1s", waited)
 			}
 		}
-		go func() { _ = submit(s, slot("last"), true, put(mint, []byte("x"), all)) }()
+		go func() { _ = submit(s, slot("last"), true, put(mint, []byte("x"), replaceAll)) }()
 		synctest.Wait()
 		if err := s.Close(); err != nil {
 			t.Error(err)
@@ -500,25 +500,25 @@ func TestSyncAside(t *testing.T) {
 	})
 }
 
-func TestSyncAsideFails(t *testing.T) {
+func TestBackgroundSyncFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		eng := &slowSync{Engine: memory.New().Open()}
+		eng := &slowSyncEngine{Engine: memory.New().Open()}
 		s, err := storage.Open(eng, options(1))
 		if err != nil {
 			t.Fatal(err)
 		}
 		mint := minter()
-		mustSubmit(t, s, slot("plain"), false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slot("plain"), false, put(mint, []byte("x"), replaceAll))
 		eng.err = errDisk
-		answers := make(chan error, 2)
+		results := make(chan error, 2)
 		for _, name := range []string{"one", "two"} { // the second update waits for the following sync
-			go func() { answers <- submit(s, slot(name), true, put(mint, []byte("x"), all)) }()
+			go func() { results <- submit(s, slot(name), true, put(mint, []byte("x"), replaceAll)) }()
 			synctest.Wait()
 		}
 		for range 2 {
-			wantError(t, "an update that was not synced", <-answers, storage.ErrFailed)
+			wantError(t, "an update that was not synced", <-results, storage.ErrFailed)
 		}
-		wantError(t, "a later update", submit(s, slot("later"), false, same), storage.ErrFailed)
+		wantError(t, "a later update", submit(s, slot("later"), false, noChange), storage.ErrFailed)
 		if err := s.Close(); err != nil && !errors.Is(err, errDisk) {
 			t.Error(err)
 		}
@@ -529,7 +529,7 @@ func TestSyncAsideFails(t *testing.T) {
 func TestStalled(t *testing.T) {
 	for _, aside := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			eng := &slowSync{Engine: memory.New().Open()}
+			eng := &slowSyncEngine{Engine: memory.New().Open()}
 			s, err := storage.Open(eng, options(1))
 			if err != nil {
 				t.Fatal(err)
@@ -542,10 +542,10 @@ func TestStalled(t *testing.T) {
 				{time.Minute, 5 * time.Second, 3 * time.Second},
 			} {
 				if eng.hang = c.hang; aside {
-					mustSubmit(t, s, slot("unsynced"), false, put(mint, []byte("x"), all))
+					mustSubmit(t, s, slot("unsynced"), false, put(mint, []byte("x"), replaceAll))
 				}
 				synced := make(chan error)
-				go func() { synced <- submit(s, slot("synced"), true, put(mint, []byte("x"), all)) }()
+				go func() { synced <- submit(s, slot("synced"), true, put(mint, []byte("x"), replaceAll)) }()
 				time.Sleep(c.after)
 				if got := s.Stalled(); got != c.want {
 					t.Errorf("background sync %v, sync %d: stalled for %v, want %v", aside, i, got, c.want)

@@ -110,11 +110,11 @@ func put(mint func() vclock.Actor, value []byte, seen func(kv.Record) vclock.Clo
 	}
 }
 
-func all(r kv.Record) vclock.Clock { return r.Clock }
+func replaceAll(r kv.Record) vclock.Clock { return r.Clock }
 
-func skipPayload(kv.Record) vclock.Clock { return nil }
+func replaceNone(kv.Record) vclock.Clock { return nil }
 
-func same(kv.Record, uint64) (storage.Change, error) { return storage.Change{Same: true}, nil }
+func noChange(kv.Record, uint64) (storage.Change, error) { return storage.Change{Same: true}, nil }
 
 func remove(kv.Record, uint64) (storage.Change, error) { return storage.Change{}, nil }
 

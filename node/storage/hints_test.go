@@ -20,35 +20,35 @@ import (
 )
 
 // fakePeer is the only other node. It cannot be reached until it is marked as up.
-type away struct {
-	mu    sync.Mutex
-	there bool
-	took  map[kv.Key]int
+type fakePeer struct {
+	mu       sync.Mutex
+	up       bool
+	received map[kv.Key]int
 }
 
-func (a *away) Connected(kv.NodeID) bool {
+func (a *fakePeer) Connected(kv.NodeID) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.there
+	return a.up
 }
 
-func (a *away) Nudge(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
+func (a *fakePeer) Nudge(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	held := make([]bool, len(keys))
 	for i, k := range keys {
 		held[i] = true
-		a.took[k]++
+		a.received[k]++
 	}
 	return held, 100, 0, nil
 }
 
-func (a *away) Owners(uint16, int) []kv.NodeID { return []kv.NodeID{1, 9} }
+func (a *fakePeer) Owners(uint16, int) []kv.NodeID { return []kv.NodeID{1, 9} }
 
-func (a *away) Digest() uint64 { return 1 }
+func (a *fakePeer) Digest() uint64 { return 1 }
 
 // startHintReplay runs the hint log and replayer of node 1 on a store, until stop is called.
-func replaying(t *testing.T, s *storage.Store, a *away) (l *hints.Log, r *hints.Replayer, stop func()) {
+func startHintReplay(t *testing.T, s *storage.Store, a *fakePeer) (l *hints.Log, r *hints.Replayer, stop func()) {
 	t.Helper()
 	l = hints.NewLog(hints.LogConfig{Store: s, Mark: func(kv.NodeID, uint16) {}, Now: time.Now, Log: zap.NewNop()})
 	r = hints.NewReplayer(hints.ReplayConfig{
@@ -70,36 +70,36 @@ func replaying(t *testing.T, s *storage.Store, a *away) (l *hints.Log, r *hints.
 func TestHintsOverTheStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 500
-		disk, mint, other := memory.New(), minter(), &away{took: make(map[kv.Key]int)}
+		disk, mint, other := memory.New(), minter(), &fakePeer{received: make(map[kv.Key]int)}
 		s := open(t, disk, options(1))
-		l, _, stop := replaying(t, s, other)
+		l, _, stop := startHintReplay(t, s, other)
 		for i := range n {
 			at := slot(strconv.Itoa(i))
-			mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 			l.Missed(9, at.Partition, at.Key)
 			l.Missed(9, at.Partition, at.Key)
-			mustSubmit(t, s, hint(9, "copy"+strconv.Itoa(i)), false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, hint(9, "copy"+strconv.Itoa(i)), false, put(mint, []byte("x"), replaceAll))
 		}
 		stop()
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 		s = open(t, disk, options(2))
-		_, r, stop := replaying(t, s, other)
+		_, r, stop := startHintReplay(t, s, other)
 		time.Sleep(10 * time.Second)
 		if owed := r.Stats().Owed; len(owed) != 1 || owed[0].Missed.Count != n || owed[0].Kept.Count != n {
 			t.Errorf("wrong hint backlog after the restart: %+v", owed)
 		}
 		other.mu.Lock()
-		other.there = true
+		other.up = true
 		other.mu.Unlock()
 		time.Sleep(10 * time.Second)
 		if owed := r.Stats().Owed; len(owed) > 0 {
 			t.Errorf("hints are still pending: %+v", owed)
 		}
 		stop()
-		if len(other.took) != 2*n {
-			t.Errorf("the peer received %d keys, want all", len(other.took))
+		if len(other.received) != 2*n {
+			t.Errorf("the peer received %d keys, want all", len(other.received))
 		}
 		for _, targets := range []func() ([]kv.NodeID, error){s.MissedTargets, s.HintTargets} {
 			if left, err := targets(); err != nil || len(left) > 0 {
@@ -170,7 +170,7 @@ func TestDropHint(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	at := hint(5, "a")
 	big := bytes.Repeat([]byte("x"), 2*kv.InlineLimit)
-	mustSubmit(t, s, at, false, put(mint, big, all))
+	mustSubmit(t, s, at, false, put(mint, big, replaceAll))
 	drop := func(r kv.Record) kv.Record {
 		done := make(chan error, 1)
 		if err := s.DropHint(at, kv.Digest(at.Key, kv.AppendRecord(nil, r)), func(err error) { done <- err }); err != nil {
@@ -189,7 +189,7 @@ func TestDropHint(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mustSubmit(t, s, at, false, put(mint, big, all))
+	mustSubmit(t, s, at, false, put(mint, big, replaceAll))
 	after := drop(before)
 	if after.Absent() {
 		t.Error("the hint was dropped although it had changed")
@@ -207,7 +207,7 @@ func TestHintTargets(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, target := range []kv.NodeID{5, 1, kv.Quarantine, 1 << 63, kv.Quarantine - 1} {
 		for _, name := range []string{"a", "b"} {
-			mustSubmit(t, s, hint(target, name), false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, hint(target, name), false, put(mint, []byte("x"), replaceAll))
 		}
 	}
 	got, err := s.HintTargets()
@@ -219,7 +219,7 @@ func TestHintTargets(t *testing.T) {
 func TestScanHints(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, at := range []kv.Slot{hint(7, "b"), hint(8, "a"), hint(7, "a"), slot("c")} {
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 	}
 	var got []kv.Slot
 	err := s.ScanHints(7, func(at kv.Slot, _ kv.Record) error { got = append(got, at); return nil })

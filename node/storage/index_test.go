@@ -21,7 +21,7 @@ import (
 )
 
 // slotOf maps a key deterministically to one of three partitions.
-func place(k kv.Key) kv.Slot { return kv.Slot{Partition: uint16(k.Own().Hash() % 3), Key: k} }
+func slotOf(k kv.Key) kv.Slot { return kv.Slot{Partition: uint16(k.Own().Hash() % 3), Key: k} }
 
 // compareIndex checks that listing the key index gives the same result as scanning the records.
 func compareIndex(tb testing.TB, s *storage.Store) {
@@ -32,7 +32,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 		err := s.ScanPartition(partition, func(k kv.Key, r kv.Record) error {
 			l := byKey[k.Own()]
 			if l == nil {
-				l = &storage.Listed{Slot: place(k.Own())}
+				l = &storage.Listed{Slot: slotOf(k.Own())}
 				byKey[k.Own()] = l
 			}
 			digest := kv.Digest(k, kv.AppendRecord(nil, r))
@@ -59,7 +59,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 	}
 	for _, bucket := range []string{"a", "b", "ab"} {
 		slices.SortFunc(want[bucket], func(a, b storage.Listed) int { return cmp.Compare(a.Slot.Key.Name, b.Slot.Key.Name) })
-		if got, want := told(pages(tb, s, bucket, "", 3)), told(want[bucket]); got != want {
+		if got, want := formatEntries(listAll(tb, s, bucket, "", 3)), formatEntries(want[bucket]); got != want {
 			tb.Fatalf("bucket %s: the index lists\n%s\nthe records give\n%s", bucket, got, want)
 		}
 		for _, l := range want[bucket] {
@@ -69,7 +69,7 @@ func compareIndex(tb testing.TB, s *storage.Store) {
 }
 
 // putScore returns an update that gives a sorted set member a random score and timestamp.
-func score(mint func() vclock.Actor, random *rand.Rand) apply {
+func putScore(mint func() vclock.Actor, random *rand.Rand) apply {
 	s := sibling(strconv.AppendInt(nil, int64(random.IntN(9)-4), 10))
 	s.Stamp = kv.HLC(random.IntN(10))
 	return func(old kv.Record, session uint64) (storage.Change, error) {
@@ -107,7 +107,7 @@ func compareScores(tb testing.TB, s *storage.Store, own kv.Slot, exactly bool) {
 }
 
 // listAll lists a whole bucket in pages of the given size.
-func pages(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (all []storage.Listed) {
+func listAll(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (all []storage.Listed) {
 	tb.Helper()
 	after := ""
 	for {
@@ -125,7 +125,7 @@ func pages(tb testing.TB, s *storage.Store, bucket, prefix string, size int) (al
 	}
 }
 
-func told(keys []storage.Listed) string {
+func formatEntries(keys []storage.Listed) string {
 	var b strings.Builder
 	for _, l := range keys {
 		if l.Record.Absent() && l.Items == nil { // a crash lost only the record; listing removes the stale entry
@@ -143,22 +143,22 @@ func told(keys []storage.Listed) string {
 var indexNames = []string{"a", "a\x00", "a\x00b", "a\x01", "ab", "b", "\x00", "\xff", "\xff\xff", "ba"}
 
 // touchKey submits one random change to a key or to its items.
-func touchKey(l treeRun, answers chan<- error) error {
-	done := func(err error) { answers <- err }
+func touchKey(l workload, results chan<- error) error {
+	done := func(err error) { results <- err }
 	k := kv.Key{Bucket: []string{"a", "b", "ab"}[l.random.IntN(3)], Name: indexNames[l.random.IntN(len(indexNames))]}
 	item := func() kv.Slot {
 		kind := kv.ItemKind(1 + l.random.IntN(4))
-		return place(k.Of(kind, strings.Repeat("i", 20)+strconv.Itoa(l.random.IntN(3))))
+		return slotOf(k.Of(kind, strings.Repeat("i", 20)+strconv.Itoa(l.random.IntN(3))))
 	}
 	change := func(slot kv.Slot) apply {
 		if slot.Key.Kind == kv.ItemZSet && l.random.IntN(4) > 0 {
-			return score(l.mint, l.random)
+			return putScore(l.mint, l.random)
 		}
 		return l.change()
 	}
 	switch l.random.IntN(8) {
 	case 0:
-		return l.s.RebuildLeaf(place(k).Partition, k.Leaf(), done)
+		return l.s.RebuildLeaf(slotOf(k).Partition, k.Leaf(), done)
 	case 1, 2, 3:
 		slot := item()
 		return l.s.Submit(storage.Update{Slot: slot, Apply: change(slot), Done: done})
@@ -166,10 +166,10 @@ func touchKey(l treeRun, answers chan<- error) error {
 		a, b := item(), item()
 		changeA, changeB := change(a), change(b)
 		return l.s.SubmitStep(storage.Step{Sync: l.random.IntN(4) == 0, Done: done, Run: func(tx *storage.Tx) error {
-			return put2(tx, a, changeA, b, changeB)
+			return putBoth(tx, a, changeA, b, changeB)
 		}})
 	}
-	return l.s.Submit(storage.Update{Slot: place(k), Sync: l.random.IntN(8) == 0, Apply: l.change(), Done: done})
+	return l.s.Submit(storage.Update{Slot: slotOf(k), Sync: l.random.IntN(8) == 0, Apply: l.change(), Done: done})
 }
 
 // The key index matches the records, whichever unsynced commits a crash loses.
@@ -185,7 +185,7 @@ func TestIndexSurvivesCrashes(t *testing.T) {
 					t.Fatal(err)
 				}
 				compareIndex(t, s)
-				runIndex(t, treeRun{s: s, random: random, mint: mint}, disk)
+				runIndex(t, workload{s: s, random: random, mint: mint}, disk)
 				disk.Heal()
 				switch random.IntN(4) {
 				case 0:
@@ -203,9 +203,9 @@ func TestIndexSurvivesCrashes(t *testing.T) {
 	}
 }
 
-func runIndex(t *testing.T, l treeRun, disk *memory.Disk) {
+func runIndex(t *testing.T, l workload, disk *memory.Disk) {
 	t.Helper()
-	l.run(t, disk, func(answers chan<- error) error { return touchKey(l, answers) })
+	l.run(t, disk, func(results chan<- error) error { return touchKey(l, results) })
 	if l.s.Stats().State == storage.StateOK {
 		compareIndex(t, l.s)
 	}
@@ -213,14 +213,14 @@ func runIndex(t *testing.T, l treeRun, disk *memory.Disk) {
 
 func TestScores(t *testing.T) {
 	s, mint, random := open(t, memory.New(), options(1)), minter(), rand.New(rand.NewPCG(1, 2))
-	own := place(kv.Key{Bucket: "a", Name: "top"})
+	own := slotOf(kv.Key{Bucket: "a", Name: "top"})
 	for range 500 {
-		slot, change := place(own.Key.Of(kv.ItemZSet, strconv.Itoa(random.IntN(40)))), remove
+		slot, change := slotOf(own.Key.Of(kv.ItemZSet, strconv.Itoa(random.IntN(40)))), remove
 		if random.IntN(4) > 0 {
-			change = score(mint, random)
+			change = putScore(mint, random)
 		}
 		mustSubmit(t, s, slot, false, change)
-		mustSubmit(t, s, place(kv.Key{Bucket: "a", Name: "to", Kind: kv.ItemZSet, Item: "p"}), false, put(mint, []byte("1"), all))
+		mustSubmit(t, s, slotOf(kv.Key{Bucket: "a", Name: "to", Kind: kv.ItemZSet, Item: "p"}), false, put(mint, []byte("1"), replaceAll))
 	}
 	compareScores(t, s, own, true)
 	all, _, err := s.Scores(own, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 100}, 0, false)
@@ -251,7 +251,7 @@ func TestListByPrefix(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, name := range indexNames {
 		for _, bucket := range []string{"a", "ab"} {
-			mustSubmit(t, s, place(kv.Key{Bucket: bucket, Name: name}), false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, slotOf(kv.Key{Bucket: bucket, Name: name}), false, put(mint, []byte("x"), replaceAll))
 		}
 	}
 	for _, prefix := range append([]string{"", "c"}, indexNames...) {
@@ -285,13 +285,13 @@ func awaitIndex(tb testing.TB, s *storage.Store) {
 			}
 			return
 		}
-		mustSubmit(tb, s, place(kv.Key{Bucket: "b", Name: "a"}), false, same) // wait for one round of the commit goroutine
+		mustSubmit(tb, s, slotOf(kv.Key{Bucket: "b", Name: "a"}), false, noChange) // wait for one round of the commit goroutine
 	}
 }
 
 // dropIndex makes a disk look as if a release without a key index had written it. It deletes the whole index
 // if all is set, and otherwise half of the name entries.
-func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
+func dropIndex(tb testing.TB, disk *memory.Disk, all bool) {
 	tb.Helper()
 	eng := disk.Open()
 	var b engine.Batch
@@ -313,25 +313,25 @@ func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 }
 
 // A store without a key index builds one in the background, despite concurrent updates and crashes.
-func TestIndexIsMade(t *testing.T) {
+func TestMissingIndexIsBuilt(t *testing.T) {
 	for seed := range trials.Of(4) {
 		disk, mint, random := memory.New(), minter(), rand.New(rand.NewPCG(seed, 1))
 		s := open(t, disk, options(seed))
 		for i := range 6000 {
-			mustSubmit(t, s, place(kv.Key{Bucket: "a", Name: strconv.Itoa(i)}), false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, slotOf(kv.Key{Bucket: "a", Name: strconv.Itoa(i)}), false, put(mint, []byte("x"), replaceAll))
 		}
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
-		forgetIndex(t, disk, true)
+		dropIndex(t, disk, true)
 		for round := range 3 {
 			s = open(t, disk, options(seed))
 			if _, _, err := s.List("a", "", "", 1); err == nil && round == 0 { // in later rounds the index may be complete
 				t.Error("List succeeded without an index")
 			}
-			l, answers := treeRun{s: s, random: random, mint: mint}, make(chan error, 1)
+			l, results := workload{s: s, random: random, mint: mint}, make(chan error, 1)
 			for range 100 {
-				if err := errors.Join(touchKey(l, answers), <-answers); err != nil {
+				if err := errors.Join(touchKey(l, results), <-results); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -344,14 +344,14 @@ func TestIndexIsMade(t *testing.T) {
 }
 
 // A reader that finds a damaged index entry triggers a rebuild of the index.
-func TestDamagedIndexIsMadeAnew(t *testing.T) {
+func TestDamagedIndexIsRebuilt(t *testing.T) {
 	for _, damage := range []string{"b", "c", "sindex"} {
 		for n := range 3 {
 			disk, mint, random := memory.New(), minter(), rand.New(rand.NewPCG(uint64(n), 1))
 			s := open(t, disk, options(1))
-			l, answers := treeRun{s: s, random: random, mint: mint}, make(chan error, 1)
+			l, results := workload{s: s, random: random, mint: mint}, make(chan error, 1)
 			for range 200 {
-				if err := errors.Join(touchKey(l, answers), <-answers); err != nil {
+				if err := errors.Join(touchKey(l, results), <-results); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -374,8 +374,8 @@ func TestCheckIndex(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
 	k := kv.Key{Bucket: "a", Name: "a"}
-	mustSubmit(t, s, place(k), false, put(mint, []byte("x"), all))
-	mustSubmit(t, s, place(k.Of(kv.ItemSet, "i")), false, put(mint, []byte("x"), all))
+	mustSubmit(t, s, slotOf(k), false, put(mint, []byte("x"), replaceAll))
+	mustSubmit(t, s, slotOf(k.Of(kv.ItemSet, "i")), false, put(mint, []byte("x"), replaceAll))
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -387,7 +387,7 @@ func TestCheckIndex(t *testing.T) {
 			t.Fatal(err)
 		}
 		s = open(t, disk, options(1))
-		if err := s.CheckIndex(place(k).Partition, k.Leaf()); err != nil {
+		if err := s.CheckIndex(slotOf(k).Partition, k.Leaf()); err != nil {
 			t.Fatal(err)
 		}
 		compareIndex(t, s)

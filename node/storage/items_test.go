@@ -20,7 +20,7 @@ import (
 )
 
 // After any change, SmallCollection returns the stored items, both from a scan and from the cache.
-func TestCollectionIsWhatIsStored(t *testing.T) {
+func TestSmallCollection(t *testing.T) {
 	o := options(1)
 	o.Cache = &memory.Cache{}
 	s := open(t, memory.New(), o)
@@ -29,7 +29,7 @@ func TestCollectionIsWhatIsStored(t *testing.T) {
 	for range 300 {
 		item := own
 		item.Key = own.Key.Of(kv.ItemSet, fmt.Sprintf("item %02d", rand.IntN(12)))
-		do := put(mint, []byte("v"), all)
+		do := put(mint, []byte("v"), replaceAll)
 		if rand.IntN(3) == 0 {
 			do = remove
 		}
@@ -59,13 +59,13 @@ func TestCollectionIsWhatIsStored(t *testing.T) {
 	}
 }
 
-func TestLargeCollectionsAreNotKept(t *testing.T) {
+func TestLargeCollectionIsNotCached(t *testing.T) {
 	s := open(t, memory.New(), options(1))
 	own, mint := slot("ann"), minter()
 	for i := range 65 {
 		item := own
 		item.Key = own.Key.Of(kv.ItemSet, strconv.Itoa(i))
-		mustSubmit(t, s, item, false, put(mint, []byte("v"), all))
+		mustSubmit(t, s, item, false, put(mint, []byte("v"), replaceAll))
 	}
 	if got, ok := s.Collection(own, kv.ItemSet, true); ok {
 		t.Errorf("SmallCollection returned %d items of a large collection", len(got))
@@ -73,16 +73,16 @@ func TestLargeCollectionsAreNotKept(t *testing.T) {
 }
 
 // itemModel is a model of which records exist.
-type shelf struct {
-	t     *testing.T
-	seed  uint64
-	rnd   *rand.Rand
-	there map[kv.Slot]bool
+type itemModel struct {
+	t      *testing.T
+	seed   uint64
+	rnd    *rand.Rand
+	exists map[kv.Slot]bool
 }
 
 func oneOf[T any](rnd *rand.Rand, list ...T) T { return list[rnd.IntN(len(list))] }
 
-func (s *shelf) pick() kv.Slot {
+func (s *itemModel) pick() kv.Slot {
 	at := slot(oneOf(s.rnd, "a", "ab"))
 	at.Target = oneOf[kv.NodeID](s.rnd, 0, 0, 7, kv.Quarantine)
 	if kind := kv.ItemKind(s.rnd.IntN(3)); kind != 0 {
@@ -92,20 +92,20 @@ func (s *shelf) pick() kv.Slot {
 }
 
 // step makes random changes, and compares the result of HasItems with the model.
-func (s *shelf) step(tx *storage.Tx) error {
+func (s *itemModel) step(tx *storage.Tx) error {
 	for range s.rnd.IntN(4) {
 		at, c := s.pick(), storage.Change{}
-		if s.there[at] = s.rnd.IntN(2) == 0; s.there[at] {
+		if s.exists[at] = s.rnd.IntN(2) == 0; s.exists[at] {
 			c.Record = mustRecord("v")
 		}
 		tx.Put(at, c)
 	}
 	key, prefix, want := s.pick().Key, oneOf(s.rnd, "", "i", "ij"), false
-	for at, is := range s.there {
+	for at, is := range s.exists {
 		want = want || is && at.Key.Own() == key.Own() && at.Key.Kind == kv.ItemSet && strings.HasPrefix(at.Key.Item, prefix)
 	}
 	if got, err := tx.HasItems(3, key, kv.ItemSet, prefix); err != nil || got != want {
-		s.t.Errorf("seed %d: %v has members that begin with %q: %v, %v; model: %v", s.seed, key, prefix, got, err, s.there)
+		s.t.Errorf("seed %d: %v has members that begin with %q: %v, %v; model: %v", s.seed, key, prefix, got, err, s.exists)
 	}
 	return nil
 }
@@ -114,7 +114,7 @@ func (s *shelf) step(tx *storage.Tx) error {
 func TestHasItems(t *testing.T) {
 	for seed := range trials.Of(200) {
 		s := open(t, memory.New(), options(1))
-		known := &shelf{t: t, seed: seed, rnd: rand.New(rand.NewPCG(seed, 1)), there: make(map[kv.Slot]bool)}
+		known := &itemModel{t: t, seed: seed, rnd: rand.New(rand.NewPCG(seed, 1)), exists: make(map[kv.Slot]bool)}
 		done := make(chan error, 8)
 		for range cap(done) {
 			if err := s.SubmitStep(storage.Step{Run: known.step, Done: func(err error) { done <- err }}); err != nil {
@@ -156,7 +156,7 @@ func TestLiveIndex(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	own, mint, random := place(kv.Key{Bucket: "a", Name: "top"}), minter(), rand.New(rand.NewPCG(1, 2))
+	own, mint, random := slotOf(kv.Key{Bucket: "a", Name: "top"}), minter(), rand.New(rand.NewPCG(1, 2))
 	tombstone := func(old kv.Record, session uint64) (storage.Change, error) { //nolint:unparam // the signature must match Update.Apply
 		next, _ := old.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, old.Clock, session, mint, time.Time{})
 		return storage.Change{Record: next}, nil
@@ -165,14 +165,14 @@ func TestLiveIndex(t *testing.T) {
 		var all sync.WaitGroup
 		defer all.Wait()
 		for range n {
-			fn := score(mint, random)
+			fn := putScore(mint, random)
 			if random.IntN(100) < percentRemoved {
 				fn = []apply{tombstone, tombstone, remove}[random.IntN(3)]
 			}
-			at := place(own.Key.Of(kv.ItemZSet, strconv.Itoa(random.IntN(3000))))
+			at := slotOf(own.Key.Of(kv.ItemZSet, strconv.Itoa(random.IntN(3000))))
 			all.Add(1)
 			for s.Submit(storage.Update{Slot: at, Apply: fn, Done: func(error) { all.Done() }}) != nil {
-				mustSubmit(t, s, own, false, same) // the queue is full, so wait for it to drain
+				mustSubmit(t, s, own, false, noChange) // the queue is full, so wait for it to drain
 			}
 		}
 	}
@@ -231,12 +231,12 @@ func compareLiveIndex(t *testing.T, s *storage.Store, eng *scanCounter, own kv.S
 
 func TestAnyItem(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
-	own := place(kv.Key{Bucket: "a", Name: "cart"})
+	own := slotOf(kv.Key{Bucket: "a", Name: "cart"})
 	if name, err := s.AnyItem(own, kv.ItemSet, 7); err != nil || name != "" {
 		t.Errorf("AnyItem of an empty collection = %q, %v", name, err)
 	}
 	for i := range 5 {
-		mustSubmit(t, s, place(own.Key.Of(kv.ItemSet, strconv.Itoa(i))), false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slotOf(own.Key.Of(kv.ItemSet, strconv.Itoa(i))), false, put(mint, []byte("x"), replaceAll))
 	}
 	for i := range uint32(10) {
 		if name, err := s.AnyItem(own, kv.ItemSet, i); err != nil || name != strconv.Itoa(int(i)%5) {

@@ -244,25 +244,25 @@ type leafCheck struct {
 // check's result instead.
 func (c *leafChecks) runShared(id leafID, check func() error) error {
 	c.mu.Lock()
-	c2, joins := c.running[id]
-	if !joins {
+	running, shared := c.running[id]
+	if !shared {
 		if c.running == nil {
 			c.running = make(map[leafID]*leafCheck)
 		}
-		c2 = &leafCheck{done: make(chan struct{})}
-		c.running[id] = c2
+		running = &leafCheck{done: make(chan struct{})}
+		c.running[id] = running
 	}
 	c.mu.Unlock()
-	if joins {
-		<-c2.done
-		return c2.err
+	if shared {
+		<-running.done
+		return running.err
 	}
-	c2.err = check()
+	running.err = check()
 	c.mu.Lock()
 	delete(c.running, id)
 	c.mu.Unlock()
-	close(c2.done)
-	return c2.err
+	close(running.done)
+	return running.err
 }
 
 // leafScan holds the result of scanning a leaf's records (got), and the state of the leaf in the Merkle trees

@@ -13,13 +13,13 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-func TestTreesHoldOwnRecordsOnly(t *testing.T) {
+func TestTreesCoverOnlyLocalRecords(t *testing.T) {
 	disk := memory.New()
 	s, mint := open(t, disk, options(1)), minter()
 	for i := range 100 {
-		mustSubmit(t, s, slot(strconv.Itoa(i)), false, put(mint, []byte("x"), all))
-		mustSubmit(t, s, hint(7, strconv.Itoa(i)), false, put(mint, []byte("x"), all))
-		mustSubmit(t, s, hint(kv.Quarantine, strconv.Itoa(i)), false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slot(strconv.Itoa(i)), false, put(mint, []byte("x"), replaceAll))
+		mustSubmit(t, s, hint(7, strconv.Itoa(i)), false, put(mint, []byte("x"), replaceAll))
+		mustSubmit(t, s, hint(kv.Quarantine, strconv.Itoa(i)), false, put(mint, []byte("x"), replaceAll))
 	}
 	for i := range 10 {
 		mustSubmit(t, s, slot(strconv.Itoa(i)), false, remove)
@@ -41,7 +41,7 @@ func TestTreesHoldOwnRecordsOnly(t *testing.T) {
 func TestScanLeafFollowsTheTree(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for i := range 1000 {
-		mustSubmit(t, s, slot(strconv.Itoa(i)), false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slot(strconv.Itoa(i)), false, put(mint, []byte("x"), replaceAll))
 	}
 	want := s.TreeOf(3, 1)
 	for leaf := range merkle.Leaves {
@@ -69,7 +69,7 @@ func TestScanLeaves(t *testing.T) {
 		for _, partition := range []uint16{2, 3, 4} {
 			at := slot(strconv.Itoa(i))
 			at.Partition = partition
-			mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+			mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 		}
 	}
 	var want []kv.Key
@@ -123,11 +123,11 @@ func TestScanLeaves(t *testing.T) {
 }
 
 // A scan reports the damage that it has skipped, even if the callback stops it early.
-func TestScanTellsOfDamageBeforeItsEnd(t *testing.T) {
+func TestStoppedScanReportsDamage(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
 	for i := range 100 {
-		mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), replaceAll))
 	}
 	disk.Flip("r", 3, 99)
 	seen := 0
@@ -145,7 +145,7 @@ var errEnough = errors.New("enough")
 
 // A large leaf can be checked during writes. Afterwards its Bloom filter contains all its keys, including the
 // new ones, and excludes most other keys.
-func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
+func TestCheckLargeLeafDuringWrites(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
 	own, mint := slot("ann"), minter()
@@ -155,7 +155,7 @@ func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 		return at
 	}
 	for i := range 3000 {
-		mustSubmit(t, s, item(kv.ItemSet, i), false, put(mint, []byte("v"), all))
+		mustSubmit(t, s, item(kv.ItemSet, i), false, put(mint, []byte("v"), replaceAll))
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -173,7 +173,7 @@ func TestLargeLeafIsCheckedBesideWrites(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				if err := submit(s, item(kv.ItemHash, written), false, put(mint, []byte("v"), all)); err != nil {
+				if err := submit(s, item(kv.ItemHash, written), false, put(mint, []byte("v"), replaceAll)); err != nil {
 					t.Error(err)
 				}
 			}

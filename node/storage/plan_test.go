@@ -10,7 +10,7 @@ import (
 )
 
 // A change stores the same bytes whether or not it supplies the record's encoding.
-func TestEncodedOnceIsEncodedAlike(t *testing.T) {
+func TestPreEncodedChange(t *testing.T) {
 	value := kv.Sibling{Kind: kv.KindValue, N: 3, Length: 3, Inline: []byte("tea")}
 	rec, _ := kv.Record{}.Put(value, nil, 7, func() vclock.Actor { return 5 }, time.Time{})
 	for _, mine := range []kv.Mine{{}, rec.Mine} {

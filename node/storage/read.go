@@ -147,7 +147,7 @@ func readValue(e engine.Getter, at keys.Address, length, checksum uint64) ([]byt
 // ScanPartition calls fn with every local record of a partition, in storage key order. The scan sees a
 // consistent state, except that a record larger than 256 KiB may be newer. fn may retain the record.
 //
-// Damaged records are skipped, and make the scan return [ErrCorrupt] at its end. If fn returns an error, the
+// Damaged records are skipped, and make the scan return [ErrCorrupt] afterwards. If fn returns an error, the
 // scan stops and returns it unwrapped.
 func (s *Store) ScanPartition(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	from, to := keys.PartitionRange(partition)

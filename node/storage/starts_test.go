@@ -25,7 +25,7 @@ func schemaOf(t *testing.T, disk *memory.Disk) byte {
 
 // The schema version rises only when a record requires it, because older releases refuse to open a store with
 // a newer version.
-func TestSchemaRisesWithWhatNeedsIt(t *testing.T) {
+func TestSchemaIsRaisedOnDemand(t *testing.T) {
 	counter, _, err := kv.Record{}.Add(kv.Number{Whole: 1}, kv.Author{N: 1, Mint: minter()})
 	if err != nil {
 		t.Fatal(err)
@@ -47,7 +47,7 @@ func TestSchemaRisesWithWhatNeedsIt(t *testing.T) {
 		{"a value", slot("k"), store(mustRecord("v")), 2},
 		{"an item", member, store(mustRecord("v")), 3},
 		{"a counter", slot("k"), store(counter), 3},
-		{"an item that was not stored", member, same, 2},
+		{"an item that was not stored", member, noChange, 2},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			disk := memory.New()

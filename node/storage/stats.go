@@ -17,10 +17,10 @@ func (s State) String() string { return [...]string{"ok", "full", "failed", "sho
 
 // The states of a store. Reads work in all of them.
 const (
-	StateOK     State = iota
-	StateFull         // free space is below the watermark
-	StateFailed       // a commit or sync has failed
-	StateShort        // the engine is waiting for file descriptors or memory maps
+	StateOK       State = iota
+	StateFull           // free space is below the watermark
+	StateFailed         // a commit or sync has failed
+	StateShortage       // the engine is waiting for file descriptors or memory maps
 )
 
 // Stats holds a store's current state, and counters since it was opened.
@@ -68,7 +68,7 @@ func (s *Store) Stats() Stats {
 	case s.counts.failed.Load():
 		st.State = StateFailed
 	case s.space.HasShortage():
-		st.State = StateShort
+		st.State = StateShortage
 	case full:
 		st.State = StateFull
 	}

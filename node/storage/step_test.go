@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-func TestStepIsOne(t *testing.T) {
+func TestStepIsAtomic(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	step := func(run func(*storage.Tx) error) error {
 		done := make(chan error, 1)
@@ -24,7 +24,7 @@ func TestStepIsOne(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			c, err := put(mint, text(1, 9000), all)(old, tx.Session())
+			c, err := put(mint, text(1, 9000), replaceAll)(old, tx.Session())
 			if err != nil {
 				return err
 			}
@@ -69,7 +69,7 @@ func TestStepKeepsValues(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			c, err := put(mint, text(seed, 9000), skipPayload)(old, tx.Session())
+			c, err := put(mint, text(seed, 9000), replaceNone)(old, tx.Session())
 			if err != nil {
 				return err
 			}

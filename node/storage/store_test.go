@@ -21,7 +21,7 @@ func TestPutGetRemove(t *testing.T) {
 	if r := mustGet(t, s, at); !r.Absent() {
 		t.Errorf("before the first write: %+v", r)
 	}
-	mustSubmit(t, s, at, true, put(minter(), []byte("value"), all))
+	mustSubmit(t, s, at, true, put(minter(), []byte("value"), replaceAll))
 	r := mustGet(t, s, at)
 	if got, err := values(s, at, r); err != nil || !slices.Equal(got, []string{"value"}) {
 		t.Errorf("values %q, %v", got, err)
@@ -35,11 +35,11 @@ func TestPutGetRemove(t *testing.T) {
 	}
 }
 
-func TestSlotsAreApart(t *testing.T) {
+func TestSlotsAreIndependent(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	slots := []kv.Slot{slot("key"), hint(1, "key"), hint(2, "key"), slot("key2"), {Partition: 4, Key: slot("key").Key}}
 	for i, at := range slots {
-		mustSubmit(t, s, at, false, put(mint, text(uint64(i), 10_000), all))
+		mustSubmit(t, s, at, false, put(mint, text(uint64(i), 10_000), replaceAll))
 	}
 	for i, at := range slots {
 		got, err := values(s, at, mustGet(t, s, at))
@@ -97,7 +97,7 @@ func TestScanPartition(t *testing.T) {
 		{Partition: 4, Key: slot("e").Key},
 	}
 	for _, at := range slots {
-		mustSubmit(t, s, at, false, put(mint, []byte(at.Key.Name), all))
+		mustSubmit(t, s, at, false, put(mint, []byte(at.Key.Name), replaceAll))
 	}
 	var got []string
 	err := s.ScanPartition(3, func(k kv.Key, r kv.Record) error {
@@ -111,7 +111,7 @@ func TestScanPartition(t *testing.T) {
 	wantError(t, "scan", s.ScanPartition(3, func(kv.Key, kv.Record) error { return enough }), enough)
 }
 
-func meta(s *storage.Store, name string, sync bool, fn func([]byte) ([]byte, error)) error {
+func submitMeta(s *storage.Store, name string, sync bool, fn func([]byte) ([]byte, error)) error {
 	done := make(chan error, 1)
 	if err := s.SubmitMeta(name, fn, sync, func(err error) { done <- err }); err != nil {
 		return err
@@ -126,7 +126,7 @@ func TestMeta(t *testing.T) {
 		return func(old []byte) ([]byte, error) { return append(slices.Clip(old), text...), nil }
 	}
 	for _, name := range []string{"layout/1", "layout/2", "other", "layout/1"} {
-		if err := meta(s, name, true, add("x")); err != nil {
+		if err := submitMeta(s, name, true, add("x")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -140,7 +140,7 @@ func TestMeta(t *testing.T) {
 	}
 	large := text(1, 700<<10)
 	for _, value := range [][]byte{{}, large, []byte("small"), nil} {
-		if err := meta(s, "other", false, func([]byte) ([]byte, error) { return value, nil }); err != nil {
+		if err := submitMeta(s, "other", false, func([]byte) ([]byte, error) { return value, nil }); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := s.GetMeta("other"); err != nil || string(got) != string(value) || (got == nil) != (value == nil) {
@@ -152,14 +152,14 @@ func TestMeta(t *testing.T) {
 	}
 }
 
-func TestMetaErrorAndSame(t *testing.T) {
+func TestMetaErrorAndNoChange(t *testing.T) {
 	s, refused := open(t, memory.New(), options(1)), errors.New("refused")
-	wantError(t, "metadata update", meta(s, "a", true, func([]byte) ([]byte, error) { return []byte("x"), refused }), refused)
+	wantError(t, "metadata update", submitMeta(s, "a", true, func([]byte) ([]byte, error) { return []byte("x"), refused }), refused)
 	if got, err := s.GetMeta("a"); got != nil || err != nil {
 		t.Errorf("stored %q, %v", got, err)
 	}
 	before := s.Stats().Commits
-	if err := meta(s, "a", true, func(old []byte) ([]byte, error) { return old, nil }); err != nil {
+	if err := submitMeta(s, "a", true, func(old []byte) ([]byte, error) { return old, nil }); err != nil {
 		t.Fatal(err)
 	}
 	if after := s.Stats().Commits; after != before {
@@ -171,12 +171,12 @@ func TestMetaErrorAndSame(t *testing.T) {
 func TestMetaAndRecordsHaveOneOrder(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	var order []string
-	release := hold(t, s)
+	release := blockCommits(t, s)
 	finished := make(chan struct{})
 	for i := range 5 {
 		err := s.Submit(storage.Update{Slot: slot("k"), Done: func(error) {}, Apply: func(old kv.Record, session uint64) (storage.Change, error) {
 			order = append(order, fmt.Sprint("record ", i))
-			return put(mint, []byte("x"), all)(old, session)
+			return put(mint, []byte("x"), replaceAll)(old, session)
 		}})
 		if err != nil {
 			t.Fatal(err)
@@ -203,7 +203,7 @@ func TestMetaAndRecordsHaveOneOrder(t *testing.T) {
 
 // blockCommits blocks the commit goroutine until release is called, so that the updates submitted in between
 // form one round.
-func hold(tb testing.TB, s *storage.Store) (release func()) {
+func blockCommits(tb testing.TB, s *storage.Store) (release func()) {
 	tb.Helper()
 	began, end := make(chan struct{}), make(chan struct{})
 	err := s.Submit(storage.Update{Slot: slot("held"), Done: func(error) {}, Apply: func(kv.Record, uint64) (storage.Change, error) {
@@ -220,12 +220,12 @@ func hold(tb testing.TB, s *storage.Store) (release func()) {
 
 func TestUpdatesOfOneRoundSeeOneAnother(t *testing.T) {
 	s, mint, at := open(t, memory.New(), options(1)), minter(), slot("key")
-	release := hold(t, s)
+	release := blockCommits(t, s)
 	done := make(chan error, 3)
-	answer := func(err error) { done <- err }
+	result := func(err error) { done <- err }
 	before := s.Stats()
 	for range 3 {
-		if err := s.Submit(storage.Update{Slot: at, Sync: true, Apply: put(mint, text(1, 9000), skipPayload), Done: answer}); err != nil {
+		if err := s.Submit(storage.Update{Slot: at, Sync: true, Apply: put(mint, text(1, 9000), replaceNone), Done: result}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -248,10 +248,10 @@ func TestQueueIsBounded(t *testing.T) {
 	o := options(1)
 	o.QueueLen, o.QueueBytes = 4, 100
 	s := open(t, memory.New(), o)
-	release := hold(t, s)
+	release := blockCommits(t, s)
 	done := make(chan error, 8)
 	try := func(size int) error {
-		return s.Submit(storage.Update{Slot: slot("key"), Size: size, Apply: same, Done: func(err error) { done <- err }})
+		return s.Submit(storage.Update{Slot: slot("key"), Size: size, Apply: noChange, Done: func(err error) { done <- err }})
 	}
 	for i, want := range []error{nil, nil, storage.ErrBusy, nil, nil, storage.ErrBusy} {
 		size := []int{40, 40, 40, 1, 1, 1}[i]
@@ -273,18 +273,18 @@ func TestQueueIsBounded(t *testing.T) {
 	}
 }
 
-func TestCloseFinishesWhatWaits(t *testing.T) {
+func TestCloseDrainsQueue(t *testing.T) {
 	disk := memory.New()
 	s, err := storage.Open(disk.Open(), options(1))
 	if err != nil {
 		t.Fatal(err)
 	}
-	mint, answers := minter(), 0
-	release := hold(t, s)
+	mint, results := minter(), 0
+	release := blockCommits(t, s)
 	for i := range 10 {
-		u := storage.Update{Slot: slot(strconv.Itoa(i)), Apply: put(mint, []byte("x"), all), Done: func(err error) {
+		u := storage.Update{Slot: slot(strconv.Itoa(i)), Apply: put(mint, []byte("x"), replaceAll), Done: func(err error) {
 			if err == nil {
-				answers++
+				results++
 			}
 		}}
 		if err := s.Submit(u); err != nil {
@@ -301,10 +301,10 @@ func TestCloseFinishesWhatWaits(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if answers != 10 {
-		t.Errorf("%d of 10 updates completed before Close returned", answers)
+	if results != 10 {
+		t.Errorf("%d of 10 updates completed before Close returned", results)
 	}
-	wantError(t, "submit", submit(s, slot("a"), false, same), storage.ErrClosed)
+	wantError(t, "submit", submit(s, slot("a"), false, noChange), storage.ErrClosed)
 	_, err = s.Get(slot("0"))
 	wantError(t, "get", err, storage.ErrClosed)
 	s = open(t, disk, options(2))
@@ -315,7 +315,7 @@ func TestCloseFinishesWhatWaits(t *testing.T) {
 	}
 }
 
-func TestEveryOpenIsAStartAndABoot(t *testing.T) {
+func TestOpenCountsStartAndBeginsSession(t *testing.T) {
 	disk := memory.New()
 	sessions := map[uint64]bool{}
 	for i := range uint64(4) {
@@ -339,7 +339,7 @@ func TestEveryOpenIsAStartAndABoot(t *testing.T) {
 	}
 }
 
-func TestBootIsNeverZero(t *testing.T) {
+func TestSessionIsNeverZero(t *testing.T) {
 	o, draws := options(1), []uint64{0, 0, 5}
 	o.Random = func() uint64 { d := draws[0]; draws = draws[1:]; return d }
 	if s := open(t, memory.New(), o); s.Session() != 5 {
@@ -375,10 +375,10 @@ func TestInVirtualTime(t *testing.T) {
 			t.Fatal(err)
 		}
 		mint := minter()
-		answers := 0
+		results := 0
 		for i := range 20 {
 			time.AfterFunc(time.Duration(i)*time.Minute, func() {
-				u := storage.Update{Slot: slot("key"), Sync: true, Apply: put(mint, []byte("x"), all), Done: func(error) { answers++ }}
+				u := storage.Update{Slot: slot("key"), Sync: true, Apply: put(mint, []byte("x"), replaceAll), Done: func(error) { results++ }}
 				if err := s.Submit(u); err != nil {
 					t.Error(err)
 				}
@@ -386,8 +386,8 @@ func TestInVirtualTime(t *testing.T) {
 		}
 		time.Sleep(time.Hour)
 		synctest.Wait()
-		if answers != 20 {
-			t.Errorf("%d of 20 updates completed after an hour", answers)
+		if results != 20 {
+			t.Errorf("%d of 20 updates completed after an hour", results)
 		}
 		if r := mustGet(t, s, slot("key")); r.Clock.Counter(1) != 20 {
 			t.Errorf("clock %v after 20 writes", r.Clock)
@@ -408,7 +408,7 @@ func TestScanQuarantineAfter(t *testing.T) {
 		{Target: kv.Quarantine, Partition: 2, Key: kv.Key{Bucket: "b", Name: "k\x00"}},
 		{Target: kv.Quarantine, Partition: 0xffff, Key: kv.Key{Bucket: "b", Name: "last"}},
 	} {
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), replaceAll))
 	}
 	var slots []kv.Slot
 	note := func(slot kv.Slot, _ kv.Record) error {

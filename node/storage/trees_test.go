@@ -68,15 +68,15 @@ func compareTrees(tb testing.TB, s *storage.Store, partitions ...uint16) {
 }
 
 // workload submits random changes to one open store.
-type treeRun struct {
+type workload struct {
 	s      *storage.Store
 	random *rand.Rand
 	mint   func() vclock.Actor
 }
 
 // touch submits one random change of any kind, without waiting for it.
-func (l treeRun) touch(answers chan<- error) error {
-	done := func(err error) { answers <- err }
+func (l workload) touch(results chan<- error) error {
+	done := func(err error) { results <- err }
 	sync := l.random.IntN(8) == 0
 	at := kv.Slot{Partition: uint16(l.random.IntN(2)), Key: kv.Key{Bucket: "b", Name: strconv.Itoa(l.random.IntN(6))}}
 	switch l.random.IntN(12) {
@@ -90,7 +90,7 @@ func (l treeRun) touch(answers chan<- error) error {
 		change, rest := l.change(), l.change()
 		return l.s.SubmitStep(storage.Step{Sync: sync, Done: done, Run: func(tx *storage.Tx) error {
 			tx.SetFact("fact", []byte{1})
-			return put2(tx, at, change, other, rest)
+			return putBoth(tx, at, change, other, rest)
 		}})
 	case 3:
 		m := storage.Missed{Target: 7, Partition: at.Partition, Key: at.Key}
@@ -99,7 +99,7 @@ func (l treeRun) touch(answers chan<- error) error {
 	return l.s.Submit(storage.Update{Slot: at, Sync: sync, Apply: l.change(), Done: done})
 }
 
-func put2(tx *storage.Tx, a kv.Slot, changeA apply, b kv.Slot, changeB apply) error {
+func putBoth(tx *storage.Tx, a kv.Slot, changeA apply, b kv.Slot, changeB apply) error {
 	for _, x := range []struct {
 		slot   kv.Slot
 		change apply
@@ -119,7 +119,7 @@ func put2(tx *storage.Tx, a kv.Slot, changeA apply, b kv.Slot, changeB apply) er
 
 // change returns a random update: a small or large value with a random replication factor, a removal, or a
 // change to node-local fields only.
-func (l treeRun) change() apply {
+func (l workload) change() apply {
 	n := uint8(1 + l.random.IntN(3))
 	size := 10
 	switch l.random.IntN(12) {
@@ -139,7 +139,7 @@ func (l treeRun) change() apply {
 			}
 			return storage.Change{Record: old}, nil
 		}
-		c, err := put(l.mint, value, all)(old, session)
+		c, err := put(l.mint, value, replaceAll)(old, session)
 		c.Record.NMax = max(c.Record.NMax, n)
 		return c, err
 	}
@@ -168,9 +168,9 @@ func TestTreesSurviveCrashes(t *testing.T) {
 }
 
 // asyncSyncEngine adds background syncs to an engine.
-type besides struct{ engine.Engine }
+type asyncSyncEngine struct{ engine.Engine }
 
-func (e besides) BeginSync() func() error {
+func (e asyncSyncEngine) BeginSync() func() error {
 	return func() error { return e.Commit(new(engine.Batch), true) }
 }
 
@@ -182,7 +182,7 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 	for start := range uint64(6) {
 		eng := disk.Open()
 		if start%2 == 0 {
-			eng = besides{eng}
+			eng = asyncSyncEngine{eng}
 		}
 		s, err := storage.Open(eng, treeOptions(seed*10+start, random))
 		if err != nil {
@@ -190,7 +190,7 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 		}
 		compareTrees(t, s, 0, 1)
 		rebuilt += s.Stats().Rebuilt
-		runTrees(t, treeRun{s: s, random: random, mint: mint}, disk)
+		runTrees(t, workload{s: s, random: random, mint: mint}, disk)
 		disk.Heal()
 		switch random.IntN(4) {
 		case 0: // the process is killed, which loses no commits
@@ -208,7 +208,7 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := entries(t, disk, "d"); n != 0 {
+	if n := countPrefix(t, disk, "d"); n != 0 {
 		t.Errorf("%d journal entries are left after a clean shutdown", n)
 	}
 	return rebuilt
@@ -216,7 +216,7 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 
 // countPrefix returns the number of storage keys with a prefix. It reopens the disk, which cuts off any store
 // that is using it.
-func entries(tb testing.TB, disk *memory.Disk, prefix string) int {
+func countPrefix(tb testing.TB, disk *memory.Disk, prefix string) int {
 	tb.Helper()
 	n := 0
 	err := disk.Open().Scan([]byte(prefix), []byte(prefix+"\xff"), func(_, _ []byte) error { n++; return nil })
@@ -227,7 +227,7 @@ func entries(tb testing.TB, disk *memory.Disk, prefix string) int {
 }
 
 // runTrees submits random changes, during which the disk may fail, and then checks the Merkle trees.
-func runTrees(t *testing.T, l treeRun, disk *memory.Disk) {
+func runTrees(t *testing.T, l workload, disk *memory.Disk) {
 	t.Helper()
 	l.run(t, disk, l.touch)
 	if l.s.Stats().State == storage.StateOK {
@@ -236,7 +236,7 @@ func runTrees(t *testing.T, l treeRun, disk *memory.Disk) {
 }
 
 // run submits a random number of changes through touch, during which the disk may fail.
-func (l treeRun) run(t *testing.T, disk *memory.Disk, touch func(answers chan<- error) error) {
+func (l workload) run(t *testing.T, disk *memory.Disk, touch func(results chan<- error) error) {
 	t.Helper()
 	if l.random.IntN(3) == 0 {
 		disk.FailCommit(1+l.random.IntN(40), errDisk)
@@ -245,18 +245,18 @@ func (l treeRun) run(t *testing.T, disk *memory.Disk, touch func(answers chan<- 
 		disk.FailCommit(1+l.random.IntN(40), storage.ErrDiskFull)
 	}
 	n := l.random.IntN(60)
-	answers := make(chan error, n)
+	results := make(chan error, n)
 	for range n {
-		if err := touch(answers); err != nil {
+		if err := touch(results); err != nil {
 			wantError(t, "submit", err, storage.ErrFailed)
-			answers <- err
+			results <- err
 		}
 		if l.random.IntN(3) == 0 {
-			answers <- <-answers
+			results <- <-results
 		}
 	}
 	for range n {
-		if err := <-answers; err != nil { // injected disk failures are expected
+		if err := <-results; err != nil { // injected disk failures are expected
 			continue
 		}
 	}
@@ -267,7 +267,7 @@ func fill(tb testing.TB, s *storage.Store, mint func() vclock.Actor, n int) {
 	tb.Helper()
 	for i := range n {
 		at := kv.Slot{Partition: uint16(i % 2), Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}}
-		mustSubmit(tb, s, at, false, put(mint, text(uint64(i), i%1000), all))
+		mustSubmit(tb, s, at, false, put(mint, text(uint64(i), i%1000), replaceAll))
 	}
 }
 
@@ -298,14 +298,14 @@ func TestTreesAreNotRebuilt(t *testing.T) {
 }
 
 // After a crash loses a transaction, only the leaves that later transactions touched are rebuilt.
-func TestOnlyDoubtfulLeavesAreRebuilt(t *testing.T) {
+func TestOnlyLeavesAfterGapAreRebuilt(t *testing.T) {
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
 	place := func(i int) kv.Slot {
 		return kv.Slot{Partition: uint16(i % 2), Key: slot(strconv.Itoa(i)).Key}
 	}
 	for i := range 6000 {
-		mustSubmit(t, s, place(i), i == 5999, put(mint, []byte("x"), all))
+		mustSubmit(t, s, place(i), i == 5999, put(mint, []byte("x"), replaceAll))
 	}
 	type leaf struct {
 		partition uint16
@@ -314,7 +314,7 @@ func TestOnlyDoubtfulLeavesAreRebuilt(t *testing.T) {
 	later := map[leaf]bool{}
 	for _, i := range []int{7, 8, 9, 7, 100, 2001, 3000, 8} {
 		at := place(i)
-		mustSubmit(t, s, at, false, put(mint, []byte("y"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("y"), replaceAll))
 		later[leaf{at.Partition, at.Key.Leaf()}] = true
 	}
 	disk.Crash(func(i, _ int) bool { return i == 0 })
@@ -332,7 +332,7 @@ func TestJournalIsBounded(t *testing.T) {
 	s := open(t, disk, o)
 	fill(t, s, minter(), 500)
 	disk.Crash(func(int, int) bool { return false })
-	if n := entries(t, disk, "d"); n == 0 || n > 3*o.JournalLen {
+	if n := countPrefix(t, disk, "d"); n == 0 || n > 3*o.JournalLen {
 		t.Errorf("%d journal entries, want at most %d", n, 3*o.JournalLen)
 	}
 	if err := s.Close(); err != nil {
@@ -340,10 +340,10 @@ func TestJournalIsBounded(t *testing.T) {
 	}
 }
 
-func TestEmptyTreesAreForgotten(t *testing.T) {
+func TestEmptyTreesAreDropped(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
-	mustSubmit(t, s, slot("a"), false, put(minter(), []byte("x"), all))
+	mustSubmit(t, s, slot("a"), false, put(minter(), []byte("x"), replaceAll))
 	mustSubmit(t, s, slot("a"), false, remove)
 	mustSubmit(t, s, slot("b"), false, remove)
 	for range 2 {
@@ -359,7 +359,7 @@ func TestEmptyTreesAreForgotten(t *testing.T) {
 
 // Open detects damage to a page, a journal entry or the journal mark, and rebuilds the trees from the
 // records. The next Open rebuilds nothing.
-func TestDamagedTreesAreMadeAnew(t *testing.T) {
+func TestDamagedTreesAreRebuilt(t *testing.T) {
 	for _, damage := range []string{"t", "d", "strees"} {
 		for n := range 3 {
 			disk, mint, o := memory.New(), minter(), options(1)
@@ -385,7 +385,7 @@ func TestDamagedTreesAreMadeAnew(t *testing.T) {
 }
 
 // If a crash interrupts the rebuilding of the Merkle trees, the next Open completes it.
-func TestCrashWhileTreesAreMadeAnew(t *testing.T) {
+func TestCrashDuringTreeRebuild(t *testing.T) {
 	for seed := range trials.Of(100) {
 		disk, mint, o := memory.New(), minter(), options(1)
 		disk.SetMaxBatch(engine.MinMaxBatch)
@@ -420,11 +420,11 @@ func damageRecord(t *testing.T, s *storage.Store, disk *memory.Disk, n int) kv.K
 	return kv.Key{}
 }
 
-func TestMend(t *testing.T) {
+func TestRepair(t *testing.T) {
 	disk := memory.New()
 	s, mint := open(t, disk, options(1)), minter()
 	for i := range 1000 {
-		mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), all))
+		mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), replaceAll))
 	}
 	for n := range 20 {
 		key := damageRecord(t, s, disk, 7*n)
@@ -437,9 +437,9 @@ func TestMend(t *testing.T) {
 			}
 			return storage.Change{Record: repaired}, nil
 		}
-		release := hold(t, s)
-		answers := make(chan error, 4)
-		done := func(err error) { answers <- err }
+		release := blockCommits(t, s)
+		results := make(chan error, 4)
+		done := func(err error) { results <- err }
 		updates := []func() error{
 			func() error { return s.RebuildLeaf(3, key.Leaf(), done) },
 			func() error { return s.RebuildLeaf(3, key.Leaf(), done) },
@@ -455,7 +455,7 @@ func TestMend(t *testing.T) {
 		}
 		release()
 		for range updates {
-			if err := <-answers; err != nil {
+			if err := <-results; err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -488,7 +488,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 			disk := memory.New()
 			s, mint := open(t, disk, options(1)), minter()
 			for i := range 100 {
-				mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), all))
+				mustSubmit(t, s, slot(strconv.Itoa(i)), true, put(mint, []byte("x"), replaceAll))
 			}
 			key := damageRecord(t, s, disk, 7)
 			at := kv.Slot{Partition: 3, Key: key}
@@ -497,7 +497,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 			if err := errors.Join(tt.hide(s, at, func(err error) { done <- err }), <-done); err != nil {
 				t.Fatal(err)
 			}
-			mustSubmit(t, s, slot("sync"), true, put(mint, []byte("x"), all))
+			mustSubmit(t, s, slot("sync"), true, put(mint, []byte("x"), replaceAll))
 			wantDamaged(t, s, key.Leaf())
 
 			disk.Crash(memory.LoseAll)
@@ -506,7 +506,7 @@ func TestDamagedLeavesAreRemembered(t *testing.T) {
 			if err := s.Trust(3, key.Leaf()); err != nil {
 				t.Fatal(err)
 			}
-			mustSubmit(t, s, slot("sync"), true, put(mint, []byte("y"), all))
+			mustSubmit(t, s, slot("sync"), true, put(mint, []byte("y"), replaceAll))
 			wantDamaged(t, s)
 			disk.Crash(memory.LoseAll)
 			wantDamaged(t, open(t, disk, options(3)))
@@ -528,11 +528,11 @@ func wantDamaged(t *testing.T, s *storage.Store, want ...uint8) {
 	}
 }
 
-func TestMendOfNothing(t *testing.T) {
+func TestRepairWithoutChange(t *testing.T) {
 	disk := memory.New()
 	s := open(t, disk, options(1))
-	mustSubmit(t, s, hint(7, "key"), true, put(minter(), []byte("x"), all))
-	mustSubmit(t, s, slot("0"), true, put(minter(), []byte("x"), all))
+	mustSubmit(t, s, hint(7, "key"), true, put(minter(), []byte("x"), replaceAll))
+	mustSubmit(t, s, slot("0"), true, put(minter(), []byte("x"), replaceAll))
 	damageRecord(t, s, disk, 0)
 	disk.Flip("h", 0, 99)
 	for at, want := range map[kv.Slot]error{slot("0"): storage.ErrCorrupt, hint(7, "key"): nil} {
@@ -555,7 +555,7 @@ func TestMendOfNothing(t *testing.T) {
 func TestVanishedRecordIsNoticed(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")
-	mustSubmit(t, s, at, true, put(minter(), []byte("x"), all))
+	mustSubmit(t, s, at, true, put(minter(), []byte("x"), replaceAll))
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -583,7 +583,7 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 }
 
 // Concurrent writes do not make CheckLeaf report a mismatch.
-func TestCheckLeafBesideWrites(t *testing.T) {
+func TestCheckLeafDuringWrites(t *testing.T) {
 	disk, o := memory.New(), options(1)
 	o.JournalLen = 10
 	s, at := open(t, disk, o), slot("key")
@@ -597,7 +597,7 @@ func TestCheckLeafBesideWrites(t *testing.T) {
 				return
 			default:
 			}
-			if err := submit(s, at, i%16 == 0, put(mint, text(i, 10), all)); err != nil {
+			if err := submit(s, at, i%16 == 0, put(mint, text(i, 10), replaceAll)); err != nil {
 				t.Error(err)
 			}
 		}

@@ -18,7 +18,7 @@ func TestExternalValuesOfAllLengths(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, n := range []int{kv.InlineLimit + 1, 256 << 10, 256<<10 + 1, 3 << 20} {
 		at, want := slot(strconv.Itoa(n)), string(text(1, n))
-		mustSubmit(t, s, at, true, put(mint, []byte(want), all))
+		mustSubmit(t, s, at, true, put(mint, []byte(want), replaceAll))
 		got, err := values(s, at, mustGet(t, s, at))
 		if err != nil || len(got) != 1 || got[0] != want {
 			t.Errorf("%d bytes: %d values, %v", n, len(got), err)
@@ -31,10 +31,10 @@ func TestReplacedValuesLeaveNothing(t *testing.T) {
 		disk := memory.New()
 		s, mint := open(t, disk, options(1)), minter()
 		for i := range uint64(3) {
-			mustSubmit(t, s, at, false, put(mint, text(i, 600<<10), all))
+			mustSubmit(t, s, at, false, put(mint, text(i, 600<<10), replaceAll))
 		}
 		old := mustGet(t, s, at).Live[0]
-		mustSubmit(t, s, at, false, put(mint, []byte("small"), all))
+		mustSubmit(t, s, at, false, put(mint, []byte("small"), replaceAll))
 		_, err := s.Value(at, old.Dot, old.Value.Length, old.Value.Checksum)
 		wantError(t, "a replaced value", err, storage.ErrNotFound)
 		if err := s.Close(); err != nil {
@@ -50,7 +50,7 @@ func TestSiblingsKeepTheirValues(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
 	for i := range uint64(3) {
-		mustSubmit(t, s, at, false, put(mint, text(i, 5000), skipPayload))
+		mustSubmit(t, s, at, false, put(mint, text(i, 5000), replaceNone))
 	}
 	got, err := values(s, at, mustGet(t, s, at))
 	if err != nil || len(got) != 3 {
@@ -70,7 +70,7 @@ func TestSiblingsKeepTheirValues(t *testing.T) {
 func TestHintsShareNoValues(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	owned, held := slot("key"), hint(7, "key")
-	mustSubmit(t, s, owned, false, put(mint, text(1, 5000), all))
+	mustSubmit(t, s, owned, false, put(mint, text(1, 5000), replaceAll))
 	r := mustGet(t, s, owned)
 	copied := func(kv.Record, uint64) (storage.Change, error) {
 		return storage.Change{Record: r, Blobs: []kv.Blob{{Dot: r.Live[0].Dot, Data: text(1, 5000)}}}, nil
@@ -130,7 +130,7 @@ func TestUselessBlobsAreIgnored(t *testing.T) {
 func TestSuppliedBlobRepairsADamagedValue(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")
-	mustSubmit(t, s, at, true, put(minter(), text(1, 5000), all))
+	mustSubmit(t, s, at, true, put(minter(), text(1, 5000), replaceAll))
 	r := mustGet(t, s, at)
 	disk.Flip("v", 0, 500)
 	_, err := values(s, at, r)
@@ -168,17 +168,17 @@ func TestCheckValues(t *testing.T) {
 	leaf := at.Key.Leaf()
 	check(leaf, 0)
 	for i := range 3 {
-		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), skipPayload))
+		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), replaceNone))
 	}
-	mustSubmit(t, s, at, true, put(mint, []byte("inline"), skipPayload))
-	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), skipPayload)) // a hint record belongs to no leaf
+	mustSubmit(t, s, at, true, put(mint, []byte("inline"), replaceNone))
+	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), replaceNone)) // a hint record belongs to no leaf
 	live := mustGet(t, s, at).Live
 	check(leaf, 3)
 	check(leaf+1, 0)
 	disk.Flip("v", 0, 500)
 	disk.Flip("v", 5, 9999) // the second piece of the third value
 	check(leaf, 3, live[0].Dot, live[2].Dot)
-	hide(t, eng, "v", 2)
+	deleteNth(t, eng, "v", 2)
 	check(leaf, 3, live[0].Dot, live[1].Dot, live[2].Dot)
 	for i, v := range live[:3] {
 		mustSubmit(t, s, at, true, func(old kv.Record, _ uint64) (storage.Change, error) {
@@ -191,7 +191,7 @@ func TestCheckValues(t *testing.T) {
 }
 
 // deleteNth deletes the n-th entry whose key begins with prefix, to simulate a damaged block.
-func hide(t *testing.T, e engine.Engine, prefix string, n int) {
+func deleteNth(t *testing.T, e engine.Engine, prefix string, n int) {
 	t.Helper()
 	var batch engine.Batch
 	err := e.Scan([]byte(prefix), nil, func(key, _ []byte) error {
@@ -253,7 +253,7 @@ func TestLargeRecords(t *testing.T) {
 func TestLargeRecordsOfOneRound(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
-	release := hold(t, s)
+	release := blockCommits(t, s)
 	for range 3 {
 		if err := s.Submit(storage.Update{Slot: at, Apply: manySiblings(mint, 90), Done: func(error) {}}); err != nil {
 			t.Fatal(err)
@@ -303,12 +303,12 @@ func TestLargeRecordsAreReadWhole(t *testing.T) {
 	<-stopped
 }
 
-func TestDamageIsNamedAndNeverServed(t *testing.T) {
+func TestDamageIsReportedAndNeverServed(t *testing.T) {
 	disk := memory.New()
 	s, mint := open(t, disk, options(1)), minter()
 	want := map[string]string{"inline": "x", "external": string(text(1, 5000)), "other": "y"}
 	for name, value := range want {
-		mustSubmit(t, s, slot(name), true, put(mint, []byte(value), all))
+		mustSubmit(t, s, slot(name), true, put(mint, []byte(value), replaceAll))
 	}
 	mustSubmit(t, s, slot("large"), true, manySiblings(mint, 100))
 	damaged := 0
@@ -344,10 +344,10 @@ func TestDamageIsNamedAndNeverServed(t *testing.T) {
 }
 
 // The content of a damaged record is unknown, so an ordinary update of it is rejected.
-func TestDamagedRecordTakesNoUpdate(t *testing.T) {
+func TestDamagedRecordRejectsUpdate(t *testing.T) {
 	disk := memory.New()
 	s, at := open(t, disk, options(1)), slot("key")
-	mustSubmit(t, s, at, true, put(minter(), []byte("x"), all))
+	mustSubmit(t, s, at, true, put(minter(), []byte("x"), replaceAll))
 	disk.Flip("r", 0, 99)
 	err := submit(s, at, true, func(kv.Record, uint64) (storage.Change, error) {
 		t.Error("Apply was called")

@@ -15,22 +15,22 @@ import (
 )
 
 // spreadSlot returns the i-th slot of a series that spans five partitions.
-func spread(i int) kv.Slot {
+func spreadSlot(i int) kv.Slot {
 	at := slot(strconv.Itoa(i))
 	at.Partition = uint16(i % 5)
 	return at
 }
 
 // numberedSlot returns the i-th slot of a series within one partition.
-func one(i int) kv.Slot { return slot(strconv.Itoa(i)) }
+func numberedSlot(i int) kv.Slot { return slot(strconv.Itoa(i)) }
 
 // filledDisk returns a disk that holds the given number of records.
-func filled(t *testing.T, records int, at func(int) kv.Slot) *memory.Disk {
+func filledDisk(t *testing.T, records int, at func(int) kv.Slot) *memory.Disk {
 	t.Helper()
 	disk, mint := memory.New(), minter()
 	s := open(t, disk, options(1))
 	for i := range records {
-		mustSubmit(t, s, at(i), false, put(mint, []byte(strconv.Itoa(i)), all))
+		mustSubmit(t, s, at(i), false, put(mint, []byte(strconv.Itoa(i)), replaceAll))
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -38,8 +38,8 @@ func filled(t *testing.T, records int, at func(int) kv.Slot) *memory.Disk {
 	return disk
 }
 
-func warmed(room int) storage.Options {
-	o := cached(newCache(0))
+func optionsWithWarming(room int) storage.Options {
+	o := optionsWithCache(newLossyCache(0))
 	o.Warm = room
 	return o
 }
@@ -48,18 +48,18 @@ func warmed(room int) storage.Options {
 func TestWarmCache(t *testing.T) {
 	const records = 2000
 	synctest.Test(t, func(t *testing.T) {
-		disk := filled(t, records, spread)
+		disk := filledDisk(t, records, spreadSlot)
 		if !disk.Flip("r", 700, 200) {
 			t.Fatal("nothing to damage")
 		}
-		s := open(t, disk, warmed(1<<20))
+		s := open(t, disk, optionsWithWarming(1<<20))
 		time.Sleep(time.Minute)
 		if st := s.Stats(); st.CacheWarm != records-1 || st.Corrupt != 0 {
 			t.Errorf("cached %d of %d records and counted %d as corrupt; want all but one, and 0", st.CacheWarm, records, st.Corrupt)
 		}
 		damaged := 0
 		for i := range records {
-			if _, err := s.Get(spread(i)); errors.Is(err, storage.ErrCorrupt) {
+			if _, err := s.Get(spreadSlot(i)); errors.Is(err, storage.ErrCorrupt) {
 				damaged++
 			}
 		}
@@ -71,7 +71,7 @@ func TestWarmCache(t *testing.T) {
 
 func TestWarmCacheIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := open(t, filled(t, 2000, spread), warmed(50_000))
+		s := open(t, filledDisk(t, 2000, spreadSlot), optionsWithWarming(50_000))
 		time.Sleep(time.Minute)
 		if n := s.Stats().CacheWarm; n < 100 || n > 1000 {
 			t.Errorf("cached %d records in 50,000 bytes, want 100 to 1000", n)
@@ -81,14 +81,14 @@ func TestWarmCacheIsBounded(t *testing.T) {
 
 // racingEngine commits writes after a scan has read its records, but before the scan passes them to its
 // callback.
-type overtaken struct {
+type racingEngine struct {
 	engine.Engine
 
 	store atomic.Pointer[storage.Store] // store to write to; while nil, scans cause no writes
 	write func(*storage.Store)
 }
 
-func (e *overtaken) Scan(from, to []byte, fn func(key, value []byte) error) error {
+func (e *racingEngine) Scan(from, to []byte, fn func(key, value []byte) error) error {
 	type entry struct{ key, value []byte }
 	var found []entry
 	err := e.Engine.Scan(from, to, func(key, value []byte) error {
@@ -108,12 +108,12 @@ func (e *overtaken) Scan(from, to []byte, fn func(key, value []byte) error) erro
 
 func TestWarmCacheIsNeverStale(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk, mint := filled(t, 10, one), minter()
-		e := &overtaken{Engine: disk.Open(), write: func(s *storage.Store) {
-			mustSubmit(t, s, one(4), false, remove)
-			mustSubmit(t, s, one(5), false, put(mint, []byte("new"), all))
+		disk, mint := filledDisk(t, 10, numberedSlot), minter()
+		e := &racingEngine{Engine: disk.Open(), write: func(s *storage.Store) {
+			mustSubmit(t, s, numberedSlot(4), false, remove)
+			mustSubmit(t, s, numberedSlot(5), false, put(mint, []byte("new"), replaceAll))
 		}}
-		s, err := storage.Open(e, warmed(1<<20))
+		s, err := storage.Open(e, optionsWithWarming(1<<20))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -122,10 +122,10 @@ func TestWarmCacheIsNeverStale(t *testing.T) {
 		if n := s.Stats().CacheWarm; n < 5 {
 			t.Errorf("only %d records were cached", n)
 		}
-		if r := mustGet(t, s, one(4)); !r.Absent() {
+		if r := mustGet(t, s, numberedSlot(4)); !r.Absent() {
 			t.Errorf("the removed key still holds %v", r)
 		}
-		if r := mustGet(t, s, one(5)); len(r.Live) != 1 || string(r.Live[0].Value.Inline) != "new" {
+		if r := mustGet(t, s, numberedSlot(5)); len(r.Live) != 1 || string(r.Live[0].Value.Inline) != "new" {
 			t.Errorf("the overwritten key holds %v, want the new value", r)
 		}
 		if err := s.Close(); err != nil {

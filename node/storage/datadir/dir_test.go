@@ -112,7 +112,7 @@ func TestDirRefusesForeignFiles(t *testing.T) {
 	}
 }
 
-func TestDirMayBeTheTopOfAFileSystem(t *testing.T) {
+func TestDirAllowsLostAndFound(t *testing.T) {
 	path := t.TempDir()
 	if err := os.Mkdir(filepath.Join(path, "lost+found"), 0o700); err != nil {
 		t.Fatal(err)
@@ -132,7 +132,7 @@ func TestDirOfACrashedFirstStart(t *testing.T) {
 	mustOpenDir(t, path, fixed(1))
 }
 
-func TestDirWithAMarkerThatCannotBe(t *testing.T) {
+func TestDirWithInvalidMarker(t *testing.T) {
 	tests := []struct {
 		name, from, to string
 		kind           error

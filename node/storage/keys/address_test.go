@@ -171,7 +171,7 @@ func TestItemsRange(t *testing.T) {
 	})
 }
 
-func TestRangesHoldTheirOwn(t *testing.T) {
+func TestRangeBounds(t *testing.T) {
 	inside := func(a Address, from, to []byte) bool {
 		key := a.Bytes()
 		return bytes.Compare(from, key) <= 0 && bytes.Compare(key, to) < 0
@@ -195,7 +195,7 @@ func TestRangesHoldTheirOwn(t *testing.T) {
 	})
 }
 
-func TestLastPartitionHasAnEnd(t *testing.T) {
+func TestLastPartitionRange(t *testing.T) {
 	a := SlotAddress(kv.Slot{Partition: 65535, Key: kv.Key{Bucket: "b", Name: "\xff\xff"}}).Bytes()
 	if from, to := PartitionRange(65535); bytes.Compare(a, from) < 0 || bytes.Compare(a, to) >= 0 {
 		t.Errorf("%q is not between %q and %q", a, from, to)
@@ -212,21 +212,21 @@ func TestParseAddressRefuses(t *testing.T) {
 	otherLeaf := bytes.Clone(record)
 	otherLeaf[3]++
 	tests := map[string][]byte{
-		"another leaf":       otherLeaf,
-		"nothing":            {},
-		"unknown space":      []byte("x123"),
-		"short record":       record[:5],
-		"record, no name":    record[:len(record)-1],
-		"other generation":   otherGeneration,
-		"unknown kind":       otherKind,
-		"item without name":  item[:len(item)-1],
-		"item without key":   item[:len(item)-2],
-		"hint without target":   append([]byte{'h', 0, 0, 0, 0, 0, 0, 0, 0}, record[1:]...),
-		"value without dot":  append([]byte{'v'}, make([]byte, 20)...),
-		"trailing byte":      append(PartAddress(1).Bytes(), 0),
+		"another leaf":           otherLeaf,
+		"nothing":                {},
+		"unknown space":          []byte("x123"),
+		"short record":           record[:5],
+		"record, no name":        record[:len(record)-1],
+		"other generation":       otherGeneration,
+		"unknown kind":           otherKind,
+		"item without name":      item[:len(item)-1],
+		"item without key":       item[:len(item)-2],
+		"hint without target":    append([]byte{'h', 0, 0, 0, 0, 0, 0, 0, 0}, record[1:]...),
+		"value without dot":      append([]byte{'v'}, make([]byte, 20)...),
+		"trailing byte":          append(PartAddress(1).Bytes(), 0),
 		"metadata without name":  []byte("m"),
 		"overlong metadata name": append([]byte("m"), make([]byte, maxMetaName+1)...),
-		"overlong name":      append(bytes.Clone(record), make([]byte, kv.MaxKeyBytes)...),
+		"overlong name":          append(bytes.Clone(record), make([]byte, kv.MaxKeyBytes)...),
 	}
 	for name, b := range tests {
 		if a, err := ParseAddress(b); err == nil {

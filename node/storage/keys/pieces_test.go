@@ -130,7 +130,7 @@ func TestEntriesOfAllLengths(t *testing.T) {
 }
 
 // Parts from two different writes of the same length are detected as corrupt.
-func TestPartsMustMakeTheWhole(t *testing.T) {
+func TestPartsOfDifferentWrites(t *testing.T) {
 	at, e := MetaAddress("fact"), mapEngine{}
 	for seed := range uint64(2) {
 		parts, entry, _ := SealEntry(at.Bytes(), append(NewEnvelope(0), randomBytes(seed, 2*pieceBytes)...), func() uint64 { return 7 })

@@ -43,14 +43,14 @@ func (g gauge) withFree(free uint64) gauge {
 
 // hasRoom reports whether a write for the given purpose is allowed. Removals and metadata may use part of the
 // space below the low watermark.
-func (g gauge) hasRoom(u Purpose) bool { return g.free >= g.requiredFree(u) }
+func (g gauge) hasRoom(purpose Purpose) bool { return g.free >= g.requiredFree(purpose) }
 
 // requiredFree returns the free space that a write for the given purpose requires.
-func (g gauge) requiredFree(u Purpose) uint64 {
+func (g gauge) requiredFree(purpose Purpose) uint64 {
 	switch {
-	case u == ForMetadata:
+	case purpose == ForMetadata:
 		return g.meta
-	case u == ForRemovals: // removals are small, so the engine will not need its whole reserve at once
+	case purpose == ForRemovals: // removals are small, so the engine will not need its whole reserve at once
 		return g.meta + (g.low-min(g.low, g.meta))/4
 	case g.full:
 		return g.high
@@ -112,76 +112,76 @@ type Guard struct {
 // Admit returns nil if a write for the given purpose may proceed. It returns [engine.ErrDiskFull] if there is
 // too little space. While the engine reports a shortage, it returns that error for all writes except
 // metadata.
-func (w *Guard) Admit(u Purpose) error {
-	if u != ForMetadata && w.cfg.Shortage != nil {
-		if err := w.cfg.Shortage(); err != nil {
+func (g *Guard) Admit(purpose Purpose) error {
+	if purpose != ForMetadata && g.cfg.Shortage != nil {
+		if err := g.cfg.Shortage(); err != nil {
 			return err
 		}
 	}
-	if w.cfg.Free == nil {
+	if g.cfg.Free == nil {
 		return nil
 	}
-	if w.claimRefresh() {
-		w.Refresh()
+	if g.claimRefresh() {
+		g.Refresh()
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if !w.gauge.hasRoom(u) {
-		return fmt.Errorf("%w: %d bytes are free, but writes require %d", engine.ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.gauge.hasRoom(purpose) {
+		return fmt.Errorf("%w: %d bytes are free, but writes require %d", engine.ErrDiskFull, g.gauge.free, g.gauge.requiredFree(purpose))
 	}
 	return nil
 }
 
 // AddWritten records that n bytes were committed, and measures the free space if that is due.
-func (w *Guard) AddWritten(n int) {
-	if w.cfg.Free == nil {
+func (g *Guard) AddWritten(n int) {
+	if g.cfg.Free == nil {
 		return
 	}
-	w.mu.Lock()
-	w.written += n
-	w.mu.Unlock()
-	if w.claimRefresh() {
-		w.Refresh()
+	g.mu.Lock()
+	g.written += n
+	g.mu.Unlock()
+	if g.claimRefresh() {
+		g.Refresh()
 	}
 }
 
 // claimRefresh reports whether a new measurement is due. Only one of several concurrent callers gets true.
-func (w *Guard) claimRefresh() bool {
-	now := w.cfg.Now()
-	w.mu.Lock()
-	defer w.mu.Unlock()
+func (g *Guard) claimRefresh() bool {
+	now := g.cfg.Now()
+	g.mu.Lock()
+	defer g.mu.Unlock()
 	// the clock may jump backwards
-	if since := now.Sub(w.measuredAt); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval {
+	if since := now.Sub(g.measuredAt); g.written < g.cfg.Bytes && since >= 0 && since < g.cfg.Interval {
 		return false
 	}
-	w.measuredAt, w.written = now, 0
+	g.measuredAt, g.written = now, 0
 	return true
 }
 
 // Refresh measures the free space. If that fails, the previous measurement stays in effect.
-func (w *Guard) Refresh() {
-	if w.cfg.Free == nil {
+func (g *Guard) Refresh() {
+	if g.cfg.Free == nil {
 		return
 	}
-	free, err := w.cfg.Free()
+	free, err := g.cfg.Free()
 	if err != nil {
 		return
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.gauge = w.gauge.withFree(free)
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.gauge = g.gauge.withFree(free)
 }
 
 // Status returns the free space and whether the disk counts as full. It measures again if that is due, so
 // that a caller which waits for free space before writing sees the space become available.
-func (w *Guard) Status() (free uint64, full bool) {
-	if w.cfg.Free != nil && w.claimRefresh() {
-		w.Refresh()
+func (g *Guard) Status() (free uint64, full bool) {
+	if g.cfg.Free != nil && g.claimRefresh() {
+		g.Refresh()
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.gauge.free, w.gauge.full
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.gauge.free, g.gauge.full
 }
 
 // HasShortage reports whether the engine is holding back writes until a system resource, such as open files, is available.
-func (w *Guard) HasShortage() bool { return w.cfg.Shortage != nil && w.cfg.Shortage() != nil }
+func (g *Guard) HasShortage() bool { return g.cfg.Shortage != nil && g.cfg.Shortage() != nil }

@@ -37,19 +37,19 @@ func TestGauge(t *testing.T) {
 	}
 }
 
-func TestWatermarkLooksNowAndThen(t *testing.T) {
-	now, looks, free := time.Unix(0, 0), 0, uint64(1000)
+func TestGuardMeasuresPeriodically(t *testing.T) {
+	now, measurements, free := time.Unix(0, 0), 0, uint64(1000)
 	var broken error
 	w := NewGuard(Config{
-		Free:     func() (uint64, error) { looks++; return free, broken },
+		Free:     func() (uint64, error) { measurements++; return free, broken },
 		Now:      func() time.Time { return now },
 		Interval: time.Second, Bytes: 100, Low: 100, High: 100,
 	})
-	step := func(name string, wantLooks int, wantFull bool) {
+	step := func(name string, wantMeasurements int, wantFull bool) {
 		t.Helper()
 		err := w.Admit(ForRecords)
-		if looks != wantLooks || errors.Is(err, engine.ErrDiskFull) != wantFull {
-			t.Errorf("%s: %d measurements and %v, want %d and full=%v", name, looks, err, wantLooks, wantFull)
+		if measurements != wantMeasurements || errors.Is(err, engine.ErrDiskFull) != wantFull {
+			t.Errorf("%s: %d measurements and %v, want %d and full=%v", name, measurements, err, wantMeasurements, wantFull)
 		}
 	}
 	step("the first time", 1, false)
@@ -78,7 +78,7 @@ func TestShortage(t *testing.T) {
 	}
 }
 
-func TestWatermark(t *testing.T) {
+func TestDefaultLow(t *testing.T) {
 	const gib = 1 << 30
 	for _, tt := range []struct{ total, reserve, low uint64 }{
 		{gib, 0, 256 << 20},
