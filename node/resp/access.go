@@ -12,14 +12,14 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file says who may come, and what they may do: the tokens of the cluster decide, as
-// they do over HTTP.
+// Redis clients are authenticated and authorized with the cluster's access tokens, like HTTP clients.
 
-// handshakeTimeout bounds the beginning of TLS.
+// handshakeTimeout limits the duration of the TLS handshake.
 const handshakeTimeout = 10 * time.Second
 
-// checkAccess begins TLS if the client has: what came first tells. Whenever something has come, it
-// is judged anew who may: the cluster may have been opened or closed, and a token revoked.
+// checkAccess runs after every read. It starts TLS if the client's first bytes are a TLS handshake. It also
+// checks the client's access again, because authentication may have been turned on or off, or a token
+// revoked.
 func (c *client) checkAccess() error {
 	if !c.receivedData {
 		c.receivedData = true
@@ -56,8 +56,8 @@ func (c *client) startTLS() error {
 	return c.conn.SetWriteDeadline(time.Time{})
 }
 
-// checkRemoteAccess refuses who comes from another machine, unless the cluster asks for tokens and
-// the connection hides them.
+// checkRemoteAccess returns an error unless clients on other machines may use this connection. That requires
+// authentication to be on, and TLS to protect the token.
 func (c *client) checkRemoteAccess() error {
 	if !c.server.Gate.Closed() {
 		return proto.Error("DENIED whoever reaches this port could do everything: an admin closes the cluster to who has no access token with " +
@@ -69,7 +69,8 @@ func (c *client) checkRemoteAccess() error {
 	return nil
 }
 
-// authenticateWith has the client show a token from now on.
+// authenticateWith makes token the client's credential. If the token is rejected, the client keeps its
+// previous one.
 func (c *client) authenticateWith(token []byte) error {
 	before := c.visitor
 	c.visitor.Show(token)
@@ -89,7 +90,7 @@ func (c *client) authenticateWith(token []byte) error {
 	return nil
 }
 
-// unauthenticatedError is the error of a command for which the client must have said who it is.
+// unauthenticatedError returns the error for a command that an unauthenticated client may not run.
 func (c *client) unauthenticatedError() error {
 	if err := c.visitor.Known(); access.Passes(err) || err != nil && c.visitor.Shows() {
 		return err
@@ -97,7 +98,7 @@ func (c *client) unauthenticatedError() error {
 	return proto.Error("NOAUTH Authentication required.")
 }
 
-// authorizeCommand refuses a command that the client's token does not allow in the bucket.
+// authorizeCommand returns an error unless the client's token allows the command in the bucket.
 func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 	needs := access.Read
 	switch {
@@ -109,13 +110,16 @@ func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 		needs = access.Write
 	case cmd.Flags&command.NoAuth != 0:
 		return nil
-	case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) == 0: // of no bucket; the cluster may have been closed since the client came
+	// The command needs no role. It still needs a valid token, and authentication may have been turned on
+	// since the client connected.
+	case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) == 0:
 		return c.client.visitor.Known()
 	}
 	return c.requireRole(needs, bucket)
 }
 
-// requireRole refuses what needs a role in a bucket that the client's token does not give.
+// requireRole returns an error unless the client's token grants the role in the bucket. It records refusals
+// in the audit log.
 func (c *call) requireRole(needs access.Role, bucket string) error {
 	err := c.client.visitor.May(needs, bucket)
 	if err != nil && !access.Passes(err) {

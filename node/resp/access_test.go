@@ -26,17 +26,17 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// remoteConn is a connection from another machine.
+// remoteConn is a connection that appears to come from another machine.
 type remoteConn struct{ net.Conn }
 
 func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
 
-// localConn is one from the node's own.
+// localConn is a connection that appears to come from the loopback address.
 type localConn struct{ net.Conn }
 
 func (localConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 7} }
 
-// fakeAccess is what a server knows of who has access.
+// fakeAccess is the access table of a test server.
 type fakeAccess struct {
 	mu      sync.Mutex
 	table   access.Table
@@ -55,7 +55,7 @@ func (c *fakeAccess) setAuthentication(closed bool) {
 	c.table, c.hearing = c.table.Set(closed, 1, time.Now()), access.Heard
 }
 
-// addToken has a token be in force.
+// addToken creates a token with the given grant, unless it exists.
 func (c *fakeAccess) addToken(t *testing.T, text string, g access.Grant) {
 	t.Helper()
 	c.mu.Lock()
@@ -99,7 +99,7 @@ func newTestServer(t *testing.T, of *fakeAccess) *Server {
 	return s
 }
 
-// roundTrip sends a line and returns that of the answer, or "closed".
+// roundTrip sends one line and returns the first line of the reply, or "closed" if the connection fails.
 func roundTrip(t *testing.T, c net.Conn, line string) string {
 	t.Helper()
 	if _, err := io.WriteString(c, line+"\r\n"); err != nil {
@@ -112,10 +112,10 @@ func roundTrip(t *testing.T, c net.Conn, line string) string {
 	return strings.TrimSpace(got)
 }
 
-// largeCommand is a command that only who may do something can send.
+// largeCommand exceeds the size limit for unauthenticated clients.
 var largeCommand = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s", unauthenticatedMaxArgBytes+1, strings.Repeat("x", unauthenticatedMaxArgBytes+1))
 
-// Opening and closing a cluster means the same for connections that stand as for new ones.
+// Turning authentication on or off affects existing connections in the same way as new ones.
 func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 	of := new(fakeAccess)
 	of.setAuthentication(true)
@@ -160,7 +160,7 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 	}
 }
 
-// While a node has just started, clients are told to come again.
+// Until a starting node has loaded the access table, it replies with LOADING, so that clients retry.
 func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 	of := new(fakeAccess)
 	s := newTestServer(t, of)
@@ -177,9 +177,9 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 	}
 }
 
-// forAnyToken are the commands that whoever has any token may do: they tell nothing of keys,
-// and change nothing for others. They are written down here once more: a command that is
-// added must be thought about.
+// forAnyToken lists the commands that any valid token may run. They reveal nothing about keys and change
+// nothing for other clients. The list deliberately repeats the command table, so that each new command needs
+// a conscious decision.
 var forAnyToken = []string{
 	"acl|cat", "acl|whoami", "acl|help", "client|getname", "client|id", "client|help", "client|info", "client|no-evict", "client|no-touch",
 	"client|reply", "client|setinfo", "client|setname", "command", "command|count", "command|docs", "command|getkeys", "command|info",
@@ -188,7 +188,7 @@ var forAnyToken = []string{
 	"ping", "role", "script|kill", "select", "time", "unwatch", "wait", "xgroup|help", "xinfo|help",
 }
 
-// Every command asks for what it does, in the bucket of the connection.
+// Each command requires the role that matches its flags, in the bucket of the connection.
 func TestCommandPermissions(t *testing.T) {
 	of := new(fakeAccess)
 	of.setAuthentication(true)

@@ -17,19 +17,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// This file has clients wait whose commands find nothing to take. Such a client is no request under
-// way: its goroutine reads what it sends, as of any other client that is silent, and is interrupted
-// when there may be something.
+// A blocking command that finds no data waits in a queue at the home of each key. A blocked client does not
+// count as a request in progress. Its goroutine reads from the socket like that of an idle client, and is
+// interrupted when data may be available.
 
-// maxBlockingKeys limits the keys of one blocking command. Each key costs a request to its home and one of the
-// [waiting.Most] tickets there, which all clients share.
+// maxBlockingKeys limits the keys of one blocking command. Each key costs a request to its home and an entry
+// in the wait queues there, whose capacity all clients share.
 const maxBlockingKeys = 65_536
 
-// runBlocking does a command that waits if there is nothing for it.
+// runBlocking runs a command that blocks if it finds no data.
 func (c *call) runBlocking(cmd *command.Spec) error {
 	err := c.validateArgs(cmd)
 	if err == nil {
-		err = c.client.ensureDatabase(c.Ctx) // which may choose the bucket
+		err = c.client.ensureDatabase(c.Ctx) // this may change the client's bucket
 	}
 	if err != nil {
 		return err
@@ -43,12 +43,13 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 			maxBlockingKeys, len(all))
 	}
 	at, _ := cmd.Blocking.TimeoutPosition(c.Args)
-	until, _ := c.ParseTimeout(at) // it is understood
+	until, _ := c.ParseTimeout(at) // validateArgs has already checked the timeout
 	if cmd.Blocking.TimeoutAt == 0 {
 		until, _ = c.ParseTimeoutMillis(at)
 	}
 	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
-		// In the lines each stream is read separately, which is not atomic and is not undone if another stream fails.
+		// Try all streams together first. Once the client is queued, each stream is read separately, which is
+		// not atomic and is not undone if another stream fails.
 		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, proto.IsNull); replied || err != nil {
 			return err
 		}
@@ -56,7 +57,7 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 	return c.blockOnKeys(cmd, all, until)
 }
 
-// blockOnKeys has the client wait in the lines of its keys until it is served or its time is up.
+// blockOnKeys queues the client at the homes of its keys until it is served or the deadline passes.
 func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, until time.Time) error {
 	one := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
 	err := c.waitUntilServed(one, until)
@@ -75,14 +76,15 @@ func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, until time.Time)
 	return err
 }
 
-// popAtTimeout pops once more, without regard to the line, and returns errWaitTimeout if there is nothing. Silence does not
-// prove that the keys are empty: the home may be paused or deposed, or may keep an element for a client whose node is paused.
+// popAtTimeout tries the command once more, bypassing the wait queue, and returns errWaitTimeout if there is
+// no data. The absence of a wake-up does not prove that the keys are empty: the home may be paused or
+// replaced, or may have reserved an element for a client whose node is paused.
 func (c *call) popAtTimeout(cmd *command.Spec, site kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
 	}
 	replied, err := c.tryWithoutWaiting(cmd, site, func(answer []byte) bool {
-		return proto.IsNull(answer) || proto.IsWrongType(answer) // as in Redis, a key that changes its type wakes nobody
+		return proto.IsNull(answer) || proto.IsWrongType(answer) // as in Redis, a change of the key's type wakes no client
 	})
 	if err == nil && !replied {
 		return errWaitTimeout
@@ -90,7 +92,8 @@ func (c *call) popAtTimeout(cmd *command.Spec, site kv.Key) error {
 	return err
 }
 
-// tryWithoutWaiting runs a blocking command as in a transaction, and replies unless isEmpty holds for the reply.
+// tryWithoutWaiting runs a blocking command without blocking, as in a transaction. It discards the reply if
+// isEmpty returns true for it.
 func (c *call) tryWithoutWaiting(cmd *command.Spec, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
 	begun := len(c.Buf)
 	err = c.requestForWaiter(site, func() error { return c.runWithoutBlocking(cmd) })
@@ -100,7 +103,8 @@ func (c *call) tryWithoutWaiting(cmd *command.Spec, site kv.Key, isEmpty func(an
 	return replied, err
 }
 
-// requestForWaiter runs a request of a blocked client, once few other blocked clients have one under way for the key.
+// requestForWaiter runs a request on behalf of a blocked client. It limits how many such requests are in
+// progress for one key.
 func (c *call) requestForWaiter(site kv.Key, request func() error) error {
 	c.leftAdmission = false
 	return c.server.Waits.attempts.limitAttempt(c.Ctx, site, func() error {
@@ -113,16 +117,17 @@ func (c *call) requestForWaiter(site kv.Key, request func() error) error {
 	})
 }
 
-// Why a client waits no more.
+// Reasons why a blocked client stops waiting.
 var (
 	errWaitTimeout  = errors.New("the time is up")
 	errDisconnected = errors.New("the connection has ended")
 )
 
-// blockingRetryDelay is when a client looks again after that has failed.
+// blockingRetryDelay is how long a blocked client waits before it repeats an attempt that failed with a
+// transient error.
 const blockingRetryDelay = 500 * time.Millisecond
 
-// waitUntilServed has the client look for something whenever there may be something.
+// waitUntilServed tries the command each time the client is woken, until it succeeds, fails or times out.
 func (c *call) waitUntilServed(one *waiter, until time.Time) error {
 	for first := true; ; first = false {
 		err := c.retryDueKeys(one, first)
@@ -147,7 +152,7 @@ func (c *call) waitUntilServed(one *waiter, until time.Time) error {
 	}
 }
 
-// retryDueKeys has the client look where it is due.
+// retryDueKeys tries the command on each key that is due for an attempt, and then acknowledges the wake-ups.
 func (c *call) retryDueKeys(one *waiter, first bool) error {
 	due, looked, unblocked := c.server.Waits.takeDueEntries(one)
 	defer runCallbacks(looked)
@@ -160,14 +165,14 @@ func (c *call) retryDueKeys(one *waiter, first bool) error {
 	return c.tryKeys(due)
 }
 
-// isTransient reports whether an error says that nothing was done, and may be over soon.
+// isTransient reports whether err means that the request had no effect and may succeed if repeated.
 func isTransient(err error) bool {
 	e, ours := errors.AsType[*kv.Error](err)
 	return ours && e.Outcome == kv.NotApplied && !slices.Contains(executor.RequestErrorCodes, e.Code)
 }
 
-// tryKeys asks the homes of keys for something, one after the other. Where there is nothing, the client
-// stands in line from then on.
+// tryKeys tries the command at the home of each key in turn. A home that has no data adds the client to the
+// key's wait queue.
 func (c *call) tryKeys(places []*waitEntry) error {
 	for i, p := range places {
 		err := c.requestForWaiter(p.homeKey, func() error { return c.tryKey(p) })
@@ -195,8 +200,9 @@ func (c *call) tryKey(p *waitEntry) error {
 	return nil
 }
 
-// waitForWakeup waits until the client is due somewhere, or until a time; zero: for ever. Commands that the client sends
-// meanwhile are kept for later. The error says that it waits no more.
+// waitForWakeup waits until one of the client's keys is due for an attempt or until the deadline, which is
+// zero if there is none. Commands that arrive meanwhile stay in the buffer. An error means that the client
+// must stop waiting.
 func (c *client) waitForWakeup(one *waiter, until time.Time) error {
 	if c.flush() != nil {
 		return errDisconnected
@@ -225,10 +231,10 @@ func (c *client) waitForWakeup(one *waiter, until time.Time) error {
 	}
 }
 
-// interruptRead has a client that pauses see that it is due.
+// interruptRead wakes the client's goroutine if it is reading from the socket in waitForWakeup.
 func (c *client) interruptRead() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
 
-// isConnected reports whether the client has not closed its connection, which it may have done just now.
+// isConnected peeks at the socket and reports whether the client still has the connection open.
 func (c *client) isConnected() bool {
 	socket, ok := c.raw.(syscall.Conn)
 	if !ok {
@@ -247,15 +253,15 @@ func (c *client) isConnected() bool {
 	return err == nil && !closed
 }
 
-// keyCommand is a command as it concerns the one key under which it takes something then.
+// keyCommand is a blocking command reduced to one of its keys. Each key is tried separately, at its own home.
 type keyCommand struct {
 	key     kv.Key
-	homeKey kv.Key // at whose home it is done
+	homeKey kv.Key // key that identifies the home at which the command runs
 	args    [][]byte
 }
 
-// splitByKey splits a command into one command for each key. A repeated key counts once, except in a read of streams, where
-// each occurrence has its own ID.
+// splitByKey splits a blocking command into one command per key. A repeated key counts once, except in stream
+// reads, where each occurrence has its own ID.
 func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 	if cmd.Blocking.Moves {
 		site, err := c.client.commonHomeKey(c.keyNames(cmd))
@@ -286,22 +292,24 @@ func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 	if len(all) == 1 {
 		return all, nil
 	}
-	// Every part is sent with all options, and an option may be long.
+	// Each part repeats all options, and an option may be long.
 	return all, c.client.reserveMemory(size)
 }
 
-// validateArgs returns what is wrong with the words of a command.
+// validateArgs checks the command's arguments by running its handler up to the first access to a key.
 func (c *call) validateArgs(cmd *command.Spec) error {
 	var one call
 	one.copyFrom(c)
 	one.Reply, one.store, one.coroutine = new(proto.Reply), new(command.KeyProbe), nil
-	if err := cmd.Run(&one.Call); !errors.Is(err, command.ErrKeyNeeded) { // it would ask for a key
+	// the handler stops with this error once it has accepted the arguments
+	if err := cmd.Run(&one.Call); !errors.Is(err, command.ErrKeyNeeded) {
 		return err
 	}
 	return nil
 }
 
-// runWithoutBlocking does a command that would wait, but may not: it answers nothing if it finds nothing.
+// runWithoutBlocking runs a blocking command in a context where it must not block. The reply is a null if
+// there is no data.
 func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	if err := c.validateArgs(cmd); err != nil {
 		return err
@@ -333,8 +341,9 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	return nil
 }
 
-// checkConsumerGroups tries each part of an XREADGROUP on streams of several groups with an ID that delivers nothing. If
-// a part fails, it replies with that error, before another part has delivered entries.
+// checkConsumerGroups checks an XREADGROUP whose streams have different homes, by running each part with an
+// ID that delivers nothing. If a part fails, it replies with that error before any other part has delivered
+// entries.
 func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
 	if len(all) < 2 || !c.IsOption(0, "XREADGROUP") {
 		return false, nil
@@ -354,10 +363,11 @@ func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
 	return false, nil
 }
 
-// partialReplies are those of the parts of a command that have found something.
+// partialReplies holds the replies for those keys of a blocking command that had data.
 type partialReplies [][]byte
 
-// addReply reports whether no other is needed: only of several streams all news are wanted.
+// addReply records the reply for one key and reports whether the command is complete. Only stream reads
+// combine the replies of several keys.
 func (a *partialReplies) addReply(answer []byte, kind kv.ItemKind) (enough bool) {
 	if proto.IsNull(answer) {
 		return false
@@ -372,8 +382,8 @@ func (a *partialReplies) addReply(answer []byte, kind kv.ItemKind) (enough bool)
 	return true
 }
 
-// writeCombined answers what the parts have found. The answers of several streams each begin with a header for one
-// stream.
+// writeCombined writes the reply of a blocking command. For several streams, it replaces the one-element
+// header of each partial reply with a common header.
 func (c *call) writeCombined(all partialReplies) {
 	if len(all) == 1 {
 		c.Buf = append(c.Buf, all[0]...)

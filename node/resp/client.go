@@ -14,60 +14,60 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// client is one connection, and what it was told so far.
+// client is one connection and its state.
 type client struct {
 	server       *Server
-	raw          net.Conn // what was accepted, for who closes it
-	conn         net.Conn // raw, or TLS over it
-	receivedData bool     // something has come, so that it is known which
-	isLocal      bool     // it comes from the node's own machine
+	raw          net.Conn // the accepted socket, which other goroutines may close
+	conn         net.Conn // the socket, or the TLS connection on top of it
+	receivedData bool     // the first bytes have arrived, so it is known whether the client uses TLS
+	isLocal      bool     // the client connects from a loopback address
 	guest        *preauth.Guest
 	id           int64
 	connectedAt  time.Time
 
-	buf       []byte // what has come in and is not done; its capacity is taken up step by step
+	buf       []byte // input that has not been processed yet; the buffer grows on demand
 	parser    proto.Parser
-	argBuffer [][]byte // of the commands that are here
+	argBuffer [][]byte // backing array for the arguments of the commands in batch
 	batch     []parsedCommand
 	reply     proto.Reply
-	reserved  atomic.Int64 // bytes that answers take until they are sent
+	reserved  atomic.Int64 // bytes of memory reserved for replies that have not been sent
 
-	overdraft atomic.Int64 // bytes of unsent replies that are not part of held: see [client.reserveReply]
+	overdraft atomic.Int64 // bytes of unsent replies for which no memory could be reserved; see reserveReply
 
-	transaction   *transaction // nil: none has begun
-	watched       *watchSet    // nil: no key is
+	transaction   *transaction // nil outside of MULTI
+	watched       *watchSet    // nil if no key is watched
 	replyMode     replyMode
-	subscriptions [2]map[string]struct{} // to channels, and to patterns
+	subscriptions [2]map[string]struct{} // subscribed channels (index 0) and patterns (index 1)
 	pushes        pushQueue
-	waiter        *waiter // nil: it waits for nothing; guarded by the mu of [Waits]
+	waiter        *waiter // the current or retained blocking command, or nil; guarded by Waits.mu
 
-	lastAcks atomic.Int32 // nodes that had the last write when it was answered
+	lastAcks atomic.Int32 // number of replicas that had acknowledged the last write, for WAIT
 
 	visitor            access.Visitor
-	hubVisitor         access.Visitor // the same, for the hub
-	subscriptionBucket string         // the bucket in which it has begun to listen
+	hubVisitor         access.Visitor // copy of visitor for use by the hub; guarded by Hub.mu
+	subscriptionBucket string         // bucket that was selected when the client last subscribed
 
-	authenticated  bool // it has said who it is, or need not
-	leftPreAuth    bool // it has been known when it sent something
+	authenticated  bool // the client has a valid token, or needs none
+	leftPreAuth    bool // the client has sent data while authenticated, and so has left the pre-auth pool
 	closing        bool
-	protocolBroken bool                       // what it sends cannot be understood any more
-	db             int                        // its database
-	bucket         string                     // of that
-	info           atomic.Pointer[clientInfo] // what other connections may list
-	lastActive     atomic.Int64               // when it last sent something, in Unix seconds
+	protocolBroken bool                       // a protocol error has made further input unparsable
+	db             int                        // number of the selected database
+	bucket         string                     // bucket that holds the selected database
+	info           atomic.Pointer[clientInfo] // metadata that other connections read for CLIENT LIST
+	lastActive     atomic.Int64               // time of the client's last input, in Unix seconds
 }
 
-// parsedCommand is a command that has come in whole.
+// parsedCommand is a command that has been received completely.
 type parsedCommand struct {
 	args [][]byte
-	err  error // why it is refused unseen
+	err  error // reason to reject the command without running it, such as its size
 }
 
-// Sizes of buffers, in bytes.
+// Limits of a connection's buffers.
 const (
-	minBufferSize  = 1 << 10  // what each connection always has
-	flushThreshold = 64 << 10 // is sent before the rest of the answers is made
-	maxBatch       = 1024     // commands that are done at once
+	minBufferSize  = 1 << 10  // bytes of buffer that a connection has without a reservation
+	flushThreshold = 64 << 10 // bytes of buffered replies that trigger a flush before the next command
+	maxBatch       = 1024     // number of commands that are parsed before any of them runs
 )
 
 func newClient(s *Server, conn net.Conn) *client {
@@ -78,7 +78,7 @@ func newClient(s *Server, conn net.Conn) *client {
 	return c
 }
 
-// reset makes the connection as it was at its beginning.
+// reset returns the connection to its initial state.
 func (c *client) reset() {
 	c.info.Store(new(clientInfo))
 	c.endTransaction()
@@ -91,19 +91,19 @@ func (c *client) reset() {
 	c.setAuthenticated(c.visitor.Known() == nil)
 }
 
-// selectDatabase has the commands that follow concern a database.
+// selectDatabase sets the database for the following commands.
 func (c *client) selectDatabase(db int) {
 	c.db, c.bucket = db, c.server.bucketOf(c.server.Properties.Table(), db)
 	c.updateInfo(func(t *clientInfo) { t.db = db })
 }
 
-// setProtocol chooses the protocol.
+// setProtocol switches between RESP2 and RESP3.
 func (c *client) setProtocol(resp3 bool) {
 	c.reply.RESP3 = resp3
 	c.updateInfo(func(t *clientInfo) { t.resp3 = resp3 })
 }
 
-// setAuthenticated notes whether it is known who the client is.
+// setAuthenticated records whether the client is authenticated, and adjusts the size limits of its commands.
 func (c *client) setAuthenticated(known bool) {
 	c.authenticated = known
 	c.parser.Limits = proto.Limits{Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes}
@@ -124,13 +124,14 @@ func (c *client) serve() {
 	}
 }
 
-// Finish implements [inbound.Conn]: a client that waits for a command ends.
+// Finish interrupts the client's read, so that an idle connection ends. The listener calls it during
+// shutdown.
 func (c *client) Finish() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
 
-// Cut implements [inbound.Conn].
+// Cut closes the connection immediately. The listener calls it when a graceful shutdown takes too long.
 func (c *client) Cut() { _ = c.raw.Close() }
 
-// releaseResources lets go of what the connection holds.
+// releaseResources closes the connection and releases its transaction, subscriptions and memory.
 func (c *client) releaseResources() {
 	_ = c.raw.Close()
 	c.endTransaction()
@@ -140,7 +141,7 @@ func (c *client) releaseResources() {
 	c.releaseReplyMemory()
 }
 
-// reserveMemory makes room for so many bytes until the answers are sent.
+// reserveMemory reserves n bytes of redis-memory until the client's replies are sent.
 func (c *client) reserveMemory(n int) error {
 	err := c.server.reserveMemory(n)
 	if err == nil {
@@ -149,8 +150,9 @@ func (c *client) reserveMemory(n int) error {
 	return err
 }
 
-// reserveReply reserves memory for a reply that exists already, and reports whether there was enough. If not, the reply
-// goes on the client's overdraft: an error in its place would hide the outcome of a write.
+// reserveReply reserves memory for a reply that already exists, and reports whether there was enough. If not,
+// the reply is added to the client's overdraft, because replacing it with an error would hide the outcome of
+// a write.
 func (c *client) reserveReply(reply []byte) (reserved bool) {
 	if len(reply) <= minBufferSize || c.reserveMemory(len(reply)) == nil {
 		return true
@@ -159,7 +161,8 @@ func (c *client) reserveReply(reply []byte) (reserved bool) {
 	return false
 }
 
-// checkOverdraft refuses a further command while the client has many unsent replies that redis-memory had no room for.
+// checkOverdraft returns an error while the client has many bytes of unsent replies for which no memory could
+// be reserved.
 func (c *client) checkOverdraft() error {
 	if c.overdraft.Load() > int64(c.server.HeldBytes/8) {
 		return proto.ErrOutOfMemory
@@ -172,7 +175,8 @@ func (c *client) releaseReplyMemory() {
 	c.overdraft.Store(0)
 }
 
-// receiveCommands waits until there is a command, and takes up all that have come.
+// receiveCommands waits for at least one complete command and collects all that have arrived in c.batch. It
+// returns false if the connection has ended.
 func (c *client) receiveCommands() bool {
 	for {
 		err := c.parseCommands()
@@ -192,7 +196,8 @@ func (c *client) receiveCommands() bool {
 	}
 }
 
-// parseCommands parts the commands that have come. Their words stay where they are in the buffer.
+// parseCommands parses the complete commands in the buffer into c.batch. Their arguments point into the
+// buffer.
 func (c *client) parseCommands() error {
 	c.batch, c.argBuffer = c.batch[:0], c.argBuffer[:0]
 	for len(c.batch) < maxBatch {
@@ -202,7 +207,7 @@ func (c *client) parseCommands() error {
 		}
 		a := parsedCommand{err: c.parser.Rejection}
 		if a.err != nil && access.Passes(c.visitor.Known()) {
-			a.err = c.visitor.Known() // it may be good in a moment
+			a.err = c.visitor.Known() // the node is still starting, so the command may be allowed shortly
 		}
 		if a.err == nil {
 			first := len(c.argBuffer)
@@ -220,13 +225,13 @@ func (c *client) parseCommands() error {
 	return nil
 }
 
-// mayAuthenticate reports whether the command may log the client in (AUTH, HELLO). Longer
-// commands are allowed after that.
+// mayAuthenticate reports whether the command may be AUTH or HELLO from an unauthenticated client. Parsing
+// must pause there, because longer commands are allowed afterwards.
 func (c *client) mayAuthenticate(args [][]byte) bool {
 	return !c.authenticated && len(args[0]) > 0 && (args[0][0]|0x20 == 'a' || args[0][0]|0x20 == 'h')
 }
 
-// fillBuffer waits for more.
+// fillBuffer discards processed input and waits for more.
 func (c *client) fillBuffer() error {
 	if used := c.parser.Consumed(); used > 0 {
 		c.buf = c.buf[:copy(c.buf, c.buf[used:])]
@@ -241,15 +246,15 @@ func (c *client) fillBuffer() error {
 	return c.readInput()
 }
 
-// growBuffer makes room in the buffer if there is none. The old bytes stay where they are: the words of commands still
-// point to them.
+// growBuffer doubles the input buffer if it is full. It leaves the old buffer intact, because the arguments
+// of parsed commands still point into it.
 func (c *client) growBuffer() error {
 	if len(c.buf) < cap(c.buf) {
 		return nil
 	}
 	more := cap(c.buf)
 	most := c.server.HeldBytes
-	if !c.authenticated { // strangers leave room for clients
+	if !c.authenticated { // keep half of the memory for authenticated clients
 		most /= 2
 	}
 	if err := c.server.reserveWithin(more, most); err != nil {
@@ -259,7 +264,7 @@ func (c *client) growBuffer() error {
 	return nil
 }
 
-// readInput takes what comes next into the buffer.
+// readInput appends the next bytes from the connection to the buffer.
 func (c *client) readInput() error {
 	n, err := c.conn.Read(c.buf[len(c.buf):cap(c.buf)])
 	c.buf = c.buf[:len(c.buf)+n]
@@ -270,7 +275,8 @@ func (c *client) readInput() error {
 	return err
 }
 
-// setReadDeadline sets how long the client may be silent: for ever, unless it has begun a command.
+// setReadDeadline limits the next read if the client is in the middle of a command. An idle client has no
+// deadline.
 func (c *client) setReadDeadline() error {
 	var until time.Time
 	if len(c.buf) > 0 || c.parser.ArgsLeft > 0 {
@@ -279,13 +285,13 @@ func (c *client) setReadDeadline() error {
 	if err := c.conn.SetReadDeadline(until); err != nil {
 		return err
 	}
-	if c.server.conns.Closing() { // which sets a deadline of its own behind that
+	if c.server.conns.Closing() { // check after setting the deadline, which could have overwritten that of Finish
 		return os.ErrDeadlineExceeded
 	}
 	return nil
 }
 
-// shrinkBuffers returns to the smallest buffer once nothing is in the large one.
+// shrinkBuffers releases large buffers that are empty.
 func (c *client) shrinkBuffers() {
 	if cap(c.buf) > minBufferSize && c.parser.Consumed() == len(c.buf) {
 		c.server.releaseMemory(cap(c.buf) - minBufferSize)
@@ -298,7 +304,7 @@ func (c *client) shrinkBuffers() {
 	}
 }
 
-// flush sends the answers.
+// flush sends the buffered replies and releases the memory reserved for them.
 func (c *client) flush() error {
 	defer c.releaseReplyMemory()
 	if len(c.reply.Buf) == 0 {
@@ -311,7 +317,7 @@ func (c *client) flush() error {
 	return err
 }
 
-// writeOutput is called with c.pushes.writing held.
+// writeOutput writes b to the connection. The caller must hold c.pushes.writing.
 func (c *client) writeOutput(b []byte) error {
 	err := c.conn.SetWriteDeadline(time.Now().Add(transferTimeout(len(b))))
 	if err == nil {

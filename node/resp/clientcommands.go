@@ -11,11 +11,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file answers CLIENT: what connections say of themselves, and what a node tells of
-// its connections.
-
-// clientInfo is what a client has said of itself. It is replaced, never changed: other
-// connections may list it.
+// clientInfo is the metadata of a connection that CLIENT LIST shows. It is immutable, because other
+// connections read it concurrently.
 type clientInfo struct {
 	name, library, version string
 
@@ -23,7 +20,7 @@ type clientInfo struct {
 	resp3 bool
 }
 
-// updateInfo changes what the client has said of itself.
+// updateInfo replaces the client's metadata with a modified copy.
 func (c *client) updateInfo(change func(*clientInfo)) {
 	next := clientInfo{}
 	if t := c.info.Load(); t != nil {
@@ -33,7 +30,7 @@ func (c *client) updateInfo(change func(*clientInfo)) {
 	c.info.Store(&next)
 }
 
-// setName names the connection.
+// setName sets the connection's name.
 func (c *client) setName(name []byte) error {
 	if !isValidInfo(name) {
 		return proto.Errorf("Client names cannot contain spaces, newlines or special characters, and have %d bytes at most.", maxInfoLength)
@@ -42,7 +39,7 @@ func (c *client) setName(name []byte) error {
 	return nil
 }
 
-// maxInfoLength bounds each thing that a client says of itself.
+// maxInfoLength limits the length of a client's name, library name and library version, in bytes.
 const maxInfoLength = 1 << 10
 
 func isValidInfo(name []byte) bool {
@@ -103,7 +100,7 @@ func handleClientList(c *call) error {
 			}
 		}
 		wanted = func(other *client) bool { return ids[other.id] }
-	case c.IsOption(2, "TYPE") && len(c.Args) == 4: // there are no replicas among them
+	case c.IsOption(2, "TYPE") && len(c.Args) == 4: // all connections have the type "normal"
 		wanted = func(*client) bool { return c.IsOption(3, "normal") }
 	default:
 		return proto.ErrSyntax
@@ -118,7 +115,7 @@ func handleClientList(c *call) error {
 	return nil
 }
 
-// String describes the connection in the line of CLIENT LIST.
+// String returns the connection's line in the output of CLIENT LIST.
 func (c *client) String() string {
 	t := c.info.Load()
 	protocol, flag := 2, 'N'
@@ -134,15 +131,15 @@ func (c *client) String() string {
 		time.Now().Unix()-c.lastActive.Load(), flag, t.db, protocol, t.library, t.version)
 }
 
-// killFilter says which connections CLIENT KILL closes.
+// killFilter selects the connections that CLIENT KILL closes.
 type killFilter struct {
 	id                    int64
-	address, localAddress string // of the client, and of this end
+	address, localAddress string // the client's address and the node's address of the connection
 	skip                  *client
 }
 
 func (c *call) parseKillFilter() (t killFilter, err error) {
-	if len(c.Args) == 3 { // the old form
+	if len(c.Args) == 3 { // the legacy form, CLIENT KILL ip:port
 		return killFilter{address: c.Text(2)}, nil
 	}
 	t.skip = c.client
@@ -175,7 +172,7 @@ func (t killFilter) matchesClient(c *client) bool {
 	return t.localAddress == "" || t.localAddress == c.raw.LocalAddr().String()
 }
 
-// handleClientUnblock has a client wait no more, as if its time were up, or with an error.
+// handleClientUnblock ends another client's blocking command, either as a timeout or with an error.
 func handleClientUnblock(c *call) error {
 	why := errWaitTimeout
 	if len(c.Args) == 4 && c.IsOption(3, "ERROR") {
@@ -206,7 +203,7 @@ func handleClientKill(c *call) error {
 		}
 		killed++
 		if other == c.client {
-			other.closing = true // once it is answered
+			other.closing = true // close this connection after the reply is sent
 		} else {
 			_ = other.raw.Close()
 		}
@@ -222,14 +219,14 @@ func handleClientKill(c *call) error {
 	return nil
 }
 
-// replyMode says which answers a client does not want.
+// replyMode is the setting of CLIENT REPLY.
 type replyMode uint8
 
 const (
-	replyOn         replyMode = iota // it wants all
-	replyOff                         // it wants none
-	skipNext                         // it does not want the next
-	skipThisAndNext                  // nor the one of the command that asks for this
+	replyOn         replyMode = iota // send all replies
+	replyOff                         // send no replies
+	skipNext                         // omit the next reply
+	skipThisAndNext                  // omit the reply to CLIENT REPLY SKIP itself, and then the next one
 )
 
 func handleClientReply(c *call) error {
@@ -247,7 +244,8 @@ func handleClientReply(c *call) error {
 	return nil
 }
 
-// shouldReply reports whether the client wants the answer to the command that was just done.
+// shouldReply reports whether the reply to the command that just ran must be sent. It also advances the state
+// of CLIENT REPLY SKIP.
 func (c *client) shouldReply() bool {
 	switch c.replyMode {
 	case replyOff:
@@ -263,7 +261,7 @@ func (c *client) shouldReply() bool {
 	return true
 }
 
-// replyOK answers that all is done where there is nothing to do.
+// replyOK handles commands that are accepted but have no effect.
 func replyOK(c *command.Call) error {
 	c.WriteOK()
 	return nil

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// commandFamilies are all of them, in the order of the page.
+// commandFamilies returns all commands, in the order in which docs/redis.md lists them.
 func commandFamilies() []command.Family {
 	return []command.Family{
 		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},

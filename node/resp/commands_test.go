@@ -19,7 +19,7 @@ const (
 	tableEnd   = "<!-- end of the table -->\n"
 )
 
-// TestPage holds the table of the manual against that of the program.
+// TestPage checks that the command table in docs/redis.md matches the code.
 func TestPage(t *testing.T) {
 	b, err := os.ReadFile(docsPath)
 	if err != nil {
@@ -47,7 +47,7 @@ func commandsTable() string {
 	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
 	for _, f := range commandFamilies() {
 		var names, differs []string
-		of := map[string][]string{} // the commands that differ in one way
+		of := map[string][]string{} // command names by their note on differences
 		for _, c := range f.Commands {
 			name := strings.ToUpper(c.Name)
 			names = append(names, name)
@@ -69,7 +69,8 @@ func commandsTable() string {
 	return out.String()
 }
 
-// skippedTable lists the reasons of redis-tests.skip, so that no test of Redis is left out unless the manual says why.
+// skippedTable lists the reasons in redis-tests.skip, so that the manual explains every Redis test that is
+// skipped.
 func skippedTable(t *testing.T) string {
 	t.Helper()
 	b, err := os.ReadFile("../../bench/queues/redis-tests.skip")
@@ -92,7 +93,7 @@ func skippedTable(t *testing.T) string {
 
 var hasKeys = regexp.MustCompile("key|destination|dst")
 
-// Every command says what it does, and where its keys are if it has any.
+// Every command has a summary, a handler and an arity, and has a key spec exactly if its syntax names a key.
 func TestCommandSpecsAreComplete(t *testing.T) {
 	for _, f := range commandFamilies() {
 		for _, c := range f.Commands {

@@ -81,10 +81,10 @@ var connectionCommands = []command.Spec{
 	},
 }
 
-// redisVersion is that of the Redis whose commands these are: clients go by it.
+// redisVersion is the Redis version that the server reports. Clients use it to decide which commands to send.
 const redisVersion = lua.Version
 
-// handleAuth answers AUTH. Who needs no token may show one all the same.
+// handleAuth implements AUTH. A client may present a token even if it needs none.
 func handleAuth(c *call) error {
 	if len(c.Args) > 3 {
 		return proto.ErrSyntax
@@ -116,7 +116,7 @@ func handleHello(c *call) error {
 	return nil
 }
 
-// applyHelloOptions reads what HELLO says of the client.
+// applyHelloOptions processes the AUTH and SETNAME options of HELLO.
 func (c *call) applyHelloOptions() error {
 	var named []byte
 	for i := 2; i < len(c.Args); i++ {
@@ -133,7 +133,7 @@ func (c *call) applyHelloOptions() error {
 			return proto.Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
-	if err := c.client.visitor.Known(); access.Passes(err) { // the node has not heard yet who has access
+	if err := c.client.visitor.Known(); access.Passes(err) { // the node has not loaded the cluster's access table yet
 		return err
 	}
 	if !c.client.authenticated {
@@ -146,7 +146,7 @@ func (c *call) applyHelloOptions() error {
 	return nil
 }
 
-// writeServerInfo answers what the server is.
+// writeServerInfo writes the reply to HELLO.
 func (c *call) writeServerInfo() {
 	version := int64(2)
 	if c.RESP3 {
@@ -170,7 +170,8 @@ func (c *call) writeServerInfo() {
 }
 
 func handlePing(c *command.Call) error {
-	if own, ok := c.Session.(*call); ok && !c.RESP3 && own.client.subscriptionCount() > 0 && len(c.Args) < 3 { // it awaits messages
+	// a RESP2 subscriber expects the format of a message
+	if own, ok := c.Session.(*call); ok && !c.RESP3 && own.client.subscriptionCount() > 0 && len(c.Args) < 3 {
 		c.WriteTexts([]string{"pong", string(slices.Concat(c.Args[1:]...))})
 		return nil
 	}

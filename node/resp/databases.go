@@ -15,14 +15,15 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file says which buckets the databases are. Unless the operator has named them, the keys of
-// databases 0 to 7 are grouped by their {tags}, and those of each database from 8 on are one group.
-// A database keeps the bucket that an earlier release has created for it, because the name decides placement.
+// Each Redis database is a bucket. Unless the operator names the buckets, databases 0 to 7 group their keys
+// by {tag}, and in each database from 8 on all keys form one group. A database keeps the bucket that an
+// earlier release created for it, because the bucket's name determines where keys are placed.
 
-// firstSingleGroupDB is the first database whose keys are one group.
+// firstSingleGroupDB is the first database in which all keys form one group.
 const firstSingleGroupDB = 8
 
-// bucketOf returns the bucket of a database: the oldest kind that exists, or the one that is to be created.
+// bucketOf returns the name of a database's bucket. Among the names that different releases use, it picks the
+// oldest that exists, or else the name to create.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
 		e, known := t.Get(name)
@@ -48,8 +49,9 @@ func (s Settings) allBuckets(t bucket.Table) []string {
 	return names
 }
 
-// ensureDatabase creates the bucket of the client's database if it is missing, because reads and writes follow its policy.
-// A bucket's groups and homes are permanent, so a temporary failure must not create one without them.
+// ensureDatabase creates the bucket of the client's database if it is missing, because reads and writes
+// follow the bucket's conflict policy. Whether a bucket has groups and homes cannot be changed later, so a
+// temporary failure must not create it without them.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
 	if known, err := s.checkBucket(c.bucket); known {
@@ -69,14 +71,15 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	if proto.HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // the cluster's default w rules out homes, and groups need them
+		c.bucket = s.Buckets[c.db] // the cluster's default w is too low for homes, which groups require
 		err = s.ensureBucket(ctx, c.bucket)
 	}
 	return err
 }
 
-// createTaggedBucket creates the bucket of a database whose keys are grouped by tags. While a member runs release 0.3, it
-// creates the bucket that such a member would. Another node may have created either one without this node's knowledge.
+// createTaggedBucket creates the bucket of a database whose keys are grouped by tag. While a member runs
+// release 0.3, it uses the name that this member would use. Another node may already have created the bucket
+// under either name without this node knowing.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
 	if known, err := s.checkBucket(c.bucket); known {
@@ -91,30 +94,29 @@ func (c *client) createTaggedBucket(ctx context.Context) error {
 	return err
 }
 
-// ensureBucket makes a bucket unless it is there. Groups of keys need homes.
+// ensureBucket creates a bucket unless it exists. The bucket gets homes if the settings allow that, and a
+// bucket with groups must have them.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
 	if known, err := s.checkBucket(name); known {
 		return err
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
 	_, err := s.Properties.Put(ctx, name, made)
-	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w rules out homes
+	if proto.HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w is too low for homes
 		made.Home = false
 		_, err = s.Properties.Put(ctx, name, made)
 	}
 	return err
 }
 
-// This file says which databases have keys with homes.
-
-// noHomesError is the error for what needs homes where there are none.
+// noHomesError returns the error for a feature that needs homes in a database without them.
 func (c *call) noHomesError(what string) error {
 	return proto.Errorf("%s keys with homes: an admin gives them to this database, for good, by starling bucket set %s --home",
 		what, c.client.bucket)
 }
 
-// Homeless returns the databases that are there and whose keys have no homes, each with what
-// speaks against homes; empty: nothing does.
+// BucketsWithoutHomes returns the existing database buckets that have no homes. It maps each name to the
+// reason why homes cannot be enabled, or to the empty string if they can.
 func (s Settings) Homeless(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.allBuckets(t) {
@@ -125,6 +127,8 @@ func (s Settings) Homeless(t bucket.Table) map[string]string {
 	return all
 }
 
+// obstacleToHomes returns the reason why a bucket with the given properties cannot have homes, or the empty
+// string.
 func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
 	if s.N != 0 && s.N != s.defaults.N && p.N == 0 {
 		return fmt.Sprintf("redis-n=%d is not known to other ports: starling bucket set %s --n %d first", s.N, name, s.N)
@@ -139,8 +143,8 @@ func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
 	return ""
 }
 
-// writeQuorumWithHomes is the count of the port's writes in a bucket with homes: a quorum if the settings ask
-// for less.
+// writeQuorumWithHomes returns w for a bucket with homes: the configured value, raised to a quorum if it is
+// lower.
 func (s Settings) writeQuorumWithHomes(e *bucket.Entry) coordinator.Count {
 	if s.W != (coordinator.Count{}) && s.defaults.CheckHome(bucket.Properties{N: e.N, W: s.W.String()}) != nil {
 		return coordinator.Quorum

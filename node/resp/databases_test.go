@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
-// fixedBuckets are the properties of buckets, as a node knows them.
+// fixedBuckets implements [Buckets] with a table that never changes.
 type fixedBuckets bucket.Table
 
 func (k fixedBuckets) Table() bucket.Table { return bucket.Table(k) }
@@ -28,7 +28,7 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	return table
 }
 
-// Properties of the bucket go before settings of the port, and homes before both.
+// A bucket's properties override the port's settings, and the requirements of homes override both.
 func TestDatabaseOptions(t *testing.T) {
 	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// runCommand answers one command of a connection.
+// runCommand runs one command and appends its reply to the connection's buffer.
 func (c *client) runCommand(args [][]byte) {
 	called := new(call)
 	called.init(c, args)
@@ -17,7 +17,8 @@ func (c *client) runCommand(args [][]byte) {
 	called.runAndReply()
 }
 
-// runAndReply has the command done and answers its error, if there is one.
+// runAndReply runs the command unless it has already failed. If there is an error, it replaces the command's
+// reply with that error.
 func (c *call) runAndReply() {
 	c.server.commands.Add(1)
 	begun := len(c.Buf)
@@ -25,19 +26,19 @@ func (c *call) runAndReply() {
 		c.err = c.Guard(c.runOrQueue)
 	}
 	if c.err != nil {
-		c.Buf = c.Buf[:min(begun, len(c.Buf))] // the answers before are sent if the client has waited
+		c.Buf = c.Buf[:min(begun, len(c.Buf))] // a blocking command has already flushed the earlier replies
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
 }
 
-// runOrQueue does the command, or has it wait for EXEC.
+// runOrQueue runs the command, or queues it if a transaction is open.
 func (c *call) runOrQueue() error {
 	cmd, err := c.resolveCommand()
 	waits := c.client.transaction != nil
 	switch {
 	case err != nil && waits:
-		if c.IsUnsupported() { // it fails for itself, as a command that does not fit its key
+		if c.IsUnsupported() { // like a WRONGTYPE error, this fails only its own command at EXEC
 			return c.queueCommand()
 		}
 		c.client.transaction.aborted = true
@@ -50,7 +51,7 @@ func (c *call) runOrQueue() error {
 	return c.routeCommand(cmd)
 }
 
-// resolveCommand finds the command in the table, if the client may do it.
+// resolveCommand looks up the command, and checks that the state of the connection allows it.
 func (c *call) resolveCommand() (*command.Spec, error) {
 	cmd, err := c.Lookup()
 	switch {
@@ -65,11 +66,12 @@ func (c *call) resolveCommand() (*command.Spec, error) {
 	return cmd, nil
 }
 
-// subscriberCommands are the commands of a client of RESP2 that listens to channels: it could
-// not tell other answers from messages.
+// subscriberCommands are the only commands allowed on a RESP2 connection that has subscriptions. The client
+// could not distinguish other replies from messages.
 var subscriberCommands = []string{"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ping", "quit", "reset"}
 
-// routeCommand does a command that may be done.
+// routeCommand authorizes the command, and then either runs its handler on this node or forwards it to the
+// home of its keys.
 func (c *call) routeCommand(cmd *command.Spec) error {
 	if !c.admitted {
 		if err := c.authorizeCommand(cmd, c.client.bucket); err != nil {
@@ -94,7 +96,8 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 			return err
 		}
 		if decided {
-			// A home with a full disk cannot take over the group, and reads must go on.
+			// A home with a full disk cannot take over a group. Reads must keep working, so they fall through
+			// to the local handler.
 			if err := c.ForwardToHome(site); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
 				return err
 			}
@@ -103,9 +106,9 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 	})
 }
 
-// withAdmission does what concerns keys, once there is room for a request.
+// withAdmission calls do as one admitted request, after making sure that the client's bucket exists.
 func (c *call) withAdmission(do func() error) error {
-	if c.admitted { // with others, whose bucket is ready
+	if c.admitted { // admitted with other commands, for which the bucket already exists
 		return do()
 	}
 	if err := c.server.awaitAdmission(); err != nil {
@@ -122,14 +125,12 @@ func (c *call) withAdmission(do func() error) error {
 	return do()
 }
 
-// This file says where commands are done that concern several keys. Keys of one group have one
-// home, which does the command in one step.
-
 const errCrossGroup = proto.Error("ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names")
 
-// commonHomeKey returns the key at whose home all the named keys can be changed in one step: the only one,
-// or that of their group.
+// commonHomeKey returns the key at whose home all named keys can be changed atomically: the key itself if
+// there is only one, or else the key that represents their group. It returns errCrossGroup if the keys are
+// not in one group.
 func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	site := key(names[0])
@@ -146,7 +147,8 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	return site, nil
 }
 
-// groupHomeKey is common for what may also want other keys of the group.
+// groupHomeKey is like commonHomeKey, but returns the group's key even for a single name. A script needs
+// this, because it may use keys of the group that it has not declared.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	site, err := c.client.commonHomeKey(names)
 	if group, ok := site.Group(); ok {
@@ -155,12 +157,12 @@ func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
 	return site, err
 }
 
-// maxAtomicRead is the most keys of a read that runs at their home. A larger read would hold up the whole group, and
-// might not end within the deadline of one request, so it reads each key separately.
+// maxAtomicRead is the largest number of keys that a read fetches atomically at their home. A larger read
+// would block the whole group and might exceed the deadline of one request, so it reads each key separately.
 const maxAtomicRead = 10_000
 
-// chooseHome returns the key at whose home the command is to be done, if one decides about it. Commands
-// that read or write several keys are atomic if these are one group.
+// chooseHome reports whether the command must run at a home, and returns the key that identifies that home. A
+// command on several keys runs there, atomically, if the keys are in one group.
 func (c *call) chooseHome(cmd *command.Spec) (site kv.Key, yes bool, err error) {
 	if cmd.Keys == command.OneKey {
 		return c.Key(1), cmd.Flags&command.RunsAtHome != 0 || c.readsWatched(), nil
@@ -176,7 +178,7 @@ func (c *call) chooseHome(cmd *command.Spec) (site kv.Key, yes bool, err error) 
 	return site, err == nil && len(names) > 1 && (cmd.Flags&command.Writes != 0 || len(names) <= maxAtomicRead && c.HasHomes()), nil
 }
 
-// keyNames returns the words that are keys.
+// keyNames returns the arguments that are keys.
 func (c *call) keyNames(cmd *command.Spec) (names [][]byte) {
 	for _, at := range cmd.Keys.Positions(c.Args) {
 		names = append(names, c.Args[at])

@@ -1,49 +1,35 @@
-// Package resp serves clients of Redis: they use the cluster at any node, by the
-// commands they know. Commands are made of the operations that HTTP calls, too; nothing is
-// decided here that concerns replicas.
+// Package resp implements the Redis protocol on a node. Clients can connect to any node. Commands are built
+// from the same coordinator operations as the HTTP API, so this package makes no decisions about replication.
 //
-// # From socket to answer
+// This package contains everything that belongs to a connection: buffers, authentication, pipelining, MULTI
+// and WATCH, pub/sub, blocked clients and INFO. The subpackages contain the rest:
 //
-// A [client] reads what has come, the parser parts it into commands without copying them,
-// dispatch finds each in the table and has its handler answer into the buffer of the
-// connection, which is sent once nothing is left to do.
+//   - proto parses commands and encodes replies.
+//   - command defines the command table, and the Call and Session that handlers work with.
+//   - datatypes has the handlers for strings, keys, hashes, sets and sorted sets.
+//   - queues has the handlers for lists and streams.
+//   - executor runs commands at the home of their key.
+//   - coroutine combines the requests of pipelined commands into one batch.
+//   - keyspace turns changes of keys into keyspace notifications.
 //
-// # How a family of commands is added
+// # Terms
 //
-// A family is a file with a table, such as hashes.go, and a test of it. The table goes into
-// families in table.go: that is all. Dispatch, COMMAND, access rights and the page
-// docs/redis.md come from it.
+// Each Redis database is a bucket. The home of a key is the one replica that orders its writes. A group is a
+// set of keys that share a home and can change together atomically. A procedure is a command, script or
+// transaction that runs at the home with exclusive access to its keys. A command is admitted while it
+// occupies one of the node's limited slots for requests.
 //
-//	{
-//		name: "hget", syntax: "key field", arity: 3, flags: reads | fast, keys: OneKey, run: hget,
-//		summary: "Returns the value of a field.",
-//	},
+// # The path of a command
 //
-// The handler gets a call: its words (key, word, value, integer, float, is), the operations
-// (look, edit, remove, and data for the rest) and the answer (int, bulk, array, pairs and
-// so on, which choose between RESP2 and RESP3). An answer is written in the order in which
-// the client reads it: array(2), then its two values.
+// A client's goroutine reads from the socket and parses all complete commands without copying them
+// (client.go). Commands on different keys run concurrently (pipeline.go). Each command is looked up and
+// authorized, and then either handled on this node or forwarded to its home (dispatch.go). Replies collect in
+// the connection's buffer, which is flushed when it is full or no command is left.
 //
-//		func hget(c *call) error {
-//			found, err := c.lookUp(c.key(1), kv.ItemHash, c.args[2])
-//			if err != nil {
-//				return err
-//			}
-//			c.shown(found[0])
-//			return nil
-//		}
+// # Invariants
 //
-//	  - look and edit see to WRONGTYPE: a command works on its own kind if the key has it, and
-//	    fails only if the key has others alone.
-//	  - items.go has what hashes, sets and sorted sets share: readItems, list, drawn, drop. Names
-//	    of items are kept otherwise than they are given: named sees to that.
-//	  - A handler returns errors. Those that clients know are in errors.go, failf makes
-//	    others, and errors of the cluster find their words by themselves. What was answered
-//	    before does not count then.
-//	  - The words of a command are gone once the handler has returned: key, word and value
-//	    copy them.
-//	  - What the command does otherwise than a single Redis goes into differs: it stands on
-//	    the page.
-//
-// Its test stands in resptest, and asks a real node in both protocols.
+//   - Replies are sent in the order of the commands, and commands on the same key run in that order.
+//   - Buffers, unsent replies, queued transactions and subscriptions count towards [Settings.HeldBytes].
+//   - The reply to a write that has taken effect is not replaced by an out-of-memory error.
+//   - A panic in a handler fails only that command.
 package resp

@@ -15,38 +15,39 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Messages reaches the clients of the other live nodes.
+// Messages sends pub/sub messages and queries to the other live nodes.
 type Messages interface {
-	// Publish has the nodes deliver a message, and returns how many clients got it. The message
-	// is of the bucket whose database the sender uses: channels have none.
+	// Publish has the nodes deliver a message, and returns the number of receivers. Channels are shared by
+	// all databases; the bucket is that of the sender's database, and only determines who may receive the
+	// message.
 	Publish(ctx context.Context, bucket string, channel, message []byte) int
 	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
 	PublishBatches(ctx context.Context, batches []executor.Batch)
-	// Audiences returns what [Hub.Audience] of each node that answers makes of the words.
+	// SubscriberCounts calls [Hub.Audience] on the other nodes and returns the results of those that reply.
 	Audiences(ctx context.Context, words []byte) [][]byte
 }
 
-// Hub knows which clients of a node listen to which channels. It is safe for concurrent
-// use.
+// Hub tracks the subscriptions of this node's clients and delivers messages to them. It is safe for
+// concurrent use.
 type Hub struct {
 	mu          sync.Mutex
-	subscribers [2]map[string]map[*client]struct{} // of channels, and of patterns
+	subscribers [2]map[string]map[*client]struct{} // subscribers by channel (index 0) and by pattern (index 1)
 
-	delivered recentIDs // of batches
+	delivered recentIDs // IDs of recently delivered batches
 }
 
-// NewHub returns a hub to which nobody listens.
+// NewHub returns a hub without subscribers.
 func NewHub() *Hub {
 	return &Hub{subscribers: [2]map[string]map[*client]struct{}{{}, {}}}
 }
 
-// Deliver gives a message to the clients of this node who listen and may read the bucket, and
-// returns how many they are.
+// Deliver sends a message to this node's subscribers that may read the bucket, and returns their number.
 func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {
 	return h.deliverMatching(bucket, channel, message, "")
 }
 
-// deliverMatching is [Hub.Deliver] for channels, and for the patterns that begin with patternPrefix.
+// deliverMatching is like [Hub.Deliver], but ignores pattern subscriptions that do not begin with
+// patternPrefix.
 func (h *Hub) deliverMatching(bucket string, channel, message []byte, patternPrefix string) (receivers int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -66,7 +67,8 @@ func (h *Hub) deliverMatching(bucket string, channel, message []byte, patternPre
 	return receivers
 }
 
-// DeliverOnce is [Hub.Deliver] for the parts of a [Batch], unless the hub has recently delivered a batch with that id.
+// DeliverOnce calls [Hub.Deliver] for each message of a [Batch], unless the hub has recently delivered a
+// batch with that id.
 func (h *Hub) DeliverOnce(id uint64, bucket string, parts [][]byte) {
 	if !h.delivered.addIfNew(id) {
 		return
@@ -76,13 +78,14 @@ func (h *Hub) DeliverOnce(id uint64, bucket string, parts [][]byte) {
 	}
 }
 
-// recentIDs remembers at least the last [maxRecentIDs] ids. The zero value is empty, and safe for concurrent use.
+// recentIDs remembers at least the last maxRecentIDs ids. The zero value is an empty set. It is safe for
+// concurrent use.
 type recentIDs struct {
 	mu           sync.Mutex
 	newer, older map[uint64]struct{}
 }
 
-// addIfNew reports whether the id is new.
+// addIfNew records an id and reports whether it was new.
 func (r *recentIDs) addIfNew(id uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -97,19 +100,19 @@ func (r *recentIDs) addIfNew(id uint64) bool {
 	return true
 }
 
-// maxRecentIDs is more batches than a cluster publishes while one request is retried.
+// maxRecentIDs exceeds the number of batches that a cluster publishes while one request is being retried.
 const maxRecentIDs = 1 << 16
 
-// delivery is a message on its way to several clients.
+// delivery is one message that is being sent to several clients. It encodes the message once per format.
 type delivery struct {
 	bucket           string
 	channel, message []byte
-	encoded          map[messageFormat]*sharedMessage // nil: there is no room for it
+	encoded          map[messageFormat]*sharedMessage // a nil entry means that there was no memory for that format
 }
 
-// sendTo sends the message to a client, and returns 1 if it will get it.
+// sendTo queues the message for a client. It returns 1 if the message was queued, and 0 otherwise.
 func (m *delivery) sendTo(c *client, f messageFormat) int {
-	if !c.mayReceive(m.bucket) || c.isCutOff() { // a client with many patterns would cost a copy of the message for each
+	if !c.mayReceive(m.bucket) || c.isCutOff() { // skip a dropped client before each of its patterns costs a copy of the message
 		return 0
 	}
 	f.resp3 = c.info.Load().resp3
@@ -153,13 +156,14 @@ func (m *delivery) releaseAll() {
 	}
 }
 
-// messageFormat is what makes a message differ from client to client.
+// messageFormat holds the properties of a subscription that affect how a message is encoded.
 type messageFormat struct {
 	resp3   bool
-	matched bool // the client listens to a pattern
+	matched bool // the subscription is to a pattern
 	pattern string
 }
 
+// setSubscribed adds or removes a client's subscription to a channel (kind 0) or a pattern (kind 1).
 func (h *Hub) setSubscribed(c *client, kind int, name string, listens bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -179,14 +183,14 @@ func (h *Hub) setSubscribed(c *client, kind int, name string, listens bool) {
 	}
 }
 
-// updateVisitor has the hub go by the token that a client shows now.
+// updateVisitor makes the hub check a client's permissions against the client's current token.
 func (h *Hub) updateVisitor(c *client) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	c.hubVisitor = c.visitor
 }
 
-// hasKeyspaceSubscribers reports whether a client listens to notices of a database.
+// hasKeyspaceSubscribers reports whether a client has subscribed to keyspace notifications for a database.
 func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -200,9 +204,9 @@ func (h *Hub) hasKeyspaceSubscribers(db int) bool {
 	return false
 }
 
-// mayReceive reports whether a client may hear messages of a bucket. It cuts off one that could not
-// begin to listen any more: it may send nothing by which that would be noticed. It is called with
-// the hub's lock held.
+// mayReceive reports whether a client may receive messages published in a bucket. It disconnects a client
+// that has lost the permission to subscribe, because a subscriber may never send another command at which
+// that would be noticed. The caller must hold Hub.mu.
 func (c *client) mayReceive(bucket string) bool {
 	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.Sees(c.subscriptionBucket) {
 		return c.hubVisitor.Sees(bucket)
@@ -211,15 +215,15 @@ func (c *client) mayReceive(bucket string) bool {
 	return false
 }
 
-// subscriberCounts counts clients by the bucket in which they listen, and then by the channel or
-// pattern to which they listen.
+// subscriberCounts holds numbers of subscribers, indexed by their selected bucket and then by channel or
+// pattern.
 type subscriberCounts map[string]map[string]int64
 
-// maxCountsBytes is the length of the longest audience that a node sends to another.
+// maxCountsBytes limits the encoded subscriberCounts that one node sends to another.
 const maxCountsBytes = 16 << 20
 
-// Audience counts clients of this node for another one, which sends the words behind PUBSUB. The
-// answer is empty if it would be too long.
+// Audience counts this node's subscribers for a PUBSUB command on another node. The request holds the encoded
+// arguments that follow PUBSUB. The result is empty if it would be too large.
 func (h *Hub) Audience(words []byte) []byte {
 	p, err := executor.DecodeProcedure(words)
 	if err != nil {
@@ -234,8 +238,8 @@ func (h *Hub) Audience(words []byte) []byte {
 
 const errTooManyChannels = proto.Error("OOM a node has too many channels to list: give PUBSUB CHANNELS a pattern that fewer match")
 
-// countSubscribers counts the clients of this node that the words behind PUBSUB ask for. Words of a later
-// release find nobody.
+// countSubscribers counts this node's subscribers for the arguments that follow PUBSUB. An unknown
+// subcommand, which a later release might send, finds none.
 func (h *Hub) countSubscribers(words [][]byte) subscriberCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -254,7 +258,7 @@ func (h *Hub) countSubscribers(words [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(words) > 1 && proto.CheckPattern(words[1]) != nil { // release 0.3 forwards any pattern
+		if len(words) > 1 && proto.CheckPattern(words[1]) != nil { // release 0.3 forwards patterns without checking them
 			break
 		}
 		for name, clients := range h.subscribers[0] {
@@ -266,7 +270,7 @@ func (h *Hub) countSubscribers(words [][]byte) subscriberCounts {
 	return found
 }
 
-// addClients counts clients that listen to name.
+// addClients counts the given clients as subscribers of name.
 func (a subscriberCounts) addClients(name string, clients map[*client]struct{}) {
 	for c := range clients {
 		if a[c.subscriptionBucket] == nil {
@@ -303,8 +307,8 @@ func decodeSubscriberCounts(b []byte) (subscriberCounts, error) {
 	return a, rd.Close()
 }
 
-// countClusterSubscribers has all nodes count the clients that the command asks for. Clients count if the asking
-// client may read the database in which they listen.
+// countClusterSubscribers returns the number of subscribers on all nodes for each channel or pattern that the
+// PUBSUB command selects. It counts only subscribers whose database the requesting client may read.
 func (c *call) countClusterSubscribers() (map[string]int64, error) {
 	all := []subscriberCounts{c.server.Hub.countSubscribers(c.Args[1:])}
 	for _, b := range c.server.Messages.Audiences(c.Ctx, executor.Procedure{Args: c.Args[1:]}.Encode()) {

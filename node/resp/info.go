@@ -86,7 +86,7 @@ func handleACLWhoAmI(c *command.Call) error {
 	return nil
 }
 
-// handleRole answers what a Redis without replicas does: clients of sentinels go by it.
+// handleRole replies like a Redis master without replicas. Sentinel clients check this reply.
 func handleRole(c *command.Call) error {
 	c.WriteArray(3)
 	c.WriteText("master")
@@ -113,7 +113,7 @@ func handleWait(c *call) error {
 	return nil
 }
 
-// configValues are those that clients of Redis ask for.
+// configValues returns the Redis configuration parameters that clients commonly request.
 func (c *call) configValues() [][2]string {
 	return [][2]string{
 		{"appendonly", "yes"},
@@ -151,7 +151,7 @@ func handleConfigSet(c *call) error {
 		if i+1 == len(c.Args) {
 			return proto.WrongArity("config|set")
 		}
-		if name == "notify-keyspace-events" { // who listens is told
+		if name == "notify-keyspace-events" { // keyspace notifications are always on
 			continue
 		}
 		if !strings.Contains(name, "-max-") || strings.HasPrefix(name, "proto-") {

@@ -9,30 +9,31 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Programs on a key run one after the other. A node has a few of them under way, so that the
-// owner always has the next at hand. The others wait here, and do not count as requests
-// meanwhile: they take no place from those on other keys, neither at this node nor at the owner.
+// Procedures on one key run sequentially at its home. A node keeps only a few in flight per key, enough that
+// the home always has the next one ready. The others wait on this node and give up their admission meanwhile,
+// so that a busy key takes no capacity from other keys, either here or at the home.
 const (
-	maxBlockedAttempts = 16               // of blocked clients, for one key
-	maxQueuedPerKey    = 1000             // for one key
-	maxAdmittedPerKey  = 64               // of these, commands that count all the same: others came with them
-	keyQueueTimeout    = 10 * time.Second // longer than most clients wait
+	maxBlockedAttempts = 16               // concurrent attempts of blocked clients per key
+	maxQueuedPerKey    = 1000             // commands that wait or are in flight per key
+	maxAdmittedPerKey  = 64               // of those, commands that keep their admission because they share it with others
+	keyQueueTimeout    = 10 * time.Second // maximum wait for a permit; longer than the timeout of most clients
 )
 
-// keyLimiter are the keys on which programs are under way. The zero turns is ready, and safe for
+// keyLimiter limits the number of concurrent requests per key. The zero value is ready to use, and safe for
 // concurrent use.
 type keyLimiter struct {
 	mu   sync.Mutex
 	keys map[kv.Key]*keyQueue
 }
 
-// keyQueue is what the programs on a key wait for: a place among those under way.
+// keyQueue is the semaphore of one key.
 type keyQueue struct {
 	permits         chan struct{}
-	total, admitted int // that wait or are under way; guarded by turns.mu
+	total, admitted int // commands that wait or are in flight, and those of them that keep their admission; guarded by keyLimiter.mu
 }
 
-// joinQueue returns nil if so many wait already. The first to join a key sets the number of its places.
+// joinQueue registers a request for a key and returns the key's queue, or nil if the queue is full. The first
+// request for a key sets the number of permits.
 func (t *keyLimiter) joinQueue(key kv.Key, places int, inside bool, most int) *keyQueue {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -65,8 +66,8 @@ func (t *keyLimiter) leaveQueue(key kv.Key, at *keyQueue, inside bool) {
 	}
 }
 
-// limitAttempt has a client look for something under a key once few others do. Clients that wait for such a turn are
-// no requests, and take no turns from others.
+// limitAttempt runs an attempt of a blocked client once a permit for the key is free. Clients that wait for
+// the permit hold no admission, and do not compete with ordinary commands.
 func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, look func() error) error {
 	at := t.joinQueue(key, maxBlockedAttempts, false, math.MaxInt)
 	defer t.leaveQueue(key, at, false)
@@ -79,7 +80,7 @@ func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, look func() e
 	return look()
 }
 
-// withKeyPermit sends a program on a key by send, once it may be.
+// withKeyPermit calls send once a permit for the key is free.
 func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	turns, inside := &c.server.keyLimiter, c.admitted
 	at := turns.joinQueue(key, c.server.Programs.ProgramsPerKey(), inside, maxQueuedPerKey)
@@ -89,7 +90,7 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	defer turns.leaveQueue(key, at, inside)
 	select {
 	case at.permits <- struct{}{}:
-	default: // hardly ever
+	default: // rare: all permits are in use
 		if err := c.awaitPermit(at); err != nil {
 			return err
 		}
@@ -98,8 +99,8 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	return send()
 }
 
-// awaitPermit takes a place once there is one. The command does not count as a request meanwhile,
-// unless others came with it.
+// awaitPermit waits for a permit. The command gives up its admission meanwhile, unless it shares the
+// admission with other commands.
 func (c *call) awaitPermit(at *keyQueue) error {
 	if !c.admitted {
 		c.server.Leave()

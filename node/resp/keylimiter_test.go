@@ -18,7 +18,8 @@ type limitedPrograms struct{ executor.Programs }
 
 func (limitedPrograms) ProgramsPerKey() int { return 16 }
 
-// Whoever waits for a busy key takes no place from others, and is refused in good time.
+// Commands that wait for a busy key give up their admission, and are refused immediately when the key's queue
+// is full.
 func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
@@ -62,7 +63,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	})
 }
 
-// Commands that came with others count all the while: few of them may wait.
+// Pipelined commands keep their admission while they wait for a busy key, so only a few of them may wait.
 func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{Options: Options{Programs: limitedPrograms{}}, base: t.Context()}

@@ -22,32 +22,32 @@ import (
 	"github.com/starling-kv/starling/node/resp/keyspace"
 )
 
-// Settings are what the operator chooses.
+// Settings is the operator's configuration of the Redis port.
 type Settings struct {
-	// Listen is the address of the port, host:port. Empty: there is none.
+	// Listen is the address to listen on, as host:port. If it is empty, the node has no Redis port.
 	Listen string
-	// Buckets hold the databases, the first that of number 0. Default: redis-0 to redis-15, as far as
-	// they exist, and else those with groups of keys.
+	// Buckets names the bucket of each database, starting with database 0. The default is redis-0 to redis-15
+	// where these exist, and otherwise their variants with key groups.
 	Buckets []string
-	// N, R, W and Durability apply to all commands. Default: those of the cluster.
+	// N, R, W and Durability apply to all commands. They default to the cluster's settings.
 	N          int
 	R, W       coordinator.Count
 	Durability coordinator.Durability
-	// Connections is how many there are at most. Default 10000.
+	// Connections is the maximum number of connections. The default is 10000.
 	Connections int
-	// HeldBytes bounds the memory of commands that are being received and of answers,
-	// beside what each connection always has. Default 64 MiB.
+	// HeldBytes limits the memory for incoming commands and unsent replies, apart from a small fixed buffer
+	// per connection. It is the flag redis-memory. The default is 64 MiB.
 	HeldBytes int
 
-	grouped  bool                 // nobody has named the buckets
-	defaults coordinator.Defaults // what the cluster does
+	grouped  bool                 // the buckets have their default names, so new ones get key groups
+	defaults coordinator.Defaults // the cluster's default quorum settings
 }
 
-// defaultDatabases is how many there are unless the operator names them.
+// defaultDatabases is the number of databases if the operator names no buckets.
 const defaultDatabases = 16
 
-// WithDefaults returns complete settings, or says what is wrong with them. otherwise is
-// what the cluster does.
+// WithDefaults fills in missing settings, using the cluster's defaults where needed, and validates the
+// result.
 func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error) {
 	if len(s.Buckets) == 0 {
 		s.grouped = true
@@ -56,7 +56,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 		}
 	}
 	for i, name := range s.Buckets {
-		if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // any name will do
+		if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // the key's name is a placeholder
 			return s, fmt.Errorf("redis-buckets: %w", err)
 		}
 		if slices.Contains(s.Buckets[:i], name) {
@@ -74,7 +74,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 	return s, s.checkQuorums()
 }
 
-// checkQuorums refuses counts with which a read could miss a write.
+// checkQuorums rejects values of n, r and w with which a read could miss an earlier write.
 func (s Settings) checkQuorums() error {
 	otherwise := s.defaults
 	n, r, w := cmp.Or(s.N, otherwise.N), cmp.Or(s.R, otherwise.R, coordinator.Quorum), cmp.Or(s.W, otherwise.W, coordinator.Quorum)
@@ -90,16 +90,15 @@ func (s Settings) checkQuorums() error {
 	return err
 }
 
-// Buckets are the properties that all nodes know. Their methods return at once, but for
-// Put.
+// Buckets gives access to the cluster's bucket properties. Table does not block, but Put may.
 type Buckets interface {
 	Table() bucket.Table
 	Put(ctx context.Context, name string, c bucket.Change) (unheard []string, err error)
 }
 
-// Options say what a [Server] works with. All fields are needed.
+// Options holds the configuration and dependencies of a [Server]. Fields are required unless noted otherwise.
 type Options struct {
-	Settings // complete: see [Settings.WithDefaults]
+	Settings // must be the result of [Settings.WithDefaults]
 
 	Gate     *access.Gate
 	Audit    *audit.Log
@@ -107,47 +106,43 @@ type Options struct {
 	Hub      *Hub
 	Messages Messages
 	Waits    *Waits
-	Watcher  keyspace.Watcher // nil: there are no keyspace notifications
+	Watcher  keyspace.Watcher // nil disables keyspace notifications
 	Programs executor.Programs
 	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
 	HasOldMember func(context.Context) bool
 	Scripts      Scripts
 	KV           Cluster
-	Clock        *kv.Clock // gives and judges the ends of keys
+	Clock        *kv.Clock // sets and checks the expiry of keys
 	Properties   Buckets
-	// Enter waits until there is room for a request, and returns how long, or why there is
-	// none. Leave gives the room back.
+	// Enter waits until the node can admit another request, and returns an error if it stays overloaded.
+	// Leave must be called when an admitted request ends.
 	Enter func() error
 	Leave func()
-	// MaxValue is the largest value, in bytes.
+	// MaxValue is the size limit of a value, in bytes.
 	MaxValue int
-	Version  string // of the program
-	Node     string // its name
+	Version  string // Starling version, for INFO
+	Node     string // name of this node, for INFO
 	Log      *zap.Logger
 }
 
-// Limits of a command before the client has said who it is.
+// Limits on the commands of a client that has not authenticated.
 const (
 	unauthenticatedMaxArgs     = 10
 	unauthenticatedMaxArgBytes = 16 << 10
 )
 
-// Times that a client has to send the rest of a command, or to take answers: some seconds
-// and what the bytes take at a slow rate.
+// A client must send the rest of a command, or read its replies, within a grace period plus the time that the
+// bytes take at a minimum rate.
 const (
 	transferGrace   = 10 * time.Second
-	minTransferRate = 64 << 10 // bytes a second
+	minTransferRate = 64 << 10 // bytes per second
 )
 
 func transferTimeout(n int) time.Duration {
 	return transferGrace + time.Duration(n)*time.Second/minTransferRate
 }
 
-// Work that is done at once runs in coroutines. Each stops at its first look or edit, the cluster gets all of these as one
-// batch, and each goes on with its answer. A coroutine that has more to wait for goes on in a goroutine. With a goroutine
-// for each from the beginning, a pipelined GET costs 1.7 times as much.
-
-// Cluster is the KV of connections.
+// Cluster is the store of client connections. In addition to single requests it accepts batches.
 type Cluster interface {
 	command.Store
 	Batch(ctx context.Context, all []*coordinator.Request)

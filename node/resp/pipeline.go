@@ -14,13 +14,13 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Commands that have come together are done at once: each key, or group of keys, has a lane, in which its commands
-// keep their order. All commands are answered in the order in which they came.
+// Commands that arrive together run concurrently. Each key, or group of keys, gets a lane in which its
+// commands keep their order. Replies are sent in the order in which the commands arrived.
 
-// maxConcurrent bounds how many commands of a connection are under way.
+// maxConcurrent limits the number of commands of one connection that run at the same time.
 const maxConcurrent = 128
 
-// runBatch does what was asked.
+// runBatch runs the commands in c.batch and buffers their replies.
 func (c *client) runBatch() {
 	for batch := c.batch; len(batch) > 0 && c.flushIfFull(); {
 		n := 0
@@ -37,7 +37,7 @@ func (c *client) runBatch() {
 	}
 }
 
-// flushIfFull reports whether there is more to do for the client. Many answers are sent before.
+// flushIfFull flushes the reply buffer if it is large, and reports whether the connection should continue.
 func (c *client) flushIfFull() bool {
 	if !c.closing && len(c.reply.Buf) >= flushThreshold && c.flush() != nil {
 		c.closing = true
@@ -60,20 +60,21 @@ func (c *client) runSingle(a parsedCommand) {
 	}
 }
 
-// canPipeline reports whether the state of the connection allows several commands to be under way.
+// canPipeline reports whether the state of the connection allows commands to run concurrently.
 func (c *client) canPipeline() bool {
 	return c.transaction == nil && c.watched == nil && c.replyMode == replyOn && c.authenticated && c.subscriptionCount() == 0
 }
 
-// concurrentPrefix returns how many of the next n commands can be done at once.
+// concurrentPrefix returns how many of the next n commands can run concurrently.
 func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
 	if n < 2 {
 		return 0
 	}
-	if known, err := c.server.checkBucket(c.bucket); !known || err != nil { // the first command may choose another bucket
+	// the first command creates the bucket, and may choose another name for it
+	if known, err := c.server.checkBucket(c.bucket); !known || err != nil {
 		return 0
 	}
-	loads := false // a script, which those behind may name
+	loads := false // an earlier command is EVAL, and a later EVALSHA may depend on its script
 	for i := range min(n, maxConcurrent) {
 		args := words(i)
 		if args == nil {
@@ -96,7 +97,7 @@ func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
 	return min(n, maxConcurrent)
 }
 
-// runPipelined answers commands that can be done at once.
+// runPipelined runs commands concurrently and buffers their replies in order.
 func (c *client) runPipelined(batch []parsedCommand) {
 	calls := make([]call, len(batch))
 	for i, a := range batch {
@@ -112,15 +113,16 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	}
 }
 
-// runConcurrently does commands at once, each with a reply of its own. They count as one request: a client that sends
-// many together should not be refused some.
+// runConcurrently runs commands concurrently, each with its own reply buffer. They are admitted as one
+// request, so that overload does not reject only some commands of a pipeline.
 func (c *client) runConcurrently(calls []call) {
 	replies, enters := make([]proto.Reply, len(calls)), false
 	for i := range calls {
 		one := &calls[i]
 		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
 		if !one.admitted && one.err == nil {
-			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket) // which counts requests, and so is asked once
+			// authorization counts requests, so it must happen only once
+			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket)
 			enters = enters || one.err == nil
 		}
 	}
@@ -137,17 +139,18 @@ func (c *client) runConcurrently(calls []call) {
 	c.server.coroutines.Run(len(lanes), func(on *coroutine.Coroutine, i int) { lanes[i].runCommands(on) })
 }
 
-// lane has commands that are done one after the other.
+// lane is a sequence of commands that run in order.
 type lane struct {
-	homeKey kv.Key // their key, or that of their group
+	homeKey kv.Key // the commands' key, or the key that represents their group
 	calls   []*call
 }
 
-// assignLanes parts commands by their keys. All commands on a group share a lane unless they only read one key each: a worker
-// that finds the id of a job in a list must find the job that was written before.
+// assignLanes distributes commands over lanes by key. All commands on a group share a lane unless each only
+// reads one key. For example, a worker that finds a job's ID in a list must also find the job that was
+// written before.
 func (c *client) assignLanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
-	var whole map[string]bool // by the names of groups
+	var whole map[string]bool // names of the groups whose commands share one lane
 	for i := range calls {
 		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
@@ -189,8 +192,8 @@ func (l lane) runCommands(on *coroutine.Coroutine) {
 	}
 }
 
-// retryAfterFlush does a command for whose answer those beside it have left no room: they are
-// sent first.
+// retryAfterFlush repeats a read that ran out of memory because of the commands next to it. It first sends
+// their replies, which frees that memory.
 func (c *client) retryAfterFlush(one *call) {
 	if c.closing = c.closing || c.flush() != nil; !c.closing {
 		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
@@ -199,13 +202,15 @@ func (c *client) retryAfterFlush(one *call) {
 }
 
 const (
-	// maxSeriesCommands and maxSeriesBytes bound what is sent again when the home does only the first commands.
+	// maxSeriesCommands and maxSeriesBytes limit how much must be sent again if the home runs only the first
+	// commands of a series.
 	maxSeriesCommands = 32
 	maxSeriesBytes    = 1 << 20
 )
 
-// buildSeries returns the first commands of the lane as the home can do them together; none unless several are, and one
-// writes. Reads that may take long are left out: all writes of the key would wait for them.
+// buildSeries returns the leading commands of the lane that the home can run as one procedure. It returns nil
+// unless there are at least two and one of them writes. It stops at a read that may be slow, because all
+// writes to the key would wait for it.
 func (l lane) buildSeries() (all []executor.Procedure) {
 	if len(l.calls) < 2 || !l.calls[0].HasHomes() {
 		return nil
@@ -234,7 +239,8 @@ func (l lane) buildSeries() (all []executor.Procedure) {
 	return all
 }
 
-// runSeries answers the first commands of the lane by a series, and returns how many; 0: the first is to go alone.
+// runSeries runs the leading commands of the lane as one procedure at their home, and returns how many got a
+// reply. If it returns 0, the first command must run on its own.
 func (l lane) runSeries() (n int) {
 	commands := l.buildSeries()
 	if commands == nil {
@@ -261,8 +267,9 @@ func (l lane) runSeries() (n int) {
 	return n
 }
 
-// commandsFailedBy returns how many commands of a series have its error. If nothing was stored, the other commands get their own
-// attempt. So does the first where a program is refused and a plain command may not be.
+// commandsFailedBy returns how many commands of a series fail with the series' error. If nothing was stored,
+// the later commands get their own attempt. So does the first, if the error might not occur for a single
+// command.
 func commandsFailedBy(err error, commands int) int {
 	switch e, ours := errors.AsType[*kv.Error](err); {
 	case !ours || e.Outcome != kv.NotApplied:

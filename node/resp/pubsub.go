@@ -58,7 +58,7 @@ func subscriptionKind(patterns bool) int {
 	return 0
 }
 
-// maxChannels bounds to how much a client listens.
+// maxChannels limits the number of channels and patterns to which one client subscribes.
 const maxChannels = 10_000
 
 func subscribeHandler(patterns bool) func(*call) error {
@@ -71,7 +71,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 			return err
 		}
 		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
-		// No message comes before the answer.
+		// The confirmation must reach the client before the first message.
 		return c.client.flushBeforePushes(func() {
 			for i := 1; i < len(c.Args); i++ {
 				name := c.Text(i)
@@ -89,8 +89,8 @@ func subscribeHandler(patterns bool) func(*call) error {
 	}
 }
 
-// subscriptionBytes returns how much of redis-memory a subscription takes. Names of ordinary length are free, because
-// maxChannels limits their number.
+// subscriptionBytes returns the memory to reserve for a subscription. Names of ordinary length need no
+// reservation, because maxChannels limits their number.
 func subscriptionBytes[Name string | []byte](name Name) int {
 	const free = 256
 	return max(0, len(name)-free)
@@ -160,12 +160,12 @@ func (c *call) writeSubscriptionReply(word, name string) {
 	c.WriteInt(c.client.subscriptionCount())
 }
 
-// subscriptionCount is to how many channels and patterns the client listens.
+// subscriptionCount returns the number of channels and patterns to which the client is subscribed.
 func (c *client) subscriptionCount() int64 {
 	return int64(len(c.subscriptions[0]) + len(c.subscriptions[1]))
 }
 
-// unsubscribeAll ends all that the client listens to.
+// unsubscribeAll ends all of the client's subscriptions.
 func (c *client) unsubscribeAll() {
 	for kind, names := range c.subscriptions {
 		for name := range names {
@@ -180,7 +180,7 @@ func handlePublish(c *command.Call) error {
 	return nil
 }
 
-// Publish sends messages, each behind its channel, and returns how many clients got them.
+// Publish implements [command.Session].
 func (c *call) Publish(messages [][]byte) (receivers int64) {
 	for m := range slices.Chunk(messages, 2) {
 		here := c.server.Hub.Deliver(c.client.bucket, m[0], m[1])
@@ -189,9 +189,9 @@ func (c *call) Publish(messages [][]byte) (receivers int64) {
 	return receivers
 }
 
-// publishReturned sends the messages that have come with the reply of a program.
+// publishReturned sends the pub/sub messages that came back with the reply of a procedure.
 func (c *call) publishReturned(b executor.Batch) {
-	if b.ID == 0 { // there is no home, or it runs release 0.3
+	if b.ID == 0 { // the bucket has no homes, or the home runs release 0.3
 		c.Publish(b.Parts)
 		return
 	}

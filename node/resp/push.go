@@ -10,18 +10,18 @@ import (
 	"go.uber.org/zap"
 )
 
-// sharedMessage is a message in a form in which clients take it. All who hear it share its bytes. They
-// count towards redis-memory until the last of them has taken it.
+// sharedMessage is an encoded pub/sub message whose bytes all receivers share. It counts towards redis-memory
+// until the last reference is released.
 type sharedMessage struct {
 	server *Server
 	b      []byte
-	refs   atomic.Int32 // clients on their way to whom it is, and who makes it
+	refs   atomic.Int32 // one reference for each client that has it queued, and one for its creator
 }
 
-// messageOverhead is about what a letter takes beside its bytes.
+// messageOverhead is the approximate memory of a sharedMessage apart from its bytes.
 const messageOverhead = 64
 
-// newSharedMessage returns nil if there is no room.
+// newSharedMessage returns a message with one reference, or nil if there is no memory for it.
 func (s *Server) newSharedMessage(b []byte) *sharedMessage {
 	if s.reserveMemory(len(b)+messageOverhead) != nil {
 		return nil
@@ -37,20 +37,19 @@ func (l *sharedMessage) release() {
 	}
 }
 
-// pushQueue are messages on their way to a client, beside the answers to its commands.
+// pushQueue holds the pub/sub messages that are waiting to be sent to one client.
 type pushQueue struct {
-	writing sync.Mutex // held while something is sent
+	writing sync.Mutex // held during every write to the connection
 
 	mu      sync.Mutex
 	queue   []*sharedMessage
-	size    int  // of their bytes
-	sending bool // a goroutine takes what is waiting
-	closed  bool // nothing is taken any more
+	size    int  // total bytes of the queued messages
+	sending bool // a goroutine is draining the queue
+	closed  bool // the client was dropped, and the queue accepts no more messages
 }
 
-// enqueuePush has a message sent, and reports whether the client will get it, or the end of its
-// connection. It does not wait for the client: one that is too far behind is cut off, as a
-// Redis does.
+// enqueuePush queues a message for the client and reports whether it did. It never blocks: as in Redis, a
+// client that is too far behind is disconnected.
 func (c *client) enqueuePush(l *sharedMessage) bool {
 	c.pushes.mu.Lock()
 	defer c.pushes.mu.Unlock()
@@ -71,7 +70,7 @@ func (c *client) enqueuePush(l *sharedMessage) bool {
 	return true
 }
 
-// dropSubscriber closes the connection of a client that would miss a message. The lock of its pushes is held.
+// dropSubscriber disconnects a client that would otherwise miss a message. The caller must hold c.pushes.mu.
 func (c *client) dropSubscriber() {
 	c.pushes.closed = true
 	for _, l := range c.pushes.queue {
@@ -81,10 +80,10 @@ func (c *client) dropSubscriber() {
 	_ = c.raw.Close()
 }
 
-// pushBatchBytes is about how much is sent to a client before more is taken from what waits.
+// pushBatchBytes is the approximate size of the messages that are written to a client at a time.
 const pushBatchBytes = 64 << 10
 
-// takeBatch returns the next messages to send, and ends the sending if there are none.
+// takeBatch removes and returns the next messages to send. If there are none, it marks the queue as idle.
 func (p *pushQueue) takeBatch() (some []*sharedMessage) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -99,7 +98,7 @@ func (p *pushQueue) takeBatch() (some []*sharedMessage) {
 	return some
 }
 
-// sendPushes sends what is waiting, and ends when there is no more.
+// sendPushes sends queued messages until the queue is empty.
 func (c *client) sendPushes() {
 	for some := c.pushes.takeBatch(); len(some) > 0; some = c.pushes.takeBatch() {
 		parts, size := make(net.Buffers, len(some)), 0
@@ -125,11 +124,11 @@ func (c *client) sendPushes() {
 	}
 }
 
-// slowSubscriberBytes is how far a client is behind with its messages that is closed for the room they take.
+// slowSubscriberBytes is the backlog from which a subscriber may be disconnected to free memory.
 const slowSubscriberBytes = 64 << 10
 
-// dropSlowestSubscriber closes the client that is furthest behind with its messages, if there is room for so
-// many bytes more once all are closed that are slow.
+// dropSlowestSubscriber disconnects the subscriber with the largest backlog, and reports whether it did. It
+// does nothing if n more bytes would not fit even without any slow subscriber.
 func (s *Server) dropSlowestSubscriber(n int) bool {
 	var slowest *client
 	most, all := 0, int64(0)
@@ -153,8 +152,8 @@ func (s *Server) dropSlowestSubscriber(n int) bool {
 	return true
 }
 
-// flushBeforePushes sends the answers so far and what fn adds to them before any message that comes
-// meanwhile.
+// flushBeforePushes calls fn and sends all buffered replies, including those of fn, before any message that
+// is published meanwhile.
 func (c *client) flushBeforePushes(fn func()) error {
 	c.pushes.writing.Lock()
 	defer c.pushes.writing.Unlock()

@@ -16,7 +16,8 @@ import (
 	"github.com/starling-kv/starling/internal/workerpool"
 )
 
-// Clients that do not take their messages make way for others, and nobody else is cut off.
+// Subscribers that do not read their messages are disconnected when memory is needed, and other clients are
+// unaffected.
 func TestSlowSubscribersAreDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		open := func() (access.Table, access.Hearing) { return access.Table{}, access.Heard }

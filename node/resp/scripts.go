@@ -58,19 +58,19 @@ var scriptCommands = []command.Spec{
 	},
 }
 
-// scriptKeys is where scripts have their key.
+// scriptKeys describes the keys of EVAL and its variants.
 var scriptKeys = command.KeySpec{CountAt: 2}
 
-// Scripts keeps scripts at all nodes. Its methods are safe for concurrent use.
+// Scripts is the cluster-wide cache of Lua scripts. Its methods are safe for concurrent use.
 type Scripts interface {
-	// Keep keeps a script at this node, Load at all that are alive.
+	// Keep compiles a script and caches it on this node. Load does so on all live nodes.
 	Keep(source string) (*lua.Script, error)
 	Load(ctx context.Context, source string) (*lua.Script, error)
-	// Find returns a script that any live node knows, nil if there is none.
+	// Find returns the script with the given SHA from any live node, or nil.
 	Find(ctx context.Context, sha string) *lua.Script
-	// Known says which scripts any live node knows.
+	// Known reports for each SHA whether a live node has the script.
 	Known(ctx context.Context, shas []string) []bool
-	// Flush has all nodes forget their scripts.
+	// Flush empties the script cache of all nodes.
 	Flush(ctx context.Context) error
 }
 
@@ -95,7 +95,7 @@ func (c *call) resolveScript() (executor.EvalRequest, error) {
 	if name := command.Lower(c.Args[0]); name == executor.NameEval || name == executor.NameEvalRO {
 		e.Script, err = c.server.Scripts.Keep(c.Text(1))
 	} else {
-		c.coroutine.Detach() // other nodes may be asked for it
+		c.coroutine.Detach() // Find may send requests to other nodes
 		e.Script = c.server.Scripts.Find(c.Ctx, c.Text(1))
 		if e.Script == nil {
 			return e, proto.Error("NOSCRIPT No matching script. Please use EVAL.")
@@ -107,7 +107,8 @@ func (c *call) resolveScript() (executor.EvalRequest, error) {
 	return e, nil
 }
 
-// evalAtHome sends the script to an owner of the keys. It may use others of their group, too.
+// evalAtHome forwards a script to the home of the named keys. The script may also use other keys of their
+// group.
 func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
 	site, err := c.groupHomeKey(names)
 	if err != nil {
@@ -118,8 +119,8 @@ func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
 	return c.ForwardToHome(site)
 }
 
-// evalWithoutKey runs a script that declares no key. If it turns out to use one all the
-// same, it is run there.
+// evalWithoutKey runs a script that declares no keys on this node. If the script uses a key anyway, it is run
+// again at that key's home.
 func (c *call) evalWithoutKey(e executor.EvalRequest) error {
 	if err := c.client.checkOverdraft(); err != nil {
 		return err
@@ -170,7 +171,8 @@ func handleScriptKill(*command.Call) error {
 	return proto.Error("NOTBUSY No scripts in execution right now.")
 }
 
-// noteScript records scripts whose sources are in the program that c will send.
+// noteScript records that the procedure which c will send contains the source of s, so that the source can be
+// replaced by its SHA. A nil script is ignored.
 func (c *call) noteScript(s *lua.Script) {
 	if s != nil && len(s.Source) >= executor.MinShortenedSource && len(c.scripts) < executor.MaxShortenedScripts && !slices.Contains(c.scripts, s) {
 		c.scripts = append(c.scripts, s)

@@ -21,19 +21,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Server answers clients of Redis at one node. It is safe for concurrent use.
+// Server serves the Redis clients of one node. It is safe for concurrent use.
 type Server struct {
 	Options
 
-	options    coordinator.Options // of all requests
+	options    coordinator.Options // default quorum options of all requests
 	table      *command.Table
 	env        command.Env
-	reserved   atomic.Int64 // bytes, see Settings.HeldBytes
-	ids        atomic.Int64 // of clients
-	commands   atomic.Int64 // that were answered
+	reserved   atomic.Int64 // bytes of memory in use, limited by Settings.HeldBytes
+	ids        atomic.Int64 // last client ID that was assigned
+	commands   atomic.Int64 // number of commands processed
 	failures   [len(FailureCodes)]atomic.Uint64
 	started    time.Time
-	creating   chan struct{} // holds a token while a bucket is being made
+	creating   chan struct{} // semaphore held while the bucket of a database is being created
 	keyLimiter keyLimiter
 	coroutines coroutine.Pool
 	notifier   keyspace.Notifier
@@ -42,10 +42,10 @@ type Server struct {
 	base    context.Context //nolint:containedctx // the parent of all commands
 	conns   *listener.Conns[*client]
 	port    listener.Port
-	workers *workerpool.Crew // of the clients
+	workers *workerpool.Crew // runs background work for the clients
 }
 
-// New returns a server without listeners. Close it to end what it serves.
+// New returns a server that has no listeners yet. The caller must call [Server.Close].
 func New(o Options) *Server {
 	s := &Server{
 		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
@@ -65,11 +65,11 @@ func New(o Options) *Server {
 	return s
 }
 
-// Serve answers clients who connect to ln until the server is closed, and then returns
-// nil; or until ln fails, and then returns why. It closes ln.
+// Serve accepts clients on ln, and closes ln when it returns. It returns nil after [Server.Close], or the
+// error if ln fails.
 func (s *Server) Serve(ln net.Listener) error { return s.conns.Serve(ln, s.acceptClient) }
 
-// acceptClient begins to serve a client, or refuses it if there are too many.
+// acceptClient starts serving a connection, or refuses it if there are too many.
 func (s *Server) acceptClient(conn net.Conn) {
 	c := newClient(s, conn)
 	if c.guest = s.conns.Enter(c, conn, &s.port, false); c.guest != nil {
@@ -81,31 +81,31 @@ func (s *Server) acceptClient(conn net.Conn) {
 	_ = conn.Close()
 }
 
-// removeClient is called by a client when it has ended.
+// removeClient unregisters a client whose connection has ended.
 func (s *Server) removeClient(c *client) {
 	c.guest.Leave()
 	s.conns.Leave(c)
 }
 
-// sortedClients returns the clients there are, by their ids.
+// sortedClients returns the connected clients, sorted by ID.
 func (s *Server) sortedClients() []*client {
 	return slices.SortedFunc(slices.Values(s.conns.All()), func(a, b *client) int { return int(a.id - b.id) })
 }
 
-// Close stops listening, lets the commands that have come in be answered, and closes the
-// connections. When ctx ends first, it cuts them, and returns the reason of ctx.
+// Close stops listening, waits for the replies to commands that have already arrived, and closes the
+// connections. If ctx ends first, it closes them immediately and returns the context's error.
 func (s *Server) Close(ctx context.Context) error {
 	ended, err := s.conns.Close(ctx)
 	s.notifier.Wait()
-	if ended { // nobody asks the crew for anything any more
+	if ended { // all clients have ended, so no new work can be submitted
 		s.workers.Close()
 		s.coroutines.Close()
 	}
 	return err
 }
 
-// reserveMemory makes room for so many bytes more, which release gives back. Clients that are behind
-// with their messages make way for others.
+// reserveMemory reserves n bytes of redis-memory, which releaseMemory gives back. If necessary, it
+// disconnects slow subscribers to free memory.
 func (s *Server) reserveMemory(n int) error {
 	err := s.reserveWithin(n, s.HeldBytes)
 	for err != nil && s.dropSlowestSubscriber(n) {
@@ -114,7 +114,7 @@ func (s *Server) reserveMemory(n int) error {
 	return err
 }
 
-// reserveWithin is reserve for who may use less than all there is.
+// reserveWithin reserves n bytes unless the total would exceed limit.
 func (s *Server) reserveWithin(n, most int) error {
 	if s.reserved.Add(int64(n)) > int64(most) {
 		s.releaseMemory(n)
@@ -125,7 +125,7 @@ func (s *Server) reserveWithin(n, most int) error {
 
 func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 
-// checkBucket reports whether a bucket exists, and if so, what speaks against it.
+// checkBucket reports whether a bucket exists, and returns an error if it cannot serve as a Redis database.
 func (s *Server) checkBucket(name string) (known bool, err error) {
 	e, known := s.Properties.Table().Get(name)
 	if known = known && !e.Deleted; known && e.Policy() != bucket.LWW {
@@ -135,11 +135,13 @@ func (s *Server) checkBucket(name string) (known bool, err error) {
 	return known, err
 }
 
-// admissionTimeout is how long commands wait for room before they are refused. Clients of Redis do
-// not come again by themselves, and each connection has one batch of them under way.
+// admissionTimeout is how long commands wait for admission before they are refused. It can be long, because
+// each connection has only one batch of commands in progress, and it should be, because Redis clients do not
+// retry on their own.
 const admissionTimeout = time.Minute
 
-// awaitAdmission counts a request in once there is room: [Options.Leave] counts it out.
+// awaitAdmission waits until the node admits another request. After a success the caller must call
+// [Options.Leave].
 func (s *Server) awaitAdmission() (err error) {
 	for begun := time.Now(); ; {
 		if err = s.Enter(); err == nil || time.Since(begun) > admissionTimeout || s.base.Err() != nil {
@@ -148,8 +150,8 @@ func (s *Server) awaitAdmission() (err error) {
 	}
 }
 
-// FailureCodes are the first words of the errors that mean that the cluster could not serve a valid command.
-// They correspond to the HTTP statuses 503, 504 and 507.
+// FailureCodes are the error prefixes which mean that the cluster could not serve a valid command. They
+// correspond to the HTTP statuses 503, 504 and 507.
 var FailureCodes = [...]string{"LOADING", "NOREPLICAS", "OOM", "TIMEOUT", "TRYAGAIN"}
 
 // countFailure counts a command's error if the cluster caused it, and ignores the client's own mistakes.

@@ -61,8 +61,9 @@ func (c *call) Bucket() string { return c.client.bucket }
 // Reserve implements [Session].
 func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
 
-// Options are those of all requests of the port, but for what the bucket of the database says
-// itself. One with homes has one n, and stores with a quorum.
+// Options implements [command.Session]. It returns the quorum options of the Redis port, except for those
+// that the bucket's own properties override. A bucket with homes has a fixed n and needs at least a quorum
+// for writes.
 func (c *call) Options() coordinator.Options {
 	o := c.server.options
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
@@ -80,13 +81,13 @@ func (c *call) Options() coordinator.Options {
 	return o
 }
 
-// HasHomes reports whether the keys of the database have homes.
+// HasHomes implements [command.Session].
 func (c *call) HasHomes() bool {
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
 	return e.Homed
 }
 
-// HasOldMember reports whether a member runs release 0.3.
+// HasOldMember implements [command.Session].
 func (c *call) HasOldMember() bool {
 	if c.server.HasOldMember == nil {
 		return false
@@ -149,6 +150,7 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 	return err
 }
 
+// RunAtHome implements [command.Session]. It also publishes the messages that the procedure returns.
 func (c *call) RunAtHome(key kv.Key, args ...[]byte) (answer []byte, err error) {
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err

@@ -39,13 +39,13 @@ var transactionCommands = []command.Spec{
 	},
 }
 
-// transaction is what waits for EXEC.
+// transaction holds the commands that are queued between MULTI and EXEC.
 type transaction struct {
 	commands [][][]byte
-	size     int  // bytes that were reserved for it
-	aborted  bool // a command was refused: none will be done
+	size     int  // bytes of redis-memory reserved for the commands
+	aborted  bool // a command was rejected while being queued, so EXEC must fail
 
-	watched *watchSet // nil: nothing was, when it ended
+	watched *watchSet // the keys that were watched when the transaction ended, or nil
 }
 
 func handleMulti(c *call) error {
@@ -57,7 +57,7 @@ func handleMulti(c *call) error {
 	return nil
 }
 
-// queueCommand has a command wait for EXEC.
+// queueCommand adds a copy of the command to the open transaction.
 func (c *call) queueCommand() error {
 	t := c.client.transaction
 	size := 64
@@ -78,7 +78,8 @@ func (c *call) queueCommand() error {
 	return nil
 }
 
-// endTransaction returns what waited, if there was a MULTI. Nothing is watched any more then.
+// endTransaction closes the open transaction and returns it, or returns nil if there is none. Closing a
+// transaction also unwatches all keys.
 func (c *client) endTransaction() *transaction {
 	t := c.transaction
 	if t != nil {
@@ -120,7 +121,8 @@ func handleExec(c *call) error {
 	return nil
 }
 
-// transactionHomeKey returns the key at whose home the whole transaction is done, or an error if there is none.
+// transactionHomeKey returns the key at whose home the whole transaction can run. It returns an error if the
+// commands have no common home.
 func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	var names [][]byte
 	if w := t.watched; w != nil {
@@ -134,7 +136,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		cmd, concerned := c.server.table.FindWithKeys(args)
 		switch {
 		case cmd != nil:
-		case c.server.table.Find(args) == nil: // it fails for itself
+		case c.server.table.Find(args) == nil: // an unsupported command fails on its own without affecting the others
 			continue
 		default:
 			return kv.Key{}, errCrossGroup
@@ -152,7 +154,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 
 const errTransactionReply = proto.Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
 
-// execSeparately does the commands of a transaction as those of a pipeline, each for itself.
+// execSeparately runs the commands of a transaction like a pipeline, without atomicity.
 func (c *call) execSeparately(calls []call) {
 	begun := len(c.Buf)
 	c.WriteArray(len(calls))
@@ -176,26 +178,26 @@ func (c *call) execSeparately(calls []call) {
 	}
 }
 
-// Where keys have homes, the commands of a transaction on one key, or on keys of one group, are one
-// program. It also compares the keys with what was watched, so that nobody comes in between.
+// In a bucket with homes, a transaction on one key or one group runs as a single procedure. That procedure
+// also checks the watched keys, so no write can come between the check and the commit.
 
-// watchSet are keys for whose changes EXEC looks.
+// watchSet holds the keys that a client has watched with WATCH.
 type watchSet struct {
 	bucket string
 	names  [][]byte
-	states []byte // that the keys had, 8 bytes each: see [coordinator.Turn.State]
+	states []byte // 8-byte digest of each key's state at the time of WATCH
 
-	index    map[string]bool // the same keys as names
-	reserved int             // bytes of redis-memory
+	index    map[string]bool // the names as a set
+	reserved int             // bytes of redis-memory reserved for the set
 }
 
-// watchOverhead is about how many bytes a watched key takes beside the two copies of its name.
+// watchOverhead is the approximate memory of a watched key apart from the two copies of its name.
 const watchOverhead = 64
 
-// hasKey reports whether a key is watched.
+// hasKey reports whether a key is watched. The receiver may be nil.
 func (w *watchSet) hasKey(name []byte) bool { return w != nil && w.index[string(name)] }
 
-// addKeys watches more keys, which have the given states.
+// addKeys adds keys and the digests of their states.
 func (w *watchSet) addKeys(names [][]byte, states []byte) {
 	w.names, w.states = append(w.names, names...), append(w.states, states...)
 	for _, name := range names {
@@ -229,7 +231,7 @@ func handleWatch(c *call) error {
 	}
 	var names [][]byte
 	for _, name := range c.Args[1:] {
-		if !w.hasKey(name) { // which counts since the first time
+		if !w.hasKey(name) { // a key that is watched again keeps its first state
 			names = append(names, bytes.Clone(name))
 		}
 	}
@@ -240,7 +242,7 @@ func handleWatch(c *call) error {
 	return c.withAdmission(func() error { return c.watchKeys(names) })
 }
 
-// watchKeys begins to watch keys beside those that are watched.
+// watchKeys fetches the states of the named keys from their home and adds them to the client's watch set.
 func (c *call) watchKeys(names [][]byte) error {
 	if !c.HasHomes() {
 		return c.noHomesError("WATCH needs")
@@ -249,7 +251,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	w := c.client.watched
 	if w == nil {
 		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
-	} else if err == nil { // the earlier keys are one group already, so one of them represents all
+	} else if err == nil { // the watched keys are already in one group, so the first represents them all
 		_, err = c.client.commonHomeKey([][]byte{w.names[0], names[0]})
 	}
 	if err != nil {
@@ -277,8 +279,8 @@ func handleUnwatch(c *call) error {
 	return nil
 }
 
-// readsWatched reports whether the command only reads a watched key. Its home does that: other
-// owners may show what turns out never to have been written.
+// readsWatched reports whether the command only reads a watched key. Such a read must go to the home, because
+// other replicas may show a write that is never committed.
 func (c *call) readsWatched() bool {
 	w := c.client.watched
 	if w == nil || w.bucket != c.client.bucket {
@@ -288,8 +290,8 @@ func (c *call) readsWatched() bool {
 	return key != nil && cmd.Flags&(command.Reads|command.NoScript) == command.Reads && w.hasKey(key)
 }
 
-// execInGroup does a transaction on keys that have one home. Commands that concern none, such as PUBLISH,
-// are done once the others are.
+// execInGroup runs a transaction whose keys share one home. Commands without keys, such as PUBLISH, run on
+// this node afterwards.
 func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 	words := [][]byte{[]byte(executor.ProcExec), nil}
 	if w != nil {
@@ -307,14 +309,15 @@ func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 			one.Args, script, one.err = one.argsForHome(cmd)
 			one.noteScript(script)
 		}
-		// Beyond the limit nothing is sent. Encoding on would copy the source of a script for every EVALSHA.
+		// Stop encoding at the size limit, beyond which nothing is sent. Continuing would copy a script's
+		// source for every EVALSHA.
 		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
 			words = append(words, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
 			size += len(words[len(words)-1])
 			c.noteScript(script)
 		}
 	}
-	if w == nil && len(words) == 2 { // all are refused: not even the bucket is made
+	if w == nil && len(words) == 2 { // every command on a key was refused, so do not even create the bucket
 		c.execSeparately(calls)
 		return nil
 	}
@@ -323,7 +326,8 @@ func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 		if size <= executor.MaxValueBytes && c.HasHomes() {
 			err = c.execAtHome(calls, site, words)
 		}
-		if w == nil && errors.Is(err, errTransactionTooLarge) { // each for itself, as where keys have no homes
+		// fall back to running the commands separately, as in a bucket without homes
+		if w == nil && errors.Is(err, errTransactionTooLarge) {
 			c.execSeparately(calls)
 			return nil
 		}
@@ -331,7 +335,8 @@ func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 	})
 }
 
-// execAtHome has the home of keys do in one step those of the commands that have entered.
+// execAtHome sends an encoded transaction to the home, and writes the reply of EXEC. Commands that were not
+// sent get their reply on this node.
 func (c *call) execAtHome(calls []call, key kv.Key, words [][]byte) error {
 	answer, err := c.RunAtHome(key, words...)
 	if command.IsTooLarge(err) {
@@ -341,7 +346,7 @@ func (c *call) execAtHome(calls []call, key kv.Key, words [][]byte) error {
 		return err
 	}
 	rd := wire.NewReader(answer)
-	if !rd.Bool() { // the key has changed
+	if !rd.Bool() { // a watched key has changed
 		c.WriteNullArray()
 		return nil
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
-// Waits has the clients that wait until something is stored: those of this node, and [Lines] of those
-// who wait at this one. It is safe for concurrent use.
+// Waits tracks blocked clients. It holds this node's own clients, wherever they are queued, and embeds the
+// queues of the keys whose home is this node. It is safe for concurrent use.
 type Waits struct {
 	executor.Lines
 
@@ -21,29 +21,32 @@ type Waits struct {
 	attempts keyLimiter
 
 	mu         sync.Mutex
-	retained   map[*waiter]time.Time // since when
-	lastTicket uint64                // the number that was given last
+	retained   map[*waiter]time.Time // timed-out commands that keep their entries, with the time of the timeout
+	lastTicket uint64                // last ticket number that was assigned
 	entries    map[uint64]*waitEntry
-	visits     map[kv.NodeID]kv.HLC   // the latest, by the homes that are visited
-	abandoned  map[kv.NodeID][]uint64 // places that were left of which the home does not know yet
-	changed    chan struct{}          // gone was
-	monitoring bool                   // a goroutine looks after the homes
+	// visits holds the latest visit number from each home. A home assigns a higher number after it has
+	// forgotten this node's tickets.
+	visits     map[kv.NodeID]kv.HLC
+	abandoned  map[kv.NodeID][]uint64 // tickets that were given up and not yet reported, by home
+	changed    chan struct{}          // signals that abandoned has grown
+	monitoring bool                   // monitorHomes is running
 }
 
-// Homes reaches the homes of keys, and the nodes whose clients wait there.
+// Homes connects the nodes of blocked clients with the homes of their keys.
 type Homes interface {
-	// Call has a client of a node look again. It returns at once; done is called once the client has
-	// looked, or with the reason why that is not known.
+	// Wake asks a node to let a blocked client try its command again. It does not block. It calls done after
+	// the client's attempt, or with an error if the outcome is unknown.
 	Call(to kv.NodeID, ticket uint64, done func(error))
-	// Visit tells a node which places there were left, and reports whether a visit still lasts.
+	// Heartbeat sends abandoned tickets to a home, and reports whether the home still knows this node's other
+	// tickets under the given visit number.
 	Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error)
-	// HomeOf returns the node that decides about a key, as far as this one knows. It can be another one
-	// only if Reached returns another number.
+	// HomeOf returns the home of a key as far as this node knows. Its result can change only when the result
+	// of Reached changes.
 	HomeOf(key kv.Key) kv.NodeID
 	Reached() uint64
 }
 
-// NewWaits returns what has no clients yet. [Waits.Connect] comes before anybody waits.
+// NewWaits returns a Waits without clients. [Waits.Connect] must be called before any client blocks.
 func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	w := &Waits{
 		Lines: executor.Lines{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
@@ -60,34 +63,35 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	return w
 }
 
-// Connect says how other nodes are reached.
+// Connect sets how other nodes are reached.
 func (w *Waits) Connect(h Homes) { w.homes = h }
 
-// waitEntry is where a client of this node waits for something under one key.
+// waitEntry is the state of one blocked client of this node for one of its keys.
 type waitEntry struct {
 	executor.WaitStatus
 	keyCommand
 
 	ticket       uint64
 	waiter       *waiter
-	served       bool      // it got something there
-	due          bool      // the client is to look there
-	lastAttempt  time.Time // when it last has
-	expectedHome kv.NodeID // who was the home of the key when it last did
+	served       bool      // an attempt on this key has produced a reply
+	due          bool      // the client must make another attempt on this key
+	lastAttempt  time.Time // time of the last attempt that left the client queued
+	expectedHome kv.NodeID // the key's home at the start of the last attempt
 }
 
-// waiter is a command of a client that waits. All of it is guarded by the mu of [Waits].
+// waiter is one blocking command of a client. All fields are guarded by Waits.mu.
 type waiter struct {
 	client    *client
-	entries   []*waitEntry // by the order of the keys
+	entries   []*waitEntry // one entry per key, in the order of the command's keys
 	kind      kv.ItemKind
-	replies   partialReplies // what it got
-	onAttempt []func()       // are called when the client has looked where it is due
-	unblocked error          // why it waits no more, by CLIENT UNBLOCK
-	retained  bool           // its time is up: see [Waits.endWait]
+	replies   partialReplies // replies from the keys that had data
+	onAttempt []func()       // callbacks that acknowledge wake-ups after the next attempt
+	unblocked error          // set by CLIENT UNBLOCK to the error that ends the wait
+	retained  bool           // the command has timed out but keeps its entries; see endWait
 }
 
-// beginWait has a client wait at keys. It is due at all of them, but for those where it has kept its place.
+// beginWait registers a blocking command. Every key is due for an attempt, except for those where the client
+// has retained its entry.
 func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -107,7 +111,7 @@ func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *wait
 	return one
 }
 
-// retainedEntries returns, by key, the places that a client still has from its previous command. See [Waits.endWait].
+// retainedEntries returns the entries that a client still has from its previous command, by key. See endWait.
 func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*waitEntry {
 	if previous == nil || previous.kind != kind {
 		return nil
@@ -121,7 +125,7 @@ func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*
 	return kept
 }
 
-// releaseEntries gives up the places that a client has kept and not taken again.
+// releaseEntries gives up a waiter's entries, except for those that a later command has taken over.
 func (w *Waits) releaseEntries(one *waiter) {
 	if one == nil {
 		return
@@ -136,13 +140,15 @@ func (w *Waits) releaseEntries(one *waiter) {
 	one.client.waiter = nil
 }
 
-// endWait has a client wait no more. If its time is up, it keeps its places for a moment: most such clients
-// ask for the same again, and need not join the lines then. Else these are told soon, but for one that has
-// served it.
+// endWait ends a blocking command. After a timeout the client retains its entries briefly, because most
+// clients repeat the command and then need not join the queues again. Otherwise the homes are notified soon,
+// except for a home that served the client.
 func (w *Waits) endWait(one *waiter, late bool) {
 	runCallbacks(w.retainOrRelease(one, late))
 }
 
+// retainOrRelease is the part of endWait that holds the lock. It returns the callbacks of unacknowledged
+// wake-ups.
 func (w *Waits) retainOrRelease(one *waiter, late bool) (looked []func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -159,7 +165,7 @@ func (w *Waits) retainOrRelease(one *waiter, late bool) (looked []func()) {
 	return one.onAttempt
 }
 
-// abandonEntry has the home of a place told that nobody waits there any more.
+// abandonEntry arranges for the entry's home to be told that the client has stopped waiting there.
 func (w *Waits) abandonEntry(p *waitEntry) {
 	if p.Home != 0 {
 		w.abandoned[p.Home] = append(w.abandoned[p.Home], p.ticket)
@@ -167,14 +173,15 @@ func (w *Waits) abandonEntry(p *waitEntry) {
 	}
 }
 
-// runCallbacks tells who has called a client that it has looked.
+// runCallbacks calls each of the functions.
 func runCallbacks(looked []func()) {
 	for _, done := range looked {
 		done()
 	}
 }
 
-// Called implements the part of a client's node.
+// Called handles a wake-up from a home. It calls done after the client's next attempt, or immediately if the
+// client is not waiting.
 func (w *Waits) Called(ticket uint64, done func()) {
 	w.mu.Lock()
 	p := w.entries[ticket]
@@ -183,7 +190,7 @@ func (w *Waits) Called(ticket uint64, done func()) {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waits { // the home forgets the ticket then
+	if !waits { // the home drops a ticket whose wake-up leads to no attempt
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
@@ -192,7 +199,7 @@ func (w *Waits) Called(ticket uint64, done func()) {
 	}
 }
 
-// markDue has the client look at a place.
+// markDue schedules an attempt on the entry's key and wakes the client.
 func (p *waitEntry) markDue() {
 	p.due = true
 	if !p.waiter.retained {
@@ -200,7 +207,8 @@ func (p *waitEntry) markDue() {
 	}
 }
 
-// takeDueEntries returns where a client is to look, and who wants to know when it has.
+// takeDueEntries returns the entries that are due for an attempt, and the callbacks to run after the
+// attempts.
 func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(), unblocked error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -209,7 +217,9 @@ func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(
 			continue
 		}
 		p.due, p.expectedHome, places = false, w.homes.HomeOf(p.key), append(places, p)
-		if p.Home != 0 && p.Home != p.expectedHome { // the number is used up: that home may hear late that it is left
+		// The home has changed. Use a new ticket, because the old home may learn late that the old one was
+		// abandoned.
+		if p.Home != 0 && p.Home != p.expectedHome {
 			delete(w.entries, p.ticket)
 			w.abandonEntry(p)
 			w.lastTicket++
@@ -221,7 +231,7 @@ func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(
 	return places, looked, one.unblocked
 }
 
-// markDueAgain has places be due once more.
+// markDueAgain makes entries due again after an attempt has failed.
 func (w *Waits) markDueAgain(places []*waitEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -230,7 +240,7 @@ func (w *Waits) markDueAgain(places []*waitEntry) {
 	}
 }
 
-// isDue reports whether a client is to look anywhere, or waits no more.
+// isDue reports whether the client has an attempt to make or was unblocked.
 func (w *Waits) isDue(one *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -244,13 +254,14 @@ func (w *Waits) isUnblocked(one *waiter) bool {
 	return one.unblocked != nil
 }
 
-// procedureArgs are the program by which a client looks at a place.
+// procedureArgs returns the procedure that makes one attempt for an entry.
 func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
 	who := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
 	return append([][]byte{[]byte(executor.ProcWait), who.Encode()}, p.args...)
 }
 
-// unblockClient has a client wait no more, and reports whether it did.
+// unblockClient ends a client's blocking command with the given error, and reports whether the client was
+// blocked.
 func (w *Waits) unblockClient(c *client, why error) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -262,7 +273,7 @@ func (w *Waits) unblockClient(c *client, why error) bool {
 	return true
 }
 
-// countBlocked returns how many clients of this node wait.
+// countBlocked returns the number of blocked clients of this node.
 func (w *Waits) countBlocked() (n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -274,14 +285,14 @@ func (w *Waits) countBlocked() (n int) {
 	return n
 }
 
-// isBlocked reports whether a client waits, at all the keys that it has named.
+// isBlocked reports whether a client is blocked and is queued for all of its keys.
 func (w *Waits) isBlocked(c *client) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return c.waiter != nil && !c.waiter.retained && !slices.ContainsFunc(c.waiter.entries, func(p *waitEntry) bool { return p.Home == 0 })
 }
 
-// recordStatus notes where a client waits since it has looked.
+// recordStatus records where an attempt has queued a client, and starts monitorHomes if necessary.
 func (w *Waits) recordStatus(p *waitEntry, at executor.WaitStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -303,9 +314,8 @@ func (w *Waits) recordStatus(p *waitEntry, at executor.WaitStatus) {
 	}
 }
 
-// This file looks after the homes where clients of this node wait.
-
-// retryStaleEntries has the clients look again that wait at a home since before a visit.
+// retryStaleEntries schedules a new attempt for the entries that a home has queued under a visit number lower
+// than the given one. The home has forgotten those entries. The caller must hold w.mu.
 func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 	for _, p := range w.entries {
 		if p.Home == home && p.Visit < visit {
@@ -315,19 +325,22 @@ func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
 }
 
 const (
-	// homeCheckInterval is how often the node looks whether the homes may be others. The check sends no message.
+	// homeCheckInterval is how often the node checks whether the homes of keys may have changed. The check
+	// sends no message.
 	homeCheckInterval = 250 * time.Millisecond
-	// heartbeatInterval is how often a home is asked whether it knows those who wait there, and heartbeatTimeout
-	// bounds the question.
+	// heartbeatInterval is how often the node asks each home whether it still has this node's clients queued.
+	// heartbeatTimeout limits that request.
 	heartbeatInterval = 3 * time.Second
 	heartbeatTimeout  = 2 * time.Second
-	// retainPeriod is how long a client keeps its places that has waited for as long as it wanted.
+	// retainPeriod is how long a client keeps its queue entries after its blocking command has timed out.
 	retainPeriod = 500 * time.Millisecond
-	// maxEntryAge is after how long it looks again all the same: the key may hold another kind by now.
+	// maxEntryAge is the time since the last attempt after which a retained entry is not reused, because the
+	// key's type may have changed.
 	maxEntryAge = 10 * time.Second
 )
 
-// monitorHomes looks after the homes where clients wait, until none does.
+// monitorHomes sends heartbeats to the homes at which clients are queued, and reacts when a key's home
+// changes. It returns when no client is blocked.
 func (w *Waits) monitorHomes(ctx context.Context) {
 	timer := time.NewTicker(homeCheckInterval)
 	defer timer.Stop()
@@ -360,14 +373,15 @@ func (w *Waits) monitorHomes(ctx context.Context) {
 	}
 }
 
-// heartbeat is what a home is told and asked.
+// heartbeat is a message to a home: the visit number that this node expects there, and the tickets that it
+// has abandoned.
 type heartbeat struct {
 	visit kv.HLC
 	gone  []uint64
 }
 
-// collectHeartbeats returns what the homes are to be told, and asked if it is time. over says that nobody waits,
-// or that the node ends.
+// collectHeartbeats returns the heartbeats for homes with abandoned tickets, or for all homes if periodic is
+// true. It sets done if monitoring must stop, because no client is blocked or the node is stopping.
 func (w *Waits) collectHeartbeats(asks, ends bool) (all map[kv.NodeID]heartbeat, over bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -410,7 +424,8 @@ func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) 
 	w.retryStaleEntries(home, r.visit+1)
 }
 
-// followMovedHomes has the clients look again whose keys have another home.
+// followMovedHomes schedules a new attempt for each entry whose key has a different home than at the last
+// attempt.
 func (w *Waits) followMovedHomes() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -421,7 +436,7 @@ func (w *Waits) followMovedHomes() {
 	}
 }
 
-// releaseRetained gives up the places of clients that do not ask again.
+// releaseRetained gives up the retained entries of clients that have not repeated their command in time.
 func (w *Waits) releaseRetained() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

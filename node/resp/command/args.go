@@ -10,27 +10,27 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Key returns the key that the i-th word names.
+// Key returns the key that argument i names in the selected database.
 func (c *Call) Key(i int) kv.Key { return kv.Key{Bucket: c.Bucket(), Name: string(c.Args[i])} }
 
-// Text returns the i-th word.
+// Text returns argument i as a string.
 func (c *Call) Text(i int) string { return string(c.Args[i]) }
 
-// CopyArg returns a copy of the i-th word.
+// CopyArg returns a copy of argument i, which stays valid after the handler returns.
 func (c *Call) CopyArg(i int) []byte { return bytes.Clone(c.Args[i]) }
 
-// IsOption reports whether the i-th word is an option, in whatever case.
+// IsOption reports whether argument i exists and equals option, ignoring case.
 func (c *Call) IsOption(i int, option string) bool {
 	return i < len(c.Args) && len(c.Args[i]) == len(option) && strings.EqualFold(string(c.Args[i]), option)
 }
 
-// Int reads the i-th word.
+// Int parses argument i as an integer.
 func (c *Call) Int(i int) (int64, error) { return proto.ParseInteger(c.Args[i]) }
 
-// Float reads the i-th word.
+// Float parses argument i as a floating-point number.
 func (c *Call) Float(i int) (float64, error) { return proto.ParseFloat(c.Args[i]) }
 
-// FiniteFloat reads the i-th word, which is added to a number.
+// FiniteFloat parses argument i as a floating-point increment, which must be finite.
 func (c *Call) FiniteFloat(i int) (float64, error) {
 	f, err := c.Float(i)
 	if math.IsInf(f, 0) {
@@ -39,8 +39,8 @@ func (c *Call) FiniteFloat(i int) (float64, error) {
 	return f, err
 }
 
-// ParseTimeout reads from a word how long the command waits; zero: for ever. A negative place is counted from
-// the last word on.
+// ParseTimeout parses a timeout in seconds and returns the deadline, which is zero if there is none. A
+// negative position counts from the end of the arguments.
 func (c *Call) ParseTimeout(at int) (time.Time, error) {
 	if at < 0 {
 		at += len(c.Args)
@@ -49,7 +49,7 @@ func (c *Call) ParseTimeout(at int) (time.Time, error) {
 	return deadlineAfter(math.Ceil(seconds*1000), err, "a float")
 }
 
-// ParseTimeoutMillis is until for milliseconds.
+// ParseTimeoutMillis is like [Call.ParseTimeout] for an integer number of milliseconds.
 func (c *Call) ParseTimeoutMillis(at int) (time.Time, error) {
 	ms, err := c.Int(at)
 	return deadlineAfter(float64(ms), err, "an integer")
@@ -59,16 +59,16 @@ func deadlineAfter(ms float64, err error, number string) (end time.Time, _ error
 	switch {
 	case err != nil:
 		return end, proto.Errorf("timeout is not %s or out of range", number)
-	case ms < 0, ms >= math.MaxInt64: // a Redis takes it for that
+	case ms < 0, ms >= math.MaxInt64: // Redis reports a timeout that overflows as negative
 		return end, proto.Errorf("timeout is negative")
-	case ms == 0, ms > 1e12: // that is 30 years
+	case ms == 0, ms > 1e12: // more than 30 years counts as no timeout
 		return end, nil
 	}
 	return time.Now().Add(time.Duration(ms) * time.Millisecond), nil
 }
 
-// ParseCount reads the third word, which says how many items are meant. Without it that is one,
-// which is answered by itself.
+// ParseCount parses the optional count that follows the key. Without it, n is 1 and single is true: the reply
+// must then be one value rather than an array.
 func (c *Call) ParseCount() (n int64, single bool, err error) {
 	if len(c.Args) == 2 {
 		return 1, true, nil
@@ -79,7 +79,7 @@ func (c *Call) ParseCount() (n int64, single bool, err error) {
 
 const errNotPositive = proto.Error("ERR value is out of range, must be positive")
 
-// ParsePopCount is many for commands that remove items.
+// ParsePopCount is like [Call.ParseCount] for commands that remove items, whose count must not be negative.
 func (c *Call) ParsePopCount() (n int64, single bool, err error) {
 	if len(c.Args) > 3 {
 		return 0, false, proto.ErrSyntax
@@ -90,15 +90,16 @@ func (c *Call) ParsePopCount() (n int64, single bool, err error) {
 	return n, single, err
 }
 
-// MultiPop is what a command is asked that takes items of the first of several keys that has some.
+// MultiPop holds the arguments of LMPOP, ZMPOP and their blocking variants, which pop from the first
+// non-empty key.
 type MultiPop struct {
 	Keys          []kv.Key
-	FromSecondEnd bool // it takes them from the end that is named last
+	FromSecondEnd bool // pop from the RIGHT or MAX end
 	Count         int64
 }
 
-// ParseMultiPop reads that from the i-th word on, which says how many keys there are. A word before it is a
-// time.
+// ParseMultiPop parses "numkeys key... end [COUNT count]" starting at argument i, where end is the option low
+// or high. If i is greater than 1, the preceding argument must be a valid timeout.
 func (c *Call) ParseMultiPop(i int, low, high string) (m MultiPop, err error) {
 	n, err := c.Int(i)
 	if err != nil || n < 1 {
@@ -133,8 +134,8 @@ func (c *Call) ParseMultiPop(i int, low, high string) (m MultiPop, err error) {
 	return m, err
 }
 
-// StreamOptionPosition returns the position of an option of XREAD or XREADGROUP, 0 if the command lacks it. It skips the values
-// of other options: a consumer may be named "streams".
+// StreamOptionPosition returns the position of an option of XREAD or XREADGROUP, or 0 if it is absent. It
+// skips the values of other options, because a consumer may be named "streams".
 func StreamOptionPosition(args [][]byte, name string) int {
 	for i := 1; i+1 < len(args); i++ {
 		switch Lower(args[i]) {
@@ -151,8 +152,8 @@ func StreamOptionPosition(args [][]byte, name string) int {
 	return 0
 }
 
-// Lower returns a name in lower case. That of a command in capitals or small letters does
-// not allocate more than once.
+// Lower returns a command or option name in lower case. It returns the empty string for an argument that is
+// too long to be a name.
 func Lower(name []byte) string {
 	if len(name) > maxNameLength {
 		return ""
@@ -160,6 +161,7 @@ func Lower(name []byte) string {
 	return strings.ToLower(string(name))
 }
 
+// TotalLength returns the total number of bytes in args.
 func TotalLength(words [][]byte) (n int) {
 	for _, word := range words {
 		n += len(word)

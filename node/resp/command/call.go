@@ -39,7 +39,8 @@ type Call struct {
 	nowMillis int64 // time of the command in Unix milliseconds; 0 until it is first needed
 }
 
-// Now returns the time, which stands still within a command.
+// Now returns the time in Unix milliseconds on the hybrid clock. It returns the same value throughout one
+// command.
 func (c *Call) Now() int64 {
 	if c.nowMillis == 0 {
 		c.nowMillis = c.Env.Clock.EndAfter(0)
@@ -47,8 +48,7 @@ func (c *Call) Now() int64 {
 	return c.nowMillis
 }
 
-// Guard does a part of the command. If that panics, the command fails, and the node goes
-// on.
+// Guard calls do and converts a panic into an error, so that a faulty command cannot crash the node.
 func (c *Call) Guard(do func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -60,15 +60,17 @@ func (c *Call) Guard(do func() error) (err error) {
 	return do()
 }
 
-// ForwardToHome has an owner of a key do the command, while no other program runs on the key.
+// ForwardToHome runs the current command as a procedure at the key's home, and appends the home's reply.
 func (c *Call) ForwardToHome(key kv.Key) error {
 	answer, err := c.RunAtHome(key, c.Args...)
 	c.Buf = append(c.Buf, answer...)
 	return err
 }
 
-// MaxProcedureMemory bounds what one command of a program holds: it has no connection.
+// MaxProcedureMemory limits the memory that one command or transaction can reserve in a procedure, where the
+// limit of a connection does not apply.
 const MaxProcedureMemory = 64 << 20
 
+// ErrProcedureMemory is the error for a command that exceeds [MaxProcedureMemory].
 const ErrProcedureMemory = proto.Error("OOM a command or transaction that runs at the home of its key can read or return at most 64 MiB: " +
 	"read the data in parts")

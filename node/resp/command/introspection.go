@@ -47,15 +47,14 @@ func handleCommandInfo(c *Call) error {
 		} else {
 			c.WriteNullArray()
 		}
-		if err := c.Reserve(len(c.Buf) - begun); err != nil { // one may be named often
+		if err := c.Reserve(len(c.Buf) - begun); err != nil { // the client may repeat one name many times
 			return err
 		}
 	}
 	return nil
 }
 
-// writeCommandInfo answers what COMMAND INFO does of a command. Names of subcommands are joined
-// to that of their parent.
+// writeCommandInfo writes the COMMAND INFO entry of a command, including the entries of its subcommands.
 func (c *Call) writeCommandInfo(cmd *Spec, name string) {
 	c.WriteArray(10)
 	c.WriteText(name)
@@ -92,10 +91,10 @@ func (c *Call) writeStatusSet(list []string) {
 	}
 }
 
-// categoryByFamily are the groups of [commandFamilies] that access lists name otherwise.
+// categoryByFamily maps the name of a command family to its ACL category, where the two differ.
 var categoryByFamily = map[string]string{"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection"}
 
-// aclCategories are the groups by which access lists name a command.
+// aclCategories returns the ACL categories of a command.
 func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	parent, _, _ := strings.Cut(name, "|")
 	group := t.familyOf[parent]
@@ -106,7 +105,7 @@ func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	if cmd.Flags&Admin != 0 {
 		list = append(list, "@admin", "@dangerous")
 	}
-	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // it may take long, or leave nothing
+	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // these commands are slow, or delete all keys
 		list = append(list, "@dangerous")
 	}
 	if cmd.Flags&Reads != 0 {
@@ -121,10 +120,10 @@ func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	return list
 }
 
-// emptyCategories are those of a Redis that have no command here.
+// emptyCategories are Redis categories that ACL CAT accepts even if no command belongs to them.
 var emptyCategories = []string{"list", "bitmap", "hyperloglog", "geo", "stream"}
 
-// HandleACLCat answers ACL CAT.
+// HandleACLCat implements ACL CAT.
 func HandleACLCat(c *Call) error {
 	if len(c.Args) > 3 {
 		return proto.WrongArity("acl|cat")
@@ -205,7 +204,7 @@ func handleCommandDocs(c *Call) error {
 	return nil
 }
 
-// writeCommandDocs answers what COMMAND DOCS does of a command: redis-cli shows it while somebody
+// writeCommandDocs writes the COMMAND DOCS entry of a command, which redis-cli uses for hints while the user
 // types.
 func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	parent, _, _ := strings.Cut(name, "|")
@@ -261,7 +260,7 @@ func (c *Call) writeArgumentDocs(word string) {
 	}
 }
 
-// splitSyntax parts a syntax into its words; what is in brackets is one.
+// splitSyntax splits a syntax description at spaces. A part in brackets stays together.
 func splitSyntax(syntax string) (words []string) {
 	depth, from := 0, 0
 	for i, r := range syntax + " " {
@@ -300,7 +299,7 @@ func handleCommandGetKeys(c *Call) error {
 	return nil
 }
 
-// HelpSubcommand is the subcommand that lists the others.
+// HelpSubcommand returns the table entry of HELP, which lists the other subcommands of a command.
 func HelpSubcommand() Spec {
 	return Spec{Name: "help", Arity: 2, Run: handleHelp, Summary: "Lists the subcommands."}
 }

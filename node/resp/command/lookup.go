@@ -26,7 +26,7 @@ func (c *Call) IsUnsupported() bool {
 	return known
 }
 
-// fullName is the name of a command as errors write it.
+// fullName returns the command's name as it appears in errors, such as "get" or "client|id".
 func (c *Call) fullName(cmd *Spec) string {
 	if name := Lower(c.Args[0]); name != cmd.Name {
 		return name + "|" + cmd.Name
@@ -34,8 +34,8 @@ func (c *Call) fullName(cmd *Spec) string {
 	return cmd.Name
 }
 
-// requestedName is the name of the command that the client wants, be it there or not: that of a
-// subcommand has a stroke.
+// requestedName returns the name of the command that the client sent, whether or not it exists. A subcommand
+// has the form "client|id".
 func (c *Call) requestedName() string {
 	name := Lower(c.Args[0])
 	if parent := c.Env.Table.byName[name]; parent != nil && len(parent.Subcommands) > 0 && len(c.Args) > 1 {
@@ -44,10 +44,10 @@ func (c *Call) requestedName() string {
 	return name
 }
 
-// clusterCommands are commands that clients send to clusters of Redis.
+// clusterCommands are the commands that clients send only to Redis Cluster.
 var clusterCommands = []string{"cluster", "asking", "readonly", "readwrite"}
 
-// unknownCommandError is the error for a command that there is not.
+// unknownCommandError returns the error for a command that is not in the table.
 func (c *Call) unknownCommandError() error {
 	if way, known := alternativeTo(c.requestedName()); known {
 		return proto.Errorf("unknown command '%s': %s", c.requestedName(), way)
@@ -68,8 +68,8 @@ func (c *Call) unknownCommandError() error {
 	return proto.Errorf("unknown command '%.128s', with args beginning with: %s", c.Args[0], some.String())
 }
 
-// Unsupported are commands that a single Redis has and a cluster has not, with the way out. Those
-// of two words are written with a stroke.
+// Unsupported lists the Redis commands that Starling deliberately lacks, with the alternative that the error
+// suggests. Subcommands have the form "client|pause".
 var Unsupported = []struct{ Names, Advice string }{
 	{"move", "another database is another bucket: read the key there, then write it here"},
 	{"sort sort_ro", "read the members, and sort them"},
@@ -106,7 +106,7 @@ var Unsupported = []struct{ Names, Advice string }{
 	},
 }
 
-// alternativeTo returns what to do in place of a command that is refused.
+// alternativeTo returns the advice for an unsupported command, or false if the name is not in [Unsupported].
 func alternativeTo(name string) (string, bool) {
 	for _, r := range Unsupported {
 		for n := range strings.FieldsSeq(r.Names) {

@@ -9,16 +9,17 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Read reads what stands under a key. If nothing of what is asked for shows, and the key
-// has other kinds alone, that is an error.
+// Read reads a key's value and the requested items. The kind is the type of collection that the command
+// expects, or 0 for a string. Read returns [proto.ErrWrongType] if it finds no requested data and the key
+// holds only other types.
 func (c *Call) Read(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
 	return c.ReadReserving(l, kind, &Reservation{Session: c.Session})
 }
 
-// ReadReserving is look with the room that counts the memory of the values.
+// ReadReserving is like [Call.Read], but accounts for the memory of the values in the given reservation.
 func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, held *Reservation) (coordinator.Looked, error) {
 	l.Options, l.Kinds = c.Options(), true
-	if len(l.Ranges) == 0 { // pages are bounded, and counted by who reads them
+	if len(l.Ranges) == 0 { // pages have a bounded size, and the caller reserves memory for them
 		l.Room = held
 	}
 	got, err := c.Query(l)
@@ -34,16 +35,16 @@ func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, held *Reserva
 	return got, nil
 }
 
-// Reservation holds the bytes of the values that one look reads until the answers are sent. It is
-// asked before large ones are read.
+// Reservation accounts for the memory of the values that one read returns, until the reply is sent. The
+// coordinator calls Reserve before it fetches a large value.
 type Reservation struct {
 	Session Session
 	Bytes   int
-	// SmallOnly refuses a large value with a [LargeValueError].
+	// SmallOnly makes Reserve refuse a large value with a [LargeValueError].
 	SmallOnly bool
 }
 
-// Reserve implements [coordinator.Room].
+// Reserve grows the reservation to n bytes in total.
 func (r *Reservation) Reserve(n int) error {
 	if n <= r.Bytes {
 		return nil
@@ -58,7 +59,7 @@ func (r *Reservation) Reserve(n int) error {
 	return nil
 }
 
-// namedValueBytes is how many bytes the answer has of values that were asked for by name.
+// namedValueBytes returns the total size of the key's value and of the items that were requested by name.
 func namedValueBytes(got *coordinator.Looked) int {
 	n := len(got.Own.Data)
 	for i := range got.Items {
@@ -67,7 +68,8 @@ func namedValueBytes(got *coordinator.Looked) int {
 	return n
 }
 
-// holdsOnlyOtherTypes reports whether under a key stand other kinds than one, but not that one.
+// holdsOnlyOtherTypes reports whether a key holds data, but none of the given kind. Kind 0 stands for a
+// string.
 func holdsOnlyOtherTypes(value bool, items []kv.ItemKind, kind kv.ItemKind) bool {
 	if kind == 0 {
 		return !value && len(items) > 0
@@ -75,17 +77,18 @@ func holdsOnlyOtherTypes(value bool, items []kv.ItemKind, kind kv.ItemKind) bool
 	return !slices.Contains(items, kind) && (value || len(items) > 0)
 }
 
-// largeValueBytes is the size from which MGET reserves memory for all values before it reads one. That takes a second request
-// for the key, which is cheap compared with such a value.
+// largeValueBytes is the size from which MGET reserves memory for all values before it fetches any large one.
+// That takes a second request for the key, which is cheap compared with transferring such a value.
 const largeValueBytes = 256 << 10
 
-// LargeValueError stops the first read of a large value, and has its size.
+// LargeValueError aborts a read that found a large value. It holds the value's size in bytes.
 type LargeValueError int
 
 func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
 
-// ReadContents returns the operations that make another key as this one is, from an item on. Once they have
-// most bytes, next is where the rest begins. A key without any does not exist.
+// ReadContents returns the operations that recreate a key's value, items and expiry, starting at the item
+// from. It stops after about limit bytes, and next is then the item at which to continue. A key that does not
+// exist yields no operations.
 func (c *Call) ReadContents(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
 	if err != nil || len(kinds) == 0 {
@@ -119,7 +122,8 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, most int) (ops []
 	return ops, next, nil
 }
 
-// readItemContents is gather for the items of one kind. It takes what they need from room.
+// readItemContents is the part of ReadContents that reads the items of one kind. It subtracts their size from
+// room.
 func (c *Call) readItemContents(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	for more := true; more; more = from.Name != "" {
 		if *room <= 0 {

@@ -49,8 +49,8 @@ type Storage interface {
 	ClearItems(key kv.Key) (removed int, err error)
 }
 
-// Store carries the operations out that commands are made of. That of a connection is the
-// cluster; a script has one of its own, which shows it what it has written.
+// Store provides the operations from which commands are built. On a connection it is the cluster's
+// coordinator. In a procedure it is a write buffer, whose reads reflect the procedure's own writes.
 type Store interface {
 	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
 	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
@@ -63,11 +63,13 @@ type Store interface {
 	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
 }
 
-// KeyProbe is what a script works on that has declared no key. It has nothing, but notes
-// which key the script wants.
+// KeyProbe is a [Store] without data. Every operation records the requested key and fails with
+// [ErrKeyNeeded]. It is used to run a script that declares no keys, and to validate a command's arguments
+// without running it.
 type KeyProbe struct{ Key kv.Key }
 
-// ErrKeyNeeded ends the script: it is run again where the key is.
+// ErrKeyNeeded is the error of every [KeyProbe] operation. It wraps [context.Canceled], so that it aborts a
+// script.
 var ErrKeyNeeded = errors.Join(context.Canceled, errors.New("the script wants a key that it has not declared"))
 
 func (u *KeyProbe) recordKey(key kv.Key) error {
@@ -75,48 +77,61 @@ func (u *KeyProbe) recordKey(key kv.Key) error {
 	return ErrKeyNeeded
 }
 
-// Look implements [Store], as do all others.
+// Look implements [Store].
 func (u *KeyProbe) Look(_ context.Context, l coordinator.Look) (coordinator.Looked, error) {
 	return coordinator.Looked{}, u.recordKey(l.Key)
 }
 
+// Edit implements [Store].
 func (u *KeyProbe) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
 	return coordinator.Edited{}, u.recordKey(e.Key)
 }
 
+// Put implements [Store].
 func (u *KeyProbe) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	return coordinator.PutDone{}, u.recordKey(p.Key)
 }
 
+// Clear implements [Store].
 func (u *KeyProbe) Clear(_ context.Context, e coordinator.Edit, _ ...kv.ItemKind) (int, error) {
 	return 0, u.recordKey(e.Key)
 }
 
+// Stands implements [Store].
 func (u *KeyProbe) Stands(_ context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	return nil, u.recordKey(key)
 }
 
+// ByScore implements [Store].
 func (u *KeyProbe) ByScore(_ context.Context, q coordinator.ByScore) ([]coordinator.Scored, bool, error) {
 	return nil, false, u.recordKey(q.Key)
 }
 
+// CountScores implements [Store].
 func (u *KeyProbe) CountScores(_ context.Context, q coordinator.ByScore) (uint64, error) {
 	return 0, u.recordKey(q.Key)
 }
 
+// Count implements [Store].
 func (u *KeyProbe) Count(_ context.Context, _ coordinator.Options, key kv.Key, _ kv.ItemKind) (uint64, error) {
 	return 0, u.recordKey(key)
 }
 
+// List implements [Store].
 func (u *KeyProbe) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
-	return coordinator.Listed{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"}) // the bucket is one group, so any name leads to its home
+	// the bucket is one group, so any name leads to the same home
+	return coordinator.Listed{}, u.recordKey(kv.Key{Bucket: l.Bucket, Name: "-"})
 }
 
-// Keep, Undo, Pending and Commit have nothing to do.
+// Keep reports that there are no changes. With Undo, Pending and Commit it lets a KeyProbe replace a write
+// buffer.
 func (u *KeyProbe) Keep() bool { return false }
 
+// Undo does nothing.
 func (u *KeyProbe) Undo() {}
 
+// Pending reports that there are no changes.
 func (u *KeyProbe) Pending() (ops, size int) { return 0, 0 }
 
+// Commit does nothing.
 func (u *KeyProbe) Commit(context.Context) error { return nil }

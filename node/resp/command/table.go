@@ -8,46 +8,47 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Spec is a line of the table from which dispatch, COMMAND, access rights and the page
-// docs/redis.md are made.
+// Spec describes one command. Dispatch, authorization, the COMMAND command and the table in docs/redis.md are
+// all derived from it.
 type Spec struct {
-	Name    string // in lower case
-	Syntax  string // of its arguments, as the manual of Redis writes it
-	Arity   int    // words with the name; -2: two or more
+	Name    string // the command's name in lower case
+	Syntax  string // the command's arguments, in the notation of the Redis manual
+	Arity   int    // number of arguments including the name; -n means at least n
 	Flags   Flags
 	Keys    KeySpec
 	Summary string
-	// Differs says what is not as with a single Redis, in a sentence of the page.
+	// Differs describes how the command differs from Redis, as a sentence for docs/redis.md.
 	Differs string
 	Run     func(*Call) error
-	// Blocking says for what the command waits. Nil: it does not.
+	// Blocking describes how the command blocks. It is nil for commands that never block.
 	Blocking *Blocking
-	// Subcommands are commands of two words, such as CLIENT ID. Their arity counts both.
+	// Subcommands lists commands with a two-word name, such as CLIENT ID. Their arity counts both words.
 	Subcommands []Spec
 }
 
-// Flags say what a command does, and where it may stand.
+// Flags describes what a command does and where it is allowed.
 type Flags uint16
 
+// The flags of a command.
 const (
-	Reads          Flags = 1 << iota // what stands under its keys
-	Writes                           // it
-	Fast                             // takes no longer the more there is
-	Admin                            // for operators
-	PubSub                           // concerns messages
-	NoScript                         // not for scripts
-	NoAuth                           // also before the client has said who it is
-	NoMulti                          // is not queued by MULTI: runs at once
-	ChangesSession                   // changes what later commands of the connection mean
-	ScansKeys                        // all keys of a database
-	RunsAtHome                       // by what stands under its key: it runs at an owner, as a script does
-	NeedsRead                        // needs a token that may read the database, though it concerns no key
-	NeedsWrite                       // or that may write it
-	NeedsWriteAll                    // and all others
-	NeedsHome                        // concerns a list or a stream, which needs a home: see [call.noHomesError]
+	Reads          Flags = 1 << iota // reads data
+	Writes                           // writes data
+	Fast                             // takes about the same time regardless of the amount of data
+	Admin                            // requires the admin role
+	PubSub                           // belongs to pub/sub
+	NoScript                         // cannot be called from a script
+	NoAuth                           // is allowed before authentication
+	NoMulti                          // runs immediately inside MULTI instead of being queued
+	ChangesSession                   // changes the meaning of later commands on the connection
+	ScansKeys                        // visits all keys of a database
+	RunsAtHome                       // depends on the key's current data, so it always runs as a procedure
+	NeedsRead                        // requires read access to the database although it reads no key
+	NeedsWrite                       // requires write access to the database although it writes no key
+	NeedsWriteAll                    // requires write access to all buckets
+	NeedsHome                        // works on a list or stream, which requires a bucket with homes
 )
 
-// flagNames are those by which COMMAND tells of flags.
+// flagNames lists the flags that COMMAND reports, with their Redis names.
 var flagNames = []struct {
 	flag Flags
 	name string
@@ -61,26 +62,28 @@ var flagNames = []struct {
 	{NoAuth, "no_auth"},
 }
 
-// KeySpec says which arguments are keys: from first to last, each step-th. A negative last
-// counts from the end. Or a word says how many keys follow it, behind the first one if there is one.
+// KeySpec says which arguments of a command are keys: every Step-th argument from First to Last, where a
+// negative Last counts from the end. If CountAt is set, the argument at that position gives the number of
+// keys that follow it, and First may name one more key before it.
 type KeySpec struct {
 	First, Last, Step, CountAt int
-	Streams                    bool // the keys are the first half of the words after the option STREAMS
+	Streams                    bool // the keys are the first half of the arguments after the option STREAMS
 }
 
+// Common positions of keys.
 var (
 	OneKey      = KeySpec{First: 1, Last: 1, Step: 1}
 	AllKeys     = KeySpec{First: 1, Last: -1, Step: 1}
-	AllButLast  = KeySpec{First: 1, Last: -2, Step: 1} // is a time
+	AllButLast  = KeySpec{First: 1, Last: -2, Step: 1} // the last argument is a timeout
 	SecondKey   = KeySpec{First: 2, Last: 2, Step: 1}
 	StreamKeys  = KeySpec{Streams: true}
 	CountedKeys = KeySpec{CountAt: 1}
 	TwoKeys     = KeySpec{First: 1, Last: 2, Step: 1}
-	// DestAndCountedKeys are a key and, behind a number, those from which it is made.
+	// DestAndCountedKeys describes "destination numkeys key...".
 	DestAndCountedKeys = KeySpec{First: 1, Last: 1, Step: 1, CountAt: 2}
 )
 
-// Positions returns the places of the keys among the arguments.
+// Positions returns the positions of the keys in args.
 func (k KeySpec) Positions(args [][]byte) (at []int) {
 	last := k.Last
 	if last < 0 {
@@ -106,17 +109,17 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 	return at
 }
 
-// Family is a group of commands, which stands in a file of its own.
+// Family is a set of related commands.
 type Family struct {
-	Name     string // by which COMMAND DOCS and ACL know it
-	Title    string // on the page
+	Name     string // name of the family in COMMAND DOCS and ACL CAT
+	Title    string // heading in docs/redis.md
 	Commands []Spec
 }
 
-// Table finds commands.
+// Table looks up commands by name. It is immutable.
 type Table struct {
 	byName   map[string]*Spec
-	familyOf map[string]string // of a command
+	familyOf map[string]string // name of each command's family
 }
 
 // NewTable returns a table of the commands in the given families.
@@ -130,16 +133,15 @@ func NewTable(all []Family) *Table {
 	return t
 }
 
-// maxNameLength bounds the names that are looked up.
+// maxNameLength limits the length of command and option names that are looked up.
 const maxNameLength = 32
 
-// Find returns the command that a client names, nil if there is none. Where it has
-// subcommands, that is the one that the next word names.
+// Find returns the entry of the command or subcommand that args names, or nil if there is none.
 func (t *Table) Find(args [][]byte) *Spec {
 	if len(args[0]) > maxNameLength {
 		return nil
 	}
-	var room [maxNameLength]byte // spares each command an allocation
+	var room [maxNameLength]byte // lower-case the name on the stack, to avoid an allocation per command
 	name := append(room[:0], args[0]...)
 	for i, b := range name {
 		if 'A' <= b && b <= 'Z' {
@@ -161,10 +163,10 @@ func (c *Spec) findSubcommand(name []byte) *Spec {
 	return &c.Subcommands[i]
 }
 
-// sortedNames lists the commands by name.
+// sortedNames returns the names of all commands in alphabetical order.
 func (t *Table) sortedNames() []string { return slices.Sorted(maps.Keys(t.byName)) }
 
-// AcceptsArgCount reports whether a command may have so many words.
+// AcceptsArgCount reports whether the command can have n arguments, including its name.
 func (c *Spec) AcceptsArgCount(words int) bool {
 	if c.Arity < 0 {
 		return words >= -c.Arity
@@ -172,8 +174,8 @@ func (c *Spec) AcceptsArgCount(words int) bool {
 	return words == c.Arity
 }
 
-// FindWithKeys returns a command that concerns keys that it names, or none, and nothing else, with their
-// names; nil for all others.
+// FindWithKeys returns a command's table entry and the names of the keys that it reads or writes. It returns
+// nil if the command is invalid, changes the session, or may access keys that it does not name.
 func (t *Table) FindWithKeys(args [][]byte) (cmd *Spec, names [][]byte) {
 	cmd = t.Find(args)
 	if cmd == nil || cmd.Flags&(ChangesSession|ScansKeys|NoMulti) != 0 || !cmd.AcceptsArgCount(len(args)) {
@@ -185,14 +187,14 @@ func (t *Table) FindWithKeys(args [][]byte) (cmd *Spec, names [][]byte) {
 	for _, at := range cmd.Keys.Positions(args) {
 		names = append(names, args[at])
 	}
-	if len(names) == 0 { // a script finds out what it wants
+	if len(names) == 0 { // a script without declared keys may still use one
 		return nil, nil
 	}
 	return cmd, names
 }
 
-// FindWithOneKey returns a command that concerns one key and nothing else, with the key; nil for
-// all others.
+// FindWithOneKey is like [Table.FindWithKeys] for a command with exactly one key. It returns nil for all
+// other commands.
 func (t *Table) FindWithOneKey(args [][]byte) (*Spec, []byte) {
 	cmd, names := t.FindWithKeys(args)
 	if len(names) != 1 {
@@ -201,19 +203,18 @@ func (t *Table) FindWithOneKey(args [][]byte) (*Spec, []byte) {
 	return cmd, names[0]
 }
 
-// This file reads commands that may wait. One that names several keys looks at each by itself, at the
-// home of that key.
-
-// Blocking says how a command waits. Its handler answers nothing if there is nothing to take.
+// Blocking describes how a command blocks. The command's handler never blocks itself: it replies with a null
+// if there is no data.
 type Blocking struct {
-	Kind kv.ItemKind // of what it takes
-	// TimeoutAt is the place of the word that says how long it waits; negative: counted from the last.
-	// 0: the word follows BLOCK, without which the command does not wait, and has milliseconds.
+	Kind kv.ItemKind // type of the collection that the command waits for
+	// TimeoutAt is the position of the timeout in seconds, counted from the end if it is negative. If it is
+	// 0, the command blocks only with the option BLOCK, which is followed by a timeout in milliseconds.
 	TimeoutAt int
-	Moves     bool // from its first key to the second
+	Moves     bool // the command moves an element from its first key to its second
 }
 
-// TimeoutPosition returns where the word is that says how long a command waits. It does not wait without.
+// TimeoutPosition returns the position of the timeout argument, and reports whether the command blocks with
+// these arguments. The receiver may be nil.
 func (w *Blocking) TimeoutPosition(args [][]byte) (at int, asked bool) {
 	switch {
 	case w == nil:
@@ -227,5 +228,5 @@ func (w *Blocking) TimeoutPosition(args [][]byte) (at int, asked bool) {
 	return at + 1, at > 0
 }
 
-// BlockingNote is what is other than with a single Redis.
+// BlockingNote is the [Spec.Differs] text of all blocking commands.
 const BlockingNote = "See [below](#clients-that-wait)."

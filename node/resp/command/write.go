@@ -10,10 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has what handlers change keys by.
-
-// Apply changes what stands under a key in one kind. If the key has others alone, that is
-// an error. More operations than one step takes are done in several.
+// Apply applies operations of one type to a key. It fails if the key holds only other types. Operations that
+// do not fit into one atomic write are split over several.
 func (c *Call) Apply(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDone, err error) {
 	for len(ops) > 0 {
 		n := OpsPerStep(ops)
@@ -31,9 +29,10 @@ var errCommandTooLarge = &kv.Error{
 	Message: fmt.Sprintf("one command may change at most %d MiB, names included: split the change", coordinator.ObjectBytes>>20),
 }
 
-// ForwardIfLarge has the key's home run a command whose items, of so many words each, do not fit into one edit. The
-// command is then atomic. If done is false, the caller changes the items itself, in several edits if need be: the key
-// has no home, or not all members are known to be upgraded.
+// ForwardIfLarge forwards a command to the key's home if its items do not fit into one ordinary write, which
+// keeps the command atomic. Each item takes argsPerItem arguments. If done is false, the caller must apply
+// the changes itself, in several writes if necessary: the command is small, the key has no home, or not all
+// members are known to be upgraded.
 func (c *Call) ForwardIfLarge(wordsPerItem int) (done bool, err error) {
 	if c.InProcedure {
 		return false, nil
@@ -50,12 +49,12 @@ func (c *Call) ForwardIfLarge(wordsPerItem int) (done bool, err error) {
 	return e == nil || e.Code != kv.CodeTooLarge || e.RetryAfter == 0, err
 }
 
-// ApplyStep is one step of an edit.
+// ApplyStep applies operations to a key in one atomic write, provided that the precondition holds.
 func (c *Call) ApplyStep(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
 	return c.Mutate(coordinator.Edit{Options: c.Options(), Key: key, Premise: premise, Ops: ops})
 }
 
-// OpsPerStep returns how many of the operations are done at once.
+// OpsPerStep returns how many of the leading operations fit into one atomic write.
 func OpsPerStep(ops []coordinator.Op) int {
 	size := 0
 	for i, op := range ops {
@@ -66,8 +65,8 @@ func OpsPerStep(ops []coordinator.Op) int {
 	return len(ops)
 }
 
-// ReplaceValue writes a value in place of all that stands under a key; if it is exclusive, only
-// where nothing does. It reports whether it was written.
+// ReplaceValue replaces all data of a key with a string value, and reports whether it did. An exclusive
+// operation succeeds only if the key does not exist.
 func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 	_, err := c.overwriteKey(key, op)
 	if proto.HasCode(err, kv.CodePrecondition) {
@@ -76,8 +75,8 @@ func (c *Call) ReplaceValue(key kv.Key, op coordinator.Op) (bool, error) {
 	return err == nil, err
 }
 
-// overwriteKey does an operation on the value of a key where no items stand under it. Those that
-// do are removed, unless the operation is exclusive.
+// overwriteKey sets or removes a key's value and removes all its collection items. It reports whether the key
+// existed. An exclusive operation fails instead of removing items.
 func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
 	done, err := c.ApplyStep(key, coordinator.PremiseValue, op)
@@ -89,7 +88,7 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 			return was, err
 		}
 	}
-	if !c.InProcedure && op.Verb == coordinator.VerbSet { // the value goes first, so that the key exists at all times
+	if !c.InProcedure && op.Verb == coordinator.VerbSet { // write the value first, so that the key never appears to be missing
 		if _, err = c.ApplyStep(key, coordinator.PremiseAny, op); err == nil {
 			_, err = c.ClearItems(key)
 		}
@@ -103,35 +102,37 @@ func (c *Call) overwriteKey(key kv.Key, op coordinator.Op) (was bool, err error)
 	return err == nil && (removed > 0 || done.Ops[0].Was), err
 }
 
-// replaceAtHome has the home of a key remove its items and set or remove its value, atomically.
+// replaceAtHome removes a key's items and sets or removes its value in one atomic procedure at the key's
+// home.
 func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
 	if op.Verb != coordinator.VerbSet {
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
 	}
-	words := c.Args // SET, SETEX or PSETEX with an expiry
+	words := c.Args // the command is SET, SETEX or PSETEX, and carries the expiry
 	if op.Ends == 0 {
 		words = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
 	answer, err := c.RunAtHome(key, words...)
-	if err == nil && proto.IsError(answer) { // the command is valid, so the collection is too large for one step
+	if err == nil && proto.IsError(answer) { // the command is valid, so the collection must be too large for one atomic write
 		err = errCommandTooLarge
 	}
 	return true, err
 }
 
-// IsTooLarge reports whether a program was refused because it changes more than one step takes.
+// IsTooLarge reports whether a procedure was refused because its changes do not fit into one atomic write.
 func IsTooLarge(err error) bool {
 	return proto.HasCode(err, kv.CodeBadRequest) || proto.HasCode(err, kv.CodeTooLarge)
 }
 
-// DeleteKey removes all that stands under a key, and reports whether there was anything.
+// DeleteKey removes all data of a key, and reports whether the key existed.
 func (c *Call) DeleteKey(key kv.Key) (bool, error) {
 	return c.overwriteKey(key, coordinator.Op{Verb: coordinator.VerbRemove})
 }
 
-// UpdateValue makes a new value of the old one, which is nil if there is none, and stores it unless it
-// is nil. The key ends as it did. It is for commands that run at an owner.
+// UpdateValue replaces a key's value with the result of next, and keeps the key's expiry. The function
+// receives nil for a missing value, and may return nil to store nothing. UpdateValue must be called from a
+// procedure.
 func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte, error) {
 	old, err := c.Read(coordinator.Look{Key: key}, 0)
 	if err != nil {
@@ -148,15 +149,15 @@ func (c *Call) UpdateValue(key kv.Key, next func(old []byte) ([]byte, error)) ([
 // ProcClear is the procedure that removes everything stored under the key that is its argument. No client can send this name.
 const ProcClear = "\x00clear"
 
-// ClearAgain is answered by a program that clears a key if it must run again.
+// ClearAgain is the reply of [ProcClear] if data remains and the procedure must run again.
 const ClearAgain = "more"
 
-// clearAtHome has the home of a key remove all that stands under it. Long lists and streams are empty
-// after the first step, and gone after some.
+// clearAtHome deletes all data of a key at the key's home. A long list or stream appears empty after the
+// first round, but removing its chunks takes several rounds.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		answer, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
-		if err == nil && proto.IsError(answer) { // the key is too large for one step
+		if err == nil && proto.IsError(answer) { // the key is too large to delete atomically
 			return removed, errCommandTooLarge
 		}
 		if err == nil && string(answer) != ":0\r\n" {

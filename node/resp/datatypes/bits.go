@@ -12,8 +12,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has commands that see a value as bits, the first of which is the highest of the first byte.
+// The bit commands treat a string as an array of bits. Bit 0 is the most significant bit of the first byte.
 
+// BitCommands are the commands that treat a string as a bitmap.
 var BitCommands = []command.Spec{
 	{
 		Name: "bitcount", Syntax: "key [start end [BYTE | BIT]]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleBitCount,
@@ -57,7 +58,7 @@ func readValue(c *command.Call, i int) ([]byte, error) {
 	return got.Own.Data, err
 }
 
-// readBits reads width bits from an offset on. Bits behind the end are 0.
+// readBits returns width bits of value, starting at the bit offset. Bits beyond the end of the value are 0.
 func readBits(value []byte, offset int64, width int) (n uint64) {
 	for i := offset; i < offset+int64(width); i++ {
 		n <<= 1
@@ -124,7 +125,8 @@ func handleSetBit(c *command.Call) error {
 	return err
 }
 
-// parseBitRange reads from the i-th word on which bits are meant: from first up to end.
+// parseBitRange parses the optional "start end [BYTE | BIT]" that begins at argument i. It returns the
+// half-open range of bit offsets.
 func parseBitRange(c *command.Call, i int, value []byte) (first, end int64, err error) {
 	unit, places := int64(8), len(value)
 	if i+2 < len(c.Args) {
@@ -192,7 +194,7 @@ func handleBitPos(c *command.Call) error {
 			return nil
 		}
 	}
-	if bit == 0 && len(c.Args) < 5 && first < end { // zeros follow a value for ever
+	if bit == 0 && len(c.Args) < 5 && first < end { // without an explicit end, the value counts as padded with zeros
 		c.WriteInt(end)
 		return nil
 	}
@@ -258,9 +260,9 @@ func combineBits(op string, values [][]byte) []byte {
 	return result
 }
 
-// This file has BITFIELD, which sees a value as whole numbers of some bits each.
+// BITFIELD treats a string as an array of integers of arbitrary width.
 
-// bitField is one of these numbers.
+// bitField is the type and position of one such integer.
 type bitField struct {
 	signed bool
 	width  int
@@ -269,7 +271,7 @@ type bitField struct {
 
 const errFieldType = proto.Error("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.")
 
-// parseBitField reads a type and an offset.
+// parseBitField parses the type in argument i and the offset that follows it.
 func parseBitField(c *command.Call, i int) (f bitField, err error) {
 	kind := command.Lower(c.Args[i])
 	width, err := proto.ParseInteger([]byte(strings.TrimLeft(kind, "iu")))
@@ -296,7 +298,7 @@ func (f bitField) readFrom(value []byte) int64 {
 	return int64(n)
 }
 
-// valueRange are the lowest and the highest number.
+// valueRange returns the lowest and highest number that the field can hold.
 func (f bitField) valueRange() (low, high int64) {
 	if f.signed {
 		high = int64(uint64(1)<<(f.width-1) - 1)
@@ -305,8 +307,8 @@ func (f bitField) valueRange() (low, high int64) {
 	return 0, int64(uint64(1)<<f.width - 1)
 }
 
-// addWithOverflow returns the number with something added, as overflow says where that is too much; ok is false if
-// nothing is to be changed then.
+// addWithOverflow returns n+by under the given overflow mode ("wrap", "sat" or "fail"). If ok is false, the
+// sum overflowed in mode "fail" and the field must stay unchanged.
 func (f bitField) addWithOverflow(n, by int64, overflow string) (sum int64, ok bool) {
 	low, high := f.valueRange()
 	sum = n + by
@@ -333,8 +335,8 @@ type bitFieldOp struct {
 	operand        int64
 }
 
-// valueToSet is plus for a number that is set. A negative one is taken for one above all others where there
-// are no signs.
+// valueToSet applies the overflow mode to the operand of a SET operation. For an unsigned field, a negative
+// operand counts as too large.
 func (op bitFieldOp) valueToSet() (n int64, ok bool) {
 	if _, high := op.valueRange(); !op.signed && op.operand < 0 && op.overflow != "wrap" {
 		return high, op.overflow == "sat"
@@ -391,9 +393,9 @@ func handleBitField(c *command.Call) error {
 	return err
 }
 
-// applyBitFieldOps answers the operations, and returns what they make of the value.
+// applyBitFieldOps writes the reply to the operations and returns the resulting value.
 func applyBitFieldOps(c *command.Call, ops []bitFieldOp, value []byte) []byte {
-	var written int64 // the end of the last field that is written, in bits
+	var written int64 // end of the last field that is written, in bits
 	for _, op := range ops {
 		if op.verb != "get" {
 			written = max(written, op.offset+int64(op.width))
@@ -417,7 +419,7 @@ func applyBitFieldOps(c *command.Call, ops []bitFieldOp, value []byte) []byte {
 		}
 		if ok {
 			c.WriteInt(answer)
-		} else { // the value grows all the same
+		} else { // the field stays unchanged, but the string is still padded to include it
 			c.WriteNull()
 			next = now
 		}

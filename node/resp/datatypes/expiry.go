@@ -9,19 +9,17 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has the ends of keys.
+// Expiry times are Unix milliseconds on the cluster's hybrid clock, as records store them. See [kv.Clock].
 
-// Ends are in Unix milliseconds of hybrid time, as records hold them: see [kv.Clock].
-
-// timeUnit is how a command counts time.
+// timeUnit describes how a command expresses an expiry.
 type timeUnit struct {
 	millis   int64
-	absolute bool // since 1970, not from now on
+	absolute bool // the time is a Unix timestamp rather than a duration
 }
 
 var timeUnits = map[string]timeUnit{"EX": {1000, false}, "PX": {1, false}, "EXAT": {1000, true}, "PXAT": {1, true}}
 
-// parseTimeUnit reads an option that says when a key ends.
+// parseTimeUnit reports whether argument i is EX, PX, EXAT or PXAT, and returns its unit.
 func parseTimeUnit(c *command.Call, i int) (timeUnit, bool) {
 	for name, u := range timeUnits {
 		if c.IsOption(i, name) {
@@ -31,7 +29,7 @@ func parseTimeUnit(c *command.Call, i int) (timeUnit, bool) {
 	return timeUnit{}, false
 }
 
-// parseExpiry reads when a key that is written is to end.
+// parseExpiry parses argument i, which must be positive, as the expiry of a value that is being written.
 func parseExpiry(c *command.Call, i int, u timeUnit) (int64, error) {
 	n, err := c.Int(i)
 	if err != nil {
@@ -47,11 +45,11 @@ func invalidExpiryError(c *command.Call) error {
 	return proto.Errorf("invalid expire time in '%s' command", command.Lower(c.Args[0]))
 }
 
-// maxExpiry is in the year 6429, in Unix milliseconds: hybrid clocks go twice as far. Later ends
-// are stored as this one.
+// maxExpiry is the latest expiry that is stored, in Unix milliseconds; later ones are clamped to it. It lies
+// in the year 6429, halfway through the range of the hybrid clock.
 const maxExpiry = 1 << 47
 
-// toExpiry returns the end that a number means, unless it is out of bounds.
+// toExpiry converts n in the given unit to an expiry time. It returns false if the time overflows.
 func toExpiry(c *command.Call, u timeUnit, n int64) (int64, bool) {
 	if n > math.MaxInt64/u.millis || n < math.MinInt64/u.millis {
 		return 0, false
@@ -63,10 +61,10 @@ func toExpiry(c *command.Call, u timeUnit, n int64) (int64, bool) {
 	} else {
 		n += c.Now()
 	}
-	return min(max(n, 1), maxExpiry), true // 0 would be no end
+	return min(max(n, 1), maxExpiry), true // 0 would mean that the key never expires
 }
 
-// expireCommand is one of the four commands that say when a key ends.
+// expireCommand returns the table entry of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT.
 func expireCommand(name, argument, u, summary string) command.Spec {
 	return command.Spec{
 		Name: name, Syntax: "key " + argument + " [NX | XX | GT | LT]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
@@ -94,7 +92,7 @@ func handleExpire(c *command.Call, u timeUnit) error {
 	return err
 }
 
-// expireConditions are those of EXPIRE.
+// expireConditions holds the options NX, XX, GT and LT of EXPIRE.
 type expireConditions struct{ absent, present, later, earlier bool }
 
 func parseExpireConditions(c *command.Call) (when expireConditions, err error) {
@@ -115,7 +113,8 @@ func parseExpireConditions(c *command.Call) (when expireConditions, err error) {
 	return when, err
 }
 
-// areMet reports whether a key that ends at old, 0: never, may be told to end at next.
+// areMet reports whether the conditions allow changing a key's expiry from old to next. An old expiry of 0
+// means never.
 func (when expireConditions) areMet(old, next int64) bool {
 	if old == 0 {
 		return !when.present && !when.later
@@ -123,7 +122,7 @@ func (when expireConditions) areMet(old, next int64) bool {
 	return !when.absent && (!when.later || next > old) && (!when.earlier || next < old)
 }
 
-// checkExpireConditions asks whether the conditions of EXPIRE hold.
+// checkExpireConditions parses the conditions of EXPIRE and reports whether they hold for the key.
 func checkExpireConditions(c *command.Call, ends int64) (bool, error) {
 	when, err := parseExpireConditions(c)
 	if err != nil || when == (expireConditions{}) {
@@ -133,8 +132,8 @@ func checkExpireConditions(c *command.Call, ends int64) (bool, error) {
 	return there && when.areMet(got.Ends, ends), err
 }
 
-// setExpiry lets a key end; 0: never. It reports whether there is anything
-// that can.
+// setExpiry sets a key's expiry and reports whether the key exists. An expiry of 0 means never, and one in
+// the past deletes the key.
 func setExpiry(c *command.Call, key kv.Key, ends int64) (bool, error) {
 	if ends != 0 && ends <= c.Now() {
 		return c.DeleteKey(key)
@@ -155,7 +154,7 @@ func handlePersist(c *command.Call) error {
 	return err
 }
 
-// ttlHandler answers TTL and its kin.
+// ttlHandler returns the handler of TTL, PTTL, EXPIRETIME or PEXPIRETIME.
 func ttlHandler(millis int64, at bool) func(*command.Call) error {
 	return func(c *command.Call) error {
 		got, there, err := readKeyInfo(c, c.Key(1))

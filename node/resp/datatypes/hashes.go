@@ -7,6 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
+// HashCommands are the commands on hashes.
 var HashCommands = []command.Spec{
 	{
 		Name: "hdel", Syntax: "key field [field ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
@@ -79,12 +80,12 @@ var HashCommands = []command.Spec{
 	},
 }
 
-// fieldOpAt returns op as an operation on the field that the i-th word names.
+// fieldOpAt returns op as an operation on the hash field that argument i names.
 func fieldOpAt(c *command.Call, i int, op coordinator.Op) coordinator.Op {
 	return itemOp(op, kv.ItemHash, c.Text(i))
 }
 
-// readField returns the field that the third word names.
+// readField reads the hash field that follows the key in the arguments.
 func readField(c *command.Call) (coordinator.Shown, error) {
 	found, err := readItems(c, c.Key(1), kv.ItemHash, c.Args[2])
 	if err != nil {
@@ -194,7 +195,8 @@ func handleHRandField(c *command.Call) error {
 	return nil
 }
 
-// setFields sets those that the words name, and returns how many are new.
+// setFields stores the field-value pairs in the arguments, and returns the number of fields that were
+// created.
 func setFields(c *command.Call) (int64, error) {
 	if len(c.Args)%2 != 0 {
 		return 0, proto.WrongArity(command.Lower(c.Args[0]))

@@ -13,10 +13,10 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has what hashes, sets and sorted sets share: their items are looked up by name,
-// listed in the bytewise order of names, chosen at random and removed.
+// Hashes, sets and sorted sets store each field or member as an item: a separate record under the key. The
+// functions in this file read, list, sample and remove items. Listings are in bytewise order of the names.
 
-// What is other than with a single Redis.
+// Differences from Redis, for the table in docs/redis.md.
 const (
 	notePaged        = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
 	noteLinearTime   = "The time grows with the number of items."
@@ -24,12 +24,12 @@ const (
 	noteFloats       = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
 )
 
-// storedItem names an item of a client.
+// storedItem returns the item under which a field or member is stored.
 func storedItem(kind kv.ItemKind, name string) coordinator.Item {
 	return coordinator.Item{Kind: kind, Name: kv.StoredName(escapeName(name))}
 }
 
-// itemOp returns op as an operation on an item of a client.
+// itemOp returns op as an operation on the named field or member.
 func itemOp(op coordinator.Op, kind kv.ItemKind, name string) coordinator.Op {
 	return op.Named(kind, escapeName(name))
 }
@@ -39,8 +39,8 @@ func addMemberOp(name string) coordinator.Op {
 	return itemOp(coordinator.Op{Verb: coordinator.VerbSet}, kv.ItemSet, name)
 }
 
-// escapeName is the name under which an item is kept: never an empty one, in the same order. Names
-// of nothing but NUL have one more.
+// escapeName returns the name under which an item is stored. Stored names cannot be empty, so a name that is
+// empty or consists only of NUL bytes gets one more NUL. This preserves the order of names.
 func escapeName(name string) string {
 	if strings.Trim(name, "\x00") == "" {
 		return name + "\x00"
@@ -48,7 +48,7 @@ func escapeName(name string) string {
 	return name
 }
 
-// unescapeName is the name that the client gave to an item that is kept.
+// unescapeName is the inverse of escapeName.
 func unescapeName(name string) string {
 	if strings.Trim(name, "\x00") == "" {
 		return strings.TrimSuffix(name, "\x00")
@@ -56,8 +56,8 @@ func unescapeName(name string) string {
 	return name
 }
 
-// withClientNames returns items by the names that the client gave them. A draft may give the same items again, so they are
-// copied.
+// withClientNames returns the items under the names that the client gave them. It copies the slice before
+// changing it, because a write buffer may return the same slice again.
 func withClientNames(items []coordinator.Shown) []coordinator.Shown {
 	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
 		return items
@@ -69,7 +69,7 @@ func withClientNames(items []coordinator.Shown) []coordinator.Shown {
 	return items
 }
 
-// readItems returns the items that words name, in their order.
+// readItems reads the named items and returns them in the order of names, including those that do not exist.
 func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
 	found := make([]coordinator.Shown, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
@@ -88,7 +88,7 @@ func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) (
 			return nil, err
 		}
 		for i, item := range withClientNames(got.Items) {
-			if found[at[i]] = item; isLongName(some[i].Name) { // its tail was not read
+			if found[at[i]] = item; isLongName(some[i].Name) { // the read does not return the tail of a long name
 				found[at[i]].Name = string(names[at[i]])
 			}
 		}
@@ -123,7 +123,7 @@ func findRepeats(names [][]byte) map[int]int {
 	return repeats
 }
 
-// checkType returns an error if other kinds alone stand under a key.
+// checkType returns a WRONGTYPE error if the key holds data, but none of the given kind.
 func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
 	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
@@ -132,7 +132,7 @@ func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
 	return err
 }
 
-// writeItemCount answers how many items of a kind stand under the key of the call.
+// writeItemCount replies with the number of items of the given kind under the command's key.
 func writeItemCount(c *command.Call, kind kv.ItemKind) error {
 	n, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
 	if err == nil && n == 0 {
@@ -142,10 +142,10 @@ func writeItemCount(c *command.Call, kind kv.ItemKind) error {
 	return err
 }
 
-// itemOverhead is about what an item takes, apart from its name and value.
+// itemOverhead is the approximate memory of an item apart from its name and value, in bytes.
 const itemOverhead = 128
 
-// itemsMemory is about what items take: what was read, and the answer.
+// itemsMemory estimates the memory of the items plus that of a reply that contains them.
 func itemsMemory(items []coordinator.Shown) (size int) {
 	for i := range items {
 		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
@@ -153,8 +153,8 @@ func itemsMemory(items []coordinator.Shown) (size int) {
 	return size
 }
 
-// listItems returns the first items of a range: as many as its limit says, all if that is 0. It
-// reads them page by page. Large values may be left out.
+// listItems reads the items in a range page by page, up to the range's limit, or all if the limit is 0. If
+// noValues is true, large values may be omitted.
 func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
 	most := r.Limit
 	for {
@@ -175,16 +175,18 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 			break
 		}
 	}
-	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLongName(i.Name) }) { // see longnames.go
+	// stored order differs from Redis order for long names
+	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLongName(i.Name) }) {
 		slices.SortFunc(all, func(a, b coordinator.Shown) int { return strings.Compare(a.Name, b.Name) })
 	}
 	return all, nil
 }
 
-// maxSampleSize bounds how many items are chosen at random with repetitions.
+// maxSampleSize limits the size of a random sample with repetitions.
 const maxSampleSize = 1 << 20
 
-// sampleItems chooses items at random: see draw. Few of many are not chosen from the list of all.
+// sampleItems returns random items of the command's key, with n interpreted as in sampleSlice. It takes a
+// small sample of a large collection without listing the collection.
 func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
 	if n > -maxRemoteSample && n <= maxRemoteSample {
 		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
@@ -201,7 +203,7 @@ func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*
 		return nil, err
 	}
 	items, err := sampleSlice(pointersTo(all), n)
-	if err == nil && n < 0 { // the answer may have one many times
+	if err == nil && n < 0 { // the reply may repeat one item many times
 		size := 0
 		for i := range items {
 			size += len(items[i].Name) + len(items[i].Data)
@@ -220,18 +222,18 @@ func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
 	return pointers
 }
 
-// writeSampleNames replies with the names of items that were chosen at random.
+// writeSampleNames writes the name of each sampled item.
 func writeSampleNames(c *command.Call, items []*coordinator.Shown) {
 	for _, item := range items {
 		c.WriteText(item.Name)
 	}
 }
 
-// maxRemoteSample is how many items are picked one by one at most.
+// maxRemoteSample is the largest sample that is requested from the replicas item by item.
 const maxRemoteSample = 100
 
-// sampleAtReplicas has the owners choose items of a large collection, and looks them up. There are
-// fewer if it is emptied meanwhile.
+// sampleAtReplicas has the replicas choose random items of a large collection, and then reads those items. It
+// returns fewer than requested if the collection shrinks meanwhile.
 func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
 	want, met := int(max(n, -n)), map[string]bool{}
 	for tries := 0; len(items) < want && tries < maxRemoteSample; tries++ {
@@ -260,11 +262,11 @@ func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coord
 	return items, nil
 }
 
-// samplesPerRequest is how many ranges are looked at together.
+// samplesPerRequest is the number of random items that one request asks for.
 const samplesPerRequest = 8
 
-// sampleSlice chooses items at random: so many different ones, or, if count is negative, as many
-// that may repeat.
+// sampleSlice returns up to count distinct random elements. If count is negative, it returns -count elements
+// that may repeat. It may reorder the slice.
 func sampleSlice[T any](all []T, count int64) ([]T, error) {
 	switch {
 	case count < -maxSampleSize:
@@ -286,7 +288,7 @@ func sampleSlice[T any](all []T, count int64) ([]T, error) {
 	return all[:n], nil
 }
 
-// removeItems removes items, and returns how many were there.
+// removeItems removes the named items and returns how many of them existed.
 func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
 	ops := make([]coordinator.Op, 0, len(names))
 	for _, name := range names {
@@ -296,8 +298,7 @@ func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string)
 	return countExisting(done), err
 }
 
-// removeNamedItems removes the items that the words from the third on name, and answers how many
-// were there.
+// removeNamedItems implements HDEL, SREM and ZREM. It replies with the number of items that existed.
 func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 	if done, err := c.ForwardIfLarge(1); done {
 		return err
@@ -317,7 +318,8 @@ func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 	return nil
 }
 
-// scanItems answers a page of items, each by one or two values.
+// scanItems implements HSCAN, SSCAN and ZSCAN. The function show must write the given number of values for
+// each item.
 func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
 	s, err := parseScanOptions(c, 3)
 	if err != nil {
@@ -341,8 +343,8 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 	return nil
 }
 
-// scanItemPage returns what a cursor, the third word, has next of a range, and the cursor for
-// what follows. Cursors are for clients: a script is shown all at once.
+// scanItemPage returns the items of a range that follow the command's cursor, and the cursor of the next
+// page. A procedure cannot store a cursor, so it gets all items at once.
 func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
 	key := c.Key(1)
 	of := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
@@ -367,7 +369,7 @@ func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []
 	return withClientNames(got.Pages[0].Items), next, err
 }
 
-// prefixRange is the range of names that begin with a text.
+// prefixRange returns the range of item names that begin with prefix.
 func prefixRange(prefix string) coordinator.Range {
 	prefix = prefix[:min(len(prefix), kv.MaxItemBytes)]
 	end := []byte(prefix)
@@ -380,14 +382,14 @@ func prefixRange(prefix string) coordinator.Range {
 	return coordinator.Range{From: prefix, To: string(end)}
 }
 
-// writeNames answers those of items.
+// writeNames writes the name of each item.
 func writeNames(c *command.Call, items []coordinator.Shown) {
 	for i := range items {
 		c.WriteText(items[i].Name)
 	}
 }
 
-// countExisting returns how many of the items that were changed had been there.
+// countExisting returns how many of the changed items existed before.
 func countExisting(done []coordinator.OpDone) (was int) {
 	for _, d := range done {
 		if d.Was {
@@ -397,14 +399,14 @@ func countExisting(done []coordinator.OpDone) (was int) {
 	return was
 }
 
-// opSet gathers operations. The last one on an item takes the place of those before:
-// an edit names each item once.
+// opSet collects operations and keeps only the last one for each item, because a write may name an item only
+// once.
 type opSet struct {
 	ops   []coordinator.Op
 	index map[coordinator.Item]int
 }
 
-// newOpSet returns one with room for n operations.
+// newOpSet returns an empty opSet with capacity for n operations.
 func newOpSet(n int) opSet { return opSet{ops: make([]coordinator.Op, 0, n)} }
 
 func (l *opSet) putOp(op coordinator.Op) {

@@ -12,10 +12,12 @@ import (
 )
 
 const (
+	// ScansAllKeysNote is the [command.Spec.Differs] text of commands that visit every key.
 	ScansAllKeysNote = "The command reads all keys of the database."
 	noteMaxExpiry    = "Keys expire in the year 6429 at the latest."
 )
 
+// KeyCommands are the commands that work on keys of any type.
 var KeyCommands = []command.Spec{
 	{
 		Name: "dbsize", Arity: 1, Flags: command.Reads | command.ScansKeys, Run: handleDBSize,
@@ -103,13 +105,13 @@ func handleExists(c *command.Call) error {
 	return err
 }
 
-// typeNames are the names that TYPE gives to kinds, in its order.
+// typeNames lists the type names of Redis. For a key that holds several types, TYPE reports the first.
 var typeNames = []struct {
 	kind kv.ItemKind
 	name string
 }{{0, "string"}, {kv.ItemHash, "hash"}, {kv.ItemSet, "set"}, {kv.ItemZSet, "zset"}, {kv.ItemList, "list"}, {kv.ItemStream, "stream"}}
 
-// typeName returns the name of the first kind that has holds of.
+// typeName returns the name of the first type for which has returns true, or "none".
 func typeName(has func(kv.ItemKind) bool) string {
 	for _, t := range typeNames {
 		if has(t.kind) {
@@ -125,7 +127,7 @@ func handleType(c *command.Call) error {
 	return err
 }
 
-// readKeyInfo reads all of a key but its values. there reports whether it exists.
+// readKeyInfo reads a key's types and expiry without its values, and reports whether the key exists.
 func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, there bool, err error) {
 	got, err = c.Read(coordinator.Look{Key: key, NoValues: true}, 0)
 	if errors.Is(err, proto.ErrWrongType) {
@@ -134,8 +136,8 @@ func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, there boo
 	return got, got.Own.There || len(got.Kinds) > 0, err
 }
 
-// countKeysWhere calls do with the keys that the words from the first on name, each once, and
-// returns how often it said yes.
+// countKeysWhere calls do once for each distinct key among the arguments from first on, and returns how many
+// calls returned true.
 func countKeysWhere(c *command.Call, first int, do func(*command.Call, kv.Key) (bool, error)) (yes int64, err error) {
 	names := slices.Clone(c.Args[first:])
 	slices.SortFunc(names, bytes.Compare)

@@ -9,26 +9,28 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// The cluster lists items in the order of their stored names (see [kv.StoredName]). That is Redis' order, except within a
-// tie: long names that begin with the same 2 KiB and, in a listing by score, have the same score. This file restores
-// Redis' order. It reads the rest of a tie at either end of a selection, and sorts by full names.
+// A name longer than 2 KiB is stored as its first 2 KiB plus a hash (see [kv.StoredName]), and the cluster
+// lists items in the order of their stored names. That is the order of Redis, except within a tie: a set of
+// long names that share the first 2 KiB and, in a listing by score, the same score. This file restores the
+// order of Redis by reading the rest of a tie at either end of a selection and sorting by full name.
 
-// isLongName reports whether a stored or a full name is, or stands for, a long name.
+// isLongName reports whether a stored or full name belongs to an item with a long name.
 func isLongName(name string) bool { return len(name) > kv.MaxItemBytes }
 
-// tieRange returns the range of the stored names that tie with a long name.
+// tieRange returns the range of stored names that share their first 2 KiB with a long name.
 func tieRange(name string) coordinator.Range {
 	prefix := name[:kv.MaxItemBytes]
 	return coordinator.Range{From: prefix + "\x00", To: prefix + strings.Repeat("\xff", kv.LongNameBytes-kv.MaxItemBytes+1)}
 }
 
-// mayExist reports whether an item can have the name. No long name exists while a member runs release 0.3, and such a
-// member would fail the request.
+// mayExist reports whether an item with this name can exist. No long name exists while a member runs release
+// 0.3, and such a member would fail a request for one.
 func mayExist(c *command.Call, name []byte) bool {
 	return len(name) <= kv.MaxItemBytes || !c.HasOldMember()
 }
 
-// readTie returns the members that tie with m and follow it in the given direction.
+// readTie returns the members that follow m in the given direction and have the same score and the same first
+// 2 KiB.
 func readTie(c *command.Call, key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
 	if !isLongName(m.Name) {
 		return nil, nil
@@ -46,8 +48,9 @@ func readTie(c *command.Call, key kv.Key, m coordinator.Scored, reverse bool) (t
 	return tied, nil
 }
 
-// inRedisOrder takes consecutive members in stored order, and returns those that have the same ranks in Redis, under the
-// names that clients gave them. skipped and cut say whether members before and behind them were left out.
+// inRedisOrder takes consecutive members in stored order and returns the members that have the same ranks in
+// Redis, under their full names. The flags skipped and cut say whether members before and after them were
+// left out.
 func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
 	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLongName(m.Name) }) {
 		return withGivenNames(found), nil
@@ -68,7 +71,7 @@ func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.
 	return all[len(before):][:len(found)], nil
 }
 
-// withGivenNames replaces the stored names of members by those that clients gave them.
+// withGivenNames replaces the stored names of members with the names that clients gave them.
 func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
 	for i, m := range members {
 		members[i] = coordinator.Scored{Name: unescapeName(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
@@ -76,7 +79,7 @@ func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
 	return members
 }
 
-// rankCorrection returns by how much a member's rank in Redis exceeds its rank in stored order.
+// rankCorrection returns a member's rank in Redis minus its rank in stored order.
 func rankCorrection(c *command.Call, key kv.Key, name string, score float64, reverse bool) (int, error) {
 	if !isLongName(escapeName(name)) {
 		return 0, nil
@@ -96,7 +99,7 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 	return correction, err
 }
 
-// listByName is [call.list] for a range whose bounds are full names.
+// listByName is like listItems for a range whose bounds may be long names.
 func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
 	stored := r
 	if isLongName(r.To) {
@@ -112,7 +115,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	if stored.To == "" || stored.From < stored.To {
 		rest, err = listItems(c, key, stored, false)
 	}
-	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut a tie
+	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut off part of a tie
 		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
 		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Shown) bool { return escapeName(i.Name) >= first })...)
@@ -127,7 +130,7 @@ func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coord
 	return items, err
 }
 
-// listTie returns all items that tie with a long name.
+// listTie returns all items whose names share their first 2 KiB with a long name.
 func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
 	tie := tieRange(name)
 	tie.Kind = kind

@@ -10,10 +10,11 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has commands that make one key of others. They are done at the home of all of them.
+// The commands in this file involve several keys. They run atomically at the home that those keys share.
 
 const storeFlags = command.Writes | command.RunsAtHome
 
+// MultiKeyCommands are the commands that change a key depending on other keys.
 var MultiKeyCommands = []command.Spec{
 	{
 		Name: "copy", Syntax: "source destination [REPLACE]", Arity: -3, Flags: command.Writes | command.RunsAtHome, Keys: command.TwoKeys,
@@ -65,7 +66,8 @@ var MultiKeyCommands = []command.Spec{
 	},
 }
 
-// copyContents has one key become as another is, and reports whether that is there.
+// copyContents replaces the key to with a copy of the key from. It reports whether the source exists, and
+// changes nothing otherwise.
 func copyContents(c *command.Call, to, from kv.Key) (there bool, err error) {
 	ops, _, err := c.ReadContents(from, coordinator.Item{}, math.MaxInt)
 	if err != nil || len(ops) == 0 {
@@ -74,7 +76,7 @@ func copyContents(c *command.Call, to, from kv.Key) (there bool, err error) {
 	return true, replaceContents(c, to, ops)
 }
 
-// replaceContents puts what the operations make in the place of all that stands under a key.
+// replaceContents deletes a key and then applies the operations to it.
 func replaceContents(c *command.Call, key kv.Key, ops []coordinator.Op) error {
 	if _, err := c.DeleteKey(key); err != nil || len(ops) == 0 {
 		return err
@@ -170,7 +172,7 @@ func handleSMove(c *command.Call) error {
 	return err
 }
 
-// setStoreHandler stores what is made of the sets that the words from the third on name.
+// setStoreHandler returns the handler of SDIFFSTORE, SINTERSTORE or SUNIONSTORE.
 func setStoreHandler(combine func([][]string) []string) func(*command.Call) error {
 	return func(c *command.Call) error {
 		sets, err := readSets(c, c.Args[2:])
@@ -186,7 +188,7 @@ func setStoreHandler(combine func([][]string) []string) func(*command.Call) erro
 	}
 }
 
-// storeScores stores a sorted set, and answers how many members it has.
+// storeScores replaces a key with a sorted set, and replies with the number of members.
 func storeScores(c *command.Call, into kv.Key, scores map[string]float64) error {
 	ops := make([]coordinator.Op, 0, len(scores))
 	for name, score := range scores {
@@ -211,7 +213,7 @@ func handleZRangeStore(c *command.Call) error {
 	for _, m := range found {
 		scores[m.Name] = m.Score.Float()
 	}
-	if s.by == byName { // which looks at no scores
+	if s.by == byName { // a selection by name does not return scores
 		for name := range scores {
 			item, err := readItems(c, c.Key(2), kv.ItemZSet, []byte(name))
 			if err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// incrHandler answers INCR and its kin.
+// incrHandler returns the handler of INCR, DECR, INCRBY or DECRBY.
 func incrHandler(sign int64, given bool) func(*command.Call) error {
 	return func(c *command.Call) error {
 		by := int64(1)
@@ -31,7 +31,8 @@ func handleIncrByFloat(c *command.Call) error {
 	return incrementAndReply(c, coordinator.Op{Amount: kv.NumberOf(by)}, proto.ErrNotFloat)
 }
 
-// incrementAndReply adds to a number of the key, and answers the sum. otherwise is the error if it is none.
+// incrementAndReply applies an increment and replies with the sum. It returns notNumber if the stored value
+// is not a number.
 func incrementAndReply(c *command.Call, op coordinator.Op, otherwise error) error {
 	n, err := incrementNumber(c, op)
 	if proto.HasCode(err, kv.CodeNotNumber) {
@@ -51,7 +52,7 @@ func incrementAndReply(c *command.Call, op coordinator.Op, otherwise error) erro
 	return nil
 }
 
-// incrementNumber adds to what op names under the key of the call, and returns the sum.
+// incrementNumber applies an increment to the command's key or one of its items, and returns the sum.
 func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
 	if op.Amount.Check() != nil {
 		return kv.Number{}, proto.ErrOverflow
@@ -64,8 +65,8 @@ func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
 	return done[0].Number, nil
 }
 
-// incrementText adds to a number in a form that only clients of Redis know, such as 07 or .5. It is
-// for an owner of the key.
+// incrementText increments a number that is stored in a form which Redis accepts but the cluster's counters
+// do not, such as 07 or .5. It must be called from a procedure.
 func incrementText(c *command.Call, op coordinator.Op, otherwise error) (kv.Number, error) {
 	look := coordinator.Look{Key: c.Key(1)}
 	if op.Item.Kind != 0 {

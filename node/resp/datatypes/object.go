@@ -37,7 +37,7 @@ var ObjectCommand = command.Spec{
 	},
 }
 
-// recordOverhead is about what the cluster keeps of a value beside it, in bytes.
+// recordOverhead is the approximate size of the metadata stored with a value, in bytes.
 const recordOverhead = 64
 
 func handleMemoryUsage(c *command.Call) error {
@@ -115,7 +115,7 @@ func handleObjectRefCount(c *command.Call) error {
 	return err
 }
 
-// maxEmbeddedLength is up to which length a Redis keeps a string with its key.
+// maxEmbeddedLength is the length up to which Redis reports a string's encoding as "embstr".
 const maxEmbeddedLength = 44
 
 func stringEncoding(value []byte) string {

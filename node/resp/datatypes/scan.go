@@ -15,21 +15,24 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// A cursor is a number, and the cluster lists names behind a name. So where a scan goes on
-// is stored under the number, as any value is: every node can then go on, whoever has
-// died. The number is made of that place: who scans again finds it stored already.
+// A Redis cursor is a number, but the cluster resumes a listing after a name. The name is therefore stored
+// under the number as an ordinary value, so that any node can continue the scan even if another has failed.
+// The number is a hash of the position, so repeated scans reuse the same record.
 const (
 	cursorBucket = "redis-cursors"
 	cursorTTL    = time.Hour
-	// cursorBits is how long a cursor is: some clients read it as a floating-point number.
+	// cursorBits is the width of a cursor. Some clients parse cursors as 64-bit floats, which hold 53 bits
+	// exactly.
 	cursorBits = 53
-	// minScanCount and MaxScanCount bound what a step lists, however much is asked for.
+	// minScanCount is the smallest page of a scan, whatever COUNT the client requests.
 	minScanCount = 100
+	// MaxScanCount is the largest page of a scan.
 	MaxScanCount = coordinator.MaxList
 )
 
-// saveCursor returns the number of a place where a scan goes on, 0 for the end. of is what is
-// scanned.
+// saveCursor stores the name after which a scan continues, and returns its cursor. The scope identifies the
+// bucket or collection that is scanned. An empty name means that the scan is complete, and yields the cursor
+// 0.
 func saveCursor(c *command.Call, of, behind string) (uint64, error) {
 	if behind == "" {
 		return 0, nil
@@ -47,8 +50,7 @@ func cursorKey(n uint64) kv.Key {
 	return kv.Key{Bucket: cursorBucket, Name: string(binary.BigEndian.AppendUint64(nil, n))}
 }
 
-// loadCursor reads the cursor that is the i-th word, and returns the place where the scan goes
-// on.
+// loadCursor parses argument i as a cursor, and returns the name after which the scan continues.
 func loadCursor(c *command.Call, i int, of string) (string, error) {
 	n, err := strconv.ParseUint(c.Text(i), 10, 64)
 	if err != nil {
@@ -71,14 +73,14 @@ func loadCursor(c *command.Call, i int, of string) (string, error) {
 	return "", proto.Errorf("invalid cursor: it is of another scan, or older than an hour: begin again with 0")
 }
 
-// scanOptions is what SCAN and its kin are asked.
+// scanOptions holds the options of SCAN, HSCAN, SSCAN and ZSCAN.
 type scanOptions struct {
-	pattern  []byte // nil: all
+	pattern  []byte // nil matches all names
 	count    int
-	typeName string // of SCAN
+	typeName string // value of the option TYPE, which only SCAN uses
 }
 
-// parseScanOptions reads options from the i-th word on.
+// parseScanOptions parses the options that start at argument i.
 func parseScanOptions(c *command.Call, i int) (s scanOptions, err error) {
 	s.count = minScanCount
 	for ; i < len(c.Args); i += 2 {
@@ -130,11 +132,11 @@ func handleScan(c *command.Call) error {
 	return err
 }
 
-// nameOverhead is about how many bytes a listed name takes beside its text.
+// nameOverhead is the approximate memory of a listed name apart from its bytes.
 const nameOverhead = 64
 
-// scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A script gets all
-// pages, because it cannot store a cursor.
+// scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A procedure gets
+// all pages, because it cannot store a cursor.
 func scanKeys(c *command.Call, after string, s scanOptions, visit func([]ListedKey) error) (next uint64, err error) {
 	of := c.Bucket()
 	if c.InProcedure {
@@ -150,7 +152,7 @@ func scanKeys(c *command.Call, after string, s scanOptions, visit func([]ListedK
 	return saveCursor(c, of, page.Next)
 }
 
-// ListedKey is a key of a page.
+// ListedKey is one key of a listing.
 type ListedKey struct{ coordinator.ListedKey }
 
 func (k ListedKey) hasType(kind kv.ItemKind) bool {
@@ -160,13 +162,14 @@ func (k ListedKey) hasType(kind kv.ItemKind) bool {
 	return k.Has(kind)
 }
 
-// KeyPage is a page of keys.
+// KeyPage is one page of a listing of keys.
 type KeyPage struct {
 	Keys []ListedKey
 	Next string
 }
 
-// ListKeys lists keys of a bucket that match a pattern.
+// ListKeys lists up to limit keys of a bucket that follow the name after, and returns those that match the
+// pattern. A nil pattern matches all keys.
 func ListKeys(c *command.Call, of string, pattern []byte, after string, limit int) (KeyPage, error) {
 	begin := proto.LiteralPrefix(pattern)
 	got, err := c.Store().List(c.Ctx, coordinator.List{
@@ -181,7 +184,7 @@ func ListKeys(c *command.Call, of string, pattern []byte, after string, limit in
 	return page, err
 }
 
-// forEachKeyPage calls visit with all pages of keys of a bucket.
+// forEachKeyPage calls visit with each page of the bucket's keys that match the pattern.
 func forEachKeyPage(c *command.Call, of string, pattern []byte, visit func([]ListedKey) error) error {
 	for after := ""; ; {
 		page, err := ListKeys(c, of, pattern, after, MaxScanCount)
@@ -199,17 +202,19 @@ func canScanAtHome(c *command.Call, of string) bool {
 	return !c.InProcedure && kv.IsOneGroup(of) && !c.HasOldMember()
 }
 
-// fitsOnePage reports whether so few keys can match a pattern that listing them at the home holds up no other client for long.
+// fitsOnePage reports whether so few keys can match a pattern that listing them at the home will not delay
+// other clients for long.
 func fitsOnePage(c *command.Call, of string, pattern []byte) (bool, error) {
 	page, err := ListKeys(c, of, pattern, "", MaxScanCount)
 	return page.Next == "", err
 }
 
-// groupKey returns the key that stands for a bucket that is one group.
+// groupKey returns the key that represents a bucket in which all keys form one group.
 func groupKey(of string) kv.Key { return kv.Key{Bucket: of}.Log() }
 
-// listAtHome has the home run a command that lists keys, if it can. A listing from the replicas could show a key that
-// is renamed meanwhile twice, or not at all. If done is false, the caller lists the keys itself.
+// listAtHome forwards a command that lists keys to the bucket's home, if possible. A listing from the
+// replicas could show a key that is renamed concurrently twice or not at all. If done is false, the caller
+// must list the keys itself.
 func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
 	of := c.Bucket()
 	if !canScanAtHome(c, of) {
@@ -219,7 +224,7 @@ func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
 		return err != nil, err
 	}
 	err = c.ForwardToHome(groupKey(of))
-	return !proto.HasCode(err, kv.CodeDiskFull), err // reads must go on when the home cannot take over
+	return !proto.HasCode(err, kv.CodeDiskFull), err // reads must keep working when a full disk stops the home
 }
 
 func handleDBSize(c *command.Call) error {
@@ -256,11 +261,11 @@ func handleKeys(c *command.Call) error {
 	return err
 }
 
-// handleRandomKey looks behind a random name, so that it needs not read all.
+// handleRandomKey picks a key from the page that follows a random name, which avoids reading all keys.
 func handleRandomKey(c *command.Call) error {
 	after := strconv.FormatUint(rand.Uint64(), 36)
 	for _, from := range []string{after, ""} {
-		for more := true; more; more = from != "" { // a page may be empty and not be the last
+		for more := true; more; more = from != "" { // an empty page is not necessarily the last
 			page, err := ListKeys(c, c.Bucket(), nil, from, MaxScanCount)
 			if err != nil {
 				return err
@@ -276,8 +281,9 @@ func handleRandomKey(c *command.Call) error {
 	return nil
 }
 
-// EmptyBucket deletes all keys of a bucket. In a bucket that is one group it does so atomically, unless that is too much
-// for one step. It then deletes them one by one, and ends with a step for the keys that were renamed or moved meanwhile.
+// EmptyBucket deletes all keys of a bucket. If the bucket is one group and small enough, it does so
+// atomically. A larger group is deleted key by key, followed by an atomic flush that catches keys which were
+// renamed or moved meanwhile.
 func EmptyBucket(c *command.Call, of string) error {
 	if !canScanAtHome(c, of) {
 		return DeleteAllKeys(c, of)
@@ -297,7 +303,7 @@ func EmptyBucket(c *command.Call, of string) error {
 	if refused, err := flushAtHome(c, of); !refused {
 		return err
 	}
-	return nil // every key that was listed is gone
+	return nil // the final flush was refused, but every listed key is deleted
 }
 
 // flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
@@ -310,7 +316,7 @@ func flushAtHome(c *command.Call, of string) (refused bool, err error) {
 	return len(reply) > 0 && reply[0] == '-' || command.IsTooLarge(err) || proto.HasCode(err, kv.CodeDiskFull), err
 }
 
-// DeleteAllKeys deletes all keys of a bucket.
+// DeleteAllKeys deletes the keys of a bucket one by one.
 func DeleteAllKeys(c *command.Call, of string) error {
 	return forEachKeyPage(c, of, nil, func(keys []ListedKey) error {
 		return c.Parallel(len(keys), func(one *command.Call, i int) error {

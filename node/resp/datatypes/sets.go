@@ -12,6 +12,7 @@ import (
 
 const noteReadsAllMembers = "The command reads all members."
 
+// SetCommands are the commands on sets.
 var SetCommands = []command.Spec{
 	{
 		Name: "sadd", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleSAdd,
@@ -169,7 +170,7 @@ func handleSPop(c *command.Call) error {
 	return nil
 }
 
-// readSets returns the names in sets, each set in bytewise order.
+// readSets returns the members of each named set, in bytewise order.
 func readSets(c *command.Call, names [][]byte) ([][]string, error) {
 	sets := make([][]string, len(names))
 	for i, name := range names {
@@ -184,7 +185,7 @@ func readSets(c *command.Call, names [][]byte) ([][]string, error) {
 	return sets, nil
 }
 
-// setCombineHandler answers what is made of the sets that the words name.
+// setCombineHandler returns the handler of SDIFF, SINTER or SUNION.
 func setCombineHandler(combine func([][]string) []string) func(*command.Call) error {
 	return func(c *command.Call) error {
 		sets, err := readSets(c, c.Args[1:])
@@ -206,7 +207,8 @@ func uniteSets(sets [][]string) []string {
 	return slices.Compact(all)
 }
 
-// intersectSets returns the members that are in all sets. A member costs one search more than there are sets that have it.
+// intersectSets returns the members that are in all sets. The search for a member stops at the first set that
+// lacks it.
 func intersectSets(sets [][]string) []string {
 	return slices.DeleteFunc(sets[0], func(name string) bool {
 		return slices.ContainsFunc(sets[1:], func(other []string) bool {
@@ -216,8 +218,8 @@ func intersectSets(sets [][]string) []string {
 	})
 }
 
-// subtractSets returns the members of the first set that are in no other. It searches one merged set, because a member
-// that stays would otherwise cost a search in every set.
+// subtractSets returns the members of the first set that are in no other. It merges the other sets first,
+// because each remaining member would otherwise cost a search in every set.
 func subtractSets(sets [][]string) []string {
 	others := uniteSets(sets[1:])
 	return slices.DeleteFunc(sets[0], func(name string) bool {
@@ -226,8 +228,8 @@ func subtractSets(sets [][]string) []string {
 	})
 }
 
-// parseCountedKeys returns the words that are keys, of which the i-th one says the number, and where
-// the rest begins.
+// parseCountedKeys parses "numkeys key..." starting at argument i. It returns the keys and the position of
+// the next argument.
 func parseCountedKeys(c *command.Call, i int) (names [][]byte, rest int, err error) {
 	n, err := c.Int(i)
 	if err != nil || n < 1 {
@@ -257,7 +259,8 @@ func handleSInterCard(c *command.Call) error {
 	return nil
 }
 
-// parseCardLimit reads LIMIT, which may be the last option, of a command that counts.
+// parseCardLimit parses the optional "LIMIT limit" of SINTERCARD or ZINTERCARD at argument i. Without a limit
+// it returns [math.MaxInt64].
 func parseCardLimit(c *command.Call, i int) (int64, error) {
 	if i == len(c.Args) {
 		return math.MaxInt64, nil

@@ -14,6 +14,7 @@ const (
 	getexSyntax = "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]"
 )
 
+// StringCommands are the commands on string values.
 var StringCommands = []command.Spec{
 	{
 		Name: "append", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
@@ -107,7 +108,7 @@ func handleGet(c *command.Call) error {
 	return nil
 }
 
-// writeEntry answers a value, or that there is none.
+// writeEntry writes the value of a key or an item, or a null if it does not exist.
 func writeEntry(c *command.Call, s coordinator.Shown) {
 	if !s.There {
 		c.WriteNull()
@@ -116,11 +117,11 @@ func writeEntry(c *command.Call, s coordinator.Shown) {
 	c.WriteBulk(s.Data)
 }
 
-// setOptions is what SET is asked.
+// setOptions holds the options of SET.
 type setOptions struct {
-	absent, present bool // write only if the key is, or has anything
-	get             bool // answer what was there
-	keepTTL         bool // the key ends as it did
+	absent, present bool // the options NX and XX
+	get             bool // reply with the old value
+	keepTTL         bool // keep the key's expiry
 	expiry          int64
 }
 
@@ -154,7 +155,8 @@ func handleSet(c *command.Call) error {
 	return nil
 }
 
-// readOldValue reads what the key holds, if SET must know it.
+// readOldValue reads the key if an option of SET depends on its current state. For KEEPTTL it copies the
+// key's expiry into s.
 func readOldValue(c *command.Call, s *setOptions) (old coordinator.Looked, err error) {
 	if !s.present && !s.get && !s.keepTTL {
 		return old, nil
@@ -193,7 +195,7 @@ func parseSetOptions(c *command.Call) (s setOptions, err error) {
 	return s, nil
 }
 
-// setexHandler answers SETEX and PSETEX.
+// setexHandler returns the handler of SETEX or PSETEX.
 func setexHandler(unit string) func(*command.Call) error {
 	return func(c *command.Call) error {
 		ends, err := parseExpiry(c, 2, timeUnits[unit])
@@ -220,7 +222,7 @@ func handleGetDel(c *command.Call) error {
 	return swapValue(c, coordinator.Op{Verb: coordinator.VerbRemove})
 }
 
-// swapValue answers the value of a key, and does what op says in its place.
+// swapValue replies with the value of the command's key, and then sets or removes the value as op says.
 func swapValue(c *command.Call, op coordinator.Op) error {
 	old, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
 	if err == nil && (old.Own.There || op.Verb == coordinator.VerbSet) {
@@ -260,7 +262,8 @@ func handleGetEx(c *command.Call) error {
 	return nil
 }
 
-// handleMGet is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
+// handleMGet implements MGET. It reads large values last, so that a reply that does not fit into memory is
+// refused before they are fetched.
 func handleMGet(c *command.Call) error {
 	values := make([]optionalValue, len(c.Args)-1)
 	read := func(one *command.Call, i int, held *command.Reservation) error {
@@ -275,7 +278,7 @@ func handleMGet(c *command.Call) error {
 		}
 		return err
 	}
-	// At the home of a group, values are loaded whole in any case.
+	// A procedure loads whole values in any case, so it gains nothing from deferring large ones.
 	err := c.Parallel(len(values), func(one *command.Call, i int) error {
 		return read(one, i, &command.Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
 	})
@@ -301,10 +304,11 @@ func handleMGet(c *command.Call) error {
 type optionalValue struct {
 	data     []byte
 	exists   bool
-	reserved int // bytes, for a large value that is not read yet
+	reserved int // bytes reserved for a large value that has not been fetched yet
 }
 
-// writeOptionalValues replies with an array of values. It grows the buffer once, because the reply may be large.
+// writeOptionalValues writes an array of values and nulls. It grows the buffer only once, because the reply
+// may be large.
 func writeOptionalValues(r *proto.Reply, values []optionalValue) {
 	const framing = len("$16777216\r\n\r\n")
 	size := framing
@@ -326,7 +330,7 @@ func handleMSet(c *command.Call) error {
 	if len(c.Args)%2 == 0 {
 		return proto.WrongArity("mset")
 	}
-	last := map[string]int{} // of several values for a key the last one counts
+	last := map[string]int{} // if a key is repeated, its last value wins
 	for i := 1; i < len(c.Args); i += 2 {
 		last[c.Text(i)] = i
 	}
@@ -380,7 +384,8 @@ func handleSetRange(c *command.Call) error {
 	return err
 }
 
-// checkValueSize refuses a value that would be too long, unless nothing is added to it.
+// checkValueSize returns an error if adding bytes to a value of the given length would exceed the size limit.
+// Adding nothing is always allowed.
 func checkValueSize(c *command.Call, before int64, added int) error {
 	if added == 0 || before <= int64(c.Env.MaxValue-added) {
 		return nil

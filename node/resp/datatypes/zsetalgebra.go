@@ -14,19 +14,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file answers what is made of several sorted sets. Members of sets take part, too, with
-// a score of 1.
+// Unions, intersections and differences of sorted sets. As in Redis, an input may be a plain set, whose
+// members have the score 1.
 
-// combineArgs is what ZUNION and its like are asked.
+// combineArgs holds the arguments of ZUNION, ZINTER, ZDIFF and their STORE variants.
 type combineArgs struct {
 	keys        [][]byte
 	weights     []float64
 	combine     func(a, b float64) float64
 	withScores  bool
-	destination *kv.Key // which takes the answer; nil: the client does
+	destination *kv.Key // key that stores the result; nil if the result is the reply
 }
 
-// parseCombineArgs reads the words. Only where scores are combined may the words say how.
+// parseCombineArgs parses the command's arguments. It accepts WEIGHTS and AGGREGATE only if scores is true.
 func parseCombineArgs(c *command.Call, scores bool) (a combineArgs, err error) {
 	i, err := parseCombineKeys(c, &a)
 	if err != nil {
@@ -58,7 +58,7 @@ func parseCombineArgs(c *command.Call, scores bool) (a combineArgs, err error) {
 	return a, nil
 }
 
-// parseCombineKeys reads which sets are combined, and where the answer goes. It returns where the options begin.
+// parseCombineKeys parses the destination and the source keys, and returns the position of the first option.
 func parseCombineKeys(c *command.Call, a *combineArgs) (rest int, err error) {
 	count := 1
 	if strings.HasSuffix(command.Lower(c.Args[0]), "store") {
@@ -87,7 +87,7 @@ func readScores(c *command.Call, name []byte) (map[string]float64, error) {
 	return scores, err
 }
 
-// readWeightedSets returns the scores of each set, times its weight.
+// readWeightedSets reads all source sets and multiplies the scores of each by its weight.
 func readWeightedSets(c *command.Call, a *combineArgs) ([]map[string]float64, error) {
 	sets := make([]map[string]float64, len(a.keys))
 	for i, name := range a.keys {
@@ -145,8 +145,8 @@ func hasMember(set map[string]float64, member string) bool {
 	return there
 }
 
-// combineSortedSets answers the first set, into which all others are taken one after the other. The
-// command may store that in place of a key.
+// combineSortedSets merges each further source set into the first. It replies with the result, or stores it
+// if the command has a destination.
 func combineSortedSets(c *command.Call, scores bool, merge scoreMerger) error {
 	a, err := parseCombineArgs(c, scores)
 	if err != nil {
@@ -199,7 +199,7 @@ func handleZInterCard(c *command.Call) error {
 	return nil
 }
 
-// sumScores adds scores. Opposite infinite ones make 0, as with a Redis.
+// sumScores adds two scores. As in Redis, the sum of opposite infinities is 0.
 func sumScores(a, b float64) float64 { return zeroIfNaN(a + b) }
 
 func zeroIfNaN(f float64) float64 {

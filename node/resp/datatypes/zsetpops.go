@@ -8,10 +8,9 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// This file has the commands that take members of the first of several sorted sets that has some.
-
 const blockingPopFlags = command.Writes | command.NoScript | command.RunsAtHome
 
+// SortedSetPopCommands pop members from the first of several sorted sets that is not empty.
 var SortedSetPopCommands = []command.Spec{
 	{
 		Name: "bzmpop", Syntax: "timeout numkeys key [key ...] MIN | MAX [COUNT count]", Arity: -5, Flags: blockingPopFlags,
@@ -35,7 +34,8 @@ var SortedSetPopCommands = []command.Spec{
 	},
 }
 
-// popFirstNonEmpty removes most members of the first key that has some, from an end.
+// popFirstNonEmpty removes up to limit members with the lowest or highest scores from the first key that has
+// any.
 func popFirstNonEmpty(c *command.Call, all []kv.Key, highest bool, most int64) (from kv.Key, taken []coordinator.Scored, err error) {
 	for _, from = range all {
 		taken, err = selectByScore(c, from, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, most)
@@ -74,7 +74,7 @@ func bzpopHandler(highest bool) func(*command.Call) error {
 	}
 }
 
-// zmpopHandler is ZMPOP, and BZMPOP. The i-th word says how many keys there are.
+// zmpopHandler returns the handler of ZMPOP or BZMPOP. Argument i is the number of keys.
 func zmpopHandler(i int) func(*command.Call) error {
 	return func(c *command.Call) error {
 		m, err := c.ParseMultiPop(i, "MIN", "MAX")

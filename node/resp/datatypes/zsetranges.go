@@ -11,24 +11,22 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file reads which members of a sorted set are meant: by rank, by score or by name.
-
-// selection says which members are meant.
+// selection describes a range of sorted set members by rank, by score or by name.
 type selection struct {
 	by      rangeKind
-	reverse bool // the highest comes first
+	reverse bool // list the members in descending order
 
-	first, last int64 // ranks
+	first, last int64 // inclusive range of ranks
 	scores      kv.Scores
 	names       coordinator.Range
-	empty       bool // no name can be in the range
+	empty       bool // the range of names cannot contain any member
 
 	withScores    bool
 	limited       bool
-	offset, limit int64 // of what is in the range; most < 0: all
+	offset, limit int64 // the option LIMIT; a negative limit means all members
 }
 
-// rangeKind is that in which members are counted.
+// rangeKind says whether the bounds of a selection are ranks, scores or names.
 type rangeKind uint8
 
 const (
@@ -37,7 +35,7 @@ const (
 	byName
 )
 
-// parseSelection completes s by what the words from the third on say.
+// parseSelection completes s with the range and the options that follow the key.
 func parseSelection(c *command.Call, s selection) (selection, error) {
 	s.limit = -1
 	if err := parseSelectionOptions(c, &s); err != nil {
@@ -64,8 +62,7 @@ func parseSelection(c *command.Call, s selection) (selection, error) {
 	return s, err
 }
 
-// parseSelectionOptions reads what stands behind the range. Only ZRANGE says there what it goes
-// by.
+// parseSelectionOptions parses the options that follow the range. Only ZRANGE accepts BYSCORE, BYLEX and REV.
 func parseSelectionOptions(c *command.Call, s *selection) error {
 	var scores, names bool
 	options, limits := map[string]*bool{"withscores": &s.withScores}, s.by != byRank
@@ -116,8 +113,8 @@ func (s *selection) checkOptions() error {
 	return nil
 }
 
-// parseScoreBound reads an end of a range of scores. One that is excluded gives way to its
-// neighbour inward.
+// parseScoreBound parses one bound of a score range. It converts an exclusive bound to the next float in the
+// direction of inward, which is an infinity.
 func parseScoreBound(word []byte, inward float64) (float64, error) {
 	excluded := len(word) > 0 && word[0] == '('
 	if excluded {
@@ -130,13 +127,13 @@ func parseScoreBound(word []byte, inward float64) (float64, error) {
 	switch {
 	case excluded:
 		f = math.Nextafter(storedScore(f), inward)
-	case f == inward: // none but infinite scores
+	case f == inward: // the range contains only infinite scores, which are stored as finite numbers
 		f = storedScore(f)
 	}
 	return f, nil
 }
 
-// parseNameBounds reads the ends of a range of names: [a, (a, - or +.
+// parseNameBounds parses the bounds of a lexicographic range. Each has the form "[a", "(a", "-" or "+".
 func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err error) {
 	from, first, err := parseNameBound(low, '(')
 	if err != nil {
@@ -152,8 +149,8 @@ func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err erro
 	return coordinator.Range{From: from, To: to}, false, nil
 }
 
-// parseNameBound returns the first name that is not before an end of a range, or, if it begins
-// with behind, the first after it.
+// parseNameBound parses one bound of a lexicographic range, and returns its stored name and its first byte.
+// If the first byte equals after, it returns the name's immediate successor instead.
 func parseNameBound(word []byte, behind byte) (name string, kind byte, err error) {
 	switch {
 	case len(word) == 1 && (word[0] == '-' || word[0] == '+'):
@@ -168,15 +165,13 @@ func parseNameBound(word []byte, behind byte) (name string, kind byte, err error
 	return name, word[0], nil
 }
 
-// This file reads members of sorted sets in the order of their scores, or by name, and does
-// what commands ask to be done with them.
-
 func positionOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
 
-// scoredBytes is about how much memory a member takes.
+// scoredBytes estimates the memory of a member.
 func scoredBytes(m coordinator.Scored) int { return itemOverhead + len(m.Name) + len(m.NameTail) }
 
-// membersByScore reads members in the order of their scores and stored names. About so many are needed.
+// membersByScore iterates over members in the order of score and stored name. The caller's estimate of how
+// many it needs sets the size of the first page.
 func membersByScore(c *command.Call, key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
 	return func(yield func(coordinator.Scored, error) bool) {
 		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
@@ -203,7 +198,7 @@ func membersByScore(c *command.Call, key kv.Key, q kv.Scores, about int64) iter.
 	}
 }
 
-// selectMembers returns the members that are meant, in its order.
+// selectMembers returns the members of a selection, in the selection's order.
 func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
 	switch s.by {
 	case byRank:
@@ -215,7 +210,8 @@ func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scor
 	}
 }
 
-// selectByScore returns most members of a range of scores behind the first ones; all, if most < 0.
+// selectByScore returns up to limit members in a range of scores, after skipping offset members. A negative
+// limit means all.
 func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
 	if offset < 0 || most == 0 {
 		return nil, checkType(c, key, kv.ItemZSet)
@@ -242,8 +238,8 @@ func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, most int64)
 	return inRedisOrder(c, key, q, found, offset > 0, int64(len(found)) == most)
 }
 
-// selectAll returns all members. To list them by name and to sort them here takes one question to
-// the owners, not two.
+// selectAll returns all members in the order of q. Listing them by name and sorting them here takes one round
+// trip to the replicas instead of two.
 func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
 	items, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	if err != nil {
@@ -259,7 +255,8 @@ func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.Scored, 
 	return found, nil
 }
 
-// selectByRank counts ranks from the last member if both do.
+// selectByRank returns the members in a range of ranks. If both ranks are negative, it reads from the other
+// end, which avoids counting the members.
 func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
@@ -273,7 +270,7 @@ func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 			last += int64(n)
 		}
 		if last < 0 {
-			last, first = 0, 1 // none
+			last, first = 0, 1 // the range is empty
 		}
 	}
 	q := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: s.reverse}
@@ -285,7 +282,7 @@ func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	case first >= 0:
 		return selectByScore(c, key, q, first, last-first+1)
 	}
-	q.Reverse = !q.Reverse // both count from the other end
+	q.Reverse = !q.Reverse // both ranks are negative, so they count from the other end
 	found, err := selectByScore(c, key, q, -last-1, last-first+1)
 	slices.Reverse(found)
 	return found, err
@@ -317,7 +314,8 @@ func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Score
 	return found, nil
 }
 
-// zrangeHandler answers the members that a command of this form asks for.
+// zrangeHandler returns the handler of a variant of ZRANGE. The form holds the options that the command's
+// name implies.
 func zrangeHandler(form selection) func(*command.Call) error {
 	return func(c *command.Call) error {
 		s, err := parseSelection(c, form)
@@ -333,7 +331,7 @@ func zrangeHandler(form selection) func(*command.Call) error {
 	}
 }
 
-// writeMembers answers members of a sorted set, with their scores or without.
+// writeMembers writes an array of sorted set members, optionally with their scores.
 func writeMembers(c *command.Call, found []coordinator.Scored, withScores bool) {
 	if withScores {
 		c.WritePairs(len(found), func(i int) {
@@ -363,7 +361,7 @@ func zcountHandler(by rangeKind) func(*command.Call) error {
 	}
 }
 
-// writeScoreCount answers how many members are in a range of scores.
+// writeScoreCount replies with the number of members in a range of scores.
 func writeScoreCount(c *command.Call, q kv.Scores) error {
 	n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: q})
 	if err == nil && n == 0 {
@@ -373,8 +371,8 @@ func writeScoreCount(c *command.Call, q kv.Scores) error {
 	return err
 }
 
-// zremRangeHandler removes the members in a range. A home finds and removes them in one step, unless they
-// are too many for that.
+// zremRangeHandler returns the handler of ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. The key's home
+// selects and removes the members atomically, unless they are too many for one write.
 func zremRangeHandler(by rangeKind) func(*command.Call) error {
 	return func(c *command.Call) error {
 		if !c.InProcedure && c.HasHomes() {
@@ -396,7 +394,7 @@ func zremRangeHandler(by rangeKind) func(*command.Call) error {
 	}
 }
 
-// removeMembers removes members, and returns how many were there.
+// removeMembers removes members of a sorted set and returns how many of them existed.
 func removeMembers(c *command.Call, key kv.Key, found []coordinator.Scored) (int, error) {
 	names := make([]string, len(found))
 	for i, m := range found {
@@ -405,7 +403,7 @@ func removeMembers(c *command.Call, key kv.Key, found []coordinator.Scored) (int
 	return removeItems(c, key, kv.ItemZSet, names...)
 }
 
-// zrankHandler answers how many members come before one.
+// zrankHandler returns the handler of ZRANK or ZREVRANK.
 func zrankHandler(reverse bool) func(*command.Call) error {
 	return func(c *command.Call) error {
 		found, err := readItems(c, c.Key(1), kv.ItemZSet, c.Args[2])

@@ -14,6 +14,7 @@ const (
 	noteLinearInCount = "The time grows with the count."
 )
 
+// SortedSetCommands are the commands on sorted sets, apart from [SortedSetPopCommands].
 var SortedSetCommands = []command.Spec{
 	{
 		Name: "zadd", Syntax: "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", Arity: -4,
@@ -135,11 +136,11 @@ var SortedSetCommands = []command.Spec{
 	},
 }
 
-// zaddOptions is what ZADD is asked.
+// zaddOptions holds the options of ZADD.
 type zaddOptions struct {
 	absent, present, greater, less, countChanged, increment bool
 
-	firstScore int // where they begin
+	firstScore int // position of the first field in the arguments
 }
 
 func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {
@@ -167,7 +168,7 @@ func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {
 	return a, nil
 }
 
-// allowsScore reports whether a score takes the place of what is there.
+// allowsScore reports whether the options allow setting a member to the given score.
 func (a *zaddOptions) allowsScore(old coordinator.Shown, score float64) bool {
 	if !old.There {
 		return !a.present
@@ -176,7 +177,7 @@ func (a *zaddOptions) allowsScore(old coordinator.Shown, score float64) bool {
 	return !a.absent && (!a.greater || score > was) && (!a.less || score < was)
 }
 
-// isConditional reports whether it must be known what is there.
+// isConditional reports whether the command depends on the members' current scores.
 func (a *zaddOptions) isConditional() bool {
 	return a.absent || a.present || a.greater || a.less || a.countChanged
 }
@@ -212,10 +213,11 @@ func handleZAdd(c *command.Call) error {
 	return setScores(c, &a, old, members, scores)
 }
 
-// setScores answers how many members are new, and with CH how many have changed.
+// setScores stores the scores and replies with the number of new members, plus the number of changed ones if
+// CH is given.
 func setScores(c *command.Call, a *zaddOptions, old []coordinator.Shown, members [][]byte, scores []float64) error {
 	set := newOpSet(len(members))
-	now := make(map[string]coordinator.Shown, len(members)) // one may be named again
+	now := make(map[string]coordinator.Shown, len(members)) // latest state of each member, because the command may repeat a member
 	changed := int64(0)
 	for i, score := range scores {
 		name := string(members[i])
@@ -242,13 +244,13 @@ func setScores(c *command.Call, a *zaddOptions, old []coordinator.Shown, members
 	return err
 }
 
-// setScoreOp gives a member a score.
+// setScoreOp returns the operation that sets a member's score.
 func setScoreOp(member string, score float64) coordinator.Op {
 	value := kv.NumberOf(storedScore(score)).String()
 	return itemOp(coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(value)}, kv.ItemZSet, member)
 }
 
-// addScore answers ZADD with INCR.
+// addScore implements ZADD with the option INCR.
 func addScore(c *command.Call, a *zaddOptions, old coordinator.Shown, member string, by float64) error {
 	if a.isConditional() && !a.allowsScore(old, scoreOf(old)+by) {
 		c.WriteNull()
@@ -266,7 +268,8 @@ func incrementScore(c *command.Call, member string, by float64) error {
 	return err
 }
 
-// addInfiniteScore adds an infinite number to a score. Since that is no sum, it is for an owner.
+// addInfiniteScore adds an infinity to a member's score. A counter cannot represent that sum, so the score is
+// replaced in a procedure.
 func addInfiniteScore(c *command.Call, member string, score float64) error {
 	if !c.InProcedure {
 		return c.ForwardToHome(c.Key(1))
@@ -290,7 +293,7 @@ func handleZIncrBy(c *command.Call) error {
 	return incrementScore(c, c.Text(3), by)
 }
 
-// scoreOf returns the score of a member, 0 if it is not there.
+// scoreOf returns the score of a member, or 0 if the member does not exist.
 func scoreOf(m coordinator.Shown) float64 {
 	n, err := kv.ParseNumber(string(m.Data))
 	if err != nil {
@@ -364,14 +367,14 @@ func handleZRandMember(c *command.Call) error {
 	return nil
 }
 
-// maxStoredScore is the highest score that is stored. It stands for an infinite one: JSON has none,
-// and what is added to it changes nothing.
+// maxStoredScore is the highest score that is stored. It represents infinity, which JSON cannot express.
+// Adding an ordinary number to it leaves it unchanged.
 const maxStoredScore = 0x1.ffffffffffffep+1023
 
-// storedScore returns the score that is kept for one of a client.
+// storedScore converts a client's score to its stored form, in which infinities are finite.
 func storedScore(f float64) float64 { return max(-maxStoredScore, min(maxStoredScore, f)) }
 
-// clientScore returns the score of a client that is kept as f.
+// clientScore is the inverse of storedScore.
 func clientScore(f float64) float64 {
 	if math.Abs(f) < maxStoredScore {
 		return f

@@ -18,18 +18,18 @@ import (
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
-// This file has a home do commands that wait if there is nothing to take.
-
-// ProcWait is the program of such a command: a [claim] and the command follow.
+// ProcWait is the procedure for one attempt of a blocking command. Its arguments are an encoded [Claim] and
+// the command.
 const ProcWait = "\x00wait"
 
-// Claim is the right of a client to be served in its turn.
+// Claim identifies a blocked client and its position in the wait queue of a key.
 type Claim struct {
 	waitqueue.Ticket
 
-	Since kv.HLC // when it began to wait, as its first home tells; 0: it has not yet
+	Since kv.HLC // when the client began to wait, by the clock of its first home; 0 on the first attempt
 }
 
+// Encode returns the claim's wire format.
 func (c Claim) Encode() []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(binary.AppendUvarint(nil, uint64(c.Node)), c.Number), uint64(c.Since))
 }
@@ -40,12 +40,12 @@ func decodeClaim(b []byte) (c Claim, err error) {
 	return c, rd.Close()
 }
 
-// WaitStatus is where a client waits: a home answers it in the place of a command's answer. No answer of
-// a command begins with its first byte.
+// WaitStatus is the home's reply to a blocking command that found no data and was queued. Its encoding begins
+// with a zero byte, which no RESP reply does.
 type WaitStatus struct {
 	Home         kv.NodeID
 	Visit, Since kv.HLC
-	LastID       string // the ID behind which the client waits for entries of a stream
+	LastID       string // for XREAD with "$", the ID after which the client waits for entries
 }
 
 func (s WaitStatus) encode() []byte {
@@ -53,7 +53,7 @@ func (s WaitStatus) encode() []byte {
 	return wire.AppendString(binary.AppendUvarint(binary.AppendUvarint(b, uint64(s.Visit)), uint64(s.Since)), s.LastID)
 }
 
-// DecodeWaitStatus returns ok false for the answer of a command.
+// DecodeWaitStatus decodes a [WaitStatus]. It returns false if b is an ordinary reply.
 func DecodeWaitStatus(b []byte) (s WaitStatus, ok bool) {
 	if len(b) == 0 || b[0] != 0 {
 		return s, false
@@ -66,8 +66,8 @@ func DecodeWaitStatus(b []byte) (s WaitStatus, ok bool) {
 
 const errTooManyBlocked = proto.Error("TRYAGAIN too many clients wait at the home of the key")
 
-// runBlocking does a command, or has the client wait in line if there is nothing for it. Nobody else changes
-// the key meanwhile. If it failed, nothing may be stored.
+// runBlocking runs one attempt of a blocking command, and queues the client if there is no data for it. The
+// key cannot change meanwhile, so no wake-up is missed. If failed is true, the changes must be discarded.
 func (e *execution) runBlocking(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
 	who, err := decodeClaim(p.Args[1])
 	if err != nil {
@@ -79,7 +79,7 @@ func (e *execution) runBlocking(ctx context.Context, p Procedure) (answer []byte
 	look := e.tryPop
 	if at.Kind == kv.ItemStream {
 		look = e.tryReadStream
-		if group := command.StreamOptionPosition(p.Args, "group"); group > 0 { // each consumer group has its own line
+		if group := command.StreamOptionPosition(p.Args, "group"); group > 0 { // each consumer group has its own wait queue
 			look, at.Item = e.tryReadGroup, queues.GroupPrefix(string(p.Args[group+1]))
 		}
 	}
@@ -103,21 +103,20 @@ func (e *execution) runBlocking(ctx context.Context, p Procedure) (answer []byte
 	return got.reply, failed, err
 }
 
-// attemptResult is what a client comes to that looks for something.
+// attemptResult is the outcome of one attempt of a blocking command.
 type attemptResult struct {
 	reply     []byte
-	failed    bool   // the answer says why
-	mustWait  bool   // there is nothing for it
-	itemsLeft bool   // something is there for others
-	lastID    string // see [WaitStatus]
+	failed    bool   // the reply is an error
+	mustWait  bool   // there is no data for this client
+	itemsLeft bool   // the key has data for other clients
+	lastID    string // for XREAD with "$", the ID after which the client waits
 }
 
-// tryPop does a command that takes items, if there are more than those have a right to who are before
-// the client.
+// tryPop runs a blocking pop, unless all items are reserved for the clients that are ahead in the queue.
 func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before int, waited bool) (o attemptResult, err error) {
 	if before > 0 || waited {
 		there, err := e.countItems(ctx, at)
-		if err != nil || there <= before && (there > 0 || waited) { // another kind counts as nothing
+		if err != nil || there <= before && (there > 0 || waited) { // a key of another type counts as empty
 			return attemptResult{mustWait: true, itemsLeft: there > 0}, err
 		}
 	}
@@ -131,7 +130,7 @@ func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before i
 	return o, err
 }
 
-// tryReadStream does a command that reads a stream.
+// tryReadStream runs one attempt of XREAD.
 func (e *execution) tryReadStream(ctx context.Context, at kv.Key, p Procedure, _ int, waited bool) (o attemptResult, err error) {
 	o.reply, o.failed, err = e.runCommand(ctx, p)
 	o.mustWait = proto.IsNull(o.reply) || waited && proto.IsWrongType(o.reply)
@@ -141,7 +140,7 @@ func (e *execution) tryReadStream(ctx context.Context, at kv.Key, p Procedure, _
 	return o, err
 }
 
-// tryReadGroup does XREADGROUP.
+// tryReadGroup runs one attempt of XREADGROUP.
 func (e *execution) tryReadGroup(ctx context.Context, at kv.Key, p Procedure, _ int, waited bool) (o attemptResult, err error) {
 	o.reply, o.failed, err = e.runCommand(ctx, p)
 	if o.mustWait = proto.IsNull(o.reply); err != nil || o.mustWait || o.failed && !waited {
@@ -154,34 +153,37 @@ func (e *execution) tryReadGroup(ctx context.Context, at kv.Key, p Procedure, _ 
 	return o, err
 }
 
-// countCommandByKind are the commands that count what clients wait for.
+// countCommandByKind names the command that returns the size of each type of collection.
 var countCommandByKind = map[kv.ItemKind]string{kv.ItemZSet: "zcard", kv.ItemList: "llen"}
 
-// countItems returns how many items there are to take; none, if the key holds another kind.
+// countItems returns the number of items that can be popped from a key. It returns 0 if the key holds another
+// type.
 func (e *execution) countItems(ctx context.Context, at kv.Key) (int, error) {
 	answer, _, err := e.runCommand(ctx, Procedure{Args: [][]byte{[]byte(countCommandByKind[at.Kind]), []byte(at.Name)}})
 	n, _ := strconv.Atoi(strings.Trim(string(answer), ":\r\n"))
 	return n, err
 }
 
-// Lines are the clients of all nodes that wait at this one, the home of the keys for which they wait.
-// It is safe for concurrent use.
+// WaitQueues holds the clients, of any node, that are blocked on keys whose home is this node. It is safe for
+// concurrent use.
 type Lines struct {
 	Self  kv.NodeID
 	Clock *kv.Clock
-	// Wake has the node of a ticket call its client. It returns at once, and done is called with the
-	// answer.
+	// Wake asks the node of a ticket to wake the blocked client. It must not block, and must call done with
+	// the result.
 	Wake func(t waitqueue.Ticket, done func(error))
 
-	nonEmpty atomic.Bool // there are tickets: asked for each record that is stored
+	nonEmpty atomic.Bool // some client is queued; read without the lock for every stored record
 	mu       sync.Mutex
 	queues   waitqueue.Lines
-	waking   bool // somebody makes the calls
+	waking   bool // a goroutine is sending the pending wake-ups
 }
 
-// Stored is called with each record of this node that changes.
+// Stored wakes the clients that a changed record may unblock. The node calls it for every record that it
+// stores.
 func (l *Lines) Stored(key kv.Key, r kv.Record) {
-	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) { // the end of a stream unblocks consumers
+	// deleting a stream also unblocks its consumers
+	if !l.nonEmpty.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) {
 		return
 	}
 	at := key
@@ -197,8 +199,8 @@ func (l *Lines) Stored(key kv.Key, r kv.Record) {
 	}
 }
 
-// listLength returns how many elements there are under the head of a chain; many, if that must be read
-// elsewhere.
+// listLength returns the length of a list from its head record. If the head's value is not stored inline, it
+// returns a large number.
 func listLength(head kv.Record) int {
 	v, _ := head.Latest(0)
 	if v.Value.External {
@@ -207,7 +209,8 @@ func listLength(head kv.Record) int {
 	return chunklist.Length(v.Value.Inline)
 }
 
-// Visited implements the part of a home in [Waits].
+// Visited handles a heartbeat from a node with blocked clients. It removes the tickets that the node has
+// abandoned, and reports whether this home still knows the node's other tickets under the given visit number.
 func (l *Lines) Visited(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
 	l.updateAndWake(func(all *waitqueue.Lines) {
 		for _, number := range gone {
@@ -218,14 +221,14 @@ func (l *Lines) Visited(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool
 	return known
 }
 
-// Len returns how many clients wait at this node, each as often as it has named keys.
+// Len returns the number of queued tickets. A blocked client has one ticket per key.
 func (l *Lines) Len() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.queues.Len()
 }
 
-// updateAndWake changes the lines, and has those called whose turn that makes it.
+// updateAndWake applies a change to the queues, and then wakes the clients whose turn has come.
 func (l *Lines) updateAndWake(change func(*waitqueue.Lines)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -245,7 +248,8 @@ func (l *Lines) updateAndWake(change func(*waitqueue.Lines)) {
 	l.waking = false
 }
 
-// finishWake ends a call. A node that cannot be called finds out that its clients wait here no more.
+// finishWake handles the result of a wake-up. If the node was unreachable, all of its tickets are dropped.
+// The node learns that from its next heartbeat.
 func (l *Lines) finishWake(c waitqueue.Call, err error) {
 	l.updateAndWake(func(all *waitqueue.Lines) {
 		if err != nil {
@@ -256,7 +260,8 @@ func (l *Lines) finishWake(c waitqueue.Call, err error) {
 	})
 }
 
-// beginAttempt has a client begin to look for something: see [waiting.Lines.Look].
+// beginAttempt registers a client's attempt to take data, and returns the number of clients ahead of it. If
+// ok is false, the queues are full.
 func (l *Lines) beginAttempt(who *Claim, at kv.Key) (before int, ok bool) {
 	now := l.Clock.Stamp()
 	if who.Since == 0 {
@@ -266,12 +271,12 @@ func (l *Lines) beginAttempt(who *Claim, at kv.Key) (before int, ok bool) {
 	return before, ok
 }
 
-// parkClient has a client wait, and returns what its node is answered.
+// parkClient leaves a client in the queue, and returns the encoded [WaitStatus] for the client's node.
 func (l *Lines) parkClient(who Claim, at kv.Key, o attemptResult) []byte {
 	s := WaitStatus{Home: l.Self, Since: who.Since, LastID: o.lastID}
 	now := l.Clock.Stamp()
 	l.updateAndWake(func(all *waitqueue.Lines) {
-		all.Look(who.Ticket, at, who.Since, now) // its node may have been forgotten meanwhile
+		all.Look(who.Ticket, at, who.Since, now) // the node's tickets may have been dropped during the attempt
 		all.Rest(who.Ticket, o.itemsLeft)
 		s.Visit = all.Visit(who.Node)
 	})

@@ -15,18 +15,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// Programs has an owner of a key run a program: a [coordinator.Coordinator].
+// Procedures runs procedures at the home of their key. The coordinator implements it.
 type Programs interface {
 	Run(ctx context.Context, p coordinator.Program) (answer []byte, err error)
-	// ProgramsPerKey returns how many programs on one key should be in flight.
+	// ProgramsPerKey returns how many procedures a node should have in flight for one key.
 	ProgramsPerKey() int
 }
 
-// Copier copies keys from one bucket to another.
+// Copier copies keys from one bucket to another, through the homes of the keys.
 type Copier struct{ Programs }
 
-// Copy has one key become as another is, and reports whether it was not. With missing, it changes no key
-// that is there. Homes read a key at one moment, and change it in one step if one edit has room for that.
+// Copy makes the key to equal to the key from, and reports whether it changed anything. If missing is true,
+// Copy leaves an existing key unchanged. The source is read at a single point in time, and the target changes
+// atomically if the difference fits into one write.
 func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	wanted, err := c.readConsistent(ctx, from)
 	if err != nil {
@@ -41,12 +42,13 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 	}
 	ops := wanted.diffOps(has)
 	for when := writeFirst; ; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-1) // the end comes along, or the mark of what is unfinished
+		n := min(command.OpsPerStep(ops), coordinator.MaxOps-1) // leave room for the expiry or the unfinished marker
 		some := slices.Clip(ops[:n])
 		ops = ops[n:]
 		if len(ops) > 0 {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
-		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxEditBytes) { // a larger value is alone
+			// a larger value must be the only operation
+		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxEditBytes) {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
 		if !missing {
@@ -59,14 +61,15 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 	}
 }
 
-// UnfinishedCopy is the content type of the value that marks a key as only partly written.
+// UnfinishedCopy is the content type of the value that marks a key as only partly copied.
 const UnfinishedCopy = unfinishedType
 
 // Fill holds items for [Copier.Fill]. The head of a list or a stream must come first.
 type Fill struct {
 	Items   []coordinator.Op
-	Expires int64 // of the key, in Unix milliseconds; 0: never
-	// Begun and Unfinished report that an earlier call, or a later one, writes more items of the key.
+	Expires int64 // expiry of the key in Unix milliseconds; 0 means never
+	// Begun means that an earlier call wrote items of the key, and Unfinished that a later call will write
+	// more.
 	Begun, Unfinished bool
 }
 
@@ -78,7 +81,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 		when = writeNext
 	}
 	for ops := f.Items; len(ops) > 0; when = writeNext {
-		n := min(command.OpsPerStep(ops), coordinator.MaxOps-2) // leaves room for the mark and the expiry
+		n := min(command.OpsPerStep(ops), coordinator.MaxOps-2) // leave room for the unfinished marker and the expiry
 		some := slices.Clip(ops[:n])
 		if ops = ops[n:]; len(ops) > 0 || f.Unfinished {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
@@ -96,7 +99,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 	return true, nil
 }
 
-// contents are what stands under a key.
+// contents is all data of one key, in the form of operations that recreate it.
 type contents struct {
 	items  []coordinator.Op
 	value  coordinator.Op // sets the key's value, or removes it if there is none
@@ -116,8 +119,8 @@ func equalOps(a, b coordinator.Op) bool {
 		a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
 }
 
-// diffOps returns the operations that make k of a key with other contents, but for its end. The heads of lists
-// and streams come first: clients can add to such a key before all of it is there. The value comes last.
+// diffOps returns the operations that turn the contents has into k, except for the expiry. The heads of lists
+// and streams come first, so that clients can append before the copy is complete. The value comes last.
 func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	left := make(map[coordinator.Item]coordinator.Op, len(has.items))
 	for _, op := range has.items {
@@ -145,10 +148,10 @@ func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	return ops
 }
 
-// maxReadAttempts is how often a key is read that changes between the answers that hold it.
+// maxReadAttempts limits how often a large key is read again because it changed between two parts.
 const maxReadAttempts = 10
 
-// readConsistent reads a key as it is at one moment.
+// readConsistent reads the contents of a key as of a single point in time.
 func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err error) {
 	for range maxReadAttempts {
 		k, same, err := c.readOnce(ctx, key)
@@ -160,7 +163,7 @@ func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err
 		"%v is read in parts, being larger than %d MiB, and changed each time in between: copy it when clients write less", key, maxReadBytes>>20)}
 }
 
-// readOnce reports whether the key was the same while it was read.
+// readOnce reads the contents of a key in parts, and reports whether the key stayed the same meanwhile.
 func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool, err error) {
 	k = emptyContents()
 	var state uint64
@@ -195,7 +198,7 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 	}
 }
 
-// runProcedure has the home of a key run a program that begins with the key's name.
+// runProcedure runs the named procedure at the key's home, with the key's name as the first argument.
 func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, words ...[]byte) ([]byte, error) {
 	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, words...)}
 	answer, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.Encode()})
@@ -208,14 +211,14 @@ func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, words
 	return answer, err
 }
 
-// This file has the home of a key read and write all that stands under it, for a [Copier].
+// The following procedures are the part of a [Copier] that runs at the home of a key.
 
-// maxReadBytes is after how many bytes the contents of a key go on in another answer, which a message
-// between nodes has room for beside the largest value.
+// maxReadBytes is the size at which a key's contents continue in another reply. A message between nodes has
+// room for this much plus one value of the maximum size.
 const maxReadBytes = 8 << 20
 
-// runRead answers with what [call.gather] returns of a key, behind its state: whoever goes on at an item
-// finds another state if the key has changed since.
+// runRead returns a digest of a key's state, followed by the next part of its contents. A caller that reads
+// several parts compares the digests to detect that the key has changed in between.
 func (e *execution) runRead(ctx context.Context, words [][]byte) (answer []byte, err error) {
 	key, from := kv.Key{Bucket: e.bucket, Name: string(words[0])}, coordinator.Item{Kind: kv.ItemKind(words[1][0]), Name: string(words[2])}
 	ops, next, err := e.newCall(ctx, Procedure{Args: words}).ReadContents(key, from, maxReadBytes)
@@ -233,18 +236,19 @@ func (e *execution) runRead(ctx context.Context, words [][]byte) (answer []byte,
 	return message.AppendOps(answer, ops), nil
 }
 
-// When a key is written. What is written first or next is a key that its bucket lacks, in one step or several.
+// Modes of procWrite. writeAlways writes unconditionally. writeFirst writes only to a key that is missing or
+// marked as unfinished, and writeNext only to a key that is marked as unfinished.
 const (
 	writeAlways = "always"
 	writeFirst  = "first"
 	writeNext   = "next"
 )
 
-// unfinishedType is the type of the value under a key of which a part is still to be copied.
+// unfinishedType is the content type of the value that marks a key as only partly copied.
 const unfinishedType = "application/x-starling-unfinished-copy"
 
-// runWrite does operations on a key, and answers whether it has. It leaves alone what clients have written
-// where the bucket lacked the key.
+// runWrite applies operations to a key and replies whether it did. Except in mode writeAlways, it preserves
+// data that clients have written to the key.
 func (e *execution) runWrite(ctx context.Context, words [][]byte) (answer []byte, err error) {
 	key := kv.Key{Bucket: e.bucket, Name: string(words[0])}
 	ops, err := message.DecodeOps(words[2])
@@ -258,7 +262,8 @@ func (e *execution) runWrite(ctx context.Context, words [][]byte) (answer []byte
 	return wire.AppendBool(nil, true), err
 }
 
-// missingItemOps returns those of the operations whose items are not there; none, if the key is a client's.
+// missingItemOps returns the operations on the key's value and on items that do not exist yet. It returns
+// none if the key is not an unfinished copy, unless first is true and the key is missing.
 func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
 	kinds, err := e.buffer.Stands(ctx, coordinator.Options{}, key)
 	if err != nil {

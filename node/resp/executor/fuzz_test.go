@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
-// FuzzMessages covers the formats in which nodes pass commands on to each other.
+// FuzzMessages covers the formats in which nodes forward commands to each other.
 func FuzzMessages(f *testing.F) {
 	wiretest.Fuzz(f,
 		wiretest.Of(DecodeProcedure, Procedure.Encode, Procedure{RESP3: true, Args: [][]byte{[]byte("incr"), []byte("n")}}),

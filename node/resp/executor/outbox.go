@@ -9,15 +9,16 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// The home of a script sends the script's messages, because only the home knows the order in which scripts ran. The
-// reply that it stores for retries has the messages too. If the client's node gets that stored reply, the home may have
-// died before it sent them, so that node sends them again, and each hub drops what it has already delivered.
+// The home that runs a script also sends the script's pub/sub messages, because only the home knows the order
+// in which scripts ran. The reply that it stores for retries contains the messages too. If the client's node
+// receives that stored reply, the home may have crashed before sending them. The client's node therefore
+// sends them again, and each node drops batches that it has already delivered.
 
-// Batch is the messages of one script or transaction.
+// Batch holds the pub/sub messages of one script or transaction.
 type Batch struct {
-	ID     uint64 // random, and never 0
+	ID     uint64 // random nonzero number that identifies duplicates
 	Bucket string
-	Parts  [][]byte // each channel, followed by its message
+	Parts  [][]byte // alternating channels and payloads
 }
 
 // LocalSubscribers delivers pub/sub messages to the clients of this node.
@@ -32,13 +33,13 @@ type RemoteSubscribers interface {
 	PublishBatches(ctx context.Context, batches []Batch)
 }
 
-// outbox sends batches to the subscribers of all nodes, in the order in which they were added. It has no goroutine:
-// the request that has added a batch also waits for it, and sends whatever is queued when no other request does. So the
-// limits on requests bound the queue.
+// outbox sends batches to the subscribers of all nodes, in the order in which they were added. It has no
+// goroutine of its own. A request that adds a batch waits until the batch is sent, and does the sending
+// itself if no other request does. The limit on concurrent requests therefore also bounds the queue.
 type outbox struct {
 	local   LocalSubscribers
 	remote  RemoteSubscribers
-	sending chan struct{} // holds a token while a request sends
+	sending chan struct{} // semaphore held by the request that is sending
 
 	mu    sync.Mutex
 	queue []queuedBatch
@@ -50,22 +51,22 @@ type queuedBatch struct {
 	sent chan struct{} // closed once all live nodes have replied or timed out
 }
 
-// outboxBytes bounds the batches that are sent together, unless the first one is larger.
+// outboxBytes limits the total size of batches that are sent together. A larger batch is sent on its own.
 const outboxBytes = 1 << 20
 
-// newEffect returns the effect of a program that has published a batch.
+// newEffect returns the side effect that sends a procedure's batch once the procedure's writes are committed.
 func (o *outbox) newEffect(b Batch) coordinator.Effect {
 	return func() func(context.Context) {
 		sent := make(chan struct{})
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.queue = append(o.queue, queuedBatch{b, sent})
-		// The sending has a deadline of its own, and must not end with the request that happens to do it.
+		// Sending has its own deadline, and must not be canceled with the request that happens to perform it.
 		return func(ctx context.Context) { o.sendUntil(context.WithoutCancel(ctx), sent) }
 	}
 }
 
-// sendUntil sends queued batches, or waits for another request that does, until sent is closed.
+// sendUntil sends queued batches, or waits while another request sends them, until sent is closed.
 func (o *outbox) sendUntil(ctx context.Context, sent <-chan struct{}) {
 	for {
 		select {
@@ -82,7 +83,7 @@ func (o *outbox) sendUntil(ctx context.Context, sent <-chan struct{}) {
 	}
 }
 
-// sendNext sends the first batches of the queue, which is not empty.
+// sendNext sends the batches at the front of the queue, which must not be empty.
 func (o *outbox) sendNext(ctx context.Context) {
 	var batches []Batch
 	o.mu.Lock()

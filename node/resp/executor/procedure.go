@@ -7,14 +7,15 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Procedure is a command that is sent to an owner of its key.
+// Procedure is a command, or one of the internal Proc requests, that is sent to the home of its key.
 type Procedure struct {
-	RESP3 bool // the client takes answers of RESP3
+	RESP3 bool // the client expects replies in RESP3
 	Args  [][]byte
 
-	restored bool // it arrived as a procBySHA
+	restored bool // the procedure arrived as a procBySHA, and its script sources were restored
 }
 
+// Encode returns the procedure's wire format.
 func (p Procedure) Encode() []byte {
 	size := 2 + binary.MaxVarintLen32
 	for _, a := range p.Args {
@@ -27,19 +28,21 @@ func (p Procedure) Encode() []byte {
 	return b
 }
 
-// The names of programs that are no commands: no client can send them.
+// Names of internal procedures. They are not in the command table, so no client can call them.
 const (
-	ProcWatch = "\x00watch" // with the names of keys
-	ProcExec  = "\x00exec"  // with what was watched as a program, or nothing, and each command as a program
+	ProcWatch = "\x00watch" // returns digests of the states of the keys that are its arguments
+	ProcExec  = "\x00exec"  // runs a transaction; takes the encoded watch set, or nothing, and the encoded commands
 	procRead  = "\x00read"  // with the name of a key: see [execution.runRead]
-	procWrite = "\x00write" // with the name of a key: see [execution.runWrite]
+	procWrite = "\x00write" // applies operations to a key; see runWrite
 )
 
 const (
+	// Limits for decoding a procedure.
 	maxProcedureArgs  = 1 << 20
 	MaxProcedureBytes = 1 << 28
 )
 
+// DecodeProcedure is the inverse of [Procedure.Encode]. The result has at least one argument.
 func DecodeProcedure(b []byte) (Procedure, error) {
 	rd := wire.NewReader(b)
 	p := readProcedure(rd)
@@ -57,28 +60,31 @@ func readProcedure(rd *wire.Reader) (p Procedure) {
 	return p
 }
 
-// result is what a program has come to.
+// result is the outcome of one procedure.
 type result struct {
 	reply    []byte
-	messages [][]byte // channels and messages: the client's node sends them once all is stored
-	batchID  uint64   // the [Batch.ID] under which the home has tried to send them; 0 if it has not
+	messages [][]byte // channels and payloads that the client's node must publish after the commit
+	batchID  uint64   // ID of the [Batch] in which the home tried to send the messages; 0 if it did not
 }
 
-// encode returns the answer with what the client's node is told besides.
+// encode returns the reply, followed by the messages and the number of replicas that acknowledged the commit.
 func (d result) encode(acked int) []byte {
 	answer := slices.Clip(d.reply)
 	if len(d.messages) == 0 {
 		return append(answer, byte(acked))
 	}
-	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // release 0.3 ignores the id
+	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // release 0.3 ignores the batch ID
 	answer = binary.BigEndian.AppendUint32(append(answer, messages...), uint32(len(messages)))
 	return append(answer, byte(acked)|hasMessages)
 }
 
-// hasMessages is set in the last byte of an answer if messages stand before that, and their length.
+// hasMessages is a flag in the last byte of an encoded result. If it is set, the byte is preceded by the
+// messages and their length.
 const hasMessages = 0x80
 
-// DecodeResult is the answer that [done.encode] has closed. The batch has no bucket, and no ID unless a home has tried to send it.
+// DecodeResult splits the result of a procedure into the reply, the number of replicas that acknowledged the
+// commit, and the messages to publish. The batch has no bucket, and has an ID only if the home tried to send
+// it.
 func DecodeResult(answer []byte) (text []byte, acked byte, sends Batch, err error) {
 	if len(answer) == 0 {
 		return nil, 0, sends, nil

@@ -17,18 +17,19 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// Runner does commands at an owner of their key, as programs: alone, and all that they
-// change in one step. All nodes have one, whether they have a port for clients or not.
+// Runner runs commands as procedures at the home of their key: with exclusive access to the key, and with all
+// changes stored atomically. Every node has a Runner, even if it has no Redis port.
 type Runner struct {
 	env     *command.Env
 	scripts *lua.Cache
-	queues  *Lines  // the clients that are blocked on this node's keys
-	outbox  *outbox // nil: the nodes of the clients send the messages
+	queues  *Lines  // clients that are blocked on keys whose home is this node
+	outbox  *outbox // if nil, the client's node sends a procedure's pub/sub messages
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
 
-// MaxValueBytes is what a program may make of a value, whatever the node of the client takes.
+// MaxValueBytes limits the size of a value that a procedure creates, regardless of the limit on the client's
+// node.
 const MaxValueBytes = 16 << 20
 
 // New returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
@@ -36,12 +37,14 @@ func New(commands *command.Table, scripts *lua.Cache, lines *Lines, clock *kv.Cl
 	return &Runner{env: &command.Env{Table: commands, MaxValue: MaxValueBytes, Clock: clock, Log: log}, scripts: scripts, queues: lines}
 }
 
-// Connect has the runner send the messages of scripts itself, in order. It must be called before any program runs.
+// Connect makes the runner send the pub/sub messages of scripts itself, in order. It must be called before
+// any procedure runs.
 func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{local: hub, remote: others, sending: make(chan struct{}, 1)}
 }
 
-// Run implements [coordinator.Runner].
+// Run runs a batch of encoded procedures on one key or group, commits their changes atomically and returns
+// their results. It may run only the first procedures of the batch. The coordinator calls it at the home.
 func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
 	e := &execution{Runner: r, txn: t, bucket: t.Key.Bucket, buffer: newWriteBuffer(t), started: time.Now()}
 	for i, body := range bodies {
@@ -66,8 +69,8 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) 
 	return answers, err
 }
 
-// runNext does a program after others, and reports whether it could be done with them. The first always
-// can.
+// runNext runs one procedure of a batch, and reports whether it fits into the same commit as the earlier
+// ones. The first procedure always fits.
 func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits bool, err error) {
 	if !first && e.needsStoredState(p) {
 		return false, nil
@@ -77,12 +80,13 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	if first && err != nil {
 		return false, err
 	}
-	// Undo cannot take back what a series has kept; the series has seen to the room itself.
+	// Undo cannot revert the changes that a series has already kept, so a series checks the size of the
+	// commit itself.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.buffer.Undo()
-		return fits, nil // it will be the first next time, and its error counts
+		return fits, nil // the procedure will be first in the next batch, where its error is reported
 	}
-	if failed { // nothing may be stored, or announced
+	if failed { // a failed procedure stores and publishes nothing
 		e.buffer.Undo()
 		e.messages = nil
 	}
@@ -93,7 +97,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 	return true, nil
 }
 
-// recordResult keeps the changes of a program, and notes its reply and its messages.
+// recordResult keeps the changes of a procedure, and records its reply and its messages.
 func (e *execution) recordResult(one result) {
 	var effect coordinator.Effect
 	if len(one.messages) > 0 && e.outbox != nil && e.txn.AtHome() {
@@ -111,30 +115,33 @@ func (e *execution) recordResult(one result) {
 	e.results, e.txn.Answers = append(e.results, one), append(e.txn.Answers, kept)
 }
 
-// maxBatchOps is after how many changes no other program is taken along.
+// maxBatchOps is the number of pending operations beyond which no further procedure joins the commit.
 const maxBatchOps = coordinator.MaxOps / 4
 
-// hasRoom reports whether the changes so far are few enough to be stored with those of other programs.
+// hasRoom reports whether the pending changes are small enough to share a commit with those of another
+// procedure.
 func (e *execution) hasRoom() bool {
 	ops, size := e.buffer.Pending()
 	return ops <= maxBatchOps && size <= coordinator.MaxEditBytes/2
 }
 
-// needsStoredState reports whether a program must see what is stored, and others have changed something.
+// needsStoredState reports whether p must wait for the next batch. That is the case if p reads the stored
+// state of keys for WATCH while earlier procedures have uncommitted changes.
 func (e *execution) needsStoredState(p Procedure) bool {
 	name := string(p.Args[0])
 	ops, _ := e.buffer.Pending()
 	return ops > 0 && (name == ProcWatch || name == ProcExec && len(p.Args[1]) > 0)
 }
 
-// writeBuffer is what a program works on: one key, or a group of them.
+// writeBuffer is the store of a procedure. It buffers the changes to one key or one group of keys.
 type writeBuffer interface {
 	command.Store
-	// Keep, Undo and Pending are those of a [txn.Draft].
+	// Keep protects the changes so far from Undo, and reports whether there were new ones. Undo reverts the
+	// changes since the last Keep. Pending returns the number and size of the uncommitted operations.
 	Keep() (changed bool)
 	Undo()
 	Pending() (ops, size int)
-	// Commit makes all changes, in one step.
+	// Commit stores all changes atomically.
 	Commit(ctx context.Context) error
 }
 
@@ -145,7 +152,7 @@ func newWriteBuffer(t *coordinator.Turn) writeBuffer {
 	return txn.New(t, t.Key, t.Clock)
 }
 
-// execution is programs under way.
+// execution is the state of one batch of procedures.
 type execution struct {
 	*Runner
 
@@ -154,17 +161,17 @@ type execution struct {
 	bucket   string
 	buffer   writeBuffer
 	results  []result
-	messages [][]byte              // of the present program: see [done]
-	replied  int                   // bytes of replies and messages so far in the current transaction; they count towards MaxProcedureMemory
-	changed  bool                  // it is a series, and has kept changes
+	messages [][]byte              // channels and payloads that the current procedure has published
+	replied  int                   // bytes of the replies and messages so far in the current transaction
+	changed  bool                  // the current procedure is a series that has kept changes
 	reserved int                   // bytes that the current command has reserved, plus those of earlier replies in its transaction
 	clearing *queues.ClearProgress // non-nil while a DEL may remove a long list or stream in several rounds
 }
 
-// runProcedure does a program. If it failed, nothing may be stored.
+// runProcedure runs one procedure. If failed is true, its changes must be discarded.
 func (e *execution) runProcedure(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
 	switch string(p.Args[0]) {
-	case procBySHA: // restoreSources has not found the scripts
+	case procBySHA: // restoreSources did not find all scripts in the cache
 		return []byte{scriptsMissing}, true, nil
 	case ProcWatch:
 		answer, err = e.keyStates(ctx, p.Args[1:])
@@ -196,8 +203,8 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 	return &s.call
 }
 
-// runCommand does one command. If it failed, the answer says why; an error is returned
-// only if that is the cluster's fault.
+// runCommand runs one Redis command. If the command fails through its own fault, the reply holds the error. A
+// Go error is returned only for a failure of the cluster.
 func (e *execution) runCommand(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
 	c := e.newCall(ctx, p)
 	cmd, err := c.Lookup()
@@ -215,8 +222,7 @@ func (e *execution) runCommand(ctx context.Context, p Procedure) (answer []byte,
 	return c.Buf, true, nil
 }
 
-// isClusterError reports whether an error says that something could not be done, not that it
-// must not.
+// isClusterError reports whether err is a failure of the cluster rather than a fault of the command.
 func isClusterError(err error) bool {
 	if errors.Is(err, coordinator.ErrChanged) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return true
@@ -225,10 +231,10 @@ func isClusterError(err error) bool {
 	return ours && !slices.Contains(RequestErrorCodes, e.Code)
 }
 
-// RequestErrorCodes are the codes that blame the command.
+// RequestErrorCodes are the error codes that blame the command rather than the cluster.
 var RequestErrorCodes = []kv.Code{kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind}
 
-// runClear does a step of [call.clearAtHome].
+// runClear runs one round of [command.ProcClear].
 func (e *execution) runClear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {
 	e.clearing = &queues.ClearProgress{}
 	defer func() { e.clearing = nil }()

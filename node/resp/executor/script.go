@@ -17,7 +17,7 @@ const (
 	NameEvalRO = "eval_ro"
 )
 
-// EvalRequest is what EVAL and its kin are asked.
+// EvalRequest holds the arguments of EVAL or one of its variants.
 type EvalRequest struct {
 	Script   *lua.Script
 	Keys     [][]byte
@@ -25,7 +25,8 @@ type EvalRequest struct {
 	readOnly bool
 }
 
-// ArgsWithSource are the command as an owner does it, which may not know the script.
+// ArgsWithSource returns the request as EVAL or EVAL_RO with the script's source, because the home may not
+// know the SHA.
 func (e *EvalRequest) ArgsWithSource() [][]byte {
 	name := NameEval
 	if e.readOnly {
@@ -83,10 +84,10 @@ func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 	return err
 }
 
-// scriptMemory is what all scripts of the process take together at most.
+// scriptMemory limits the total memory of all scripts that run in this process.
 var scriptMemory = lua.NewMemory(256 << 20)
 
-// scriptHost are those that a script calls.
+// scriptHost runs the Redis commands that a script calls.
 type scriptHost struct {
 	call *command.Call
 	exec *execution
@@ -94,7 +95,7 @@ type scriptHost struct {
 	readOnly bool
 }
 
-// Call implements [script.Commands].
+// Call runs a command for redis.call or redis.pcall, and returns the encoded reply.
 func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	refuse := func(format string, args ...any) ([]byte, error) {
 		r := new(proto.Reply)
@@ -118,13 +119,13 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	return answer, err
 }
 
-// Allows implements [script.Commands].
+// Allows reports whether a command exists and whether the script may call it.
 func (c *scriptHost) Allows(args [][]byte) (known, allowed bool) {
 	cmd := c.call.Env.Table.Find(args)
 	return cmd != nil, cmd != nil && c.rejectionReason(cmd) == ""
 }
 
-// rejectionReason says why a script may not call a command, if it may not.
+// rejectionReason returns why the script may not call a command, or the empty string if it may.
 func (c *scriptHost) rejectionReason(cmd *command.Spec) string {
 	switch {
 	case cmd.Flags&(command.NoScript|command.ChangesSession) != 0 || cmd.Flags&(command.Reads|command.Writes) == 0 && !slices.Contains(keylessScriptCommands, cmd.Name):
@@ -137,5 +138,5 @@ func (c *scriptHost) rejectionReason(cmd *command.Spec) string {
 	return ""
 }
 
-// keylessScriptCommands are commands that scripts may call though they concern no key.
+// keylessScriptCommands are the only commands without keys that scripts may call.
 var keylessScriptCommands = []string{"ping", "echo", "time", "publish"}

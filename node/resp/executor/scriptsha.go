@@ -9,18 +9,20 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// The scripts of job queues are far longer than their arguments, so a program travels to the home with each script's SHA in
-// place of its source. The home puts the sources back from its cache before it runs anything. If it lacks one, nothing
-// runs, and the sender repeats the program with the sources, which the home then caches.
+// The scripts of job queues are far longer than their arguments, so a procedure is sent with each script's
+// SHA in place of its source. The home restores the sources from its cache before it runs anything. If it
+// lacks one, nothing runs, and the sender repeats the procedure with the sources, which the home then caches.
 
 const (
-	// procBySHA is followed by the pieces of an encoded program. A SHA stands between every two pieces.
+	// procBySHA is followed by the pieces of an encoded procedure, with the SHA of a removed source between
+	// every two pieces.
 	procBySHA = "\x00sha"
-	// MinShortenedSource is the length from which a script is worth the risk of a second round trip.
+	// MinShortenedSource is the length from which omitting a script's source is worth the risk of a second
+	// round trip.
 	MinShortenedSource = 512
-	// MaxShortenedScripts bounds the different scripts that a program is searched for.
+	// MaxShortenedScripts limits the number of different scripts that are searched for in one procedure.
 	MaxShortenedScripts = 32
-	// sendSourcesPeriod is how long a node sends sources after it has met a home of release 0.3.
+	// sendSourcesPeriod is how long a node sends full sources after it has met a home that runs release 0.3.
 	sendSourcesPeriod = time.Minute
 )
 
@@ -30,7 +32,8 @@ const (
 	scriptsFound   = 1
 )
 
-// removeSources returns the procBySHA for an encoded program.
+// removeSources converts an encoded procedure to a procBySHA by replacing the scripts' sources with their
+// SHAs.
 func removeSources(body []byte, scripts []*lua.Script) Procedure {
 	words := [][]byte{body}
 	for _, s := range scripts {
@@ -50,8 +53,8 @@ func removeSources(body []byte, scripts []*lua.Script) Procedure {
 	return Procedure{Args: slices.Insert(words, 0, []byte(procBySHA))}
 }
 
-// restoreSources returns the program that [removeSources] was given. If this node lacks one of the scripts, or p
-// is not a procBySHA, it returns p.
+// restoreSources is the inverse of removeSources. It returns p unchanged if p is not a procBySHA or if this
+// node lacks one of the scripts.
 func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 	if string(p.Args[0]) != procBySHA {
 		return p, nil
@@ -73,12 +76,14 @@ func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 	return whole, err
 }
 
-// ScriptSender sends programs that may contain scripts. The zero value is ready, and safe for concurrent use.
+// ScriptSender sends procedures that may contain scripts. The zero value is ready to use, and safe for
+// concurrent use.
 type ScriptSender struct {
-	metOldHome atomic.Pointer[time.Time] // when a home last did not know procBySHA
+	metOldHome atomic.Pointer[time.Time] // last time at which a home did not understand procBySHA
 }
 
-// Send runs a program by run, if possible without the sources of its scripts, and returns the reply.
+// Send passes an encoded procedure to run and returns the reply. It first tries without the sources of the
+// given scripts.
 func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
 	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
 		return run(body)

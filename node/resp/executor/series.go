@@ -12,18 +12,21 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// Commands of one lane go to the home as one program, a series, and are stored in one step. One at a time, each command
-// would wait for the disks of a quorum.
+// A series is a run of pipelined commands on one key or group that is sent to the home as one procedure and
+// committed together. Sent one at a time, each command would wait for the disks of a quorum.
 
 const (
-	// procSeries is followed by each command as a program. It answers those that the home has done, from the first on.
+	// procSeries is followed by one encoded procedure per command. Its reply holds the replies of the leading
+	// commands that the home ran.
 	procSeries = "\x00series"
-	// seriesTimeLimit keeps slow scripts from using up the deadline that each would have had alone.
+	// seriesTimeLimit ends a series early, so that slow scripts do not use up a deadline that each would have
+	// had to itself.
 	seriesTimeLimit = 500 * time.Millisecond
 )
 
-// EncodeSeries returns the program of a series. A command leaves out its second word if the previous command has
-// the same: the scripts of BullMQ are far longer than their jobs.
+// EncodeSeries returns the arguments of the procedure that runs the commands as a series. A command's first
+// argument is omitted if it equals that of the previous command, because the scripts of job queues such as
+// BullMQ are far longer than their jobs.
 func EncodeSeries(commands []Procedure) [][]byte {
 	words := append(make([][]byte, 0, 1+len(commands)), []byte(procSeries))
 	for i, p := range commands {
@@ -47,11 +50,11 @@ func decodeInSeries(word, previous []byte) (Procedure, error) {
 	return p, nil
 }
 
-// errNextStep has a series wait for the next step.
+// errNextStep defers a series to the next batch of procedures.
 var errNextStep = errors.New("the step has no room for the series")
 
-// runSeries does as many commands as fit into the step. It ends before a command that fails: the client's node does that
-// command alone, in several steps if it is too large for one.
+// runSeries runs as many commands as fit into the current commit. It stops before a command that fails. The
+// client's node then runs that command on its own, in several writes if it is too large for one.
 func (e *execution) runSeries(ctx context.Context, commands [][]byte) (answers []byte, err error) {
 	var second []byte
 	for i, body := range commands {
@@ -76,12 +79,14 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (answers [
 	return answers, nil
 }
 
-// runSeriesCommand does a command of a series, behind answers of so many bytes.
+// runSeriesCommand runs one command of a series. The argument before is the size of the series' replies so
+// far.
 func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before int) (answer []byte, failed bool, err error) {
 	if answer, failed, err = e.runCommand(ctx, p); failed || err != nil {
 		return nil, true, err
 	}
-	// A longer answer would not be kept for the next home, nor does the client's node count its memory.
+	// A longer reply would not be stored for a retry at the next home, and the client's node does not account
+	// for its memory.
 	if before+len(answer) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
 		return nil, true, nil
 	}

@@ -29,7 +29,8 @@ func (s *procedureSession) HasOldMember() bool { return false }
 
 func (s *procedureSession) Store() command.Store { return s.exec.buffer }
 
-// Options returns the zero value, because the quorum options arrive with the procedure and apply to it as a whole.
+// Options returns the zero value, because the quorum options arrive with the procedure and apply to it as a
+// whole.
 func (s *procedureSession) Options() coordinator.Options { return coordinator.Options{} }
 
 func (s *procedureSession) Reserve(n int) error {

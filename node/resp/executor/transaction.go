@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-// keyStates returns what stands for each of the keys.
+// keyStates returns an 8-byte digest of the state of each named key.
 func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, err error) {
 	for _, name := range names {
 		t, err := e.txn.At(kv.Key{Bucket: e.bucket, Name: string(name)})
@@ -27,8 +27,8 @@ func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, 
 	return all, nil
 }
 
-// runTransaction does the commands of a transaction. changed says that a key is not what was watched: nothing may
-// be stored then.
+// runTransaction runs the commands of a transaction. If changed is true, a watched key has changed and the
+// writes must be discarded.
 func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer []byte, changed bool, err error) {
 	answer = wire.AppendBool(nil, true)
 	defer func() { e.replied = 0 }()
@@ -52,7 +52,7 @@ func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer 
 	if err != nil {
 		return nil, false, err
 	}
-	// A key may have ended since the first command, so it is compared behind the last.
+	// Compare the watched keys after the last command, because a key may have expired since the first.
 	if now, err := e.keyStates(ctx, was.Args[1:]); err != nil || !bytes.Equal(now, was.Args[0]) {
 		return wire.AppendBool(nil, false), true, err
 	}

@@ -1,3 +1,8 @@
+// Package keyspace produces Redis keyspace notifications: pub/sub messages on the channels __keyspace@N__:KEY
+// and __keyevent@N__:EVENT.
+//
+// Notifications need no configuration. A node watches a database for changes in the whole cluster while one
+// of its own clients is subscribed, and delivers the messages only to its own clients.
 package keyspace
 
 import (
@@ -15,19 +20,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file has clients hear of keys that change, as messages of the channels __keyspace@N__:KEY and
-// __keyevent@N__:EVENT. Each node watches the databases to which its own clients listen, for the changes
-// of all nodes. Nobody need switch that on.
-
-// Watcher tells which keys change.
+// Watcher reports changes of keys in the whole cluster.
 type Watcher interface {
-	// Watch is [watching.Watches.Follow].
+	// Watch calls take with each batch of events that match the query, until ctx ends or an error occurs.
 	Watch(ctx context.Context, q watching.Query, from watching.Cursor, take func([]*watching.Event, watching.Cursor) error) error
 }
 
 const (
 	channelPrefix = "__key"
-	// startTimeout is how long a client waits at most for its database to be watched.
+	// startTimeout limits how long a subscriber waits for the watch on its database to start.
 	startTimeout = 2 * time.Second
 	retryDelay   = time.Second
 )
@@ -36,7 +37,8 @@ func channelPrefixes(db int) [2]string {
 	return [2]string{fmt.Sprintf("__keyspace@%d__:", db), fmt.Sprintf("__keyevent@%d__:", db)}
 }
 
-// Notifier watch databases. The zero notices are ready.
+// Notifier watches the databases for which local clients have subscribed to notifications. Set the exported
+// fields before the first use. It is safe for concurrent use.
 type Notifier struct {
 	Ctx       context.Context // canceled when the server stops
 	Watcher   Watcher         // nil disables notifications
@@ -51,7 +53,7 @@ type Notifier struct {
 	HasSubscribers func(db int) bool
 
 	mu      sync.Mutex
-	watches map[int]*databaseWatch // by database
+	watches map[int]*databaseWatch // active watches by database number
 	running sync.WaitGroup
 }
 
@@ -59,23 +61,25 @@ type Notifier struct {
 type databaseWatch struct {
 	parent         *Notifier
 	db             int
-	started        chan struct{} // closed once the database is watched
-	lastSubscribed time.Time     // when a client last subscribed; guarded by notices.mu
+	started        chan struct{} // closed when the watch has started
+	lastSubscribed time.Time     // time of the latest subscription; guarded by Notifier.mu
 
 	bucket  string
 	expired expiryFilter
 }
 
-// expiryFilter lets each expiry pass once. Watchers may get an event again, for example after a node has restarted, but
-// Redis clients use "expired" as a timer.
+// expiryFilter reports each expiry only once. A watch may repeat an event, for example after a node restarts,
+// but Redis clients use the "expired" event as a timer.
 type expiryFilter struct {
-	start    int64                  // expiries before the first subscription do not pass
-	reported [2]map[uint64]struct{} // hashes of key and time; the older generation is dropped when the newer one is full
+	start int64 // time of the first subscription; earlier expiries are not reported
+	// reported holds two generations of hashes of key and time. The older one is dropped when the newer one
+	// is full.
+	reported [2]map[uint64]struct{}
 }
 
 const expiriesPerGeneration = 64 << 10
 
-// shouldReport reports whether the expiry of a key at the given time is news.
+// shouldReport records the expiry of a key at the given time, and reports whether it is new.
 func (f *expiryFilter) shouldReport(key string, at int64) bool {
 	id := xxhash.Sum64String(key) + uint64(at)
 	_, recent := f.reported[0][id]
@@ -89,8 +93,8 @@ func (f *expiryFilter) shouldReport(key string, at int64) bool {
 	return true
 }
 
-// Matches reports whether a channel or pattern may be one of the notices of a database. A subscriber to all
-// channels is sent no notices.
+// Matches reports whether a subscription to the channel or pattern may receive notifications for a database.
+// A pattern must begin with "__key" to do so; a subscription to "*" receives none.
 func Matches(name string, pattern bool, db int) bool {
 	if !strings.HasPrefix(name, channelPrefix) {
 		return false
@@ -106,7 +110,8 @@ func Matches(name string, pattern bool, db int) bool {
 	return false
 }
 
-// Subscribe has the databases watched of which a client begins to hear, and waits until they are.
+// Subscribe starts a watch on each database for which the channels or patterns receive notifications. It
+// waits briefly until these watches have started.
 func (n *Notifier) Subscribe(ctx context.Context, names [][]byte, pattern bool) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -124,7 +129,8 @@ func (n *Notifier) Subscribe(ctx context.Context, names [][]byte, pattern bool) 
 	}
 }
 
-// startWatch makes sure that a database is watched. The channel is closed once it is.
+// startWatch starts watching a database unless it is already watched. The returned channel is closed when the
+// watch has started.
 func (n *Notifier) startWatch(db int) <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -144,8 +150,8 @@ func (n *Notifier) startWatch(db int) <-chan struct{} {
 	return r.started
 }
 
-// stopIfUnused unregisters a notifier to which nobody listens, and reports whether it did. A client that has just
-// subscribed may not be in the hub yet.
+// stopIfUnused unregisters a watch that has no subscribers, and reports whether it did. It keeps a watch with
+// a recent subscription, which HasSubscribers may not report yet.
 func (n *Notifier) stopIfUnused(r *databaseWatch) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -161,7 +167,7 @@ var (
 	errWatchAgain    = errors.New("the watch must start again")
 )
 
-// run watches the database while clients listen.
+// run watches the database for as long as it has subscribers.
 func (r *databaseWatch) run() {
 	n, began := r.parent, sync.OnceFunc(func() { close(r.started) })
 	defer began()
@@ -181,11 +187,11 @@ func (r *databaseWatch) run() {
 	}
 }
 
-// publishEvents sends the two messages of each event.
+// publishEvents sends the keyspace message and the keyevent message of each event.
 func (r *databaseWatch) publishEvents(events []*watching.Event) error {
 	channels := channelPrefixes(r.db)
 	for _, e := range events {
-		if e.Reset { // every key would follow, changed or not
+		if e.Reset { // after a reset the watch would report every key, changed or not
 			return errWatchAgain
 		}
 		if e.ExpiredAt != 0 && !r.expired.shouldReport(e.Key, e.ExpiredAt) {
@@ -208,7 +214,8 @@ var eventNameByKind = map[kv.ItemKind]string{
 	kv.ItemSet: "sadd", kv.ItemHash: "hset", kv.ItemZSet: "zadd", kv.ItemList: "rpush", kv.ItemStream: "xadd",
 }
 
-// eventName names a change by what it left, as the command that is used most for that.
+// eventName returns the Redis event name for a change. The command that caused the change is unknown, so it
+// names the most common command that leaves the key in this state.
 func eventName(e *watching.Event) string {
 	switch {
 	case len(e.Kinds) > 0:

@@ -9,15 +9,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Error is an error in the words of Redis. Clients go by the first word.
+// Error is an error whose text is sent to the client unchanged. Clients interpret its first word, such as
+// WRONGTYPE.
 type Error string
 
 func (f Error) Error() string { return string(f) }
 
-// Errorf is an error that only people read.
+// Errorf returns an error with the generic prefix ERR.
 func Errorf(format string, args ...any) error { return Error("ERR " + fmt.Sprintf(format, args...)) }
 
-// The errors that all families have.
+// Errors that many commands share.
 const (
 	ErrWrongType   = Error("WRONGTYPE Operation against a key holding the wrong kind of value")
 	ErrSyntax      = Error("ERR syntax error")
@@ -28,7 +29,7 @@ const (
 	ErrOverflow    = Error("ERR increment or decrement would overflow: numbers go to 2^59 either way")
 )
 
-// errorText returns what a client is told of an error.
+// errorText returns the text of the error reply for err.
 func errorText(err error) string {
 	if f, ok := errors.AsType[Error](err); ok {
 		return string(f)
@@ -51,8 +52,8 @@ func errorText(err error) string {
 	return "ERR " + err.Error()
 }
 
-// ErrorPrefix is the first word of what a client is told. Clients of Redis repeat commands
-// by themselves after LOADING and TRYAGAIN.
+// ErrorPrefix returns the beginning of the error reply for an error from the cluster. The choice matters,
+// because Redis clients automatically retry after LOADING and TRYAGAIN.
 func ErrorPrefix(e *kv.Error) string {
 	if e.Outcome == kv.Unknown {
 		return "TIMEOUT the outcome is unknown, it may have been done:"
@@ -73,22 +74,21 @@ func ErrorPrefix(e *kv.Error) string {
 	}
 }
 
-// HasCode reports whether err is one of the cluster with a code.
+// HasCode reports whether err is a [kv.Error] with the given code.
 func HasCode(err error, code kv.Code) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == code
 }
 
-// This file answers XINFO.
-
+// ErrNoSuchKey is the error of a command that requires its key to exist.
 const ErrNoSuchKey = Error("ERR no such key")
 
-// WrongArity is the error for too few or too many words.
+// WrongArity returns the error for a command with the wrong number of arguments.
 func WrongArity(name string) error {
 	return Error(fmt.Sprintf("ERR wrong number of arguments for '%s' command", name))
 }
 
-// accessErrorPrefix is the first word of what a client is told who is refused.
+// accessErrorPrefix returns the Redis error prefix for a request that access control refused.
 func accessErrorPrefix(r *access.RefusedError) string {
 	switch r.Why {
 	case access.Lacks:
@@ -102,7 +102,7 @@ func accessErrorPrefix(r *access.RefusedError) string {
 	return "NOAUTH"
 }
 
-// accessErrorText returns what a client is told whom the gate refuses.
+// accessErrorText returns the text of the error reply if err is a refusal by access control.
 func accessErrorText(err error) (text string, ok bool) {
 	r, ok := errors.AsType[*access.RefusedError](err)
 	if !ok {

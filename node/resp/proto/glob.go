@@ -23,8 +23,9 @@ func CheckPattern(pattern []byte) error {
 	return nil
 }
 
-// Match reports whether a name matches a glob pattern of Redis: * stands for any bytes, ? for one byte, [a-c] for one of
-// these, [^a] for any other, and \ escapes the next character. See [CheckPattern] for the cost.
+// Match reports whether a name matches a Redis glob pattern: * stands for any bytes, ? for one byte, [a-c]
+// for one byte of a class, [^a] for one byte outside it, and \ escapes the next character. Check untrusted
+// patterns with [CheckPattern] first.
 func Match(pattern, name []byte) bool {
 	for len(pattern) > 0 && pattern[0] != '*' {
 		if len(name) == 0 {
@@ -39,7 +40,8 @@ func Match(pattern, name []byte) bool {
 	if len(pattern) == 0 {
 		return len(name) == 0
 	}
-	// The earliest match of an inner part leaves the most for the later parts, so there is no need to backtrack.
+	// The earliest match of an inner part leaves the longest remainder for the later parts, so there is no
+	// need to backtrack.
 	for {
 		part, rest, more := cutGlobPart(pattern)
 		if !more {
@@ -56,7 +58,7 @@ func Match(pattern, name []byte) bool {
 // globPart is a part of a pattern that has no star, and so matches a fixed number of bytes.
 type globPart struct {
 	text   []byte
-	length int  // of a match
+	length int  // number of bytes that the part matches
 	plain  bool // text has no special characters
 }
 
@@ -98,7 +100,8 @@ func (p globPart) indexIn(name []byte) int {
 	return -1
 }
 
-// matchElement holds a byte against the beginning of a pattern, of which it returns the width.
+// matchElement matches one byte against the first element of a pattern, and returns the length of that
+// element.
 func matchElement(pattern []byte, b byte) (width int, ok bool) {
 	if len(pattern) == 0 {
 		return 0, false
@@ -135,7 +138,7 @@ func matchClass(pattern []byte, b byte) (width int, ok bool) {
 	return min(i+1, len(pattern)), ok != not
 }
 
-// LiteralPrefix is how all names begin that match a pattern.
+// LiteralPrefix returns the prefix that all names matching the pattern have in common.
 func LiteralPrefix(pattern []byte) string {
 	var begin []byte
 	for i := 0; i < len(pattern); i++ {

@@ -47,7 +47,7 @@ func TestMatch(t *testing.T) {
 	}
 }
 
-// matchByDefinition tries every length for every star.
+// matchByDefinition is a slow reference implementation of Match that tries every length for every star.
 func matchByDefinition(pattern, name []byte) bool {
 	switch {
 	case len(pattern) == 0:
@@ -87,8 +87,8 @@ func TestCheckPatternAllowsLongPatternsThatAreCheap(t *testing.T) {
 	}
 }
 
-// FuzzGlob checks the prefix by which KEYS and SCAN narrow their search: a name
-// that matches without having the prefix would be missed.
+// FuzzGlob checks that every name which matches a pattern begins with the pattern's literal prefix. KEYS and
+// SCAN list only names with that prefix, and would miss any other match.
 func FuzzGlob(f *testing.F) {
 	for _, pattern := range []string{"user:*", `a\*b?`, "h[^a-e]llo", `[\]]*[`, `a\`} {
 		f.Add([]byte(pattern), []byte("user:1"))

@@ -6,8 +6,7 @@ import (
 	"strconv"
 )
 
-// ParseInteger reads a whole number in the one form that a Redis takes: without a plus or a zero
-// before its digits.
+// ParseInteger parses a decimal integer as strictly as Redis does: a plus sign and leading zeros are errors.
 func ParseInteger(word []byte) (int64, error) {
 	n, err := strconv.ParseInt(string(word), 10, 64)
 	digits := bytes.TrimPrefix(word, []byte("-"))
@@ -17,10 +16,11 @@ func ParseInteger(word []byte) (int64, error) {
 	return n, nil
 }
 
+// ParseFloat parses a floating-point number in the forms that Redis accepts. NaN is an error.
 func ParseFloat(word []byte) (float64, error) {
 	text := string(word)
 	if bytes.ContainsAny(word, "xX") && !bytes.ContainsAny(word, "pP") {
-		text += "p0" // C does not ask for the exponent of 0x10
+		text += "p0" // unlike Go, C accepts a hexadecimal float without an exponent
 	}
 	f, err := strconv.ParseFloat(text, 64)
 	if err != nil || math.IsNaN(f) || bytes.ContainsRune(word, '_') {
@@ -29,8 +29,8 @@ func ParseFloat(word []byte) (float64, error) {
 	return f, nil
 }
 
-// ResolveRange returns the places that a range means, of which negative ends count from the
-// last: places[first:end], which may be none.
+// ResolveRange converts an inclusive Redis range, in which negative indexes count from the end, to the bounds
+// [first:end] of a sequence of the given length. The result may be empty.
 func ResolveRange(from, to int64, places int) (first, end int) {
 	n := int64(places)
 	if from < 0 {

@@ -7,55 +7,57 @@ import (
 	"strconv"
 )
 
-// A Parser finds commands in what has come in. It remembers how far it is with the one
-// that has begun, so that no byte is looked at twice, and takes no memory for what a
-// client only announces. It is pure: a connection hands it its buffer.
+// Parser finds commands in a buffer that the caller owns and fills. It keeps its position within a partial
+// command, so it does not parse complete arguments twice, and it allocates no memory for lengths that a
+// client merely announces. Call [Parser.StartCommand] before the first use.
 type Parser struct {
 	Limits
 
-	start     int    // where the present command begins
-	Pos       int    // where the next unread byte is
-	ArgsLeft  int    // arguments still to come; 0: no command has begun
-	argLength int    // of the next argument; unknown: its head comes first
-	size      int    // bytes of the arguments so far
-	Spans     []Span // those that are here
-	Rejection error  // why the command is refused; the rest of it is read past
+	start     int    // offset at which the current command begins
+	Pos       int    // offset of the next unparsed byte
+	ArgsLeft  int    // number of arguments still to come; 0 between commands
+	argLength int    // length of the next argument, or unknownLength before its header is read
+	size      int    // total bytes of the arguments parsed so far
+	Spans     []Span // positions of the arguments parsed so far
+	Rejection error  // why the command exceeds the limits; its remaining bytes are skipped
 }
 
-// Limits are what a command may have. They are lower before the client has said who it is.
+// Limits bounds the size of a command. The server uses lower limits for unauthenticated clients.
 type Limits struct {
-	Args         int // how many
-	ArgBytes     int // bytes of one
-	CommandBytes int // bytes of all
+	Args         int // number of arguments
+	ArgBytes     int // bytes of one argument
+	CommandBytes int // bytes of all arguments together
 }
 
-// Span is where an argument is in the buffer.
+// Span is the position of an argument in the buffer.
 type Span struct{ From, To int }
 
 const (
 	unknownLength = math.MinInt
-	// maxLine bounds the lines that are no arguments: lengths, and commands typed by hand.
+	// maxLine limits the length of header lines and inline commands.
 	maxLine = 16 << 10
-	// maxSkipped is the longest argument that is read past. A client that announces more
-	// is cut off, as a Redis does.
+	// maxSkipped is the length of the longest argument that the parser skips. As in Redis, a longer one is a
+	// protocol error.
 	maxSkipped = 512 << 20
-	// maxArgs is the same for the number of arguments.
+	// maxArgs is the number of arguments beyond which a command is a protocol error.
 	maxArgs = 1 << 20
 )
 
-// protocolError ends a connection: where the next command begins is not known.
+// protocolError is an error after which the start of the next command is unknown, so the connection must be
+// closed.
 type protocolError string
 
 func (e protocolError) Error() string { return "Protocol error: " + string(e) }
 
-// Next goes on in b, of which it has seen all up to p.at before. It returns true once a
-// command is complete, whose arguments are p.args. Then begin must be called.
+// Next continues parsing b at p.Pos, and returns true when a command is complete. The command's arguments are
+// then in p.Spans, unless p.Rejection is set. The caller must call [Parser.StartCommand] before it parses the
+// next command.
 func (p *Parser) Next(b []byte) (bool, error) {
 	for p.ArgsLeft == 0 {
 		if ok, err := p.readCommandHeader(b); !ok || err != nil {
 			return false, err
 		}
-		if len(p.Spans) > 0 { // it was a line
+		if len(p.Spans) > 0 { // an inline command is already complete
 			return true, nil
 		}
 	}
@@ -67,8 +69,8 @@ func (p *Parser) Next(b []byte) (bool, error) {
 	return true, nil
 }
 
-// readCommandHeader reads what a command begins with, or a whole one that is a line. It leaves p.left
-// and p.args as they are if nothing was asked.
+// readCommandHeader reads the array header of a command, or a whole inline command. An empty command leaves
+// p.ArgsLeft at 0 and p.Spans empty.
 func (p *Parser) readCommandHeader(b []byte) (bool, error) {
 	if p.Pos == len(b) {
 		return false, nil
@@ -97,12 +99,12 @@ func (p *Parser) readCommandHeader(b []byte) (bool, error) {
 	return true, nil
 }
 
-// StartCommand makes ready for the next command.
+// StartCommand resets the parser for a new command at the current position.
 func (p *Parser) StartCommand() {
 	p.start, p.ArgsLeft, p.argLength, p.size, p.Spans, p.Rejection = p.Pos, 0, unknownLength, 0, p.Spans[:0], nil
 }
 
-// readArgument reads the next one.
+// readArgument reads the next argument, and reports whether it was complete.
 func (p *Parser) readArgument(b []byte) (bool, error) {
 	if p.argLength == unknownLength {
 		if p.Pos < len(b) && b[p.Pos] != '$' {
@@ -136,15 +138,15 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 	return true, nil
 }
 
-// rejectf has the rest of the command read past, and answered by an error.
+// rejectf records why the current command is rejected. The parser then skips the rest of the command.
 func (p *Parser) rejectf(format string, args ...any) {
 	if p.Rejection == nil {
-		p.Rejection, p.Spans = Errorf(format, args...), p.Spans[:0] // otherwise moved would adjust them after every read
+		p.Rejection, p.Spans = Errorf(format, args...), p.Spans[:0] // drop the spans, or Shift would adjust them after every read
 	}
 }
 
-// skipArgument reads past an argument and its end, as much of them as is there: then its length is
-// -2.
+// skipArgument skips as much of the current argument and its CRLF as the buffer holds. The argument is
+// finished when argLength reaches -2.
 func (p *Parser) skipArgument(b []byte) (bool, error) {
 	n := min(len(b)-p.Pos, p.argLength+2)
 	p.Pos += n
@@ -155,7 +157,7 @@ func (p *Parser) skipArgument(b []byte) (bool, error) {
 	return true, nil
 }
 
-// Consumed is where the bytes begin that are still needed.
+// Consumed returns the number of leading bytes of the buffer that the parser does not need anymore.
 func (p *Parser) Consumed() int {
 	if p.Rejection != nil {
 		return p.Pos
@@ -163,7 +165,7 @@ func (p *Parser) Consumed() int {
 	return p.start
 }
 
-// Shift is told that the buffer has lost its first n bytes.
+// Shift adjusts the parser's offsets after the caller has removed the first n bytes of the buffer.
 func (p *Parser) Shift(n int) {
 	p.start, p.Pos = max(0, p.start-n), p.Pos-n
 	for i := range p.Spans {
@@ -172,7 +174,7 @@ func (p *Parser) Shift(n int) {
 	}
 }
 
-// readLengthLine reads a line that is a number behind its first byte.
+// readLengthLine reads a line that consists of a type byte and a number.
 func (p *Parser) readLengthLine(b []byte, what string) (n int, ok bool, err error) {
 	line, ok, err := p.readLine(b)
 	if !ok || err != nil {
@@ -185,7 +187,7 @@ func (p *Parser) readLengthLine(b []byte, what string) (n int, ok bool, err erro
 	return n, true, nil
 }
 
-// readLine returns the next one without its end.
+// readLine returns the next line without its terminator, or false if the line is incomplete.
 func (p *Parser) readLine(b []byte) ([]byte, bool, error) {
 	rest := b[p.Pos:]
 	end := bytes.IndexByte(rest, '\n')
@@ -199,16 +201,17 @@ func (p *Parser) readLine(b []byte) ([]byte, bool, error) {
 	return bytes.TrimSuffix(rest[:end], []byte("\r")), true, nil
 }
 
-// parseLength reads a number that no length reaches beyond.
+// parseLength parses a decimal length that fits into 32 bits.
 func parseLength(b []byte) (int, bool) {
 	if len(b) == 0 || len(b) > 20 {
 		return 0, false
 	}
-	n, err := strconv.ParseInt(string(b), 10, 32) // does not allocate
+	n, err := strconv.ParseInt(string(b), 10, 32) // the conversion to string does not allocate
 	return int(n), err == nil
 }
 
-// readInlineCommand reads a line that somebody types: words, which may stand in quotes, or none.
+// readInlineCommand reads a command in the form that people type: a line of arguments that are separated by
+// blanks and may be quoted.
 func (p *Parser) readInlineCommand(b []byte) (bool, error) {
 	start := p.Pos
 	line, ok, err := p.readLine(b)

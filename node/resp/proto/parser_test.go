@@ -8,8 +8,8 @@ import (
 
 var generousLimits = Limits{Args: 1 << 20, ArgBytes: 1 << 20, CommandBytes: 2 << 20}
 
-// parseInPieces feeds text to a parser in pieces of a size, and returns the commands as text, with
-// what ended the connection.
+// parseInPieces feeds text to a parser in pieces of the given size. It returns each command, rejection or
+// protocol error as a string.
 func parseInPieces(text string, piece int, within Limits) (got []string) {
 	p := Parser{Limits: within}
 	p.StartCommand()
@@ -82,8 +82,7 @@ func TestParser(t *testing.T) {
 
 func equalStrings(a, b []string) bool { return fmt.Sprint(len(a), a) == fmt.Sprint(len(b), b) }
 
-// Whatever comes, a parser neither fails nor reads a command otherwise when it comes in
-// pieces.
+// FuzzParser checks that the parser does not panic, and finds the same commands however the input is split.
 func FuzzParser(f *testing.F) {
 	f.Add([]byte("*2\r\n$3\r\nGET\r\n$1\r\na\r\nPING\r\n"), 3)
 	f.Add([]byte("*2\r\n$30\r\nGET\r\n$1\r\na\r\n"), 1)

@@ -7,8 +7,8 @@ import (
 	"strconv"
 )
 
-// A Reply is what a command answers, in the client's protocol. Families of commands call
-// one method for each value, and first say how many follow: array(2), text("a"), int(1).
+// Reply encodes replies in RESP2 or RESP3 and appends them to Buf. An aggregate is written as a header
+// followed by its elements, for example WriteArray(2), WriteText("a"), WriteInt(1).
 type Reply struct {
 	Buf   []byte
 	RESP3 bool
@@ -22,15 +22,16 @@ func (r *Reply) writeNumber(kind byte, n int64) {
 	r.Buf = append(strconv.AppendInt(append(r.Buf, kind), n, 10), '\r', '\n')
 }
 
-// WriteOK answers that all is done.
+// WriteOK writes the simple string OK.
 func (r *Reply) WriteOK() { r.writeLine('+', "OK") }
 
-// WriteStatus answers a word that is no data, such as PONG.
+// WriteStatus writes a simple string, such as PONG.
 func (r *Reply) WriteStatus(s string) { r.writeLine('+', s) }
 
+// WriteInt writes an integer.
 func (r *Reply) WriteInt(n int64) { r.writeNumber(':', n) }
 
-// WriteBool answers 1 or 0, which nearly all commands do in place of true and false.
+// WriteBool writes the integer 1 or 0, which Redis commands use for true and false.
 func (r *Reply) WriteBool(b bool) {
 	if b {
 		r.WriteInt(1)
@@ -39,16 +40,19 @@ func (r *Reply) WriteBool(b bool) {
 	r.WriteInt(0)
 }
 
+// WriteBulk writes b as a bulk string.
 func (r *Reply) WriteBulk(b []byte) {
 	r.writeNumber('$', int64(len(b)))
 	r.Buf = append(append(r.Buf, b...), '\r', '\n')
 }
 
+// WriteText writes s as a bulk string.
 func (r *Reply) WriteText(s string) {
 	r.writeNumber('$', int64(len(s)))
 	r.Buf = append(append(r.Buf, s...), '\r', '\n')
 }
 
+// WriteBulks writes an array of bulk strings.
 func (r *Reply) WriteBulks(all [][]byte) {
 	r.WriteArray(len(all))
 	for _, b := range all {
@@ -56,6 +60,7 @@ func (r *Reply) WriteBulks(all [][]byte) {
 	}
 }
 
+// WriteTexts writes strings as an array of bulk strings.
 func (r *Reply) WriteTexts(all []string) {
 	r.WriteArray(len(all))
 	for _, s := range all {
@@ -63,7 +68,7 @@ func (r *Reply) WriteTexts(all []string) {
 	}
 }
 
-// WriteNull answers that there is no value.
+// WriteNull writes a null in place of a bulk string.
 func (r *Reply) WriteNull() {
 	if r.RESP3 {
 		r.writeLine('_', "")
@@ -72,7 +77,7 @@ func (r *Reply) WriteNull() {
 	r.writeLine('$', "-1")
 }
 
-// WriteNullArray answers that there is none where an array would be.
+// WriteNullArray writes a null in place of an array.
 func (r *Reply) WriteNullArray() {
 	if r.RESP3 {
 		r.writeLine('_', "")
@@ -81,7 +86,7 @@ func (r *Reply) WriteNullArray() {
 	r.writeLine('*', "-1")
 }
 
-// WriteDouble answers a score. It is text in RESP2.
+// WriteDouble writes a floating-point number. In RESP2 it is a bulk string.
 func (r *Reply) WriteDouble(f float64) {
 	if r.RESP3 {
 		r.writeLine(',', FormatDouble(f))
@@ -90,7 +95,7 @@ func (r *Reply) WriteDouble(f float64) {
 	r.WriteText(FormatDouble(f))
 }
 
-// FormatDouble writes a score as C does by %.17g.
+// FormatDouble formats a number as Redis does, like the C format %.17g.
 func FormatDouble(f float64) string {
 	switch {
 	case math.IsInf(f, 1):
@@ -101,7 +106,7 @@ func FormatDouble(f float64) string {
 	return strconv.FormatFloat(f, 'g', 17, 64)
 }
 
-// WriteVerbatim answers a text for people.
+// WriteVerbatim writes a text that is meant for people, such as the output of INFO.
 func (r *Reply) WriteVerbatim(s string) {
 	if r.RESP3 {
 		r.writeNumber('=', int64(len(s)+4))
@@ -111,10 +116,10 @@ func (r *Reply) WriteVerbatim(s string) {
 	r.WriteText(s)
 }
 
-// WriteArray says that n values follow.
+// WriteArray writes the header of an array of n elements.
 func (r *Reply) WriteArray(n int) { r.writeNumber('*', int64(n)) }
 
-// WriteSet says that n values follow whose order means nothing.
+// WriteSet writes the header of an unordered set of n elements.
 func (r *Reply) WriteSet(n int) {
 	if r.RESP3 {
 		r.writeNumber('~', int64(n))
@@ -123,7 +128,7 @@ func (r *Reply) WriteSet(n int) {
 	r.WriteArray(n)
 }
 
-// WriteMap says that n names follow, each with its value.
+// WriteMap writes the header of a map of n keys, each followed by its value.
 func (r *Reply) WriteMap(n int) {
 	if r.RESP3 {
 		r.writeNumber('%', int64(n))
@@ -132,7 +137,7 @@ func (r *Reply) WriteMap(n int) {
 	r.WriteArray(2 * n)
 }
 
-// WritePairs answers n names, each with its value, in an order that means something.
+// WritePairs writes an ordered list of n pairs. It calls show to write the two values of each pair.
 func (r *Reply) WritePairs(n int, show func(i int)) {
 	if !r.RESP3 {
 		r.WriteArray(2 * n)
@@ -147,7 +152,7 @@ func (r *Reply) WritePairs(n int, show func(i int)) {
 	}
 }
 
-// WritePush says that n values follow for which the client has not asked.
+// WritePush writes the header of an out-of-band message of n elements.
 func (r *Reply) WritePush(n int) {
 	if r.RESP3 {
 		r.writeNumber('>', int64(n))
@@ -156,7 +161,7 @@ func (r *Reply) WritePush(n int) {
 	r.WriteArray(n)
 }
 
-// WriteError answers an error, in one line.
+// WriteError writes an error reply. Line breaks in the text become spaces.
 func (r *Reply) WriteError(err error) {
 	r.Buf = append(r.Buf, '-')
 	text := errorText(err)
@@ -170,20 +175,20 @@ func (r *Reply) WriteError(err error) {
 	r.Buf = append(r.Buf, '\r', '\n')
 }
 
-// EncodeError is the answer of a command that fails.
+// EncodeError returns the encoded error reply for err.
 func EncodeError(err error) []byte {
 	one := new(Reply)
 	one.WriteError(err)
 	return one.Buf
 }
 
-// IsError reports whether a reply is an error.
+// IsError reports whether an encoded reply is an error.
 func IsError(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-")) }
 
-// IsWrongType reports whether a command has failed because its key holds another type.
+// IsWrongType reports whether an encoded reply is a WRONGTYPE error.
 func IsWrongType(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-WRONGTYPE")) }
 
-// IsNull reports whether a command has answered that there is nothing.
+// IsNull reports whether an encoded reply is a null, in RESP2 or RESP3.
 func IsNull(answer []byte) bool {
 	return slices.Contains([]string{"*-1\r\n", "$-1\r\n", "_\r\n"}, string(answer))
 }

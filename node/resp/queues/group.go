@@ -13,50 +13,57 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// A consumer group is a second chain under the key of its stream. Its elements are the pending entries, sorted by ID, and
-// its note lists the consumers. So a delivery or an acknowledgement rewrites the head and one chunk, however many entries
-// are pending, and leaves no delete behind for each entry.
+// A consumer group is an additional chunk list under the key of its stream. The list's elements are the
+// pending entries, sorted by ID, and its head also lists the consumers. A delivery or an acknowledgement
+// therefore rewrites only the head and one chunk, however many entries are pending, and leaves no tombstone
+// per entry.
 
 const (
 	groupsPrefix = "group"
 	maxGroupName = 1000
-	// maxDelivered bounds the entries that one command delivers, so that their pending entries fit into one step.
+	// maxDelivered limits the entries that one command delivers, so that their pending entries fit into one
+	// atomic write.
 	maxDelivered = 10_000
-	// maxConsumerBytes bounds the list of consumers, so that a full group still has room to store an acknowledgement.
+	// maxConsumerBytes limits the encoded list of consumers, so that a full group still has room to store an
+	// acknowledgement.
 	maxConsumerBytes = 128 << 10
-	// unknownCount is the number of entries that a group has read if deletes in the stream hide it.
+	// unknownCount stands for a group's number of entries read when deletions in the stream make it
+	// impossible to know.
 	unknownCount = -1
 )
 
-// GroupPrefix begins the names of a group's records. No prefix begins with the prefix of another group.
+// GroupPrefix returns the prefix of the item names of a consumer group's records. No group's prefix is a
+// prefix of another's.
 func GroupPrefix(name string) string { return groupsPrefix + hex.EncodeToString([]byte(name)) + ":" }
 
+// consumerGroup is an open consumer group. Its chunk list holds the pending entries.
 type consumerGroup struct {
 	*storedList
 
 	stream        *stream
 	name          string
-	lastDelivered streamID    // the last ID that was delivered
-	entriesRead   int64       // entries up to that ID, or unknownCount
+	lastDelivered streamID    // ID of the last entry that was delivered
+	entriesRead   int64       // number of stream entries up to lastDelivered, or unknownCount
 	consumers     []*consumer // sorted by name
 
-	byNumber map[uint64]*consumer // index of consumers, built by the second call of owner
-	searched bool                 // owner was called before
+	byNumber map[uint64]*consumer // index of the consumers, built by the second call of consumerOf
+	searched bool                 // consumerOf has been called before
 }
 
+// consumer is one member of a consumer group.
 type consumer struct {
 	name    string
-	number  uint64 // stands for the name in pending entries
-	seen    int64  // Unix milliseconds
+	number  uint64 // identifies the consumer in pending entries
+	seen    int64  // time of the consumer's last activity, in Unix milliseconds
 	pending int64
-	oldest  streamID // no pending entry of the consumer has a lower ID, so a scan starts here
+	oldest  streamID // lower bound of the IDs of the consumer's pending entries, where scans start
 }
 
-// pendingEntry is an entry that was delivered and not acknowledged.
+// pendingEntry is a stream entry that was delivered to a consumer and has not been acknowledged.
 type pendingEntry struct {
 	id         streamID
 	consumer   uint64
-	delivered  int64 // Unix milliseconds
+	delivered  int64 // time of the last delivery, in Unix milliseconds
 	deliveries int64
 }
 
@@ -70,21 +77,22 @@ func decodePending(b []byte) pendingEntry {
 	return pendingEntry{readStreamID(rd), rd.Uvarint(), int64(rd.Uvarint()), int64(rd.Uvarint())}
 }
 
-// newGroup returns a group with the chain of a head, which is nil for a new group.
+// newGroup returns a consumer group whose chunk list has the given head record. The head is nil for a new
+// group.
 func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error) {
 	g = &consumerGroup{storedList: &storedList{call: s.call, key: s.key, kind: s.kind, prefix: GroupPrefix(name)}, stream: s, name: name}
 	g.Chain, err = chunklist.Open(head, g.readChunks)
 	return g, err
 }
 
-// openGroup opens a group. It returns nil if the stream has no such group.
+// openGroup loads a consumer group. It returns nil if the stream has no such group.
 func (s *stream) openGroup(name string) (*consumerGroup, error) {
 	if _, listed := slices.BinarySearch(s.groups, name); !listed {
 		return nil, nil //nolint:nilnil // each command has its own answer for a missing group
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
 	got, err := s.call.Read(coordinator.Look{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
-	if err != nil || !got.Items[0].There { // a DEL in several steps removes the groups first
+	if err != nil || !got.Items[0].There { // a DEL that takes several rounds removes the groups first
 		return nil, err
 	}
 	g, err := s.newGroup(name, got.Items[0].Data)
@@ -114,7 +122,7 @@ func (g *consumerGroup) saveGroup() error {
 	return g.storedList.saveChunks()
 }
 
-// findConsumer returns the position of a consumer, and the consumer if the group has it.
+// findConsumer returns the consumer with the given name, or nil, and its position in the sorted list.
 func (g *consumerGroup) findConsumer(name string) (int, *consumer) {
 	i, found := slices.BinarySearchFunc(g.consumers, name, func(c *consumer, name string) int { return strings.Compare(c.name, name) })
 	if !found {
@@ -123,9 +131,9 @@ func (g *consumerGroup) findConsumer(name string) (int, *consumer) {
 	return i, g.consumers[i]
 }
 
-// consumerOf returns the consumer of a pending entry.
+// consumerOf returns the consumer that owns a pending entry.
 func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
-	if g.searched && g.byNumber == nil { // most commands concern one entry, and are faster without the index
+	if g.searched && g.byNumber == nil { // most commands look up one entry, and are faster without the index
 		g.byNumber = make(map[uint64]*consumer, len(g.consumers))
 		for _, who := range g.consumers {
 			g.byNumber[who.number] = who
@@ -140,10 +148,11 @@ func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
 			return who
 		}
 	}
-	return new(consumer) // a damaged record must not keep its entries from being acknowledged
+	return new(consumer) // a damaged record must not prevent its entries from being acknowledged
 }
 
-// reserveConsumerNames reserves memory for a reply that names the consumer of each entry. One long name may occur very often.
+// reserveConsumerNames reserves memory for a reply that names the consumer of each entry. One long name may
+// be repeated many times.
 func (g *consumerGroup) reserveConsumerNames(entries []pendingEntry) error {
 	size := 0
 	for i := range entries {
@@ -152,8 +161,8 @@ func (g *consumerGroup) reserveConsumerNames(entries []pendingEntry) error {
 	return g.call.Reserve(size)
 }
 
-// pendingByConsumer returns the oldest pending entries of each consumer, up to limit each, by consumer number. It walks
-// over the entries once.
+// pendingByConsumer returns up to limit of each consumer's oldest pending entries, indexed by consumer
+// number. It makes one pass over the entries.
 func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntry, error) {
 	var missing int64
 	for _, who := range g.consumers {
@@ -170,7 +179,8 @@ func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntr
 	return found, err
 }
 
-// touchConsumer returns a consumer, which it creates if needed, and notes that the consumer was active.
+// touchConsumer returns the named consumer, creating it if necessary, and updates the time of its last
+// activity.
 func (g *consumerGroup) touchConsumer(name string) (*consumer, error) {
 	i, who := g.findConsumer(name)
 	if who == nil {
@@ -187,7 +197,7 @@ func (g *consumerGroup) touchConsumer(name string) (*consumer, error) {
 	return who, nil
 }
 
-// assignPending makes an entry pending for a consumer, and takes it from the consumer that had it.
+// assignPending makes an entry pending for a consumer, and takes it away from its previous consumer.
 func (g *consumerGroup) assignPending(who *consumer, p pendingEntry) error {
 	at, old, err := g.seekID(p.id)
 	if err != nil {
@@ -207,7 +217,7 @@ func (g *consumerGroup) assignPending(who *consumer, p pendingEntry) error {
 	return g.Splice(at, replaced, p.encode())
 }
 
-// removePending removes a pending entry, if the group has it.
+// removePending removes an entry from the group's pending entries, if it is among them.
 func (g *consumerGroup) removePending(id streamID) error {
 	at, old, err := g.seekID(id)
 	if err != nil || old == nil {
@@ -218,14 +228,15 @@ func (g *consumerGroup) removePending(id streamID) error {
 	return g.Splice(at, 1)
 }
 
-// pendingFilter chooses pending entries.
+// pendingFilter selects pending entries.
 type pendingFilter struct {
 	first, last streamID
 	limit       int64
-	consumer    *consumer // nil: all consumers
-	minIdle     int64     // the least milliseconds since the last delivery
+	consumer    *consumer // nil selects the entries of all consumers
+	minIdle     int64     // minimum time since an entry's last delivery, in milliseconds
 }
 
+// selectPending returns the pending entries that match a filter, in the order of their IDs.
 func (g *consumerGroup) selectPending(s pendingFilter) (all []pendingEntry, err error) {
 	left := int64(g.Len())
 	if s.consumer != nil {
@@ -257,7 +268,7 @@ func (g *consumerGroup) selectPending(s pendingFilter) (all []pendingEntry, err 
 
 func (g *consumerGroup) idleMillis(p *pendingEntry) int64 { return max(0, g.call.Now()-p.delivered) }
 
-// deliverNew gives new entries to a consumer. The caller stores the group.
+// deliverNew records the delivery of new entries to a consumer. The caller must save the group.
 func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) error {
 	who, err := g.touchConsumer(name)
 	if err != nil {
@@ -277,8 +288,8 @@ func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) er
 	return err
 }
 
-// redeliverPending returns the pending entries of a consumer. An entry that has left the stream is returned as its ID alone.
-// The caller stores the group.
+// redeliverPending returns a consumer's pending entries and counts another delivery for them. For an entry
+// that was deleted from the stream it returns only the ID. The caller must save the group.
 func (g *consumerGroup) redeliverPending(name string, first streamID, most int64) (entries [][]byte, err error) {
 	who, err := g.touchConsumer(name)
 	if err != nil {
@@ -303,19 +314,21 @@ func (g *consumerGroup) redeliverPending(name string, first streamID, most int64
 	return entries, nil
 }
 
-// hasExactCount reports whether counted is known, and no delete lies ahead of the group. first is the first ID of the stream.
+// hasExactCount reports whether entriesRead is known and no deleted entry lies ahead of the group's position.
+// The argument is the first ID in the stream.
 func (g *consumerGroup) hasExactCount(first streamID) bool {
 	s := g.stream
 	return g.entriesRead != unknownCount && (s.Len() == 0 || first.compare(s.maxDeletedID) > 0 || g.lastDelivered.compare(s.maxDeletedID) > 0)
 }
 
-// firstID returns the ID of the first entry, 0-0 if the stream is empty.
+// firstID returns the ID of the first entry, or 0-0 if the stream is empty.
 func (s *stream) firstID() (streamID, error) {
 	entry, err := s.elementAtEnd(chunklist.Front)
 	return entryID(entry), err
 }
 
-// countUpTo returns how many entries were ever added up to an ID, where Redis knows that, or else unknownCount.
+// countUpTo returns the number of entries that were ever added up to id. Like Redis, it returns unknownCount
+// if that does not follow from the stream's metadata.
 func (s *stream) countUpTo(id, first streamID) int64 {
 	trimmed := int64(s.added) - int64(s.Len())
 	switch {

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
+// ConsumerGroupCommands are the commands on the consumer groups of streams.
 var ConsumerGroupCommands = []command.Spec{
 	{
 		Name: "xack", Syntax: "key group id [id ...]", Arity: -4, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXAck,
@@ -75,7 +76,8 @@ func noKeyOrGroup(key kv.Key, name string) proto.Error {
 	return proto.Error(fmt.Sprintf("NOGROUP No such key '%s' or consumer group '%s'", key.Name, name))
 }
 
-// openStreamAndGroup opens the stream at position i, and the group whose name follows. The group is nil if it does not exist.
+// openStreamAndGroup opens the stream that argument i names and the consumer group that the next argument
+// names. The group is nil if it does not exist.
 func openStreamAndGroup(c *command.Call, i int) (*stream, *consumerGroup, error) {
 	s, err := openStream(c, c.Key(i))
 	if err != nil {
@@ -85,7 +87,8 @@ func openStreamAndGroup(c *command.Call, i int) (*stream, *consumerGroup, error)
 	return s, g, err
 }
 
-// requireGroup opens the group of a command such as XCLAIM.
+// requireGroup opens the consumer group of a command of the form "COMMAND key group". A missing group is an
+// error.
 func requireGroup(c *command.Call) (*consumerGroup, error) {
 	s, g, err := openStreamAndGroup(c, 1)
 	if err == nil && g == nil {
@@ -94,7 +97,8 @@ func requireGroup(c *command.Call) (*consumerGroup, error) {
 	return g, err
 }
 
-// requireSubcommandGroup opens the group of a subcommand. noKey is the error if the stream does not exist.
+// requireSubcommandGroup opens the consumer group of a command of the form "COMMAND SUBCOMMAND key group". It
+// returns noKey if the stream does not exist.
 func requireSubcommandGroup(c *command.Call, noKey error) (*consumerGroup, error) {
 	s, g, err := openStreamAndGroup(c, 2)
 	switch {
@@ -106,12 +110,12 @@ func requireSubcommandGroup(c *command.Call, noKey error) (*consumerGroup, error
 	return nil, proto.Error(fmt.Sprintf("NOGROUP No such consumer group '%s' for key name '%s'", c.Args[3], c.Args[2]))
 }
 
-// subcommandSyntaxError is the error for options that a subcommand does not take.
+// subcommandSyntaxError returns the error for options that a subcommand does not accept.
 func subcommandSyntaxError(c *command.Call, parent string) error {
 	return proto.Errorf("unknown subcommand or wrong number of arguments for '%.128s'. Try %s HELP.", c.Args[1], parent)
 }
 
-// parseGroupOptions reads the options of XGROUP CREATE and SETID.
+// parseGroupOptions parses the options of XGROUP CREATE and XGROUP SETID.
 func parseGroupOptions(c *command.Call) (counted int64, makes bool, err error) {
 	counted = unknownCount
 	for i := 5; i < len(c.Args) && err == nil; i++ {
@@ -130,7 +134,7 @@ func parseGroupOptions(c *command.Call) (counted int64, makes bool, err error) {
 	return counted, makes, err
 }
 
-// parseGroupID reads the ID of XGROUP CREATE or SETID.
+// parseGroupID parses the ID argument of XGROUP CREATE or XGROUP SETID.
 func (s *stream) parseGroupID(word []byte) (streamID, error) {
 	switch string(word) {
 	case "$":
@@ -156,7 +160,7 @@ func handleXGroupCreate(c *command.Call) error {
 	case !s.exists() && !makes:
 		return errGroupNeedsKey
 	}
-	switch _, err = s.parseGroupID(c.Args[4]); { // before the stream is stored: a transaction goes on after an error
+	switch _, err = s.parseGroupID(c.Args[4]); { // validate before saving the stream, because a transaction continues after an error
 	case err != nil:
 		return err
 	case g != nil:
@@ -197,7 +201,8 @@ func moveGroup(c *command.Call, g *consumerGroup, counted int64) (err error) {
 	return g.saveGroup()
 }
 
-// handleXGroupDestroy removes as many records of the group as one step takes. No head refers to the rest, which goes with the key.
+// handleXGroupDestroy removes as many of the group's records as one atomic write allows. The remaining chunks
+// are unreachable, and are removed with the key.
 func handleXGroupDestroy(c *command.Call) error {
 	s, g, err := openStreamAndGroup(c, 2)
 	if err == nil && !s.exists() {
@@ -298,7 +303,8 @@ func handleXPending(c *command.Call) error {
 	return nil
 }
 
-// parsePendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.
+// parsePendingOptions parses the extended form of XPENDING. It also returns the position of the consumer's
+// name, which is beyond the last argument if none is given.
 func parsePendingOptions(c *command.Call) (s pendingFilter, name int, err error) {
 	i := 3
 	if c.IsOption(i, "IDLE") {
@@ -347,19 +353,19 @@ func writePendingSummary(c *command.Call) error {
 	return nil
 }
 
-// claimRequest is an XCLAIM or XAUTOCLAIM under way.
+// claimRequest is the state of one XCLAIM or XAUTOCLAIM.
 type claimRequest struct {
 	*consumerGroup
 
-	minIdle      int64 // the least milliseconds since the last delivery
-	deliveryTime int64 // the time of delivery to store
-	deliveries   int64 // the count to store; negative: the count goes on
-	force        bool  // claims entries that are not pending
+	minIdle      int64 // minimum time since the last delivery, in milliseconds
+	deliveryTime int64 // delivery time to store in claimed entries
+	deliveries   int64 // delivery count to store; if negative, the existing count continues
+	force        bool  // also claim entries that are not pending
 	justID       bool
 
-	claimant *consumer // nil until an entry is claimed
+	claimant *consumer // the claiming consumer; nil until the first entry is claimed
 	claimed  [][]byte
-	deleted  []streamID // were pending, and have left the stream
+	deleted  []streamID // pending entries that were deleted from the stream
 	changed  bool
 }
 
@@ -371,7 +377,7 @@ func newClaimRequest(c *command.Call) (t *claimRequest, err error) {
 	return t, nil
 }
 
-// claimEntry gives an entry to the consumer if the entry has been idle for long enough.
+// claimEntry transfers a pending entry to the claiming consumer if the entry has been idle for long enough.
 func (t *claimRequest) claimEntry(id streamID) error {
 	_, old, err := t.seekID(id)
 	if err != nil || old == nil && !t.force {
@@ -405,7 +411,7 @@ func (t *claimRequest) claimEntry(id streamID) error {
 	return t.assignPending(t.claimant, p)
 }
 
-// replyAndSave answers the claimed entries, and stores the group if it has changed.
+// replyAndSave writes the claimed entries, and saves the group if it has changed.
 func (t *claimRequest) replyAndSave() (err error) {
 	if !t.justID && command.TotalLength(t.claimed) > command.MaxProcedureMemory { // XCLAIM may name one large entry many times
 		return command.ErrProcedureMemory
@@ -434,7 +440,7 @@ func handleXClaim(c *command.Call) error {
 		return err
 	}
 	t.consumerGroup = g
-	ids, _ := parseStreamIDs(c.Args[5:]) // the first word that is no ID is an option
+	ids, _ := parseStreamIDs(c.Args[5:]) // the options begin at the first argument that is not an ID
 	for i := 5 + len(ids); i < len(c.Args) && err == nil; i++ {
 		i, err = t.parseOption(i)
 	}
@@ -450,7 +456,7 @@ func handleXClaim(c *command.Call) error {
 	return t.replyAndSave()
 }
 
-// parseOption reads the option of XCLAIM at position i, and returns the position of its last word.
+// parseOption parses the option of XCLAIM at position i, and returns the position of its last argument.
 func (t *claimRequest) parseOption(i int) (last int, err error) {
 	c := t.call
 	switch name, more := strings.ToUpper(c.Text(i)), i+1 < len(c.Args); {
@@ -494,7 +500,8 @@ func handleXAutoClaim(c *command.Call) error {
 		return err
 	}
 	attempts := most * attemptsPerClaim
-	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1}) // the one more is the cursor
+	// the extra entry becomes the cursor
+	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1})
 	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < most && err == nil; attempts-- {
 		err, all = t.claimEntry(all[0].id), all[1:]
 	}
@@ -522,7 +529,7 @@ func parseAutoClaimOptions(c *command.Call) (t *claimRequest, first streamID, mo
 			t.justID = true
 		case c.IsOption(i, "COUNT") && i+1 < len(c.Args):
 			i++
-			if most, err = c.Int(i); err != nil || most < 1 || most > math.MaxInt64/16 { // the bound of Redis
+			if most, err = c.Int(i); err != nil || most < 1 || most > math.MaxInt64/16 { // Redis has the same upper limit
 				err = proto.Errorf("COUNT must be > 0")
 			}
 		default:

@@ -7,8 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has the commands on several lists.
-
+// ListMoveCommands are the commands on several lists.
 var ListMoveCommands = []command.Spec{
 	{
 		Name: "lmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT", Arity: 5, Flags: writeFlags,
@@ -25,7 +24,7 @@ var ListMoveCommands = []command.Spec{
 	},
 }
 
-// parseListEnd reads the i-th word, which names an end of a list.
+// parseListEnd parses argument i as LEFT or RIGHT.
 func parseListEnd(c *command.Call, i int) (chunklist.End, error) {
 	switch {
 	case c.IsOption(i, "LEFT"):
@@ -50,7 +49,7 @@ func handleLMove(c *command.Call) error {
 
 func handleRPopLPush(c *command.Call) error { return moveElement(c, chunklist.Back, chunklist.Front) }
 
-// moveElement moves one element from the first key to the second, and answers it.
+// moveElement moves one element from the command's first key to its second, and replies with the element.
 func moveElement(c *command.Call, from, to chunklist.End) error {
 	source, err := openChunkList(c, c.Key(1), kv.ItemList)
 	if err != nil || source.Len() == 0 {
@@ -79,7 +78,7 @@ func moveElement(c *command.Call, from, to chunklist.End) error {
 	return err
 }
 
-// lmpopHandler is LMPOP, and BLMPOP. The i-th word says how many keys there are.
+// lmpopHandler returns the handler of LMPOP or BLMPOP. Argument i is the number of keys.
 func lmpopHandler(i int) func(*command.Call) error {
 	return func(c *command.Call) error {
 		m, err := c.ParseMultiPop(i, "LEFT", "RIGHT")
@@ -107,6 +106,7 @@ func lmpopHandler(i int) func(*command.Call) error {
 
 const blockingFlags = command.Writes | command.NoScript | command.RunsAtHome | command.NeedsHome
 
+// BlockingListCommands are the list commands that block until there is an element.
 var BlockingListCommands = []command.Spec{
 	{
 		Name: "blmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT timeout", Arity: 6, Flags: blockingFlags,

@@ -15,10 +15,11 @@ import (
 const (
 	readFlags  = command.Reads | command.RunsAtHome | command.NeedsHome
 	writeFlags = command.Writes | command.RunsAtHome | command.NeedsHome
-	pushFlags  = command.Writes | command.Fast | command.NeedsHome // the handler sends them to the home
+	pushFlags  = command.Writes | command.Fast | command.NeedsHome // the handler itself forwards the command to the home
 
 )
 
+// ListCommands are the commands on a single list.
 var ListCommands = []command.Spec{
 	{
 		Name: "lindex", Syntax: "key index", Arity: 3, Flags: readFlags, Keys: command.OneKey, Run: handleLIndex,
@@ -134,13 +135,14 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 	}
 }
 
-// Bounds of the elements that a home of release 0.3 adds atomically.
+// Limits on the elements that a home running release 0.3 can push atomically.
 const (
 	maxPushElements = 30_000
 	maxPushBytes    = coordinator.MaxEditBytes * 3 / 4
 )
 
-// pushInParts has the home of a list add elements in several steps if they are too large for a home of release 0.3.
+// pushInParts forwards a push to the list's home. It splits the push into several commands if it is too large
+// for a home running release 0.3.
 func pushInParts(c *command.Call, key kv.Key) error {
 	args := c.Args
 	for from := 2; from < len(args); {
@@ -159,7 +161,7 @@ func pushInParts(c *command.Call, key kv.Key) error {
 	return nil
 }
 
-// popAndSave removes elements from an end and returns them.
+// popAndSave removes up to n elements from one end, saves the list and returns the elements.
 func (r *storedList) popAndSave(end chunklist.End, n int64) ([][]byte, error) {
 	if n == 0 {
 		return nil, nil
@@ -179,7 +181,8 @@ func handleLLen(c *command.Call) error {
 	return err
 }
 
-// parseIndex returns the place that a word means, of which negative ones count from the last.
+// parseIndex parses a list index, which counts from the tail if it is negative, and reports whether it is in
+// range.
 func (r *storedList) parseIndex(word []byte) (i int, there bool, err error) {
 	at, err := proto.ParseInteger(word)
 	if at < 0 {
@@ -228,9 +231,7 @@ func handleLSet(c *command.Call) error {
 	return err
 }
 
-// This file has the commands that go through a list.
-
-// openListRange reads the third and the fourth word, which say what is meant of a list, and opens that.
+// openListRange opens the command's list and resolves its start and stop arguments to the bounds [first:end].
 func openListRange(c *command.Call) (l *storedList, first, end int, err error) {
 	from, err := c.Int(2)
 	if err != nil {
@@ -288,7 +289,7 @@ func handleLRem(c *command.Call) error {
 	if n < 0 {
 		from, n = chunklist.Back, -n
 	}
-	if n <= 0 { // none given; or the lowest number, which has no positive one
+	if n <= 0 { // 0 means all; math.MinInt64 is still negative after negation
 		n = math.MaxInt64
 	}
 	removed, err := l.Remove(from, c.Args[3], int(n))
@@ -335,12 +336,12 @@ func handleLInsert(c *command.Call) error {
 	return err
 }
 
-// lposOptions says which elements LPOS looks for.
+// lposOptions holds the options of LPOS.
 type lposOptions struct {
-	rank     int64 // the first one counted; negative: from the last on
-	count    int64 // 0: all
-	hasCount bool  // COUNT is given
-	maxLen   int64 // elements that are compared; 0: all
+	rank     int64 // number of the first match to return; negative values search from the tail
+	count    int64 // maximum number of matches; 0 means all
+	hasCount bool  // the command has the option COUNT, so the reply is an array
+	maxLen   int64 // maximum number of elements to compare; 0 means all
 }
 
 func parseLPosOptions(c *command.Call) (s lposOptions, err error) {
@@ -370,7 +371,7 @@ func parseLPosOptions(c *command.Call) (s lposOptions, err error) {
 	return s, nil
 }
 
-// parseNonNegative reads the i-th word, which belongs to an option and is no negative number.
+// parseNonNegative parses argument i as the non-negative value of the named option.
 func parseNonNegative(c *command.Call, i int, option string) (int64, error) {
 	n, err := c.Int(i)
 	if err != nil || n < 0 {
@@ -405,7 +406,7 @@ func handleLPos(c *command.Call) error {
 	return nil
 }
 
-// findPositions returns the places of an element in a list.
+// findPositions returns the indexes at which an element occurs in a list.
 func (s lposOptions) findPositions(l *storedList, element []byte) (found []int, err error) {
 	if l.Len() == 0 {
 		return nil, nil

@@ -12,21 +12,23 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// Lists and streams are chains: their records are items of the key. The commands run at its home,
-// which changes the records in one step.
+// A list or stream is stored as a chunk list: a head record and a number of chunk records, all of which are
+// items of the key. Commands run at the key's home, which changes these records atomically.
 
-// HeadName is the item that has the head of a chain. The names of chunks have 8 bytes.
+// HeadName is the name of the item that holds the head of a chunk list. It cannot collide with a chunk, whose
+// name is 8 bytes long.
 const HeadName = "head"
 
-// storedList is the chain under a key.
+// storedList is a chunk list whose records are items of a key.
 type storedList struct {
 	*chunklist.Chain
 
 	call    *command.Call
 	key     kv.Key
 	kind    kv.ItemKind
-	hasHead bool // in the cluster
-	// prefix begins the names of the records. A stream has one more chain for each consumer group.
+	hasHead bool // the head record existed when the list was opened
+	// prefix starts the names of all records of the list. It is empty except for the consumer groups of a
+	// stream.
 	prefix string
 }
 
@@ -38,14 +40,14 @@ func (r *storedList) chunkItem(number uint64) coordinator.Item {
 	return coordinator.Item{Kind: r.kind, Name: string(binary.BigEndian.AppendUint64([]byte(r.prefix), number))}
 }
 
-// openChunkList opens the chain under a key, which is empty if there is none.
+// openChunkList opens the chunk list of the given kind under a key. The list is empty if it does not exist.
 func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, error) {
 	got, err := c.Read(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: HeadName}}}, kind)
 	if err != nil {
 		return nil, err
 	}
 	head := got.Items[0]
-	if !head.There && slices.Contains(got.Kinds, kind) { // chunks are left by who was removing them one by one
+	if !head.There && slices.Contains(got.Kinds, kind) { // a non-atomic delete has left chunks without a head
 		if _, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kind); err != nil {
 			return nil, err
 		}
@@ -68,7 +70,7 @@ func (r *storedList) readChunks(numbers []uint64) ([][]byte, error) {
 	return chunks, err
 }
 
-// saveChunks stores what has changed.
+// saveChunks writes the records that have changed.
 func (r *storedList) saveChunks() error {
 	changes := r.Changes()
 	ops := make([]coordinator.Op, len(changes))
@@ -107,8 +109,9 @@ func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed i
 	return removed + others, err
 }
 
-// removeAll removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
-// without the head of the stream, no later step would find them.
+// removeAll removes the chunk list. If progress is not nil, it may leave part of a long list for a later
+// round. The consumer groups of a stream are removed first, because a later round could not find them without
+// the stream's head.
 func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 	swept := 0
 	if r.kind == kv.ItemStream {
@@ -135,7 +138,8 @@ func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 	return err
 }
 
-// removeByPrefix removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
+// removeByPrefix removes as many items whose names begin with prefix as one atomic write allows, and returns
+// their number.
 func (r *storedList) removeByPrefix(prefix string) (int, error) {
 	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MostGone}
 	var ops []coordinator.Op

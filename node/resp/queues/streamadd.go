@@ -9,15 +9,13 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// This file has what adds entries to streams, and removes the oldest.
-
-// trimOptions says which of the oldest entries go.
+// trimOptions says which of a stream's oldest entries to remove.
 type trimOptions struct {
 	by          trimStrategy
-	maxLen      int64 // that may stay
+	maxLen      int64 // number of entries that may remain
 	minID       streamID
-	approximate bool  // whole chunks alone
-	limit       int64 // of entries that go; 0: none
+	approximate bool  // the option "~": remove only whole chunks
+	limit       int64 // maximum number of entries to remove; 0 means no limit
 }
 
 type trimStrategy uint8
@@ -28,21 +26,22 @@ const (
 	trimByID
 )
 
-// defaultTrimLimit is how many entries go at most where the client leaves that open.
+// defaultTrimLimit is the maximum number of entries that an approximate trim removes if the client gives no
+// LIMIT.
 const defaultTrimLimit = 10_000
 
-// xaddOptions is what XADD is asked.
+// xaddOptions holds the options of XADD.
 type xaddOptions struct {
 	trimOptions
 
 	id          streamID
-	hasTime     bool // the time of the ID
-	hasSequence bool // and its number
-	noCreate    bool // no stream is made
-	firstField  int  // where they begin
+	hasTime     bool // the client gave the time part of the ID
+	hasSequence bool // the client also gave the sequence number of the ID
+	noCreate    bool // the option NOMKSTREAM
+	firstField  int  // position of the first score in the arguments
 }
 
-// parseAddOptions reads the options of XADD, or of XTRIM, which has no ID.
+// parseAddOptions parses the options of XADD, or of XTRIM if adds is false.
 func parseAddOptions(c *command.Call, adds bool) (a xaddOptions, err error) {
 	limited := false
 	for i := 2; i < len(c.Args) && a.firstField == 0 && err == nil; i++ {
@@ -68,7 +67,7 @@ func parseAddOptions(c *command.Call, adds bool) (a xaddOptions, err error) {
 	return a, err
 }
 
-// parseTrimNumber reads the i-th word, which belongs to an option.
+// parseTrimNumber parses argument i as the non-negative value of MAXLEN or LIMIT.
 func parseTrimNumber(c *command.Call, i int, option string) (int64, error) {
 	n, err := c.Int(i)
 	if err == nil && n < 0 {
@@ -77,7 +76,8 @@ func parseTrimNumber(c *command.Call, i int, option string) (int64, error) {
 	return n, err
 }
 
-// parseThreshold reads MAXLEN or MINID, and returns the place of its last word.
+// parseThreshold parses the option MAXLEN or MINID at argument i, and returns the position of its last
+// argument.
 func parseThreshold(c *command.Call, i int, t *trimOptions) (int, error) {
 	if t.by != noTrim {
 		return i, proto.Errorf("syntax error, MAXLEN and MINID options at the same time are not compatible")
@@ -113,7 +113,8 @@ func (t *trimOptions) checkOptions(limited, adds bool) error {
 	return nil
 }
 
-// parseID reads the ID of the entry, which may be left to the stream as a whole, or its number.
+// parseID parses the ID of a new entry. The forms "*" and "time-*" let the stream choose the whole ID or its
+// sequence number.
 func (a *xaddOptions) parseID(word []byte) (err error) {
 	if string(word) == "*" {
 		return nil
@@ -166,7 +167,7 @@ func handleXAdd(c *command.Call) error {
 	return err
 }
 
-// nextEntryID returns the ID that the next entry gets.
+// nextEntryID returns the ID for the entry that XADD is adding.
 func (s *stream) nextEntryID(a *xaddOptions, now uint64) (streamID, error) {
 	if s.lastID == maxStreamID {
 		return s.lastID, proto.Errorf("The stream has exhausted the last possible ID, unable to add more items")
@@ -204,7 +205,7 @@ func handleXTrim(c *command.Call) error {
 	return err
 }
 
-// trimOldest removes the oldest entries, and returns how many.
+// trimOldest removes the oldest entries as the options require, and returns their number.
 func (s *stream) trimOldest(t *trimOptions) (gone int, err error) {
 	if t.by == noTrim || t.by == trimByLength && int64(s.Len()) <= t.maxLen {
 		return 0, nil

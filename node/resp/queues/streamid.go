@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// streamID names an entry of a stream: a time in Unix milliseconds, and a number within it.
+// streamID identifies a stream entry by a time in Unix milliseconds and a sequence number.
 type streamID struct{ time, sequence uint64 }
 
 var maxStreamID = streamID{math.MaxUint64, math.MaxUint64}
@@ -22,7 +22,7 @@ func (id streamID) compare(o streamID) int {
 	return cmp.Or(cmp.Compare(id.time, o.time), cmp.Compare(id.sequence, o.sequence))
 }
 
-// next returns the ID behind id. Behind the last one is none.
+// next returns the smallest ID greater than id, or false if there is none.
 func (id streamID) next() (streamID, bool) {
 	switch {
 	case id == maxStreamID:
@@ -33,7 +33,7 @@ func (id streamID) next() (streamID, bool) {
 	return streamID{id.time, id.sequence + 1}, true
 }
 
-// prev returns the ID before id. Before the first one is none.
+// prev returns the greatest ID less than id, or false if there is none.
 func (id streamID) prev() (streamID, bool) {
 	switch {
 	case id == streamID{}:
@@ -54,7 +54,7 @@ func (id streamID) appendTo(dst []byte) []byte {
 
 func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.Uvarint()} }
 
-// parseStreamID reads an ID, whose number may be left out.
+// parseStreamID parses an ID. If the ID has no sequence number, it gets the given one.
 func parseStreamID(word []byte, number uint64) (id streamID, err error) {
 	first, second, both := bytes.Cut(word, []byte("-"))
 	if id.time, err = parseIDPart(first); err == nil && both {
@@ -64,7 +64,8 @@ func parseStreamID(word []byte, number uint64) (id streamID, err error) {
 	return id, err
 }
 
-// parseStreamIDs reads IDs up to the first word that is not an ID.
+// parseStreamIDs parses IDs up to the first argument that is not an ID. It returns those IDs even if there is
+// an error.
 func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
 	for _, word := range words {
 		id, err := parseStreamID(word, 0)
@@ -76,7 +77,7 @@ func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
 	return ids, nil
 }
 
-// parseIDPart reads a part of an ID.
+// parseIDPart parses the time or the sequence number of an ID.
 func parseIDPart(word []byte) (uint64, error) {
 	n, err := strconv.ParseUint(string(word), 10, 64)
 	if err != nil {
@@ -85,7 +86,7 @@ func parseIDPart(word []byte) (uint64, error) {
 	return n, nil
 }
 
-// parseBound reads an end of a range, which belongs to the range unless it begins with a parenthesis.
+// parseBound parses one bound of a range of IDs. A bound that begins with "(" is exclusive.
 func parseBound(word []byte, number uint64) (id streamID, out bool, err error) {
 	switch {
 	case string(word) == "-":
@@ -99,7 +100,7 @@ func parseBound(word []byte, number uint64) (id streamID, out bool, err error) {
 	return id, out, err
 }
 
-// parseStreamRange reads the two ends of a range, and returns the first and the last ID in it.
+// parseStreamRange parses the two bounds of a range of IDs, and returns them as inclusive bounds.
 func parseStreamRange(from, to []byte) (first, last streamID, err error) {
 	first, out, err := parseBound(from, 0)
 	if err == nil && out {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// writeValues answers values one after the other: nil, text, IDs and whole numbers.
+// writeValues writes each value, which must be nil, a string, a stream ID or an integer.
 func writeValues(r *proto.Reply, values ...any) {
 	for _, value := range values {
 		switch v := value.(type) {
@@ -25,13 +25,14 @@ func writeValues(r *proto.Reply, values ...any) {
 	}
 }
 
-// writeValueArray answers an array.
+// writeValueArray writes the values as an array.
 func writeValueArray(r *proto.Reply, values ...any) {
 	r.WriteArray(len(values))
 	writeValues(r, values...)
 }
 
-// openStreamForInfo opens the stream of XINFO, with its groups and its first ID.
+// openStreamForInfo opens the stream of an XINFO command, and returns it with its consumer groups and its
+// first ID.
 func openStreamForInfo(c *command.Call) (s *stream, groups []*consumerGroup, first streamID, err error) {
 	if s, err = openStream(c, c.Key(2)); err != nil {
 		return nil, nil, first, err
@@ -84,7 +85,7 @@ func handleXInfoStream(c *command.Call) error {
 	return err
 }
 
-// parseXInfoOptions reads the options of XINFO STREAM.
+// parseXInfoOptions parses the options of XINFO STREAM.
 func parseXInfoOptions(c *command.Call) (full bool, most int64, err error) {
 	switch n := len(c.Args); {
 	case n == 3:
@@ -102,7 +103,7 @@ func parseXInfoOptions(c *command.Call) (full bool, most int64, err error) {
 	return true, most, err
 }
 
-// writeFirstAndLast answers the first and the last entry of a stream.
+// writeFirstAndLast writes the fields first-entry and last-entry of XINFO STREAM.
 func writeFirstAndLast(c *command.Call, s *stream) error {
 	for i, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
 		c.WriteText([]string{"first-entry", "last-entry"}[i])
@@ -119,7 +120,7 @@ func writeFirstAndLast(c *command.Call, s *stream) error {
 	return nil
 }
 
-// writeGroupProgress answers three pairs: how far a group has read, and how many entries it has yet to deliver.
+// writeGroupProgress writes the fields last-delivered-id, entries-read and lag of a consumer group.
 func writeGroupProgress(c *command.Call, g *consumerGroup, first streamID) {
 	var counted, lag any
 	if g.entriesRead != unknownCount {

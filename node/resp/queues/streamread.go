@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// xrangeHandler answers a range of a stream, from one end or from the other.
+// xrangeHandler returns the handler of XRANGE or XREVRANGE, which reads towards the given end.
 func xrangeHandler(to chunklist.End) func(*command.Call) error {
 	return func(c *command.Call) error {
 		low, high := 2, 3
@@ -53,9 +53,9 @@ func xrangeHandler(to chunklist.End) func(*command.Call) error {
 // xreadOptions holds the options of XREAD or XREADGROUP.
 type xreadOptions struct {
 	limit    int64
-	firstKey int // the position of the first key
-	keyCount int // of keys: as many IDs follow them
-	group    int // the position of the consumer group, which the consumer follows; 0 in XREAD
+	firstKey int // position of the first key in the arguments
+	keyCount int // number of keys, which are followed by the same number of IDs
+	group    int // position of the group's name, which the consumer's name follows; 0 in XREAD
 	noAck    bool
 }
 
@@ -78,7 +78,7 @@ func parseReadOptions(c *command.Call) (r xreadOptions, err error) {
 	return r, err
 }
 
-// parseOption reads the option at position i, and returns the position of its last word.
+// parseOption parses the option at position i, and returns the position of its last argument.
 func (r *xreadOptions) parseOption(c *command.Call, i int) (last int, err error) {
 	switch rest := len(c.Args) - i - 1; {
 	case rest > 0 && c.IsOption(i, "BLOCK"):
@@ -164,19 +164,19 @@ func HasUndelivered(c *command.Call, key kv.Key, group string) (bool, error) {
 	return g.lastDelivered.compare(s.lastID) < 0, err
 }
 
-// streamRead are the entries of a stream behind an ID.
+// streamRead is the part of an XREAD or XREADGROUP that reads one stream.
 type streamRead struct {
 	*stream
 
 	group   *consumerGroup // nil in XREAD
-	history bool           // the consumer rereads its pending entries, and is answered even if there are none
+	history bool           // the consumer rereads its pending entries, so the stream appears in the reply even if there are none
 	after   streamID
 	entries [][]byte
-	changed bool // the group has changes that are not stored yet
+	changed bool // the group has unsaved changes
 }
 
-// handleXRead is XREAD and XREADGROUP. It stores the consumer groups last, so that a command that fails changes nothing,
-// also in a transaction or a script that goes on after the error.
+// handleXRead implements XREAD and XREADGROUP. It saves the consumer groups last, so that a failed command
+// changes nothing, even in a transaction or script that continues after the error.
 func handleXRead(c *command.Call) error {
 	asked, err := parseReadOptions(c)
 	if err != nil {
@@ -205,7 +205,7 @@ func handleXRead(c *command.Call) error {
 	return err
 }
 
-// openStreamRead opens the stream whose key is at position i, and its consumer group.
+// openStreamRead opens the stream whose key is at position i, and its consumer group if the command has one.
 func openStreamRead(c *command.Call, asked *xreadOptions, i int) (n streamRead, err error) {
 	if n.stream, err = openStream(c, c.Key(i)); err != nil || asked.group == 0 {
 		return n, err
@@ -216,8 +216,8 @@ func openStreamRead(c *command.Call, asked *xreadOptions, i int) (n streamRead, 
 	return n, err
 }
 
-// prepareStreamRead returns the stream whose key is at position i, with the ID that belongs to it. opened has the streams by name, so
-// that a stream that is named twice sees its earlier deliveries.
+// prepareStreamRead opens the stream whose key is at position i and parses the corresponding ID. The map
+// opened caches streams by name, so that a stream that is named twice sees its earlier deliveries.
 func prepareStreamRead(c *command.Call, asked *xreadOptions, i int, opened map[string]streamRead) (n streamRead, err error) {
 	n, again := opened[c.Text(i)]
 	if !again {
@@ -265,7 +265,7 @@ func (n *streamRead) readEntries(asked *xreadOptions) (err error) {
 	return n.group.deliverNew(name, n.entries, asked.noAck)
 }
 
-// writeStreamReads answers the entries of several streams.
+// writeStreamReads writes the reply of XREAD or XREADGROUP.
 func writeStreamReads(c *command.Call, all []streamRead) error {
 	switch {
 	case len(all) == 0:

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
+// StreamCommands are the commands on streams.
 var StreamCommands = []command.Spec{
 	{
 		Name: "xadd", Syntax: "key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]",
@@ -68,17 +69,18 @@ var StreamCommands = []command.Spec{
 
 const noteApproximateTrim = "With ~, up to 64 extra entries stay."
 
-// stream is the chain of a stream. Its elements are entries: an ID, fields and values.
+// stream is a chunk list whose elements are entries. An entry is an ID followed by fields and values.
 type stream struct {
 	*storedList
 
-	lastID       streamID // that was ever given
-	added        uint64   // entries, so far
-	maxDeletedID streamID // the highest that XDEL has removed
-	groups       []string // the names of its consumer groups, sorted
+	lastID       streamID // highest ID that was ever assigned
+	added        uint64   // number of entries that were ever added
+	maxDeletedID streamID // highest ID that XDEL has removed
+	groups       []string // sorted names of the stream's consumer groups
 }
 
-// openStream opens the stream under a key. One without entries may be there, or not: see there.
+// openStream opens the stream under a key. An empty stream differs from a missing one; use exists to tell
+// them apart.
 func openStream(c *command.Call, key kv.Key) (*stream, error) {
 	r, err := openChunkList(c, key, kv.ItemStream)
 	if err != nil {
@@ -108,7 +110,8 @@ func (s *stream) saveStream() error {
 
 func entryID(entry []byte) streamID { return readStreamID(wire.NewReader(entry)) }
 
-// seekID returns the place of an ID in a chain whose elements begin with IDs, and the element if the chain has it.
+// seekID returns the position of an ID in a chunk list whose elements begin with IDs. It also returns the
+// element, or nil if the ID is absent.
 func (r *storedList) seekID(id streamID) (at chunklist.Place, element []byte, err error) {
 	if id == (streamID{}) {
 		return chunklist.Begin(), nil, nil
@@ -120,7 +123,7 @@ func (r *storedList) seekID(id streamID) (at chunklist.Place, element []byte, er
 	return at, element, err
 }
 
-// elementAtEnd returns the first or last element of a chain, nil if the chain is empty.
+// elementAtEnd returns the first or last element, or nil if the list is empty.
 func (r *storedList) elementAtEnd(end chunklist.End) (element []byte, err error) {
 	from := chunklist.Begin()
 	if end == chunklist.Back {
@@ -133,15 +136,14 @@ func (r *storedList) elementAtEnd(end chunklist.End) (element []byte, err error)
 	return element, err
 }
 
-// readRange returns entries of a range, both of whose ends belong to it: those next to the end from which
-// it is read, at most so many.
+// readRange returns up to limit entries with IDs from first to last inclusive, reading towards the given end.
 func (s *stream) readRange(first, last streamID, to chunklist.End, most int64) (entries [][]byte, err error) {
 	if first.compare(last) > 0 {
 		return nil, nil
 	}
 	begin := first
 	if to == chunklist.Front {
-		begin, _ = last.next() // behind the last one there is nothing
+		begin, _ = last.next() // the overflow at maxStreamID is harmless, because that case does not seek
 	}
 	at := s.Finish()
 	if to == chunklist.Back || last != maxStreamID {
@@ -159,7 +161,7 @@ func (s *stream) readRange(first, last streamID, to chunklist.End, most int64) (
 	return entries, err
 }
 
-// writeStreamEntries answers entries.
+// writeStreamEntries writes an array of encoded stream entries.
 func writeStreamEntries(c *command.Call, entries [][]byte) error {
 	c.WriteArray(len(entries))
 	for _, e := range entries {
@@ -221,7 +223,7 @@ func handleXDel(c *command.Call) error {
 	return err
 }
 
-// deleteEntry removes an entry, and reports whether there was one.
+// deleteEntry removes an entry and reports whether it existed.
 func (s *stream) deleteEntry(id streamID) (there bool, err error) {
 	at, entry, err := s.seekID(id)
 	if err != nil || entry == nil {
