@@ -60,11 +60,11 @@ func (c *client) startTLS() error {
 // authentication to be on, and TLS to protect the token.
 func (c *client) checkRemoteAccess() error {
 	if !c.server.Gate.Closed() {
-		return proto.Error("DENIED whoever reaches this port could do everything: an admin closes the cluster to who has no access token with " +
+		return proto.Error("DENIED authentication is off, so clients on other machines are refused: turn it on with " +
 			"starling access close, or connect from the node's own machine")
 	}
 	if _, encrypted := c.conn.(interface{ ConnectionState() tls.ConnectionState }); !encrypted {
-		return proto.Error("DENIED from other machines this needs TLS: connect with rediss:// or --tls")
+		return proto.Error("DENIED clients on other machines must use TLS: connect with rediss:// or --tls")
 	}
 	return nil
 }

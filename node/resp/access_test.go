@@ -113,7 +113,8 @@ func roundTrip(t *testing.T, c net.Conn, line string) string {
 }
 
 // largeCommand exceeds the size limit for unauthenticated clients.
-var largeCommand = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s", unauthenticatedMaxArgBytes+1, strings.Repeat("x", unauthenticatedMaxArgBytes+1))
+var largeCommand = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s",
+	unauthenticatedMaxArgBytes+1, strings.Repeat("x", unauthenticatedMaxArgBytes+1))
 
 // Turning authentication on or off affects existing connections in the same way as new ones.
 func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
@@ -138,25 +139,25 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 		{remote, "PING", "+PONG"},
 	} {
 		if got := roundTrip(t, step.of, step.line); !strings.HasPrefix(got, step.want) {
-			t.Errorf("closed: %s: %s, want %s", step.line, got, step.want)
+			t.Errorf("with authentication on, %s = %s, want %s", step.line, got, step.want)
 		}
 	}
 	of.setAuthentication(false)
 	if got := roundTrip(t, local, "PING"); got != "+PONG" {
-		t.Errorf("opened, from the node's machine: %s", got)
+		t.Errorf("with authentication off, local PING = %s, want PONG", got)
 	}
 	if got := roundTrip(t, remote, "PING"); !strings.HasPrefix(got, "-DENIED ") {
-		t.Errorf("opened, from another machine: %s", got)
+		t.Errorf("with authentication off, remote PING = %s, want DENIED", got)
 	}
 	if got := roundTrip(t, remote, "PING"); got != "closed" {
-		t.Errorf("and then: %s", got)
+		t.Errorf("after DENIED, PING = %s, want a closed connection", got)
 	}
 	of.setAuthentication(true)
 	if got := roundTrip(t, local, "PING"); !strings.HasPrefix(got, "-NOAUTH ") {
-		t.Errorf("closed again: %s", got)
+		t.Errorf("with authentication on again, PING = %s, want NOAUTH", got)
 	}
 	if got := roundTrip(t, local, largeCommand); !strings.Contains(got, "at most") {
-		t.Errorf("who may do nothing sends much: %s", got)
+		t.Errorf("large command without authentication = %s, want a size error", got)
 	}
 }
 
@@ -168,12 +169,12 @@ func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
 	s.acceptClient(localConn{there})
 	for _, line := range []string{"PING", "HELLO", "HELLO 3", "AUTH sa_y", largeCommand} {
 		if got := roundTrip(t, here, line); !strings.HasPrefix(got, "-LOADING ") {
-			t.Errorf("%.10s: %s", line, got)
+			t.Errorf("%.10s = %s, want LOADING", line, got)
 		}
 	}
 	of.setAuthentication(false)
 	if got := roundTrip(t, here, "PING"); got != "+PONG" {
-		t.Errorf("once it has heard: %s", got)
+		t.Errorf("after the access table is loaded, PING = %s, want PONG", got)
 	}
 }
 
@@ -216,10 +217,10 @@ func TestCommandPermissions(t *testing.T) {
 		case slices.Contains(forAnyToken, name):
 			need = access.Any
 		default:
-			t.Errorf("%s: say by its flags what it does, or here that it is for any token", name)
+			t.Errorf("%s: give the command a flag that implies a role, or add it to forAnyToken", name)
 		}
 		if cmd.Keys != (command.KeySpec{}) && need != access.Read && need != access.Write {
-			t.Errorf("%s has keys, and neither reads nor writes", name)
+			t.Errorf("%s has keys, but requires neither read nor write access", name)
 		}
 		for i, g := range grants {
 			text := access.NewText([access.RandomBytes]byte{byte(i)})
@@ -227,7 +228,7 @@ func TestCommandPermissions(t *testing.T) {
 			c := &client{server: s, raw: localConn{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
 			c.visitor.Show([]byte(text))
 			if err := newTestCall(c, []byte(name)).authorizeCommand(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
-				t.Errorf("%s by %v: %v", name, g, err)
+				t.Errorf("%s with grant %v: unexpected authorization result %v", name, g, err)
 			}
 		}
 	}

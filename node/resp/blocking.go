@@ -110,7 +110,7 @@ func (c *call) requestForWaiter(site kv.Key, request func() error) error {
 	return c.server.Waits.attempts.limitAttempt(c.Ctx, site, func() error {
 		return c.withAdmission(func() error {
 			if !c.HasHomes() {
-				return c.noHomesError("who waits needs")
+				return c.noHomesError("blocking commands need")
 			}
 			return request()
 		})
@@ -119,8 +119,8 @@ func (c *call) requestForWaiter(site kv.Key, request func() error) error {
 
 // Reasons why a blocked client stops waiting.
 var (
-	errWaitTimeout  = errors.New("the time is up")
-	errDisconnected = errors.New("the connection has ended")
+	errWaitTimeout  = errors.New("blocking command timed out")
+	errDisconnected = errors.New("client disconnected")
 )
 
 // blockingRetryDelay is how long a blocked client waits before it repeats an attempt that failed with a

@@ -106,7 +106,9 @@ func (c *client) setProtocol(resp3 bool) {
 // setAuthenticated records whether the client is authenticated, and adjusts the size limits of its commands.
 func (c *client) setAuthenticated(known bool) {
 	c.authenticated = known
-	c.parser.Limits = proto.Limits{Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes}
+	c.parser.Limits = proto.Limits{
+		Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes,
+	}
 	if known {
 		c.parser.Limits = proto.Limits{Args: 1 << 20, ArgBytes: c.server.MaxValue + minBufferSize, CommandBytes: c.server.HeldBytes / 2}
 	}
@@ -324,7 +326,7 @@ func (c *client) writeOutput(b []byte) error {
 		_, err = c.conn.Write(b)
 	}
 	if err != nil {
-		c.server.Log.Debug("a client of Redis did not take its answers", zap.Error(err))
+		c.server.Log.Debug("could not send replies to a Redis client", zap.Error(err))
 	}
 	return err
 }

@@ -33,7 +33,7 @@ func (c *client) updateInfo(change func(*clientInfo)) {
 // setName sets the connection's name.
 func (c *client) setName(name []byte) error {
 	if !isValidInfo(name) {
-		return proto.Errorf("Client names cannot contain spaces, newlines or special characters, and have %d bytes at most.", maxInfoLength)
+		return proto.Errorf("Client names cannot contain spaces, newlines or special characters, and are limited to %d bytes.", maxInfoLength)
 	}
 	c.updateInfo(func(t *clientInfo) { t.name = string(name) })
 	return nil
@@ -71,7 +71,8 @@ func handleClientSetInfo(c *call) error {
 		return proto.Errorf("Unrecognized option '%.128s'", c.Args[2])
 	}
 	if !isValidInfo(c.Args[3]) {
-		return proto.Errorf("%s cannot contain spaces, newlines or special characters, and has %d bytes at most.", command.Lower(c.Args[2]), maxInfoLength)
+		return proto.Errorf("%s cannot contain spaces, newlines or special characters, and is limited to %d bytes.",
+			command.Lower(c.Args[2]), maxInfoLength)
 	}
 	c.client.updateInfo(change)
 	c.WriteOK()

@@ -17,7 +17,7 @@ import (
 func commandFamilies() []command.Family {
 	return []command.Family{
 		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},
-		{Name: "bitmap", Title: "Bits", Commands: datatypes.BitCommands},
+		{Name: "bitmap", Title: "Bitmaps", Commands: datatypes.BitCommands},
 		{Name: "generic", Title: "Keys", Commands: slices.Concat(datatypes.KeyCommands, flushCommands)},
 		{Name: "hash", Title: "Hashes", Commands: datatypes.HashCommands},
 		{Name: "set", Title: "Sets", Commands: datatypes.SetCommands},
@@ -25,10 +25,10 @@ func commandFamilies() []command.Family {
 		{Name: "list", Title: "Lists", Commands: slices.Concat(queues.ListCommands, queues.ListMoveCommands, queues.BlockingListCommands)},
 		{Name: "stream", Title: "Streams", Commands: queues.StreamCommands},
 		{Name: "stream", Title: "Consumer groups", Commands: queues.ConsumerGroupCommands},
-		{Name: "generic", Title: "Several keys in one step", Commands: datatypes.MultiKeyCommands},
+		{Name: "generic", Title: "Atomic multi-key commands", Commands: datatypes.MultiKeyCommands},
 		{Name: "scripting", Title: "Scripts", Commands: scriptCommands},
 		{Name: "transactions", Title: "Transactions", Commands: transactionCommands},
-		{Name: "pubsub", Title: "Messages", Commands: pubSubCommands},
+		{Name: "pubsub", Title: "Pub/sub", Commands: pubSubCommands},
 		{Name: "connection", Title: "Connection", Commands: connectionCommands},
 		{Name: "server", Title: "Server", Commands: serverCommands},
 	}

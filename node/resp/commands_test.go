@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/command"
 )
 
-var update = flag.Bool("update", false, "write the table of docs/redis.md anew")
+var update = flag.Bool("update", false, "regenerate the command table in docs/redis.md")
 
 const (
 	docsPath   = "../../docs/redis.md"
@@ -28,7 +28,7 @@ func TestPage(t *testing.T) {
 	head, rest, found := strings.Cut(string(b), tableBegin)
 	_, tail, ended := strings.Cut(rest, tableEnd)
 	if !found || !ended {
-		t.Fatal("the marks of the table are missing")
+		t.Fatal("docs/redis.md lacks the comments that mark the command table")
 	}
 	want := head + tableBegin + "\n" + commandsTable() + skippedTable(t) + "\n" + tableEnd + tail
 	if *update {
@@ -38,7 +38,7 @@ func TestPage(t *testing.T) {
 		return
 	}
 	if string(b) != want {
-		t.Error("the table is not that of the program: run go test ./node/resp -run TestPage -update")
+		t.Error("the command table in docs/redis.md is out of date: run go test ./node/resp -run TestPage -update")
 	}
 }
 
@@ -61,7 +61,7 @@ func commandsTable() string {
 		}
 		fmt.Fprintf(&out, "| %s | %s | %s |\n", f.Title, strings.Join(names, " "), strings.Join(differs, "<br>"))
 	}
-	out.WriteString("\nNodes refuse these commands of Redis, and the error gives the same advice:\n\n" +
+	out.WriteString("\nThese Redis commands are not supported. Their error replies give the same advice:\n\n" +
 		"| commands | advice |\n|---|---|\n")
 	for _, r := range command.Unsupported {
 		fmt.Fprintf(&out, "| %s | %s |\n", strings.ReplaceAll(strings.ToUpper(r.Names), "|", `\|`), r.Advice)
@@ -78,8 +78,8 @@ func skippedTable(t *testing.T) string {
 		t.Fatal(err)
 	}
 	var out strings.Builder
-	out.WriteString("\nThe tests of Redis 7.0 for lists and streams [pass](../bench/queues/README.md#redis-own-tests), " +
-		"except those for replicas and for a server that they restart, and these:\n\n| tests | why they do not apply |\n|---|---|\n")
+	out.WriteString("\nRedis 7.0's own tests for lists and streams [pass](../bench/queues/README.md#redis-own-tests), " +
+		"except for those that need replication or restart the server, and the following:\n\n| tests | why they do not apply |\n|---|---|\n")
 	for _, block := range strings.Split(strings.TrimSpace(string(b)), "\n\n")[1:] {
 		lines := strings.Split(block, "\n")
 		reason, given := strings.CutPrefix(lines[0], "# ")
@@ -99,10 +99,10 @@ func TestCommandSpecsAreComplete(t *testing.T) {
 		for _, c := range f.Commands {
 			for _, sub := range append(c.Subcommands, c) {
 				if sub.Summary == "" || sub.Run == nil && len(sub.Subcommands) == 0 || sub.Name != strings.ToLower(sub.Name) || sub.Arity == 0 {
-					t.Errorf("%s %s is not complete", c.Name, sub.Name)
+					t.Errorf("%s %s lacks a summary, handler or arity, or its name is not in lower case", c.Name, sub.Name)
 				}
 				if hasKeys.MatchString(sub.Syntax) != (sub.Keys != command.KeySpec{}) {
-					t.Errorf("%s: keys %v, syntax %q", sub.Name, sub.Keys, sub.Syntax)
+					t.Errorf("%s: key spec %v does not agree with the syntax %q", sub.Name, sub.Keys, sub.Syntax)
 				}
 			}
 		}

@@ -12,60 +12,66 @@ import (
 var connectionCommands = []command.Spec{
 	{
 		Name: "auth", Syntax: "[username] password", Arity: -2, Flags: command.Fast | command.NoAuth | command.NoScript,
-		Run: onConnection(handleAuth), Summary: "Says who the client is.",
-		Differs: "The password is a token of the cluster. The user name means nothing.",
+		Run: onConnection(handleAuth), Summary: "Authenticates the connection.",
+		Differs: "The password is an access token. The user name is ignored.",
 	},
 	{
-		Name: "client", Arity: -2, Summary: "Is about connections.",
+		Name: "client", Arity: -2, Summary: "Manages client connections.",
 		Subcommands: []command.Spec{
 			{
 				Name: "getname", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientGetName),
 				Summary: "Returns the name of the connection.",
 			},
-			{Name: "id", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientID), Summary: "Returns the number of the connection."},
+			{Name: "id", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientID), Summary: "Returns the ID of the connection."},
 			command.HelpSubcommand(),
 			{Name: "info", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientInfo), Summary: "Describes the connection."},
 			{
 				Name: "kill", Syntax: "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [SKIPME YES | NO]", Arity: -3,
 				Flags: command.NoScript | command.Admin, Run: onConnection(handleClientKill),
-				Summary: "Closes connections of the node.",
+				Summary: "Closes connections to this node.",
 			},
 			{
 				Name: "list", Syntax: "[TYPE type] [ID client-id [client-id ...]]", Arity: -2, Flags: command.NoScript | command.Admin,
-				Run: onConnection(handleClientList), Summary: "Describes the connections of the node.",
+				Run: onConnection(handleClientList), Summary: "Describes the connections to this node.",
 			},
-			{Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: nobody is evicted."},
-			{Name: "no-touch", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: nothing is evicted."},
+			{
+				Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK,
+				Summary: "Has no effect, because clients are never evicted.",
+			},
+			{
+				Name: "no-touch", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK,
+				Summary: "Has no effect, because keys are never evicted.",
+			},
 			{
 				Name: "reply", Syntax: "ON | OFF | SKIP", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientReply),
-				Summary: "Says whether commands are answered.",
+				Summary: "Turns replies on or off.",
 			},
 			{
 				Name: "setinfo", Syntax: "LIB-NAME name | LIB-VER version", Arity: 4, Flags: command.NoScript, Run: onConnection(handleClientSetInfo),
-				Summary: "Names the library.",
+				Summary: "Sets the name or version of the client library.",
 			},
 			{
 				Name: "setname", Syntax: "name", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientSetName),
-				Summary: "Names the connection.",
+				Summary: "Sets the name of the connection.",
 			},
 			{
 				Name: "unblock", Syntax: "client-id [TIMEOUT | ERROR]", Arity: -3, Flags: command.NoScript | command.Admin,
-				Run: onConnection(handleClientUnblock), Summary: "Has a client of the node wait no more.",
+				Run: onConnection(handleClientUnblock), Summary: "Unblocks a client of this node.",
 			},
 		},
 	},
 	{
 		Name: "echo", Syntax: "message", Arity: 2, Flags: command.Fast, Run: handleEcho,
-		Summary: "Answers the message.",
+		Summary: "Returns the message.",
 	},
 	{
 		Name: "hello", Syntax: "[protover [AUTH username password] [SETNAME clientname]]", Arity: -1,
 		Flags: command.Fast | command.NoAuth | command.NoScript, Run: onConnection(handleHello),
-		Summary: "Chooses the protocol, and tells of the server.",
+		Summary: "Selects the protocol version and describes the server.",
 	},
 	{
 		Name: "ping", Syntax: "[message]", Arity: -1, Flags: command.Fast, Run: handlePing,
-		Summary: "Answers PONG, or the message.",
+		Summary: "Returns PONG, or the message.",
 	},
 	{
 		Name: "quit", Arity: -1, Flags: command.Fast | command.NoAuth | command.NoScript | command.NoMulti, Run: onConnection(handleQuit),
@@ -73,11 +79,11 @@ var connectionCommands = []command.Spec{
 	},
 	{
 		Name: "reset", Arity: 1, Flags: command.Fast | command.NoAuth | command.NoScript | command.NoMulti, Run: onConnection(handleReset),
-		Summary: "Makes the connection as it was at its beginning.",
+		Summary: "Resets the connection to its initial state.",
 	},
 	{
 		Name: "select", Syntax: "index", Arity: 2, Flags: command.Fast | command.ChangesSession, Run: onConnection(handleSelect),
-		Summary: "Chooses the database, which is a bucket.",
+		Summary: "Selects a database. Each database is a bucket.",
 	},
 }
 
@@ -209,7 +215,7 @@ func handleSelect(c *call) error {
 		return err
 	}
 	if n < 0 || n >= int64(len(c.server.Buckets)) {
-		return proto.Errorf("DB index is out of range: redis-buckets names %d", len(c.server.Buckets))
+		return proto.Errorf("DB index is out of range: redis-buckets defines %d databases", len(c.server.Buckets))
 	}
 	c.client.selectDatabase(int(n))
 	c.WriteOK()

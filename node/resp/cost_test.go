@@ -14,7 +14,8 @@ import (
 func TestSearchesAreLinear(t *testing.T) {
 	costtest.CheckLinear(t, map[string]func(n int){
 		"keys of BLPOP, sent twice": func(n int) {
-			s := &Server{table: command.NewTable(commandFamilies()), Options: Options{Settings: Settings{HeldBytes: 64 << 20}, Waits: NewWaits(1, kv.NewClock(time.Now))}}
+			s := &Server{table: command.NewTable(commandFamilies())}
+			s.HeldBytes, s.Waits = 64<<20, NewWaits(1, kv.NewClock(time.Now))
 			c := newTestCall(&client{server: s}, slices.Concat([][]byte{[]byte("blpop")}, costtest.Names(n), [][]byte{{'0'}})...)
 			parts, _ := c.splitByKey(s.table.Find(c.Args))
 			s.Waits.beginWait(c.client, kv.ItemList, parts)

@@ -111,7 +111,7 @@ func (s *Server) ensureBucket(ctx context.Context, name string) error {
 
 // noHomesError returns the error for a feature that needs homes in a database without them.
 func (c *call) noHomesError(what string) error {
-	return proto.Errorf("%s keys with homes: an admin gives them to this database, for good, by starling bucket set %s --home",
+	return proto.Errorf("%s keys with homes: an admin can enable them permanently for this database with starling bucket set %s --home",
 		what, c.client.bucket)
 }
 
@@ -131,7 +131,7 @@ func (s Settings) Homeless(t bucket.Table) map[string]string {
 // string.
 func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
 	if s.N != 0 && s.N != s.defaults.N && p.N == 0 {
-		return fmt.Sprintf("redis-n=%d is not known to other ports: starling bucket set %s --n %d first", s.N, name, s.N)
+		return fmt.Sprintf("redis-n=%d applies only to the Redis port: first run starling bucket set %s --n %d", s.N, name, s.N)
 	}
 	if p.W == "" {
 		p.W = cmp.Or(s.W, s.defaults.W).String()

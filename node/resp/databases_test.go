@@ -37,12 +37,12 @@ func TestDatabaseOptions(t *testing.T) {
 		of       bucket.Change
 		want     coordinator.Options
 	}{
-		"settings":                 {Settings{N: 5, R: all, W: one}, bucket.Change{}, coordinator.Options{N: 5, R: all, W: one}},
-		"the bucket's w":           {Settings{R: all, W: one}, bucket.Change{Properties: wAll}, coordinator.Options{R: all}},
-		"the bucket's n and r":     {Settings{N: 5, R: all, W: two}, bucket.Change{Properties: nR}, coordinator.Options{W: two}},
-		"homes":                    {Settings{}, bucket.Change{Home: true}, coordinator.Options{}},
-		"homes, and more is asked": {Settings{W: all}, bucket.Change{Home: true}, coordinator.Options{W: all}},
-		"homes, and less is asked": {Settings{R: all, W: one}, bucket.Change{Home: true}, coordinator.Options{R: all, W: coordinator.Quorum}},
+		"port settings only":          {Settings{N: 5, R: all, W: one}, bucket.Change{}, coordinator.Options{N: 5, R: all, W: one}},
+		"the bucket's w":              {Settings{R: all, W: one}, bucket.Change{Properties: wAll}, coordinator.Options{R: all}},
+		"the bucket's n and r":        {Settings{N: 5, R: all, W: two}, bucket.Change{Properties: nR}, coordinator.Options{W: two}},
+		"homes":                       {Settings{}, bucket.Change{Home: true}, coordinator.Options{}},
+		"homes with w above a quorum": {Settings{W: all}, bucket.Change{Home: true}, coordinator.Options{W: all}},
+		"homes with w below a quorum": {Settings{R: all, W: one}, bucket.Change{Home: true}, coordinator.Options{R: all, W: coordinator.Quorum}},
 	} {
 		c.settings.Listen = "127.0.0.1:0"
 		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})
@@ -58,19 +58,19 @@ func TestDatabaseOptions(t *testing.T) {
 
 func TestHomeless(t *testing.T) {
 	const needsQuorum = "w=1: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all"
-	const needsN = "redis-n=5 is not known to other ports: starling bucket set redis-0 --n 5 first"
+	const needsN = "redis-n=5 applies only to the Redis port: first run starling bucket set redis-0 --n 5"
 	oneWrites := Settings{R: coordinator.All, W: coordinator.One}
 	for name, c := range map[string]struct {
 		settings Settings
 		of       bucket.Change
 		want     map[string]string
 	}{
-		"can have some":  {Settings{}, bucket.Change{}, map[string]string{"redis-0": ""}},
-		"has some":       {Settings{}, bucket.Change{Home: true}, map[string]string{}},
-		"w=1":            {oneWrites, bucket.Change{}, map[string]string{"redis-0": needsQuorum}},
-		"w=1 of old":     {Settings{}, bucket.Change{Properties: bucket.Properties{W: "1"}}, map[string]string{"redis-0": needsQuorum}},
-		"its own w=2":    {oneWrites, bucket.Change{Properties: bucket.Properties{W: "2"}}, map[string]string{"redis-0": ""}},
-		"n of this port": {Settings{N: 5}, bucket.Change{}, map[string]string{"redis-0": needsN}},
+		"homes are possible":   {Settings{}, bucket.Change{}, map[string]string{"redis-0": ""}},
+		"homes are enabled":    {Settings{}, bucket.Change{Home: true}, map[string]string{}},
+		"w=1":                  {oneWrites, bucket.Change{}, map[string]string{"redis-0": needsQuorum}},
+		"bucket has w=1":       {Settings{}, bucket.Change{Properties: bucket.Properties{W: "1"}}, map[string]string{"redis-0": needsQuorum}},
+		"bucket overrides w=1": {oneWrites, bucket.Change{Properties: bucket.Properties{W: "2"}}, map[string]string{"redis-0": ""}},
+		"port has its own n":   {Settings{N: 5}, bucket.Change{}, map[string]string{"redis-0": needsN}},
 	} {
 		c.settings.Listen = "127.0.0.1:0"
 		settings, err := c.settings.WithDefaults(coordinator.Defaults{N: 3})

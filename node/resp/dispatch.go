@@ -125,8 +125,8 @@ func (c *call) withAdmission(do func() error) error {
 	return do()
 }
 
-const errCrossGroup = proto.Error("ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
-	"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names")
+const errCrossGroup = proto.Error("ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
+	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names")
 
 // commonHomeKey returns the key at whose home all named keys can be changed atomically: the key itself if
 // there is only one, or else the key that represents their group. It returns errCrossGroup if the keys are

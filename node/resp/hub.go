@@ -236,7 +236,7 @@ func (h *Hub) Audience(words []byte) []byte {
 	return b
 }
 
-const errTooManyChannels = proto.Error("OOM a node has too many channels to list: give PUBSUB CHANNELS a pattern that fewer match")
+const errTooManyChannels = proto.Error("OOM a node has too many channels to list: give PUBSUB CHANNELS a more specific pattern")
 
 // countSubscribers counts this node's subscribers for the arguments that follow PUBSUB. An unknown
 // subcommand, which a later release might send, finds none.

@@ -17,37 +17,40 @@ import (
 
 var serverCommands = []command.Spec{
 	{
-		Name: "acl", Arity: -2, Summary: "Is about access.",
+		Name: "acl", Arity: -2, Summary: "Describes access control.",
 		Subcommands: []command.Spec{
 			{
 				Name: "cat", Syntax: "[category]", Arity: -2, Run: command.HandleACLCat,
-				Summary: "Lists groups of commands, or the commands of a group.",
+				Summary: "Lists the command categories, or the commands in a category.",
 			},
-			{Name: "whoami", Arity: 2, Run: handleACLWhoAmI, Summary: "Returns who the client is."},
+			{Name: "whoami", Arity: 2, Run: handleACLWhoAmI, Summary: "Returns the name of the current user."},
 			command.HelpSubcommand(),
 		},
 	},
 	command.IntrospectionCommand,
 	{
-		Name: "config", Arity: -2, Summary: "Is about settings.",
+		Name: "config", Arity: -2, Summary: "Manages configuration parameters.",
 		Subcommands: []command.Spec{
 			{
 				Name: "get", Syntax: "parameter [parameter ...]", Arity: -3, Flags: command.NoScript, Run: onConnection(handleConfigGet),
-				Summary: "Returns settings.",
+				Summary: "Returns configuration parameters.",
 			},
-			{Name: "resetstat", Arity: 2, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: counters are in the metrics."},
+			{Name: "resetstat", Arity: 2, Flags: command.NoScript, Run: replyOK, Summary: "Has no effect. The node's counters are in its metrics."},
 			{
 				Name: "set", Syntax: "parameter value [parameter value ...]", Arity: -4, Flags: command.NoScript, Run: onConnection(handleConfigSet),
-				Summary: "Accepts the sizes of encodings, which mean nothing here.",
+				Summary: "Accepts and ignores the size limits of encodings.",
 			},
 			command.HelpSubcommand(),
 		},
 	},
 	{
-		Name: "function", Arity: -2, Summary: "Is about functions, of which there are none.",
+		Name: "function", Arity: -2, Summary: "Manages functions, which are not supported.",
 		Subcommands: []command.Spec{
-			{Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: there are none."},
-			{Name: "list", Arity: -2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns none."},
+			{
+				Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: command.NoScript, Run: replyOK,
+				Summary: "Has no effect, because there are no functions.",
+			},
+			{Name: "list", Arity: -2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns an empty list."},
 			command.HelpSubcommand(),
 		},
 	},
@@ -57,22 +60,25 @@ var serverCommands = []command.Spec{
 	},
 	datatypes.MemoryCommand,
 	{
-		Name: "module", Arity: -2, Summary: "Is about modules, of which there are none.",
-		Subcommands: []command.Spec{{Name: "list", Arity: 2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns none."}, command.HelpSubcommand()},
+		Name: "module", Arity: -2, Summary: "Manages modules, which are not supported.",
+		Subcommands: []command.Spec{
+			{Name: "list", Arity: 2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns an empty list."},
+			command.HelpSubcommand(),
+		},
 	},
 	datatypes.ObjectCommand,
 	{
 		Name: "role", Arity: 1, Flags: command.Fast | command.NoScript, Run: handleRole,
-		Summary: "Returns that the node takes writes.",
+		Summary: "Returns the role master, because every node accepts writes.",
 	},
 	{
 		Name: "time", Arity: 1, Flags: command.Fast, Run: handleTime,
-		Summary: "Returns the time of the node.",
+		Summary: "Returns the node's current time.",
 	},
 	{
 		Name: "wait", Syntax: "numreplicas timeout", Arity: 3, Flags: command.NoScript, Run: onConnection(handleWait),
-		Summary: "Returns how many nodes beyond the first have confirmed the last write.",
-		Differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
+		Summary: "Returns how many replicas beyond the first acknowledged the last write.",
+		Differs: "The command does not wait: a write is acknowledged once `redis-w` replicas have stored it.",
 	},
 }
 
@@ -155,7 +161,8 @@ func handleConfigSet(c *call) error {
 			continue
 		}
 		if !strings.Contains(name, "-max-") || strings.HasPrefix(name, "proto-") {
-			return proto.Errorf("CONFIG SET failed (possibly related to argument '%.128s') - settings are given to starling serve: see its --help", name)
+			return proto.Errorf("CONFIG SET failed (possibly related to argument '%.128s') - "+
+				"configure the node with the flags of starling serve", name)
 		}
 	}
 	c.WriteOK()

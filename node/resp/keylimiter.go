@@ -85,7 +85,7 @@ func (c *call) withKeyPermit(key kv.Key, send func() error) error {
 	turns, inside := &c.server.keyLimiter, c.admitted
 	at := turns.joinQueue(key, c.server.Programs.ProgramsPerKey(), inside, maxQueuedPerKey)
 	if at == nil {
-		return busyKeyError("too many scripts and commands wait for their turn at the key")
+		return busyKeyError("too many scripts and commands are queued for the key")
 	}
 	defer turns.leaveQueue(key, at, inside)
 	select {
@@ -111,7 +111,7 @@ func (c *call) awaitPermit(at *keyQueue) error {
 	select {
 	case at.permits <- struct{}{}:
 	case <-timer.C:
-		return busyKeyError("the turn of the command did not come in time")
+		return busyKeyError("the command timed out in the queue for its key")
 	case <-c.Ctx.Done():
 		return c.Ctx.Err()
 	}

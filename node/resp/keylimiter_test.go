@@ -41,24 +41,24 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 		for i := range maxQueuedPerKey {
 			all.Go(func() {
 				if err := run("busy", false, hang); err != nil {
-					t.Errorf("%d: %v", i, err)
+					t.Errorf("command %d: %v", i, err)
 				}
 			})
 		}
 		synctest.Wait()
 		if n := counted.Load(); int(n) != s.Programs.ProgramsPerKey() {
-			t.Errorf("%d programs on a key count as requests", n)
+			t.Errorf("%d commands on a busy key are admitted, want only those in flight", n)
 		}
 		if e, ok := errors.AsType[*kv.Error](run("busy", false, hang)); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
-			t.Errorf("one too many: %v", e)
+			t.Errorf("command beyond the queue's limit: got %v, want an overload error", e)
 		}
 		if err := run("idle", false, func() error { return nil }); err != nil {
-			t.Errorf("another key: %v", err)
+			t.Errorf("command on an idle key: %v", err)
 		}
 		close(end)
 		all.Wait()
 		if counted.Load() != 0 || len(s.keyLimiter.keys) != 0 {
-			t.Errorf("%d requests and %d keys are left", counted.Load(), len(s.keyLimiter.keys))
+			t.Errorf("%d admissions and %d key queues were not released", counted.Load(), len(s.keyLimiter.keys))
 		}
 	})
 }
@@ -82,7 +82,7 @@ func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 		}
 		synctest.Wait()
 		if n := refused.Load(); n != maxAdmittedPerKey {
-			t.Errorf("%d were refused", n)
+			t.Errorf("%d commands were refused, want %d", n, maxAdmittedPerKey)
 		}
 		stop()
 		all.Wait()

@@ -60,7 +60,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 			return s, fmt.Errorf("redis-buckets: %w", err)
 		}
 		if slices.Contains(s.Buckets[:i], name) {
-			return s, fmt.Errorf("redis-buckets: %s is named twice: each database has one of its own", name)
+			return s, fmt.Errorf("redis-buckets: %s is named twice: each database needs its own bucket", name)
 		}
 	}
 	s.defaults = otherwise
@@ -69,7 +69,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 		return s, errors.New("redis-connections, redis-memory: a limit cannot be negative")
 	}
 	if _, _, err := net.SplitHostPort(s.Listen); err != nil {
-		return s, fmt.Errorf("redis address %q: write a host and a port, such as 127.0.0.1:6379", s.Listen)
+		return s, fmt.Errorf("redis address %q: give a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
 	return s, s.checkQuorums()
 }
@@ -84,7 +84,7 @@ func (s Settings) checkQuorums() error {
 		return fmt.Errorf("redis-n, redis-r, redis-w: %s", e.Message)
 	}
 	if err == nil && !strict {
-		err = fmt.Errorf("redis-r=%v and redis-w=%v with n=%d: a read could miss what was written before, which clients of Redis do not expect: "+
+		err = fmt.Errorf("redis-r=%v and redis-w=%v with n=%d: a read could miss an earlier write, which Redis clients do not expect: "+
 			"choose r + w > n, such as quorum for both", r, w, n)
 	}
 	return err

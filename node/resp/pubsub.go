@@ -12,42 +12,42 @@ import (
 var pubSubCommands = []command.Spec{
 	{
 		Name: "psubscribe", Syntax: "pattern [pattern ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(subscribeHandler(true)), Summary: "Has messages come of all channels that match.",
+		Run: onConnection(subscribeHandler(true)), Summary: "Subscribes to all channels that match the patterns.",
 	},
 	{
 		Name: "publish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite, Run: handlePublish,
-		Summary: "Sends a message to all who listen to a channel.",
-		Differs: "A message reaches clients of all live nodes, each once at most, if their token may read the database on which it is sent. " +
-			"Scripts send theirs once their changes are stored, and are answered 0.",
+		Summary: "Sends a message to the subscribers of a channel.",
+		Differs: "A message is delivered at most once to each subscriber on a live node whose token may read the sender's database. " +
+			"In a script, PUBLISH returns 0 and the message is sent after the script's writes are stored.",
 	},
 	{
-		Name: "pubsub", Arity: -2, Summary: "Tells who listens.",
+		Name: "pubsub", Arity: -2, Summary: "Describes the subscriptions on all nodes.",
 		Subcommands: []command.Spec{
 			{
 				Name: "channels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubChannels),
-				Summary: "Lists the channels to which clients of all nodes listen.",
+				Summary: "Lists the channels that have subscribers.",
 			},
 			{
 				Name: "numpat", Arity: 2, Flags: command.PubSub, Run: onConnection(handlePubSubNumPat),
-				Summary: "Counts the patterns of the clients of all nodes.",
+				Summary: "Counts the patterns that have subscribers.",
 			},
 			{
 				Name: "numsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubNumSub),
-				Summary: "Counts the clients of all nodes that listen to channels.",
+				Summary: "Counts the subscribers of channels.",
 			},
 		},
 	},
 	{
 		Name: "punsubscribe", Syntax: "[pattern [pattern ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(unsubscribeHandler(true)), Summary: "Ends what PSUBSCRIBE began.",
+		Run: onConnection(unsubscribeHandler(true)), Summary: "Unsubscribes from patterns.",
 	},
 	{
 		Name: "subscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(subscribeHandler(false)), Summary: "Has the messages of channels come.",
+		Run: onConnection(subscribeHandler(false)), Summary: "Subscribes to channels.",
 	},
 	{
 		Name: "unsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
-		Run: onConnection(unsubscribeHandler(false)), Summary: "Ends what SUBSCRIBE began.",
+		Run: onConnection(unsubscribeHandler(false)), Summary: "Unsubscribes from channels.",
 	},
 }
 
@@ -65,7 +65,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 	kind, word := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
 	return func(c *call) error {
 		if len(c.client.subscriptions[0])+len(c.client.subscriptions[1])+len(c.Args) > maxChannels {
-			return proto.Errorf("a connection listens to at most %d channels: use PSUBSCRIBE", maxChannels)
+			return proto.Errorf("a connection can subscribe to at most %d channels: use PSUBSCRIBE", maxChannels)
 		}
 		if err := c.reserveSubscriptions(patterns); err != nil {
 			return err

@@ -116,7 +116,7 @@ func (c *client) sendPushes() {
 			l.release()
 		}
 		if err != nil {
-			c.server.Log.Debug("a client of Redis did not take its messages", zap.Error(err))
+			c.server.Log.Debug("could not send pub/sub messages to a Redis client", zap.Error(err))
 			c.pushes.mu.Lock()
 			c.dropSubscriber()
 			c.pushes.mu.Unlock()

@@ -26,7 +26,8 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 				Settings: Settings{HeldBytes: 4 << 20, Buckets: []string{"b"}}, Hub: NewHub(), Log: zap.NewNop(), Properties: fixedBuckets{},
 				Gate: access.NewGate(access.Config{Table: open, Now: time.Now}),
 			},
-			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))}, workers: workerpool.New(),
+			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))},
+			workers: workerpool.New(),
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()
@@ -55,11 +56,11 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 			channel := strconv.Itoa(i + 1)
 			deaf[i], _ = listen(channel)
 			if n := tell(channel, 5); n != 5 {
-				t.Errorf("%d of 5 messages were taken", n)
+				t.Errorf("%d of 5 messages were queued", n)
 			}
 		}
 		if n := tell("1", 3); n != 1 {
-			t.Errorf("a client that is far behind takes %d messages more", n)
+			t.Errorf("%d more messages were queued for a slow subscriber, want 1", n)
 		}
 		isCut := func(c *client) bool {
 			c.pushes.mu.Lock()
@@ -75,28 +76,28 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 			return n
 		}
 		if over() != 1 {
-			t.Errorf("%d clients were closed", over())
+			t.Errorf("%d subscribers were disconnected, want 1", over())
 		}
 		if err := s.reserveMemory(2 << 20); err != nil || over() < 2 || over() == len(deaf) {
-			t.Errorf("a command that needs room: %v, and %d clients were closed", err, over())
+			t.Errorf("reserving memory that slow subscribers hold: error %v, %d subscribers disconnected", err, over())
 		}
 		before := over()
 		if err := s.reserveMemory(4 << 20); err == nil || over() != before {
-			t.Errorf("one that needs too much: %v, and %d clients were closed for it", err, over()-before)
+			t.Errorf("reserving more than can be freed: error %v, %d subscribers disconnected; want an error and none", err, over()-before)
 		}
 		s.releaseMemory(2 << 20)
 		if n := tell("good", 50); n != 50 || isCut(good) {
-			t.Errorf("who reads got %d of 50 messages", n)
+			t.Errorf("the fast subscriber got %d of 50 messages", n)
 		}
 		for _, c := range s.conns.All() {
 			_ = c.raw.Close()
 		}
 		s.workers.Close()
 		if n := <-got; n < int64(50*len(message)) {
-			t.Errorf("who reads got %d bytes", n)
+			t.Errorf("the fast subscriber got only %d bytes", n)
 		}
 		if n := s.reserved.Load(); n != 0 {
-			t.Errorf("%d bytes are held in the end", n)
+			t.Errorf("%d bytes are still reserved at the end", n)
 		}
 	})
 }

@@ -25,34 +25,34 @@ var scriptCommands = []command.Spec{
 	},
 	{
 		Name: "evalsha", Syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", Arity: -3, Flags: command.Writes | command.NoScript,
-		Keys: scriptKeys, Run: (*command.Call).Eval, Summary: "Runs a script that was loaded.",
+		Keys: scriptKeys, Run: (*command.Call).Eval, Summary: "Runs a cached script.",
 	},
 	{
 		Name: executor.NameEvalRO, Syntax: evalSyntax, Arity: -3, Flags: command.Reads | command.NoScript, Keys: scriptKeys,
-		Run: (*command.Call).Eval, Summary: "Runs a script that only reads.",
+		Run: (*command.Call).Eval, Summary: "Runs a read-only script.",
 	},
 	{
 		Name: "evalsha_ro", Syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", Arity: -3, Flags: command.Reads | command.NoScript,
-		Keys: scriptKeys, Run: (*command.Call).Eval, Summary: "Runs a script that was loaded and only reads.",
+		Keys: scriptKeys, Run: (*command.Call).Eval, Summary: "Runs a cached read-only script.",
 	},
 	{
-		Name: "script", Syntax: "subcommand", Arity: -2, Flags: command.NoScript, Summary: "Keeps scripts, for EVALSHA.",
+		Name: "script", Syntax: "subcommand", Arity: -2, Flags: command.NoScript, Summary: "Manages the script cache.",
 		Subcommands: []command.Spec{
 			{
 				Name: "load", Syntax: "script", Arity: 3, Flags: command.NoScript | command.NeedsRead, Run: onConnection(handleScriptLoad),
-				Summary: "Keeps a script at all nodes, and returns the name by which EVALSHA runs it.",
+				Summary: "Caches a script on all nodes and returns its SHA for EVALSHA.",
 			},
 			{
 				Name: "exists", Syntax: "sha1 [sha1 ...]", Arity: -3, Flags: command.NoScript | command.NeedsRead,
-				Run: onConnection(handleScriptExists), Summary: "Says which scripts a live node knows.",
+				Run: onConnection(handleScriptExists), Summary: "Reports which scripts are cached on a live node.",
 			},
 			{
 				Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: command.NoScript | command.NeedsWriteAll,
-				Run: onConnection(handleScriptFlush), Summary: "Has all nodes forget their scripts.",
+				Run: onConnection(handleScriptFlush), Summary: "Empties the script cache of all nodes.",
 			},
 			{
-				Name: "kill", Arity: 2, Flags: command.NoScript, Run: handleScriptKill, Summary: "There is nothing to end.",
-				Differs: "Scripts end by themselves: their time is bounded.",
+				Name: "kill", Arity: 2, Flags: command.NoScript, Run: handleScriptKill, Summary: "Always replies that no script is running.",
+				Differs: "Scripts have a time limit and cannot be killed.",
 			},
 		},
 	},
@@ -161,7 +161,7 @@ func handleScriptFlush(c *call) error {
 		return proto.Errorf("SCRIPT FLUSH only support SYNC|ASYNC option")
 	}
 	if err := c.server.Scripts.Flush(c.Ctx); err != nil {
-		return fmt.Errorf("not all nodes have forgotten their scripts: %w", err)
+		return fmt.Errorf("not all nodes have flushed their scripts: %w", err)
 	}
 	c.WriteOK()
 	return nil
@@ -174,7 +174,8 @@ func handleScriptKill(*command.Call) error {
 // noteScript records that the procedure which c will send contains the source of s, so that the source can be
 // replaced by its SHA. A nil script is ignored.
 func (c *call) noteScript(s *lua.Script) {
-	if s != nil && len(s.Source) >= executor.MinShortenedSource && len(c.scripts) < executor.MaxShortenedScripts && !slices.Contains(c.scripts, s) {
+	if s != nil && len(s.Source) >= executor.MinShortenedSource && len(c.scripts) < executor.MaxShortenedScripts &&
+		!slices.Contains(c.scripts, s) {
 		c.scripts = append(c.scripts, s)
 	}
 }

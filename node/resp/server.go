@@ -50,7 +50,8 @@ func New(o Options) *Server {
 	s := &Server{
 		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
-		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)}, workers: workerpool.New(),
+		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)},
+		workers: workerpool.New(),
 	}
 	s.base = s.conns.Base
 	s.env = command.Env{
@@ -59,7 +60,8 @@ func New(o Options) *Server {
 	}
 	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
 	s.notifier = keyspace.Notifier{
-		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets), Deliver: o.Hub.deliverMatching, HasSubscribers: o.Hub.hasKeyspaceSubscribers,
+		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets),
+		Deliver: o.Hub.deliverMatching, HasSubscribers: o.Hub.hasKeyspaceSubscribers,
 		Bucket: func(db int) string { return s.bucketOf(s.Properties.Table(), db) },
 	}
 	return s
@@ -129,8 +131,8 @@ func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 func (s *Server) checkBucket(name string) (known bool, err error) {
 	e, known := s.Properties.Table().Get(name)
 	if known = known && !e.Deleted; known && e.Policy() != bucket.LWW {
-		err = proto.Errorf("bucket %s keeps all values that were written at once: make it one that shows the latest, by starling bucket set %s "+
-			"--policy lww, or name another in redis-buckets", name, name)
+		err = proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
+			"--policy lww, or name another bucket in redis-buckets", name, name)
 	}
 	return known, err
 }

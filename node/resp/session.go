@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// call is a command of a client's connection. It implements [Session].
+// call is a command of a client's connection. It implements [command.Session].
 //
 // A call refers to itself through its Session field, so create it with init and copy it with copyFrom.
 type call struct {
@@ -55,10 +55,10 @@ func onConnection(handler func(*call) error) func(*command.Call) error {
 	}
 }
 
-// Bucket implements [Session].
+// Bucket implements [command.Session].
 func (c *call) Bucket() string { return c.client.bucket }
 
-// Reserve implements [Session].
+// Reserve implements [command.Session].
 func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
 
 // Options implements [command.Session]. It returns the quorum options of the Redis port, except for those
@@ -96,13 +96,13 @@ func (c *call) HasOldMember() bool {
 	return c.server.HasOldMember(c.Ctx)
 }
 
-// Store implements [Storage].
+// Store implements [command.Storage].
 func (c *call) Store() command.Store {
 	c.coroutine.Detach()
 	return c.store
 }
 
-// Query implements [Storage].
+// Query implements [command.Storage].
 func (c *call) Query(query coordinator.Look) (coordinator.Looked, error) {
 	if c.coroutine.CanBatch() {
 		return c.coroutine.Query(&query)
@@ -110,7 +110,7 @@ func (c *call) Query(query coordinator.Look) (coordinator.Looked, error) {
 	return c.Store().Look(c.Ctx, query)
 }
 
-// Mutate implements [Storage]. It also records how many replicas acknowledged the write, for WAIT.
+// Mutate implements [command.Storage]. It also records how many replicas acknowledged the write, for WAIT.
 func (c *call) Mutate(mutation coordinator.Edit) (result coordinator.Edited, err error) {
 	// A batch does not check that all members can store long item names.
 	if c.coroutine.CanBatch() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
@@ -124,13 +124,13 @@ func (c *call) Mutate(mutation coordinator.Edit) (result coordinator.Edited, err
 	return result, err
 }
 
-// ClearItems implements [Storage].
+// ClearItems implements [command.Storage].
 func (c *call) ClearItems(key kv.Key) (removed int, err error) {
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 	return c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, all...)
 }
 
-// Parallel implements [Session]. The calls run concurrently, like the commands of a pipeline.
+// Parallel implements [command.Session]. The calls run concurrently, like the commands of a pipeline.
 func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err error) {
 	if n == 1 {
 		return do(&c.Call, 0)

@@ -17,24 +17,24 @@ import (
 var transactionCommands = []command.Spec{
 	{
 		Name: "discard", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleDiscard),
-		Summary: "Forgets the commands since MULTI.",
+		Summary: "Discards the commands queued since MULTI.",
 	},
 	{
 		Name: "exec", Arity: 1, Flags: command.NoScript | command.NoMulti, Run: onConnection(handleExec),
-		Summary: "Does the commands since MULTI.",
-		Differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
+		Summary: "Runs the commands queued since MULTI.",
+		Differs: "A transaction on one key or one group is atomic. Any other transaction runs like a pipeline.",
 	},
 	{
 		Name: "multi", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleMulti),
-		Summary: "Begins a transaction: commands wait for EXEC.",
+		Summary: "Starts a transaction. Commands are queued until EXEC.",
 	},
 	{
 		Name: "unwatch", Arity: 1, Flags: command.Fast | command.NoScript, Run: onConnection(handleUnwatch),
-		Summary: "Forgets which keys are watched.",
+		Summary: "Stops watching all keys.",
 	},
 	{
 		Name: "watch", Syntax: "key [key ...]", Arity: -2, Flags: command.Fast | command.NoScript | command.NoMulti | command.NeedsRead,
-		Keys: command.AllKeys, Run: onConnection(handleWatch), Summary: "Has EXEC do nothing if one of the keys has changed until then.",
+		Keys: command.AllKeys, Run: onConnection(handleWatch), Summary: "Makes the next EXEC fail if one of the keys changes.",
 		Differs: "The keys must belong to one group.",
 	},
 }
@@ -216,8 +216,9 @@ func (c *client) stopWatching() *watchSet {
 }
 
 const (
-	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH all commands of a transaction concern the watched key, or keys of one " +
-		"group with it. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC")
+	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH, a transaction may use only the watched key or other " +
+		"keys in its group. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), " +
+		"or change other keys after EXEC")
 	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16,384 items and 16 MiB")
 )
 
@@ -227,7 +228,7 @@ func handleWatch(c *call) error {
 		return proto.Errorf("WATCH inside MULTI is not allowed")
 	}
 	if w != nil && w.bucket != c.client.bucket {
-		return proto.Errorf("keys of another database are watched: UNWATCH first")
+		return proto.Errorf("keys in another database are being watched: run UNWATCH first")
 	}
 	var names [][]byte
 	for _, name := range c.Args[1:] {

@@ -52,9 +52,9 @@ func (c *Call) Now() int64 {
 func (c *Call) Guard(do func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			c.Env.Log.Error("a command of a Redis client panicked",
+			c.Env.Log.Error("Redis command panicked",
 				zap.String("command", Lower(c.Args[0])), zap.Any("panic", p), zap.Stack("stack"))
-			err = proto.Errorf("the node failed at this command: its log says where")
+			err = proto.Errorf("the node failed with an internal error: see its log")
 		}
 	}()
 	return do()

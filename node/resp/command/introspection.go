@@ -12,12 +12,15 @@ import (
 // IntrospectionCommand is the table entry of COMMAND, which describes the command table to clients.
 var IntrospectionCommand = Spec{
 	Name: "command", Arity: -1, Run: handleCommand, Summary: "Lists the commands.",
-	Differs: "The answer has no key specifications.",
+	Differs: "The reply has no key specifications.",
 	Subcommands: []Spec{
 		{Name: "count", Arity: 2, Run: handleCommandCount, Summary: "Counts the commands."},
-		{Name: "docs", Syntax: "[command ...]", Arity: -2, Run: handleCommandDocs, Summary: "Returns what commands do."},
+		{Name: "docs", Syntax: "[command ...]", Arity: -2, Run: handleCommandDocs, Summary: "Returns the documentation of commands."},
 		{Name: "getkeys", Syntax: "command [arg ...]", Arity: -3, Run: handleCommandGetKeys, Summary: "Returns the keys of a command."},
-		{Name: "info", Syntax: "[command ...]", Arity: -2, Run: handleCommandInfo, Summary: "Describes commands for programs."},
+		{
+			Name: "info", Syntax: "[command ...]", Arity: -2, Run: handleCommandInfo,
+			Summary: "Returns the arity, flags and key positions of commands.",
+		},
 		{
 			Name: "list", Syntax: "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]", Arity: -2, Run: handleCommandList,
 			Summary: "Lists the names of commands.",
@@ -92,7 +95,9 @@ func (c *Call) writeStatusSet(list []string) {
 }
 
 // categoryByFamily maps the name of a command family to its ACL category, where the two differ.
-var categoryByFamily = map[string]string{"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection"}
+var categoryByFamily = map[string]string{
+	"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection",
+}
 
 // aclCategories returns the ACL categories of a command.
 func (t *Table) aclCategories(cmd *Spec, name string) []string {

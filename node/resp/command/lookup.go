@@ -71,38 +71,38 @@ func (c *Call) unknownCommandError() error {
 // Unsupported lists the Redis commands that Starling deliberately lacks, with the alternative that the error
 // suggests. Subcommands have the form "client|pause".
 var Unsupported = []struct{ Names, Advice string }{
-	{"move", "another database is another bucket: read the key there, then write it here"},
-	{"sort sort_ro", "read the members, and sort them"},
-	{"lcs", "read both values, and compare them"},
+	{"move", "each database is a separate bucket: read the key from one and write it to the other"},
+	{"sort sort_ro", "read the members and sort them in the client"},
+	{"lcs", "read both values and compare them in the client"},
 	{
 		"hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime httl hpttl hpersist hsetex hgetex hgetdel",
-		"fields do not expire: let the key expire",
+		"hash fields cannot expire: set an expiry on the whole key",
 	},
 	{
 		"geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
-		"keep places in a sorted set under names of your own",
+		"compute geohashes in the client and store them in a sorted set",
 	},
-	{"pfadd pfcount pfmerge", "keep the items in a set, and count them by SCARD"},
+	{"pfadd pfcount pfmerge", "store the items in a set and count them with SCARD"},
 	{"fcall fcall_ro function|load function|delete function|restore function|dump function|stats function|kill", "use EVAL"},
 	{"ssubscribe sunsubscribe spublish pubsub|shardchannels pubsub|shardnumsub", "use SUBSCRIBE and PUBLISH: messages reach all nodes"},
 	{"dump restore migrate", "use starling backup"},
-	{"save bgsave bgrewriteaof lastsave", "writes are on disk once they are answered; use starling backup for a copy"},
-	{"replicaof slaveof failover psync sync", "all nodes are alike: see starling cluster"},
+	{"save bgsave bgrewriteaof lastsave", "acknowledged writes are already on disk: use starling backup to make a copy"},
+	{"replicaof slaveof failover psync sync", "there are no primaries or replicas to configure: see starling cluster"},
 	{
 		"acl|list acl|users acl|getuser acl|setuser acl|deluser acl|genpass acl|dryrun acl|log acl|load acl|save",
-		"tokens say who may do what: see starling token",
+		"access is controlled by tokens: see starling token",
 	},
 	{
 		"client|tracking client|trackinginfo client|caching client|getredir",
-		"clients are not told of changes: let them keep copies for a short time",
+		"clients are not notified of changes: cache values for a short time only",
 	},
-	{"client|pause client|unpause", "no client waits for another: see starling access for who may write"},
+	{"client|pause client|unpause", "clients cannot be paused: restrict writes with starling access"},
 	{"command|getkeysandflags", "use COMMAND GETKEYS"},
-	{"config|rewrite", "settings are given to starling serve: see its --help"},
-	{"object|idletime object|freq", "reads are not recorded: let unneeded keys expire"},
+	{"config|rewrite", "configure the node with the flags of starling serve"},
+	{"object|idletime object|freq", "reads are not tracked: set an expiry on keys that may become unused"},
 	{
 		"shutdown swapdb monitor debug slowlog latency memory|stats memory|doctor memory|purge memory|malloc-stats",
-		"see starling status, and the metrics of the nodes",
+		"see starling status and the nodes' metrics",
 	},
 }
 

@@ -70,7 +70,7 @@ type KeyProbe struct{ Key kv.Key }
 
 // ErrKeyNeeded is the error of every [KeyProbe] operation. It wraps [context.Canceled], so that it aborts a
 // script.
-var ErrKeyNeeded = errors.Join(context.Canceled, errors.New("the script wants a key that it has not declared"))
+var ErrKeyNeeded = errors.Join(context.Canceled, errors.New("the script uses a key that it has not declared"))
 
 func (u *KeyProbe) recordKey(key kv.Key) error {
 	u.Key = key

@@ -24,19 +24,20 @@ var BitCommands = []command.Spec{
 		Name:   "bitfield",
 		Syntax: "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]",
 		Arity:  -2, Flags: command.Writes | command.RunsAtHome, Keys: command.OneKey, Run: handleBitField,
-		Summary: "Reads and changes whole numbers of some bits each.",
+		Summary: "Reads and changes integers of arbitrary width within a string.",
 	},
 	{
 		Name: "bitfield_ro", Syntax: "key [GET encoding offset ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
-		Run: handleBitField, Summary: "Reads whole numbers of some bits each.",
+		Run: handleBitField, Summary: "Reads integers of arbitrary width within a string.",
 	},
 	{
 		Name: "bitop", Syntax: "AND | OR | XOR | NOT destkey key [key ...]", Arity: -4, Flags: command.Writes | command.RunsAtHome,
-		Keys: command.KeySpec{First: 2, Last: -1, Step: 1}, Run: handleBitOp, Summary: "Stores what becomes of the bits of values.",
+		Keys: command.KeySpec{First: 2, Last: -1, Step: 1}, Run: handleBitOp,
+		Summary: "Combines strings with a bitwise operation and stores the result.",
 	},
 	{
 		Name: "bitpos", Syntax: "key bit [start [end [BYTE | BIT]]]", Arity: -3, Flags: command.Reads, Keys: command.OneKey, Run: handleBitPos,
-		Summary: "Returns the place of the first bit that is set, or is not.",
+		Summary: "Returns the position of the first bit with the given value.",
 	},
 	{
 		Name: "getbit", Syntax: "key offset", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleGetBit,
@@ -44,7 +45,7 @@ var BitCommands = []command.Spec{
 	},
 	{
 		Name: "setbit", Syntax: "key offset value", Arity: 4, Flags: command.Writes | command.RunsAtHome, Keys: command.OneKey, Run: handleSetBit,
-		Summary: "Sets a bit, and returns what it was.",
+		Summary: "Sets a bit and returns its old value.",
 	},
 }
 

@@ -12,11 +12,11 @@ var HashCommands = []command.Spec{
 	{
 		Name: "hdel", Syntax: "key field [field ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return removeNamedItems(c, kv.ItemHash) },
-		Summary: "Removes fields, and returns how many there were.",
+		Summary: "Removes fields and returns how many existed.",
 	},
 	{
 		Name: "hexists", Syntax: "key field", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleHExists,
-		Summary: "Returns whether there is a field.",
+		Summary: "Reports whether a field exists.",
 	},
 	{
 		Name: "hget", Syntax: "key field", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleHGet,
@@ -29,12 +29,12 @@ var HashCommands = []command.Spec{
 	},
 	{
 		Name: "hincrby", Syntax: "key field increment", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleHIncrBy,
-		Summary: "Adds to the whole number of a field.",
+		Summary: "Increments the integer value of a field.",
 		Differs: noteIntegerRange,
 	},
 	{
 		Name: "hincrbyfloat", Syntax: "key field increment", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey,
-		Run: handleHIncrByFloat, Summary: "Adds to the number of a field.", Differs: noteFloats,
+		Run: handleHIncrByFloat, Summary: "Increments the floating-point value of a field.", Differs: noteFloats,
 	},
 	{
 		Name: "hkeys", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleHKeys,
@@ -43,7 +43,7 @@ var HashCommands = []command.Spec{
 	{
 		Name: "hlen", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return writeItemCount(c, kv.ItemHash) },
-		Summary: "Returns how many fields there are.",
+		Summary: "Returns the number of fields.",
 	},
 	{
 		Name: "hmget", Syntax: "key field [field ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleHMGet,
@@ -60,7 +60,7 @@ var HashCommands = []command.Spec{
 	},
 	{
 		Name: "hscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleHScan, Summary: "Returns some fields, and a cursor for the next.",
+		Run: handleHScan, Summary: "Iterates over the fields of a hash.",
 	},
 	{
 		Name: "hset", Syntax: "key field value [field value ...]", Arity: -4, Flags: command.Writes | command.Fast, Keys: command.OneKey,
@@ -68,7 +68,7 @@ var HashCommands = []command.Spec{
 	},
 	{
 		Name: "hsetnx", Syntax: "key field value", Arity: 4, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
-		Run: handleHSetNX, Summary: "Sets a field that does not exist.",
+		Run: handleHSetNX, Summary: "Sets a field only if it does not exist.",
 	},
 	{
 		Name: "hstrlen", Syntax: "key field", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleHStrLen,

@@ -18,10 +18,10 @@ import (
 
 // Differences from Redis, for the table in docs/redis.md.
 const (
-	notePaged        = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
+	notePaged        = "Items are sorted by name. More than 1000 are read in pages, so the result is not a snapshot."
 	noteLinearTime   = "The time grows with the number of items."
-	noteIntegerRange = "Whole numbers go to 2^59 either way."
-	noteFloats       = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
+	noteIntegerRange = "Integers range from -2^59 to 2^59."
+	noteFloats       = "Numbers are 64-bit floats: 1.1 plus 2.2 is 3.3000000000000003."
 )
 
 // storedItem returns the item under which a field or member is stored.
@@ -270,7 +270,7 @@ const samplesPerRequest = 8
 func sampleSlice[T any](all []T, count int64) ([]T, error) {
 	switch {
 	case count < -maxSampleSize:
-		return nil, proto.Errorf("value is out of range: at most %d at once", maxSampleSize)
+		return nil, proto.Errorf("value is out of range: at most %d items per command", maxSampleSize)
 	case len(all) == 0:
 		return nil, nil
 	case count < 0:

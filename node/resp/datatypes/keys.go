@@ -25,17 +25,17 @@ var KeyCommands = []command.Spec{
 	},
 	{
 		Name: "del", Syntax: "key [key ...]", Arity: -2, Flags: command.Writes, Keys: command.AllKeys, Run: handleDel,
-		Summary: "Deletes keys, with all that stands under them.",
+		Summary: "Deletes keys of any type.",
 	},
 	{
 		Name: "exists", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleExists,
-		Summary: "Counts those of the keys that exist.",
+		Summary: "Counts how many of the keys exist.",
 	},
-	expireCommand("expire", "seconds", "EX", "Lets a key end after some time."),
-	expireCommand("expireat", "unix-time-seconds", "EXAT", "Lets a key end at a time."),
+	expireCommand("expire", "seconds", "EX", "Sets the time to live of a key in seconds."),
+	expireCommand("expireat", "unix-time-seconds", "EXAT", "Sets the expiry of a key in Unix seconds."),
 	{
 		Name: "expiretime", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1000, true),
-		Summary: "Returns when a key ends, in Unix seconds.", Differs: noteMaxExpiry,
+		Summary: "Returns the expiry of a key in Unix seconds.", Differs: noteMaxExpiry,
 	},
 	{
 		Name: "keys", Syntax: "pattern", Arity: 2, Flags: command.Reads | command.ScansKeys, Run: handleKeys,
@@ -43,33 +43,33 @@ var KeyCommands = []command.Spec{
 	},
 	{
 		Name: "persist", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
-		Run: handlePersist, Summary: "Takes the end of a key away.",
+		Run: handlePersist, Summary: "Removes the expiry of a key.",
 	},
-	expireCommand("pexpire", "milliseconds", "PX", "Lets a key end after some time."),
-	expireCommand("pexpireat", "unix-time-milliseconds", "PXAT", "Lets a key end at a time."),
+	expireCommand("pexpire", "milliseconds", "PX", "Sets the time to live of a key in milliseconds."),
+	expireCommand("pexpireat", "unix-time-milliseconds", "PXAT", "Sets the expiry of a key in Unix milliseconds."),
 	{
 		Name: "pexpiretime", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1, true),
-		Summary: "Returns when a key ends, in Unix milliseconds.", Differs: noteMaxExpiry,
+		Summary: "Returns the expiry of a key in Unix milliseconds.", Differs: noteMaxExpiry,
 	},
 	{
 		Name: "pttl", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1, false),
-		Summary: "Returns how many milliseconds a key has left.",
+		Summary: "Returns the remaining time to live of a key in milliseconds.",
 	},
 	{
 		Name: "randomkey", Arity: 1, Flags: command.Reads | command.ScansKeys, Run: handleRandomKey,
-		Summary: "Returns a key.", Differs: "Some keys are likelier than others.",
+		Summary: "Returns a random key.", Differs: "The choice is not uniform.",
 	},
 	{
 		Name: "scan", Syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", Arity: -2, Flags: command.Reads | command.ScansKeys,
-		Run: handleScan, Summary: "Lists the keys step by step.", Differs: "A cursor is valid at every node, for an hour.",
+		Run: handleScan, Summary: "Iterates over the keys of the database.", Differs: "A cursor is valid on every node for one hour.",
 	},
 	{
 		Name: "touch", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleExists,
-		Summary: "Counts those of the keys that exist.",
+		Summary: "Counts how many of the keys exist.",
 	},
 	{
 		Name: "ttl", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1000, false),
-		Summary: "Returns how many seconds a key has left.",
+		Summary: "Returns the remaining time to live of a key in seconds.",
 	},
 	{
 		Name: "type", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleType,
@@ -78,7 +78,7 @@ var KeyCommands = []command.Spec{
 	},
 	{
 		Name: "unlink", Syntax: "key [key ...]", Arity: -2, Flags: command.Writes, Keys: command.AllKeys, Run: handleDel,
-		Summary: "Deletes keys, with all that stands under them.",
+		Summary: "Deletes keys of any type.",
 	},
 }
 

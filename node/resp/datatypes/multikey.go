@@ -18,19 +18,19 @@ const storeFlags = command.Writes | command.RunsAtHome
 var MultiKeyCommands = []command.Spec{
 	{
 		Name: "copy", Syntax: "source destination [REPLACE]", Arity: -3, Flags: command.Writes | command.RunsAtHome, Keys: command.TwoKeys,
-		Run: handleCopy, Summary: "Copies a key, with all that stands under it.",
+		Run: handleCopy, Summary: "Copies a key of any type.",
 	},
 	{
 		Name: "msetnx", Syntax: "key value [key value ...]", Arity: -3, Flags: command.Writes | command.RunsAtHome,
-		Keys: command.KeySpec{First: 1, Last: -1, Step: 2}, Run: handleMSetNX, Summary: "Sets values of several keys, if none of them exists.",
+		Keys: command.KeySpec{First: 1, Last: -1, Step: 2}, Run: handleMSetNX, Summary: "Sets several keys only if none of them exists.",
 	},
 	{
 		Name: "rename", Syntax: "key newkey", Arity: 3, Flags: command.Writes | command.RunsAtHome, Keys: command.TwoKeys, Run: handleRename,
-		Summary: "Gives a key another name, in place of what had that.",
+		Summary: "Renames a key, replacing the destination.",
 	},
 	{
 		Name: "renamenx", Syntax: "key newkey", Arity: 3, Flags: command.Writes | command.RunsAtHome | command.Fast, Keys: command.TwoKeys,
-		Run: handleRename, Summary: "Gives a key another name that no key has.",
+		Run: handleRename, Summary: "Renames a key only if the destination does not exist.",
 	},
 	{
 		Name: "sdiffstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: command.AllKeys,

@@ -11,11 +11,11 @@ import (
 
 // MemoryCommand is the table entry of MEMORY.
 var MemoryCommand = command.Spec{
-	Name: "memory", Arity: -2, Summary: "Is about memory.",
+	Name: "memory", Arity: -2, Summary: "Reports memory usage.",
 	Subcommands: []command.Spec{
 		{
 			Name: "usage", Syntax: "key [SAMPLES count]", Arity: -3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},
-			Run: handleMemoryUsage, Summary: "Returns about how many bytes a key takes.",
+			Run: handleMemoryUsage, Summary: "Returns the approximate size of a key in bytes.",
 		},
 		command.HelpSubcommand(),
 	},
@@ -23,11 +23,11 @@ var MemoryCommand = command.Spec{
 
 // ObjectCommand is the table entry of OBJECT.
 var ObjectCommand = command.Spec{
-	Name: "object", Arity: -2, Summary: "Is about how keys are stored.",
+	Name: "object", Arity: -2, Summary: "Describes how keys are stored.",
 	Subcommands: []command.Spec{
 		{
 			Name: "encoding", Syntax: "key", Arity: 3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},
-			Run: handleObjectEncoding, Summary: "Returns how a Redis would store the key.",
+			Run: handleObjectEncoding, Summary: "Returns the encoding that Redis would use for the key.",
 		},
 		{
 			Name: "refcount", Syntax: "key", Arity: 3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},

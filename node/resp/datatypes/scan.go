@@ -60,7 +60,7 @@ func loadCursor(c *command.Call, i int, of string) (string, error) {
 		return "", nil
 	}
 	if c.InProcedure {
-		return "", proto.Errorf("invalid cursor: a script is shown all at once, by the cursor 0")
+		return "", proto.Errorf("invalid cursor: a script must use the cursor 0, which returns all results")
 	}
 	got, err := c.Store().Look(c.Ctx, coordinator.Look{Key: cursorKey(n)})
 	if err != nil {
@@ -70,7 +70,7 @@ func loadCursor(c *command.Call, i int, of string) (string, error) {
 	if place := string(got.Own.Data); got.Own.There && len(place) > len(begin) && place[:len(begin)] == begin {
 		return place[len(begin):], nil
 	}
-	return "", proto.Errorf("invalid cursor: it is of another scan, or older than an hour: begin again with 0")
+	return "", proto.Errorf("invalid cursor: it belongs to another scan or is older than an hour: start again with 0")
 }
 
 // scanOptions holds the options of SCAN, HSCAN, SSCAN and ZSCAN.

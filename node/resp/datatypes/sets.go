@@ -21,7 +21,7 @@ var SetCommands = []command.Spec{
 	{
 		Name: "scard", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return writeItemCount(c, kv.ItemSet) },
-		Summary: "Returns how many members there are.",
+		Summary: "Returns the number of members.",
 	},
 	{
 		Name: "sdiff", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(subtractSets),
@@ -38,7 +38,7 @@ var SetCommands = []command.Spec{
 	},
 	{
 		Name: "sismember", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleSIsMember,
-		Summary: "Returns whether there is a member.",
+		Summary: "Reports whether a member exists.",
 	},
 	{
 		Name: "smembers", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleSMembers,
@@ -46,7 +46,7 @@ var SetCommands = []command.Spec{
 	},
 	{
 		Name: "smismember", Syntax: "key member [member ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey,
-		Run: handleSMIsMember, Summary: "Returns for each member whether it is there.",
+		Run: handleSMIsMember, Summary: "Reports for each member whether it exists.",
 	},
 	{
 		Name: "spop", Syntax: "key [count]", Arity: -2, Flags: command.Writes | command.RunsAtHome, Keys: command.OneKey, Run: handleSPop,
@@ -59,11 +59,11 @@ var SetCommands = []command.Spec{
 	{
 		Name: "srem", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return removeNamedItems(c, kv.ItemSet) },
-		Summary: "Removes members, and returns how many there were.",
+		Summary: "Removes members and returns how many existed.",
 	},
 	{
 		Name: "sscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleSScan, Summary: "Returns some members, and a cursor for the next.",
+		Run: handleSScan, Summary: "Iterates over the members of a set.",
 	},
 	{
 		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(uniteSets),

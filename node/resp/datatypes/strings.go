@@ -22,11 +22,11 @@ var StringCommands = []command.Spec{
 	},
 	{
 		Name: "decr", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(-1, false),
-		Summary: "Subtracts 1 from the number of a key.",
+		Summary: "Decrements the integer value of a key by 1.",
 	},
 	{
 		Name: "decrby", Syntax: "key decrement", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(-1, true),
-		Summary: "Subtracts from the number of a key.",
+		Summary: "Decrements the integer value of a key.",
 	},
 	{
 		Name: "get", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleGet,
@@ -38,7 +38,7 @@ var StringCommands = []command.Spec{
 	},
 	{
 		Name: "getex", Syntax: getexSyntax, Arity: -2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleGetEx,
-		Summary: "Returns the value of a key, and says when it ends.",
+		Summary: "Returns the value of a key and changes its expiry.",
 	},
 	{
 		Name: "getrange", Syntax: "key start end", Arity: 4, Flags: command.Reads, Keys: command.OneKey, Run: handleGetRange,
@@ -46,20 +46,20 @@ var StringCommands = []command.Spec{
 	},
 	{
 		Name: "getset", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
-		Run: handleGetSet, Summary: "Sets the value of a key, and returns the one before.",
+		Run: handleGetSet, Summary: "Sets the value of a key and returns the old value.",
 	},
 	{
 		Name: "incr", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(1, false),
-		Summary: "Adds 1 to the number of a key.",
+		Summary: "Increments the integer value of a key by 1.",
 		Differs: noteIntegerRange,
 	},
 	{
 		Name: "incrby", Syntax: "key increment", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(1, true),
-		Summary: "Adds to the number of a key.",
+		Summary: "Increments the integer value of a key.",
 	},
 	{
 		Name: "incrbyfloat", Syntax: "key increment", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
-		Run: handleIncrByFloat, Summary: "Adds to the number of a key, which may have a fraction.", Differs: noteFloats,
+		Run: handleIncrByFloat, Summary: "Increments the floating-point value of a key.", Differs: noteFloats,
 	},
 	{
 		Name: "mget", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleMGet,
@@ -67,23 +67,23 @@ var StringCommands = []command.Spec{
 	},
 	{
 		Name: "mset", Syntax: "key value [key value ...]", Arity: -3, Flags: command.Writes, Keys: command.KeySpec{First: 1, Last: -1, Step: 2},
-		Run: handleMSet, Summary: "Sets the values of keys.", Differs: "Keys of several groups are set separately.",
+		Run: handleMSet, Summary: "Sets the values of keys.", Differs: "Keys in different groups are not set atomically.",
 	},
 	{
 		Name: "psetex", Syntax: "key milliseconds value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: setexHandler("PX"),
-		Summary: "Sets the value of a key for some time.",
+		Summary: "Sets the value of a key with a time to live in milliseconds.",
 	},
 	{
 		Name: "set", Syntax: setSyntax, Arity: -3, Flags: command.Writes, Keys: command.OneKey, Run: handleSet,
-		Summary: "Sets the value of a key, whatever it held.",
+		Summary: "Sets the value of a key, replacing data of any type.",
 	},
 	{
 		Name: "setex", Syntax: "key seconds value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: setexHandler("EX"),
-		Summary: "Sets the value of a key for some time.",
+		Summary: "Sets the value of a key with a time to live in seconds.",
 	},
 	{
 		Name: "setnx", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
-		Run: handleSetNX, Summary: "Sets the value of a key that does not exist.",
+		Run: handleSetNX, Summary: "Sets the value of a key only if it does not exist.",
 	},
 	{
 		Name: "setrange", Syntax: "key offset value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: handleSetRange,

@@ -15,22 +15,22 @@ var SortedSetPopCommands = []command.Spec{
 	{
 		Name: "bzmpop", Syntax: "timeout numkeys key [key ...] MIN | MAX [COUNT count]", Arity: -5, Flags: blockingPopFlags,
 		Keys: command.KeySpec{CountAt: 2}, Run: zmpopHandler(2), Blocking: &command.Blocking{Kind: kv.ItemZSet, TimeoutAt: 1},
-		Summary: "Removes members with the lowest or highest scores, and returns them. Waits if there are none.", Differs: command.BlockingNote,
+		Summary: "Pops members from the first non-empty sorted set. Blocks if all are empty.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "bzpopmax", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingPopFlags | command.Fast, Keys: command.AllButLast,
 		Run: bzpopHandler(true), Blocking: &command.Blocking{Kind: kv.ItemZSet, TimeoutAt: -1},
-		Summary: "Removes the member with the highest score, and returns it. Waits if there is none.", Differs: command.BlockingNote,
+		Summary: "Pops the member with the highest score. Blocks if all sorted sets are empty.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "bzpopmin", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingPopFlags | command.Fast, Keys: command.AllButLast,
 		Run: bzpopHandler(false), Blocking: &command.Blocking{Kind: kv.ItemZSet, TimeoutAt: -1},
-		Summary: "Removes the member with the lowest score, and returns it. Waits if there is none.", Differs: command.BlockingNote,
+		Summary: "Pops the member with the lowest score. Blocks if all sorted sets are empty.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "zmpop", Syntax: "numkeys key [key ...] MIN | MAX [COUNT count]", Arity: -4, Flags: command.Writes | command.RunsAtHome,
 		Keys: command.CountedKeys, Run: zmpopHandler(1),
-		Summary: "Removes members with the lowest or highest scores of the first sorted set that has some, and returns them.",
+		Summary: "Pops the members with the lowest or highest scores from the first non-empty sorted set.",
 	},
 }
 

@@ -25,7 +25,7 @@ var SortedSetCommands = []command.Spec{
 	{
 		Name: "zcard", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return writeItemCount(c, kv.ItemZSet) },
-		Summary: "Returns how many members there are.",
+		Summary: "Returns the number of members.",
 	},
 	{
 		Name: "zcount", Syntax: "key min max", Arity: 4, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zcountHandler(byScore),
@@ -37,7 +37,7 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zincrby", Syntax: "key increment member", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleZIncrBy,
-		Summary: "Adds to the score of a member.",
+		Summary: "Increments the score of a member.",
 	},
 	{
 		Name: "zinter", Syntax: combinedSyntax, Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZInter,
@@ -84,12 +84,12 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zrank", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zrankHandler(false),
-		Summary: "Returns how many members have a lower score.",
+		Summary: "Returns the rank of a member in ascending order of score.",
 	},
 	{
 		Name: "zrem", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
 		Run:     func(c *command.Call) error { return removeNamedItems(c, kv.ItemZSet) },
-		Summary: "Removes members, and returns how many there were.",
+		Summary: "Removes members and returns how many existed.",
 	},
 	{
 		Name: "zremrangebylex", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byName),
@@ -120,11 +120,11 @@ var SortedSetCommands = []command.Spec{
 	},
 	{
 		Name: "zrevrank", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zrankHandler(true),
-		Summary: "Returns how many members have a higher score.",
+		Summary: "Returns the rank of a member in descending order of score.",
 	},
 	{
 		Name: "zscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
-		Run: handleZScan, Summary: "Returns some members, and a cursor for the next.",
+		Run: handleZScan, Summary: "Iterates over the members of a sorted set.",
 	},
 	{
 		Name: "zscore", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleZScore,

@@ -64,7 +64,7 @@ func DecodeWaitStatus(b []byte) (s WaitStatus, ok bool) {
 	return s, rd.Close() == nil
 }
 
-const errTooManyBlocked = proto.Error("TRYAGAIN too many clients wait at the home of the key")
+const errTooManyBlocked = proto.Error("TRYAGAIN too many clients are blocked at the key's home node")
 
 // runBlocking runs one attempt of a blocking command, and queues the client if there is no data for it. The
 // key cannot change meanwhile, so no wake-up is missed. If failed is true, the changes must be discarded.

@@ -160,7 +160,7 @@ func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err
 		}
 	}
 	return k, &kv.Error{Code: kv.CodeOverloaded, Message: fmt.Sprintf(
-		"%v is read in parts, being larger than %d MiB, and changed each time in between: copy it when clients write less", key, maxReadBytes>>20)}
+		"%v is larger than %d MiB and kept changing while it was read in parts: copy it when there are fewer writes", key, maxReadBytes>>20)}
 }
 
 // readOnce reads the contents of a key in parts, and reports whether the key stayed the same meanwhile.

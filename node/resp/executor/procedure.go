@@ -32,12 +32,12 @@ func (p Procedure) Encode() []byte {
 const (
 	ProcWatch = "\x00watch" // returns digests of the states of the keys that are its arguments
 	ProcExec  = "\x00exec"  // runs a transaction; takes the encoded watch set, or nothing, and the encoded commands
-	procRead  = "\x00read"  // with the name of a key: see [execution.runRead]
+	procRead  = "\x00read"  // reads the contents of a key; see runRead
 	procWrite = "\x00write" // applies operations to a key; see runWrite
 )
 
+// Limits for decoding a procedure.
 const (
-	// Limits for decoding a procedure.
 	maxProcedureArgs  = 1 << 20
 	MaxProcedureBytes = 1 << 28
 )

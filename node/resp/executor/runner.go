@@ -232,7 +232,9 @@ func isClusterError(err error) bool {
 }
 
 // RequestErrorCodes are the error codes that blame the command rather than the cluster.
-var RequestErrorCodes = []kv.Code{kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind}
+var RequestErrorCodes = []kv.Code{
+	kv.CodeBadRequest, kv.CodePrecondition, kv.CodeTooLarge, kv.CodeNotNumber, kv.CodeNotFound, kv.CodeWrongKind,
+}
 
 // runClear runs one round of [command.ProcClear].
 func (e *execution) runClear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {

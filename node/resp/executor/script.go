@@ -128,7 +128,8 @@ func (c *scriptHost) Allows(args [][]byte) (known, allowed bool) {
 // rejectionReason returns why the script may not call a command, or the empty string if it may.
 func (c *scriptHost) rejectionReason(cmd *command.Spec) string {
 	switch {
-	case cmd.Flags&(command.NoScript|command.ChangesSession) != 0 || cmd.Flags&(command.Reads|command.Writes) == 0 && !slices.Contains(keylessScriptCommands, cmd.Name):
+	case cmd.Flags&(command.NoScript|command.ChangesSession) != 0,
+		cmd.Flags&(command.Reads|command.Writes) == 0 && !slices.Contains(keylessScriptCommands, cmd.Name):
 		return "This Redis command is not allowed from script"
 	case cmd.Flags&command.Writes != 0 && c.readOnly:
 		return "Write commands are not allowed from read-only scripts."

@@ -51,7 +51,7 @@ func decodeInSeries(word, previous []byte) (Procedure, error) {
 }
 
 // errNextStep defers a series to the next batch of procedures.
-var errNextStep = errors.New("the step has no room for the series")
+var errNextStep = errors.New("the series does not fit into the current commit")
 
 // runSeries runs as many commands as fit into the current commit. It stops before a command that fails. The
 // client's node then runs that command on its own, in several writes if it is too large for one.

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/queues"
 )
 
-// procedureSession is the [Session] of one command in a procedure. All reads and writes go to the procedure's write
+// procedureSession is the [command.Session] of one command in a procedure. All reads and writes go to the procedure's write
 // buffer, which only one goroutine may use.
 type procedureSession struct {
 	call command.Call
@@ -18,8 +18,6 @@ type procedureSession struct {
 }
 
 var errNestedProcedure = errors.New("a procedure cannot forward a command to another home")
-
-// The following methods implement [Session].
 
 func (s *procedureSession) Bucket() string { return s.exec.bucket }
 

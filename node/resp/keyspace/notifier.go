@@ -163,7 +163,7 @@ func (n *Notifier) stopIfUnused(r *databaseWatch) bool {
 }
 
 var (
-	errNoSubscribers = errors.New("nobody listens any more")
+	errNoSubscribers = errors.New("no subscribers are left")
 	errWatchAgain    = errors.New("the watch must start again")
 )
 

@@ -25,8 +25,8 @@ const (
 	ErrNotInteger  = Error("ERR value is not an integer or out of range")
 	ErrNotFloat    = Error("ERR value is not a valid float")
 	ErrInfinite    = Error("ERR increment would produce NaN or Infinity")
-	ErrOutOfMemory = Error("OOM the node holds as much for clients of Redis as redis-memory allows: try again in a moment")
-	ErrOverflow    = Error("ERR increment or decrement would overflow: numbers go to 2^59 either way")
+	ErrOutOfMemory = Error("OOM Redis clients on this node have reached the redis-memory limit: try again shortly")
+	ErrOverflow    = Error("ERR increment or decrement would overflow: the range is -2^59 to 2^59")
 )
 
 // errorText returns the text of the error reply for err.
@@ -44,10 +44,10 @@ func errorText(err error) string {
 		return ErrorPrefix(e) + " " + e.Message
 	}
 	if errors.Is(err, context.Canceled) {
-		return "LOADING the node is shutting down: ask another"
+		return "LOADING the node is shutting down: use another node"
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
-		return ErrorPrefix(&kv.Error{Outcome: kv.Unknown}) + " the command was not finished in time"
+		return ErrorPrefix(&kv.Error{Outcome: kv.Unknown}) + " the command did not finish in time"
 	}
 	return "ERR " + err.Error()
 }
@@ -56,7 +56,7 @@ func errorText(err error) string {
 // because Redis clients automatically retry after LOADING and TRYAGAIN.
 func ErrorPrefix(e *kv.Error) string {
 	if e.Outcome == kv.Unknown {
-		return "TIMEOUT the outcome is unknown, it may have been done:"
+		return "TIMEOUT the outcome is unknown, the command may have been applied:"
 	}
 	switch e.Code {
 	case kv.CodeQuorumUnreached:

@@ -36,14 +36,14 @@ func TestMatch(t *testing.T) {
 		{"a/b*", "a/b/c", true},
 	} {
 		if got := Match([]byte(tt.pattern), []byte(tt.name)); got != tt.want {
-			t.Errorf("%q, %q: %v", tt.pattern, tt.name, got)
+			t.Errorf("Match(%q, %q) = %v", tt.pattern, tt.name, got)
 		}
 		if begin := LiteralPrefix([]byte(tt.pattern)); tt.want && !strings.HasPrefix(tt.name, begin) {
-			t.Errorf("%q begins with %q", tt.pattern, begin)
+			t.Errorf("LiteralPrefix(%q) = %q, which is not a prefix of a matching name", tt.pattern, begin)
 		}
 	}
 	if got := LiteralPrefix([]byte(`user:\*:*`)); got != "user:*:" {
-		t.Errorf("%q", got)
+		t.Errorf("LiteralPrefix of an escaped star = %q, want %q", got, "user:*:")
 	}
 }
 

@@ -94,7 +94,7 @@ func (p *Parser) readCommandHeader(b []byte) (bool, error) {
 	}
 	p.ArgsLeft, p.argLength = n, unknownLength
 	if n > p.Limits.Args {
-		p.rejectf("a command has at most %d arguments here, this one has %d", p.Limits.Args, n)
+		p.rejectf("too many arguments: at most %d are allowed, but the command has %d", p.Limits.Args, n)
 	}
 	return true, nil
 }
@@ -118,7 +118,7 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 			return false, protocolError("invalid bulk length")
 		}
 		if p.argLength = n; n > p.Limits.ArgBytes || p.size+n > p.Limits.CommandBytes {
-			p.rejectf("an argument has at most %d bytes here, and a command %d: part the value over several keys",
+			p.rejectf("an argument may have at most %d bytes, and a command %d: split the value over several keys",
 				p.Limits.ArgBytes, p.Limits.CommandBytes)
 		}
 	}
@@ -130,7 +130,7 @@ func (p *Parser) readArgument(b []byte) (bool, error) {
 		return false, nil
 	}
 	if b[end] != '\r' || b[end+1] != '\n' {
-		return false, protocolError("an argument is longer than its length")
+		return false, protocolError("an argument is longer than its declared length")
 	}
 	p.Spans = append(p.Spans, Span{p.Pos, end})
 	p.Pos, p.size = end+2, p.size+p.argLength

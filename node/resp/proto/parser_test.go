@@ -51,9 +51,9 @@ func TestParser(t *testing.T) {
 		want       []string
 	}{
 		{"two commands", "*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPING\r\n", generousLimits, []string{`"GET" "a"`, `"PING"`}},
-		{"any bytes", "*1\r\n$4\r\n\r\n\x00*\r\n", generousLimits, []string{`"\r\n\x00*"`}},
-		{"nothing asked", "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n", generousLimits, []string{`""`}},
-		{"typed by hand", "set a \"b c\" 'd'\r\n  PING  \n", generousLimits, []string{`"set" "a" "b c" "d"`, `"PING"`}},
+		{"binary argument", "*1\r\n$4\r\n\r\n\x00*\r\n", generousLimits, []string{`"\r\n\x00*"`}},
+		{"empty commands", "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n", generousLimits, []string{`""`}},
+		{"inline commands", "set a \"b c\" 'd'\r\n  PING  \n", generousLimits, []string{`"set" "a" "b c" "d"`, `"PING"`}},
 		{"unbalanced quotes", "set a \"b\r\n", generousLimits, []string{"Protocol error: unbalanced quotes in request"}},
 		{"an endless line", strings.Repeat("a", maxLine+2), generousLimits, []string{"Protocol error: too big a request line"}},
 		{"no length", "*x\r\n", generousLimits, []string{"Protocol error: invalid multibulk length"}},
@@ -62,14 +62,17 @@ func TestParser(t *testing.T) {
 		{"a huge length", "*1\r\n$9223372036854775807\r\n", generousLimits, []string{"Protocol error: invalid bulk length"}},
 		{"a negative length", "*1\r\n$-1\r\n", generousLimits, []string{"Protocol error: invalid bulk length"}},
 		{"no argument", "*1\r\n:1\r\n", generousLimits, []string{"Protocol error: expected '$', got ':'"}},
-		{"longer than its length", "*1\r\n$1\r\nabc\r\n", generousLimits, []string{"Protocol error: an argument is longer than its length"}},
+		{
+			"longer than its length", "*1\r\n$1\r\nabc\r\n", generousLimits,
+			[]string{"Protocol error: an argument is longer than its declared length"},
+		},
 		{
 			"too long an argument", "*2\r\n$3\r\nGET\r\n$5\r\nabcde\r\n*1\r\n$4\r\nPING\r\n", few,
-			[]string{"ERR an argument has at most 4 bytes here, and a command 6: part the value over several keys", `"PING"`},
+			[]string{"ERR an argument may have at most 4 bytes, and a command 6: split the value over several keys", `"PING"`},
 		},
 		{
 			"too many arguments", "*4\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n$1\r\nd\r\n*1\r\n$4\r\nPING\r\n", few,
-			[]string{"ERR a command has at most 3 arguments here, this one has 4", `"PING"`},
+			[]string{"ERR too many arguments: at most 3 are allowed, but the command has 4", `"PING"`},
 		},
 	} {
 		for _, piece := range []int{1, 2, 7, 1 << 20} {
@@ -89,7 +92,7 @@ func FuzzParser(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text []byte, piece int) {
 		whole := parseInPieces(string(text), len(text)+1, generousLimits)
 		if parts := parseInPieces(string(text), max(1, piece), generousLimits); !equalStrings(whole, parts) {
-			t.Errorf("whole %q, in parts %q", whole, parts)
+			t.Errorf("parsed at once: %q; parsed in pieces: %q", whole, parts)
 		}
 	})
 }
@@ -105,6 +108,6 @@ func TestParserDoesNotAllocate(t *testing.T) {
 		}
 	})
 	if n != 0 {
-		t.Errorf("%v allocations for a command", n)
+		t.Errorf("parsing a command made %v allocations, want 0", n)
 	}
 }

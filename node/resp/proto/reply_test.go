@@ -10,6 +10,6 @@ func TestRepliesStayOneLine(t *testing.T) {
 	var r Reply
 	r.WriteError(errors.New("two\r\nlines"))
 	if !bytes.Equal(r.Buf, []byte("-ERR two  lines\r\n")) {
-		t.Errorf("%q", r.Buf)
+		t.Errorf("reply = %q, want one line", r.Buf)
 	}
 }

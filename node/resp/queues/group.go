@@ -185,7 +185,8 @@ func (g *consumerGroup) touchConsumer(name string) (*consumer, error) {
 	i, who := g.findConsumer(name)
 	if who == nil {
 		if len(g.encodeMetadata())+len(name) > maxConsumerBytes {
-			return nil, proto.Errorf("the consumers of the group take %d KiB: remove unused ones with XGROUP DELCONSUMER", maxConsumerBytes>>10)
+			return nil, proto.Errorf("the group's consumers exceed the limit of %d KiB: remove unused ones with XGROUP DELCONSUMER",
+				maxConsumerBytes>>10)
 		}
 		who = &consumer{name: name}
 		for _, other := range g.consumers {

@@ -17,20 +17,20 @@ import (
 var ConsumerGroupCommands = []command.Spec{
 	{
 		Name: "xack", Syntax: "key group id [id ...]", Arity: -4, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXAck,
-		Summary: "Acknowledges pending entries, and returns their number.",
+		Summary: "Acknowledges pending entries and returns their number.",
 	},
 	{
 		Name: "xautoclaim", Syntax: "key group consumer min-idle-time start [COUNT count] [JUSTID]", Arity: -6, Flags: writeFlags | command.Fast,
-		Keys: command.OneKey, Run: handleXAutoClaim, Summary: "Gives idle pending entries to a consumer.", Differs: noteDeliveryLimit,
+		Keys: command.OneKey, Run: handleXAutoClaim, Summary: "Transfers idle pending entries to a consumer.", Differs: noteDeliveryLimit,
 	},
 	{
 		Name: "xclaim", Arity: -6, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXClaim,
 		Syntax:  "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
-		Summary: "Gives the named pending entries to a consumer.",
+		Summary: "Transfers the given pending entries to a consumer.",
 	},
 	{
 		Name: "xgroup", Syntax: "subcommand", Arity: -2, Summary: "Manages consumer groups.",
-		Differs: "The name of a group has 1000 bytes at most, and all consumers of a group take 128 KiB at most.",
+		Differs: "A group's name is limited to 1000 bytes, and its list of consumers to 128 KiB.",
 		Subcommands: []command.Spec{
 			{
 				Name: "create", Syntax: "key group id | $ [MKSTREAM] [ENTRIESREAD entries-read]", Arity: -5, Flags: writeFlags, Keys: command.SecondKey,
@@ -62,12 +62,12 @@ var ConsumerGroupCommands = []command.Spec{
 	{
 		Name: "xreadgroup", Syntax: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
 		Arity: -7, Flags: writeFlags, Keys: command.StreamKeys, Run: handleXRead, Blocking: &command.Blocking{Kind: kv.ItemStream},
-		Summary: "Delivers new entries to a consumer, or its pending ones again. With BLOCK it waits for new entries.",
+		Summary: "Delivers new or pending entries to a consumer. With BLOCK, waits for new entries.",
 		Differs: noteDeliveryLimit,
 	},
 }
 
-const noteDeliveryLimit = "One command returns 10,000 entries of a stream at most. See [below](#consumer-groups)."
+const noteDeliveryLimit = "One command returns at most 10,000 entries per stream. See [below](#consumer-groups)."
 
 const errGroupNeedsKey = proto.Error("ERR The XGROUP subcommand requires the key to exist. " +
 	"Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.")
@@ -166,7 +166,7 @@ func handleXGroupCreate(c *command.Call) error {
 	case g != nil:
 		return proto.Error("BUSYGROUP Consumer Group name already exists")
 	case len(name) > maxGroupName:
-		return proto.Errorf("the name of a consumer group has %d bytes at most", maxGroupName)
+		return proto.Errorf("the name of a consumer group is limited to %d bytes", maxGroupName)
 	}
 	if g, err = s.newGroup(name, nil); err != nil {
 		return err

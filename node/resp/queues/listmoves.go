@@ -12,15 +12,15 @@ var ListMoveCommands = []command.Spec{
 	{
 		Name: "lmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT", Arity: 5, Flags: writeFlags,
 		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleLMove,
-		Summary: "Moves an element from an end of a list to an end of another, or of the same.",
+		Summary: "Pops an element from one list and pushes it to another.",
 	},
 	{
 		Name: "lmpop", Syntax: "numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -4, Flags: writeFlags, Keys: command.CountedKeys,
-		Run: lmpopHandler(1), Summary: "Removes elements from an end of the first list that has some, and returns them.",
+		Run: lmpopHandler(1), Summary: "Pops elements from the first non-empty list.",
 	},
 	{
 		Name: "rpoplpush", Syntax: "source destination", Arity: 3, Flags: writeFlags, Keys: command.KeySpec{First: 1, Last: 2, Step: 1},
-		Run: handleRPopLPush, Summary: "Moves the last element of a list before the first of another, or of the same.",
+		Run: handleRPopLPush, Summary: "Moves the last element of one list to the front of another.",
 	},
 }
 
@@ -112,30 +112,30 @@ var BlockingListCommands = []command.Spec{
 		Name: "blmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT timeout", Arity: 6, Flags: blockingFlags,
 		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBLMove,
 		Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 5, Moves: true},
-		Summary:  "Moves an element from an end of a list to an end of another, or of the same. Waits if there is none.",
+		Summary:  "Pops an element from one list and pushes it to another. Blocks if the source is empty.",
 		Differs:  command.BlockingNote,
 	},
 	{
 		Name: "blmpop", Syntax: "timeout numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -5, Flags: blockingFlags,
 		Keys: command.KeySpec{CountAt: 2}, Run: lmpopHandler(2), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 1},
-		Summary: "Removes elements from an end of the first list that has some, and returns them. Waits if none has.",
+		Summary: "Pops elements from the first non-empty list. Blocks if all are empty.",
 		Differs: command.BlockingNote,
 	},
 	{
 		Name: "blpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: command.AllButLast,
 		Run: bpopHandler(chunklist.Front), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: -1},
-		Summary: "Removes the first element of the first list that has some, and returns it. Waits if none has.", Differs: command.BlockingNote,
+		Summary: "Pops the first element of the first non-empty list. Blocks if all are empty.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "brpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: command.AllButLast,
 		Run: bpopHandler(chunklist.Back), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: -1},
-		Summary: "Removes the last element of the first list that has some, and returns it. Waits if none has.", Differs: command.BlockingNote,
+		Summary: "Pops the last element of the first non-empty list. Blocks if all are empty.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "brpoplpush", Syntax: "source destination timeout", Arity: 4, Flags: blockingFlags,
 		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBRPopLPush,
 		Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 3, Moves: true},
-		Summary:  "Moves the last element of a list before the first of another, or of the same. Waits if there is none.",
+		Summary:  "Moves the last element of one list to the front of another. Blocks if the source is empty.",
 		Differs:  command.BlockingNote,
 	},
 }

@@ -23,15 +23,15 @@ const (
 var ListCommands = []command.Spec{
 	{
 		Name: "lindex", Syntax: "key index", Arity: 3, Flags: readFlags, Keys: command.OneKey, Run: handleLIndex,
-		Summary: "Returns the element at a place.",
+		Summary: "Returns the element at an index.",
 	},
 	{
 		Name: "linsert", Syntax: "key BEFORE | AFTER pivot element", Arity: 5, Flags: writeFlags, Keys: command.OneKey, Run: handleLInsert,
-		Summary: "Puts an element beside another.",
+		Summary: "Inserts an element before or after another.",
 	},
 	{
 		Name: "llen", Syntax: "key", Arity: 2, Flags: readFlags | command.Fast, Keys: command.OneKey, Run: handleLLen,
-		Summary: "Returns how many elements there are.",
+		Summary: "Returns the length of a list.",
 	},
 	{
 		Name: "lpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: popHandler(chunklist.Front),
@@ -39,31 +39,31 @@ var ListCommands = []command.Spec{
 	},
 	{
 		Name: "lpos", Syntax: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", Arity: -3, Flags: readFlags, Keys: command.OneKey,
-		Run: handleLPos, Summary: "Returns where an element is.",
+		Run: handleLPos, Summary: "Returns the index of matching elements.",
 	},
 	{
 		Name: "lpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
-		Run: pushHandler(chunklist.Front, true), Summary: "Adds elements before the first.",
+		Run: pushHandler(chunklist.Front, true), Summary: "Prepends elements to a list.",
 	},
 	{
 		Name: "lpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
-		Run: pushHandler(chunklist.Front, false), Summary: "Adds elements before the first, if there is a list.",
+		Run: pushHandler(chunklist.Front, false), Summary: "Prepends elements to a list only if it exists.",
 	},
 	{
 		Name: "lrange", Syntax: "key start stop", Arity: 4, Flags: readFlags, Keys: command.OneKey, Run: handleLRange,
-		Summary: "Returns the elements between two places.",
+		Summary: "Returns a range of elements.",
 	},
 	{
 		Name: "lrem", Syntax: "key count element", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLRem,
-		Summary: "Removes elements that equal one.",
+		Summary: "Removes elements with the given value.",
 	},
 	{
 		Name: "lset", Syntax: "key index element", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLSet,
-		Summary: "Replaces the element at a place.",
+		Summary: "Replaces the element at an index.",
 	},
 	{
 		Name: "ltrim", Syntax: "key start stop", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLTrim,
-		Summary: "Removes all elements but those between two places.",
+		Summary: "Removes all elements outside a range.",
 	},
 	{
 		Name: "rpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: popHandler(chunklist.Back),
@@ -71,11 +71,11 @@ var ListCommands = []command.Spec{
 	},
 	{
 		Name: "rpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
-		Run: pushHandler(chunklist.Back, true), Summary: "Adds elements behind the last.",
+		Run: pushHandler(chunklist.Back, true), Summary: "Appends elements to a list.",
 	},
 	{
 		Name: "rpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
-		Run: pushHandler(chunklist.Back, false), Summary: "Adds elements behind the last, if there is a list.",
+		Run: pushHandler(chunklist.Back, false), Summary: "Appends elements to a list only if it exists.",
 	},
 }
 

@@ -20,7 +20,7 @@ var StreamCommands = []command.Spec{
 	},
 	{
 		Name: "xdel", Syntax: "key id [id ...]", Arity: -3, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXDel,
-		Summary: "Removes entries, and returns how many there were.",
+		Summary: "Removes entries and returns how many existed.",
 	},
 	{
 		Name: "xinfo", Syntax: "subcommand", Arity: -2, Summary: "Describes a stream.",
@@ -42,7 +42,7 @@ var StreamCommands = []command.Spec{
 	},
 	{
 		Name: "xlen", Syntax: "key", Arity: 2, Flags: readFlags | command.Fast, Keys: command.OneKey, Run: handleXLen,
-		Summary: "Returns how many entries there are.",
+		Summary: "Returns the number of entries.",
 	},
 	{
 		Name: "xrange", Syntax: "key start end [COUNT count]", Arity: -4, Flags: readFlags, Keys: command.OneKey,
@@ -51,19 +51,19 @@ var StreamCommands = []command.Spec{
 	{
 		Name: "xread", Syntax: "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]", Arity: -4, Flags: readFlags,
 		Keys: command.StreamKeys, Run: handleXRead, Blocking: &command.Blocking{Kind: kv.ItemStream},
-		Summary: "Returns the entries behind an ID. With BLOCK it waits if there are none.", Differs: command.BlockingNote,
+		Summary: "Returns the entries after an ID. With BLOCK, waits if there are none.", Differs: command.BlockingNote,
 	},
 	{
 		Name: "xrevrange", Syntax: "key end start [COUNT count]", Arity: -4, Flags: readFlags, Keys: command.OneKey,
-		Run: xrangeHandler(chunklist.Front), Summary: "Returns the entries between two IDs, the last ones first.",
+		Run: xrangeHandler(chunklist.Front), Summary: "Returns the entries between two IDs in reverse order.",
 	},
 	{
 		Name: "xsetid", Syntax: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", Arity: -3,
-		Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXSetID, Summary: "Sets the ID behind which entries are added.",
+		Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXSetID, Summary: "Sets the last ID of a stream.",
 	},
 	{
 		Name: "xtrim", Syntax: "key MAXLEN | MINID [= | ~] threshold [LIMIT count]", Arity: -4, Flags: writeFlags, Keys: command.OneKey,
-		Run: handleXTrim, Summary: "Removes the oldest entries, and returns how many.", Differs: noteApproximateTrim,
+		Run: handleXTrim, Summary: "Removes the oldest entries and returns their number.", Differs: noteApproximateTrim,
 	},
 }
 

@@ -47,7 +47,7 @@ func TestAccess(t *testing.T) {
 	check(c, "GET a", "NOAUTH ")
 	check(c, "HELLO 3", "NOAUTH ")
 	check(c, "AUTH nonsense", "WRONGPASS ")
-	check(c, "ECHO "+strings.Repeat("x", 20000), "ERR an argument has at most 16384 bytes here")
+	check(c, "ECHO "+strings.Repeat("x", 20000), "ERR an argument may have at most 16384 bytes")
 	check(c, "HELLO 3 AUTH default "+admin, "{")
 	for begun := time.Now(); c.ask("SET a 1") != "OK"; {
 		if time.Since(begun) > time.Minute {

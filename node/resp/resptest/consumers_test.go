@@ -20,7 +20,7 @@ func TestConsumerGroups(t *testing.T) {
 		{"EXISTS KEY", "0", ""},
 		{"XGROUP CREATE KEY g $ MKSTREAM", "OK", ""},
 		{"XGROUP CREATE KEY g $", "BUSYGROUP Consumer Group name already exists", ""},
-		{"XGROUP CREATE KEY " + strings.Repeat("g", 1001) + " $", "ERR the name of a consumer group has 1000 bytes at most", ""},
+		{"XGROUP CREATE KEY " + strings.Repeat("g", 1001) + " $", "ERR the name of a consumer group is limited to 1000 bytes", ""},
 		{"XGROUP CREATE KEY " + strings.Repeat("g", 1000) + " $", "OK", ""},
 		{"XGROUP DESTROY KEY " + strings.Repeat("g", 1000), "1", ""},
 		{"XREADGROUP GROUP h ann STREAMS KEY >", "NOGROUP No such key 'KEY' or consumer group 'h' in XREADGROUP with GROUP option", ""},

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-const apart = "ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
-	"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names"
+const apart = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
+	"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
 
 // Keys of one group change in one step: those with one tag in databases 0 to 7, all from 8 on.
 func TestSeveralKeys(t *testing.T) {

@@ -71,7 +71,7 @@ func TestFieldsAtRandom(t *testing.T) {
 		{"HRANDFIELD KEY 3 WITHVALUES", `["a" "1"]`, `[["a" "1"]]`},
 		{"HRANDFIELD KEY -2 WITHVALUES", `["a" "1" "a" "1"]`, `[["a" "1"] ["a" "1"]]`},
 		{"HRANDFIELD KEY 3 WITHSCORES", "ERR syntax error", ""},
-		{"HRANDFIELD KEY -1048577", "ERR value is out of range: at most 1048576 at once", ""},
+		{"HRANDFIELD KEY -1048577", "ERR value is out of range: at most 1048576 items per command", ""},
 		{"HSCAN KEY 0", `["0" ["a" "1"]]`, ""},
 		{"HSCAN KEY 0 MATCH a* COUNT 10", `["0" ["a" "1"]]`, ""},
 		{"HSCAN KEY 0 MATCH b*", `["0" []]`, ""},

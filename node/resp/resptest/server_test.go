@@ -14,7 +14,7 @@ func TestServer(t *testing.T) {
 		{"CONFIG SET hash-max-listpack-entries 1", "OK", ""},
 		{
 			"CONFIG SET maxmemory 1",
-			"ERR CONFIG SET failed (possibly related to argument 'maxmemory') - settings are given to starling serve: see its --help", "",
+			"ERR CONFIG SET failed (possibly related to argument 'maxmemory') - configure the node with the flags of starling serve", "",
 		},
 		{"CONFIG RESETSTAT", "OK", ""},
 		{"FUNCTION FLUSH", "OK", ""},
@@ -26,7 +26,7 @@ func TestServer(t *testing.T) {
 		{"ACL CAT transaction", `["discard" "exec" "multi" "unwatch" "watch"]`, ""},
 		{"ACL CAT blocking", `["blmove" "blmpop" "blpop" "brpop" "brpoplpush" "bzmpop" "bzpopmax" "bzpopmin" "xread" "xreadgroup"]`, ""},
 		{"ACL CAT nothing", "ERR Unknown category 'nothing'", ""},
-		{"CONFIG REWRITE", "ERR unknown command 'config|rewrite': settings are given to starling serve: see its --help", ""},
+		{"CONFIG REWRITE", "ERR unknown command 'config|rewrite': configure the node with the flags of starling serve", ""},
 		{"MEMORY USAGE KEY", "nil", ""},
 		{"SET KEY 12", "OK", ""},
 		{"OBJECT ENCODING KEY", `"int"`, ""},
@@ -35,7 +35,7 @@ func TestServer(t *testing.T) {
 		{"HSET KEY-hash name Ann", "1", ""},
 		{"OBJECT ENCODING KEY-hash", `"listpack"`, ""},
 		{"CLUSTER INFO", "ERR This instance has cluster support disabled", ""},
-		{"PFCOUNT KEY-bits", "ERR unknown command 'pfcount': keep the items in a set, and count them by SCARD", ""},
+		{"PFCOUNT KEY-bits", "ERR unknown command 'pfcount': store the items in a set and count them with SCARD", ""},
 	})
 	c := open(t)
 	for ask, want := range map[string]string{

@@ -53,7 +53,7 @@ func TestNumbers(t *testing.T) {
 		{"SET KEY 100", "OK", ""},
 		{"INCR KEY", "101", ""},
 		{"INCRBY KEY x", "ERR value is not an integer or out of range", ""},
-		{"INCRBY KEY 9223372036854775807", "ERR increment or decrement would overflow: numbers go to 2^59 either way", ""},
+		{"INCRBY KEY 9223372036854775807", "ERR increment or decrement would overflow: the range is -2^59 to 2^59", ""},
 		{"SET KEY-text milk", "OK", ""},
 		{"INCR KEY-text", "ERR value is not an integer or out of range", ""},
 		{"SET KEY-half 1.5", "OK", ""},
@@ -115,7 +115,7 @@ func TestNumbersInOtherForms(t *testing.T) {
 		{"SET KEY inf", "OK", ""},
 		{"INCRBYFLOAT KEY 1", "ERR increment would produce NaN or Infinity", ""},
 		{"SET KEY 9223372036854775807", "OK", ""},
-		{"INCR KEY", "ERR increment or decrement would overflow: numbers go to 2^59 either way", ""},
+		{"INCR KEY", "ERR increment or decrement would overflow: the range is -2^59 to 2^59", ""},
 		{"INCRBY KEY-none 05", "ERR value is not an integer or out of range", ""},
 		{"INCRBYFLOAT KEY-new 0x10", `"16"`, ""},
 	}...))

@@ -27,7 +27,7 @@ func TestTransactions(t *testing.T) {
 		{"PFCOUNT KEY", "QUEUED", ""},
 		{"GET KEY", "QUEUED", ""},
 		{
-			"EXEC", "[ERR unknown command 'pfcount': keep the items in a set, and count them by SCARD " +
+			"EXEC", "[ERR unknown command 'pfcount': store the items in a set and count them with SCARD " +
 				`"2"]`, "",
 		},
 		{"MULTI", "OK", ""},
@@ -46,7 +46,7 @@ func TestTransactions(t *testing.T) {
 		{"GET KEY", "QUEUED", ""},
 		{
 			"EXEC", "[3 PONG WRONGTYPE Operation against a key holding the wrong kind of value " +
-				`ERR unknown command 'pfcount': keep the items in a set, and count them by SCARD 4 "4"]`, "",
+				`ERR unknown command 'pfcount': store the items in a set and count them with SCARD 4 "4"]`, "",
 		},
 	})
 }
@@ -75,9 +75,9 @@ func TestTransactionOnOneKey(t *testing.T) {
 
 func TestWatch(t *testing.T) {
 	const (
-		one = "ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
-			"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names"
-		none = "ERR nothing was done: after WATCH all commands of a transaction concern the watched key, or keys of one group with it. " +
+		one = "ERR these keys are not in one group, so they cannot change atomically: use a database from 8 on, " +
+			"whose keys are all one group (redis://HOST:PORT/8), or put the same {tag} in all key names"
+		none = "ERR nothing was done: after WATCH, a transaction may use only the watched key or other keys in its group with it. " +
 			"Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC"
 	)
 	testBoth(t, []step{
@@ -195,7 +195,7 @@ func TestTransactionLacksNothing(t *testing.T) {
 	c := open(t)
 	c.do("MULTI")
 	c.do("SET", t.Name(), "1")
-	if got := c.do("SET", t.Name(), strings.Repeat("x", 2<<20)); !strings.HasPrefix(got, "ERR an argument has at most") {
+	if got := c.do("SET", t.Name(), strings.Repeat("x", 2<<20)); !strings.HasPrefix(got, "ERR an argument may have at most") {
 		t.Error(got)
 	}
 	if got := c.do("EXEC"); !strings.HasPrefix(got, "EXECABORT ") {
