@@ -34,8 +34,8 @@ func (c *client) checkAccess() error {
 			return err
 		}
 	}
-	if known := c.visitor.Known() == nil; known != c.authenticated {
-		c.setAuthenticated(known)
+	if authenticated := c.visitor.Known() == nil; authenticated != c.authenticated {
+		c.setAuthenticated(authenticated)
 	}
 	if c.authenticated && !c.leftPreAuth {
 		c.leftPreAuth = true

@@ -61,7 +61,7 @@ func (c *fakeAccess) addToken(t *testing.T, text string, g access.Grant) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	hash := access.HashOf([]byte(text))
-	if _, known := c.table.Get(hash); known {
+	if _, exists := c.table.Get(hash); exists {
 		return
 	}
 	next, err := c.table.Create(hash, access.NameOf(text), g, time.Now())
@@ -71,7 +71,7 @@ func (c *fakeAccess) addToken(t *testing.T, text string, g access.Grant) {
 	c.table = next
 }
 
-func newTestServer(t *testing.T, of *fakeAccess) *Server {
+func newTestServer(t *testing.T, auth *fakeAccess) *Server {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -88,7 +88,7 @@ func newTestServer(t *testing.T, of *fakeAccess) *Server {
 	}
 	s := New(Options{
 		Settings: settings, MaxValue: 1 << 20, Hub: NewHub(), Properties: fixedBuckets{}, Log: zap.NewNop(), Audit: audit.New(zap.NewNop()),
-		Gate: access.NewGate(access.Config{Table: of.snapshot, Admin: func(token string) bool { return token == "sa_x" }, Now: time.Now}),
+		Gate: access.NewGate(access.Config{Table: auth.snapshot, Admin: func(token string) bool { return token == "sa_x" }, Now: time.Now}),
 		TLS:  tlsport.New(&tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{signed}, PrivateKey: key}}}),
 	})
 	t.Cleanup(func() {
@@ -118,18 +118,18 @@ var largeCommand = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s",
 
 // Turning authentication on or off affects existing connections in the same way as new ones.
 func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
-	of := new(fakeAccess)
-	of.setAuthentication(true)
-	s := newTestServer(t, of)
+	auth := new(fakeAccess)
+	auth.setAuthentication(true)
+	s := newTestServer(t, auth)
 	join := func(from func(net.Conn) net.Conn) net.Conn {
-		here, there := net.Pipe()
-		s.acceptClient(from(there))
-		return here
+		clientEnd, serverEnd := net.Pipe()
+		s.acceptClient(from(serverEnd))
+		return clientEnd
 	}
 	local := join(func(c net.Conn) net.Conn { return localConn{c} })
 	remote := tls.Client(join(func(c net.Conn) net.Conn { return remoteConn{c} }), &tls.Config{InsecureSkipVerify: true})
 	for _, step := range []struct {
-		of         net.Conn
+		auth       net.Conn
 		line, want string
 	}{
 		{local, "PING", "-NOAUTH "},
@@ -138,11 +138,11 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 		{remote, "AUTH sa_x", "+OK"},
 		{remote, "PING", "+PONG"},
 	} {
-		if got := roundTrip(t, step.of, step.line); !strings.HasPrefix(got, step.want) {
+		if got := roundTrip(t, step.auth, step.line); !strings.HasPrefix(got, step.want) {
 			t.Errorf("with authentication on, %s = %s, want %s", step.line, got, step.want)
 		}
 	}
-	of.setAuthentication(false)
+	auth.setAuthentication(false)
 	if got := roundTrip(t, local, "PING"); got != "+PONG" {
 		t.Errorf("with authentication off, local PING = %s, want PONG", got)
 	}
@@ -152,7 +152,7 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 	if got := roundTrip(t, remote, "PING"); got != "closed" {
 		t.Errorf("after DENIED, PING = %s, want a closed connection", got)
 	}
-	of.setAuthentication(true)
+	auth.setAuthentication(true)
 	if got := roundTrip(t, local, "PING"); !strings.HasPrefix(got, "-NOAUTH ") {
 		t.Errorf("with authentication on again, PING = %s, want NOAUTH", got)
 	}
@@ -163,17 +163,17 @@ func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
 
 // Until a starting node has loaded the access table, it replies with LOADING, so that clients retry.
 func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
-	of := new(fakeAccess)
-	s := newTestServer(t, of)
-	here, there := net.Pipe()
-	s.acceptClient(localConn{there})
+	auth := new(fakeAccess)
+	s := newTestServer(t, auth)
+	clientEnd, serverEnd := net.Pipe()
+	s.acceptClient(localConn{serverEnd})
 	for _, line := range []string{"PING", "HELLO", "HELLO 3", "AUTH sa_y", largeCommand} {
-		if got := roundTrip(t, here, line); !strings.HasPrefix(got, "-LOADING ") {
+		if got := roundTrip(t, clientEnd, line); !strings.HasPrefix(got, "-LOADING ") {
 			t.Errorf("%.10s = %s, want LOADING", line, got)
 		}
 	}
-	of.setAuthentication(false)
-	if got := roundTrip(t, here, "PING"); got != "+PONG" {
+	auth.setAuthentication(false)
+	if got := roundTrip(t, clientEnd, "PING"); got != "+PONG" {
 		t.Errorf("after the access table is loaded, PING = %s, want PONG", got)
 	}
 }
@@ -191,9 +191,9 @@ var forAnyToken = []string{
 
 // Each command requires the role that matches its flags, in the bucket of the connection.
 func TestCommandPermissions(t *testing.T) {
-	of := new(fakeAccess)
-	of.setAuthentication(true)
-	s := newTestServer(t, of)
+	auth := new(fakeAccess)
+	auth.setAuthentication(true)
+	s := newTestServer(t, auth)
 	grants := []access.Grant{
 		{Role: access.Read},
 		{Role: access.Write},
@@ -224,7 +224,7 @@ func TestCommandPermissions(t *testing.T) {
 		}
 		for i, g := range grants {
 			text := access.NewText([access.RandomBytes]byte{byte(i)})
-			of.addToken(t, text, g)
+			auth.addToken(t, text, g)
 			c := &client{server: s, raw: localConn{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
 			c.visitor.Show([]byte(text))
 			if err := newTestCall(c, []byte(name)).authorizeCommand(cmd, c.bucket); (err == nil) != g.May(need, bucket) {

@@ -43,9 +43,9 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 			maxBlockingKeys, len(all))
 	}
 	at, _ := cmd.Blocking.TimeoutPosition(c.Args)
-	until, _ := c.ParseTimeout(at) // validateArgs has already checked the timeout
+	deadline, _ := c.ParseTimeout(at) // validateArgs has already checked the timeout
 	if cmd.Blocking.TimeoutAt == 0 {
-		until, _ = c.ParseTimeoutMillis(at)
+		deadline, _ = c.ParseTimeoutMillis(at)
 	}
 	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
 		// Try all streams together first. Once the client is queued, each stream is read separately, which is
@@ -54,17 +54,17 @@ func (c *call) runBlocking(cmd *command.Spec) error {
 			return err
 		}
 	}
-	return c.blockOnKeys(cmd, all, until)
+	return c.blockOnKeys(cmd, all, deadline)
 }
 
 // blockOnKeys queues the client at the homes of its keys until it is served or the deadline passes.
-func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, until time.Time) error {
-	one := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
-	err := c.waitUntilServed(one, until)
-	if errors.Is(err, errWaitTimeout) && cmd.Blocking.Kind != kv.ItemStream && !c.server.Waits.isUnblocked(one) {
+func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, deadline time.Time) error {
+	wait := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
+	err := c.waitUntilServed(wait, deadline)
+	if errors.Is(err, errWaitTimeout) && cmd.Blocking.Kind != kv.ItemStream && !c.server.Waits.isUnblocked(wait) {
 		err = c.popAtTimeout(cmd, all[0].homeKey)
 	}
-	c.server.Waits.endWait(one, errors.Is(err, errWaitTimeout) && !c.server.Waits.isUnblocked(one))
+	c.server.Waits.endWait(wait, errors.Is(err, errWaitTimeout) && !c.server.Waits.isUnblocked(wait))
 	if errors.Is(err, errWaitTimeout) {
 		c.WriteNullArray()
 		return nil
@@ -79,12 +79,12 @@ func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, until time.Time)
 // popAtTimeout tries the command once more, bypassing the wait queue, and returns errWaitTimeout if there is
 // no data. The absence of a wake-up does not prove that the keys are empty: the home may be paused or
 // replaced, or may have reserved an element for a client whose node is paused.
-func (c *call) popAtTimeout(cmd *command.Spec, site kv.Key) error {
+func (c *call) popAtTimeout(cmd *command.Spec, homeKey kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
 	}
-	replied, err := c.tryWithoutWaiting(cmd, site, func(answer []byte) bool {
-		return proto.IsNull(answer) || proto.IsWrongType(answer) // as in Redis, a change of the key's type wakes no client
+	replied, err := c.tryWithoutWaiting(cmd, homeKey, func(reply []byte) bool {
+		return proto.IsNull(reply) || proto.IsWrongType(reply) // as in Redis, a change of the key's type wakes no client
 	})
 	if err == nil && !replied {
 		return errWaitTimeout
@@ -94,20 +94,20 @@ func (c *call) popAtTimeout(cmd *command.Spec, site kv.Key) error {
 
 // tryWithoutWaiting runs a blocking command without blocking, as in a transaction. It discards the reply if
 // isEmpty returns true for it.
-func (c *call) tryWithoutWaiting(cmd *command.Spec, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
-	begun := len(c.Buf)
-	err = c.requestForWaiter(site, func() error { return c.runWithoutBlocking(cmd) })
-	if replied = err == nil && !isEmpty(c.Buf[begun:]); !replied {
-		c.Buf = c.Buf[:begun]
+func (c *call) tryWithoutWaiting(cmd *command.Spec, homeKey kv.Key, isEmpty func(reply []byte) bool) (replied bool, err error) {
+	start := len(c.Buf)
+	err = c.requestForWaiter(homeKey, func() error { return c.runWithoutBlocking(cmd) })
+	if replied = err == nil && !isEmpty(c.Buf[start:]); !replied {
+		c.Buf = c.Buf[:start]
 	}
 	return replied, err
 }
 
 // requestForWaiter runs a request on behalf of a blocked client. It limits how many such requests are in
 // progress for one key.
-func (c *call) requestForWaiter(site kv.Key, request func() error) error {
+func (c *call) requestForWaiter(homeKey kv.Key, request func() error) error {
 	c.leftAdmission = false
-	return c.server.Waits.attempts.limitAttempt(c.Ctx, site, func() error {
+	return c.server.Waits.attempts.limitAttempt(c.Ctx, homeKey, func() error {
 		return c.withAdmission(func() error {
 			if !c.HasHomes() {
 				return c.noHomesError("blocking commands need")
@@ -128,34 +128,34 @@ var (
 const blockingRetryDelay = 500 * time.Millisecond
 
 // waitUntilServed tries the command each time the client is woken, until it succeeds, fails or times out.
-func (c *call) waitUntilServed(one *waiter, until time.Time) error {
+func (c *call) waitUntilServed(wait *waiter, deadline time.Time) error {
 	for first := true; ; first = false {
-		err := c.retryDueKeys(one, first)
-		if len(one.replies) > 0 {
-			c.writeCombined(one.replies)
+		err := c.retryDueKeys(wait, first)
+		if len(wait.replies) > 0 {
+			c.writeCombined(wait.replies)
 			return nil
 		}
 		if err != nil && (first || !isTransient(err)) {
 			return err
 		}
-		over := func(at time.Time) bool { return !until.IsZero() && !at.Before(until) }
-		if over(time.Now()) {
+		done := func(at time.Time) bool { return !deadline.IsZero() && !at.Before(deadline) }
+		if done(time.Now()) {
 			return errWaitTimeout
 		}
-		pause := until
-		if again := time.Now().Add(blockingRetryDelay); err != nil && !over(again) {
+		pause := deadline
+		if again := time.Now().Add(blockingRetryDelay); err != nil && !done(again) {
 			pause = again
 		}
-		if err := c.client.waitForWakeup(one, pause); err != nil {
+		if err := c.client.waitForWakeup(wait, pause); err != nil {
 			return err
 		}
 	}
 }
 
 // retryDueKeys tries the command on each key that is due for an attempt, and then acknowledges the wake-ups.
-func (c *call) retryDueKeys(one *waiter, first bool) error {
-	due, looked, unblocked := c.server.Waits.takeDueEntries(one)
-	defer runCallbacks(looked)
+func (c *call) retryDueKeys(wait *waiter, first bool) error {
+	due, callbacks, unblocked := c.server.Waits.takeDueEntries(wait)
+	defer runCallbacks(callbacks)
 	switch {
 	case unblocked != nil || len(due) == 0:
 		return unblocked
@@ -173,11 +173,11 @@ func isTransient(err error) bool {
 
 // tryKeys tries the command at the home of each key in turn. A home that has no data adds the client to the
 // key's wait queue.
-func (c *call) tryKeys(places []*waitEntry) error {
-	for i, p := range places {
+func (c *call) tryKeys(entries []*waitEntry) error {
+	for i, p := range entries {
 		err := c.requestForWaiter(p.homeKey, func() error { return c.tryKey(p) })
 		if err != nil {
-			c.server.Waits.markDueAgain(places[i:])
+			c.server.Waits.markDueAgain(entries[i:])
 		}
 		if err != nil || p.served && p.waiter.kind != kv.ItemStream {
 			return err
@@ -187,23 +187,23 @@ func (c *call) tryKeys(places []*waitEntry) error {
 }
 
 func (c *call) tryKey(p *waitEntry) error {
-	answer, err := c.RunAtHome(p.homeKey, c.server.Waits.procedureArgs(p)...)
+	reply, err := c.RunAtHome(p.homeKey, c.server.Waits.procedureArgs(p)...)
 	if err != nil {
 		return err
 	}
-	if at, stands := executor.DecodeWaitStatus(answer); stands {
-		c.server.Waits.recordStatus(p, at)
+	if status, queued := executor.DecodeWaitStatus(reply); queued {
+		c.server.Waits.recordStatus(p, status)
 		return nil
 	}
 	p.served = true
-	p.waiter.replies.addReply(answer, p.waiter.kind)
+	p.waiter.replies.addReply(reply, p.waiter.kind)
 	return nil
 }
 
 // waitForWakeup waits until one of the client's keys is due for an attempt or until the deadline, which is
 // zero if there is none. Commands that arrive meanwhile stay in the buffer. An error means that the client
 // must stop waiting.
-func (c *client) waitForWakeup(one *waiter, until time.Time) error {
+func (c *client) waitForWakeup(wait *waiter, deadline time.Time) error {
 	if c.flush() != nil {
 		return errDisconnected
 	}
@@ -214,18 +214,18 @@ func (c *client) waitForWakeup(one *waiter, until time.Time) error {
 		if err := c.growBuffer(); err != nil {
 			return err
 		}
-		if c.conn.SetReadDeadline(until) != nil || c.server.conns.Closing() {
+		if c.conn.SetReadDeadline(deadline) != nil || c.server.conns.Closing() {
 			return errDisconnected
 		}
-		if c.server.Waits.isDue(one) {
+		if c.server.Waits.isDue(wait) {
 			return nil
 		}
 		err := c.readInput()
-		late := errors.Is(err, os.ErrDeadlineExceeded)
+		timedOut := errors.Is(err, os.ErrDeadlineExceeded)
 		switch {
-		case late && !until.IsZero() && !time.Now().Before(until):
+		case timedOut && !deadline.IsZero() && !time.Now().Before(deadline):
 			return nil
-		case err != nil && !late:
+		case err != nil && !timedOut:
 			return errDisconnected
 		}
 	}
@@ -264,29 +264,29 @@ type keyCommand struct {
 // reads, where each occurrence has its own ID.
 func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
 	if cmd.Blocking.Moves {
-		site, err := c.client.commonHomeKey(c.keyNames(cmd))
-		return []keyCommand{{c.Key(1), site, c.Args}}, err
+		homeKey, err := c.client.commonHomeKey(c.keyNames(cmd))
+		return []keyCommand{{c.Key(1), homeKey, c.Args}}, err
 	}
 	at := cmd.Keys.Positions(c.Args)
-	before, behind := slices.Clone(c.Args[:at[0]]), c.Args[at[len(at)-1]+1:]
+	prefix, suffix := slices.Clone(c.Args[:at[0]]), c.Args[at[len(at)-1]+1:]
 	if cmd.Keys.CountAt > 0 {
-		before[cmd.Keys.CountAt] = []byte("1")
+		prefix[cmd.Keys.CountAt] = []byte("1")
 	}
 	if cmd.Keys.Streams {
-		if before, err = queues.ReadCommandPrefix(&c.Call); err != nil {
+		if prefix, err = queues.ReadCommandPrefix(&c.Call); err != nil {
 			return nil, err
 		}
 	}
 	seen, size := make(map[kv.Key]bool), 0
 	for i, position := range at {
-		key, after := c.Key(position), behind
+		key, after := c.Key(position), suffix
 		if cmd.Keys.Streams {
-			after = behind[i : i+1]
+			after = suffix[i : i+1]
 		} else if seen[key] {
 			continue
 		}
 		seen[key] = true
-		all = append(all, keyCommand{key, key, slices.Concat(before, c.Args[position:position+1], after)})
+		all = append(all, keyCommand{key, key, slices.Concat(prefix, c.Args[position:position+1], after)})
 		size += command.TotalLength(all[len(all)-1].args)
 	}
 	if len(all) == 1 {
@@ -314,8 +314,8 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	if err := c.validateArgs(cmd); err != nil {
 		return err
 	}
-	if site, err := c.client.commonHomeKey(c.keyNames(cmd)); err == nil {
-		return c.ForwardToHome(site)
+	if homeKey, err := c.client.commonHomeKey(c.keyNames(cmd)); err == nil {
+		return c.ForwardToHome(homeKey)
 	}
 	all, err := c.splitByKey(cmd)
 	if err != nil {
@@ -326,11 +326,11 @@ func (c *call) runWithoutBlocking(cmd *command.Spec) error {
 	}
 	var got partialReplies
 	for _, p := range all {
-		answer, err := c.RunAtHome(p.homeKey, p.args...)
+		reply, err := c.RunAtHome(p.homeKey, p.args...)
 		if err != nil && len(got) == 0 {
 			return err
 		}
-		if err != nil || got.addReply(answer, cmd.Blocking.Kind) {
+		if err != nil || got.addReply(reply, cmd.Blocking.Kind) {
 			break
 		}
 	}
@@ -349,14 +349,14 @@ func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
 		return false, nil
 	}
 	for _, p := range all {
-		words := slices.Clone(p.args)
-		words[len(words)-1] = queues.ProbeID(words[len(words)-1])
-		answer, err := c.RunAtHome(p.homeKey, words...)
+		args := slices.Clone(p.args)
+		args[len(args)-1] = queues.ProbeID(args[len(args)-1])
+		reply, err := c.RunAtHome(p.homeKey, args...)
 		if err != nil {
 			return false, err
 		}
-		if proto.IsError(answer) {
-			c.Buf = append(c.Buf, answer...)
+		if proto.IsError(reply) {
+			c.Buf = append(c.Buf, reply...)
 			return true, nil
 		}
 	}
@@ -368,16 +368,16 @@ type partialReplies [][]byte
 
 // addReply records the reply for one key and reports whether the command is complete. Only stream reads
 // combine the replies of several keys.
-func (a *partialReplies) addReply(answer []byte, kind kv.ItemKind) (enough bool) {
-	if proto.IsNull(answer) {
+func (a *partialReplies) addReply(reply []byte, kind kv.ItemKind) (enough bool) {
+	if proto.IsNull(reply) {
 		return false
 	}
-	if kind == kv.ItemStream && answer[0] != '-' {
-		*a = append(*a, answer)
+	if kind == kv.ItemStream && reply[0] != '-' {
+		*a = append(*a, reply)
 		return false
 	}
 	if len(*a) == 0 { // an error must not replace entries that XREADGROUP has delivered
-		*a = partialReplies{answer}
+		*a = partialReplies{reply}
 	}
 	return true
 }

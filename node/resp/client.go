@@ -104,12 +104,12 @@ func (c *client) setProtocol(resp3 bool) {
 }
 
 // setAuthenticated records whether the client is authenticated, and adjusts the size limits of its commands.
-func (c *client) setAuthenticated(known bool) {
-	c.authenticated = known
+func (c *client) setAuthenticated(authenticated bool) {
+	c.authenticated = authenticated
 	c.parser.Limits = proto.Limits{
 		Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes,
 	}
-	if known {
+	if authenticated {
 		c.parser.Limits = proto.Limits{Args: 1 << 20, ArgBytes: c.server.MaxValue + minBufferSize, CommandBytes: c.server.HeldBytes / 2}
 	}
 }
@@ -255,11 +255,11 @@ func (c *client) growBuffer() error {
 		return nil
 	}
 	more := cap(c.buf)
-	most := c.server.HeldBytes
+	limit := c.server.HeldBytes
 	if !c.authenticated { // keep half of the memory for authenticated clients
-		most /= 2
+		limit /= 2
 	}
-	if err := c.server.reserveWithin(more, most); err != nil {
+	if err := c.server.reserveWithin(more, limit); err != nil {
 		return err
 	}
 	c.buf = append(make([]byte, 0, 2*more), c.buf...)
@@ -280,11 +280,11 @@ func (c *client) readInput() error {
 // setReadDeadline limits the next read if the client is in the middle of a command. An idle client has no
 // deadline.
 func (c *client) setReadDeadline() error {
-	var until time.Time
+	var deadline time.Time
 	if len(c.buf) > 0 || c.parser.ArgsLeft > 0 {
-		until = time.Now().Add(transferTimeout(0))
+		deadline = time.Now().Add(transferTimeout(0))
 	}
-	if err := c.conn.SetReadDeadline(until); err != nil {
+	if err := c.conn.SetReadDeadline(deadline); err != nil {
 		return err
 	}
 	if c.server.conns.Closing() { // check after setting the deadline, which could have overwritten that of Finish

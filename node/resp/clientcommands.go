@@ -95,8 +95,8 @@ func handleClientList(c *call) error {
 	case len(c.Args) == 2:
 	case c.IsOption(2, "ID") && len(c.Args) > 3:
 		ids := map[int64]bool{}
-		for _, word := range c.Args[3:] {
-			if id, err := proto.ParseInteger(word); err == nil {
+		for _, arg := range c.Args[3:] {
+			if id, err := proto.ParseInteger(arg); err == nil {
 				ids[id] = true
 			}
 		}

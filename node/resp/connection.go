@@ -177,7 +177,7 @@ func (c *call) writeServerInfo() {
 
 func handlePing(c *command.Call) error {
 	// a RESP2 subscriber expects the format of a message
-	if own, ok := c.Session.(*call); ok && !c.RESP3 && own.client.subscriptionCount() > 0 && len(c.Args) < 3 {
+	if conn, ok := c.Session.(*call); ok && !c.RESP3 && conn.client.subscriptionCount() > 0 && len(c.Args) < 3 {
 		c.WriteTexts([]string{"pong", string(slices.Concat(c.Args[1:]...))})
 		return nil
 	}

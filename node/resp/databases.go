@@ -26,8 +26,8 @@ const firstSingleGroupDB = 8
 // oldest that exists, or else the name to create.
 func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
-		e, known := t.Get(name)
-		return known && !e.Deleted
+		e, exists := t.Get(name)
+		return exists && !e.Deleted
 	}
 	switch name := s.Buckets[db]; {
 	case !s.grouped || exists(name) || s.obstacleToHomes(name, bucket.Properties{}) != "":
@@ -54,7 +54,7 @@ func (s Settings) allBuckets(t bucket.Table) []string {
 // temporary failure must not create it without them.
 func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
-	if known, err := s.checkBucket(c.bucket); known {
+	if exists, err := s.checkBucket(c.bucket); exists {
 		return err
 	}
 	select {
@@ -82,7 +82,7 @@ func (c *client) ensureDatabase(ctx context.Context) error {
 // under either name without this node knowing.
 func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
-	if known, err := s.checkBucket(c.bucket); known {
+	if exists, err := s.checkBucket(c.bucket); exists {
 		return err
 	}
 	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
@@ -97,7 +97,7 @@ func (c *client) createTaggedBucket(ctx context.Context) error {
 // ensureBucket creates a bucket unless it exists. The bucket gets homes if the settings allow that, and a
 // bucket with groups must have them.
 func (s *Server) ensureBucket(ctx context.Context, name string) error {
-	if known, err := s.checkBucket(name); known {
+	if exists, err := s.checkBucket(name); exists {
 		return err
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
@@ -120,7 +120,7 @@ func (c *call) noHomesError(what string) error {
 func (s Settings) Homeless(t bucket.Table) map[string]string {
 	all := make(map[string]string)
 	for _, name := range s.allBuckets(t) {
-		if e, known := t.Get(name); known && !e.Deleted && !e.Homed {
+		if e, exists := t.Get(name); exists && !e.Deleted && !e.Homed {
 			all[name] = s.obstacleToHomes(name, e.Properties)
 		}
 	}
@@ -164,8 +164,8 @@ var flushCommands = []command.Spec{
 }
 
 func handleFlushDB(c *command.Call) error {
-	if own, ok := c.Session.(*call); ok {
-		return own.flushBuckets(c.Bucket())
+	if conn, ok := c.Session.(*call); ok {
+		return conn.flushBuckets(c.Bucket())
 	}
 	if err := checkFlushArgs(c); err != nil {
 		return err
@@ -190,16 +190,16 @@ func (c *call) flushBuckets(buckets ...string) error {
 	if err := checkFlushArgs(&c.Call); err != nil {
 		return err
 	}
-	for _, of := range buckets { // check all permissions before the first bucket is emptied
-		if err := c.requireRole(access.Write, of); err != nil {
+	for _, name := range buckets { // check all permissions before the first bucket is emptied
+		if err := c.requireRole(access.Write, name); err != nil {
 			return err
 		}
 	}
-	for _, of := range buckets {
-		if e, known := c.server.Properties.Table().Get(of); !known || e.Policy() != bucket.LWW {
+	for _, name := range buckets {
+		if e, exists := c.server.Properties.Table().Get(name); !exists || e.Policy() != bucket.LWW {
 			continue // no Redis command has ever written to this bucket
 		}
-		if err := datatypes.EmptyBucket(&c.Call, of); err != nil {
+		if err := datatypes.EmptyBucket(&c.Call, name); err != nil {
 			return err
 		}
 	}

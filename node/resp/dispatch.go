@@ -11,22 +11,22 @@ import (
 
 // runCommand runs one command and appends its reply to the connection's buffer.
 func (c *client) runCommand(args [][]byte) {
-	called := new(call)
-	called.init(c, args)
-	called.Reply = &c.reply
-	called.runAndReply()
+	cmd := new(call)
+	cmd.init(c, args)
+	cmd.Reply = &c.reply
+	cmd.runAndReply()
 }
 
 // runAndReply runs the command unless it has already failed. If there is an error, it replaces the command's
 // reply with that error.
 func (c *call) runAndReply() {
 	c.server.commands.Add(1)
-	begun := len(c.Buf)
+	start := len(c.Buf)
 	if c.err == nil {
 		c.err = c.Guard(c.runOrQueue)
 	}
 	if c.err != nil {
-		c.Buf = c.Buf[:min(begun, len(c.Buf))] // a blocking command has already flushed the earlier replies
+		c.Buf = c.Buf[:min(start, len(c.Buf))] // a blocking command has already flushed the earlier replies
 		c.WriteError(c.err)
 		c.server.countFailure(c.err)
 	}
@@ -35,9 +35,9 @@ func (c *call) runAndReply() {
 // runOrQueue runs the command, or queues it if a transaction is open.
 func (c *call) runOrQueue() error {
 	cmd, err := c.resolveCommand()
-	waits := c.client.transaction != nil
+	inTransaction := c.client.transaction != nil
 	switch {
-	case err != nil && waits:
+	case err != nil && inTransaction:
 		if c.IsUnsupported() { // like a WRONGTYPE error, this fails only its own command at EXEC
 			return c.queueCommand()
 		}
@@ -45,7 +45,7 @@ func (c *call) runOrQueue() error {
 		return err
 	case err != nil:
 		return err
-	case waits && cmd.Flags&command.NoMulti == 0:
+	case inTransaction && cmd.Flags&command.NoMulti == 0:
 		return c.queueCommand()
 	}
 	return c.routeCommand(cmd)
@@ -81,7 +81,7 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 	if cmd.Flags&(command.Reads|command.Writes) == 0 {
 		return cmd.Run(&c.Call)
 	}
-	if _, waits := cmd.Blocking.TimeoutPosition(c.Args); waits && !c.queued {
+	if _, blocks := cmd.Blocking.TimeoutPosition(c.Args); blocks && !c.queued {
 		return c.runBlocking(cmd)
 	}
 	return c.withAdmission(func() error {
@@ -91,14 +91,14 @@ func (c *call) routeCommand(cmd *command.Spec) error {
 		if cmd.Blocking != nil {
 			return c.runWithoutBlocking(cmd)
 		}
-		site, decided, err := c.chooseHome(cmd)
+		homeKey, atHome, err := c.chooseHome(cmd)
 		if err != nil {
 			return err
 		}
-		if decided {
+		if atHome {
 			// A home with a full disk cannot take over a group. Reads must keep working, so they fall through
 			// to the local handler.
-			if err := c.ForwardToHome(site); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
+			if err := c.ForwardToHome(homeKey); cmd.Flags&(command.Writes|command.RunsAtHome) != 0 || !proto.HasCode(err, kv.CodeDiskFull) {
 				return err
 			}
 		}
@@ -133,8 +133,8 @@ const errCrossGroup = proto.Error("ERR these keys are not in one group, so they 
 // not in one group.
 func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
-	site := key(names[0])
-	group, grouped := site.Group()
+	homeKey := key(names[0])
+	group, grouped := homeKey.Group()
 	for _, name := range names[1:] {
 		if bytes.Equal(name, names[0]) {
 			continue
@@ -142,19 +142,19 @@ func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 		if of, ok := key(name).Group(); !grouped || !ok || of != group {
 			return kv.Key{}, errCrossGroup
 		}
-		site = group
+		homeKey = group
 	}
-	return site, nil
+	return homeKey, nil
 }
 
 // groupHomeKey is like commonHomeKey, but returns the group's key even for a single name. A script needs
 // this, because it may use keys of the group that it has not declared.
 func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
-	site, err := c.client.commonHomeKey(names)
-	if group, ok := site.Group(); ok {
-		site = group
+	homeKey, err := c.client.commonHomeKey(names)
+	if group, ok := homeKey.Group(); ok {
+		homeKey = group
 	}
-	return site, err
+	return homeKey, err
 }
 
 // maxAtomicRead is the largest number of keys that a read fetches atomically at their home. A larger read
@@ -163,19 +163,19 @@ const maxAtomicRead = 10_000
 
 // chooseHome reports whether the command must run at a home, and returns the key that identifies that home. A
 // command on several keys runs there, atomically, if the keys are in one group.
-func (c *call) chooseHome(cmd *command.Spec) (site kv.Key, yes bool, err error) {
+func (c *call) chooseHome(cmd *command.Spec) (homeKey kv.Key, atHome bool, err error) {
 	if cmd.Keys == command.OneKey {
 		return c.Key(1), cmd.Flags&command.RunsAtHome != 0 || c.readsWatched(), nil
 	}
 	names := c.keyNames(cmd)
 	if len(names) == 0 || cmd.Flags&command.NoScript != 0 {
-		return site, false, nil
+		return homeKey, false, nil
 	}
-	site, err = c.client.commonHomeKey(names)
+	homeKey, err = c.client.commonHomeKey(names)
 	if cmd.Flags&command.RunsAtHome != 0 {
-		return site, true, err
+		return homeKey, true, err
 	}
-	return site, err == nil && len(names) > 1 && (cmd.Flags&command.Writes != 0 || len(names) <= maxAtomicRead && c.HasHomes()), nil
+	return homeKey, err == nil && len(names) > 1 && (cmd.Flags&command.Writes != 0 || len(names) <= maxAtomicRead && c.HasHomes()), nil
 }
 
 // keyNames returns the arguments that are keys.

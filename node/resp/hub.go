@@ -24,7 +24,7 @@ type Messages interface {
 	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
 	PublishBatches(ctx context.Context, batches []executor.Batch)
 	// SubscriberCounts calls [Hub.Audience] on the other nodes and returns the results of those that reply.
-	Audiences(ctx context.Context, words []byte) [][]byte
+	Audiences(ctx context.Context, args []byte) [][]byte
 }
 
 // Hub tracks the subscriptions of this node's clients and delivers messages to them. It is safe for
@@ -112,7 +112,7 @@ type delivery struct {
 
 // sendTo queues the message for a client. It returns 1 if the message was queued, and 0 otherwise.
 func (m *delivery) sendTo(c *client, f messageFormat) int {
-	if !c.mayReceive(m.bucket) || c.isCutOff() { // skip a dropped client before each of its patterns costs a copy of the message
+	if !c.mayReceive(m.bucket) || c.isDropped() { // skip a dropped client before each of its patterns costs a copy of the message
 		return 0
 	}
 	f.resp3 = c.info.Load().resp3
@@ -164,12 +164,12 @@ type messageFormat struct {
 }
 
 // setSubscribed adds or removes a client's subscription to a channel (kind 0) or a pattern (kind 1).
-func (h *Hub) setSubscribed(c *client, kind int, name string, listens bool) {
+func (h *Hub) setSubscribed(c *client, kind int, name string, subscribed bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	all := h.subscribers[kind]
 	c.hubVisitor = c.visitor
-	if listens {
+	if subscribed {
 		c.subscriptionBucket = c.bucket
 		if all[name] == nil {
 			all[name] = map[*client]struct{}{}
@@ -224,8 +224,8 @@ const maxCountsBytes = 16 << 20
 
 // Audience counts this node's subscribers for a PUBSUB command on another node. The request holds the encoded
 // arguments that follow PUBSUB. The result is empty if it would be too large.
-func (h *Hub) Audience(words []byte) []byte {
-	p, err := executor.DecodeProcedure(words)
+func (h *Hub) Audience(args []byte) []byte {
+	p, err := executor.DecodeProcedure(args)
 	if err != nil {
 		return subscriberCounts{}.encode()
 	}
@@ -240,14 +240,14 @@ const errTooManyChannels = proto.Error("OOM a node has too many channels to list
 
 // countSubscribers counts this node's subscribers for the arguments that follow PUBSUB. An unknown
 // subcommand, which a later release might send, finds none.
-func (h *Hub) countSubscribers(words [][]byte) subscriberCounts {
+func (h *Hub) countSubscribers(args [][]byte) subscriberCounts {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	found := subscriberCounts{}
-	switch command.Lower(words[0]) {
+	switch command.Lower(args[0]) {
 	case "numsub":
 		counted := map[string]bool{}
-		for _, name := range words[1:] {
+		for _, name := range args[1:] {
 			if clients := h.subscribers[0][string(name)]; len(clients) > 0 && !counted[string(name)] {
 				counted[string(name)] = true
 				found.addClients(string(name), clients)
@@ -258,11 +258,11 @@ func (h *Hub) countSubscribers(words [][]byte) subscriberCounts {
 			found.addClients(pattern, clients)
 		}
 	case "channels":
-		if len(words) > 1 && proto.CheckPattern(words[1]) != nil { // release 0.3 forwards patterns without checking them
+		if len(args) > 1 && proto.CheckPattern(args[1]) != nil { // release 0.3 forwards patterns without checking them
 			break
 		}
 		for name, clients := range h.subscribers[0] {
-			if len(words) == 1 || proto.Match(words[1], []byte(name)) {
+			if len(args) == 1 || proto.Match(args[1], []byte(name)) {
 				found.addClients(name, clients)
 			}
 		}

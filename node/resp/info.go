@@ -219,11 +219,11 @@ func infoMemory() string {
 
 func (c *call) infoKeys() string {
 	var out strings.Builder
-	for db, of := range c.server.allBuckets(c.server.Properties.Table()) {
-		if _, known := c.server.Properties.Table().Get(of); !known || !c.client.visitor.Sees(of) {
+	for db, name := range c.server.allBuckets(c.server.Properties.Table()) {
+		if _, exists := c.server.Properties.Table().Get(name); !exists || !c.client.visitor.Sees(name) {
 			continue
 		}
-		page, err := datatypes.ListKeys(&c.Call, of, nil, "", datatypes.MaxScanCount)
+		page, err := datatypes.ListKeys(&c.Call, name, nil, "", datatypes.MaxScanCount)
 		if err == nil && len(page.Keys) > 0 {
 			fmt.Fprintf(&out, "db%d:keys=%d,expires=0,avg_ttl=0\n", db, len(page.Keys))
 		}

@@ -34,74 +34,74 @@ type keyQueue struct {
 
 // joinQueue registers a request for a key and returns the key's queue, or nil if the queue is full. The first
 // request for a key sets the number of permits.
-func (t *keyLimiter) joinQueue(key kv.Key, places int, inside bool, most int) *keyQueue {
+func (t *keyLimiter) joinQueue(key kv.Key, permits int, admitted bool, limit int) *keyQueue {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	at := t.keys[key]
-	if at == nil {
+	queue := t.keys[key]
+	if queue == nil {
 		if t.keys == nil {
 			t.keys = make(map[kv.Key]*keyQueue)
 		}
-		at = &keyQueue{permits: make(chan struct{}, places)}
-		t.keys[key] = at
+		queue = &keyQueue{permits: make(chan struct{}, permits)}
+		t.keys[key] = queue
 	}
-	if at.total >= most || inside && at.admitted >= maxAdmittedPerKey {
+	if queue.total >= limit || admitted && queue.admitted >= maxAdmittedPerKey {
 		return nil
 	}
-	at.total++
-	if inside {
-		at.admitted++
+	queue.total++
+	if admitted {
+		queue.admitted++
 	}
-	return at
+	return queue
 }
 
-func (t *keyLimiter) leaveQueue(key kv.Key, at *keyQueue, inside bool) {
+func (t *keyLimiter) leaveQueue(key kv.Key, queue *keyQueue, admitted bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if inside {
-		at.admitted--
+	if admitted {
+		queue.admitted--
 	}
-	if at.total--; at.total == 0 {
+	if queue.total--; queue.total == 0 {
 		delete(t.keys, key)
 	}
 }
 
 // limitAttempt runs an attempt of a blocked client once a permit for the key is free. Clients that wait for
 // the permit hold no admission, and do not compete with ordinary commands.
-func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, look func() error) error {
-	at := t.joinQueue(key, maxBlockedAttempts, false, math.MaxInt)
-	defer t.leaveQueue(key, at, false)
+func (t *keyLimiter) limitAttempt(ctx context.Context, key kv.Key, attempt func() error) error {
+	queue := t.joinQueue(key, maxBlockedAttempts, false, math.MaxInt)
+	defer t.leaveQueue(key, queue, false)
 	select {
-	case at.permits <- struct{}{}:
+	case queue.permits <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	defer func() { <-at.permits }()
-	return look()
+	defer func() { <-queue.permits }()
+	return attempt()
 }
 
 // withKeyPermit calls send once a permit for the key is free.
 func (c *call) withKeyPermit(key kv.Key, send func() error) error {
-	turns, inside := &c.server.keyLimiter, c.admitted
-	at := turns.joinQueue(key, c.server.Programs.ProgramsPerKey(), inside, maxQueuedPerKey)
-	if at == nil {
+	limiter, admitted := &c.server.keyLimiter, c.admitted
+	queue := limiter.joinQueue(key, c.server.Programs.ProgramsPerKey(), admitted, maxQueuedPerKey)
+	if queue == nil {
 		return busyKeyError("too many scripts and commands are queued for the key")
 	}
-	defer turns.leaveQueue(key, at, inside)
+	defer limiter.leaveQueue(key, queue, admitted)
 	select {
-	case at.permits <- struct{}{}:
+	case queue.permits <- struct{}{}:
 	default: // rare: all permits are in use
-		if err := c.awaitPermit(at); err != nil {
+		if err := c.awaitPermit(queue); err != nil {
 			return err
 		}
 	}
-	defer func() { <-at.permits }()
+	defer func() { <-queue.permits }()
 	return send()
 }
 
 // awaitPermit waits for a permit. The command gives up its admission meanwhile, unless it shares the
 // admission with other commands.
-func (c *call) awaitPermit(at *keyQueue) error {
+func (c *call) awaitPermit(queue *keyQueue) error {
 	if !c.admitted {
 		c.server.Leave()
 		c.leftAdmission = true
@@ -109,7 +109,7 @@ func (c *call) awaitPermit(at *keyQueue) error {
 	timer := time.NewTimer(keyQueueTimeout)
 	defer timer.Stop()
 	select {
-	case at.permits <- struct{}{}:
+	case queue.permits <- struct{}{}:
 	case <-timer.C:
 		return busyKeyError("the command timed out in the queue for its key")
 	case <-c.Ctx.Done():
@@ -120,7 +120,7 @@ func (c *call) awaitPermit(at *keyQueue) error {
 	}
 	err := c.server.awaitAdmission()
 	if c.leftAdmission = err != nil; err != nil {
-		<-at.permits
+		<-queue.permits
 	}
 	return err
 }

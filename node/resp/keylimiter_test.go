@@ -13,10 +13,10 @@ import (
 	"github.com/starling-kv/starling/node/resp/executor"
 )
 
-// limitedPrograms allows 16 concurrent procedures per key, and cannot run any.
-type limitedPrograms struct{ executor.Programs }
+// limitedProcedures allows 16 concurrent procedures per key, and cannot run any.
+type limitedProcedures struct{ executor.Programs }
 
-func (limitedPrograms) ProgramsPerKey() int { return 16 }
+func (limitedProcedures) ProgramsPerKey() int { return 16 }
 
 // Commands that wait for a busy key give up their admission, and are refused immediately when the key's queue
 // is full.
@@ -24,7 +24,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
 		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
-		s.Programs = limitedPrograms{}
+		s.Programs = limitedProcedures{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := newTestCall(&client{server: s})
@@ -66,7 +66,7 @@ func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 // Pipelined commands keep their admission while they wait for a busy key, so only a few of them may wait.
 func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{Options: Options{Programs: limitedPrograms{}}, base: t.Context()}
+		s := &Server{Options: Options{Programs: limitedProcedures{}}, base: t.Context()}
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32

@@ -48,7 +48,7 @@ const defaultDatabases = 16
 
 // WithDefaults fills in missing settings, using the cluster's defaults where needed, and validates the
 // result.
-func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error) {
+func (s Settings) WithDefaults(defaults coordinator.Defaults) (Settings, error) {
 	if len(s.Buckets) == 0 {
 		s.grouped = true
 		for i := range defaultDatabases {
@@ -63,7 +63,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 			return s, fmt.Errorf("redis-buckets: %s is named twice: each database needs its own bucket", name)
 		}
 	}
-	s.defaults = otherwise
+	s.defaults = defaults
 	s.Connections, s.HeldBytes = cmp.Or(s.Connections, 10000), cmp.Or(s.HeldBytes, 64<<20)
 	if s.Connections < 0 || s.HeldBytes < 0 {
 		return s, errors.New("redis-connections, redis-memory: a limit cannot be negative")
@@ -76,10 +76,10 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 
 // checkQuorums rejects values of n, r and w with which a read could miss an earlier write.
 func (s Settings) checkQuorums() error {
-	otherwise := s.defaults
-	n, r, w := cmp.Or(s.N, otherwise.N), cmp.Or(s.R, otherwise.R, coordinator.Quorum), cmp.Or(s.W, otherwise.W, coordinator.Quorum)
+	defaults := s.defaults
+	n, r, w := cmp.Or(s.N, defaults.N), cmp.Or(s.R, defaults.R, coordinator.Quorum), cmp.Or(s.W, defaults.W, coordinator.Quorum)
 	p := bucket.Properties{N: n, R: r.String(), W: w.String()}
-	strict, err := otherwise.CheckBucket(p)
+	strict, err := defaults.CheckBucket(p)
 	if e, ok := errors.AsType[*kv.Error](err); ok {
 		return fmt.Errorf("redis-n, redis-r, redis-w: %s", e.Message)
 	}

@@ -53,10 +53,10 @@ func (c *client) runSingle(a parsedCommand) {
 		c.reply.WriteError(a.err)
 		return
 	}
-	begun := len(c.reply.Buf)
+	start := len(c.reply.Buf)
 	c.runCommand(a.args)
 	if !c.shouldReply() {
-		c.reply.Buf = c.reply.Buf[:min(begun, len(c.reply.Buf))]
+		c.reply.Buf = c.reply.Buf[:min(start, len(c.reply.Buf))]
 	}
 }
 
@@ -66,17 +66,17 @@ func (c *client) canPipeline() bool {
 }
 
 // concurrentPrefix returns how many of the next n commands can run concurrently.
-func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
+func (c *client) concurrentPrefix(n int, argsAt func(i int) [][]byte) int {
 	if n < 2 {
 		return 0
 	}
 	// the first command creates the bucket, and may choose another name for it
-	if known, err := c.server.checkBucket(c.bucket); !known || err != nil {
+	if exists, err := c.server.checkBucket(c.bucket); !exists || err != nil {
 		return 0
 	}
 	loads := false // an earlier command is EVAL, and a later EVALSHA may depend on its script
 	for i := range min(n, maxConcurrent) {
-		args := words(i)
+		args := argsAt(i)
 		if args == nil {
 			return i
 		}
@@ -84,7 +84,7 @@ func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
 		if len(names) == 0 || loads && strings.HasPrefix(cmd.Name, "evalsha") {
 			return i
 		}
-		if _, waits := cmd.Blocking.TimeoutPosition(args); waits {
+		if _, blocks := cmd.Blocking.TimeoutPosition(args); blocks {
 			return i
 		}
 		if len(names) > 1 {
@@ -165,14 +165,14 @@ func (c *client) assignLanes(calls []call) []lane {
 		}
 	}
 	all, at := make([]lane, 0, len(calls)), make(map[string]int, len(calls))
-	for i, site := range sites {
-		if group, ok := site.Group(); ok && whole[group.Name] {
-			site = group
+	for i, homeKey := range sites {
+		if group, ok := homeKey.Group(); ok && whole[group.Name] {
+			homeKey = group
 		}
-		if _, ok := at[site.Name]; !ok {
-			at[site.Name], all = len(all), append(all, lane{homeKey: site})
+		if _, ok := at[homeKey.Name]; !ok {
+			at[homeKey.Name], all = len(all), append(all, lane{homeKey: homeKey})
 		}
-		l := &all[at[site.Name]]
+		l := &all[at[homeKey.Name]]
 		l.calls = append(l.calls, &calls[i])
 	}
 	return all
@@ -247,9 +247,9 @@ func (l lane) runSeries() (n int) {
 		return 0
 	}
 	first := l.calls[0]
-	var answers []byte
+	var replies []byte
 	err := first.Guard(func() (err error) {
-		answers, err = first.RunAtHome(l.homeKey, executor.EncodeSeries(commands)...)
+		replies, err = first.RunAtHome(l.homeKey, executor.EncodeSeries(commands)...)
 		return err
 	})
 	if err != nil {
@@ -260,7 +260,7 @@ func (l lane) runSeries() (n int) {
 		}
 		return n
 	}
-	for rd := wire.NewReader(answers); rd.Len() > 0 && n < len(commands); n++ {
+	for rd := wire.NewReader(replies); rd.Len() > 0 && n < len(commands); n++ {
 		l.calls[n].Buf = rd.Bytes(executor.MaxProcedureBytes)
 	}
 	first.server.commands.Add(int64(n))

@@ -62,7 +62,7 @@ func subscriptionKind(patterns bool) int {
 const maxChannels = 10_000
 
 func subscribeHandler(patterns bool) func(*call) error {
-	kind, word := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
+	kind, verb := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
 	return func(c *call) error {
 		if len(c.client.subscriptions[0])+len(c.client.subscriptions[1])+len(c.Args) > maxChannels {
 			return proto.Errorf("a connection can subscribe to at most %d channels: use PSUBSCRIBE", maxChannels)
@@ -83,7 +83,7 @@ func subscribeHandler(patterns bool) func(*call) error {
 				}
 				c.client.subscriptions[kind][name] = struct{}{}
 				c.server.Hub.setSubscribed(c.client, kind, name, true)
-				c.writeSubscriptionReply(word, name)
+				c.writeSubscriptionReply(verb, name)
 			}
 		})
 	}
@@ -122,15 +122,15 @@ func (c *client) removeSubscription(kind int, name string) {
 	c.server.Hub.setSubscribed(c, kind, name, false)
 }
 
-// isCutOff reports whether the client was disconnected because it fell behind with its messages.
-func (c *client) isCutOff() bool {
+// isDropped reports whether the client was disconnected because it fell behind with its messages.
+func (c *client) isDropped() bool {
 	c.pushes.mu.Lock()
 	defer c.pushes.mu.Unlock()
 	return c.pushes.closed
 }
 
 func unsubscribeHandler(patterns bool) func(*call) error {
-	kind, word := subscriptionKind(patterns), []string{"unsubscribe", "punsubscribe"}[subscriptionKind(patterns)]
+	kind, verb := subscriptionKind(patterns), []string{"unsubscribe", "punsubscribe"}[subscriptionKind(patterns)]
 	return func(c *call) error {
 		var names []string
 		for i := 1; i < len(c.Args); i++ {
@@ -141,11 +141,11 @@ func unsubscribeHandler(patterns bool) func(*call) error {
 		}
 		for _, name := range names {
 			c.client.removeSubscription(kind, name)
-			c.writeSubscriptionReply(word, name)
+			c.writeSubscriptionReply(verb, name)
 		}
 		if len(names) == 0 {
 			c.WritePush(3)
-			c.WriteText(word)
+			c.WriteText(verb)
 			c.WriteNull()
 			c.WriteInt(c.client.subscriptionCount())
 		}
@@ -153,9 +153,9 @@ func unsubscribeHandler(patterns bool) func(*call) error {
 	}
 }
 
-func (c *call) writeSubscriptionReply(word, name string) {
+func (c *call) writeSubscriptionReply(verb, name string) {
 	c.WritePush(3)
-	c.WriteText(word)
+	c.WriteText(verb)
 	c.WriteText(name)
 	c.WriteInt(c.client.subscriptionCount())
 }

@@ -131,7 +131,7 @@ const slowSubscriberBytes = 64 << 10
 // does nothing if n more bytes would not fit even without any slow subscriber.
 func (s *Server) dropSlowestSubscriber(n int) bool {
 	var slowest *client
-	most, all := 0, int64(0)
+	largest, all := 0, int64(0)
 	for _, c := range s.conns.All() {
 		c.pushes.mu.Lock()
 		size := c.pushes.size
@@ -139,8 +139,8 @@ func (s *Server) dropSlowestSubscriber(n int) bool {
 		if size < slowSubscriberBytes {
 			continue
 		}
-		if all += int64(size); size > most {
-			slowest, most = c, size
+		if all += int64(size); size > largest {
+			slowest, largest = c, size
 		}
 	}
 	if slowest == nil || s.reserved.Load()+int64(n)-all > int64(s.HeldBytes) {

@@ -44,22 +44,22 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 			got <- n
 		}()
 		message := make([]byte, 100<<10)
-		tell := func(channel string, times int) (receivers int) {
+		publish := func(channel string, times int) (receivers int) {
 			for range times {
 				receivers += s.Hub.Deliver("b", []byte(channel), message)
 				synctest.Wait()
 			}
 			return receivers
 		}
-		deaf := make([]*client, 7)
-		for i := range deaf {
+		slow := make([]*client, 7)
+		for i := range slow {
 			channel := strconv.Itoa(i + 1)
-			deaf[i], _ = listen(channel)
-			if n := tell(channel, 5); n != 5 {
+			slow[i], _ = listen(channel)
+			if n := publish(channel, 5); n != 5 {
 				t.Errorf("%d of 5 messages were queued", n)
 			}
 		}
-		if n := tell("1", 3); n != 1 {
+		if n := publish("1", 3); n != 1 {
 			t.Errorf("%d more messages were queued for a slow subscriber, want 1", n)
 		}
 		isCut := func(c *client) bool {
@@ -67,26 +67,26 @@ func TestSlowSubscribersAreDropped(t *testing.T) {
 			defer c.pushes.mu.Unlock()
 			return c.pushes.closed
 		}
-		over := func() (n int) {
-			for _, c := range deaf {
+		countDropped := func() (n int) {
+			for _, c := range slow {
 				if isCut(c) {
 					n++
 				}
 			}
 			return n
 		}
-		if over() != 1 {
-			t.Errorf("%d subscribers were disconnected, want 1", over())
+		if countDropped() != 1 {
+			t.Errorf("%d subscribers were disconnected, want 1", countDropped())
 		}
-		if err := s.reserveMemory(2 << 20); err != nil || over() < 2 || over() == len(deaf) {
-			t.Errorf("reserving memory that slow subscribers hold: error %v, %d subscribers disconnected", err, over())
+		if err := s.reserveMemory(2 << 20); err != nil || countDropped() < 2 || countDropped() == len(slow) {
+			t.Errorf("reserving memory that slow subscribers hold: error %v, %d subscribers disconnected", err, countDropped())
 		}
-		before := over()
-		if err := s.reserveMemory(4 << 20); err == nil || over() != before {
-			t.Errorf("reserving more than can be freed: error %v, %d subscribers disconnected; want an error and none", err, over()-before)
+		before := countDropped()
+		if err := s.reserveMemory(4 << 20); err == nil || countDropped() != before {
+			t.Errorf("reserving more than can be freed: error %v, %d subscribers disconnected; want an error and none", err, countDropped()-before)
 		}
 		s.releaseMemory(2 << 20)
-		if n := tell("good", 50); n != 50 || isCut(good) {
+		if n := publish("good", 50); n != 50 || isCut(good) {
 			t.Errorf("the fast subscriber got %d of 50 messages", n)
 		}
 		for _, c := range s.conns.All() {

@@ -110,13 +110,13 @@ func (c *call) resolveScript() (executor.EvalRequest, error) {
 // evalAtHome forwards a script to the home of the named keys. The script may also use other keys of their
 // group.
 func (c *call) evalAtHome(e executor.EvalRequest, names [][]byte) error {
-	site, err := c.groupHomeKey(names)
+	homeKey, err := c.groupHomeKey(names)
 	if err != nil {
 		return err
 	}
 	c.Args = e.ArgsWithSource()
 	c.noteScript(e.Script)
-	return c.ForwardToHome(site)
+	return c.ForwardToHome(homeKey)
 }
 
 // evalWithoutKey runs a script that declares no keys on this node. If the script uses a key anyway, it is run
@@ -125,10 +125,10 @@ func (c *call) evalWithoutKey(e executor.EvalRequest) error {
 	if err := c.client.checkOverdraft(); err != nil {
 		return err
 	}
-	begun := len(c.Buf)
+	start := len(c.Buf)
 	key, messages, err := executor.EvalWithoutKeys(&c.Call, e)
 	if key == (kv.Key{}) {
-		c.client.reserveReply(c.Buf[begun:])
+		c.client.reserveReply(c.Buf[start:])
 		c.Publish(messages)
 		return err
 	}
@@ -150,8 +150,8 @@ func handleScriptExists(c *call) error {
 		shas[i] = strings.ToLower(c.Text(i + 2))
 	}
 	c.WriteArray(len(shas))
-	for _, known := range c.server.Scripts.Known(c.Ctx, shas) {
-		c.WriteBool(known)
+	for _, exists := range c.server.Scripts.Known(c.Ctx, shas) {
+		c.WriteBool(exists)
 	}
 	return nil
 }

@@ -117,8 +117,8 @@ func (s *Server) reserveMemory(n int) error {
 }
 
 // reserveWithin reserves n bytes unless the total would exceed limit.
-func (s *Server) reserveWithin(n, most int) error {
-	if s.reserved.Add(int64(n)) > int64(most) {
+func (s *Server) reserveWithin(n, limit int) error {
+	if s.reserved.Add(int64(n)) > int64(limit) {
 		s.releaseMemory(n)
 		return proto.ErrOutOfMemory
 	}
@@ -128,13 +128,13 @@ func (s *Server) reserveWithin(n, most int) error {
 func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 
 // checkBucket reports whether a bucket exists, and returns an error if it cannot serve as a Redis database.
-func (s *Server) checkBucket(name string) (known bool, err error) {
-	e, known := s.Properties.Table().Get(name)
-	if known = known && !e.Deleted; known && e.Policy() != bucket.LWW {
+func (s *Server) checkBucket(name string) (exists bool, err error) {
+	e, exists := s.Properties.Table().Get(name)
+	if exists = exists && !e.Deleted; exists && e.Policy() != bucket.LWW {
 		err = proto.Errorf("bucket %s keeps concurrent writes as siblings: switch it to last write wins with starling bucket set %s "+
 			"--policy lww, or name another bucket in redis-buckets", name, name)
 	}
-	return known, err
+	return exists, err
 }
 
 // admissionTimeout is how long commands wait for admission before they are refused. It can be long, because
@@ -145,8 +145,8 @@ const admissionTimeout = time.Minute
 // awaitAdmission waits until the node admits another request. After a success the caller must call
 // [Options.Leave].
 func (s *Server) awaitAdmission() (err error) {
-	for begun := time.Now(); ; {
-		if err = s.Enter(); err == nil || time.Since(begun) > admissionTimeout || s.base.Err() != nil {
+	for start := time.Now(); ; {
+		if err = s.Enter(); err == nil || time.Since(start) > admissionTimeout || s.base.Err() != nil {
 			return err
 		}
 	}

@@ -47,11 +47,11 @@ func (c *call) copyFrom(other *call) {
 // onConnection adapts a handler that needs the client's connection, and therefore cannot run in a procedure.
 func onConnection(handler func(*call) error) func(*command.Call) error {
 	return func(c *command.Call) error {
-		own, ok := c.Session.(*call)
+		conn, ok := c.Session.(*call)
 		if !ok {
 			return proto.Errorf("This Redis command is not allowed from script")
 		}
-		return handler(own)
+		return handler(conn)
 	}
 }
 
@@ -151,14 +151,14 @@ func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err err
 }
 
 // RunAtHome implements [command.Session]. It also publishes the messages that the procedure returns.
-func (c *call) RunAtHome(key kv.Key, args ...[]byte) (answer []byte, err error) {
+func (c *call) RunAtHome(key kv.Key, args ...[]byte) (reply []byte, err error) {
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err
 	}
 	c.coroutine.Detach()
 	p := executor.Procedure{RESP3: c.RESP3, Args: args}
 	err = c.withKeyPermit(key, func() (err error) {
-		answer, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
+		reply, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
 			return c.server.Programs.Run(c.Ctx, coordinator.Program{Options: c.Options(), Key: key, Body: body})
 		})
 		return err
@@ -166,7 +166,7 @@ func (c *call) RunAtHome(key kv.Key, args ...[]byte) (answer []byte, err error) 
 	if err != nil {
 		return nil, err
 	}
-	text, acked, sends, err := executor.DecodeResult(answer)
+	text, acked, sends, err := executor.DecodeResult(reply)
 	if !c.client.reserveReply(text) {
 		if cmd := c.server.table.Find(args); cmd != nil && cmd.Flags&command.Writes == 0 {
 			return nil, proto.ErrOutOfMemory

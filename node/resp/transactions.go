@@ -69,11 +69,11 @@ func (c *call) queueCommand() error {
 		return err
 	}
 	t.size += size
-	words := make([][]byte, len(c.Args))
+	args := make([][]byte, len(c.Args))
 	for i, a := range c.Args {
-		words[i] = slices.Clone(a)
+		args[i] = slices.Clone(a)
 	}
-	t.commands = append(t.commands, words)
+	t.commands = append(t.commands, args)
 	c.WriteStatus("QUEUED")
 	return nil
 }
@@ -110,10 +110,10 @@ func handleExec(c *call) error {
 		calls[i].copyFrom(c)
 		calls[i].Args, calls[i].queued = t.commands[i], true
 	}
-	site, err := c.transactionHomeKey(t)
+	homeKey, err := c.transactionHomeKey(t)
 	switch w := t.watched; {
 	case err == nil:
-		return c.execInGroup(site, calls, w)
+		return c.execInGroup(homeKey, calls, w)
 	case w != nil:
 		return errOutsideWatchedGroup
 	}
@@ -156,10 +156,10 @@ const errTransactionReply = proto.Error("OOM command skipped: the replies of thi
 
 // execSeparately runs the commands of a transaction like a pipeline, without atomicity.
 func (c *call) execSeparately(calls []call) {
-	begun := len(c.Buf)
+	start := len(c.Buf)
 	c.WriteArray(len(calls))
 	for len(calls) > 0 {
-		if len(c.Buf)-begun > c.server.HeldBytes {
+		if len(c.Buf)-start > c.server.HeldBytes {
 			c.WriteError(errTransactionReply)
 			calls = calls[1:]
 			continue
@@ -248,7 +248,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	if !c.HasHomes() {
 		return c.noHomesError("WATCH needs")
 	}
-	site, err := c.client.commonHomeKey(names)
+	homeKey, err := c.client.commonHomeKey(names)
 	w := c.client.watched
 	if w == nil {
 		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
@@ -262,7 +262,7 @@ func (c *call) watchKeys(names [][]byte) error {
 	if err := c.server.reserveMemory(size); err != nil {
 		return err
 	}
-	states, err := c.RunAtHome(site, append([][]byte{[]byte(executor.ProcWatch)}, names...)...)
+	states, err := c.RunAtHome(homeKey, append([][]byte{[]byte(executor.ProcWatch)}, names...)...)
 	if err != nil {
 		c.server.releaseMemory(size)
 		return err
@@ -293,10 +293,10 @@ func (c *call) readsWatched() bool {
 
 // execInGroup runs a transaction whose keys share one home. Commands without keys, such as PUBLISH, run on
 // this node afterwards.
-func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
-	words := [][]byte{[]byte(executor.ProcExec), nil}
+func (c *call) execInGroup(homeKey kv.Key, calls []call, w *watchSet) error {
+	args := [][]byte{[]byte(executor.ProcExec), nil}
 	if w != nil {
-		words[1] = executor.Procedure{Args: append([][]byte{w.states}, w.names...)}.Encode()
+		args[1] = executor.Procedure{Args: append([][]byte{w.states}, w.names...)}.Encode()
 	}
 	size := 0
 	for i := range calls {
@@ -306,26 +306,26 @@ func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 			continue
 		}
 		var script *lua.Script
-		if one.err = one.authorizeCommand(cmd, site.Bucket); one.err == nil {
+		if one.err = one.authorizeCommand(cmd, homeKey.Bucket); one.err == nil {
 			one.Args, script, one.err = one.argsForHome(cmd)
 			one.noteScript(script)
 		}
 		// Stop encoding at the size limit, beyond which nothing is sent. Continuing would copy a script's
 		// source for every EVALSHA.
 		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
-			words = append(words, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
-			size += len(words[len(words)-1])
+			args = append(args, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
+			size += len(args[len(args)-1])
 			c.noteScript(script)
 		}
 	}
-	if w == nil && len(words) == 2 { // every command on a key was refused, so do not even create the bucket
+	if w == nil && len(args) == 2 { // every command on a key was refused, so do not even create the bucket
 		c.execSeparately(calls)
 		return nil
 	}
 	return c.withAdmission(func() error {
 		err := error(errTransactionTooLarge)
 		if size <= executor.MaxValueBytes && c.HasHomes() {
-			err = c.execAtHome(calls, site, words)
+			err = c.execAtHome(calls, homeKey, args)
 		}
 		// fall back to running the commands separately, as in a bucket without homes
 		if w == nil && errors.Is(err, errTransactionTooLarge) {
@@ -338,15 +338,15 @@ func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
 
 // execAtHome sends an encoded transaction to the home, and writes the reply of EXEC. Commands that were not
 // sent get their reply on this node.
-func (c *call) execAtHome(calls []call, key kv.Key, words [][]byte) error {
-	answer, err := c.RunAtHome(key, words...)
+func (c *call) execAtHome(calls []call, key kv.Key, args [][]byte) error {
+	reply, err := c.RunAtHome(key, args...)
 	if command.IsTooLarge(err) {
 		return errTransactionTooLarge
 	}
 	if err != nil {
 		return err
 	}
-	rd := wire.NewReader(answer)
+	rd := wire.NewReader(reply)
 	if !rd.Bool() { // a watched key has changed
 		c.WriteNullArray()
 		return nil

@@ -39,7 +39,7 @@ type Homes interface {
 	Call(to kv.NodeID, ticket uint64, done func(error))
 	// Heartbeat sends abandoned tickets to a home, and reports whether the home still knows this node's other
 	// tickets under the given visit number.
-	Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (known bool, err error)
+	Visit(ctx context.Context, to kv.NodeID, visit kv.HLC, gone []uint64) (exists bool, err error)
 	// HomeOf returns the home of a key as far as this node knows. Its result can change only when the result
 	// of Reached changes.
 	HomeOf(key kv.Key) kv.NodeID
@@ -95,20 +95,20 @@ type waiter struct {
 func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	one := &waiter{client: c, kind: kind}
+	wait := &waiter{client: c, kind: kind}
 	kept := w.retainedEntries(c.waiter, kind)
-	for _, of := range parts {
-		p := kept[of.key]
+	for _, part := range parts {
+		p := kept[part.key]
 		if p == nil {
 			w.lastTicket++
 			p = &waitEntry{ticket: w.lastTicket, due: true}
 		}
-		p.keyCommand, p.waiter = of, one
-		one.entries, w.entries[p.ticket] = append(one.entries, p), p
+		p.keyCommand, p.waiter = part, wait
+		wait.entries, w.entries[p.ticket] = append(wait.entries, p), p
 	}
 	w.releaseEntries(c.waiter)
-	c.waiter = one
-	return one
+	c.waiter = wait
+	return wait
 }
 
 // retainedEntries returns the entries that a client still has from its previous command, by key. See endWait.
@@ -126,43 +126,43 @@ func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*
 }
 
 // releaseEntries gives up a waiter's entries, except for those that a later command has taken over.
-func (w *Waits) releaseEntries(one *waiter) {
-	if one == nil {
+func (w *Waits) releaseEntries(wait *waiter) {
+	if wait == nil {
 		return
 	}
-	delete(w.retained, one)
-	for _, p := range one.entries {
-		if p.waiter == one && w.entries[p.ticket] == p {
+	delete(w.retained, wait)
+	for _, p := range wait.entries {
+		if p.waiter == wait && w.entries[p.ticket] == p {
 			delete(w.entries, p.ticket)
 			w.abandonEntry(p)
 		}
 	}
-	one.client.waiter = nil
+	wait.client.waiter = nil
 }
 
 // endWait ends a blocking command. After a timeout the client retains its entries briefly, because most
 // clients repeat the command and then need not join the queues again. Otherwise the homes are notified soon,
 // except for a home that served the client.
-func (w *Waits) endWait(one *waiter, late bool) {
-	runCallbacks(w.retainOrRelease(one, late))
+func (w *Waits) endWait(wait *waiter, timedOut bool) {
+	runCallbacks(w.retainOrRelease(wait, timedOut))
 }
 
 // retainOrRelease is the part of endWait that holds the lock. It returns the callbacks of unacknowledged
 // wake-ups.
-func (w *Waits) retainOrRelease(one *waiter, late bool) (looked []func()) {
+func (w *Waits) retainOrRelease(wait *waiter, timedOut bool) (callbacks []func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if late && one.kind != kv.ItemStream && !slices.ContainsFunc(one.entries, func(p *waitEntry) bool { return p.due || p.Home == 0 }) {
-		one.retained, w.retained[one] = true, time.Now()
+	if timedOut && wait.kind != kv.ItemStream && !slices.ContainsFunc(wait.entries, func(p *waitEntry) bool { return p.due || p.Home == 0 }) {
+		wait.retained, w.retained[wait] = true, time.Now()
 		return nil
 	}
-	for _, p := range one.entries {
+	for _, p := range wait.entries {
 		if p.served && p.Home == p.expectedHome {
 			delete(w.entries, p.ticket)
 		}
 	}
-	w.releaseEntries(one)
-	return one.onAttempt
+	w.releaseEntries(wait)
+	return wait.onAttempt
 }
 
 // abandonEntry arranges for the entry's home to be told that the client has stopped waiting there.
@@ -174,8 +174,8 @@ func (w *Waits) abandonEntry(p *waitEntry) {
 }
 
 // runCallbacks calls each of the functions.
-func runCallbacks(looked []func()) {
-	for _, done := range looked {
+func runCallbacks(callbacks []func()) {
+	for _, done := range callbacks {
 		done()
 	}
 }
@@ -185,16 +185,16 @@ func runCallbacks(looked []func()) {
 func (w *Waits) Called(ticket uint64, done func()) {
 	w.mu.Lock()
 	p := w.entries[ticket]
-	waits := p != nil && !p.waiter.retained
-	if waits {
+	waiting := p != nil && !p.waiter.retained
+	if waiting {
 		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
 		p.markDue()
 	}
-	if !waits { // the home drops a ticket whose wake-up leads to no attempt
+	if !waiting { // the home drops a ticket whose wake-up leads to no attempt
 		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
-	if !waits {
+	if !waiting {
 		done()
 	}
 }
@@ -209,14 +209,14 @@ func (p *waitEntry) markDue() {
 
 // takeDueEntries returns the entries that are due for an attempt, and the callbacks to run after the
 // attempts.
-func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(), unblocked error) {
+func (w *Waits) takeDueEntries(wait *waiter) (entries []*waitEntry, callbacks []func(), unblocked error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, p := range one.entries {
+	for _, p := range wait.entries {
 		if !p.due {
 			continue
 		}
-		p.due, p.expectedHome, places = false, w.homes.HomeOf(p.key), append(places, p)
+		p.due, p.expectedHome, entries = false, w.homes.HomeOf(p.key), append(entries, p)
 		// The home has changed. Use a new ticket, because the old home may learn late that the old one was
 		// abandoned.
 		if p.Home != 0 && p.Home != p.expectedHome {
@@ -227,37 +227,37 @@ func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(
 			w.entries[p.ticket] = p
 		}
 	}
-	looked, one.onAttempt = one.onAttempt, nil
-	return places, looked, one.unblocked
+	callbacks, wait.onAttempt = wait.onAttempt, nil
+	return entries, callbacks, wait.unblocked
 }
 
 // markDueAgain makes entries due again after an attempt has failed.
-func (w *Waits) markDueAgain(places []*waitEntry) {
+func (w *Waits) markDueAgain(entries []*waitEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, p := range places {
+	for _, p := range entries {
 		p.due = true
 	}
 }
 
 // isDue reports whether the client has an attempt to make or was unblocked.
-func (w *Waits) isDue(one *waiter) bool {
+func (w *Waits) isDue(wait *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return one.unblocked != nil || slices.ContainsFunc(one.entries, func(p *waitEntry) bool { return p.due })
+	return wait.unblocked != nil || slices.ContainsFunc(wait.entries, func(p *waitEntry) bool { return p.due })
 }
 
 // isUnblocked reports whether CLIENT UNBLOCK has ended the wait.
-func (w *Waits) isUnblocked(one *waiter) bool {
+func (w *Waits) isUnblocked(wait *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return one.unblocked != nil
+	return wait.unblocked != nil
 }
 
 // procedureArgs returns the procedure that makes one attempt for an entry.
 func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
-	who := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
-	return append([][]byte{[]byte(executor.ProcWait), who.Encode()}, p.args...)
+	claim := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
+	return append([][]byte{[]byte(executor.ProcWait), claim.Encode()}, p.args...)
 }
 
 // unblockClient ends a client's blocking command with the given error, and reports whether the client was
@@ -293,7 +293,7 @@ func (w *Waits) isBlocked(c *client) bool {
 }
 
 // recordStatus records where an attempt has queued a client, and starts monitorHomes if necessary.
-func (w *Waits) recordStatus(p *waitEntry, at executor.WaitStatus) {
+func (w *Waits) recordStatus(p *waitEntry, status executor.WaitStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.monitoring {
@@ -301,15 +301,15 @@ func (w *Waits) recordStatus(p *waitEntry, at executor.WaitStatus) {
 		s := p.waiter.client.server
 		s.workers.Do(func() { w.monitorHomes(s.base) })
 	}
-	p.WaitStatus, p.lastAttempt = at, time.Now()
-	if at.LastID != "" {
-		p.args[len(p.args)-1] = []byte(at.LastID)
+	p.WaitStatus, p.lastAttempt = status, time.Now()
+	if status.LastID != "" {
+		p.args[len(p.args)-1] = []byte(status.LastID)
 	}
-	switch latest := w.visits[at.Home]; {
-	case at.Visit > latest:
-		w.visits[at.Home] = at.Visit
-		w.retryStaleEntries(at.Home, at.Visit)
-	case at.Visit < latest:
+	switch latest := w.visits[status.Home]; {
+	case status.Visit > latest:
+		w.visits[status.Home] = status.Visit
+		w.retryStaleEntries(status.Home, status.Visit)
+	case status.Visit < latest:
 		p.markDue()
 	}
 }
@@ -344,9 +344,9 @@ const (
 func (w *Waits) monitorHomes(ctx context.Context) {
 	timer := time.NewTicker(homeCheckInterval)
 	defer timer.Stop()
-	reached, asked := uint64(0), time.Now()
+	reached, lastHeartbeat := uint64(0), time.Now()
 	for {
-		asks := false
+		periodic := false
 		select {
 		case <-w.changed:
 		case <-timer.C:
@@ -355,14 +355,14 @@ func (w *Waits) monitorHomes(ctx context.Context) {
 				reached = now
 				w.followMovedHomes()
 			}
-			if asks = time.Since(asked) >= heartbeatInterval; !asks {
+			if periodic = time.Since(lastHeartbeat) >= heartbeatInterval; !periodic {
 				continue
 			}
-			asked = time.Now()
+			lastHeartbeat = time.Now()
 		case <-ctx.Done():
 		}
-		all, over := w.collectHeartbeats(asks, ctx.Err() != nil)
-		if over {
+		all, done := w.collectHeartbeats(periodic, ctx.Err() != nil)
+		if done {
 			return
 		}
 		var open sync.WaitGroup
@@ -382,10 +382,10 @@ type heartbeat struct {
 
 // collectHeartbeats returns the heartbeats for homes with abandoned tickets, or for all homes if periodic is
 // true. It sets done if monitoring must stop, because no client is blocked or the node is stopping.
-func (w *Waits) collectHeartbeats(asks, ends bool) (all map[kv.NodeID]heartbeat, over bool) {
+func (w *Waits) collectHeartbeats(periodic, stopping bool) (all map[kv.NodeID]heartbeat, done bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if ends || asks && len(w.entries) == 0 && len(w.abandoned) == 0 {
+	if stopping || periodic && len(w.entries) == 0 && len(w.abandoned) == 0 {
 		w.monitoring = false
 		clear(w.abandoned)
 		clear(w.visits)
@@ -396,7 +396,7 @@ func (w *Waits) collectHeartbeats(asks, ends bool) (all map[kv.NodeID]heartbeat,
 		all[home] = heartbeat{gone: gone, visit: w.visits[home]}
 	}
 	clear(w.abandoned)
-	if asks {
+	if periodic {
 		for home, visit := range w.visits {
 			all[home] = heartbeat{visit: visit, gone: all[home].gone}
 		}
@@ -413,7 +413,7 @@ func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) 
 			return w.Visited(home, r.visit, r.gone), nil
 		}
 	}
-	if known, err := ask(ctx, home, r.visit, r.gone); known && err == nil {
+	if exists, err := ask(ctx, home, r.visit, r.gone); exists && err == nil {
 		return
 	}
 	w.mu.Lock()
@@ -440,9 +440,9 @@ func (w *Waits) followMovedHomes() {
 func (w *Waits) releaseRetained() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for one, since := range w.retained {
+	for wait, since := range w.retained {
 		if time.Since(since) > retainPeriod {
-			w.releaseEntries(one)
+			w.releaseEntries(wait)
 		}
 	}
 }

@@ -162,9 +162,9 @@ func Lower(name []byte) string {
 }
 
 // TotalLength returns the total number of bytes in args.
-func TotalLength(words [][]byte) (n int) {
-	for _, word := range words {
-		n += len(word)
+func TotalLength(args [][]byte) (n int) {
+	for _, arg := range args {
+		n += len(arg)
 	}
 	return n
 }

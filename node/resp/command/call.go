@@ -62,8 +62,8 @@ func (c *Call) Guard(do func() error) (err error) {
 
 // ForwardToHome runs the current command as a procedure at the key's home, and appends the home's reply.
 func (c *Call) ForwardToHome(key kv.Key) error {
-	answer, err := c.RunAtHome(key, c.Args...)
-	c.Buf = append(c.Buf, answer...)
+	reply, err := c.RunAtHome(key, c.Args...)
+	c.Buf = append(c.Buf, reply...)
 	return err
 }
 

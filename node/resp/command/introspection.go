@@ -44,13 +44,13 @@ func handleCommandInfo(c *Call) error {
 	}
 	c.WriteArray(len(c.Args) - 2)
 	for _, name := range c.Args[2:] {
-		begun := len(c.Buf)
+		start := len(c.Buf)
 		if cmd := c.Env.Table.byName[Lower(name)]; cmd != nil {
 			c.writeCommandInfo(cmd, cmd.Name)
 		} else {
 			c.WriteNullArray()
 		}
-		if err := c.Reserve(len(c.Buf) - begun); err != nil { // the client may repeat one name many times
+		if err := c.Reserve(len(c.Buf) - start); err != nil { // the client may repeat one name many times
 			return err
 		}
 	}
@@ -199,10 +199,10 @@ func handleCommandDocs(c *Call) error {
 	}
 	c.WriteMap(len(names))
 	for _, n := range names {
-		begun := len(c.Buf)
+		start := len(c.Buf)
 		c.WriteText(n)
 		c.writeCommandDocs(c.Env.Table.byName[n], n)
-		if err := c.Reserve(len(c.Buf) - begun); err != nil {
+		if err := c.Reserve(len(c.Buf) - start); err != nil {
 			return err
 		}
 	}
@@ -213,9 +213,9 @@ func handleCommandDocs(c *Call) error {
 // types.
 func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	parent, _, _ := strings.Cut(name, "|")
-	words := splitSyntax(cmd.Syntax)
+	args := splitSyntax(cmd.Syntax)
 	parts := 2
-	if len(words) > 0 {
+	if len(args) > 0 {
 		parts++
 	}
 	if len(cmd.Subcommands) > 0 {
@@ -226,10 +226,10 @@ func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	c.WriteText(strings.TrimSuffix(cmd.Summary, "."))
 	c.WriteText("group")
 	c.WriteText(c.Env.Table.familyOf[parent])
-	if len(words) > 0 {
+	if len(args) > 0 {
 		c.WriteText("arguments")
-		c.WriteArray(len(words))
-		for _, w := range words {
+		c.WriteArray(len(args))
+		for _, w := range args {
 			c.writeArgumentDocs(w)
 		}
 	}
@@ -244,8 +244,8 @@ func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	}
 }
 
-func (c *Call) writeArgumentDocs(word string) {
-	inner, optional := strings.CutPrefix(word, "[")
+func (c *Call) writeArgumentDocs(arg string) {
+	inner, optional := strings.CutPrefix(arg, "[")
 	if optional {
 		inner = strings.TrimSuffix(inner, "]")
 		c.WriteMap(4)
@@ -266,7 +266,7 @@ func (c *Call) writeArgumentDocs(word string) {
 }
 
 // splitSyntax splits a syntax description at spaces. A part in brackets stays together.
-func splitSyntax(syntax string) (words []string) {
+func splitSyntax(syntax string) (args []string) {
 	depth, from := 0, 0
 	for i, r := range syntax + " " {
 		switch {
@@ -276,12 +276,12 @@ func splitSyntax(syntax string) (words []string) {
 			depth--
 		case r == ' ' && depth == 0:
 			if i > from {
-				words = append(words, syntax[from:i])
+				args = append(args, syntax[from:i])
 			}
 			from = i + 1
 		}
 	}
-	return words
+	return args
 }
 
 func handleCommandGetKeys(c *Call) error {

@@ -49,8 +49,8 @@ var clusterCommands = []string{"cluster", "asking", "readonly", "readwrite"}
 
 // unknownCommandError returns the error for a command that is not in the table.
 func (c *Call) unknownCommandError() error {
-	if way, known := alternativeTo(c.requestedName()); known {
-		return proto.Errorf("unknown command '%s': %s", c.requestedName(), way)
+	if advice, known := alternativeTo(c.requestedName()); known {
+		return proto.Errorf("unknown command '%s': %s", c.requestedName(), advice)
 	}
 	if parent := c.Env.Table.byName[Lower(c.Args[0])]; parent != nil {
 		return proto.Errorf("unknown subcommand '%.128s'. Try %s HELP.", c.Args[1], strings.ToUpper(parent.Name))

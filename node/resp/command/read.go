@@ -17,14 +17,14 @@ func (c *Call) Read(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, e
 }
 
 // ReadReserving is like [Call.Read], but accounts for the memory of the values in the given reservation.
-func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, held *Reservation) (coordinator.Looked, error) {
+func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, reservation *Reservation) (coordinator.Looked, error) {
 	l.Options, l.Kinds = c.Options(), true
 	if len(l.Ranges) == 0 { // pages have a bounded size, and the caller reserves memory for them
-		l.Room = held
+		l.Room = reservation
 	}
 	got, err := c.Query(l)
 	if err == nil {
-		err = held.Reserve(namedValueBytes(&got))
+		err = reservation.Reserve(namedValueBytes(&got))
 	}
 	if err != nil {
 		return coordinator.Looked{}, err
@@ -89,7 +89,7 @@ func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa
 // ReadContents returns the operations that recreate a key's value, items and expiry, starting at the item
 // from. It stops after about limit bytes, and next is then the item at which to continue. A key that does not
 // exist yields no operations.
-func (c *Call) ReadContents(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
+func (c *Call) ReadContents(key kv.Key, from coordinator.Item, limit int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
@@ -111,7 +111,7 @@ func (c *Call) ReadContents(key kv.Key, from coordinator.Item, most int) (ops []
 		if kind == from.Kind {
 			at = from
 		}
-		some, next, err := c.readItemContents(key, at, &most)
+		some, next, err := c.readItemContents(key, at, &limit)
 		if ops = append(ops, some...); err != nil || next.Kind != 0 {
 			return ops, next, err
 		}

@@ -97,11 +97,11 @@ func (k KeySpec) Positions(args [][]byte) (at []int) {
 		k.First, last, k.Step = k.CountAt+1, k.CountAt+min(n, len(args)), 1
 	}
 	if k.Streams {
-		word := StreamOptionPosition(args, "streams")
-		if word == 0 {
+		streams := StreamOptionPosition(args, "streams")
+		if streams == 0 {
 			return nil
 		}
-		k.First, last, k.Step = word+1, word+(len(args)-word-1)/2, 1
+		k.First, last, k.Step = streams+1, streams+(len(args)-streams-1)/2, 1
 	}
 	for i := k.First; k.First > 0 && i <= last && i < len(args); i += k.Step {
 		at = append(at, i)
@@ -167,11 +167,11 @@ func (c *Spec) findSubcommand(name []byte) *Spec {
 func (t *Table) sortedNames() []string { return slices.Sorted(maps.Keys(t.byName)) }
 
 // AcceptsArgCount reports whether the command can have n arguments, including its name.
-func (c *Spec) AcceptsArgCount(words int) bool {
+func (c *Spec) AcceptsArgCount(args int) bool {
 	if c.Arity < 0 {
-		return words >= -c.Arity
+		return args >= -c.Arity
 	}
-	return words == c.Arity
+	return args == c.Arity
 }
 
 // FindWithKeys returns a command's table entry and the names of the keys that it reads or writes. It returns
@@ -215,7 +215,7 @@ type Blocking struct {
 
 // TimeoutPosition returns the position of the timeout argument, and reports whether the command blocks with
 // these arguments. The receiver may be nil.
-func (w *Blocking) TimeoutPosition(args [][]byte) (at int, asked bool) {
+func (w *Blocking) TimeoutPosition(args [][]byte) (at int, blocks bool) {
 	switch {
 	case w == nil:
 		return 0, false

@@ -33,11 +33,11 @@ var errCommandTooLarge = &kv.Error{
 // keeps the command atomic. Each item takes argsPerItem arguments. If done is false, the caller must apply
 // the changes itself, in several writes if necessary: the command is small, the key has no home, or not all
 // members are known to be upgraded.
-func (c *Call) ForwardIfLarge(wordsPerItem int) (done bool, err error) {
+func (c *Call) ForwardIfLarge(argsPerItem int) (done bool, err error) {
 	if c.InProcedure {
 		return false, nil
 	}
-	items, size := (len(c.Args)-2)/wordsPerItem, TotalLength(c.Args[2:])
+	items, size := (len(c.Args)-2)/argsPerItem, TotalLength(c.Args[2:])
 	if items <= 1 || items <= coordinator.MaxOps && size <= coordinator.MaxEditBytes/2 || !c.HasHomes() || c.HasOldMember() {
 		return false, nil
 	}
@@ -50,8 +50,8 @@ func (c *Call) ForwardIfLarge(wordsPerItem int) (done bool, err error) {
 }
 
 // ApplyStep applies operations to a key in one atomic write, provided that the precondition holds.
-func (c *Call) ApplyStep(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
-	return c.Mutate(coordinator.Edit{Options: c.Options(), Key: key, Premise: premise, Ops: ops})
+func (c *Call) ApplyStep(key kv.Key, precondition coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
+	return c.Mutate(coordinator.Edit{Options: c.Options(), Key: key, Premise: precondition, Ops: ops})
 }
 
 // OpsPerStep returns how many of the leading operations fit into one atomic write.
@@ -109,12 +109,12 @@ func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
 	}
-	words := c.Args // the command is SET, SETEX or PSETEX, and carries the expiry
+	args := c.Args // the command is SET, SETEX or PSETEX, and carries the expiry
 	if op.Ends == 0 {
-		words = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
+		args = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
 	}
-	answer, err := c.RunAtHome(key, words...)
-	if err == nil && proto.IsError(answer) { // the command is valid, so the collection must be too large for one atomic write
+	reply, err := c.RunAtHome(key, args...)
+	if err == nil && proto.IsError(reply) { // the command is valid, so the collection must be too large for one atomic write
 		err = errCommandTooLarge
 	}
 	return true, err
@@ -156,14 +156,14 @@ const ClearAgain = "more"
 // first round, but removing its chunks takes several rounds.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
-		answer, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
-		if err == nil && proto.IsError(answer) { // the key is too large to delete atomically
+		reply, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
+		if err == nil && proto.IsError(reply) { // the key is too large to delete atomically
 			return removed, errCommandTooLarge
 		}
-		if err == nil && string(answer) != ":0\r\n" {
+		if err == nil && string(reply) != ":0\r\n" {
 			removed = 1
 		}
-		if err != nil || string(answer) != ClearAgain {
+		if err != nil || string(reply) != ClearAgain {
 			return removed, err
 		}
 	}

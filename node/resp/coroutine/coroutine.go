@@ -17,7 +17,7 @@ import (
 type Coroutine struct {
 	state   coroutineState
 	request coordinator.Request
-	work    func(on *Coroutine, i int)
+	work    func(co *Coroutine, i int)
 	index   int // argument of the current task
 
 	yield  func(struct{}) bool
@@ -134,35 +134,35 @@ func (p *Pool) Close() {
 }
 
 // Run calls work for each i below n, each on its own coroutine, and waits for all calls to return.
-func (p *Pool) Run(n int, work func(on *Coroutine, i int)) {
-	var alone sync.WaitGroup
-	asking, requests := make([]*Coroutine, 0, n), make([]*coordinator.Request, 0, n)
-	run := func(on *Coroutine) {
-		switch on.resume(); on.state {
+func (p *Pool) Run(n int, work func(co *Coroutine, i int)) {
+	var detached sync.WaitGroup
+	waiting, requests := make([]*Coroutine, 0, n), make([]*coordinator.Request, 0, n)
+	run := func(co *Coroutine) {
+		switch co.resume(); co.state {
 		case stateAwaitingBatch:
-			asking, requests = append(asking, on), append(requests, &on.request)
+			waiting, requests = append(waiting, co), append(requests, &co.request)
 		case stateDetached:
-			alone.Add(1)
+			detached.Add(1)
 			p.Go(func() {
-				defer alone.Done()
-				on.resume()
-				p.release(on)
+				defer detached.Done()
+				co.resume()
+				p.release(co)
 			})
 		default:
-			p.release(on)
+			p.release(co)
 		}
 	}
 	for i := range n {
-		on := p.acquire()
-		on.state, on.work, on.index = stateStarted, work, i
-		run(on)
+		co := p.acquire()
+		co.state, co.work, co.index = stateStarted, work, i
+		run(co)
 	}
 	if len(requests) > 0 {
 		p.Batch(requests)
 	}
-	for _, on := range asking {
-		on.state = stateResumed
-		run(on)
+	for _, co := range waiting {
+		co.state = stateResumed
+		run(co)
 	}
-	alone.Wait()
+	detached.Wait()
 }

@@ -129,13 +129,13 @@ func handleSetBit(c *command.Call) error {
 // parseBitRange parses the optional "start end [BYTE | BIT]" that begins at argument i. It returns the
 // half-open range of bit offsets.
 func parseBitRange(c *command.Call, i int, value []byte) (first, end int64, err error) {
-	unit, places := int64(8), len(value)
+	unit, length := int64(8), len(value)
 	if i+2 < len(c.Args) {
 		switch {
 		case i+3 < len(c.Args), !c.IsOption(i+2, "BYTE") && !c.IsOption(i+2, "BIT"):
 			return 0, 0, proto.ErrSyntax
 		case c.IsOption(i+2, "BIT"):
-			unit, places = 1, 8*len(value)
+			unit, length = 1, 8*len(value)
 		}
 	}
 	from, to := int64(0), int64(-1)
@@ -147,11 +147,11 @@ func parseBitRange(c *command.Call, i int, value []byte) (first, end int64, err 
 	}
 	clamp := func(at int64) int64 {
 		if at < 0 {
-			at += int64(places)
+			at += int64(length)
 		}
 		return max(0, at)
 	}
-	from, to = clamp(from), min(clamp(to), int64(places)-1)
+	from, to = clamp(from), min(clamp(to), int64(length)-1)
 	return from * unit, max(from, to+1) * unit, err
 }
 
@@ -350,18 +350,18 @@ func parseBitFieldOps(c *command.Call) (ops []bitFieldOp, err error) {
 	overflow := "wrap"
 	for i := 2; i < len(c.Args); {
 		op := bitFieldOp{verb: command.Lower(c.Args[i]), overflow: overflow}
-		words := map[string]int{"overflow": 2, "get": 3, "set": 4, "incrby": 4}[op.verb]
-		if words == 0 || i+words > len(c.Args) {
+		args := map[string]int{"overflow": 2, "get": 3, "set": 4, "incrby": 4}[op.verb]
+		if args == 0 || i+args > len(c.Args) {
 			return nil, proto.ErrSyntax
 		}
 		if op.verb == "overflow" {
 			if overflow = command.Lower(c.Args[i+1]); overflow != "wrap" && overflow != "sat" && overflow != "fail" {
 				return nil, proto.Errorf("Invalid OVERFLOW type specified")
 			}
-			i += words
+			i += args
 			continue
 		}
-		if op.bitField, err = parseBitField(c, i+1); err == nil && words == 4 {
+		if op.bitField, err = parseBitField(c, i+1); err == nil && args == 4 {
 			op.operand, err = c.Int(i + 3)
 		}
 		if err != nil {
@@ -375,7 +375,7 @@ func parseBitFieldOps(c *command.Call) (ops []bitFieldOp, err error) {
 				return nil, err
 			}
 		}
-		ops, i = append(ops, op), i+words
+		ops, i = append(ops, op), i+args
 	}
 	return ops, nil
 }
@@ -413,13 +413,13 @@ func applyBitFieldOps(c *command.Call, ops []bitFieldOp, value []byte) []byte {
 			continue
 		}
 		next, ok := op.valueToSet()
-		answer := now
+		reply := now
 		if op.verb == "incrby" {
 			next, ok = op.addWithOverflow(now, op.operand, op.overflow)
-			answer = next
+			reply = next
 		}
 		if ok {
-			c.WriteInt(answer)
+			c.WriteInt(reply)
 		} else { // the field stays unchanged, but the string is still padded to include it
 			c.WriteNull()
 			next = now

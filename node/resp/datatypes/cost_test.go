@@ -10,8 +10,8 @@ import (
 
 func numberedScores(n int) map[string]float64 {
 	scores := map[string]float64{}
-	for _, word := range costtest.Names(n) {
-		scores[string(word)] = 1
+	for _, arg := range costtest.Names(n) {
+		scores[string(arg)] = 1
 	}
 	return scores
 }

@@ -77,16 +77,16 @@ func handleExpire(c *command.Call, u timeUnit) error {
 	if err != nil {
 		return err
 	}
-	ends, ok := toExpiry(c, u, n)
+	expiry, ok := toExpiry(c, u, n)
 	if !ok {
 		return invalidExpiryError(c)
 	}
 	if len(c.Args) > 3 && !c.InProcedure {
 		return c.ForwardToHome(c.Key(1))
 	}
-	may, err := checkExpireConditions(c, ends)
+	may, err := checkExpireConditions(c, expiry)
 	if err == nil && may {
-		may, err = setExpiry(c, c.Key(1), ends)
+		may, err = setExpiry(c, c.Key(1), expiry)
 	}
 	c.WriteBool(may)
 	return err
@@ -97,10 +97,10 @@ type expireConditions struct{ absent, present, later, earlier bool }
 
 func parseExpireConditions(c *command.Call) (when expireConditions, err error) {
 	flags := map[string]*bool{"nx": &when.absent, "xx": &when.present, "gt": &when.later, "lt": &when.earlier}
-	for _, word := range c.Args[3:] {
-		f := flags[command.Lower(word)]
+	for _, arg := range c.Args[3:] {
+		f := flags[command.Lower(arg)]
 		if f == nil {
-			return when, proto.Errorf("Unsupported option %.128s", word)
+			return when, proto.Errorf("Unsupported option %.128s", arg)
 		}
 		*f = true
 	}
@@ -123,22 +123,22 @@ func (when expireConditions) areMet(old, next int64) bool {
 }
 
 // checkExpireConditions parses the conditions of EXPIRE and reports whether they hold for the key.
-func checkExpireConditions(c *command.Call, ends int64) (bool, error) {
+func checkExpireConditions(c *command.Call, expiry int64) (bool, error) {
 	when, err := parseExpireConditions(c)
 	if err != nil || when == (expireConditions{}) {
 		return err == nil, err
 	}
-	got, there, err := readKeyInfo(c, c.Key(1))
-	return there && when.areMet(got.Ends, ends), err
+	got, exists, err := readKeyInfo(c, c.Key(1))
+	return exists && when.areMet(got.Ends, expiry), err
 }
 
 // setExpiry sets a key's expiry and reports whether the key exists. An expiry of 0 means never, and one in
 // the past deletes the key.
-func setExpiry(c *command.Call, key kv.Key, ends int64) (bool, error) {
-	if ends != 0 && ends <= c.Now() {
+func setExpiry(c *command.Call, key kv.Key, expiry int64) (bool, error) {
+	if expiry != 0 && expiry <= c.Now() {
 		return c.DeleteKey(key)
 	}
-	_, err := c.ApplyStep(key, coordinator.PremiseSome, coordinator.Op{Verb: coordinator.VerbExpire, Ends: ends})
+	_, err := c.ApplyStep(key, coordinator.PremiseSome, coordinator.Op{Verb: coordinator.VerbExpire, Ends: expiry})
 	if proto.HasCode(err, kv.CodeNotFound) {
 		return false, nil
 	}
@@ -146,20 +146,20 @@ func setExpiry(c *command.Call, key kv.Key, ends int64) (bool, error) {
 }
 
 func handlePersist(c *command.Call) error {
-	got, there, err := readKeyInfo(c, c.Key(1))
-	if there = there && got.Ends != 0; there && err == nil {
-		there, err = setExpiry(c, c.Key(1), 0)
+	got, exists, err := readKeyInfo(c, c.Key(1))
+	if exists = exists && got.Ends != 0; exists && err == nil {
+		exists, err = setExpiry(c, c.Key(1), 0)
 	}
-	c.WriteBool(there)
+	c.WriteBool(exists)
 	return err
 }
 
 // ttlHandler returns the handler of TTL, PTTL, EXPIRETIME or PEXPIRETIME.
 func ttlHandler(millis int64, at bool) func(*command.Call) error {
 	return func(c *command.Call) error {
-		got, there, err := readKeyInfo(c, c.Key(1))
+		got, exists, err := readKeyInfo(c, c.Key(1))
 		switch {
-		case !there:
+		case !exists:
 			c.WriteInt(-2)
 		case got.Ends == 0:
 			c.WriteInt(-1)

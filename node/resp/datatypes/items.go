@@ -156,11 +156,11 @@ func itemsMemory(items []coordinator.Shown) (size int) {
 // listItems reads the items in a range page by page, up to the range's limit, or all if the limit is 0. If
 // noValues is true, large values may be omitted.
 func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
-	most := r.Limit
+	limit := r.Limit
 	for {
 		r.Limit = coordinator.MaxRange
-		if most > 0 {
-			r.Limit = min(r.Limit, most-len(all))
+		if limit > 0 {
+			r.Limit = min(r.Limit, limit-len(all))
 		}
 		got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 		if err != nil {
@@ -171,7 +171,7 @@ func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) 
 			return nil, err
 		}
 		all = append(all, withClientNames(page.Items)...)
-		if r.From = page.Next; r.From == "" || len(all) == most {
+		if r.From = page.Next; r.From == "" || len(all) == limit {
 			break
 		}
 	}
@@ -310,11 +310,11 @@ func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
 		}
 	}
 	slices.Sort(names)
-	gone, err := removeItems(c, c.Key(1), kind, slices.Compact(names)...)
+	removed, err := removeItems(c, c.Key(1), kind, slices.Compact(names)...)
 	if err != nil {
 		return err
 	}
-	c.WriteInt(int64(gone))
+	c.WriteInt(int64(removed))
 	return nil
 }
 
@@ -347,8 +347,8 @@ func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordina
 // page. A procedure cannot store a cursor, so it gets all items at once.
 func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
 	key := c.Key(1)
-	of := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
-	from, err := loadCursor(c, 2, of)
+	scope := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
+	from, err := loadCursor(c, 2, scope)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -365,7 +365,7 @@ func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []
 	if err != nil {
 		return nil, 0, err
 	}
-	next, err = saveCursor(c, of, got.Pages[0].Next)
+	next, err = saveCursor(c, scope, got.Pages[0].Next)
 	return withClientNames(got.Pages[0].Items), next, err
 }
 

@@ -89,15 +89,15 @@ func handleDel(c *command.Call) error {
 }
 
 func handleExists(c *command.Call) error {
-	there := make([]bool, len(c.Args)-1)
-	err := c.Parallel(len(there), func(one *command.Call, i int) error {
+	exists := make([]bool, len(c.Args)-1)
+	err := c.Parallel(len(exists), func(one *command.Call, i int) error {
 		got, err := one.Query(coordinator.Look{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
-		there[i] = got.Own.There || len(got.Kinds) > 0
+		exists[i] = got.Own.There || len(got.Kinds) > 0
 		return err
 	})
 	n := int64(0)
-	for _, yes := range there {
-		if yes {
+	for _, count := range exists {
+		if count {
 			n++
 		}
 	}
@@ -128,7 +128,7 @@ func handleType(c *command.Call) error {
 }
 
 // readKeyInfo reads a key's types and expiry without its values, and reports whether the key exists.
-func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, there bool, err error) {
+func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, exists bool, err error) {
 	got, err = c.Read(coordinator.Look{Key: key, NoValues: true}, 0)
 	if errors.Is(err, proto.ErrWrongType) {
 		err = nil
@@ -138,19 +138,19 @@ func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, there boo
 
 // countKeysWhere calls do once for each distinct key among the arguments from first on, and returns how many
 // calls returned true.
-func countKeysWhere(c *command.Call, first int, do func(*command.Call, kv.Key) (bool, error)) (yes int64, err error) {
+func countKeysWhere(c *command.Call, first int, do func(*command.Call, kv.Key) (bool, error)) (count int64, err error) {
 	names := slices.Clone(c.Args[first:])
 	slices.SortFunc(names, bytes.Compare)
 	names = slices.CompactFunc(names, bytes.Equal)
-	said := make([]bool, len(names))
+	results := make([]bool, len(names))
 	err = c.Parallel(len(names), func(one *command.Call, i int) (err error) {
-		said[i], err = do(one, kv.Key{Bucket: c.Bucket(), Name: string(names[i])})
+		results[i], err = do(one, kv.Key{Bucket: c.Bucket(), Name: string(names[i])})
 		return err
 	})
-	for _, s := range said {
+	for _, s := range results {
 		if s {
-			yes++
+			count++
 		}
 	}
-	return yes, err
+	return count, err
 }

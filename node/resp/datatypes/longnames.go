@@ -55,18 +55,18 @@ func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.
 	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLongName(m.Name) }) {
 		return withGivenNames(found), nil
 	}
-	var before, behind []coordinator.Scored
+	var before, after []coordinator.Scored
 	var err error
 	if skipped {
 		before, err = readTie(c, key, found[0], !q.Reverse)
 	}
 	if cut && err == nil {
-		behind, err = readTie(c, key, found[len(found)-1], q.Reverse)
+		after, err = readTie(c, key, found[len(found)-1], q.Reverse)
 	}
 	if err != nil {
 		return nil, err
 	}
-	all := withGivenNames(slices.Concat(before, found, behind))
+	all := withGivenNames(slices.Concat(before, found, after))
 	slices.SortFunc(all, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
 	return all[len(before):][:len(found)], nil
 }
@@ -89,9 +89,9 @@ func rankCorrection(c *command.Call, key kv.Key, name string, score float64, rev
 	if err != nil {
 		return 0, err
 	}
-	behind, err := readTie(c, key, m, reverse)
+	after, err := readTie(c, key, m, reverse)
 	correction := -len(before)
-	for _, other := range withGivenNames(slices.Concat(before, behind)) {
+	for _, other := range withGivenNames(slices.Concat(before, after)) {
 		if other.Name < name != reverse {
 			correction++
 		}

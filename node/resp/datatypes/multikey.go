@@ -68,7 +68,7 @@ var MultiKeyCommands = []command.Spec{
 
 // copyContents replaces the key to with a copy of the key from. It reports whether the source exists, and
 // changes nothing otherwise.
-func copyContents(c *command.Call, to, from kv.Key) (there bool, err error) {
+func copyContents(c *command.Call, to, from kv.Key) (exists bool, err error) {
 	ops, _, err := c.ReadContents(from, coordinator.Item{}, math.MaxInt)
 	if err != nil || len(ops) == 0 {
 		return false, err
@@ -87,11 +87,11 @@ func replaceContents(c *command.Call, key kv.Key, ops []coordinator.Op) error {
 
 func handleRename(c *command.Call) error {
 	from, to, onlyNew := c.Key(1), c.Key(2), command.Lower(c.Args[0]) == "renamenx"
-	_, there, err := readKeyInfo(c, from)
+	_, exists, err := readKeyInfo(c, from)
 	if err != nil {
 		return err
 	}
-	if !there {
+	if !exists {
 		return proto.ErrNoSuchKey
 	}
 	_, taken, err := readKeyInfo(c, to)
@@ -127,8 +127,8 @@ func handleCopy(c *command.Call) error {
 		c.WriteBool(false)
 		return err
 	}
-	there, err := copyContents(c, to, from)
-	c.WriteBool(there)
+	exists, err := copyContents(c, to, from)
+	c.WriteBool(exists)
 	return err
 }
 
@@ -137,7 +137,7 @@ func handleMSetNX(c *command.Call) error {
 		return proto.WrongArity("msetnx")
 	}
 	for i := 1; i < len(c.Args); i += 2 {
-		if _, there, err := readKeyInfo(c, c.Key(i)); err != nil || there {
+		if _, exists, err := readKeyInfo(c, c.Key(i)); err != nil || exists {
 			c.WriteBool(false)
 			return err
 		}
@@ -150,8 +150,8 @@ func handleMSetNX(c *command.Call) error {
 
 func handleSMove(c *command.Call) error {
 	from, to, member := c.Key(1), c.Key(2), c.Args[3]
-	_, there, err := readKeyInfo(c, from)
-	if err != nil || !there {
+	_, exists, err := readKeyInfo(c, from)
+	if err != nil || !exists {
 		c.WriteBool(false)
 		return err
 	}

@@ -33,13 +33,13 @@ func handleIncrByFloat(c *command.Call) error {
 
 // incrementAndReply applies an increment and replies with the sum. It returns notNumber if the stored value
 // is not a number.
-func incrementAndReply(c *command.Call, op coordinator.Op, otherwise error) error {
+func incrementAndReply(c *command.Call, op coordinator.Op, notNumber error) error {
 	n, err := incrementNumber(c, op)
 	if proto.HasCode(err, kv.CodeNotNumber) {
 		if !c.InProcedure {
 			return c.ForwardToHome(c.Key(1))
 		}
-		n, err = incrementText(c, op, otherwise)
+		n, err = incrementText(c, op, notNumber)
 	}
 	switch {
 	case err != nil:
@@ -67,7 +67,7 @@ func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
 
 // incrementText increments a number that is stored in a form which Redis accepts but the cluster's counters
 // do not, such as 07 or .5. It must be called from a procedure.
-func incrementText(c *command.Call, op coordinator.Op, otherwise error) (kv.Number, error) {
+func incrementText(c *command.Call, op coordinator.Op, notNumber error) (kv.Number, error) {
 	look := coordinator.Look{Key: c.Key(1)}
 	if op.Item.Kind != 0 {
 		look.Items = []coordinator.Item{op.Item}
@@ -82,14 +82,14 @@ func incrementText(c *command.Call, op coordinator.Op, otherwise error) (kv.Numb
 	}
 	if op.Whole {
 		if _, err := proto.ParseInteger(text); err == nil {
-			otherwise = proto.ErrOverflow
+			notNumber = proto.ErrOverflow
 		}
-		return kv.Number{}, otherwise
+		return kv.Number{}, notNumber
 	}
 	f, err := proto.ParseFloat(text)
 	switch {
 	case err != nil:
-		return kv.Number{}, otherwise
+		return kv.Number{}, notNumber
 	case math.IsInf(f, 0):
 		return kv.Number{}, proto.ErrInfinite
 	}

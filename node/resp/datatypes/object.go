@@ -50,8 +50,8 @@ func handleMemoryUsage(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	size, there := int64(recordOverhead+len(key.Name)), got.Own.There
-	if there {
+	size, exists := int64(recordOverhead+len(key.Name)), got.Own.There
+	if exists {
 		value, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key})
 		if err != nil {
 			return err
@@ -62,7 +62,7 @@ func handleMemoryUsage(c *command.Call) error {
 		if len(p.Items) == 0 {
 			continue
 		}
-		there = true
+		exists = true
 		items, err := c.Store().Count(c.Ctx, c.Options(), key, l.Ranges[i].Kind)
 		if err != nil {
 			return err
@@ -73,7 +73,7 @@ func handleMemoryUsage(c *command.Call) error {
 		}
 		size += int64(some) * int64(items) / int64(len(p.Items))
 	}
-	if there {
+	if exists {
 		c.WriteInt(size)
 	} else {
 		c.WriteNull()

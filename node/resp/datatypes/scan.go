@@ -33,11 +33,11 @@ const (
 // saveCursor stores the name after which a scan continues, and returns its cursor. The scope identifies the
 // bucket or collection that is scanned. An empty name means that the scan is complete, and yields the cursor
 // 0.
-func saveCursor(c *command.Call, of, behind string) (uint64, error) {
-	if behind == "" {
+func saveCursor(c *command.Call, scope, after string) (uint64, error) {
+	if after == "" {
 		return 0, nil
 	}
-	place := strconv.Itoa(len(of)) + ":" + of + behind
+	place := strconv.Itoa(len(scope)) + ":" + scope + after
 	n := max(1, xxhash.Sum64String(place)>>(64-cursorBits))
 	if err := c.Env.EnsureBucket(c.Ctx, cursorBucket); err != nil {
 		return 0, err
@@ -51,7 +51,7 @@ func cursorKey(n uint64) kv.Key {
 }
 
 // loadCursor parses argument i as a cursor, and returns the name after which the scan continues.
-func loadCursor(c *command.Call, i int, of string) (string, error) {
+func loadCursor(c *command.Call, i int, scope string) (string, error) {
 	n, err := strconv.ParseUint(c.Text(i), 10, 64)
 	if err != nil {
 		return "", proto.Errorf("invalid cursor")
@@ -66,7 +66,7 @@ func loadCursor(c *command.Call, i int, of string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	begin := strconv.Itoa(len(of)) + ":" + of
+	begin := strconv.Itoa(len(scope)) + ":" + scope
 	if place := string(got.Own.Data); got.Own.There && len(place) > len(begin) && place[:len(begin)] == begin {
 		return place[len(begin):], nil
 	}
@@ -138,18 +138,18 @@ const nameOverhead = 64
 // scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A procedure gets
 // all pages, because it cannot store a cursor.
 func scanKeys(c *command.Call, after string, s scanOptions, visit func([]ListedKey) error) (next uint64, err error) {
-	of := c.Bucket()
+	bucket := c.Bucket()
 	if c.InProcedure {
-		return 0, forEachKeyPage(c, of, s.pattern, visit)
+		return 0, forEachKeyPage(c, bucket, s.pattern, visit)
 	}
-	page, err := ListKeys(c, of, s.pattern, after, s.count)
+	page, err := ListKeys(c, bucket, s.pattern, after, s.count)
 	if err == nil {
 		err = visit(page.Keys)
 	}
 	if err != nil {
 		return 0, err
 	}
-	return saveCursor(c, of, page.Next)
+	return saveCursor(c, bucket, page.Next)
 }
 
 // ListedKey is one key of a listing.
@@ -170,10 +170,10 @@ type KeyPage struct {
 
 // ListKeys lists up to limit keys of a bucket that follow the name after, and returns those that match the
 // pattern. A nil pattern matches all keys.
-func ListKeys(c *command.Call, of string, pattern []byte, after string, limit int) (KeyPage, error) {
+func ListKeys(c *command.Call, bucket string, pattern []byte, after string, limit int) (KeyPage, error) {
 	begin := proto.LiteralPrefix(pattern)
 	got, err := c.Store().List(c.Ctx, coordinator.List{
-		Options: c.Env.ListOptions, Bucket: of, Prefix: begin, After: after, Limit: limit,
+		Options: c.Env.ListOptions, Bucket: bucket, Prefix: begin, After: after, Limit: limit,
 	})
 	page := KeyPage{Next: got.Next}
 	for _, k := range got.Keys {
@@ -185,9 +185,9 @@ func ListKeys(c *command.Call, of string, pattern []byte, after string, limit in
 }
 
 // forEachKeyPage calls visit with each page of the bucket's keys that match the pattern.
-func forEachKeyPage(c *command.Call, of string, pattern []byte, visit func([]ListedKey) error) error {
+func forEachKeyPage(c *command.Call, bucket string, pattern []byte, visit func([]ListedKey) error) error {
 	for after := ""; ; {
-		page, err := ListKeys(c, of, pattern, after, MaxScanCount)
+		page, err := ListKeys(c, bucket, pattern, after, MaxScanCount)
 		if err == nil {
 			err = visit(page.Keys)
 		}
@@ -198,32 +198,32 @@ func forEachKeyPage(c *command.Call, of string, pattern []byte, visit func([]Lis
 }
 
 // canScanAtHome reports whether the home of a bucket can run a command on all of its keys atomically.
-func canScanAtHome(c *command.Call, of string) bool {
-	return !c.InProcedure && kv.IsOneGroup(of) && !c.HasOldMember()
+func canScanAtHome(c *command.Call, bucket string) bool {
+	return !c.InProcedure && kv.IsOneGroup(bucket) && !c.HasOldMember()
 }
 
 // fitsOnePage reports whether so few keys can match a pattern that listing them at the home will not delay
 // other clients for long.
-func fitsOnePage(c *command.Call, of string, pattern []byte) (bool, error) {
-	page, err := ListKeys(c, of, pattern, "", MaxScanCount)
+func fitsOnePage(c *command.Call, bucket string, pattern []byte) (bool, error) {
+	page, err := ListKeys(c, bucket, pattern, "", MaxScanCount)
 	return page.Next == "", err
 }
 
 // groupKey returns the key that represents a bucket in which all keys form one group.
-func groupKey(of string) kv.Key { return kv.Key{Bucket: of}.Log() }
+func groupKey(bucket string) kv.Key { return kv.Key{Bucket: bucket}.Log() }
 
 // listAtHome forwards a command that lists keys to the bucket's home, if possible. A listing from the
 // replicas could show a key that is renamed concurrently twice or not at all. If done is false, the caller
 // must list the keys itself.
 func listAtHome(c *command.Call, pattern []byte) (done bool, err error) {
-	of := c.Bucket()
-	if !canScanAtHome(c, of) {
+	bucket := c.Bucket()
+	if !canScanAtHome(c, bucket) {
 		return false, nil
 	}
-	if fits, err := fitsOnePage(c, of, pattern); !fits || err != nil {
+	if fits, err := fitsOnePage(c, bucket, pattern); !fits || err != nil {
 		return err != nil, err
 	}
-	err = c.ForwardToHome(groupKey(of))
+	err = c.ForwardToHome(groupKey(bucket))
 	return !proto.HasCode(err, kv.CodeDiskFull), err // reads must keep working when a full disk stops the home
 }
 
@@ -284,23 +284,23 @@ func handleRandomKey(c *command.Call) error {
 // EmptyBucket deletes all keys of a bucket. If the bucket is one group and small enough, it does so
 // atomically. A larger group is deleted key by key, followed by an atomic flush that catches keys which were
 // renamed or moved meanwhile.
-func EmptyBucket(c *command.Call, of string) error {
-	if !canScanAtHome(c, of) {
-		return DeleteAllKeys(c, of)
+func EmptyBucket(c *command.Call, bucket string) error {
+	if !canScanAtHome(c, bucket) {
+		return DeleteAllKeys(c, bucket)
 	}
-	fits, err := fitsOnePage(c, of, nil)
+	fits, err := fitsOnePage(c, bucket, nil)
 	if err != nil {
 		return err
 	}
 	if fits {
-		if refused, err := flushAtHome(c, of); !refused {
+		if refused, err := flushAtHome(c, bucket); !refused {
 			return err
 		}
 	}
-	if err := DeleteAllKeys(c, of); err != nil {
+	if err := DeleteAllKeys(c, bucket); err != nil {
 		return err
 	}
-	if refused, err := flushAtHome(c, of); !refused {
+	if refused, err := flushAtHome(c, bucket); !refused {
 		return err
 	}
 	return nil // the final flush was refused, but every listed key is deleted
@@ -308,8 +308,8 @@ func EmptyBucket(c *command.Call, of string) error {
 
 // flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
 // large or the disk is full.
-func flushAtHome(c *command.Call, of string) (refused bool, err error) {
-	reply, err := c.RunAtHome(groupKey(of), []byte("flushdb"))
+func flushAtHome(c *command.Call, bucket string) (refused bool, err error) {
+	reply, err := c.RunAtHome(groupKey(bucket), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
 		return false, err // an earlier attempt may still run, and would delete keys that are written after a reply of OK
 	}
@@ -317,10 +317,10 @@ func flushAtHome(c *command.Call, of string) (refused bool, err error) {
 }
 
 // DeleteAllKeys deletes the keys of a bucket one by one.
-func DeleteAllKeys(c *command.Call, of string) error {
-	return forEachKeyPage(c, of, nil, func(keys []ListedKey) error {
+func DeleteAllKeys(c *command.Call, bucket string) error {
+	return forEachKeyPage(c, bucket, nil, func(keys []ListedKey) error {
 		return c.Parallel(len(keys), func(one *command.Call, i int) error {
-			_, err := one.DeleteKey(kv.Key{Bucket: of, Name: keys[i].Name})
+			_, err := one.DeleteKey(kv.Key{Bucket: bucket, Name: keys[i].Name})
 			return err
 		})
 	})

@@ -212,8 +212,8 @@ func uniteSets(sets [][]string) []string {
 func intersectSets(sets [][]string) []string {
 	return slices.DeleteFunc(sets[0], func(name string) bool {
 		return slices.ContainsFunc(sets[1:], func(other []string) bool {
-			_, there := slices.BinarySearch(other, name)
-			return !there
+			_, exists := slices.BinarySearch(other, name)
+			return !exists
 		})
 	})
 }
@@ -223,8 +223,8 @@ func intersectSets(sets [][]string) []string {
 func subtractSets(sets [][]string) []string {
 	others := uniteSets(sets[1:])
 	return slices.DeleteFunc(sets[0], func(name string) bool {
-		_, there := slices.BinarySearch(others, name)
-		return there
+		_, exists := slices.BinarySearch(others, name)
+		return exists
 	})
 }
 

@@ -198,11 +198,11 @@ func parseSetOptions(c *command.Call) (s setOptions, err error) {
 // setexHandler returns the handler of SETEX or PSETEX.
 func setexHandler(unit string) func(*command.Call) error {
 	return func(c *command.Call) error {
-		ends, err := parseExpiry(c, 2, timeUnits[unit])
+		expiry, err := parseExpiry(c, 2, timeUnits[unit])
 		if err != nil {
 			return err
 		}
-		_, err = c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(3), Ends: ends})
+		_, err = c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(3), Ends: expiry})
 		c.WriteOK()
 		return err
 	}
@@ -233,14 +233,14 @@ func swapValue(c *command.Call, op coordinator.Op) error {
 }
 
 func handleGetEx(c *command.Call) error {
-	var ends int64
+	var expiry int64
 	if len(c.Args) > 2 && !c.IsOption(2, "PERSIST") {
 		unit, timed := parseTimeUnit(c, 2)
 		if !timed || len(c.Args) != 4 {
 			return proto.ErrSyntax
 		}
 		var err error
-		if ends, err = parseExpiry(c, 3, unit); err != nil {
+		if expiry, err = parseExpiry(c, 3, unit); err != nil {
 			return err
 		}
 	} else if len(c.Args) > 3 {
@@ -254,7 +254,7 @@ func handleGetEx(c *command.Call) error {
 		return err
 	}
 	if got.Own.There && len(c.Args) > 2 {
-		if _, err := setExpiry(c, c.Key(1), ends); err != nil {
+		if _, err := setExpiry(c, c.Key(1), expiry); err != nil {
 			return err
 		}
 	}
@@ -334,13 +334,13 @@ func handleMSet(c *command.Call) error {
 	for i := 1; i < len(c.Args); i += 2 {
 		last[c.Text(i)] = i
 	}
-	places := make([]int, 0, len(last))
+	positions := make([]int, 0, len(last))
 	for _, i := range last {
-		places = append(places, i)
+		positions = append(positions, i)
 	}
-	slices.Sort(places)
-	err := c.Parallel(len(places), func(one *command.Call, i int) error {
-		_, err := one.ReplaceValue(c.Key(places[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(places[i] + 1)})
+	slices.Sort(positions)
+	err := c.Parallel(len(positions), func(one *command.Call, i int) error {
+		_, err := one.ReplaceValue(c.Key(positions[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(positions[i] + 1)})
 		return err
 	})
 	c.WriteOK()

@@ -115,7 +115,7 @@ type scoreMerger func(result, other map[string]float64, combine func(a, b float6
 
 func uniteScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
 	for m, score := range other {
-		if was, there := result[m]; there {
+		if was, exists := result[m]; exists {
 			score = combine(was, score)
 		}
 		result[m] = score
@@ -126,7 +126,7 @@ func uniteScores(result, other map[string]float64, combine func(a, b float64) fl
 func intersectScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
 	both := map[string]float64{}
 	for m, score := range other {
-		if was, there := result[m]; there {
+		if was, exists := result[m]; exists {
 			both[m] = combine(was, score)
 		}
 	}
@@ -141,8 +141,8 @@ func subtractScores(result, other map[string]float64, _ func(a, b float64) float
 }
 
 func hasMember(set map[string]float64, member string) bool {
-	_, there := set[member]
-	return there
+	_, exists := set[member]
+	return exists
 }
 
 // combineSortedSets merges each further source set into the first. It replies with the result, or stores it

@@ -115,12 +115,12 @@ func (s *selection) checkOptions() error {
 
 // parseScoreBound parses one bound of a score range. It converts an exclusive bound to the next float in the
 // direction of inward, which is an infinity.
-func parseScoreBound(word []byte, inward float64) (float64, error) {
-	excluded := len(word) > 0 && word[0] == '('
+func parseScoreBound(arg []byte, inward float64) (float64, error) {
+	excluded := len(arg) > 0 && arg[0] == '('
 	if excluded {
-		word = word[1:]
+		arg = arg[1:]
 	}
-	f, err := proto.ParseFloat(word)
+	f, err := proto.ParseFloat(arg)
 	if err != nil {
 		return 0, proto.Errorf("min or max is not a float")
 	}
@@ -151,18 +151,18 @@ func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err erro
 
 // parseNameBound parses one bound of a lexicographic range, and returns its stored name and its first byte.
 // If the first byte equals after, it returns the name's immediate successor instead.
-func parseNameBound(word []byte, behind byte) (name string, kind byte, err error) {
+func parseNameBound(arg []byte, after byte) (name string, kind byte, err error) {
 	switch {
-	case len(word) == 1 && (word[0] == '-' || word[0] == '+'):
-		return "", word[0], nil
-	case len(word) == 0 || word[0] != '[' && word[0] != '(':
+	case len(arg) == 1 && (arg[0] == '-' || arg[0] == '+'):
+		return "", arg[0], nil
+	case len(arg) == 0 || arg[0] != '[' && arg[0] != '(':
 		return "", 0, proto.Errorf("min or max not valid string range item")
 	}
-	name = escapeName(string(word[1:]))
-	if word[0] == behind {
+	name = escapeName(string(arg[1:]))
+	if arg[0] == after {
 		name += "\x00"
 	}
-	return name, word[0], nil
+	return name, arg[0], nil
 }
 
 func positionOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
@@ -172,9 +172,9 @@ func scoredBytes(m coordinator.Scored) int { return itemOverhead + len(m.Name) +
 
 // membersByScore iterates over members in the order of score and stored name. The caller's estimate of how
 // many it needs sets the size of the first page.
-func membersByScore(c *command.Call, key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
+func membersByScore(c *command.Call, key kv.Key, q kv.Scores, estimate int64) iter.Seq2[coordinator.Scored, error] {
 	return func(yield func(coordinator.Scored, error) bool) {
-		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
+		q.Limit = int(max(1, min(estimate, coordinator.MaxRange)))
 		for {
 			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: key, Scores: q})
 			if err == nil && len(found) == 0 && q.After == nil {
@@ -212,30 +212,30 @@ func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scor
 
 // selectByScore returns up to limit members in a range of scores, after skipping offset members. A negative
 // limit means all.
-func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
-	if offset < 0 || most == 0 {
+func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, limit int64) (found []coordinator.Scored, err error) {
+	if offset < 0 || limit == 0 {
 		return nil, checkType(c, key, kv.ItemZSet)
 	}
-	if offset == 0 && most < 0 && math.IsInf(q.From, -1) && math.IsInf(q.To, 1) {
+	if offset == 0 && limit < 0 && math.IsInf(q.From, -1) && math.IsInf(q.To, 1) {
 		return selectAll(c, key, q)
 	}
 	q.Skip = int(min(offset, math.MaxInt32))
-	about := int64(coordinator.MaxRange)
-	if most > 0 {
-		about = most
+	estimate := int64(coordinator.MaxRange)
+	if limit > 0 {
+		estimate = limit
 	}
-	for m, err := range membersByScore(c, key, q, about) {
+	for m, err := range membersByScore(c, key, q, estimate) {
 		if err != nil {
 			return nil, err
 		}
 		if err := c.Reserve(scoredBytes(m)); err != nil {
 			return nil, err
 		}
-		if found = append(found, m); int64(len(found)) == most {
+		if found = append(found, m); int64(len(found)) == limit {
 			break
 		}
 	}
-	return inRedisOrder(c, key, q, found, offset > 0, int64(len(found)) == most)
+	return inRedisOrder(c, key, q, found, offset > 0, int64(len(found)) == limit)
 }
 
 // selectAll returns all members in the order of q. Listing them by name and sorting them here takes one round
@@ -388,8 +388,8 @@ func zremRangeHandler(by rangeKind) func(*command.Call) error {
 		if err != nil {
 			return err
 		}
-		gone, err := removeMembers(c, c.Key(1), found)
-		c.WriteInt(int64(gone))
+		removed, err := removeMembers(c, c.Key(1), found)
+		c.WriteInt(int64(removed))
 		return err
 	}
 }

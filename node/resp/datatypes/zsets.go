@@ -140,7 +140,7 @@ var SortedSetCommands = []command.Spec{
 type zaddOptions struct {
 	absent, present, greater, less, countChanged, increment bool
 
-	firstScore int // position of the first field in the arguments
+	firstScore int // position of the first score in the arguments
 }
 
 func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {

@@ -68,36 +68,36 @@ const errTooManyBlocked = proto.Error("TRYAGAIN too many clients are blocked at 
 
 // runBlocking runs one attempt of a blocking command, and queues the client if there is no data for it. The
 // key cannot change meanwhile, so no wake-up is missed. If failed is true, the changes must be discarded.
-func (e *execution) runBlocking(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
-	who, err := decodeClaim(p.Args[1])
+func (e *execution) runBlocking(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
+	claim, err := decodeClaim(p.Args[1])
 	if err != nil {
 		return nil, true, err
 	}
 	p.Args = p.Args[2:]
 	cmd := e.env.Table.Find(p.Args)
 	at := kv.Key{Bucket: e.bucket, Name: string(p.Args[cmd.Keys.Positions(p.Args)[0]]), Kind: cmd.Blocking.Kind}
-	look := e.tryPop
+	attempt := e.tryPop
 	if at.Kind == kv.ItemStream {
-		look = e.tryReadStream
+		attempt = e.tryReadStream
 		if group := command.StreamOptionPosition(p.Args, "group"); group > 0 { // each consumer group has its own wait queue
-			look, at.Item = e.tryReadGroup, queues.GroupPrefix(string(p.Args[group+1]))
+			attempt, at.Item = e.tryReadGroup, queues.GroupPrefix(string(p.Args[group+1]))
 		}
 	}
-	waited := who.Since != 0
-	before, ok := e.queues.beginAttempt(&who, at)
+	waited := claim.Since != 0
+	before, ok := e.queues.beginAttempt(&claim, at)
 	if !ok {
 		return proto.EncodeError(errTooManyBlocked), true, nil
 	}
-	got, err := look(ctx, at, p, before, waited)
+	got, err := attempt(ctx, at, p, before, waited)
 	if err == nil && got.mustWait {
-		return e.queues.parkClient(who, at, got), true, nil
+		return e.queues.parkClient(claim, at, got), true, nil
 	}
 	failed = err != nil || got.failed
 	e.queues.updateAndWake(func(all *waitqueue.Lines) {
 		if failed {
-			all.Leave(who.Ticket)
+			all.Leave(claim.Ticket)
 		} else {
-			all.Serve(who.Ticket, got.itemsLeft)
+			all.Serve(claim.Ticket, got.itemsLeft)
 		}
 	})
 	return got.reply, failed, err
@@ -115,9 +115,9 @@ type attemptResult struct {
 // tryPop runs a blocking pop, unless all items are reserved for the clients that are ahead in the queue.
 func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before int, waited bool) (o attemptResult, err error) {
 	if before > 0 || waited {
-		there, err := e.countItems(ctx, at)
-		if err != nil || there <= before && (there > 0 || waited) { // a key of another type counts as empty
-			return attemptResult{mustWait: true, itemsLeft: there > 0}, err
+		available, err := e.countItems(ctx, at)
+		if err != nil || available <= before && (available > 0 || waited) { // a key of another type counts as empty
+			return attemptResult{mustWait: true, itemsLeft: available > 0}, err
 		}
 	}
 	o.reply, o.failed, err = e.runCommand(ctx, p)
@@ -125,8 +125,8 @@ func (e *execution) tryPop(ctx context.Context, at kv.Key, p Procedure, before i
 	if err != nil || o.failed || o.mustWait {
 		return o, err
 	}
-	there, err := e.countItems(ctx, at)
-	o.itemsLeft = there > 0
+	available, err := e.countItems(ctx, at)
+	o.itemsLeft = available > 0
 	return o, err
 }
 
@@ -159,8 +159,8 @@ var countCommandByKind = map[kv.ItemKind]string{kv.ItemZSet: "zcard", kv.ItemLis
 // countItems returns the number of items that can be popped from a key. It returns 0 if the key holds another
 // type.
 func (e *execution) countItems(ctx context.Context, at kv.Key) (int, error) {
-	answer, _, err := e.runCommand(ctx, Procedure{Args: [][]byte{[]byte(countCommandByKind[at.Kind]), []byte(at.Name)}})
-	n, _ := strconv.Atoi(strings.Trim(string(answer), ":\r\n"))
+	reply, _, err := e.runCommand(ctx, Procedure{Args: [][]byte{[]byte(countCommandByKind[at.Kind]), []byte(at.Name)}})
+	n, _ := strconv.Atoi(strings.Trim(string(reply), ":\r\n"))
 	return n, err
 }
 
@@ -262,23 +262,23 @@ func (l *Lines) finishWake(c waitqueue.Call, err error) {
 
 // beginAttempt registers a client's attempt to take data, and returns the number of clients ahead of it. If
 // ok is false, the queues are full.
-func (l *Lines) beginAttempt(who *Claim, at kv.Key) (before int, ok bool) {
+func (l *Lines) beginAttempt(claim *Claim, at kv.Key) (before int, ok bool) {
 	now := l.Clock.Stamp()
-	if who.Since == 0 {
-		who.Since = now
+	if claim.Since == 0 {
+		claim.Since = now
 	}
-	l.updateAndWake(func(all *waitqueue.Lines) { before, ok = all.Look(who.Ticket, at, who.Since, now) })
+	l.updateAndWake(func(all *waitqueue.Lines) { before, ok = all.Look(claim.Ticket, at, claim.Since, now) })
 	return before, ok
 }
 
 // parkClient leaves a client in the queue, and returns the encoded [WaitStatus] for the client's node.
-func (l *Lines) parkClient(who Claim, at kv.Key, o attemptResult) []byte {
-	s := WaitStatus{Home: l.Self, Since: who.Since, LastID: o.lastID}
+func (l *Lines) parkClient(claim Claim, at kv.Key, o attemptResult) []byte {
+	s := WaitStatus{Home: l.Self, Since: claim.Since, LastID: o.lastID}
 	now := l.Clock.Stamp()
 	l.updateAndWake(func(all *waitqueue.Lines) {
-		all.Look(who.Ticket, at, who.Since, now) // the node's tickets may have been dropped during the attempt
-		all.Rest(who.Ticket, o.itemsLeft)
-		s.Visit = all.Visit(who.Node)
+		all.Look(claim.Ticket, at, claim.Since, now) // the node's tickets may have been dropped during the attempt
+		all.Rest(claim.Ticket, o.itemsLeft)
+		s.Visit = all.Visit(claim.Node)
 	})
 	return s.encode()
 }

@@ -17,7 +17,7 @@ import (
 
 // Procedures runs procedures at the home of their key. The coordinator implements it.
 type Programs interface {
-	Run(ctx context.Context, p coordinator.Program) (answer []byte, err error)
+	Run(ctx context.Context, p coordinator.Program) (reply []byte, err error)
 	// ProgramsPerKey returns how many procedures a node should have in flight for one key.
 	ProgramsPerKey() int
 }
@@ -54,8 +54,8 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		if !missing {
 			when = writeAlways
 		}
-		answer, err := c.runProcedure(ctx, to, procWrite, []byte(when), message.AppendOps(nil, some))
-		if wrote := err == nil && answer[0] == 1; !wrote || len(ops) == 0 {
+		reply, err := c.runProcedure(ctx, to, procWrite, []byte(when), message.AppendOps(nil, some))
+		if wrote := err == nil && reply[0] == 1; !wrote || len(ops) == 0 {
 			return wrote, err
 		}
 	}
@@ -91,8 +91,8 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
 			}
 		}
-		answer, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, some))
-		if err != nil || answer[0] != 1 {
+		reply, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, some))
+		if err != nil || reply[0] != 1 {
 			return false, err
 		}
 	}
@@ -127,7 +127,7 @@ func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 		left[op.Item] = op
 	}
 	for _, op := range k.items {
-		if was, there := left[op.Item]; !there || !equalOps(was, op) {
+		if was, exists := left[op.Item]; !exists || !equalOps(was, op) {
 			ops = append(ops, op)
 		}
 		delete(left, op.Item)
@@ -168,11 +168,11 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 	k = emptyContents()
 	var state uint64
 	for from := (coordinator.Item{}); ; {
-		answer, err := c.runProcedure(ctx, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
+		reply, err := c.runProcedure(ctx, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
 		if err != nil {
 			return k, false, err
 		}
-		rd := wire.NewReader(answer[1:])
+		rd := wire.NewReader(reply[1:])
 		now, next := rd.Uint64(), coordinator.Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(kv.LongNameBytes + 1)}
 		if from.Kind != 0 && now != state {
 			return k, false, nil
@@ -199,16 +199,16 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 }
 
 // runProcedure runs the named procedure at the key's home, with the key's name as the first argument.
-func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, words ...[]byte) ([]byte, error) {
-	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, words...)}
-	answer, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.Encode()})
+func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, args ...[]byte) ([]byte, error) {
+	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, args...)}
+	reply, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.Encode()})
 	if err == nil {
-		answer, _, _, err = DecodeResult(answer)
+		reply, _, _, err = DecodeResult(reply)
 	}
-	if err == nil && len(answer) == 0 {
+	if err == nil && len(reply) == 0 {
 		err = wire.ErrBadValue
 	}
-	return answer, err
+	return reply, err
 }
 
 // The following procedures are the part of a [Copier] that runs at the home of a key.
@@ -219,21 +219,21 @@ const maxReadBytes = 8 << 20
 
 // runRead returns a digest of a key's state, followed by the next part of its contents. A caller that reads
 // several parts compares the digests to detect that the key has changed in between.
-func (e *execution) runRead(ctx context.Context, words [][]byte) (answer []byte, err error) {
-	key, from := kv.Key{Bucket: e.bucket, Name: string(words[0])}, coordinator.Item{Kind: kv.ItemKind(words[1][0]), Name: string(words[2])}
-	ops, next, err := e.newCall(ctx, Procedure{Args: words}).ReadContents(key, from, maxReadBytes)
+func (e *execution) runRead(ctx context.Context, args [][]byte) (reply []byte, err error) {
+	key, from := kv.Key{Bucket: e.bucket, Name: string(args[0])}, coordinator.Item{Kind: kv.ItemKind(args[1][0]), Name: string(args[2])}
+	ops, next, err := e.newCall(ctx, Procedure{Args: args}).ReadContents(key, from, maxReadBytes)
 	if err != nil {
 		return nil, err
 	}
 	state := make([]byte, 8)
 	if from.Kind != 0 || next.Kind != 0 {
-		if state, err = e.keyStates(ctx, words[:1]); err != nil {
+		if state, err = e.keyStates(ctx, args[:1]); err != nil {
 			return nil, err
 		}
 	}
-	answer = append(wire.AppendBool(nil, true), state...)
-	answer = wire.AppendString(append(answer, byte(next.Kind)), next.Name)
-	return message.AppendOps(answer, ops), nil
+	reply = append(wire.AppendBool(nil, true), state...)
+	reply = wire.AppendString(append(reply, byte(next.Kind)), next.Name)
+	return message.AppendOps(reply, ops), nil
 }
 
 // Modes of procWrite. writeAlways writes unconditionally. writeFirst writes only to a key that is missing or
@@ -249,10 +249,10 @@ const unfinishedType = "application/x-starling-unfinished-copy"
 
 // runWrite applies operations to a key and replies whether it did. Except in mode writeAlways, it preserves
 // data that clients have written to the key.
-func (e *execution) runWrite(ctx context.Context, words [][]byte) (answer []byte, err error) {
-	key := kv.Key{Bucket: e.bucket, Name: string(words[0])}
-	ops, err := message.DecodeOps(words[2])
-	if when := string(words[1]); err == nil && when != writeAlways {
+func (e *execution) runWrite(ctx context.Context, args [][]byte) (reply []byte, err error) {
+	key := kv.Key{Bucket: e.bucket, Name: string(args[0])}
+	ops, err := message.DecodeOps(args[2])
+	if when := string(args[1]); err == nil && when != writeAlways {
 		ops, err = e.missingItemOps(ctx, key, ops, when == writeFirst)
 	}
 	if err != nil || len(ops) == 0 {
@@ -277,8 +277,8 @@ func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordi
 	if err != nil {
 		return nil, err
 	}
-	begun := got.Own.There && got.Own.ContentType == unfinishedType
-	if !begun && (len(kinds) > 0 || !first) {
+	isUnfinished := got.Own.There && got.Own.ContentType == unfinishedType
+	if !isUnfinished && (len(kinds) > 0 || !first) {
 		return nil, nil
 	}
 	var lacks []coordinator.Op

@@ -69,13 +69,13 @@ type result struct {
 
 // encode returns the reply, followed by the messages and the number of replicas that acknowledged the commit.
 func (d result) encode(acked int) []byte {
-	answer := slices.Clip(d.reply)
+	reply := slices.Clip(d.reply)
 	if len(d.messages) == 0 {
-		return append(answer, byte(acked))
+		return append(reply, byte(acked))
 	}
 	messages := binary.AppendUvarint(Procedure{Args: d.messages}.Encode(), d.batchID) // release 0.3 ignores the batch ID
-	answer = binary.BigEndian.AppendUint32(append(answer, messages...), uint32(len(messages)))
-	return append(answer, byte(acked)|hasMessages)
+	reply = binary.BigEndian.AppendUint32(append(reply, messages...), uint32(len(messages)))
+	return append(reply, byte(acked)|hasMessages)
 }
 
 // hasMessages is a flag in the last byte of an encoded result. If it is set, the byte is preceded by the
@@ -85,25 +85,25 @@ const hasMessages = 0x80
 // DecodeResult splits the result of a procedure into the reply, the number of replicas that acknowledged the
 // commit, and the messages to publish. The batch has no bucket, and has an ID only if the home tried to send
 // it.
-func DecodeResult(answer []byte) (text []byte, acked byte, sends Batch, err error) {
-	if len(answer) == 0 {
-		return nil, 0, sends, nil
+func DecodeResult(reply []byte) (text []byte, acked byte, published Batch, err error) {
+	if len(reply) == 0 {
+		return nil, 0, published, nil
 	}
-	last := len(answer) - 1
-	text, acked = answer[:last], answer[last]&^hasMessages
-	if answer[last]&hasMessages == 0 {
-		return text, acked, sends, nil
+	last := len(reply) - 1
+	text, acked = reply[:last], reply[last]&^hasMessages
+	if reply[last]&hasMessages == 0 {
+		return text, acked, published, nil
 	}
 	size := len(text) - 4
 	if size >= 0 {
 		size -= int(binary.BigEndian.Uint32(text[size:]))
 	}
 	if size < 0 {
-		return nil, 0, sends, wire.ErrBadValue
+		return nil, 0, published, wire.ErrBadValue
 	}
 	rd := wire.NewReader(text[size : len(text)-4])
-	if sends.Parts = readProcedure(rd).Args; rd.Len() > 0 {
-		sends.ID = rd.Uvarint()
+	if published.Parts = readProcedure(rd).Args; rd.Len() > 0 {
+		published.ID = rd.Uvarint()
 	}
-	return text[:size], acked, sends, rd.Err()
+	return text[:size], acked, published, rd.Err()
 }

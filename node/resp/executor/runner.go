@@ -55,18 +55,18 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) 
 		if err != nil {
 			return nil, &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: err.Error()}
 		}
-		if goesOn, err := e.runNext(ctx, p, i == 0); err != nil {
+		if fits, err := e.runNext(ctx, p, i == 0); err != nil {
 			return nil, err
-		} else if !goesOn {
+		} else if !fits {
 			break
 		}
 	}
 	err := e.buffer.Commit(ctx)
-	answers := make([][]byte, len(e.results))
+	replies := make([][]byte, len(e.results))
 	for i, d := range e.results {
-		answers[i] = d.encode(t.Acked)
+		replies[i] = d.encode(t.Acked)
 	}
-	return answers, err
+	return replies, err
 }
 
 // runNext runs one procedure of a batch, and reports whether it fits into the same commit as the earlier
@@ -76,7 +76,7 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 		return false, nil
 	}
 	e.messages, e.changed = nil, false
-	answer, failed, err := e.runProcedure(ctx, p)
+	reply, failed, err := e.runProcedure(ctx, p)
 	if first && err != nil {
 		return false, err
 	}
@@ -91,9 +91,9 @@ func (e *execution) runNext(ctx context.Context, p Procedure, first bool) (fits 
 		e.messages = nil
 	}
 	if p.restored {
-		answer = slices.Concat([]byte{scriptsFound}, answer)
+		reply = slices.Concat([]byte{scriptsFound}, reply)
 	}
-	e.recordResult(result{reply: answer, messages: e.messages})
+	e.recordResult(result{reply: reply, messages: e.messages})
 	return true, nil
 }
 
@@ -169,28 +169,28 @@ type execution struct {
 }
 
 // runProcedure runs one procedure. If failed is true, its changes must be discarded.
-func (e *execution) runProcedure(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
+func (e *execution) runProcedure(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	switch string(p.Args[0]) {
 	case procBySHA: // restoreSources did not find all scripts in the cache
 		return []byte{scriptsMissing}, true, nil
 	case ProcWatch:
-		answer, err = e.keyStates(ctx, p.Args[1:])
-		return answer, false, err
+		reply, err = e.keyStates(ctx, p.Args[1:])
+		return reply, false, err
 	case ProcExec:
 		return e.runTransaction(ctx, p.Args[1:])
 	case procSeries:
-		answer, err = e.runSeries(ctx, p.Args[1:])
-		return answer, err != nil, err
+		reply, err = e.runSeries(ctx, p.Args[1:])
+		return reply, err != nil, err
 	case ProcWait:
 		return e.runBlocking(ctx, p)
 	case command.ProcClear:
 		return e.runClear(ctx, p.Args[1])
 	case procRead:
-		answer, err = e.runRead(ctx, p.Args[1:])
-		return answer, err != nil, err
+		reply, err = e.runRead(ctx, p.Args[1:])
+		return reply, err != nil, err
 	case procWrite:
-		answer, err = e.runWrite(ctx, p.Args[1:])
-		return answer, err != nil, err
+		reply, err = e.runWrite(ctx, p.Args[1:])
+		return reply, err != nil, err
 	}
 	return e.runCommand(ctx, p)
 }
@@ -205,7 +205,7 @@ func (e *execution) newCall(ctx context.Context, p Procedure) *command.Call {
 
 // runCommand runs one Redis command. If the command fails through its own fault, the reply holds the error. A
 // Go error is returned only for a failure of the cluster.
-func (e *execution) runCommand(ctx context.Context, p Procedure) (answer []byte, failed bool, err error) {
+func (e *execution) runCommand(ctx context.Context, p Procedure) (reply []byte, failed bool, err error) {
 	c := e.newCall(ctx, p)
 	cmd, err := c.Lookup()
 	if err == nil {
@@ -237,12 +237,12 @@ var RequestErrorCodes = []kv.Code{
 }
 
 // runClear runs one round of [command.ProcClear].
-func (e *execution) runClear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {
+func (e *execution) runClear(ctx context.Context, name []byte) (reply []byte, failed bool, err error) {
 	e.clearing = &queues.ClearProgress{}
 	defer func() { e.clearing = nil }()
-	answer, failed, err = e.runCommand(ctx, Procedure{Args: [][]byte{[]byte("del"), name}})
+	reply, failed, err = e.runCommand(ctx, Procedure{Args: [][]byte{[]byte("del"), name}})
 	if err == nil && !failed && e.clearing.Unfinished {
-		answer = []byte(command.ClearAgain)
+		reply = []byte(command.ClearAgain)
 	}
-	return answer, failed, err
+	return reply, failed, err
 }

@@ -73,14 +73,14 @@ func (e *execution) runScript(c *command.Call, eval EvalRequest) error {
 	for _, a := range eval.args {
 		in.Args = append(in.Args, string(a))
 	}
-	answer, err := eval.Script.Run(c.Ctx, in)
+	reply, err := eval.Script.Run(c.Ctx, in)
 	if _, ok := errors.AsType[lua.RunError](err); ok {
 		return proto.Error(err.Error())
 	}
 	if errors.Is(err, lua.ErrMemory) {
 		return proto.Error("TRYAGAIN " + err.Error())
 	}
-	c.Buf = append(c.Buf, answer...)
+	c.Buf = append(c.Buf, reply...)
 	return err
 }
 
@@ -115,8 +115,8 @@ func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	if _, waits := cmd.Blocking.TimeoutPosition(args); waits {
 		return refuse("%s command is not allowed with BLOCK option from scripts", args[0])
 	}
-	answer, _, err := c.exec.runCommand(c.call.Ctx, Procedure{RESP3: resp3, Args: args})
-	return answer, err
+	reply, _, err := c.exec.runCommand(c.call.Ctx, Procedure{RESP3: resp3, Args: args})
+	return reply, err
 }
 
 // Allows reports whether a command exists and whether the script may call it.

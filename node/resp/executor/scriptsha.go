@@ -35,22 +35,22 @@ const (
 // removeSources converts an encoded procedure to a procBySHA by replacing the scripts' sources with their
 // SHAs.
 func removeSources(body []byte, scripts []*lua.Script) Procedure {
-	words := [][]byte{body}
+	args := [][]byte{body}
 	for _, s := range scripts {
 		source, sha := []byte(s.Source), []byte(s.SHA)
 		var split [][]byte
-		for i, word := range words {
+		for i, arg := range args {
 			for isPiece := i%2 == 0; isPiece; {
 				var before, after []byte
-				if before, after, isPiece = bytes.Cut(word, source); isPiece {
-					split, word = append(split, before, sha), after
+				if before, after, isPiece = bytes.Cut(arg, source); isPiece {
+					split, arg = append(split, before, sha), after
 				}
 			}
-			split = append(split, word)
+			split = append(split, arg)
 		}
-		words = split
+		args = split
 	}
-	return Procedure{Args: slices.Insert(words, 0, []byte(procBySHA))}
+	return Procedure{Args: slices.Insert(args, 0, []byte(procBySHA))}
 }
 
 // restoreSources is the inverse of removeSources. It returns p unchanged if p is not a procBySHA or if this
@@ -60,12 +60,12 @@ func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
 		return p, nil
 	}
 	var body []byte
-	for i, word := range p.Args[1:] {
+	for i, arg := range p.Args[1:] {
 		if i%2 == 0 {
-			body = append(body, word...)
+			body = append(body, arg...)
 			continue
 		}
-		s := r.scripts.Find(string(word))
+		s := r.scripts.Find(string(arg))
 		if s == nil || len(body) > MaxProcedureBytes {
 			return p, nil
 		}
@@ -88,11 +88,11 @@ func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []
 	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
 		return run(body)
 	}
-	answer, err := run(removeSources(body, scripts).Encode())
-	if answer, found := bytes.CutPrefix(answer, []byte{scriptsFound}); found || err != nil {
-		return answer, err
+	reply, err := run(removeSources(body, scripts).Encode())
+	if reply, found := bytes.CutPrefix(reply, []byte{scriptsFound}); found || err != nil {
+		return reply, err
 	}
-	if !bytes.HasPrefix(answer, []byte{scriptsMissing}) {
+	if !bytes.HasPrefix(reply, []byte{scriptsMissing}) {
 		s.metOldHome.Store(new(time.Now()))
 	}
 	return run(body)

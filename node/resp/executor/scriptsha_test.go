@@ -23,14 +23,14 @@ func TestScriptSenderFallsBackToSources(t *testing.T) {
 		var sender ScriptSender
 		for i, want := range []int{2, 1, 2} {
 			calls := 0
-			answer, err := sender.Send(body, []*lua.Script{s}, func(sent []byte) ([]byte, error) {
+			reply, err := sender.Send(body, []*lua.Script{s}, func(sent []byte) ([]byte, error) {
 				if calls++; !bytes.Equal(sent, body) {
 					return proto.EncodeError(proto.Errorf("unknown command")), nil
 				}
 				return []byte(":1\r\n"), nil
 			})
-			if err != nil || string(answer) != ":1\r\n" || calls != want {
-				t.Errorf("request %d: %q, %v after %d calls, want %d", i, answer, err, calls, want)
+			if err != nil || string(reply) != ":1\r\n" || calls != want {
+				t.Errorf("request %d: %q, %v after %d calls, want %d", i, reply, err, calls, want)
 			}
 			time.Sleep(sendSourcesPeriod * 3 / 4)
 		}

@@ -28,23 +28,23 @@ const (
 // argument is omitted if it equals that of the previous command, because the scripts of job queues such as
 // BullMQ are far longer than their jobs.
 func EncodeSeries(commands []Procedure) [][]byte {
-	words := append(make([][]byte, 0, 1+len(commands)), []byte(procSeries))
+	args := append(make([][]byte, 0, 1+len(commands)), []byte(procSeries))
 	for i, p := range commands {
 		repeats := i > 0 && bytes.Equal(p.Args[1], commands[i-1].Args[1])
 		if repeats {
 			p.Args = slices.Concat(p.Args[:1], [][]byte{nil}, p.Args[2:])
 		}
-		words = append(words, wire.AppendBool(p.Encode(), repeats))
+		args = append(args, wire.AppendBool(p.Encode(), repeats))
 	}
-	return words
+	return args
 }
 
-func decodeInSeries(word, previous []byte) (Procedure, error) {
-	p, err := DecodeProcedure(word)
+func decodeInSeries(arg, previous []byte) (Procedure, error) {
+	p, err := DecodeProcedure(arg)
 	if err != nil || len(p.Args) < 2 {
 		return p, wire.ErrBadValue
 	}
-	if repeats := word[len(word)-1] != 0; repeats {
+	if repeats := arg[len(arg)-1] != 0; repeats {
 		p.Args[1] = previous
 	}
 	return p, nil
@@ -55,7 +55,7 @@ var errNextStep = errors.New("the series does not fit into the current commit")
 
 // runSeries runs as many commands as fit into the current commit. It stops before a command that fails. The
 // client's node then runs that command on its own, in several writes if it is too large for one.
-func (e *execution) runSeries(ctx context.Context, commands [][]byte) (answers []byte, err error) {
+func (e *execution) runSeries(ctx context.Context, commands [][]byte) (replies []byte, err error) {
 	var second []byte
 	for i, body := range commands {
 		p, err := decodeInSeries(body, second)
@@ -64,7 +64,7 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (answers [
 		}
 		second = p.Args[1]
 		sent := len(e.messages)
-		answer, failed, err := e.runSeriesCommand(ctx, p, len(answers))
+		reply, failed, err := e.runSeriesCommand(ctx, p, len(replies))
 		if i == 0 && err != nil {
 			return nil, err
 		}
@@ -74,24 +74,24 @@ func (e *execution) runSeries(ctx context.Context, commands [][]byte) (answers [
 			break
 		}
 		e.changed = e.buffer.Keep() || e.changed
-		answers = wire.AppendBytes(answers, answer)
+		replies = wire.AppendBytes(replies, reply)
 	}
-	return answers, nil
+	return replies, nil
 }
 
 // runSeriesCommand runs one command of a series. The argument before is the size of the series' replies so
 // far.
-func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before int) (answer []byte, failed bool, err error) {
-	if answer, failed, err = e.runCommand(ctx, p); failed || err != nil {
+func (e *execution) runSeriesCommand(ctx context.Context, p Procedure, before int) (reply []byte, failed bool, err error) {
+	if reply, failed, err = e.runCommand(ctx, p); failed || err != nil {
 		return nil, true, err
 	}
 	// A longer reply would not be stored for a retry at the next home, and the client's node does not account
 	// for its memory.
-	if before+len(answer) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
+	if before+len(reply) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.Find(p.Args).Flags&command.Writes == 0) {
 		return nil, true, nil
 	}
 	if leads := before == 0 && len(e.results) == 0; !leads && (!e.hasRoom() || time.Since(e.started) > seriesTimeLimit) {
 		return nil, true, errNextStep
 	}
-	return answer, false, nil
+	return reply, false, nil
 }

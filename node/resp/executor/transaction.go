@@ -29,10 +29,10 @@ func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, 
 
 // runTransaction runs the commands of a transaction. If changed is true, a watched key has changed and the
 // writes must be discarded.
-func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer []byte, changed bool, err error) {
-	answer = wire.AppendBool(nil, true)
+func (e *execution) runTransaction(ctx context.Context, args [][]byte) (reply []byte, changed bool, err error) {
+	reply = wire.AppendBool(nil, true)
 	defer func() { e.replied = 0 }()
-	for _, body := range words[1:] {
+	for _, body := range args[1:] {
 		p, err := DecodeProcedure(body)
 		if err = cmp.Or(err, ctx.Err()); err != nil {
 			return nil, false, err
@@ -42,13 +42,13 @@ func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer 
 		if err != nil {
 			return nil, false, err
 		}
-		answer = wire.AppendBytes(answer, one)
+		reply = wire.AppendBytes(reply, one)
 		e.replied += len(one) + command.TotalLength(e.messages[sent:])
 	}
-	if len(words[0]) == 0 {
-		return answer, false, nil
+	if len(args[0]) == 0 {
+		return reply, false, nil
 	}
-	was, err := DecodeProcedure(words[0])
+	was, err := DecodeProcedure(args[0])
 	if err != nil {
 		return nil, false, err
 	}
@@ -56,5 +56,5 @@ func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer 
 	if now, err := e.keyStates(ctx, was.Args[1:]); err != nil || !bytes.Equal(now, was.Args[0]) {
 		return wire.AppendBool(nil, false), true, err
 	}
-	return answer, false, nil
+	return reply, false, nil
 }

@@ -183,12 +183,12 @@ func EncodeError(err error) []byte {
 }
 
 // IsError reports whether an encoded reply is an error.
-func IsError(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-")) }
+func IsError(reply []byte) bool { return bytes.HasPrefix(reply, []byte("-")) }
 
 // IsWrongType reports whether an encoded reply is a WRONGTYPE error.
-func IsWrongType(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-WRONGTYPE")) }
+func IsWrongType(reply []byte) bool { return bytes.HasPrefix(reply, []byte("-WRONGTYPE")) }
 
 // IsNull reports whether an encoded reply is a null, in RESP2 or RESP3.
-func IsNull(answer []byte) bool {
-	return slices.Contains([]string{"*-1\r\n", "$-1\r\n", "_\r\n"}, string(answer))
+func IsNull(reply []byte) bool {
+	return slices.Contains([]string{"*-1\r\n", "$-1\r\n", "_\r\n"}, string(reply))
 }

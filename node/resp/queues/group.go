@@ -88,7 +88,7 @@ func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error
 // openGroup loads a consumer group. It returns nil if the stream has no such group.
 func (s *stream) openGroup(name string) (*consumerGroup, error) {
 	if _, listed := slices.BinarySearch(s.groups, name); !listed {
-		return nil, nil //nolint:nilnil // each command has its own answer for a missing group
+		return nil, nil //nolint:nilnil // each command has its own reply for a missing group
 	}
 	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
 	got, err := s.call.Read(coordinator.Look{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
@@ -110,9 +110,9 @@ func (s *stream) openGroup(name string) (*consumerGroup, error) {
 
 func (g *consumerGroup) encodeMetadata() []byte {
 	b := binary.AppendUvarint(binary.AppendUvarint(g.lastDelivered.appendTo(nil), uint64(g.entriesRead+1)), uint64(len(g.consumers)))
-	for _, who := range g.consumers {
-		b = binary.AppendUvarint(wire.AppendString(b, who.name), who.number)
-		b = who.oldest.appendTo(binary.AppendUvarint(binary.AppendUvarint(b, uint64(who.seen)), uint64(who.pending)))
+	for _, member := range g.consumers {
+		b = binary.AppendUvarint(wire.AppendString(b, member.name), member.number)
+		b = member.oldest.appendTo(binary.AppendUvarint(binary.AppendUvarint(b, uint64(member.seen)), uint64(member.pending)))
 	}
 	return b
 }
@@ -135,17 +135,17 @@ func (g *consumerGroup) findConsumer(name string) (int, *consumer) {
 func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
 	if g.searched && g.byNumber == nil { // most commands look up one entry, and are faster without the index
 		g.byNumber = make(map[uint64]*consumer, len(g.consumers))
-		for _, who := range g.consumers {
-			g.byNumber[who.number] = who
+		for _, member := range g.consumers {
+			g.byNumber[member.number] = member
 		}
 	}
-	if who := g.byNumber[p.consumer]; who != nil {
-		return who
+	if member := g.byNumber[p.consumer]; member != nil {
+		return member
 	}
 	g.searched = true
-	for _, who := range g.consumers {
-		if who.number == p.consumer {
-			return who
+	for _, member := range g.consumers {
+		if member.number == p.consumer {
+			return member
 		}
 	}
 	return new(consumer) // a damaged record must not prevent its entries from being acknowledged
@@ -165,8 +165,8 @@ func (g *consumerGroup) reserveConsumerNames(entries []pendingEntry) error {
 // number. It makes one pass over the entries.
 func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntry, error) {
 	var missing int64
-	for _, who := range g.consumers {
-		missing += min(who.pending, limit)
+	for _, member := range g.consumers {
+		missing += min(member.pending, limit)
 	}
 	found := map[uint64][]pendingEntry{}
 	err := g.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, element []byte) bool {
@@ -182,24 +182,24 @@ func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntr
 // touchConsumer returns the named consumer, creating it if necessary, and updates the time of its last
 // activity.
 func (g *consumerGroup) touchConsumer(name string) (*consumer, error) {
-	i, who := g.findConsumer(name)
-	if who == nil {
+	i, member := g.findConsumer(name)
+	if member == nil {
 		if len(g.encodeMetadata())+len(name) > maxConsumerBytes {
 			return nil, proto.Errorf("the group's consumers exceed the limit of %d KiB: remove unused ones with XGROUP DELCONSUMER",
 				maxConsumerBytes>>10)
 		}
-		who = &consumer{name: name}
+		member = &consumer{name: name}
 		for _, other := range g.consumers {
-			who.number = max(who.number, other.number+1)
+			member.number = max(member.number, other.number+1)
 		}
-		g.consumers, g.byNumber = slices.Insert(g.consumers, i, who), nil
+		g.consumers, g.byNumber = slices.Insert(g.consumers, i, member), nil
 	}
-	who.seen = g.call.Now()
-	return who, nil
+	member.seen = g.call.Now()
+	return member, nil
 }
 
 // assignPending makes an entry pending for a consumer, and takes it away from its previous consumer.
-func (g *consumerGroup) assignPending(who *consumer, p pendingEntry) error {
+func (g *consumerGroup) assignPending(member *consumer, p pendingEntry) error {
 	at, old, err := g.seekID(p.id)
 	if err != nil {
 		return err
@@ -210,11 +210,11 @@ func (g *consumerGroup) assignPending(who *consumer, p pendingEntry) error {
 		g.consumerOf(&was).pending--
 		replaced = 1
 	}
-	if who.pending == 0 || p.id.compare(who.oldest) < 0 {
-		who.oldest = p.id
+	if member.pending == 0 || p.id.compare(member.oldest) < 0 {
+		member.oldest = p.id
 	}
-	who.pending++
-	p.consumer = who.number
+	member.pending++
+	p.consumer = member.number
 	return g.Splice(at, replaced, p.encode())
 }
 
@@ -271,7 +271,7 @@ func (g *consumerGroup) idleMillis(p *pendingEntry) int64 { return max(0, g.call
 
 // deliverNew records the delivery of new entries to a consumer. The caller must save the group.
 func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) error {
-	who, err := g.touchConsumer(name)
+	member, err := g.touchConsumer(name)
 	if err != nil {
 		return err
 	}
@@ -283,7 +283,7 @@ func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) er
 			g.entriesRead = g.stream.countUpTo(g.lastDelivered, first)
 		}
 		if !noAck {
-			err = g.assignPending(who, pendingEntry{id: g.lastDelivered, delivered: who.seen, deliveries: 1})
+			err = g.assignPending(member, pendingEntry{id: g.lastDelivered, delivered: member.seen, deliveries: 1})
 		}
 	}
 	return err
@@ -291,12 +291,12 @@ func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) er
 
 // redeliverPending returns a consumer's pending entries and counts another delivery for them. For an entry
 // that was deleted from the stream it returns only the ID. The caller must save the group.
-func (g *consumerGroup) redeliverPending(name string, first streamID, most int64) (entries [][]byte, err error) {
-	who, err := g.touchConsumer(name)
+func (g *consumerGroup) redeliverPending(name string, first streamID, limit int64) (entries [][]byte, err error) {
+	member, err := g.touchConsumer(name)
 	if err != nil {
 		return nil, err
 	}
-	all, err := g.selectPending(pendingFilter{first: first, last: maxStreamID, limit: most, consumer: who})
+	all, err := g.selectPending(pendingFilter{first: first, last: maxStreamID, limit: limit, consumer: member})
 	if err != nil {
 		return nil, err
 	}
@@ -305,7 +305,7 @@ func (g *consumerGroup) redeliverPending(name string, first streamID, most int64
 		if entry == nil {
 			entry = p.id.appendTo(nil)
 		} else {
-			err = g.assignPending(who, pendingEntry{id: p.id, delivered: who.seen, deliveries: p.deliveries + 1})
+			err = g.assignPending(member, pendingEntry{id: p.id, delivered: member.seen, deliveries: p.deliveries + 1})
 		}
 		if err != nil {
 			return nil, err

@@ -116,27 +116,27 @@ func subcommandSyntaxError(c *command.Call, parent string) error {
 }
 
 // parseGroupOptions parses the options of XGROUP CREATE and XGROUP SETID.
-func parseGroupOptions(c *command.Call) (counted int64, makes bool, err error) {
-	counted = unknownCount
+func parseGroupOptions(c *command.Call) (entriesRead int64, create bool, err error) {
+	entriesRead = unknownCount
 	for i := 5; i < len(c.Args) && err == nil; i++ {
 		switch {
 		case c.IsOption(i, "MKSTREAM") && c.IsOption(1, "CREATE"):
-			makes = true
+			create = true
 		case c.IsOption(i, "ENTRIESREAD") && i+1 < len(c.Args):
 			i++
-			if counted, err = c.Int(i); counted < unknownCount {
+			if entriesRead, err = c.Int(i); entriesRead < unknownCount {
 				err = proto.Errorf("value for ENTRIESREAD must be positive or -1")
 			}
 		default:
 			err = subcommandSyntaxError(c, "XGROUP")
 		}
 	}
-	return counted, makes, err
+	return entriesRead, create, err
 }
 
 // parseGroupID parses the ID argument of XGROUP CREATE or XGROUP SETID.
-func (s *stream) parseGroupID(word []byte) (streamID, error) {
-	switch string(word) {
+func (s *stream) parseGroupID(arg []byte) (streamID, error) {
+	switch string(arg) {
 	case "$":
 		return s.lastID, nil
 	case "-":
@@ -144,11 +144,11 @@ func (s *stream) parseGroupID(word []byte) (streamID, error) {
 	case "+":
 		return maxStreamID, nil
 	}
-	return parseStreamID(word, 0)
+	return parseStreamID(arg, 0)
 }
 
 func handleXGroupCreate(c *command.Call) error {
-	counted, makes, err := parseGroupOptions(c)
+	entriesRead, create, err := parseGroupOptions(c)
 	if err != nil {
 		return err
 	}
@@ -157,7 +157,7 @@ func handleXGroupCreate(c *command.Call) error {
 	switch {
 	case err != nil:
 		return err
-	case !s.exists() && !makes:
+	case !s.exists() && !create:
 		return errGroupNeedsKey
 	}
 	switch _, err = s.parseGroupID(c.Args[4]); { // validate before saving the stream, because a transaction continues after an error
@@ -177,11 +177,11 @@ func handleXGroupCreate(c *command.Call) error {
 	if err = s.saveStream(); err != nil {
 		return err
 	}
-	return moveGroup(c, g, counted)
+	return moveGroup(c, g, entriesRead)
 }
 
 func handleXGroupSetID(c *command.Call) error {
-	counted, _, err := parseGroupOptions(c)
+	entriesRead, _, err := parseGroupOptions(c)
 	if err != nil {
 		return err
 	}
@@ -189,14 +189,14 @@ func handleXGroupSetID(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	return moveGroup(c, g, counted)
+	return moveGroup(c, g, entriesRead)
 }
 
-func moveGroup(c *command.Call, g *consumerGroup, counted int64) (err error) {
+func moveGroup(c *command.Call, g *consumerGroup, entriesRead int64) (err error) {
 	if g.lastDelivered, err = g.stream.parseGroupID(c.Args[4]); err != nil {
 		return err
 	}
-	g.entriesRead = counted
+	g.entriesRead = entriesRead
 	c.WriteOK()
 	return g.saveGroup()
 }
@@ -223,8 +223,8 @@ func handleXGroupCreateConsumer(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	_, who := g.findConsumer(c.Text(4))
-	if c.WriteBool(who == nil); who != nil {
+	_, member := g.findConsumer(c.Text(4))
+	if c.WriteBool(member == nil); member != nil {
 		return nil
 	}
 	if _, err = g.touchConsumer(c.Text(4)); err != nil {
@@ -238,13 +238,13 @@ func handleXGroupDelConsumer(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	i, who := g.findConsumer(c.Text(4))
-	if who == nil {
+	i, member := g.findConsumer(c.Text(4))
+	if member == nil {
 		c.WriteInt(0)
 		return nil
 	}
-	c.WriteInt(who.pending)
-	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: math.MaxInt64, consumer: who})
+	c.WriteInt(member.pending)
+	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: math.MaxInt64, consumer: member})
 	for n := 0; n < len(all) && err == nil; n++ {
 		err = g.removePending(all[n].id)
 	}
@@ -276,7 +276,7 @@ func handleXPending(c *command.Call) error {
 	if len(c.Args) == 3 {
 		return writePendingSummary(c)
 	}
-	asked, name, err := parsePendingOptions(c)
+	opts, name, err := parsePendingOptions(c)
 	if err != nil {
 		return err
 	}
@@ -285,11 +285,11 @@ func handleXPending(c *command.Call) error {
 		return err
 	}
 	if name < len(c.Args) {
-		if _, asked.consumer = g.findConsumer(c.Text(name)); asked.consumer == nil {
-			asked.limit = 0
+		if _, opts.consumer = g.findConsumer(c.Text(name)); opts.consumer == nil {
+			opts.limit = 0
 		}
 	}
-	all, err := g.selectPending(asked)
+	all, err := g.selectPending(opts)
 	if err == nil {
 		err = g.reserveConsumerNames(all)
 	}
@@ -345,10 +345,10 @@ func writePendingSummary(c *command.Call) error {
 		}
 		c.WriteText(entryID(element).String())
 	}
-	busy := slices.DeleteFunc(g.consumers, func(who *consumer) bool { return who.pending == 0 })
+	busy := slices.DeleteFunc(g.consumers, func(member *consumer) bool { return member.pending == 0 })
 	c.WriteArray(len(busy))
-	for _, who := range busy {
-		writeValueArray(c.Reply, who.name, strconv.FormatInt(who.pending, 10))
+	for _, member := range busy {
+		writeValueArray(c.Reply, member.name, strconv.FormatInt(member.pending, 10))
 	}
 	return nil
 }
@@ -492,17 +492,17 @@ func (t *claimRequest) parseOption(i int) (last int, err error) {
 const attemptsPerClaim = 10
 
 func handleXAutoClaim(c *command.Call) error {
-	t, first, most, err := parseAutoClaimOptions(c)
+	t, first, limit, err := parseAutoClaimOptions(c)
 	if err != nil {
 		return err
 	}
 	if t.consumerGroup, err = requireGroup(c); err != nil {
 		return err
 	}
-	attempts := most * attemptsPerClaim
+	attempts := limit * attemptsPerClaim
 	// the extra entry becomes the cursor
 	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1})
-	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < most && err == nil; attempts-- {
+	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < limit && err == nil; attempts-- {
 		err, all = t.claimEntry(all[0].id), all[1:]
 	}
 	if err != nil {
@@ -518,23 +518,23 @@ func handleXAutoClaim(c *command.Call) error {
 	return err
 }
 
-func parseAutoClaimOptions(c *command.Call) (t *claimRequest, first streamID, most int64, err error) {
+func parseAutoClaimOptions(c *command.Call) (t *claimRequest, first streamID, limit int64, err error) {
 	if t, err = newClaimRequest(c); err == nil {
 		first, _, err = parseStreamRange(c.Args[5], []byte("+"))
 	}
-	most = 100
+	limit = 100
 	for i := 6; i < len(c.Args) && err == nil; i++ {
 		switch {
 		case c.IsOption(i, "JUSTID"):
 			t.justID = true
 		case c.IsOption(i, "COUNT") && i+1 < len(c.Args):
 			i++
-			if most, err = c.Int(i); err != nil || most < 1 || most > math.MaxInt64/16 { // Redis has the same upper limit
+			if limit, err = c.Int(i); err != nil || limit < 1 || limit > math.MaxInt64/16 { // Redis has the same upper limit
 				err = proto.Errorf("COUNT must be > 0")
 			}
 		default:
 			err = proto.ErrSyntax
 		}
 	}
-	return t, first, min(most, maxDelivered), err
+	return t, first, min(limit, maxDelivered), err
 }

@@ -62,9 +62,9 @@ func moveElement(c *command.Call, from, to chunklist.End) error {
 			return err
 		}
 	}
-	gone, err := source.Pop(from, 1)
+	removed, err := source.Pop(from, 1)
 	if err == nil {
-		err = target.Push(to, gone...)
+		err = target.Push(to, removed...)
 	}
 	if err == nil && target != source {
 		err = source.saveChunks()
@@ -73,7 +73,7 @@ func moveElement(c *command.Call, from, to chunklist.End) error {
 		err = target.saveChunks()
 	}
 	if err == nil {
-		c.WriteBulk(gone[0])
+		c.WriteBulk(removed[0])
 	}
 	return err
 }
@@ -93,10 +93,10 @@ func lmpopHandler(i int) func(*command.Call) error {
 			if l.Len() == 0 {
 				continue
 			}
-			gone, err := l.popAndSave(chunklist.End(m.FromSecondEnd), m.Count)
+			removed, err := l.popAndSave(chunklist.End(m.FromSecondEnd), m.Count)
 			c.WriteArray(2)
 			c.WriteText(key.Name)
-			c.WriteBulks(gone)
+			c.WriteBulks(removed)
 			return err
 		}
 		c.WriteNullArray()
@@ -153,11 +153,11 @@ func bpopHandler(end chunklist.End) func(*command.Call) error {
 			if l.Len() == 0 {
 				continue
 			}
-			gone, err := l.popAndSave(end, 1)
+			removed, err := l.popAndSave(end, 1)
 			if err == nil {
 				c.WriteArray(2)
 				c.WriteBulk(c.Args[at])
-				c.WriteBulk(gone[0])
+				c.WriteBulk(removed[0])
 			}
 			return err
 		}

@@ -79,7 +79,7 @@ var ListCommands = []command.Spec{
 	},
 }
 
-func pushHandler(end chunklist.End, makes bool) func(*command.Call) error {
+func pushHandler(end chunklist.End, create bool) func(*command.Call) error {
 	return func(c *command.Call) error {
 		if !c.InProcedure {
 			if done, err := c.ForwardIfLarge(1); done {
@@ -91,7 +91,7 @@ func pushHandler(end chunklist.End, makes bool) func(*command.Call) error {
 		if err != nil {
 			return err
 		}
-		if l.Len() > 0 || makes {
+		if l.Len() > 0 || create {
 			if err = l.Push(end, c.Args[2:]...); err == nil {
 				err = l.saveChunks()
 			}
@@ -122,15 +122,15 @@ func popHandler(end chunklist.End) func(*command.Call) error {
 			}
 			return nil
 		}
-		gone, err := l.popAndSave(end, n)
+		removed, err := l.popAndSave(end, n)
 		if err != nil {
 			return err
 		}
 		if single {
-			c.WriteBulk(gone[0])
+			c.WriteBulk(removed[0])
 			return nil
 		}
-		c.WriteBulks(gone)
+		c.WriteBulks(removed)
 		return nil
 	}
 }
@@ -151,9 +151,9 @@ func pushInParts(c *command.Call, key kv.Key) error {
 			size += len(args[end])
 			end++
 		}
-		answer, err := c.RunAtHome(key, slices.Concat(args[:2], args[from:end])...)
-		if err != nil || end == len(args) || answer[0] == '-' {
-			c.Buf = append(c.Buf, answer...)
+		reply, err := c.RunAtHome(key, slices.Concat(args[:2], args[from:end])...)
+		if err != nil || end == len(args) || reply[0] == '-' {
+			c.Buf = append(c.Buf, reply...)
 			return err
 		}
 		from = end
@@ -166,11 +166,11 @@ func (r *storedList) popAndSave(end chunklist.End, n int64) ([][]byte, error) {
 	if n == 0 {
 		return nil, nil
 	}
-	gone, err := r.Pop(end, int(min(n, math.MaxInt32)))
+	removed, err := r.Pop(end, int(min(n, math.MaxInt32)))
 	if err == nil {
 		err = r.saveChunks()
 	}
-	return gone, err
+	return removed, err
 }
 
 func handleLLen(c *command.Call) error {
@@ -183,8 +183,8 @@ func handleLLen(c *command.Call) error {
 
 // parseIndex parses a list index, which counts from the tail if it is negative, and reports whether it is in
 // range.
-func (r *storedList) parseIndex(word []byte) (i int, there bool, err error) {
-	at, err := proto.ParseInteger(word)
+func (r *storedList) parseIndex(arg []byte) (i int, exists bool, err error) {
+	at, err := proto.ParseInteger(arg)
 	if at < 0 {
 		at += int64(r.Len())
 	}
@@ -197,8 +197,8 @@ func handleLIndex(c *command.Call) error {
 		c.WriteNull()
 		return err
 	}
-	i, there, err := l.parseIndex(c.Args[2])
-	if err != nil || !there {
+	i, exists, err := l.parseIndex(c.Args[2])
+	if err != nil || !exists {
 		c.WriteNull()
 		return err
 	}
@@ -217,11 +217,11 @@ func handleLSet(c *command.Call) error {
 	if l.Len() == 0 {
 		return proto.ErrNoSuchKey
 	}
-	i, there, err := l.parseIndex(c.Args[2])
+	i, exists, err := l.parseIndex(c.Args[2])
 	if err != nil {
 		return err
 	}
-	if !there {
+	if !exists {
 		return proto.Errorf("index out of range")
 	}
 	if err = l.Set(i, c.Args[3]); err == nil {

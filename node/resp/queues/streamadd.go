@@ -38,7 +38,7 @@ type xaddOptions struct {
 	hasTime     bool // the client gave the time part of the ID
 	hasSequence bool // the client also gave the sequence number of the ID
 	noCreate    bool // the option NOMKSTREAM
-	firstField  int  // position of the first score in the arguments
+	firstField  int  // position of the first field in the arguments
 }
 
 // parseAddOptions parses the options of XADD, or of XTRIM if adds is false.
@@ -115,17 +115,17 @@ func (t *trimOptions) checkOptions(limited, adds bool) error {
 
 // parseID parses the ID of a new entry. The forms "*" and "time-*" let the stream choose the whole ID or its
 // sequence number.
-func (a *xaddOptions) parseID(word []byte) (err error) {
-	if string(word) == "*" {
+func (a *xaddOptions) parseID(arg []byte) (err error) {
+	if string(arg) == "*" {
 		return nil
 	}
 	a.hasTime = true
-	if n := len(word); n > 2 && string(word[n-2:]) == "-*" {
-		a.id.time, err = parseIDPart(word[:n-2])
+	if n := len(arg); n > 2 && string(arg[n-2:]) == "-*" {
+		a.id.time, err = parseIDPart(arg[:n-2])
 		return err
 	}
 	a.hasSequence = true
-	a.id, err = parseStreamID(word, 0)
+	a.id, err = parseStreamID(arg, 0)
 	return err
 }
 
@@ -153,8 +153,8 @@ func handleXAdd(c *command.Call) error {
 		return err
 	}
 	entry := binary.AppendUvarint(id.appendTo(nil), uint64(len(c.Args)-a.firstField))
-	for _, word := range c.Args[a.firstField:] {
-		entry = wire.AppendBytes(entry, word)
+	for _, arg := range c.Args[a.firstField:] {
+		entry = wire.AppendBytes(entry, arg)
 	}
 	s.lastID, s.added = id, s.added+1
 	if err = s.Push(chunklist.Back, entry); err == nil {
@@ -197,21 +197,21 @@ func handleXTrim(c *command.Call) error {
 	if err != nil {
 		return err
 	}
-	gone, err := s.trimOldest(&a.trimOptions)
-	if err == nil && gone > 0 {
+	removed, err := s.trimOldest(&a.trimOptions)
+	if err == nil && removed > 0 {
 		err = s.saveStream()
 	}
-	c.WriteInt(int64(gone))
+	c.WriteInt(int64(removed))
 	return err
 }
 
 // trimOldest removes the oldest entries as the options require, and returns their number.
-func (s *stream) trimOldest(t *trimOptions) (gone int, err error) {
+func (s *stream) trimOldest(t *trimOptions) (removed int, err error) {
 	if t.by == noTrim || t.by == trimByLength && int64(s.Len()) <= t.maxLen {
 		return 0, nil
 	}
 	left := int64(s.Len())
-	gone, err = s.Shed(func(entries int, last []byte) bool {
+	removed, err = s.Shed(func(entries int, last []byte) bool {
 		n := int64(entries)
 		if t.limit > 0 && int64(s.Len())+t.limit < left+n || t.by == trimByLength && int64(s.Len())-n < t.maxLen {
 			return false
@@ -219,7 +219,7 @@ func (s *stream) trimOldest(t *trimOptions) (gone int, err error) {
 		return t.by == trimByLength || entryID(last).compare(t.minID) < 0
 	})
 	if err != nil || t.approximate {
-		return gone, err
+		return removed, err
 	}
 	more := 0
 	if t.by == trimByLength {
@@ -236,5 +236,5 @@ func (s *stream) trimOldest(t *trimOptions) (gone int, err error) {
 	if err == nil {
 		_, err = s.Pop(chunklist.Front, more)
 	}
-	return gone + more, err
+	return removed + more, err
 }

@@ -55,8 +55,8 @@ func (id streamID) appendTo(dst []byte) []byte {
 func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.Uvarint()} }
 
 // parseStreamID parses an ID. If the ID has no sequence number, it gets the given one.
-func parseStreamID(word []byte, number uint64) (id streamID, err error) {
-	first, second, both := bytes.Cut(word, []byte("-"))
+func parseStreamID(arg []byte, number uint64) (id streamID, err error) {
+	first, second, both := bytes.Cut(arg, []byte("-"))
 	if id.time, err = parseIDPart(first); err == nil && both {
 		number, err = parseIDPart(second)
 	}
@@ -66,9 +66,9 @@ func parseStreamID(word []byte, number uint64) (id streamID, err error) {
 
 // parseStreamIDs parses IDs up to the first argument that is not an ID. It returns those IDs even if there is
 // an error.
-func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
-	for _, word := range words {
-		id, err := parseStreamID(word, 0)
+func parseStreamIDs(args [][]byte) (ids []streamID, err error) {
+	for _, arg := range args {
+		id, err := parseStreamID(arg, 0)
 		if err != nil {
 			return ids, err
 		}
@@ -78,8 +78,8 @@ func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
 }
 
 // parseIDPart parses the time or the sequence number of an ID.
-func parseIDPart(word []byte) (uint64, error) {
-	n, err := strconv.ParseUint(string(word), 10, 64)
+func parseIDPart(arg []byte) (uint64, error) {
+	n, err := strconv.ParseUint(string(arg), 10, 64)
 	if err != nil {
 		return 0, errStreamID
 	}
@@ -87,33 +87,33 @@ func parseIDPart(word []byte) (uint64, error) {
 }
 
 // parseBound parses one bound of a range of IDs. A bound that begins with "(" is exclusive.
-func parseBound(word []byte, number uint64) (id streamID, out bool, err error) {
+func parseBound(arg []byte, number uint64) (id streamID, exclusive bool, err error) {
 	switch {
-	case string(word) == "-":
+	case string(arg) == "-":
 		return streamID{}, false, nil
-	case string(word) == "+":
+	case string(arg) == "+":
 		return maxStreamID, false, nil
-	case len(word) > 1 && word[0] == '(':
-		word, out = word[1:], true
+	case len(arg) > 1 && arg[0] == '(':
+		arg, exclusive = arg[1:], true
 	}
-	id, err = parseStreamID(word, number)
-	return id, out, err
+	id, err = parseStreamID(arg, number)
+	return id, exclusive, err
 }
 
 // parseStreamRange parses the two bounds of a range of IDs, and returns them as inclusive bounds.
 func parseStreamRange(from, to []byte) (first, last streamID, err error) {
-	first, out, err := parseBound(from, 0)
-	if err == nil && out {
-		if first, out = first.next(); !out {
+	first, exclusive, err := parseBound(from, 0)
+	if err == nil && exclusive {
+		if first, exclusive = first.next(); !exclusive {
 			err = proto.Errorf("invalid start ID for the interval")
 		}
 	}
 	if err != nil {
 		return first, last, err
 	}
-	last, out, err = parseBound(to, math.MaxUint64)
-	if err == nil && out {
-		if last, out = last.prev(); !out {
+	last, exclusive, err = parseBound(to, math.MaxUint64)
+	if err == nil && exclusive {
+		if last, exclusive = last.prev(); !exclusive {
 			err = proto.Errorf("invalid end ID for the interval")
 		}
 	}

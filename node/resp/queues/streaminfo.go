@@ -54,7 +54,7 @@ func openStreamForInfo(c *command.Call) (s *stream, groups []*consumerGroup, fir
 }
 
 func handleXInfoStream(c *command.Call) error {
-	full, most, err := parseXInfoOptions(c)
+	full, limit, err := parseXInfoOptions(c)
 	if err != nil {
 		return err
 	}
@@ -73,20 +73,20 @@ func handleXInfoStream(c *command.Call) error {
 		writeValues(c.Reply, "groups", len(groups))
 		return writeFirstAndLast(c, s)
 	}
-	entries, err := s.readRange(streamID{}, maxStreamID, chunklist.Back, most)
+	entries, err := s.readRange(streamID{}, maxStreamID, chunklist.Back, limit)
 	if c.WriteText("entries"); err == nil {
 		err = writeStreamEntries(c, entries)
 	}
 	c.WriteText("groups")
 	c.WriteArray(len(groups))
 	for i := 0; i < len(groups) && err == nil; i++ {
-		err = writeGroupDetails(c, groups[i], first, most)
+		err = writeGroupDetails(c, groups[i], first, limit)
 	}
 	return err
 }
 
 // parseXInfoOptions parses the options of XINFO STREAM.
-func parseXInfoOptions(c *command.Call) (full bool, most int64, err error) {
+func parseXInfoOptions(c *command.Call) (full bool, limit int64, err error) {
 	switch n := len(c.Args); {
 	case n == 3:
 		return false, 0, nil
@@ -95,12 +95,12 @@ func parseXInfoOptions(c *command.Call) (full bool, most int64, err error) {
 	case n == 4:
 		return true, 10, nil
 	}
-	if most, err = c.Int(5); most < 0 {
-		most = 10
-	} else if most == 0 {
-		most = math.MaxInt64
+	if limit, err = c.Int(5); limit < 0 {
+		limit = 10
+	} else if limit == 0 {
+		limit = math.MaxInt64
 	}
-	return true, most, err
+	return true, limit, err
 }
 
 // writeFirstAndLast writes the fields first-entry and last-entry of XINFO STREAM.
@@ -122,9 +122,9 @@ func writeFirstAndLast(c *command.Call, s *stream) error {
 
 // writeGroupProgress writes the fields last-delivered-id, entries-read and lag of a consumer group.
 func writeGroupProgress(c *command.Call, g *consumerGroup, first streamID) {
-	var counted, lag any
+	var entriesRead, lag any
 	if g.entriesRead != unknownCount {
-		counted = g.entriesRead
+		entriesRead = g.entriesRead
 	}
 	n := g.entriesRead
 	if g.stream.added == 0 || !g.hasExactCount(first) {
@@ -133,18 +133,18 @@ func writeGroupProgress(c *command.Call, g *consumerGroup, first streamID) {
 	if n != unknownCount {
 		lag = int64(g.stream.added) - n
 	}
-	writeValues(c.Reply, "last-delivered-id", g.lastDelivered, "entries-read", counted, "lag", lag)
+	writeValues(c.Reply, "last-delivered-id", g.lastDelivered, "entries-read", entriesRead, "lag", lag)
 }
 
-func writeGroupDetails(c *command.Call, g *consumerGroup, first streamID, most int64) error {
-	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: most})
+func writeGroupDetails(c *command.Call, g *consumerGroup, first streamID, limit int64) error {
+	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: limit})
 	if err == nil {
 		err = g.reserveConsumerNames(all)
 	}
 	if err != nil {
 		return err
 	}
-	byConsumer, err := g.pendingByConsumer(most)
+	byConsumer, err := g.pendingByConsumer(limit)
 	if err != nil {
 		return err
 	}
@@ -158,10 +158,10 @@ func writeGroupDetails(c *command.Call, g *consumerGroup, first streamID, most i
 	}
 	c.WriteText("consumers")
 	c.WriteArray(len(g.consumers))
-	for _, who := range g.consumers {
-		all = byConsumer[who.number]
+	for _, member := range g.consumers {
+		all = byConsumer[member.number]
 		c.WriteMap(4)
-		writeValues(c.Reply, "name", who.name, "seen-time", who.seen, "pel-count", who.pending, "pending")
+		writeValues(c.Reply, "name", member.name, "seen-time", member.seen, "pel-count", member.pending, "pending")
 		c.WriteArray(len(all))
 		for _, p := range all {
 			writeValueArray(c.Reply, p.id, p.delivered, p.deliveries)
@@ -187,9 +187,9 @@ func handleXInfoConsumers(c *command.Call) error {
 		return err
 	}
 	c.WriteArray(len(g.consumers))
-	for _, who := range g.consumers {
+	for _, member := range g.consumers {
 		c.WriteMap(3)
-		writeValues(c.Reply, "name", who.name, "pending", who.pending, "idle", max(0, c.Now()-who.seen))
+		writeValues(c.Reply, "name", member.name, "pending", member.pending, "idle", max(0, c.Now()-member.seen))
 	}
 	return nil
 }

@@ -25,12 +25,12 @@ func xrangeHandler(to chunklist.End) func(*command.Call) error {
 		if err != nil {
 			return err
 		}
-		most := int64(math.MaxInt64)
+		limit := int64(math.MaxInt64)
 		for i := 4; i < len(c.Args); i += 2 {
 			if i+1 == len(c.Args) || !c.IsOption(i, "COUNT") {
 				return proto.ErrSyntax
 			}
-			if most, err = c.Int(i + 1); err != nil {
+			if limit, err = c.Int(i + 1); err != nil {
 				return err
 			}
 		}
@@ -38,11 +38,11 @@ func xrangeHandler(to chunklist.End) func(*command.Call) error {
 		if err != nil {
 			return err
 		}
-		if most <= 0 && s.exists() {
+		if limit <= 0 && s.exists() {
 			c.WriteNullArray()
 			return nil
 		}
-		entries, err := s.readRange(first, last, to, most)
+		entries, err := s.readRange(first, last, to, limit)
 		if err != nil {
 			return err
 		}
@@ -110,17 +110,17 @@ func ReadCommandPrefix(c *command.Call) ([][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	words := [][]byte{c.Args[0]}
+	args := [][]byte{c.Args[0]}
 	if r.group > 0 {
-		words = append(words, c.Args[r.group-1:r.group+2]...)
+		args = append(args, c.Args[r.group-1:r.group+2]...)
 	}
 	if r.limit != math.MaxInt64 {
-		words = append(words, []byte("COUNT"), strconv.AppendInt(nil, r.limit, 10))
+		args = append(args, []byte("COUNT"), strconv.AppendInt(nil, r.limit, 10))
 	}
 	if r.noAck {
-		words = append(words, []byte("NOACK"))
+		args = append(args, []byte("NOACK"))
 	}
-	return append(words, c.Args[r.firstKey-1]), nil
+	return append(args, c.Args[r.firstKey-1]), nil
 }
 
 // ProbeID returns a replacement for an ID argument of XREADGROUP with which the command performs all of its checks but
@@ -178,16 +178,16 @@ type streamRead struct {
 // handleXRead implements XREAD and XREADGROUP. It saves the consumer groups last, so that a failed command
 // changes nothing, even in a transaction or script that continues after the error.
 func handleXRead(c *command.Call) error {
-	asked, err := parseReadOptions(c)
+	opts, err := parseReadOptions(c)
 	if err != nil {
 		return err
 	}
-	all, opened := make([]streamRead, asked.keyCount), map[string]streamRead{}
+	all, opened := make([]streamRead, opts.keyCount), map[string]streamRead{}
 	for i := range all {
-		if all[i], err = prepareStreamRead(c, &asked, asked.firstKey+i, opened); err != nil {
+		if all[i], err = prepareStreamRead(c, &opts, opts.firstKey+i, opened); err != nil {
 			return err
 		}
-		if err = all[i].readEntries(&asked); err != nil {
+		if err = all[i].readEntries(&opts); err != nil {
 			return err
 		}
 	}
@@ -206,63 +206,63 @@ func handleXRead(c *command.Call) error {
 }
 
 // openStreamRead opens the stream whose key is at position i, and its consumer group if the command has one.
-func openStreamRead(c *command.Call, asked *xreadOptions, i int) (n streamRead, err error) {
-	if n.stream, err = openStream(c, c.Key(i)); err != nil || asked.group == 0 {
+func openStreamRead(c *command.Call, opts *xreadOptions, i int) (n streamRead, err error) {
+	if n.stream, err = openStream(c, c.Key(i)); err != nil || opts.group == 0 {
 		return n, err
 	}
-	if n.group, err = n.openGroup(c.Text(asked.group)); err == nil && n.group == nil {
-		err = noKeyOrGroup(n.key, c.Text(asked.group)) + " in XREADGROUP with GROUP option"
+	if n.group, err = n.openGroup(c.Text(opts.group)); err == nil && n.group == nil {
+		err = noKeyOrGroup(n.key, c.Text(opts.group)) + " in XREADGROUP with GROUP option"
 	}
 	return n, err
 }
 
 // prepareStreamRead opens the stream whose key is at position i and parses the corresponding ID. The map
 // opened caches streams by name, so that a stream that is named twice sees its earlier deliveries.
-func prepareStreamRead(c *command.Call, asked *xreadOptions, i int, opened map[string]streamRead) (n streamRead, err error) {
+func prepareStreamRead(c *command.Call, opts *xreadOptions, i int, opened map[string]streamRead) (n streamRead, err error) {
 	n, again := opened[c.Text(i)]
 	if !again {
-		if n, err = openStreamRead(c, asked, i); err != nil {
+		if n, err = openStreamRead(c, opts, i); err != nil {
 			return n, err
 		}
 		opened[n.key.Name] = n
 	}
-	switch word := c.Text(i + asked.keyCount); {
-	case word == "$" && n.group == nil:
+	switch arg := c.Text(i + opts.keyCount); {
+	case arg == "$" && n.group == nil:
 		n.after = n.lastID
-	case word == "$":
+	case arg == "$":
 		err = proto.Errorf("The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by " +
 			"specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.")
-	case word == ">" && n.group == nil:
+	case arg == ">" && n.group == nil:
 		err = proto.Errorf("The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.")
-	case word == ">":
+	case arg == ">":
 		n.after = n.group.lastDelivered
 	default:
-		n.after, err = parseStreamID([]byte(word), 0)
+		n.after, err = parseStreamID([]byte(arg), 0)
 		n.history = n.group != nil
 	}
 	return n, err
 }
 
-func (n *streamRead) readEntries(asked *xreadOptions) (err error) {
+func (n *streamRead) readEntries(opts *xreadOptions) (err error) {
 	first, more := n.after.next()
 	if !more {
 		return nil
 	}
 	if n.group == nil {
-		n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, asked.limit)
+		n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, opts.limit)
 		return err
 	}
-	name, most := n.call.Text(asked.group+1), min(asked.limit, maxDelivered)
+	name, limit := n.call.Text(opts.group+1), min(opts.limit, maxDelivered)
 	if n.history {
-		n.entries, err = n.group.redeliverPending(name, first, most)
+		n.entries, err = n.group.redeliverPending(name, first, limit)
 		n.changed = true
 		return err
 	}
-	if n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, most); err != nil || len(n.entries) == 0 {
+	if n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, limit); err != nil || len(n.entries) == 0 {
 		return err
 	}
 	n.changed = true
-	return n.group.deliverNew(name, n.entries, asked.noAck)
+	return n.group.deliverNew(name, n.entries, opts.noAck)
 }
 
 // writeStreamReads writes the reply of XREAD or XREADGROUP.

@@ -137,7 +137,7 @@ func (r *storedList) elementAtEnd(end chunklist.End) (element []byte, err error)
 }
 
 // readRange returns up to limit entries with IDs from first to last inclusive, reading towards the given end.
-func (s *stream) readRange(first, last streamID, to chunklist.End, most int64) (entries [][]byte, err error) {
+func (s *stream) readRange(first, last streamID, to chunklist.End, limit int64) (entries [][]byte, err error) {
 	if first.compare(last) > 0 {
 		return nil, nil
 	}
@@ -156,7 +156,7 @@ func (s *stream) readRange(first, last streamID, to chunklist.End, most int64) (
 			return false
 		}
 		entries = append(entries, entry)
-		return int64(len(entries)) < most
+		return int64(len(entries)) < limit
 	})
 	return entries, err
 }
@@ -208,11 +208,11 @@ func handleXDel(c *command.Call) error {
 	}
 	deleted := int64(0)
 	for _, id := range ids {
-		there, err := s.deleteEntry(id)
+		exists, err := s.deleteEntry(id)
 		if err != nil {
 			return err
 		}
-		if there {
+		if exists {
 			deleted++
 		}
 	}
@@ -224,7 +224,7 @@ func handleXDel(c *command.Call) error {
 }
 
 // deleteEntry removes an entry and reports whether it existed.
-func (s *stream) deleteEntry(id streamID) (there bool, err error) {
+func (s *stream) deleteEntry(id streamID) (exists bool, err error) {
 	at, entry, err := s.seekID(id)
 	if err != nil || entry == nil {
 		return false, err
