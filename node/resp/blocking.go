@@ -138,12 +138,12 @@ func (c *call) waitUntilServed(wait *waiter, deadline time.Time) error {
 		if err != nil && (first || !isTransient(err)) {
 			return err
 		}
-		done := func(at time.Time) bool { return !deadline.IsZero() && !at.Before(deadline) }
-		if done(time.Now()) {
+		isPastDeadline := func(at time.Time) bool { return !deadline.IsZero() && !at.Before(deadline) }
+		if isPastDeadline(time.Now()) {
 			return errWaitTimeout
 		}
 		pause := deadline
-		if again := time.Now().Add(blockingRetryDelay); err != nil && !done(again) {
+		if again := time.Now().Add(blockingRetryDelay); err != nil && !isPastDeadline(again) {
 			pause = again
 		}
 		if err := c.client.waitForWakeup(wait, pause); err != nil {

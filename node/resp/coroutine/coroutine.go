@@ -54,7 +54,7 @@ func newCoroutine() *Coroutine {
 func (s *Coroutine) CanBatch() bool { return s != nil && s.state == stateStarted }
 
 // Query adds a read to the batch and suspends the coroutine until the batch is complete.
-// [strand.CanBatch] must have returned true.
+// [Coroutine.CanBatch] must have returned true.
 func (s *Coroutine) Query(query *coordinator.Look) (coordinator.Looked, error) {
 	s.request.Look = *query
 	s.awaitBatch()
@@ -62,7 +62,7 @@ func (s *Coroutine) Query(query *coordinator.Look) (coordinator.Looked, error) {
 }
 
 // Mutate adds a write to the batch and suspends the coroutine until the batch is complete.
-// [strand.CanBatch] must have returned true.
+// [Coroutine.CanBatch] must have returned true.
 func (s *Coroutine) Mutate(mutation *coordinator.Edit) (coordinator.Edited, error) {
 	s.request.Changes, s.request.Edit = true, *mutation
 	s.awaitBatch()
