@@ -35,26 +35,26 @@ type newKey struct {
 func (ts *trees) addKeys(added []newKey) {
 	for _, k := range added {
 		ts.noteScannedKey(k)
-		known := ts.filtersOf(k.partition)
+		filters := ts.filtersOf(k.partition)
 		if k.unknown {
-			known.ResetLeaf(k.leaf, keyfilter.MatchAll)
+			filters.ResetLeaf(k.leaf, keyfilter.MatchAll)
 			continue
 		}
 		records, _ := ts.leafCountLocked(k.partition, k.leaf)
-		known.Add(k.leaf, k.hash, records)
+		filters.Add(k.leaf, k.hash, records)
 	}
 }
 
 func (ts *trees) filtersOf(partition uint16) *keyfilter.Filters {
-	known := ts.filters[partition]
-	if known == nil {
-		known = keyfilter.NewFilters(ts.fresh)
+	filters := ts.filters[partition]
+	if filters == nil {
+		filters = keyfilter.NewFilters(ts.fresh)
 		if ts.filters == nil {
 			ts.filters = make(map[uint16]*keyfilter.Filters)
 		}
-		ts.filters[partition] = known
+		ts.filters[partition] = filters
 	}
-	return known
+	return filters
 }
 
 // leafCountLocked returns the number of records in a leaf across all trees of the partition, and whether the
@@ -130,8 +130,8 @@ func (ts *trees) isAbsentLocked(partition uint16, leaf uint8, hash uint64) bool 
 // filterExcludes reports whether a leaf's Bloom filter rules out the storage key with the given hash. ts.mu
 // must be held.
 func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool {
-	if known := ts.filters[partition]; known != nil {
-		return !known.Has(leaf, hash)
+	if filters := ts.filters[partition]; filters != nil {
+		return !filters.Has(leaf, hash)
 	}
 	return ts.fresh
 }
@@ -164,7 +164,8 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 	if !errors.Is(err, ErrLeaf) {
 		return found, err
 	}
-	if from, to := keys.LeafRange(partition, leaf); !r.s.tryRepair(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeaf) {
+	from, to := keys.LeafRange(partition, leaf)
+	if !r.s.tryRepair(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeaf) {
 		r.s.reportSuspect(partition, leaf, true)
 		if err := r.rebuildLeaf(partition, leaf); err != nil {
 			return entryState{}, err

@@ -39,6 +39,7 @@ type changeTracker struct {
 // floorAddress locates the stored floor: the sequence number before which removals are not tracked.
 var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
+// removedPrefix starts the names of the entries that hold the removal history of each partition.
 const removedPrefix = "forgot/"
 
 func removedAddress(partition uint16) keys.Address {
@@ -347,7 +348,9 @@ func (s *Store) News(ctx context.Context, bucket string, since kv.Moment) (chang
 
 // changesAfter returns the logged changes of a bucket after *since. If there are none, wake is closed at the
 // next change.
-func (t *changeTracker) changesAfter(bucket string, since *kv.Moment, now time.Time) (changes []kv.News, until kv.Moment, complete bool, wake chan struct{}) {
+func (t *changeTracker) changesAfter(
+	bucket string, since *kv.Moment, now time.Time,
+) (changes []kv.News, until kv.Moment, complete bool, wake chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r, known := t.logs[bucket], kv.Moment(t.committed.Load())

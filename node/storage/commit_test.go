@@ -54,7 +54,8 @@ func TestFailedCommitOrSyncStopsWrites(t *testing.T) {
 				t.Error("the session is unchanged after a failed commit, so dots could be reused")
 			}
 			wantError(t, "a later update", submit(s, slot("later"), false, noChange), storage.ErrFailed)
-			wantError(t, "a later metadata update", submitMeta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil }), storage.ErrFailed)
+			err := submitMeta(s, "later", false, func([]byte) ([]byte, error) { return nil, nil })
+			wantError(t, "a later metadata update", err, storage.ErrFailed)
 			if mustGet(t, s, slot("before")).Absent() {
 				t.Error("a record is unreadable after the failure")
 			}

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func sized(n int) task { return task{size: n} }
+func taskOfSize(n int) task { return task{size: n} }
 
 func TestQueueBounds(t *testing.T) {
 	tests := []struct {
@@ -21,7 +21,7 @@ func TestQueueBounds(t *testing.T) {
 	for _, tt := range tests {
 		q := newQueue(3, 100)
 		for i, n := range tt.put {
-			if err := q.put(sized(n)); (err == nil) != tt.want[i] || err != nil && !errors.Is(err, ErrBusy) {
+			if err := q.put(taskOfSize(n)); (err == nil) != tt.want[i] || err != nil && !errors.Is(err, ErrBusy) {
 				t.Errorf("%s: put %d of %d bytes: %v", tt.name, i, n, err)
 			}
 		}
@@ -31,7 +31,7 @@ func TestQueueBounds(t *testing.T) {
 func TestQueueTakesInOrderAndWithinBounds(t *testing.T) {
 	q := newQueue(100, 1000)
 	for _, n := range []int{10, 20, 70, 200, 5, 5, 5} {
-		if err := q.put(sized(n)); err != nil {
+		if err := q.put(taskOfSize(n)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -63,7 +63,7 @@ func TestQueueRefusesWithTheFirstReason(t *testing.T) {
 	q := newQueue(1, 1)
 	q.rejectWith(ErrFailed)
 	q.rejectWith(ErrClosed)
-	if err := q.put(sized(1)); !errors.Is(err, ErrFailed) {
+	if err := q.put(taskOfSize(1)); !errors.Is(err, ErrFailed) {
 		t.Errorf("put: %v, want ErrFailed", err)
 	}
 }

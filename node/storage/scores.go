@@ -43,7 +43,8 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 		from, to := x.ScoreBounds(&q)
 		n = uint64(to - from)
 	}
-	if s.live.Read(own, kv.ItemZSet, since, count) || s.HasManyRemoved(own, kv.ItemZSet, since) && s.readLiveIndex(own, kv.ItemZSet, since, count) {
+	if s.live.Read(own, kv.ItemZSet, since, count) ||
+		s.HasManyRemoved(own, kv.ItemZSet, since) && s.readLiveIndex(own, kv.ItemZSet, since, count) {
 		return n, nil
 	}
 	if err := s.index.readyError(); err != nil {

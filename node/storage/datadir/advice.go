@@ -60,7 +60,8 @@ func permissionAdvice(dir string, user, group int) string {
 		return "the node runs as root but access is still denied: check the mount options, chattr and SELinux"
 	}
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
-		return fmt.Sprintf("the node runs as user %d: as root, create the directory with install -d -m 700 -o %d -g %d %s", user, user, group, dir)
+		return fmt.Sprintf("the node runs as user %d: as root, create the directory with install -d -m 700 -o %d -g %d %s",
+			user, user, group, dir)
 	}
 	return fmt.Sprintf("the node runs as user %d: as root, give it ownership with chown -R %d:%d %s", user, user, group, dir)
 }

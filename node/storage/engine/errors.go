@@ -9,10 +9,10 @@ import (
 // DamageError is an error about damaged data that other replicas can repair. It matches [kv.ErrDamaged].
 type DamageError string
 
-func (h DamageError) Error() string { return string(h) }
+func (e DamageError) Error() string { return string(e) }
 
 // Is reports whether err is [kv.ErrDamaged].
-func (h DamageError) Is(err error) bool { return err == kv.ErrDamaged }
+func (e DamageError) Is(err error) bool { return err == kv.ErrDamaged }
 
 // Errors of engines.
 var (
