@@ -166,7 +166,7 @@ func TestAccess(t *testing.T) {
 	sent := 0
 	for _, r := range n.routes {
 		if _, ruled := requiredRoles[r.Path]; !ruled {
-			t.Errorf("say in the table needs who may use %s", r.Path)
+			t.Errorf("add the route %s to the table requiredRoles", r.Path)
 		}
 		for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
 			for _, v := range r.Methods {
@@ -182,10 +182,10 @@ func TestAccess(t *testing.T) {
 					sent++
 					table.requireTokens() // an earlier request may have turned authentication off
 					may := caller == "secret" || slices.Contains(strings.Fields(allowedCallers[need]), caller)
-					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
+					a := do(t, n.addr(p), v.Name, validTarget(r.Path, v.Name), validBody(r.Path, v.Name), field)
 					want := map[bool]int{true: 401, false: 403}[caller == "nobody"]
 					if got := a.status; may != (got != 401 && got != 403) || !may && got != want || got >= 500 {
-						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.Name, r.Path, p, need, caller, got, a.body)
+						t.Errorf("%s %s on port %d (requires %q) as %s: got %d %s", v.Name, r.Path, p, need, caller, got, a.body)
 					}
 				}
 			}
@@ -221,8 +221,8 @@ func TestAccessErrors(t *testing.T) {
 		{"unknown token", n.do("GET", "/kv/b/k", "", "Authorization: Bearer st_00"), 401, kv.CodeNoAccess, "not known", ""},
 		{"wrong role", n.do("PUT", "/kv/b/k", "v", field), 403, kv.CodeLacksRole, "needs the role write for bucket b", ""},
 		{"wrong bucket", n.do("GET", "/kv/%62b/k", "", field), 403, kv.CodeLacksRole, "role read for bucket bb", ""},
-		{"the first of a second", n.do("GET", "/kv/%62/k", "", field), 200, "", "", ""},
-		{"the second", n.do("GET", "/kv/b/k", "", field), 429, kv.CodeOverRate, "1 requests a second", "Retry-After"},
+		{"within the rate limit", n.do("GET", "/kv/%62/k", "", field), 200, "", "", ""},
+		{"over the rate limit", n.do("GET", "/kv/b/k", "", field), 429, kv.CodeOverRate, "1 requests a second", "Retry-After"},
 	} {
 		if c.a.status != c.status || c.code != "" && c.a.decodeError(t).Code != c.code || !strings.Contains(c.a.body, c.wantText) ||
 			c.fieldName != "" && c.a.Header.Get(c.fieldName) == "" {
@@ -230,17 +230,17 @@ func TestAccessErrors(t *testing.T) {
 		}
 	}
 	if n := lines.FilterMessage("refused").Len(); n != 6 {
-		t.Errorf("%d lines for 6 refusals", n)
+		t.Errorf("got %d audit lines, want 6", n)
 	}
 	n.do("DELETE", "/tokens/"+text, "")
 	n.do("DELETE", "/tokens/"+text, "", adminHeader) // the secret text is given by mistake instead of the token's name
 	n.do("DELETE", "/buckets/b?keep_keys=true", "", adminHeader)
 	if last := lines.All()[lines.Len()-1].ContextMap(); last["what"] != "DELETE /buckets/b?keep_keys=true" || last["by"] != "secret" {
-		t.Errorf("what an operator did has the line %v", last)
+		t.Errorf("wrong audit line for an admin's change: %v", last)
 	}
 	for _, l := range lines.All() {
 		if line := fmt.Sprint(l.ContextMap()); strings.Contains(line, text) || strings.Contains(line, "sa_known") {
-			t.Errorf("a secret is in %s", line)
+			t.Errorf("the audit log contains a secret: %s", line)
 		}
 	}
 }
@@ -263,7 +263,7 @@ func TestRevokedWhileConnected(t *testing.T) {
 		t.Fatal(got)
 	}
 	if got := ask("X-Nothing: 1"); got != 401 {
-		t.Errorf("what one request showed lets in the next: %d", got)
+		t.Errorf("a request without a token after one with a token: got %d, want 401", got)
 	}
 	if _, err := table.Revoke(t.Context(), token.Name); err != nil {
 		t.Fatal(err)
@@ -302,7 +302,7 @@ func TestPartialAccess(t *testing.T) {
 	}
 	field := "Authorization: Bearer " + text
 	if a := n.do("GET", "/buckets", "", field); strings.Contains(a.body, `"b"`) || !strings.Contains(a.body, `"c"`) {
-		t.Errorf("lists %s", a.body)
+		t.Errorf("want only bucket c, got %s", a.body)
 	}
 	a := n.do("POST", "/batch", `{"requests": [{"get": "c/k"}, {"get": "b/k"}, {"put": "c/k", "value": ""}]}`, field)
 	if strings.Count(a.body, `"status":403`) != 2 || strings.Count(a.body, `"status":200`) != 1 || !strings.Contains(a.body, "not_applied") {
@@ -313,7 +313,7 @@ func TestPartialAccess(t *testing.T) {
 	}
 	a = n.do("POST", "/batch", `{"requests": [{"get": "c/k"}, {"get": "c/k"}]}`, "Authorization: Bearer "+text)
 	if strings.Count(a.body, `"status":200`) != 1 || strings.Count(a.body, `"status":429`) != 1 {
-		t.Errorf("a batch of two, where one is allowed: %d %s", a.status, a.body)
+		t.Errorf("a batch of two with a rate limit of one: %d %s", a.status, a.body)
 	}
 }
 
@@ -368,13 +368,13 @@ func TestHTTPSRequired(t *testing.T) {
 		t.Errorf("closed: %d %s", a.status, a.body)
 	}
 	if a := ask(true, "/kv/b/k", adminHeader); a.status != 200 {
-		t.Errorf("by way of another node: %d %s", a.status, a.body)
+		t.Errorf("forwarded by another node: %d %s", a.status, a.body)
 	}
 	if a := from(func(c net.Conn) net.Conn { return sameHostConn{remoteConn{c}} }, false, "/kv/b/k", adminHeader); a.status != 200 {
 		t.Errorf("from the node's own machine: %d %s", a.status, a.body)
 	}
 	if a := ask(false, "/readyz?verbose", adminHeader); a.status != 503 || a.body != "not ready\n" {
-		t.Errorf("is it ready? %d %s", a.status, a.body)
+		t.Errorf("/readyz without HTTPS: %d %s", a.status, a.body)
 	}
 	shown, hidden := ask(true, "/ok-to-stop", adminHeader), ask(false, "/ok-to-stop", "")
 	if shown.status != hidden.status || !strings.Contains(shown.body, `"node"`) || strings.Contains(hidden.body, `"node"`) {
@@ -395,7 +395,7 @@ func TestTokenRequests(t *testing.T) {
 	}
 	for body, wantText := range map[string]string{
 		`{}`: "use read, write", `{"role": "king"}`: "use read, write", `{"role": "read", "bucket": "b"}`: "send JSON such as",
-		`{"role": "read", "buckets": ["a/b"]}`: "letters, digits", `{"role": "read", "ttl": "1"} x`: "more behind", "": "it is empty",
+		`{"role": "read", "buckets": ["a/b"]}`: "letters, digits", `{"role": "read", "ttl": "1"} x`: "unexpected data", "": "the body is empty",
 	} {
 		a := n.do("POST", "/tokens", body, adminHeader, "Content-Length: "+strconv.Itoa(len(body)))
 		if a.status != 400 || !strings.Contains(a.body, wantText) {
@@ -403,17 +403,17 @@ func TestTokenRequests(t *testing.T) {
 		}
 	}
 	if a := n.do("DELETE", "/tokens/st_ffffffff", "", adminHeader); a.status != 404 {
-		t.Errorf("revoked what is not there: %d %s", a.status, a.body)
+		t.Errorf("revoking an unknown token: %d %s", a.status, a.body)
 	}
 	if a := n.do("DELETE", "/tokens/x", "", adminHeader); a.status != 400 {
-		t.Errorf("revoked a bad name: %d %s", a.status, a.body)
+		t.Errorf("revoking an invalid name: %d %s", a.status, a.body)
 	}
 	table.refused = fmt.Errorf("%w: upgrade n2 first", access.ErrRefused)
 	if a := n.do("POST", "/tokens", tokenBody, adminHeader); a.status != 409 || !strings.Contains(a.body, "upgrade n2 first") {
 		t.Errorf("refused: %d %s", a.status, a.body)
 	}
 	if a := n.do("PUT", "/access", "{}", adminHeader); a.status != 400 {
-		t.Errorf("neither open nor closed: %d %s", a.status, a.body)
+		t.Errorf("without the field closed: %d %s", a.status, a.body)
 	}
 }
 
@@ -421,11 +421,11 @@ func TestTokenRequests(t *testing.T) {
 func TestForwardingIsNotChained(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) {
 		o.Reach = func(context.Context, string) (net.Conn, error) {
-			t.Error("another node is asked")
+			t.Error("the request was forwarded")
 			return nil, net.ErrClosed
 		}
 	})
-	if a := do(t, n.admin, "GET", "/node/n1/node/n1/livez", ""); a.status != 400 || !strings.Contains(a.body, "one other") {
+	if a := do(t, n.admin, "GET", "/node/n1/node/n1/livez", ""); a.status != 400 || !strings.Contains(a.body, "forwarded only once") {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 }

@@ -39,7 +39,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
 // The tests use a fixed time and write id, so that responses can be compared with golden files.
 var (
@@ -159,6 +159,14 @@ type testServer struct {
 	data, admin string
 }
 
+// addr returns the address of one of the server's ports.
+func (n *testServer) addr(p httpd.Port) string {
+	if p == httpd.AdminPort {
+		return n.admin
+	}
+	return n.data
+}
+
 func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	tb.Helper()
 	keyring := testKeyring()
@@ -210,10 +218,10 @@ func startServer(t *testing.T, store data.KV, change ...func(*Options)) *testSer
 		}
 		serving.Wait()
 		if used := s.server.Usage().HeldBytes; used != 0 {
-			t.Errorf("%d bytes of the budget were never given back", used)
+			t.Errorf("%d bytes of the budget were never released", used)
 		}
 		if used := s.server.Usage().Requests; used != 0 {
-			t.Errorf("%d requests were never counted out", used)
+			t.Errorf("%d requests were never released", used)
 		}
 	})
 	return n
@@ -264,7 +272,7 @@ func (w *rawClient) readResponse(method string) response {
 	w.t.Helper()
 	a, err := w.tryReadResponse(method)
 	if err != nil {
-		w.t.Fatal("no answer: ", err)
+		w.t.Fatal("no response: ", err)
 	}
 	return a
 }

@@ -33,7 +33,9 @@ func (b *restoreRecorder) Restore(_ context.Context, records []admin.Late, _ boo
 	if len(records) == 0 {
 		return nil
 	}
-	return []admin.Fate{{What: admin.LateRestored}, {What: admin.LateThere}, {What: admin.LateDeleted}, {Err: errors.New("no room")}}
+	return []admin.Fate{
+		{What: admin.LateRestored}, {What: admin.LateThere}, {What: admin.LateDeleted}, {Err: errors.New("no room")},
+	}
 }
 
 func TestRestoreRecords(t *testing.T) {
@@ -54,11 +56,12 @@ func TestRestoreRecords(t *testing.T) {
 	if a.status != 200 || strings.TrimSpace(a.body) != want {
 		t.Errorf("%d %s, want %s", a.status, a.body, want)
 	}
-	if len(b.records) != 4 || b.records[0].Reap != 0 || b.records[1].Reap != 9 || b.records[1].Deletes != 2 || b.records[1].Record.Hash() != r.Hash() {
+	if len(b.records) != 4 || b.records[0].Reap != 0 || b.records[1].Reap != 9 || b.records[1].Deletes != 2 ||
+		b.records[1].Record.Hash() != r.Hash() {
 		t.Errorf("restored %+v", b.records)
 	}
 	if a := do(t, n.admin, "PUT", "/backup/records", string(body[:len(body)-1])); a.status != 400 {
-		t.Errorf("a body that was cut: %d %s", a.status, a.body)
+		t.Errorf("a truncated body: %d %s", a.status, a.body)
 	}
 	_, records, _ := strings.Cut(string(body), "\n")
 	for _, batches := range []string{`{"count": 0}`, `{"count": 5}`, `{"count": 1}`, `{"count": 4}`} {
@@ -82,7 +85,7 @@ func TestRecordBackup(t *testing.T) {
 	if a := do(t, n.admin, "PUT", "/backup/made", madeBody); a.status != 200 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	if want := (schema.BackupMade{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}); !slices.Equal(b.made, []schema.BackupMade{want}) {
-		t.Errorf("made %+v", b.made)
+	if want := []schema.BackupMade{{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}}; !slices.Equal(b.made, want) {
+		t.Errorf("recorded backups: %+v", b.made)
 	}
 }

@@ -70,7 +70,7 @@ func TestBatch(t *testing.T) {
 	}
 	for _, i := range []int{6, 11, 13} {
 		if e := out.Answers[i].Error; e.Outcome != kv.NotApplied {
-			t.Errorf("answer %d is refused, and its outcome is %q", i, e.Outcome)
+			t.Errorf("refused request %d has the outcome %q, want not_applied", i, e.Outcome)
 		}
 	}
 	for _, p := range store.puts {
@@ -104,7 +104,7 @@ func TestBatchCountsSiblings(t *testing.T) {
 			batched = append(batched, strconv.Itoa(out.Answers[0].Count))
 		}
 		if got := strings.Join(batched, " "); got != write.want || got != strings.Join(alone, " ") {
-			t.Errorf("%s: alone %v, in a batch %v, want %s", write.method, alone, batched, write.want)
+			t.Errorf("%s: as single requests %v, in a batch %v, want %s", write.method, alone, batched, write.want)
 		}
 	}
 }
@@ -113,11 +113,11 @@ func TestBatchRefused(t *testing.T) {
 	n := startServer(t, new(fakeKV))
 	for body, want := range map[string]string{
 		`{}`: "1 to 1000 requests",
-		`{"requests": [` + strings.Repeat(`{"get": "a/b"},`, 1000) + `{"get": "a/b"}]}`: "this one has 1001",
+		`{"requests": [` + strings.Repeat(`{"get": "a/b"},`, 1000) + `{"get": "a/b"}]}`: "not 1001",
 		`{"ops": []}`:      "unknown field",
 		`{"requests": {}}`: "cannot be of type object",
-		`[]`:               "it cannot be of type array",
-		``:                 "it is empty",
+		`[]`:               "the body cannot be of type array",
+		``:                 "the body is empty",
 	} {
 		if a := n.do("POST", "/batch", body); a.status != 400 || !strings.Contains(a.body, want) {
 			t.Errorf("%.30s: %d %s", body, a.status, a.body)
@@ -149,18 +149,18 @@ func TestBatchReadsAreBounded(t *testing.T) {
 			} `json:"answers"`
 		}
 		if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 41 || len(a.body) > budget+size {
-			t.Fatalf("%s: status %d, %d answers in %d bytes, %v", name, a.status, len(out.Answers), len(a.body), err)
+			t.Fatalf("%s: status %d, %d results in %d bytes, %v", name, a.status, len(out.Answers), len(a.body), err)
 		}
 		served := 0
 		for _, read := range out.Answers[:40] {
 			if read.Status == 200 && *read.Value == data {
 				served++
 			} else if read.Status != 503 || !strings.Contains(read.Error.Message, "another batch") {
-				t.Errorf("%s: a read was answered %d %v", name, read.Status, read.Error)
+				t.Errorf("%s: a read got %d %v", name, read.Status, read.Error)
 			}
 		}
 		if served == 0 || out.Answers[40].Status != 204 {
-			t.Errorf("%s: %d reads were served, the write was answered %d", name, served, out.Answers[40].Status)
+			t.Errorf("%s: %d reads were served, the write got %d", name, served, out.Answers[40].Status)
 		}
 	}
 }
@@ -181,7 +181,7 @@ func TestManyElementsAreNotDecoded(t *testing.T) {
 	}
 	commas := `{"requests": [{"put": "a/b", "value": "\\\"` + strings.Repeat(",", 100_000) + `"}]}`
 	if a := n.do("POST", "/batch", commas); a.status != 200 {
-		t.Errorf("commas within a text: %d %s", a.status, a.body)
+		t.Errorf("commas inside a string: %d %s", a.status, a.body)
 	}
 }
 

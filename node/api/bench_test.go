@@ -72,7 +72,8 @@ func BenchmarkExchange(b *testing.B) {
 	for _, c := range []struct{ name, request string }{
 		{"get", formatRequest("GET", "/kv/b/key:0123456789", usual...)},
 		{"get with a token", formatRequest("GET", "/kv/b/key:0123456789", append(usual, "Authorization: Bearer "+tokenText(0))...)},
-		{"get with options", formatRequest("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, schema.HeaderContext+": "+sealed)...)},
+		{"get with options", formatRequest("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms",
+			append(usual, schema.HeaderContext+": "+sealed)...)},
 		{"put 100 B", formatRequest("PUT", "/kv/b/key:0123456789", append(usual, "Content-Length: 100")...) + strings.Repeat("x", 100)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
@@ -87,7 +88,7 @@ func BenchmarkExchange(b *testing.B) {
 			s.server.ServeConn(client, httpd.DataPort, false)
 			<-client.closed
 			if client.responses != b.N {
-				b.Errorf("%d answers to %d requests", client.responses, b.N)
+				b.Errorf("%d responses to %d requests", client.responses, b.N)
 			}
 		})
 	}

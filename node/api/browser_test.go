@@ -35,7 +35,7 @@ func TestForeignPages(t *testing.T) {
 	}{
 		{"a program", repair, "db", "", ""},
 		{"a program that sends an empty origin", repair, "db", "Origin:", ""},
-		{"a program by a name", read, "db:8701", nodeJS, ""},
+		{"a program that uses a host name", read, "db:8701", nodeJS, ""},
 		{"page of another site repairs", repair, "127.0.0.1:8801", "Origin: http://evil.test\n" + crossSite, "another origin"},
 		{"page of another port repairs", repair, "127.0.0.1:8801", "Origin: http://127.0.0.1:3000\nSec-Fetch-Site: same-site", "another origin"},
 		{"page of a file repairs", repair, "127.0.0.1:8801", "Origin: null", "another origin"},
@@ -47,14 +47,14 @@ func TestForeignPages(t *testing.T) {
 		{"page of another site deletes", remove, "127.0.0.1:8701", crossSite, "another origin"},
 		{"page of this site", write, "127.0.0.1:8701", "Origin: http://127.0.0.1:8701\n" + sameOrigin, ""},
 		{"a link is followed", read, "127.0.0.1:8701", crossSite, ""},
-		{"a person looks", read, "localhost:8701", addressBar, ""},
-		{"a person looks, IPv6", read, "[::1]:8701", addressBar, ""},
-		{"a person looks, IPv6 without a port", read, "[::1]", addressBar, ""},
-		{"a name that is always here", read, "a.localhost", addressBar, ""},
+		{"address bar", read, "localhost:8701", addressBar, ""},
+		{"address bar, IPv6", read, "[::1]:8701", addressBar, ""},
+		{"address bar, IPv6 without a port", read, "[::1]", addressBar, ""},
+		{"a subdomain of localhost", read, "a.localhost", addressBar, ""},
 		{"an allowed name", read, "SHOP.example.:8701", addressBar, ""},
-		{"a name that leads here, with TLS", read, "evil.test", sameOrigin, "--allowed-hosts"},
-		{"a name that leads here", read, "evil.test:8701", "Referer: http://evil.test:8701/\n" + language, "--allowed-hosts"},
-		{"a name that leads here writes", write, "evil.test:8701", "Origin: http://evil.test:8701\n" + language, "--allowed-hosts"},
+		{"DNS rebinding, with TLS", read, "evil.test", sameOrigin, "--allowed-hosts"},
+		{"DNS rebinding", read, "evil.test:8701", "Referer: http://evil.test:8701/\n" + language, "--allowed-hosts"},
+		{"DNS rebinding, write", write, "evil.test:8701", "Origin: http://evil.test:8701\n" + language, "--allowed-hosts"},
 		{"a name that begins like an address", read, "127.0.0.1.evil.test", language, "--allowed-hosts"},
 		{"a name that ends like localhost", read, "evillocalhost", language, "--allowed-hosts"},
 	} {
@@ -142,7 +142,7 @@ func TestCORS(t *testing.T) {
 		{"all", []string{"*"}, evil, false, true},
 		{"another origin", []string{shop}, evil, false, false},
 		{"a longer name", []string{shop}, shop + ".evil.test", false, false},
-		{"operators", []string{"*"}, shop, true, false},
+		{"admin port", []string{"*"}, shop, true, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := startServer(t, new(fakeKV), func(o *Options) { o.Web.Origins = c.allowed })
@@ -162,7 +162,7 @@ func TestCORS(t *testing.T) {
 				}
 				if c.shared && (a.Header.Get("Access-Control-Allow-Origin") != c.origin ||
 					a.Header.Get("Access-Control-Expose-Headers") != "*" || !strings.Contains(strings.Join(a.Header.Values("Vary"), ","), "Origin")) {
-					t.Errorf("%s: not shared: %v", request, a.Header)
+					t.Errorf("%s: CORS headers are missing: %v", request, a.Header)
 				}
 				return a
 			}

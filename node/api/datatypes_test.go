@@ -204,7 +204,7 @@ func TestItemsOverHTTP(t *testing.T) {
 		{"GET", "/expire/game/top", "", 200, `{"expires":"2026-11-22T10:30:00Z"}`},
 		{"POST", "/expire/game/top", `{"ttl": 90}`, 200, `{"expires":"2026-11-22T10:01:30Z"}`},
 		{"POST", "/expire/game/top", `{"ttl": "never"}`, 200, `{"expires":null}`},
-		{"GET", "/expire/game/none", "", 404, `nothing stands under the key`},
+		{"GET", "/expire/game/none", "", 404, `the key does not exist`},
 
 		{"PUT", "/kv/lock/job?exclusive=true&ttl=30s", "me", 204, ""},
 		{"PUT", "/kv/lock/job?exclusive=true&ttl=30s", "you", 412, `"outcome":"not_applied"`},
@@ -219,15 +219,15 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store)
 	n.runSteps(t, []step{
-		{"POST", "/counter/a/b", ``, 400, `it is empty; send JSON such as {\"add\": 5}`},
-		{"POST", "/counter/a/b", `{}`, 400, `asks for nothing`},
+		{"POST", "/counter/a/b", ``, 400, `the body is empty; send JSON such as {\"add\": 5}`},
+		{"POST", "/counter/a/b", `{}`, 400, `contains no operation`},
 		{"POST", "/counter/a/b", `{"ad": 5}`, 400, `unknown field \"ad\"`},
-		{"POST", "/counter/a/b", `{"add": 5} {"add": 5}`, 400, `more behind`},
+		{"POST", "/counter/a/b", `{"add": 5} {"add": 5}`, 400, `unexpected data`},
 		{"POST", "/counter/a/b", `{"add": "5"}`, 400, `without quotes`},
 		{"POST", "/counter/a/b", `{"add": 1e999}`, 400, `out of range`},
-		{"POST", "/counter/a/b", `{"add": 1, "set": 2}`, 400, `either adds to a counter or sets it`},
+		{"POST", "/counter/a/b", `{"add": 1, "set": 2}`, 400, `cannot be combined`},
 		{"POST", "/counter/a/b", "{\"add\": \"\xff\"}", 400, `not UTF-8`},
-		{"POST", "/counter/a", `{"add": 5}`, 400, `names no key`},
+		{"POST", "/counter/a", `{"add": 5}`, 400, `missing key`},
 		{"POST", "/counter/a/b?overwrite=true", `{"add": 5}`, 400, `unknown parameter`},
 		{"POST", "/set/a/b", `{"add": "milk"}`, 400, `send JSON such as {\"add\": [\"milk\"`},
 		{"POST", "/set/a/b", `{"add": [5]}`, 400, `put it in quotes`},
@@ -237,21 +237,21 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 		{"POST", "/hash/a/b", `{"set": {"base64:?": "x"}}`, 400, `not in base64`},
 		{"POST", "/hash/a/b", `{"set": {"x": true}}`, 400, `put it in quotes`},
 		{"POST", "/zset/a/b", `{"set": {"x": "much"}}`, 400, `is no number`},
-		{"POST", "/expire/a/b", `{}`, 400, `ttl is not given`},
+		{"POST", "/expire/a/b", `{}`, 400, `missing field \"ttl\"`},
 		{"POST", "/expire/a/b", `{"ttl": "1ms"}`, 400, `or never`},
-		{"PUT", "/expire/a/b", `{"ttl": "1m"}`, 405, `served with GET, HEAD, POST`},
+		{"PUT", "/expire/a/b", `{"ttl": "1m"}`, 405, `one of GET, HEAD, POST`},
 		{"GET", "/set/a/b?count=true&limit=2", "", 400, `counts all items`},
 		{"GET", "/set/a/b?limit=0", "", 400, `use 1 to 1000 items`},
-		{"GET", "/set/a/b?item=x&limit=5", "", 400, `leave out the parameters of ranges`},
+		{"GET", "/set/a/b?item=x&limit=5", "", 400, `cannot be combined with a range`},
 		{"GET", "/set/a/b?item=", "", 400, `at least 1 byte`},
 		{"GET", "/set/a/b?limit=5&limit=6", "", 400, `given twice`},
-		{"GET", "/set/a/b?field=x", "", 400, `known here are`},
+		{"GET", "/set/a/b?field=x", "", 400, `this route accepts`},
 		{"GET", "/zset/a/b?from=10", "", 400, `add by=score`},
 		{"GET", "/zset/a/b?by=rank", "", 400, `use name or score`},
 		{"GET", "/zset/a/b?by=score&from=x", "", 400, `use a score`},
 		{"GET", "/zset/a/b?by=score&order=up", "", 400, `use asc or desc`},
 		{"GET", "/zset/a/b?by=score&after=ann", "", 400, `such as 12.5/ann`},
-		{"PUT", "/kv/a/b?exclusive=true&overwrite=true", "x", 400, `leave out`},
+		{"PUT", "/kv/a/b?exclusive=true&overwrite=true", "x", 400, `remove the context`},
 		{"DELETE", "/kv/a/b?exclusive=true", "", 400, `unknown parameter`},
 	})
 	for _, header := range []string{contextHeader(newToken(1, 1)), "If-Match: *", "X-Starling-Meta-A: b", "X-Starling-Attempt: 0"} {
@@ -267,7 +267,7 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 		}
 	}
 	if len(store.requests) > 0 {
-		t.Errorf("it reached the coordinator: %+v", store.requests)
+		t.Errorf("an invalid request reached the coordinator: %+v", store.requests)
 	}
 }
 
@@ -301,10 +301,10 @@ func TestDataTypeRequestsTranslate(t *testing.T) {
 		},
 	}
 	if !reflect.DeepEqual(store.requests, want) {
-		t.Errorf("asked %+v\nwant  %+v", store.requests, want)
+		t.Errorf("got %+v\nwant %+v", store.requests, want)
 	}
 	if len(store.puts) != 1 || !store.puts[0].First {
-		t.Errorf("a first attempt at a put: %+v", store.puts)
+		t.Errorf("want one put that is marked as a first attempt, got %+v", store.puts)
 	}
 }
 

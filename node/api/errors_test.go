@@ -50,13 +50,13 @@ func TestFailures(t *testing.T) {
 		retryAfter   string
 	}{
 		{
-			"everything", "PUT", full, 503,
+			"all fields", "PUT", full, 503,
 			`{"code":"quorum_unreached","message":"1 of 2 owners stored it","outcome":"unknown","n":3,"w":2,"acked":["n1"],` +
 				`"hinted":["n4 for n2"],"failed":[{"node":"n3","reason":"refused"}],"write_id":"` + testID + `"}` + "\n",
 			"2",
 		},
 		{"a read has no outcome", "GET", &kv.Error{Code: kv.CodeTimeout, Message: "late"}, 504, `{"code":"timeout","message":"late",`, ""},
-		{"unsaid outcome", "DELETE", &kv.Error{Code: kv.CodeTimeout, Message: "late"}, 504, `"outcome":"unknown"`, ""},
+		{"outcome not given", "DELETE", &kv.Error{Code: kv.CodeTimeout, Message: "late"}, 504, `"outcome":"unknown"`, ""},
 		{"not applied", "PUT", &kv.Error{Code: kv.CodePrecondition, Outcome: kv.NotApplied}, 412, `"outcome":"not_applied"`, ""},
 		{"stale", "GET", &kv.Error{Code: kv.CodeStale, Message: "old"}, 504, `"code":"stale"`, ""},
 		{"overloaded", "GET", &kv.Error{Code: kv.CodeOverloaded}, 503, `"code":"overloaded"`, "1"},
@@ -64,10 +64,13 @@ func TestFailures(t *testing.T) {
 		{"siblings", "PUT", &kv.Error{Code: kv.CodeTooManySiblings}, 409, `"code":"too_many_siblings"`, ""},
 		{"write id", "PUT", &kv.Error{Code: kv.CodeWriteIDReused}, 409, `"code":"write_id_reused"`, ""},
 		{"too large", "PUT", &kv.Error{Code: kv.CodeTooLarge}, 413, `"code":"too_large"`, ""},
-		{"a code of the future", "PUT", &kv.Error{Code: "unheard_of"}, 500, `"code":"unheard_of"`, ""},
-		{"out of time", "PUT", context.DeadlineExceeded, 504, `"code":"timeout","message":"the time given ran out","outcome":"unknown"`, ""},
+		{"unknown code", "PUT", &kv.Error{Code: "unheard_of"}, 500, `"code":"unheard_of"`, ""},
+		{"out of time", "PUT", context.DeadlineExceeded, 504, `"code":"timeout","message":"the request timed out","outcome":"unknown"`, ""},
 		{"shutting down", "GET", context.Canceled, 503, `"code":"not_ready"`, "1"},
-		{"our own fault", "PUT", errBroken, 500, `"code":"internal","message":"an internal error, logged as request 1","outcome":"unknown"`, ""},
+		{
+			"internal error", "PUT", errBroken, 500,
+			`"code":"internal","message":"internal error: see the node's log for request 1","outcome":"unknown"`, "",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := startServer(t, failingKV(c.err))
@@ -94,7 +97,7 @@ func TestInternalErrorsAreLogged(t *testing.T) {
 	n := startServer(t, failingKV(errBroken), func(o *Options) { o.Log = zap.New(core) })
 	for range 2 {
 		if a := n.do("GET", "/kv/b/k", ""); strings.Contains(a.body, "fire") {
-			t.Errorf("the client was told %s", a.body)
+			t.Errorf("the response reveals the cause: %s", a.body)
 		}
 	}
 	entries := logs.All()
@@ -113,14 +116,15 @@ func TestPanicIsContained(t *testing.T) {
 	}
 	w.expectClosed()
 	if a := n.do("GET", "/livez", ""); a.status != 200 {
-		t.Errorf("then %d", a.status)
+		t.Errorf("the next request got %d", a.status)
 	}
 }
 
 func TestNotReady(t *testing.T) {
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Keyring = noKeyring })
 	a := n.do("PUT", "/kv/b/k", "x")
-	if e := a.decodeError(t); a.status != 503 || e.Code != kv.CodeNotReady || e.Outcome != kv.NotApplied || a.Header.Get("Retry-After") != "1" {
+	e := a.decodeError(t)
+	if a.status != 503 || e.Code != kv.CodeNotReady || e.Outcome != kv.NotApplied || a.Header.Get("Retry-After") != "1" {
 		t.Errorf("%d %+v", a.status, e)
 	}
 }

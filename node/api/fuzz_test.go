@@ -62,10 +62,10 @@ type validatingKV struct {
 
 func (v *validatingKV) checkRequest(key kv.Key, o coordinator.Options) {
 	if err := key.Validate(); err != nil {
-		v.t.Errorf("the key %q came through: %v", key, err)
+		v.t.Errorf("the invalid key %q reached the store: %v", key, err)
 	}
 	if o.N < 0 || o.N > kv.MaxN || o.Timeout < 0 || o.Timeout > coordinator.MaxTimeout {
-		v.t.Errorf("the options %+v came through", o)
+		v.t.Errorf("the invalid options %+v reached the store", o)
 	}
 }
 
@@ -76,7 +76,7 @@ func (v *validatingKV) Get(_ context.Context, g coordinator.Get) (coordinator.Go
 
 func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
 	if l.Limit < 0 || l.Limit > coordinator.MaxList {
-		v.t.Errorf("a limit of %d came through", l.Limit)
+		v.t.Errorf("the invalid limit %d reached the store", l.Limit)
 	}
 	return coordinator.Listed{}, nil
 }
@@ -84,7 +84,7 @@ func (v *validatingKV) List(_ context.Context, l coordinator.List) (coordinator.
 func (v *validatingKV) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	v.checkRequest(p.Key, p.Options)
 	if len(p.Value) > 4<<20 {
-		v.t.Errorf("%d bytes came through", len(p.Value))
+		v.t.Errorf("a value of %d bytes reached the store", len(p.Value))
 	}
 	return coordinator.PutDone{Token: newToken(1, 1), Siblings: 1}, nil
 }
@@ -105,7 +105,7 @@ func FuzzConnection(f *testing.F) {
 		store.t = t
 		answers := replayRequests(s, httpd.DataPort, sent)
 		if s.server.Usage().HeldBytes != 0 || s.server.Usage().Requests != 0 {
-			t.Error("something was not given back")
+			t.Error("memory or a request slot was not released")
 		}
 		checkResponses(t, answers)
 	})
@@ -125,7 +125,7 @@ func checkResponses(t *testing.T, b []byte) {
 			t.Fatalf("%v in %q", err, b)
 		}
 		if resp.StatusCode >= http.StatusInternalServerError && resp.StatusCode != http.StatusHTTPVersionNotSupported {
-			t.Fatalf("answered %d: %q", resp.StatusCode, b)
+			t.Fatalf("got status %d: %q", resp.StatusCode, b)
 		}
 		body, err := io.ReadAll(resp.Body)
 		_ = resp.Body.Close()

@@ -37,7 +37,7 @@ func TestGetTranslates(t *testing.T) {
 			}},
 		},
 		{"floor", "GET", "/kv/b/k", []string{contextHeader(newToken(3, 4))}, coordinator.Get{Key: key, Floor: newClock(3, 4)}},
-		{"headers of writes do not matter", "GET", "/kv/b/k", []string{"Content-Encoding: gzip", "Range: bytes=0-1"}, coordinator.Get{Key: key}},
+		{"headers for writes are ignored", "GET", "/kv/b/k", []string{"Content-Encoding: gzip", "Range: bytes=0-1"}, coordinator.Get{Key: key}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			store := new(fakeKV)
@@ -49,7 +49,7 @@ func TestGetTranslates(t *testing.T) {
 				store.gets[i].Room = nil
 			}
 			if len(store.gets) != 1 || !reflect.DeepEqual(store.gets[0], c.want) {
-				t.Errorf("asked %+v\nwant  %+v", store.gets, c.want)
+				t.Errorf("got %+v\nwant %+v", store.gets, c.want)
 			}
 		})
 	}
@@ -59,6 +59,8 @@ func TestGetResponses(t *testing.T) {
 	milk := readResult(newValue(1, "milk", withContentType("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3 \xff"})))
 	tag := fmt.Sprintf(`"%016x"`, milk.ETag)
 	sealed := testKeyring().Seal(milk.Token, "b", "k")
+	expiring := readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 }))
+	encoded := readResult(newValue(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"})))
 	empty := coordinator.Got{}
 	deleted := coordinator.Got{Deleted: true, Token: newToken(7, 9)}
 	// The value in large is stored outside its record, so a HEAD does not fetch its bytes.
@@ -79,37 +81,41 @@ func TestGetResponses(t *testing.T) {
 			schema.HeaderChecksum: fmt.Sprintf("xxh64:%016x", kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
 			"Cache-Control": "no-cache", "Connection": "", "Server": "", "Transfer-Encoding": "",
 		}},
-		{"expiring", "GET", readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
+		{"expiring", "GET", expiring, nil, 200, "milk", map[string]string{
 			schema.HeaderExpires: "2026-11-22T10:00:00.125Z",
 		}},
-		{"encoded", "GET", readResult(newValue(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"}))), nil, 200, "milk", map[string]string{
+		{"encoded", "GET", encoded, nil, 200, "milk", map[string]string{
 			"Content-Encoding": "gzip", "X-Starling-Meta-Content-Encoding": "",
 		}},
 		{"untyped", "GET", readResult(newValue(1, "milk")), nil, 200, "milk", map[string]string{"Content-Type": "application/octet-stream"}},
-		{"empty value", "GET", readResult(newValue(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": "application/octet-stream"}},
-		{"tombstone beside", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
+		{"empty value", "GET", readResult(newValue(1, "")), nil, 200, "", map[string]string{
+			"Content-Length": "0", "Content-Type": "application/octet-stream",
+		}},
+		{"value and tombstone", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
 			"Content-Length": "5000", "Content-Type": "application/octet-stream", schema.HeaderContext: sealed,
 		}},
-		{"head of nothing stored", "HEAD", readResult(newValue(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
+		{"head of an empty value", "HEAD", readResult(newValue(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
 
-		{"never heard of", "GET", empty, nil, 404, "the key has no value", map[string]string{
+		{"unknown key", "GET", empty, nil, 404, "the key has no value", map[string]string{
 			schema.HeaderContext: "", "Etag": "", "Cache-Control": "no-cache",
 		}},
 		{"deleted", "GET", deleted, nil, 404, "the key was deleted", map[string]string{schema.HeaderContext: sealed}},
 		{"deleted, head", "HEAD", deleted, nil, 404, "", map[string]string{schema.HeaderContext: sealed}},
 
-		{"known already", "GET", milk, []string{"If-None-Match: " + tag}, 304, "", map[string]string{
+		{"If-None-Match matches", "GET", milk, []string{"If-None-Match: " + tag}, 304, "", map[string]string{
 			"Etag": tag, schema.HeaderContext: sealed, "Content-Length": "",
 		}},
-		{"known weakly", "GET", milk, []string{`If-None-Match: "x", W/` + tag}, 304, "", nil},
-		{"known already, head", "HEAD", milk, []string{"If-None-Match: *"}, 304, "", nil},
-		{"another known", "GET", milk, []string{`If-None-Match: "00000000000000aa"`}, 200, "milk", nil},
-		{"nothing to know", "GET", deleted, []string{"If-None-Match: *"}, 404, "deleted", nil},
-		{"as expected", "GET", milk, []string{"If-Match: " + tag}, 200, "milk", nil},
-		{"not as expected", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
+		{"If-None-Match matches weakly", "GET", milk, []string{`If-None-Match: "x", W/` + tag}, 304, "", nil},
+		{"If-None-Match *, head", "HEAD", milk, []string{"If-None-Match: *"}, 304, "", nil},
+		{"If-None-Match differs", "GET", milk, []string{`If-None-Match: "00000000000000aa"`}, 200, "milk", nil},
+		{"If-None-Match *, deleted", "GET", deleted, []string{"If-None-Match: *"}, 404, "deleted", nil},
+		{"If-Match matches", "GET", milk, []string{"If-Match: " + tag}, 200, "milk", nil},
+		{"If-Match differs", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{
+			schema.HeaderContext: sealed,
+		}},
 		{"strong comparison", "GET", milk, []string{"If-Match: W/" + tag}, 412, "precondition", nil},
-		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
+		{"If-Match *, deleted", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := startServer(t, fixedReadKV(c.got))
@@ -130,7 +136,8 @@ func TestGetResponses(t *testing.T) {
 func TestModifiedBeforeDate(t *testing.T) {
 	for _, age := range []time.Duration{-time.Hour, 0, time.Second, time.Hour} {
 		written := time.Now().Add(-age)
-		a := startServer(t, fixedReadKV(readResult(newValue(1, "milk", func(s *kv.Sibling) { s.Stamp = kv.HLC(0).Next(written) })))).do("GET", "/kv/b/k", "")
+		v := newValue(1, "milk", func(s *kv.Sibling) { s.Stamp = kv.HLC(0).Next(written) })
+		a := startServer(t, fixedReadKV(readResult(v))).do("GET", "/kv/b/k", "")
 		date, err := http.ParseTime(a.Header.Get("Date"))
 		if err != nil {
 			t.Fatal(err)
@@ -176,7 +183,7 @@ func TestLargestContext(t *testing.T) {
 		}
 	}
 	if !reflect.DeepEqual(store.puts[1].Token, big) || string(store.puts[1].Value) != "milk" {
-		t.Error("the token came out changed")
+		t.Error("the token or the value was changed")
 	}
 	w.send("GET /" + strings.Repeat("x", headLimit))
 	if a := w.readResponse("GET"); a.status != 431 {
@@ -207,7 +214,7 @@ func TestListTranslates(t *testing.T) {
 			t.Errorf("%d %s", a.status, a.body)
 		}
 		if !reflect.DeepEqual(got, tt.want) {
-			t.Errorf("%s: asked %+v\nwant %+v", tt.target, got, tt.want)
+			t.Errorf("%s: got %+v\nwant %+v", tt.target, got, tt.want)
 		}
 	}
 }

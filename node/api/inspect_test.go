@@ -28,7 +28,8 @@ func fullRecord(t *testing.T) kv.Record {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	live := []kv.Version{
-		newValue(1, "milk", withContentType("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3"}), func(s *kv.Sibling) { s.WriteID = id }).Version,
+		newValue(1, "milk", withContentType("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3"}),
+			func(s *kv.Sibling) { s.WriteID = id }).Version,
 		newValue(2, "", func(s *kv.Sibling) { s.Kind, s.Expires = kv.KindTombstone, epoch.Add(time.Hour).UnixMilli() }).Version,
 		newValue(3, "12345", func(s *kv.Sibling) { s.External, s.Inline, s.Length = true, nil, 5000 }).Version,
 	}
@@ -88,11 +89,11 @@ func TestHashComparesReplicas(t *testing.T) {
 	other := r
 	other.Mine = kv.Mine{}
 	if r.Hash() != other.Hash() {
-		t.Error("what is local changed the hash")
+		t.Error("a local field changed the hash")
 	}
 	other.NMax++
 	if r.Hash() == other.Hash() {
-		t.Error("what is shared did not change the hash")
+		t.Error("a replicated field did not change the hash")
 	}
 }
 
@@ -139,7 +140,7 @@ func TestPartitionStreams(t *testing.T) {
 	for scan.Scan() {
 		if lines++; lines == len(held)/2 {
 			if grown := heapInUse() - before; grown > 16<<20 {
-				t.Errorf("half way, %d MiB are held", grown>>20)
+				t.Errorf("the heap grew by %d MiB during the dump", grown>>20)
 			}
 		}
 	}
@@ -154,19 +155,20 @@ func TestPartitionFails(t *testing.T) {
 	w := dial(t, n.admin)
 	w.send(formatRequest("GET", "/replica?partition=0"))
 	if _, err := w.tryReadResponse("GET"); !errors.Is(err, io.ErrUnexpectedEOF) {
-		t.Errorf("read to the end: %v", err)
+		t.Errorf("got %v, want an unexpected EOF", err)
 	}
 }
 
 func TestExplain(t *testing.T) {
 	full := fullRecord(t)
 	part := kv.Record{Set: vclock.Set[kv.Sibling]{Clock: full.Clock[:1], Live: full.Live[:1]}, NMax: 3}
-	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{explain: coordinator.Explanation{Partition: 17, N: 3, Holdings: []coordinator.Holding{
+	explanation := coordinator.Explanation{Partition: 17, N: 3, Holdings: []coordinator.Holding{
 		{Node: 0xa1, Name: "n1", Owner: true, Alive: true, Standing: true, Record: full},
 		{Node: 0xa2, Name: "n2", Owner: true, Alive: true, Record: part, Behind: true},
 		{Node: 0xa3, Name: "n3", Owner: true, Err: errors.New("connection refused")},
 		{Node: 0xa4, Name: "n4", Alive: true, Standing: true},
-	}}}))
+	}}
+	n := startServer(t, new(fakeKV), withInspector(&fakeInspector{explain: explanation}))
 	a := n.adminGet("/explain/b/" + kv.EscapeName(hostileName) + "?n=4")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
@@ -189,7 +191,7 @@ func TestClusterWithoutLayout(t *testing.T) {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	if got := a.Header.Get("Preference-Applied"); got != "return=minimal" {
-		t.Errorf("it says %q of the preference", got)
+		t.Errorf("Preference-Applied is %q", got)
 	}
 }
 
@@ -203,20 +205,20 @@ func TestInspectionRefused(t *testing.T) {
 	}{
 		{"no partition", "/replica", &fakeInspector{}, 400, "partition=0 to partition=1"},
 		{"partition too high", "/replica?partition=2", &fakeInspector{}, 400, "partition=0 to partition=1"},
-		{"partition below zero", "/replica?partition=-1", &fakeInspector{}, 400, "the first and the last"},
-		{"partition no number", "/replica?partition=x", &fakeInspector{}, 400, "parameter partition"},
+		{"partition below zero", "/replica?partition=-1", &fakeInspector{}, 400, "a range such as"},
+		{"partition not a number", "/replica?partition=x", &fakeInspector{}, 400, "parameter partition"},
 		{"partitions too high", "/replica?partition=0-2", &fakeInspector{}, 400, "partition=0 to partition=1"},
-		{"partitions backwards", "/replica?partition=1-0", &fakeInspector{}, 400, "the first and the last"},
-		{"partitions without an end", "/replica?partition=1-", &fakeInspector{}, 400, "the first and the last"},
+		{"partitions backwards", "/replica?partition=1-0", &fakeInspector{}, 400, "a range such as"},
+		{"partitions without an end", "/replica?partition=1-", &fakeInspector{}, 400, "a range such as"},
 		{"no layout", "/replica?partition=0", &fakeInspector{noLayout: true}, 503, "no layout"},
-		{"unknown parameter", "/replica/b/k?value=true", &fakeInspector{}, 400, "known here are values"},
-		{"no key", "/replica/b", &fakeInspector{}, 400, "names no key"},
-		{"fault", "/replica/b/k", broken, 500, "logged as request"},
+		{"unknown parameter", "/replica/b/k?value=true", &fakeInspector{}, 400, "this route accepts values"},
+		{"no key", "/replica/b", &fakeInspector{}, 400, "missing key"},
+		{"internal error", "/replica/b/k", broken, 500, "log for request"},
 		{"explain: n", "/explain/b/k?n=17", &fakeInspector{}, 400, "1 to 16"},
 		{"explain: key", "/explain/b/%zz", &fakeInspector{}, 400, "percent-encoding"},
-		{"explain: fault", "/explain/b/k", broken, 500, "logged as request"},
-		{"livez: parameter", "/livez?verbose", &fakeInspector{}, 400, "there are none here"},
-		{"cluster: parameter", "/cluster?x=1", &fakeInspector{}, 400, "there are none here"},
+		{"explain: internal error", "/explain/b/k", broken, 500, "log for request"},
+		{"livez: parameter", "/livez?verbose", &fakeInspector{}, 400, "accepts no parameters"},
+		{"cluster: parameter", "/cluster?x=1", &fakeInspector{}, 400, "accepts no parameters"},
 		{"profile: path", "/debug/pprof/../../kv/b/k", &fakeInspector{}, 404, "no such profile"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -37,12 +37,12 @@ func TestSlowBody(t *testing.T) {
 	store := new(fakeKV)
 	n := startServer(t, store, shortTimeouts)
 	for name, sent := range map[string]string{
-		"nothing of it": formatRequest("PUT", "/kv/b/k", "Content-Length: 100"),
-		"a little":      formatRequest("PUT", "/kv/b/k", "Content-Length: 100") + "x",
+		"no bytes":      formatRequest("PUT", "/kv/b/k", "Content-Length: 100"),
+		"one byte":      formatRequest("PUT", "/kv/b/k", "Content-Length: 100") + "x",
 		"much":          formatRequest("PUT", "/kv/b/k", "Content-Length: 1000000") + strings.Repeat("x", 999_999),
 		"in chunks":     formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhel",
 		"no last chunk": formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n",
-		"no end":        formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n0\r\n",
+		"no final line": formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "5\r\nhello\r\n0\r\n",
 	} {
 		w := n.dial()
 		w.send(sent)
@@ -71,8 +71,8 @@ func TestSlowReader(t *testing.T) {
 	n := startServer(t, fixedReadKV(big), withLimits(httpd.Limits{Grace: shortTimeout, MinRate: 1 << 30}))
 	w := n.dial()
 	w.send(formatRequest("GET", "/kv/b/k"))
-	n.waitFor("the answer to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
-	n.waitFor("the end of patience", func() bool { return n.server.Usage().HeldBytes == 0 })
+	n.waitFor("the response to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
+	n.waitFor("the server to disconnect the client", func() bool { return n.server.Usage().HeldBytes == 0 })
 	if _, err := io.Copy(io.Discard, w.in); err == nil {
 		if a, _ := w.tryReadResponse("GET"); len(a.body) == 8<<20 {
 			t.Error("everything was sent")
@@ -133,16 +133,16 @@ func TestManySlowClients(t *testing.T) {
 			before := heapInUse()
 			leave := n.openConnections(count, c.sent)
 			defer leave()
-			n.waitFor("the crowd", func() bool { return n.server.Usage().Connections >= count })
+			n.waitFor("all connections to open", func() bool { return n.server.Usage().Connections >= count })
 			for range 20 {
 				if a := n.do("PUT", "/kv/b/k", "bread"); a.status != 204 {
-					t.Fatalf("others: %d %s", a.status, a.body)
+					t.Fatalf("another client: %d %s", a.status, a.body)
 				}
 			}
 			grown := (heapInUse() - before) / count
-			t.Logf("%d bytes a connection", grown)
+			t.Logf("%d bytes per connection", grown)
 			if grown > c.most {
-				t.Errorf("%d bytes a connection, want at most %d", grown, c.most)
+				t.Errorf("%d bytes per connection, want at most %d", grown, c.most)
 			}
 		})
 	}
@@ -220,9 +220,9 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	if a := slow[0].readResponse("PUT"); a.status != 204 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	n.waitFor("room", func() bool { return n.server.Usage().HeldBytes == 3*(size-uncountedBytes) })
+	n.waitFor("memory to be released", func() bool { return n.server.Usage().HeldBytes == 3*(size-uncountedBytes) })
 	if a := n.do("GET", "/kv/b/k", ""); len(a.body) != size {
-		t.Errorf("large GET, with room: %d", a.status)
+		t.Errorf("large GET after memory was released: %d", a.status)
 	}
 }
 
@@ -246,6 +246,6 @@ func TestSilentConnectionsAreEvicted(t *testing.T) {
 	crowd[0].expectClosed()
 	client.send(formatRequest("GET", "/kv/b/k"))
 	if a := client.readResponse("GET"); a.status != 200 {
-		t.Errorf("a client that was there before: %d %s", a.status, a.body)
+		t.Errorf("an established client: %d %s", a.status, a.body)
 	}
 }

@@ -33,7 +33,7 @@ func (o *fakeOverview) Ask(context.Context, string) map[string]admin.Told { retu
 func (o *fakeOverview) History(int64) schema.History { return o.history }
 
 func (*fakeOverview) Examine(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
-	return fmt.Sprintf("%d tell, %d are silent", len(repairs), len(silent))
+	return fmt.Sprintf("%d replied, %d did not", len(repairs), len(silent))
 }
 
 func (*fakeOverview) CheckStop(known schema.Cluster, _ map[string]schema.RepairState, _ map[string]string) schema.StopVerdict {
@@ -87,13 +87,14 @@ func TestNodes(t *testing.T) {
 		copies string
 		want   string
 	}{
-		"another node answers": {
+		"the other node replies": {
 			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
-			`"copies":[0,1,1,0]`, `"findings":"2 tell, 0 are silent"`,
+			`"copies":[0,1,1,0]`, `"findings":"2 replied, 0 did not"`,
 		},
-		"none answers": {admin.Told{Silent: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
-		"another one answers": {
-			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a3"}`)}, `"copies":[0,2,0,0]`, `"silent":"another node answers there"`,
+		"no reply": {admin.Told{Silent: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
+		"a different node replies": {
+			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a3"}`)},
+			`"copies":[0,2,0,0]`, `"silent":"a different node responds at its address"`,
 		},
 		"an earlier release": {admin.Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
 	} {
@@ -115,7 +116,10 @@ func TestSiblingKeysAreFilteredByAccess(t *testing.T) {
 	}
 	table := new(fakeAccess)
 	n := startServer(t, new(fakeKV), withAccess(table), func(o *Options) {
-		o.Overview = &fakeOverview{siblingKeys: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, replies: map[string]admin.Told{"n2": {Answer: more}}}
+		o.Overview = &fakeOverview{
+			siblingKeys: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)},
+			replies:     map[string]admin.Told{"n2": {Answer: more}},
+		}
 	})
 	text, _, err := table.createToken(access.Grant{Role: access.Read, Buckets: []string{"b"}})
 	if err != nil {
@@ -143,13 +147,13 @@ func TestContentSecurityPolicy(t *testing.T) {
 	}
 	again := do(t, n.admin, "GET", "/", "", "If-None-Match: "+page.Header.Get("ETag"))
 	if again.status != http.StatusNotModified || again.body != "" {
-		t.Errorf("known already: %d %q", again.status, again.body)
+		t.Errorf("with a matching ETag: %d %q", again.status, again.body)
 	}
 	if v := do(t, n.admin, "GET", "/kv/b/k", "", "Sec-Fetch-Site: none"); v.Header.Get("Content-Security-Policy") != "sandbox" {
-		t.Errorf("a value may run scripts beside the page: %v", v.Header)
+		t.Errorf("a value on the admin port is not sandboxed: %v", v.Header)
 	}
 	if v := do(t, n.data, "GET", "/kv/b/k", "", "Sec-Fetch-Site: none"); v.Header.Get("Content-Security-Policy") != "" {
-		t.Errorf("a value for clients has a policy: %v", v.Header)
+		t.Errorf("a value on the data port has a content security policy: %v", v.Header)
 	}
 }
 
@@ -188,7 +192,7 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		}
 	}
 	got := get("/whatif")
-	if !slices.Contains(got.Nodes, "n2") || len(got.Silent) != 3 || !strings.Contains(got.Silent["n4"], "previous release") ||
+	if !slices.Contains(got.Nodes, "n2") || len(got.Silent) != 3 || !strings.Contains(got.Silent["n4"], "older release") ||
 		len(got.Busiest) != 2 || got.Busiest[0].Bucket != "b" {
 		t.Errorf("%+v", got)
 	}
@@ -204,6 +208,6 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 	}
 	table.requireTokens()
 	if got := get("/whatif", "Authorization: Bearer "+text); got.Timed != 4 || len(got.Busiest) > 0 {
-		t.Errorf("a token that reads no bucket is shown %+v", got)
+		t.Errorf("a token that may read no bucket got %+v", got)
 	}
 }

@@ -80,7 +80,7 @@ func TestPutTranslates(t *testing.T) {
 			want: coordinator.Put{Key: key, Value: []byte{}, Condition: coordinator.Condition{IfMatchAny: true, IfNoneMatch: []uint64{0xcc}}},
 		},
 		{
-			name: "a condition that nothing meets", method: "PUT", target: "/kv/b/k", header: []string{`If-Match: "x"`},
+			name: "a condition that cannot match", method: "PUT", target: "/kv/b/k", header: []string{`If-Match: "x"`},
 			want: coordinator.Put{Key: key, Value: []byte{}, Condition: coordinator.Condition{IfMatch: []uint64{}}},
 		},
 		{
@@ -109,7 +109,7 @@ func TestPutTranslates(t *testing.T) {
 				t.Fatalf("%d %s", a.status, a.body)
 			}
 			if len(store.puts) != 1 || !reflect.DeepEqual(store.puts[0], c.want) {
-				t.Errorf("asked %+v\nwant  %+v", store.puts, c.want)
+				t.Errorf("got %+v\nwant %+v", store.puts, c.want)
 			}
 		})
 	}
@@ -128,11 +128,12 @@ func TestPutResponses(t *testing.T) {
 			done: coordinator.PutDone{Token: newToken(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
 			want: map[string]string{
 				schema.HeaderContext: testKeyring().Seal(newToken(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
-				schema.HeaderAcked: "n1, n3", schema.HeaderSiblings: "", schema.HeaderWriteID: "", schema.HeaderHinted: "", "Content-Length": "", "Content-Type": "",
+				schema.HeaderAcked: "n1, n3", schema.HeaderSiblings: "", schema.HeaderWriteID: "", schema.HeaderHinted: "",
+				"Content-Length": "", "Content-Type": "",
 			},
 		},
 		{
-			name:   "beside others, with a stand-in, under an id",
+			name:   "siblings, fallback node and write id",
 			done:   coordinator.PutDone{Token: newToken(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
 			header: []string{schema.HeaderWriteID + ": " + testID},
 			want:   map[string]string{schema.HeaderSiblings: "3", "Etag": "", schema.HeaderHinted: "n4 for n2", schema.HeaderWriteID: testID},
@@ -166,7 +167,8 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 	w := n.dial()
 	for i := range 50 {
 		text := strings.Repeat(string(rune('a'+i%26)), 100)
-		w.send(formatRequest("PUT", "/kv/"+text+"/"+text, "Content-Type: "+text, "X-Starling-Meta-"+text[:5]+": "+text, "Content-Length: 100") + text)
+		w.send(formatRequest("PUT", "/kv/"+text+"/"+text, "Content-Type: "+text, "X-Starling-Meta-"+text[:5]+": "+text,
+			"Content-Length: 100") + text)
 		w.readResponse("PUT")
 	}
 	for i, p := range store.puts {
@@ -183,9 +185,10 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 // An invalid write is refused before it reaches the coordinator, with the outcome not_applied and a message
 // that gives the remedy.
 func TestWritesRefused(t *testing.T) {
+	valid := contextHeader(newToken(1, 1))
 	other := schema.HeaderContext + ": " + testKeyring().Seal(newToken(1, 1), "b", "other")
 	sealed := testKeyring().Seal(newToken(1, 1), "b", "k")
-	foreign := keyringOf("elsewhere", epoch).Seal(newToken(1, 1), "b", "k")
+	foreign := schema.HeaderContext + ": " + keyringOf("elsewhere", epoch).Seal(newToken(1, 1), "b", "k")
 	old := keyringOf("cluster", epoch.AddDate(0, -4, 0)).Seal(newToken(1, 1), "b", "k")
 	long := strings.Repeat("m", 8192)
 	id := schema.HeaderWriteID + ": " + testID
@@ -201,38 +204,38 @@ func TestWritesRefused(t *testing.T) {
 		code, message        string
 	}{
 		{"n of 0", "PUT", "/kv/b/k?n=0", nil, 400, "bad_request", "use 1 to 16 replicas"},
-		{"n beyond", "PUT", "/kv/b/k?n=17", nil, 400, "bad_request", "use 1 to 16 replicas"},
+		{"n too large", "PUT", "/kv/b/k?n=17", nil, 400, "bad_request", "use 1 to 16 replicas"},
 		{"n below w", "PUT", "/kv/b/k?n=2&w=3", nil, 400, "bad_request", "raise n, or lower w"},
 		{"n below r", "PUT", "/kv/b/k?n=2&r=3", nil, 400, "bad_request", "raise n, or lower r"},
-		{"unknown parameter", "PUT", "/kv/b/k?ww=3", nil, 400, "bad_request", "known here are n, r, w, sloppy"},
-		{"delete that expires", "DELETE", "/kv/b/k?ttl=5", nil, 400, "bad_request", "a delete does not expire"},
+		{"unknown parameter", "PUT", "/kv/b/k?ww=3", nil, 400, "bad_request", "this route accepts n, r, w, sloppy"},
+		{"delete that expires", "DELETE", "/kv/b/k?ttl=5", nil, 400, "bad_request", "a delete cannot have a ttl"},
 		{"bad encoding", "PUT", "/kv/b/%zz", nil, 400, "bad_request", "percent-encoding"},
 		{"empty key", "PUT", "/kv/b/", nil, 400, "bad_request", "the key is empty"},
-		{"no key", "PUT", "/kv/b", nil, 400, "bad_request", "names no key"},
+		{"no key", "PUT", "/kv/b", nil, 400, "bad_request", "missing key"},
 		{"bad bucket", "PUT", "/kv/b%2f/k", nil, 400, "bad_request", "use letters, digits"},
 		{"oversized key", "PUT", "/kv/b/" + strings.Repeat("k", 2049), nil, 413, "too_large", "hash or shorten it"},
-		{"oversized metadata", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: " + long}, 413, "too_large", "metadata has at most 8192 bytes"},
+		{"oversized metadata", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: " + long}, 413, "too_large", "at most 8192 bytes"},
 		{"oversized type", "PUT", "/kv/b/k", []string{"Content-Type: " + strings.Repeat("m", 1025)}, 413, "too_large", "Content-Type"},
-		{"oversized value", "PUT", "/kv/b/k", []string{"Content-Length: 4194305"}, 413, "too_large", "at most 4194304 bytes"},
+		{"oversized value", "PUT", "/kv/b/k", []string{"Content-Length: 4194305"}, 413, "too_large", "larger than 4194304 bytes"},
 		{"metadata without a name", "PUT", "/kv/b/k", []string{"X-Starling-Meta-: x"}, 400, "bad_request", "needs a name"},
 		{"metadata twice", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: x", "x-starling-meta-a: y"}, 400, "bad_request", "given twice"},
 		{"unknown header", "PUT", "/kv/b/k", []string{"X-Starling-Contxt: x"}, 400, "bad_request", "unknown header X-Starling-Contxt"},
-		{"context twice", "PUT", "/kv/b/k", []string{contextHeader(newToken(1, 1)), contextHeader(newToken(1, 1))}, 400, "bad_request", "given twice"},
+		{"context twice", "PUT", "/kv/b/k", []string{valid, valid}, 400, "bad_request", "given twice"},
 		{"context empty", "PUT", "/kv/b/k", []string{schema.HeaderContext + ":"}, 400, "bad_context", "malformed"},
 		{"context garbage", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": !!"}, 400, "bad_context", "read the key again"},
 		{"context truncated", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + short}, 400, "bad_context", "read the key again"},
 		{"context forged", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + string(forged)}, 400, "bad_context", "read the key again"},
 		{"context of another key", "PUT", "/kv/b/k", []string{other}, 400, "bad_context", "another key"},
-		{"context of another cluster", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + foreign}, 400, "bad_context", "read the key again"},
+		{"context of another cluster", "PUT", "/kv/b/k", []string{foreign}, 400, "bad_context", "read the key again"},
 		{"context expired", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + old}, 400, "context_expired", "read the key again"},
-		{"write id no UUID", "PUT", "/kv/b/k", []string{schema.HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
+		{"write id not a UUID", "PUT", "/kv/b/k", []string{schema.HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
 		{"write id twice", "PUT", "/kv/b/k", []string{id, id}, 400, "bad_request", "given twice"},
 		{"bad condition", "PUT", "/kv/b/k", []string{"If-Match: abc"}, 400, "bad_request", "If-Match"},
 		{"condition by date", "PUT", "/kv/b/k", []string{"If-Unmodified-Since: " + date}, 400, "bad_request", "use If-Match"},
 		{"part of a value", "PUT", "/kv/b/k", []string{"Content-Range: bytes 0-1/2"}, 400, "bad_request", "Content-Range"},
 		{"type twice", "PUT", "/kv/b/k", []string{"Content-Type: a/b", "Content-Type: a/b"}, 400, "bad_request", "given twice"},
 		{"delete without a context", "DELETE", "/kv/b/k", nil, 428, "context_required", "overwrite=true"},
-		{"delete with the context of a blind write beside others", "DELETE", "/kv/b/k", []string{blind}, 428, "context_required", "read the key"},
+		{"delete with the context of a blind write", "DELETE", "/kv/b/k", []string{blind}, 428, "context_required", "read the key"},
 		{"delete with only a condition of absence", "DELETE", "/kv/b/k", []string{"If-None-Match: *"}, 428, "context_required", "overwrite=true"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -249,7 +252,7 @@ func TestWritesRefused(t *testing.T) {
 				t.Errorf("outcome %q", e.Outcome)
 			}
 			if len(store.puts) > 0 {
-				t.Error("it reached the coordinator")
+				t.Error("an invalid request reached the coordinator")
 			}
 		})
 	}
@@ -275,7 +278,8 @@ func TestValueLimit(t *testing.T) {
 			t.Errorf("%d bytes: %d %s", size, a.status, a.body)
 		}
 		w := n.dial()
-		w.send(formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + strconv.FormatInt(int64(size), 16) + "\r\n" + body + "\r\n0\r\n\r\n")
+		w.send(formatRequest("PUT", "/kv/b/k", "Transfer-Encoding: chunked") +
+			strconv.FormatInt(int64(size), 16) + "\r\n" + body + "\r\n0\r\n\r\n")
 		if a := w.readResponse("PUT"); a.status != status {
 			t.Errorf("%d bytes in a chunk: %d %s", size, a.status, a.body)
 		}

@@ -50,7 +50,7 @@ func TestQuarantinePages(t *testing.T) {
 		next = page.Next
 	}
 	if got := strings.Join(keys, " "); got != "maybe_deleted waits not_owner maybe_deleted waits" {
-		t.Errorf("the pages hold %s", got)
+		t.Errorf("the pages contain %s", got)
 	}
 }
 
@@ -64,20 +64,20 @@ func TestQuarantineRefused(t *testing.T) {
 		{"/quarantine?limit=0", nil, 400, "1 to 1000 records"},
 		{"/quarantine?limit=1001", nil, 400, "1 to 1000 records"},
 		{"/quarantine?limit=all", nil, 400, "1 to 1000 records"},
-		{"/quarantine?after=7", nil, 400, "names no key"},
-		{"/quarantine?after=65536/b/k", nil, 400, "what next says"},
-		{"/quarantine?after=-1/b/k", nil, 400, "what next says"},
+		{"/quarantine?after=7", nil, 400, "missing key"},
+		{"/quarantine?after=65536/b/k", nil, 400, "of the previous page"},
+		{"/quarantine?after=-1/b/k", nil, 400, "of the previous page"},
 		{"/quarantine?after=7/b/k?heap/milk", nil, 400, "not known to this version"},
 		{"/quarantine?after=7/b/k?set/", nil, 400, "the name of an item is empty"},
-		{"/quarantine?page=2", nil, 400, "known here are after, limit"},
-		{"/quarantine", errBroken, 500, "logged as request"},
+		{"/quarantine?page=2", nil, 400, "this route accepts after, limit"},
+		{"/quarantine", errBroken, 500, "log for request"},
 	} {
 		n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{err: c.err} })
 		if a := n.adminGet(c.target); a.status != c.status || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %d %s", c.target, a.status, a.body)
 		}
 		if a := do(t, n.data, "GET", c.target, ""); a.status != 404 {
-			t.Errorf("clients were shown what is in quarantine: %d", a.status)
+			t.Errorf("the data port serves /quarantine: %d", a.status)
 		}
 	}
 }
@@ -128,15 +128,15 @@ func TestResolveQuarantinedRefused(t *testing.T) {
 		status int
 		want   string
 	}{
-		{"b/k", nil, 400, "by the hash that /quarantine shows"},
-		{"b/k?hash=7", nil, 400, "the hash that /quarantine shows"},
-		{"b/k?hash=0123456789abcdef&n=3", nil, 400, "known here are hash"},
+		{"b/k", nil, 400, "missing parameter hash"},
+		{"b/k?hash=7", nil, 400, "use the record's hash"},
+		{"b/k?hash=0123456789abcdef&n=3", nil, 400, "this route accepts hash"},
 		{"b/k?hash=0123456789abcdef&item=milk", nil, 400, "parameters item_kind and item"},
 		{"b/k?hash=0123456789abcdef&item_kind=set", nil, 400, "parameters item_kind and item"},
 		{"b/k?hash=0123456789abcdef&item_kind=heap&item=milk", nil, 400, "not known to this version"},
 		{"b/?hash=0123456789abcdef", nil, 400, "the key is empty"},
 		{"b/k?hash=0123456789abcdef", changed, 412, "list it again"},
-		{"b/k?hash=0123456789abcdef", errBroken, 500, "logged as request"},
+		{"b/k?hash=0123456789abcdef", errBroken, 500, "log for request"},
 	} {
 		for _, what := range []string{"/quarantine/restore/", "/quarantine/discard/"} {
 			n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = &fakeRepairs{err: c.err} })

@@ -37,10 +37,10 @@ func TestChangeRequests(t *testing.T) {
 		t.Errorf("%+v", a)
 	}
 	if a := do(t, n.admin, "POST", target, ""); a.status != 200 || fake.appliedBasis != "c0ffee" || !reflect.DeepEqual(fake.request, want) {
-		t.Errorf("%+v, asked %+v", a, fake)
+		t.Errorf("%+v, request %+v", a, fake)
 	}
 	if a := do(t, n.data, "POST", target, ""); a.status != 404 {
-		t.Errorf("clients change the layout: %+v", a)
+		t.Errorf("the data port serves /change: %+v", a)
 	}
 	for _, c := range []struct {
 		refused error
@@ -56,7 +56,7 @@ func TestChangeRequests(t *testing.T) {
 			t.Errorf("%v: %+v", c.refused, a)
 		}
 	}
-	if a := n.adminGet("/change?order=set&nodes=n1&weight=-1"); a.status != 400 || !strings.Contains(a.body, "use a number from 0 on") {
+	if a := n.adminGet("/change?order=set&nodes=n1&weight=-1"); a.status != 400 || !strings.Contains(a.body, "0 or greater") {
 		t.Errorf("%+v", a)
 	}
 }

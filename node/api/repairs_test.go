@@ -16,7 +16,7 @@ func TestRepairState(t *testing.T) {
 	}
 	checkGolden(t, "repairs.json", indentJSON(t, a.body))
 	if a := do(t, n.data, "GET", "/repairs", ""); a.status != 404 {
-		t.Errorf("clients were shown the state of repairs: %d %s", a.status, a.body)
+		t.Errorf("the data port serves /repairs: %d %s", a.status, a.body)
 	}
 }
 
@@ -24,8 +24,8 @@ func TestStartRepair(t *testing.T) {
 	fake := new(fakeRepairs)
 	n := startServer(t, new(fakeKV), func(o *Options) { o.Repairs = fake })
 	for target, want := range map[string]string{
-		"/repair?partition=x":  "number of a partition",
-		"/repair?partition=-1": "number of a partition",
+		"/repair?partition=x":  "a partition number",
+		"/repair?partition=-1": "a partition number",
 		"/repair?bucket=a/b":   "letters, digits",
 		"/repair?what=all":     "unknown parameter",
 	} {
@@ -41,7 +41,7 @@ func TestStartRepair(t *testing.T) {
 	}
 	if len(fake.scopes) != 2 || fake.scopes[0].Bucket != "carts" || *fake.scopes[0].Partition != 7 || fake.scopes[0].Node != "n2" ||
 		fake.scopes[1] != (admin.Selection{}) {
-		t.Errorf("asked %+v", fake.scopes)
+		t.Errorf("got %+v", fake.scopes)
 	}
 	fake.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}
 	if a := do(t, n.admin, "POST", "/repair", ""); a.status != 503 || !strings.Contains(a.body, "under way") {

@@ -53,8 +53,7 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 
 func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, method string) {
 	t.Helper()
-	addr := map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p]
-	a := do(t, addr, method, validTarget(r.Path, method), validBody(r.Path, method), adminHeader)
+	a := do(t, n.addr(p), method, validTarget(r.Path, method), validBody(r.Path, method), adminHeader)
 	allow := make([]string, len(r.Methods))
 	for i, m := range r.Methods {
 		allow[i] = m.Name
@@ -62,11 +61,12 @@ func checkRoute(t *testing.T, n *testServer, r *httpd.Route, p httpd.Port, metho
 	switch {
 	case r.Ports&p == 0:
 		if a.status != 404 || method != "HEAD" && a.decodeError(t).Code != schema.CodeNoRoute {
-			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
+			t.Errorf("want 404 on this port, got %d %s", a.status, a.body)
 		}
 	case !slices.Contains(allow, method):
-		if a.status != 405 || a.Header.Get("Allow") != strings.Join(allow, ", ") || method != "HEAD" && a.decodeError(t).Code != "method_not_allowed" {
-			t.Errorf("not allowed, and answered %d %v %s", a.status, a.Header, a.body)
+		if a.status != 405 || a.Header.Get("Allow") != strings.Join(allow, ", ") ||
+			method != "HEAD" && a.decodeError(t).Code != "method_not_allowed" {
+			t.Errorf("want 405 with Allow, got %d %v %s", a.status, a.Header, a.body)
 		}
 	case a.status/100 != 2:
 		t.Errorf("%d %s", a.status, a.body)
@@ -145,7 +145,7 @@ func TestNoOtherPath(t *testing.T) {
 		}
 	}
 	for _, path := range []string{"/kv/../livez", "/kv/b%2f..%2f..%2flivez", "/kv//livez", "/kv/%2e%2e/metrics"} {
-		if a := n.do("GET", path, ""); a.status != 400 || !strings.Contains(a.body, "bucket") && !strings.Contains(a.body, "no key") {
+		if a := n.do("GET", path, ""); a.status != 400 || !strings.Contains(a.body, "bucket") && !strings.Contains(a.body, "missing key") {
 			t.Errorf("%s: %d %s", path, a.status, a.body)
 		}
 	}

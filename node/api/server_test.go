@@ -25,30 +25,31 @@ import (
 
 func TestOptionsRefused(t *testing.T) {
 	good := Options{
-		KV: new(fakeKV), Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{}, Orders: &fakeRebalancer{},
+		KV: new(fakeKV), Watch: fixedEvents(nil), Clock: kv.NewClock(time.Now), Inspector: &fakeInspector{}, Repairs: &fakeRepairs{},
+		Orders:  &fakeRebalancer{},
 		Backups: &fakeBackups{}, Buckets: &fakeBuckets{}, Keyring: noKeyring, Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
 		Timeout: time.Minute, Audit: audit.New(zap.NewNop()), Overview: &fakeOverview{},
 	}
 	withAccess(new(fakeAccess))(&good)
 	for message, change := range map[string]func(*Options){
-		"KV is not set":        func(o *Options) { o.KV = nil },
-		"Watch is not set":     func(o *Options) { o.Watch = nil },
-		"Clock is not set":     func(o *Options) { o.Clock = nil },
-		"Inspector is not set": func(o *Options) { o.Inspector = nil },
-		"Repairs is not set":   func(o *Options) { o.Repairs = nil },
-		"Backups is not set":   func(o *Options) { o.Backups = nil },
-		"Buckets is not set":   func(o *Options) { o.Buckets = nil },
-		"Overview is not set":  func(o *Options) { o.Overview = nil },
-		"Access, Gate or":      func(o *Options) { o.Gate = nil },
-		"Keyring is not set":   func(o *Options) { o.Keyring = nil },
-		"Registry is not set":  func(o *Options) { o.Registry = nil },
-		"Log is not set":       func(o *Options) { o.Log = nil },
-		"Timeout is not set":   func(o *Options) { o.Timeout = 0 },
-		"limit is negative":    func(o *Options) { o.Limits.MinRate = -1 },
-		"set it to 67108864":   func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 32 << 20, HeldBytes: 48 << 20} },
-		"as browsers do":       func(o *Options) { o.Web.Origins = []string{"https://shop.example.com/"} },
-		"without scheme":       func(o *Options) { o.Web.AllowedHosts = []string{"http://db"} },
-		"set it to 16777216":   func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 1, HeldBytes: 2} },
+		"KV is not set":         func(o *Options) { o.KV = nil },
+		"Watch is not set":      func(o *Options) { o.Watch = nil },
+		"Clock is not set":      func(o *Options) { o.Clock = nil },
+		"Inspector is not set":  func(o *Options) { o.Inspector = nil },
+		"Repairs is not set":    func(o *Options) { o.Repairs = nil },
+		"Backups is not set":    func(o *Options) { o.Backups = nil },
+		"Buckets is not set":    func(o *Options) { o.Buckets = nil },
+		"Overview is not set":   func(o *Options) { o.Overview = nil },
+		"Access, Gate or":       func(o *Options) { o.Gate = nil },
+		"Keyring is not set":    func(o *Options) { o.Keyring = nil },
+		"Registry is not set":   func(o *Options) { o.Registry = nil },
+		"Log is not set":        func(o *Options) { o.Log = nil },
+		"Timeout is not set":    func(o *Options) { o.Timeout = 0 },
+		"limit is negative":     func(o *Options) { o.Limits.MinRate = -1 },
+		"set it to 67108864":    func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 32 << 20, HeldBytes: 48 << 20} },
+		"only the scheme, host": func(o *Options) { o.Web.Origins = []string{"https://shop.example.com/"} },
+		"without scheme":        func(o *Options) { o.Web.AllowedHosts = []string{"http://db"} },
+		"set it to 16777216":    func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 1, HeldBytes: 2} },
 	} {
 		o := good
 		change(&o)
@@ -117,7 +118,7 @@ func TestCloseDrains(t *testing.T) {
 	}
 	select {
 	case err := <-closed:
-		t.Error("did not wait for the request under way: ", err)
+		t.Error("Close did not wait for the request in flight: ", err)
 	default:
 	}
 	close(store.release)
@@ -129,7 +130,7 @@ func TestCloseDrains(t *testing.T) {
 		t.Error(err)
 	}
 	if err := n.Close(context.Background()); err != nil {
-		t.Error("again: ", err)
+		t.Error("second Close: ", err)
 	}
 }
 
@@ -152,7 +153,7 @@ func TestCloseIsBounded(t *testing.T) {
 	}
 	closers.Wait()
 	if _, err := w.in.ReadByte(); err == nil {
-		t.Error("answered after the time was up")
+		t.Error("got a response after Close had given up")
 	}
 }
 
@@ -221,7 +222,7 @@ func TestTimeoutReachesTheCoordinator(t *testing.T) {
 // The error for a small timeout without a unit points out that the number means milliseconds.
 func TestTimeoutWithoutUnit(t *testing.T) {
 	n := startServer(t, newBlocking())
-	for timeout, hint := range map[string]string{"5": "5 ms were asked for: timeout=5s for seconds", "5ms": "", "61": ""} {
+	for timeout, hint := range map[string]string{"5": "the timeout was 5 ms: write timeout=5s for seconds", "5ms": "", "61": ""} {
 		for _, method := range []string{"GET", "PUT"} {
 			e := n.do(method, "/kv/b/k?timeout="+timeout, "").decodeError(t)
 			if _, suffix, _ := strings.Cut(e.Message, "; "); e.Code != kv.CodeTimeout || suffix != hint {
@@ -242,7 +243,7 @@ func TestTimeoutWithoutUnitOnQuorumFailure(t *testing.T) {
 			return coordinator.Listed{}, unreached
 		},
 	})
-	const hint = "1 of 2; 3 ms were asked for: timeout=3s for seconds"
+	const hint = "1 of 2; the timeout was 3 ms: write timeout=3s for seconds"
 	for _, request := range []struct{ method, target, want string }{
 		{"PUT", "/kv/b/k?ttl=1m&timeout=3", hint},
 		{"GET", "/kv/b?timeout=3", hint},
@@ -278,7 +279,7 @@ func TestRequestsAreBounded(t *testing.T) {
 	}
 	w.send(formatRequest("PUT", "/kv/b/k?timeout=10ms", "Content-Length: 1000", "Expect: 100-continue"))
 	if a := w.readResponse("PUT"); a.status != 503 {
-		t.Errorf("the body was asked for: %d", a.status)
+		t.Errorf("got %d, want 503 instead of a request for the body", a.status)
 	}
 	if a := n.do("GET", "/livez", ""); a.status != 200 {
 		t.Errorf("livez: %d", a.status)
@@ -318,9 +319,9 @@ func TestConcurrencyLimitOfOne(t *testing.T) {
 		})
 	}
 	clients.Wait()
-	t.Logf("%d carried out, %d refused", done.Load(), refused.Load())
+	t.Logf("%d succeeded, %d refused", done.Load(), refused.Load())
 	if done.Load() == 0 {
-		t.Error("nothing was carried out")
+		t.Error("no request succeeded")
 	}
 }
 
@@ -340,12 +341,12 @@ func TestConnectionsAreBounded(t *testing.T) {
 	operator := dial(t, n.admin)
 	operator.send(formatRequest("GET", "/livez"))
 	if a := operator.readResponse("GET"); a.status != 200 {
-		t.Errorf("clients have taken the operator's connections as well: %d", a.status)
+		t.Errorf("the admin port is affected by the data port's limit: %d", a.status)
 	}
 	first.send(formatRequest("GET", "/livez", "Connection: close"))
 	first.readResponse("GET")
 	first.expectClosed()
-	n.waitFor("a free place", func() bool {
+	n.waitFor("a free connection slot", func() bool {
 		w := n.dial()
 		defer w.Close()
 		_, err := w.Write([]byte(formatRequest("GET", "/livez")))
@@ -370,7 +371,7 @@ func TestClientsLeaveFiles(t *testing.T) {
 	operator := dial(t, n.admin)
 	operator.send(formatRequest("GET", "/livez"))
 	if a := operator.readResponse("GET"); a.status != 200 {
-		t.Errorf("an operator: %d", a.status)
+		t.Errorf("admin port: %d", a.status)
 	}
 }
 
@@ -379,7 +380,7 @@ func (n *testServer) waitFor(what string, holds func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(20 * time.Second); !holds(); runtime.Gosched() {
 		if time.Now().After(deadline) {
-			n.t.Fatal("waited in vain for ", what)
+			n.t.Fatal("timed out waiting for ", what)
 		}
 	}
 }
@@ -442,7 +443,8 @@ func TestPipelinedRequests(t *testing.T) {
 	go func() {
 		for i := range 200 {
 			body := strings.Repeat("x", i*50)
-			_, _ = w.Write([]byte(formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body + formatRequest("GET", "/kv/b/k")))
+			put := formatRequest("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body
+			_, _ = w.Write([]byte(put + formatRequest("GET", "/kv/b/k")))
 		}
 	}()
 	for i := range 200 {

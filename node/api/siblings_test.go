@@ -25,7 +25,8 @@ func threeSiblings(t *testing.T) coordinator.Got {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	return readResult(
-		newValue(1, `["milk"]`, withContentType(httpd.TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
+		newValue(1, `["milk"]`, withContentType(httpd.TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}),
+			func(s *kv.Sibling) { s.WriteID = id }),
 		newValue(2, ""),
 		newValue(3, "\xff\r\n--sibling--\r\n"),
 	)
@@ -98,7 +99,7 @@ func TestMultipartIsRead(t *testing.T) {
 		}
 	}
 	if _, err := r.NextRawPart(); err != io.EOF {
-		t.Error("a part too many: ", err)
+		t.Error("unexpected extra part: ", err)
 	}
 }
 
@@ -134,17 +135,18 @@ func TestSiblingETagsDependOnFormat(t *testing.T) {
 			a := n.do("GET", "/kv/b/k", "", "Accept: text/html", "Accept: "+accept, "If-None-Match: "+other)
 			want := map[bool]int{true: 304, false: 300}[accept == known]
 			if a.status != want || a.Header.Get("Vary") != "Accept" || a.Header.Get("ETag") != tag {
-				t.Errorf("%s, with %s known: %d %v", accept, known, a.status, a.Header)
+				t.Errorf("%s, If-None-Match of %s: %d %v", accept, known, a.status, a.Header)
 			}
 			if a := n.do("GET", "/kv/b/k", "", "Accept: "+accept, "If-Match: "+other); a.status != 300 {
-				t.Errorf("%s, with %s expected: %d", accept, known, a.status)
+				t.Errorf("%s, If-Match of %s: %d", accept, known, a.status)
 			}
 		}
 		n.do("PUT", "/kv/b/k", "both", "If-Match: "+tag)
 	}
 	for _, p := range store.puts {
-		if want := kv.ETag([]kv.Version{newValue(1, "milk").Version, newValue(2, "eggs").Version}); !slices.Equal(p.Condition.IfMatch, []uint64{want}) {
-			t.Errorf("a write under %x, want %x", p.Condition.IfMatch, want)
+		want := kv.ETag([]kv.Version{newValue(1, "milk").Version, newValue(2, "eggs").Version})
+		if !slices.Equal(p.Condition.IfMatch, []uint64{want}) {
+			t.Errorf("a write has the condition %x, want %x", p.Condition.IfMatch, want)
 		}
 	}
 	if len(store.puts) != 2 {

@@ -63,7 +63,7 @@ var smugglingCases = []smugglingCase{
 
 	// No length at all. An empty value is stored only if the client cannot have meant to send a body.
 	{"no length in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\n\r\nhello", []int{411}, nil},
-	{"no length in HTTP/1.0 that goes on", "PUT /kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
+	{"no length in HTTP/1.0 with keep-alive", "PUT /kv/b/k HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and a type", putHead + "Content-Type: text/plain\r\n\r\n" + evil, []int{411}, nil},
 	{"no length and no type", putHead + "\r\n" + next, []int{204, 200}, []string{`put b/k=""`, "get b/next"}},
 	{"length zero in HTTP/1.0", "PUT /kv/b/k HTTP/1.0\r\nContent-Length: 0\r\n\r\n", []int{204}, []string{`put b/k=""`}},
@@ -149,7 +149,7 @@ var smugglingCases = []smugglingCase{
 	{"refused with a body longer than the buffer", badPut + evilMany, []int{400}, nil},
 	{"too large a body", putHead + "Content-Length: 9999999\r\n\r\n" + strings.Repeat(evil, 300), []int{413}, nil},
 	{"unknown expectation", putHead + five + "Expect: 200-ok\r\n\r\nhello" + evil, []int{417}, nil},
-	{"upgrade is not taken", getHead + "Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n", []int{200}, []string{"get b/k"}},
+	{"upgrade is ignored", getHead + "Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n", []int{200}, []string{"get b/k"}},
 	{"nothing after close", getHead + "Connection: close\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 	{"nothing after close in a list", getHead + "Connection: te, CLOSE\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
 	{"nothing after HTTP/1.0", "GET /kv/b/k HTTP/1.0\r\n\r\n" + evil, []int{200}, []string{"get b/k"}},
@@ -168,19 +168,19 @@ var smugglingCases = []smugglingCase{
 	{"chunk ended by a line feed", putHead + chunks + "\r\n5\r\nhello\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"trailer announced", putHead + chunks + "Trailer: Content-Length\r\n\r\n0\r\n\r\n" + evil, []int{400}, nil},
 	{"trailer", putHead + chunks + "\r\n5\r\nhello\r\n0\r\nX-Starling-Context: x\r\n\r\n" + evil, []int{400}, nil},
-	{"trailer that frames", putHead + chunks + "\r\n0\r\nContent-Length: 5\r\n\r\nhello" + evil, []int{400}, nil},
+	{"trailer with a length", putHead + chunks + "\r\n0\r\nContent-Length: 5\r\n\r\nhello" + evil, []int{400}, nil},
 	{"last chunk ended by line feeds", putHead + chunks + "\r\n0\n\n" + evil, []int{400}, nil},
-	{"bomb of extensions", putHead + chunks + "\r\n" + strings.Repeat(longChunk, 20) + "0\r\n\r\n" + evil, []int{400}, nil},
+	{"many long extensions", putHead + chunks + "\r\n" + strings.Repeat(longChunk, 20) + "0\r\n\r\n" + evil, []int{400}, nil},
 	{"endless extension", putHead + chunks + "\r\n5;" + strings.Repeat("x", 9000) + "\r\nhello\r\n0\r\n\r\n" + evil, []int{400}, nil},
 
 	// Unusual but valid requests, after which the connection stays usable, and truncated requests.
-	{"two requests at once", getHead + "\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
+	{"two pipelined requests", getHead + "\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty line before each of two", "\r\n" + getHead + "\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty host", "GET /kv/b/k HTTP/1.1\r\nhost: \r\nX: \xff\r\n\r\n" + next, []int{200, 200}, []string{"get b/k", "get b/next"}},
 	{"an empty host before chunks", "PUT /kv/b/k HTTP/1.1\r\nHost:\r\n" + evilPart, []int{204}, []string{evilPut}},
 	{"a body that is a request", putHead + evilFits, []int{204}, []string{evilPut}},
 	{"chunks that are a request", putHead + evilPart, []int{204}, []string{evilPut}},
-	{"a refused body that has come is passed over", badPut + evilFits + next, []int{400, 200}, []string{"get b/next"}},
+	{"the buffered body of a refused request is skipped", badPut + evilFits + next, []int{400, 200}, []string{"get b/next"}},
 	{"a body cut short", putHead + "Content-Length: 50\r\n\r\n" + evil, nil, nil},
 	{"chunks cut short", putHead + chunks + "\r\n24\r\n" + evil, nil, nil},
 	{"a head cut short", putHead + "Content-Le", nil, nil},
@@ -200,7 +200,7 @@ func TestSmuggling(t *testing.T) {
 				}
 				*store = fakeKV{}
 				if answers := n.dial().sendAndCollect(pieces); !slices.Equal(answers, c.statuses) {
-					t.Errorf("in %d pieces: answered %v, want %v", len(pieces), answers, c.statuses)
+					t.Errorf("in %d pieces: got the statuses %v, want %v", len(pieces), answers, c.statuses)
 				}
 				if got := store.requestLog(); !slices.Equal(got, c.stored) {
 					t.Errorf("in %d pieces: reached the store: %q, want %q", len(pieces), got, c.stored)

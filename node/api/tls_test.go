@@ -97,7 +97,7 @@ func TestTLSHandshakeRefused(t *testing.T) {
 		"a client of another cluster": {with.data, &tls.Config{RootCAs: rootsOf(t, foreign), ServerName: "localhost"}},
 		"a client of another host":    {with.data, &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "n2"}},
 		"an old version":              {with.data, old},
-		"a server without":            {without.data, &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "localhost"}},
+		"a server without TLS":        {without.data, &tls.Config{RootCAs: rootsOf(t, clusterSecret), ServerName: "localhost"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if err := tls.Client(dial(t, c.addr).Conn, c.config).Handshake(); err == nil {

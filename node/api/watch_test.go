@@ -83,10 +83,10 @@ func TestWatchStream(t *testing.T) {
 	}
 	id, data := read("")
 	if data != `data: {"key":"ann","values":[{"data":"milk"}]}` {
-		t.Errorf("told %s", data)
+		t.Errorf("first event: %s", data)
 	}
 	if _, data = read(id); data != `data: {"key":"bob","deleted":true}` {
-		t.Errorf("then told %s", data)
+		t.Errorf("event after reconnecting: %s", data)
 	}
 }
 
@@ -98,7 +98,7 @@ func TestWatchLongPoll(t *testing.T) {
 	}{
 		{"?wait=1m&prefix=ab", `[{"key":"abe","holds":["set"]}]`, http.StatusOK},
 		{"?wait=10ms&prefix=x", `[]`, http.StatusOK},
-		{"?wait=1m&since=x", "since is no cursor", http.StatusBadRequest},
+		{"?wait=1m&since=x", "not a valid cursor", http.StatusBadRequest},
 		{"?wait=1h", "use a duration up to", http.StatusBadRequest},
 	} {
 		resp := getWatch(t, s, tt.query, "") //nolint:bodyclose // the test closes it
@@ -144,14 +144,15 @@ func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
 	s := startServer(t, new(fakeKV), func(o *Options) { o.Watch = idleBucket{httpd.NotReady("just\nstarted")} })
 	const accept = "Accept: " + httpd.TypeEventStream
 	a := do(t, s.data, "GET", "/watch/b", "", accept)
-	if a.status != http.StatusOK || a.Header.Get("Content-Type") != httpd.TypeEventStream || a.body != `: not_ready "just\nstarted"`+"\n"+httpd.EventStreamRetry {
+	if a.status != http.StatusOK || a.Header.Get("Content-Type") != httpd.TypeEventStream ||
+		a.body != `: not_ready "just\nstarted"`+"\n"+httpd.EventStreamRetry {
 		t.Errorf("a browser: %d %q", a.status, a.body)
 	}
 	if a := do(t, s.data, "GET", "/watch/b", ""); a.status != http.StatusServiceUnavailable {
 		t.Errorf("a program: %d %s", a.status, a.body)
 	}
 	if a := do(t, s.data, "GET", "/watch/b?since=x", "", accept); a.status != http.StatusBadRequest {
-		t.Errorf("a request that stays wrong: %d %s", a.status, a.body)
+		t.Errorf("an invalid request: %d %s", a.status, a.body)
 	}
 }
 

@@ -120,15 +120,15 @@ func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantPar
 	}
 	layout := s.Inspector.Cluster().Layout
 	if layout == nil {
-		return p, httpd.NotReady("this node knows no layout yet, and so no partitions")
+		return p, httpd.NotReady("this node has no layout yet: wait until it has joined a cluster, or try another node")
 	}
 	for _, w := range p.wants {
 		if w.Partition >= len(layout.Partitions) {
-			return p, httpd.BadRequest(fmt.Sprintf("there is no partition %d: the last one is %d", w.Partition, len(layout.Partitions)-1))
+			return p, httpd.BadRequest(fmt.Sprintf("partition %d does not exist: use 0 to %d", w.Partition, len(layout.Partitions)-1))
 		}
 	}
 	if len(p.wants) == 0 {
-		return p, httpd.BadRequest("name partitions, as partition=3,17")
+		return p, httpd.BadRequest("missing parameter partition: add a list such as partition=3,17")
 	}
 	return p, nil
 }
@@ -157,7 +157,8 @@ func (s *Service) getBackupTrees(x *httpd.Exchange) error {
 	}
 	for _, l := range summaries {
 		out.Partitions = append(out.Partitions, schema.PartitionLookJSON{
-			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree), Away: l.Away, Before: append([]string{}, l.Before...),
+			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree),
+			Away: l.Away, Before: append([]string{}, l.Before...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
 		})
 	}
@@ -206,7 +207,7 @@ func (s *Service) recordBackup(x *httpd.Exchange) error {
 		return err
 	}
 	if info.Time.IsZero() {
-		return httpd.BadRequest("say when the backup was made: " + backupInfoExample)
+		return httpd.BadRequest("missing field \"time\": send JSON such as " + backupInfoExample)
 	}
 	info.Before = nil // the node knows the time of the previous backup itself
 	if err := s.Backups.Made(info); err != nil {
@@ -229,7 +230,7 @@ func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	}
 	head, records, err := parseRestoreBody(body)
 	if err != nil {
-		return httpd.BadRequest("the body is none of a backup: " + err.Error())
+		return httpd.BadRequest("the body must be a header line followed by backup records: " + err.Error())
 	}
 	// Tombstone garbage collection must pause before any record is merged.
 	if err := s.Backups.Restoring(head.Over); err != nil {

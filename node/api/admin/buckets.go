@@ -115,7 +115,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 		return err
 	}
 	if x.ContentLength() > maxPropertiesBytes {
-		return httpd.TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxPropertiesBytes))
+		return httpd.TooLarge(fmt.Sprintf("the bucket properties are too large: send at most %d bytes", maxPropertiesBytes))
 	}
 	body, err := x.ReadBody(maxPropertiesBytes)
 	if err != nil {
@@ -134,7 +134,7 @@ func (s *Service) putBucket(x *httpd.Exchange) error {
 	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
 		x.Attempted = true // the properties other than the policy may have been applied
 		return refusedError(fmt.Sprintf(
-			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy()))
+			"the bucket was created concurrently with policy=%v, which cannot be changed: GET the bucket to see its properties", e.Policy()))
 	}
 	return s.respondBucket(x, name, unconfirmed)
 }
@@ -145,11 +145,11 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
-		return c, httpd.BadRequest(fmt.Sprintf("the body is no JSON object of properties: %v: known are policy, n, r, w, ttl, max_value, "+
-			`max_siblings and home, as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
+		return c, httpd.BadRequest(fmt.Sprintf("invalid bucket properties: %v: send a JSON object with any of policy, n, r, w, ttl, max_value, "+
+			`max_siblings and home, such as {"n": 5, "ttl": "36h"}`, orTrailingData(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
-		return c, httpd.BadRequest(fmt.Sprintf("the body is of bucket %s, and the path names %s", in.Bucket, name))
+		return c, httpd.BadRequest(fmt.Sprintf("the body names bucket %s but the path names %s: use the same name in both", in.Bucket, name))
 	}
 	c.Properties = bucket.Properties{N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings}
 	if c.Keep = in.Policy == ""; !c.Keep {
@@ -159,7 +159,7 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 	}
 	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
 		if e, _ := s.Buckets.Table().Get(name); e.Homed {
-			return c, httpd.BadRequest("home=false: the records of the bucket name their homes, and it keeps them for good: use another bucket")
+			return c, httpd.BadRequest("home=false: homes cannot be turned off once a bucket has them: use another bucket")
 		}
 	}
 	if in.TTL != "" {
@@ -168,7 +168,7 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 		}
 	}
 	if c.MaxValue > s.Server.Limits().ValueBytes {
-		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d: the nodes take values of at most %d bytes: raise max-value of the nodes first",
+		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d exceeds the nodes' limit of %d bytes: raise --max-value on the nodes first",
 			c.MaxValue, s.Server.Limits().ValueBytes))
 	}
 	_, err = s.Defaults.CheckBucket(c.Properties)
@@ -177,7 +177,7 @@ func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, er
 
 func orTrailingData(err error) error {
 	if err == nil {
-		return errors.New("there is more behind it")
+		return errors.New("unexpected data after the JSON object")
 	}
 	return err
 }
@@ -233,7 +233,7 @@ func parseBucket(path []byte) (string, error) {
 		return "", err
 	}
 	if strings.Contains(name, "/") {
-		return "", httpd.BadRequest("the path names more than a bucket: keys are under /kv/{bucket}/{key}")
+		return "", httpd.BadRequest("a bucket name cannot contain a slash: for a key, use /kv/{bucket}/{key}")
 	}
 	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
 		return "", httpd.BadRequest(err.Error())

@@ -19,7 +19,7 @@ func (*Service) serveConsole(x *httpd.Exchange) error {
 	path, _, _ := parse.Target(x.Target()) // routing has already validated the target
 	file, found := console.Find(string(path))
 	if !found {
-		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "the page has no such file: it is at /"}
+		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "no such file: the console is at /"}
 	}
 	x.AddHeader(fasthttp.HeaderContentSecurityPolicy, console.Policy)
 	x.AddHeader(fasthttp.HeaderXContentTypeOptions, "nosniff")
@@ -36,7 +36,8 @@ func (*Service) serveConsole(x *httpd.Exchange) error {
 
 // errNoDev is the error for the routes under /dev on a node that "starling dev" did not start.
 var errNoDev = &httpd.Error{
-	Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "starling dev did not start this node: its own tools start and end it",
+	Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute,
+	Message: "this node was not started by starling dev: use the tool that started it to stop or restart it",
 }
 
 // getDevStatus responds with the node processes of the development cluster.
@@ -52,7 +53,7 @@ func (s *Service) controlDevNode(x *httpd.Exchange) error {
 		return s.callDevCluster(x, o, name)
 	// The other operations are reserved for the user who started the cluster.
 	default:
-		return httpd.BadRequest(fmt.Sprintf("%q: write it as /dev/kill/{name}, with kill, pause, resume or restart", x.Path))
+		return httpd.BadRequest(fmt.Sprintf("unknown operation in %q: use /dev/{operation}/{name} with kill, pause, resume or restart", x.Path))
 	}
 }
 

@@ -81,14 +81,14 @@ func (s *Service) checkCopy(p copyParams, to string) error {
 		return httpd.BadRequest("parameter from: " + err.Error())
 	}
 	if p.from == to {
-		return httpd.BadRequest("a bucket cannot be copied to itself: name another one")
+		return httpd.BadRequest("a bucket cannot be copied to itself: choose a different target")
 	}
 	if p.missing && p.deleteExtra {
-		return httpd.BadRequest("missing=true changes no keys that are there, and delete=true deletes some: choose one of them")
+		return httpd.BadRequest("missing=true and delete=true cannot be combined: choose one of them")
 	}
 	if e, known := s.Buckets.Table().Get(to); !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
-			"there is no bucket %s to copy to: make it first, for clients of Redis by starling bucket set %s --policy lww --home", to, to)}
+			"target bucket %s does not exist: create it first (for Redis clients: starling bucket set %s --policy lww --home)", to, to)}
 	}
 	return nil
 }
@@ -109,7 +109,7 @@ func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys
 	}
 	if e, known := s.Buckets.Table().Get(p.from); p.after == "" && from.Next == "" && len(from.Keys) == 0 && (!known || e.Deleted) {
 		return nil, "", &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
-			"there is no bucket %s, nor any key in it: starling bucket list shows those that there are", p.from)}
+			"source bucket %s does not exist and has no keys: run starling bucket list to see the buckets", p.from)}
 	}
 	var target coordinator.Listed
 	if p.missing || p.deleteExtra {
@@ -169,7 +169,7 @@ func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, t
 			continue
 		}
 		if k.Values > 1 && !k.onlyInTarget {
-			errs[i] = fmt.Errorf("it has %d values: write one that replaces them, and copy it then", k.Values)
+			errs[i] = fmt.Errorf("the key has %d siblings: write a value that replaces them, then copy it again", k.Values)
 			continue
 		}
 		all.Go(func() error {

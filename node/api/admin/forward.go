@@ -25,11 +25,11 @@ const forwardTimeout = 10 * time.Minute
 func (s *Service) forwardRequest(x *httpd.Exchange) error {
 	name, path, found := bytes.Cut(x.Path, []byte("/"))
 	if !found || len(name) == 0 || s.Reach == nil {
-		return httpd.BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
+		return httpd.BadRequest("cannot forward this request: use /node/{name}/{path}, such as /node/n2/repairs")
 	}
 	// Each hop of a chain would hold a connection to the next.
 	if bytes.HasPrefix(path, []byte("node/")) {
-		return httpd.BadRequest("a node is asked by way of one other, not of several: write it as /node/{name}/{path}")
+		return httpd.BadRequest("a request can be forwarded only once: use /node/{name}/{path}")
 	}
 	var body []byte
 	if x.Header.IsPut() {
@@ -68,7 +68,8 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 		cancel()
 		return unreachableError(string(name), err)
 	}
-	x.RespondStream(response.StatusCode, response.Header.Get(fasthttp.HeaderContentType), int(response.ContentLength), func(w io.Writer) error {
+	contentType := response.Header.Get(fasthttp.HeaderContentType)
+	x.RespondStream(response.StatusCode, contentType, int(response.ContentLength), func(w io.Writer) error {
 		defer cancel()
 		_, err := io.Copy(w, response.Body)
 		return err
@@ -81,10 +82,10 @@ func (s *Service) forwardRequest(x *httpd.Exchange) error {
 
 func unreachableError(name string, err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = errors.New("it takes no operators from other nodes, as releases before this one, or was just stopped")
+		err = errors.New("it has just stopped, or runs an older release that accepts no forwarded requests")
 	}
 	return &httpd.Error{
 		Status: fasthttp.StatusBadGateway, Code: schema.CodeUnreached,
-		Message: fmt.Sprintf("node %s does not answer this one: %v", name, err),
+		Message: fmt.Sprintf("cannot forward the request to node %s: %v", name, err),
 	}
 }

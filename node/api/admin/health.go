@@ -161,7 +161,7 @@ func (s *Service) serveProfile(x *httpd.Exchange) error {
 		return nil
 	}
 	if runtimepprof.Lookup(name) == nil {
-		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "there is no such profile: see /debug/pprof/"}
+		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "no such profile: see /debug/pprof/ for the list"}
 	}
 	x.RespondWithHandler(pprof.Handler(name))
 	return nil

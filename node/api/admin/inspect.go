@@ -139,7 +139,7 @@ func parsePartitions(v string) (first, last int, err error) {
 		last, err = strconv.Atoi(to)
 	}
 	if err != nil || last < first {
-		return 0, 0, fmt.Errorf("%q: use the number of a partition, or those of the first and the last as 0-63", v)
+		return 0, 0, fmt.Errorf("%q: use a partition number such as 7, or a range such as 0-63", v)
 	}
 	return first, last, nil
 }
@@ -154,9 +154,9 @@ func (s *Service) dumpPartitions(x *httpd.Exchange) error {
 	layout := s.Inspector.Cluster().Layout
 	switch {
 	case layout == nil:
-		return httpd.NotReady("this node knows no layout yet, and so no partitions")
+		return httpd.NotReady("this node has no layout yet: wait until it has joined a cluster, or try another node")
 	case !p.given || p.last >= len(layout.Partitions):
-		return httpd.BadRequest(fmt.Sprintf("name a partition: partition=0 to partition=%d", len(layout.Partitions)-1))
+		return httpd.BadRequest(fmt.Sprintf("missing or unknown partition: use partition=0 to partition=%d", len(layout.Partitions)-1))
 	}
 	x.RespondStream(fasthttp.StatusOK, typeNDJSON, httpd.ChunkedLength, func(w io.Writer) error {
 		var line []byte

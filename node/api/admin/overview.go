@@ -139,12 +139,12 @@ func mergeNodeState(known schema.Node, reply Told) schema.NodeState {
 	}
 	var self schema.NodeState
 	if err := json.Unmarshal(reply.Answer, &self); err != nil {
-		out.Silent = "its answer is not understood: " + err.Error()
+		out.Silent = "its response cannot be decoded: " + err.Error()
 		return out
 	}
 	// The member was removed, and a new node has taken its name.
 	if self.ID != known.ID {
-		out.Silent = "another node answers there"
+		out.Silent = "a different node responds at its address"
 		return out
 	}
 	known.AdminAddr, known.Version, known.Store, known.Problems = self.AdminAddr, self.Version, self.Store, self.Problems
@@ -225,7 +225,7 @@ func latestPerKey(all []schema.Several) []schema.Several {
 var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfParams]{
 	Name: paramAfter, Set: func(p *selfParams, v string) (err error) {
 		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {
-			return fmt.Errorf("%q: use the time of the last sample that is known", v)
+			return fmt.Errorf("%q: use the Unix time of the last sample that you have", v)
 		}
 		return nil
 	},
@@ -337,11 +337,11 @@ func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whati
 		var more whatif.Buckets
 		switch t := replies[node]; {
 		case strings.HasPrefix(t.Silent, httpd.NoRouteMessage):
-			out.Silent[node] = "it runs a previous release, which takes no samples"
+			out.Silent[node] = "it runs an older release, which collects no samples"
 		case t.Silent != "":
 			out.Silent[node] = t.Silent
 		case json.Unmarshal(t.Answer, &more) != nil:
-			out.Silent[node] = "its answer is not understood"
+			out.Silent[node] = "its response cannot be decoded"
 		default:
 			out.Nodes = append(out.Nodes, node)
 			for name, counts := range more {

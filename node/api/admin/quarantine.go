@@ -48,7 +48,7 @@ func (p *itemParams) recordKey(own kv.Key) (kv.Key, error) {
 	}
 	key, err := itemKey(own, p.kind, p.item)
 	if err != nil {
-		return key, httpd.BadRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
+		return key, httpd.BadRequest(fmt.Sprintf("parameters %s and %s: %v: give both, as listed by /quarantine", paramItemKind, paramItem, err))
 	}
 	return key, nil
 }
@@ -132,7 +132,7 @@ func parseCursor(v string) (kv.Slot, error) {
 	number, path, _ := strings.Cut(v, "/")
 	partition, err := strconv.ParseUint(number, 10, 16)
 	if err != nil {
-		return kv.Slot{}, fmt.Errorf("%q: use what next says in the page before", v)
+		return kv.Slot{}, fmt.Errorf("%q: use the \"next\" of the previous page", v)
 	}
 	path, item, isItem := strings.Cut(path, "?")
 	key, err := parse.Key([]byte(path))
@@ -168,7 +168,7 @@ type resolveParams struct {
 var knownResolveParams = []parse.Param[resolveParams]{
 	{Name: "hash", Set: func(p *resolveParams, v string) error {
 		if len(v) != 16 {
-			return fmt.Errorf("%q: use the hash that /quarantine shows", v)
+			return fmt.Errorf("%q: use the record's hash, as listed by /quarantine", v)
 		}
 		p.hash = v
 		return nil
@@ -199,7 +199,7 @@ func (s *Service) resolveQuarantined(x *httpd.Exchange, do resolveFunc) error {
 	}
 	p, err := parse.Query(x.Query, knownResolveParams)
 	if err == nil && p.hash == "" {
-		err = httpd.BadRequest("parameter hash: say which record is meant, by the hash that /quarantine shows")
+		err = httpd.BadRequest("missing parameter hash: give the record's hash, as listed by /quarantine")
 	}
 	if err == nil {
 		key, err = p.recordKey(key)

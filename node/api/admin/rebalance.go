@@ -28,7 +28,7 @@ type Orders interface {
 
 // ErrPlanChanged means that the cluster has changed since the operator saw the plan, so the new plan must be
 // reviewed first.
-var ErrReplanned = errors.New("the cluster is another one than the plan was made for: look at the new plan")
+var ErrReplanned = errors.New("the cluster has changed since the plan was made: review the new plan")
 
 // changeTimeout limits a change request, which contacts all members and may retry.
 const changeTimeout = 30 * time.Second
@@ -46,7 +46,7 @@ var knownChangeParams = []parse.Param[changeParams]{
 	{Name: "weight", Set: func(p *changeParams, v string) error {
 		weight, err := strconv.ParseUint(v, 10, 32)
 		if err != nil {
-			return fmt.Errorf("%q: use a number from 0 on", v)
+			return fmt.Errorf("%q: use a whole number, 0 or greater", v)
 		}
 		w := uint32(weight)
 		p.Weight = &w

@@ -55,7 +55,7 @@ var knownRepairParams = []parse.Param[Selection]{
 	{Name: paramPartition, Set: func(p *Selection, v string) error {
 		partition, err := strconv.Atoi(v)
 		if err != nil || partition < 0 {
-			return fmt.Errorf("%q: use the number of a partition, as status --key shows it", v)
+			return fmt.Errorf("%q: use a partition number, as shown by starling status --key", v)
 		}
 		p.Partition = &partition
 		return nil

@@ -140,14 +140,14 @@ func readObject(x *httpd.Exchange, into any, example string) error {
 		return err
 	}
 	if x.ContentLength() > maxObjectBytes {
-		return httpd.TooLarge(fmt.Sprintf("the body has at most %d bytes", maxObjectBytes))
+		return httpd.TooLarge(fmt.Sprintf("the body is too large: send at most %d bytes", maxObjectBytes))
 	}
 	body, err := x.ReadBody(maxObjectBytes)
 	if err != nil {
 		return err
 	}
 	if err := parse.JSON(body, into); err != nil {
-		return httpd.BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
+		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
 	return nil
 }

@@ -112,7 +112,7 @@ func (s *Service) revokeToken(x *httpd.Exchange) error {
 	}
 	name := string(x.Path)
 	if !access.IsName(name) {
-		return httpd.BadRequest("name the token by its first 11 characters, as in the list of GET /tokens")
+		return httpd.BadRequest("invalid token name: use the token's first 11 characters, as listed by GET /tokens")
 	}
 	ctx, cancel := x.WithTimeout(accessTimeout)
 	defer cancel()
@@ -136,7 +136,7 @@ func (s *Service) setAccess(x *httpd.Exchange) error {
 		return err
 	}
 	if in.Closed == nil {
-		return httpd.BadRequest("say whether the cluster is to be closed: " + accessExample)
+		return httpd.BadRequest("missing field \"closed\": send JSON such as " + accessExample)
 	}
 	ctx, cancel := x.WithTimeout(accessTimeout)
 	defer cancel()

@@ -23,8 +23,8 @@ const (
 	maxBatch         = 1000
 	batchConcurrency = 32 // largest number of a batch's requests that run concurrently
 	batchExample     = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
-	batchFieldsHint  = `beside "get", "put" or "delete" a request may have "value", "content_type", "ttl", "context", "overwrite" and ` +
-		`"write_id"; n, r, w, timeout and sync are parameters of the whole`
+	batchFieldsHint  = `a request has "get", "put" or "delete", and optionally "value", "content_type", "ttl", "context", "overwrite" and ` +
+		`"write_id"; give n, r, w, timeout and sync as query parameters of the batch`
 )
 
 // batchRequest is one request of a batch. Exactly one of Get, Put and Delete is set. It holds "bucket/key",
@@ -69,7 +69,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 		return err
 	}
 	if c.keyring == nil {
-		return httpd.NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
 	var body struct {
 		Requests []json.RawMessage `json:"requests"`
@@ -78,7 +78,7 @@ func (s *Service) serveBatch(x *httpd.Exchange) error {
 		return err
 	}
 	if n := len(body.Requests); n == 0 || n > maxBatch {
-		return httpd.BadRequest(fmt.Sprintf("a batch has 1 to %d requests, this one has %d: send JSON such as %s", maxBatch, n, batchExample))
+		return httpd.BadRequest(fmt.Sprintf("a batch must have 1 to %d requests, not %d: send JSON such as %s", maxBatch, n, batchExample))
 	}
 	results := make([]batchResult, len(body.Requests))
 	var running sync.WaitGroup
@@ -140,7 +140,7 @@ func (s *Service) runBatchRequest(c call, raw json.RawMessage, budget *batchBudg
 	if put.Tombstone && len(c.token.Seen) == 0 && !r.Overwrite && !s.isLastWriteWins(c.key.Bucket) {
 		return batchResult{err: &kv.Error{
 			Code:    kv.CodeContextRequired,
-			Message: `a delete needs to know what it deletes: send the context of a read, or "overwrite": true to delete whatever is there`,
+			Message: `the delete has no context: send the "context" of a read, or "overwrite": true to delete all values`,
 		}}
 	}
 	done, err := s.KV.Put(s.Server.BaseContext(), put)
@@ -179,13 +179,13 @@ func (r *batchRequest) requiredRole() access.Role {
 func (c *call) parseBatchRequest(r *batchRequest) (err error) {
 	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
 	if len(named) != 1 {
-		return httpd.BadRequest(`each request has one of "get", "put" and "delete", with a key such as "carts/ann"`)
+		return httpd.BadRequest(`each request must have exactly one of "get", "put" and "delete", with a key such as "carts/ann"`)
 	}
 	switch {
 	case r.Put != "" && r.Value == nil:
 		return httpd.BadRequest(`a "put" needs a "value": send "" for an empty one`)
 	case r.Put == "" && (r.Value != nil || r.TTL != nil || r.ContentType != ""):
-		return httpd.BadRequest(`"value", "ttl" and "content_type" are for "put" alone`)
+		return httpd.BadRequest(`"value", "ttl" and "content_type" apply only to "put": remove them`)
 	}
 	if c.key, err = parse.Key([]byte(named[0])); err != nil {
 		return err
@@ -236,7 +236,7 @@ func (s *batchShare) Reserve(n int) error {
 	defer s.budget.mu.Unlock()
 	more := max(0, n-s.held)
 	if s.budget.x.Reserve(s.budget.held+more) != nil {
-		return httpd.Overloaded("the values read so far fill the memory set aside for answers: read this key in another batch")
+		return httpd.Overloaded("the node has no memory left for this batch's values: read this key in another batch")
 	}
 	s.held += more
 	s.budget.held += more

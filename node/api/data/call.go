@@ -44,7 +44,7 @@ func (s *Service) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c 
 	}
 	x.WriteID = c.writeID
 	if c.keyring = s.Keyring(); c.keyring == nil {
-		return c, httpd.NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return c, httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
 	if c.hasContext {
 		c.token, err = c.keyring.Open(c.context, c.key.Bucket, c.key.Name)
@@ -60,12 +60,12 @@ func contextError(err error) error {
 	case errors.Is(err, vclock.ErrTokenExpired):
 		return &kv.Error{
 			Code:    kv.CodeContextExpired,
-			Message: "the context is too old to be verified: read the key again and use the context of that answer",
+			Message: "the context has expired: read the key again and use the context of that response",
 		}
 	}
 	return &kv.Error{
 		Code:    kv.CodeBadContext,
-		Message: fmt.Sprintf("%v: read the key again and use the context of that answer, for that key alone", err),
+		Message: fmt.Sprintf("%v: read the key again and use the context of that response, only with that key", err),
 	}
 }
 
@@ -166,10 +166,10 @@ func parseKeyParams(query []byte, known []parse.Param[keyParams]) (keyParams, er
 		return p, err
 	}
 	if w := p.W.Of(p.N); w > p.N {
-		return p, httpd.BadRequest(fmt.Sprintf("w=%d is more than n=%d: raise n, or lower w, to what can be reached", w, p.N))
+		return p, httpd.BadRequest(fmt.Sprintf("w=%d is more than n=%d: raise n, or lower w", w, p.N))
 	}
 	if r := p.R.Of(p.N); r > p.N {
-		return p, httpd.BadRequest(fmt.Sprintf("r=%d is more than n=%d: raise n, or lower r, to what can be reached", r, p.N))
+		return p, httpd.BadRequest(fmt.Sprintf("r=%d is more than n=%d: raise n, or lower r", r, p.N))
 	}
 	return p, nil
 }

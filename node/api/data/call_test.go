@@ -51,7 +51,7 @@ func TestKeyParams(t *testing.T) {
 
 func TestKeyParamsRefuses(t *testing.T) {
 	for _, c := range []struct{ query, message string }{
-		{"x=1", `unknown parameter "x": known here are n, r, w, sloppy, timeout, sync, hedge, overwrite`},
+		{"x=1", `unknown parameter "x": this route accepts n, r, w, sloppy, timeout, sync, hedge, overwrite`},
 		{"N=3", `unknown parameter "N"`},
 		{"monotonic=true", `unknown parameter "monotonic"`},
 		{"&", `unknown parameter ""`},
@@ -94,7 +94,7 @@ func TestKeyParamsRefuses(t *testing.T) {
 		}
 	}
 	if _, err := parseKeyParams([]byte("overwrite=true"), readParams); err == nil {
-		t.Error("a read took overwrite=true")
+		t.Error("a read accepted overwrite=true")
 	}
 }
 
@@ -137,7 +137,7 @@ func TestAdmissionWaitCountsAgainstTimeout(t *testing.T) {
 			var c call
 			c.params.Timeout = chosen
 			if err := s.admitCall(&c); err != nil || c.params.Timeout != left {
-				t.Errorf("of %v there are %v left, not %v: %v", chosen, c.params.Timeout, left, err)
+				t.Errorf("timeout %v: %v remain, want %v: %v", chosen, c.params.Timeout, left, err)
 			}
 			server.Leave()
 		}

@@ -38,28 +38,28 @@ func (e *etags) parseLine(value []byte, weak bool) error {
 	if bytes.Equal(rest, []byte("*")) {
 		e.any = true
 		if !first {
-			return httpd.BadRequest("'*' stands alone in If-Match and If-None-Match")
+			return httpd.BadRequest("invalid If-Match or If-None-Match: '*' cannot be combined with other tags")
 		}
 		return nil
 	}
 	rest = skipEmpty(rest)
 	if e.any || len(rest) == 0 {
-		return httpd.BadRequest("If-Match and If-None-Match hold either '*' or a list of quoted tags")
+		return httpd.BadRequest("invalid If-Match or If-None-Match: send either '*' or a list of quoted tags")
 	}
 	for {
 		tag, isWeak, after, ok := cutTag(rest)
 		if !ok {
-			return httpd.BadRequest("If-Match and If-None-Match hold '*', or tags in quotes between commas, as ETag gives them")
+			return httpd.BadRequest("invalid tag in If-Match or If-None-Match: send it in quotes, exactly as in the ETag header")
 		}
 		if weak || !isWeak {
 			e.addTag(tag)
 		}
 		if len(e.list)+len(e.multipart) > maxTags {
-			return httpd.BadRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(maxTags) + " tags")
+			return httpd.BadRequest("If-Match or If-None-Match is too long: send at most " + strconv.Itoa(maxTags) + " tags")
 		}
 		rest = skipSpace(after)
 		if len(rest) > 0 && rest[0] != ',' {
-			return httpd.BadRequest("tags in If-Match and If-None-Match stand between commas")
+			return httpd.BadRequest("invalid If-Match or If-None-Match: separate the tags with commas")
 		}
 		if rest = skipEmpty(rest); len(rest) == 0 {
 			return nil

@@ -62,7 +62,7 @@ func TestETagsRefuses(t *testing.T) {
 			}
 		}
 		if err == nil {
-			t.Errorf("%q was taken: %+v", lines, e)
+			t.Errorf("%q was accepted: %+v", lines, e)
 		}
 	}
 }
@@ -96,7 +96,7 @@ func FuzzETags(f *testing.F) {
 		}
 		var longer etags
 		if err := longer.parseLine(append(append(slices.Clone(list), ','), appendETag(nil, id)...), true); err != nil {
-			t.Fatalf("%q was taken, but not with one tag more: %v", list, err)
+			t.Fatalf("%q was accepted, but not with one more tag: %v", list, err)
 		}
 		if !slices.Equal(longer.list, append(e.list, id)) {
 			t.Fatalf("%q: %x, with %x: %x", list, e.list, id, longer.list)

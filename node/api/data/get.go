@@ -86,7 +86,7 @@ func (c *call) checkIfMatch(result coordinator.Got) error {
 		return nil
 	}
 	return &kv.Error{
-		Code: kv.CodePrecondition, Message: "the key holds something else than If-Match names", Context: c.sealToken(result.Token),
+		Code: kv.CodePrecondition, Message: "the key's ETag does not match If-Match: read the key again", Context: c.sealToken(result.Token),
 	}
 }
 

@@ -93,12 +93,12 @@ func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 		}
 		f.encoding += string(value)
 	case fasthttp.HeaderContentRange:
-		return httpd.BadRequest("a value is written whole: Content-Range is not known here")
+		return httpd.BadRequest("Content-Range is not supported: send the whole value")
 	case fasthttp.HeaderIfUnmodifiedSince:
-		return httpd.BadRequest("a date is too coarse to guard a write: use If-Match with an ETag, or the context of a read")
+		return httpd.BadRequest("If-Unmodified-Since is too imprecise for a write: use If-Match with an ETag, or the context of a read")
 	case fasthttp.HeaderContentType:
 		if len(value) > maxContentType {
-			return httpd.TooLarge(fmt.Sprintf("Content-Type has at most %d bytes", maxContentType))
+			return httpd.TooLarge(fmt.Sprintf("Content-Type is too long: use at most %d bytes", maxContentType))
 		}
 		f.contentType = string(value)
 	}
@@ -109,7 +109,7 @@ func (f *requestHeaders) parseEntityHeader(name string, value []byte) error {
 func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 	if meta, ok := bytes.CutPrefix(name, []byte(schema.HeaderMetaPrefix)); ok {
 		if len(meta) == 0 {
-			return httpd.BadRequest("a metadata field needs a name after " + schema.HeaderMetaPrefix)
+			return httpd.BadRequest("a metadata header needs a name after " + schema.HeaderMetaPrefix)
 		}
 		f.meta = append(f.meta, kv.Meta{Name: strings.ToLower(string(meta)), Value: string(value)})
 		return nil
@@ -117,7 +117,7 @@ func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 	switch string(name) {
 	case schema.HeaderContext:
 		if f.hasContext {
-			return httpd.BadRequest(schema.HeaderContext + " is given twice")
+			return httpd.BadRequest(schema.HeaderContext + " is given twice: send it only once")
 		}
 		f.context, f.hasContext = string(value), true
 	case schema.HeaderWriteID:
@@ -125,10 +125,10 @@ func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 	case schema.HeaderAttempt:
 		n, err := strconv.Atoi(string(value))
 		if f.firstAttempt = n == 1; err != nil || n < 1 {
-			return httpd.BadRequest(schema.HeaderAttempt + " counts the attempts under one write id: 1, 2 and so on")
+			return httpd.BadRequest(schema.HeaderAttempt + " is invalid: number the attempts with one write id 1, 2, and so on")
 		}
 	default:
-		return httpd.BadRequest(fmt.Sprintf("unknown header %s: known in requests are %s, %s, %s and %s*",
+		return httpd.BadRequest(fmt.Sprintf("unknown header %s: a request may have %s, %s, %s and %s*",
 			name, schema.HeaderContext, schema.HeaderWriteID, schema.HeaderAttempt, schema.HeaderMetaPrefix))
 	}
 	return nil
@@ -136,7 +136,7 @@ func (f *requestHeaders) parseStarlingHeader(name, value []byte) error {
 
 func (f *requestHeaders) setWriteID(value []byte) error {
 	if !f.writeID.IsZero() {
-		return httpd.BadRequest(schema.HeaderWriteID + " is given twice")
+		return httpd.BadRequest(schema.HeaderWriteID + " is given twice: send it only once")
 	}
 	id, err := kv.ParseWriteID(string(value))
 	if err != nil {
@@ -156,12 +156,12 @@ func (f *requestHeaders) checkMeta() error {
 	size := 0
 	for i, m := range f.meta {
 		if i > 0 && f.meta[i-1].Name == m.Name {
-			return httpd.BadRequest(schema.HeaderMetaPrefix + m.Name + " is given twice")
+			return httpd.BadRequest(schema.HeaderMetaPrefix + m.Name + " is given twice: send it only once")
 		}
 		size += len(m.Name) + len(m.Value)
 	}
 	if size > maxMetaBytes {
-		return httpd.TooLarge(fmt.Sprintf("metadata has at most %d bytes, names and values together, this has %d", maxMetaBytes, size))
+		return httpd.TooLarge(fmt.Sprintf("the metadata has %d bytes: shorten its names and values to at most %d bytes", size, maxMetaBytes))
 	}
 	return nil
 }

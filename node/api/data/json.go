@@ -38,19 +38,19 @@ const maxMutationJSON = 6*coordinator.MaxEditBytes + 64<<10
 func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.readWriteBody(x, c, maxMutationJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return httpd.TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))
+		return httpd.TooLarge(fmt.Sprintf("the names and values exceed %d bytes: send several smaller requests", coordinator.MaxEditBytes))
 	}
 	if err != nil {
 		return err
 	}
 	if !utf8.Valid(body) {
-		return httpd.BadRequest(`the body is not UTF-8: write other bytes in base64, as {"base64": "/w=="}`)
+		return httpd.BadRequest(`the body is not UTF-8: encode binary data in base64, such as {"base64": "/w=="}`)
 	}
 	if hasTooManyElements(body) {
-		return httpd.BadRequest(fmt.Sprintf("a request has 1 to %d operations, this one has far more: send several requests", coordinator.MaxOps))
+		return httpd.BadRequest(fmt.Sprintf("the request has more than %d operations: send several smaller requests", coordinator.MaxOps))
 	}
 	if err := parse.JSON(body, into); err != nil {
-		return httpd.BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
+		return httpd.BadRequest(fmt.Sprintf("invalid request body: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
 	}
 	return nil
 }

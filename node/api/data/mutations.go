@@ -25,11 +25,11 @@ func (s *Service) newTypeCall(x *httpd.Exchange, known []parse.Param[keyParams])
 	switch {
 	case err != nil:
 	case c.hasContext:
-		err = httpd.BadRequest(schema.HeaderContext + " is for requests under /kv/: here changes merge, and nothing needs to be read before")
+		err = httpd.BadRequest(schema.HeaderContext + " applies only to /kv/: remove it, because changes of data types need no context")
 	case c.ifMatch.given || c.ifNoneMatch.given:
-		err = httpd.BadRequest("If-Match and If-None-Match are for requests under /kv/")
+		err = httpd.BadRequest("If-Match and If-None-Match apply only to /kv/: remove them")
 	case len(c.meta) > 0 && x.IsWrite():
-		err = httpd.BadRequest("metadata and encodings are for requests under /kv/: send plain JSON")
+		err = httpd.BadRequest("metadata and Content-Encoding apply only to /kv/: send plain JSON without them")
 	}
 	return c, err
 }
@@ -43,7 +43,7 @@ func (c *call) newMutation(ops []coordinator.Op) coordinator.Edit {
 // is empty, the error shows the example.
 func (s *Service) applyOps(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
-		return coordinator.Edited{}, httpd.BadRequest("the body asks for nothing: send JSON such as " + example)
+		return coordinator.Edited{}, httpd.BadRequest("the body contains no operation: send JSON such as " + example)
 	}
 	if err := s.admitCall(c); err != nil {
 		return coordinator.Edited{}, err
@@ -75,7 +75,7 @@ func (s *Service) updateCounter(x *httpd.Exchange) error {
 	var ops []coordinator.Op
 	switch {
 	case body.Add != nil && body.Set != nil:
-		return httpd.BadRequest("a request either adds to a counter or sets it: send " + counterExample + ` or {"set": 0}`)
+		return httpd.BadRequest("\"add\" and \"set\" cannot be combined: send " + counterExample + ` or {"set": 0}`)
 	case body.Add != nil:
 		ops = []coordinator.Op{{Verb: coordinator.VerbAdd, Amount: *body.Add}}
 	case body.Set != nil:
@@ -273,7 +273,7 @@ func (s *Service) setExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	if body.TTL == nil {
-		return httpd.BadRequest("ttl is not given: send JSON such as " + expireExample + ` or {"ttl": "never"}`)
+		return httpd.BadRequest("missing field \"ttl\": send JSON such as " + expireExample + ` or {"ttl": "never"}`)
 	}
 	if err := s.admitCall(&c); err != nil {
 		return err

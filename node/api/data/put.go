@@ -72,7 +72,7 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 		return err
 	}
 	if c.params.ttl != 0 {
-		return httpd.BadRequest("parameter ttl: a delete does not expire: put a value with a ttl")
+		return httpd.BadRequest("parameter ttl: a delete cannot have a ttl: remove it, or PUT a value with a ttl")
 	}
 	if c.params.items {
 		return s.deleteWithItems(x, &c)
@@ -80,8 +80,8 @@ func (s *Service) deleteKey(x *httpd.Exchange) error {
 	if len(c.token.Seen) == 0 && !c.params.overwrite && !c.ifMatch.given && !s.isLastWriteWins(c.key.Bucket) {
 		return &kv.Error{
 			Code: kv.CodeContextRequired,
-			Message: "a delete needs to know what it deletes: read the key and send the " + schema.HeaderContext +
-				" of that answer, name the value by If-Match, or say overwrite=true to delete whatever is there",
+			Message: "the delete has no context: read the key and send the " + schema.HeaderContext +
+				" of that response, name the value with If-Match, or add overwrite=true to delete all values",
 		}
 	}
 	if err := s.admitCall(&c); err != nil {
@@ -152,7 +152,7 @@ func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 // checkExclusive refuses headers and parameters that contradict exclusive=true.
 func (c *call) checkExclusive() error {
 	if c.params.exclusive && (c.hasContext || c.ifMatch.given || c.ifNoneMatch.given || c.params.overwrite) {
-		return httpd.BadRequest("exclusive=true writes only where no value is: leave out the context, conditions and overwrite")
+		return httpd.BadRequest("exclusive=true writes only if the key has no value: remove the context, If-Match, If-None-Match and overwrite")
 	}
 	return nil
 }
@@ -160,7 +160,7 @@ func (c *call) checkExclusive() error {
 // deleteWithItems handles a DELETE with items=true, which removes the key's value and all its collections.
 func (s *Service) deleteWithItems(x *httpd.Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
-		return httpd.BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
+		return httpd.BadRequest("items=true deletes the value and all collections: remove the context, If-Match and If-None-Match")
 	}
 	if _, err := s.clearKey(x, c, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0); err != nil {
 		return err

@@ -88,7 +88,7 @@ var (
 func parseLimit(v string) (int, error) {
 	n, err := strconv.Atoi(v)
 	if err != nil || n < 1 || n > coordinator.MaxRange {
-		return 0, fmt.Errorf("%q: use 1 to %d items; for more, send next of the answer as after", v, coordinator.MaxRange)
+		return 0, fmt.Errorf("%q: use 1 to %d items; for more, pass the response's \"next\" as the parameter after", v, coordinator.MaxRange)
 	}
 	return n, nil
 }
@@ -105,9 +105,9 @@ func (s *itemSelection) parseScoreBound(v string) (*float64, error) {
 func (s *itemSelection) validate() error {
 	switch {
 	case len(s.names) > 0 && (s.after != nil || s.limit != 0 || s.byScore || s.hasScoreParams):
-		return httpd.BadRequest("item and field look up what they name: leave out the parameters of ranges")
+		return httpd.BadRequest("item and field cannot be combined with a range: remove after, limit, by, from, to and order")
 	case s.hasScoreParams && !s.byScore:
-		return httpd.BadRequest("from, to and order are for scores: add by=score")
+		return httpd.BadRequest("from, to and order apply only to scores: add by=score")
 	}
 	return nil
 }
@@ -182,7 +182,7 @@ func (s *Service) readCounter(x *httpd.Exchange, c *call) (n kv.Number, err erro
 		return n, err
 	}
 	if n, err = kv.ParseNumber(string(result.Own.Data)); err != nil {
-		return n, &kv.Error{Code: kv.CodeNotNumber, Message: "the key holds a value that is no number: it is read and deleted under /kv/"}
+		return n, &kv.Error{Code: kv.CodeNotNumber, Message: "the key's value is not a number: read or delete it under /kv/"}
 	}
 	return n, nil
 }
@@ -373,7 +373,7 @@ func parseScoreCursor(v string) (*kv.Place, error) {
 	score, name, found := strings.Cut(v, "/")
 	at, err := strconv.ParseFloat(score, 64)
 	if !found || err != nil || math.IsNaN(at) {
-		return nil, errors.New("by score it is next of the page before, such as 12.5/ann")
+		return nil, errors.New("with by=score, use the \"next\" of the previous page, such as 12.5/ann")
 	}
 	return &kv.Place{Score: at, Name: storedCursor(name)}, nil
 }
@@ -397,7 +397,7 @@ func (s *Service) getExpiry(x *httpd.Exchange) error {
 		return err
 	}
 	if !result.Own.There && !slices.ContainsFunc(result.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
-		return &kv.Error{Code: kv.CodeNotFound, Message: "nothing stands under the key"}
+		return &kv.Error{Code: kv.CodeNotFound, Message: "the key does not exist"}
 	}
 	return respondItems(x, expiresJSON(s.Clock.DayOf(result.Ends)))
 }
@@ -416,7 +416,7 @@ type countJSON struct {
 // countItems responds with the number of items in the key's set, hash or sorted set.
 func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error {
 	if selection := c.params.itemSelection(); len(selection.names) > 0 || selection.after != nil || selection.limit != 0 || selection.byScore {
-		return httpd.BadRequest("count=true counts all items: leave out what chooses among them")
+		return httpd.BadRequest("count=true counts all items: remove the parameters that select items")
 	}
 	if err := s.admitCall(c); err != nil {
 		return err

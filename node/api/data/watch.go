@@ -51,7 +51,7 @@ var watchParameters = []parse.Param[watchRequest]{
 	{Name: "since", Set: func(w *watchRequest, v string) error { w.since = v; return nil }},
 	{Name: paramFrom, Set: func(w *watchRequest, v string) error {
 		if w.Now = v == "now"; !w.Now {
-			return fmt.Errorf("%q: use now, or leave it out to be told first what there is", v)
+			return fmt.Errorf("%q: use now, or omit the parameter to receive the existing keys first", v)
 		}
 		return nil
 	}},
@@ -85,7 +85,7 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	}
 	v := &watchSession{service: s, exchange: x, watchRequest: w, keyring: s.Keyring()}
 	if v.keyring == nil {
-		return httpd.NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return httpd.NotReady("this node has not joined a cluster yet: try another node, or see /readyz?verbose")
 	}
 	cursor := cmp.Or(string(x.Header.Peek(headerLastEventID)), w.since)
 	from, expired, err := v.openCursor(cursor)
@@ -105,7 +105,9 @@ func (s *Service) serveWatch(x *httpd.Exchange) error {
 	}
 	x.AddHeader(headerProxyBuffering, "no")
 	x.AddHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compressed the stream would also buffer it
-	x.RespondStream(fasthttp.StatusOK, httpd.TypeEventStream, httpd.ChunkedLength, func(out io.Writer) error { return v.streamEvents(out, from, expired) })
+	x.RespondStream(fasthttp.StatusOK, httpd.TypeEventStream, httpd.ChunkedLength, func(out io.Writer) error {
+		return v.streamEvents(out, from, expired)
+	})
 	return nil
 }
 
@@ -140,7 +142,7 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 		return c, true, nil
 	case err != nil:
 		return c, false, &kv.Error{
-			Code: kv.CodeBadContext, Message: "since is no cursor that was given for this bucket and prefix: leave it out to begin anew",
+			Code: kv.CodeBadContext, Message: "since is not a valid cursor for this bucket and prefix: omit it to start over",
 		}
 	}
 	return watch.Resumed(token), false, nil
@@ -148,7 +150,9 @@ func (v *watchSession) openCursor(text string) (c watch.Cursor, expired bool, er
 
 // followEvents calls deliver with each batch of events and the cursor that follows it. A batch may be empty.
 // If expired is true, a reset event comes first. The client's access is checked again for every batch.
-func (v *watchSession) followEvents(ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error) error {
+func (v *watchSession) followEvents(
+	ctx context.Context, from watch.Cursor, expired bool, deliver func([]*watch.Event, watch.Cursor) error,
+) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
 		if !v.exchange.Visitor().Sees(v.Bucket) {
 			return &access.RefusedError{Why: access.Lacks, Needs: access.Read, Bucket: v.Bucket}
@@ -214,7 +218,7 @@ type rawJSON []byte
 // MarshalJSON implements [encoding/json.Marshaler].
 func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
-var errPollComplete = errors.New("the client has its answer")
+var errPollComplete = errors.New("the long poll is complete")
 
 // longPoll waits for the first events, and responds once the cursor has moved past them. Otherwise the next
 // request would get the same events again. A client that begins with from=now gets its first cursor

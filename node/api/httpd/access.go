@@ -61,7 +61,7 @@ func (s *Server) checkAccess(x *Exchange, role access.Role, scope Scope) (err er
 
 func httpsRequiredError(x *Exchange) error {
 	return &Error{Status: fasthttp.StatusForbidden, Code: codeHTTPSRequired, Message: fmt.Sprintf(
-		"from other machines this needs HTTPS: https://%s%s", x.Header.Host(), x.Target())}
+		"HTTPS is required for requests from other machines: use https://%s%s", x.Header.Host(), x.Target())}
 }
 
 // identifyClient passes the request's bearer token to the connection's visitor, which makes the access
@@ -107,7 +107,7 @@ func AccessError(err error) error {
 	e := &kv.Error{Code: kv.CodeNoAccess, Message: r.Error(), RetryAfter: r.After}
 	switch r.Why {
 	case access.ShowsNone:
-		e.Message += "; programs send it as Authorization: Bearer TOKEN, commands by --token-file, and admins may have --secret-file in its place"
+		e.Message += "; send the header Authorization: Bearer TOKEN, or give the command --token-file (admins can use --secret-file)"
 	case access.Unknown, access.Expired:
 	case access.Lacks:
 		e.Code = kv.CodeLacksRole

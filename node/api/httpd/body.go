@@ -39,11 +39,11 @@ func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 // encoding, which must be consumed.
 func (x *Exchange) readEmptyBody() error {
 	if x.requestHead.length != ChunkedLength {
-		return BadRequest("a " + string(x.Method()) + " has no body")
+		return BadRequest("unexpected request body: send this " + string(x.Method()) + " without a body")
 	}
 	_, err := x.ReadBody(0)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return BadRequest("a " + string(x.Method()) + " has no body")
+		return BadRequest("unexpected request body: send this " + string(x.Method()) + " without a body")
 	}
 	return err
 }
@@ -78,7 +78,7 @@ func (x *Exchange) readChunks(limit int) ([]byte, error) {
 		return nil, readError(err)
 	}
 	if string(end[:]) != "\r\n" {
-		return nil, framingError("trailers after a body in chunks are not taken")
+		return nil, framingError("trailers are not supported: send all headers before the body")
 	}
 	x.bodyConsumed = true
 	return b, nil
@@ -130,11 +130,11 @@ func readError(err error) error {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.As(err, &netErr):
 		return errHangup
 	}
-	return framingError("the body in chunks is malformed: " + err.Error())
+	return framingError("the chunked body is malformed: " + err.Error())
 }
 
 func valueTooLarge(limit int) error {
-	return TooLarge(fmt.Sprintf("a value has at most %d bytes here: part it over several keys, or raise the limit of the nodes", limit))
+	return TooLarge(fmt.Sprintf("the value is larger than %d bytes: split it over several keys, or raise --max-value on the nodes", limit))
 }
 
 // RequireLength refuses a write that may have a body but gives no length for it. A body is likely if the request uses

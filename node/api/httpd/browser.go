@@ -27,13 +27,13 @@ type Web struct {
 func (w Web) Validate() error {
 	for _, name := range w.AllowedHosts {
 		if name == "" || strings.ContainsAny(name, ":/ ") {
-			return fmt.Errorf("--allowed-hosts %q: give the name alone, without scheme and port, such as db.example.com", name)
+			return fmt.Errorf("--allowed-hosts %q: give only the host name, without scheme or port, such as db.example.com", name)
 		}
 	}
 	for _, origin := range w.Origins {
 		u, err := url.Parse(origin)
 		if origin != "*" && (err != nil || u.Host == "" || origin != u.Scheme+"://"+u.Host) {
-			return fmt.Errorf("--cors-origins %q: give scheme, host and port as browsers do, such as https://shop.example.com", origin)
+			return fmt.Errorf("--cors-origins %q: give only the scheme, host and optional port, such as https://shop.example.com", origin)
 		}
 	}
 	return nil
@@ -53,13 +53,13 @@ func (s *Server) checkBrowserRequest(x *Exchange) error {
 	if !x.isSafe() && !isSameOrigin(h) && !s.allowsOrigin(x) {
 		remedy := "send the request from a program"
 		if x.conn.port == DataPort {
-			remedy += ", or allow the origin by --cors-origins"
+			remedy += ", or allow the origin with --cors-origins"
 		}
-		return foreignPageError("a page of another origin may not change anything here: " + remedy)
+		return foreignPageError("a web page of another origin may not make changes: " + remedy)
 	}
 	if host := hostName(h.Host()); isFromBrowser(h) && isLoopback(x.conn) && !s.web.allowsHost(host) {
-		return foreignPageError(fmt.Sprintf("a browser asks for the host %.100q, which may be the name of a page from elsewhere: "+
-			"use localhost or an IP address, or allow the name by --allowed-hosts", host))
+		return foreignPageError(fmt.Sprintf("a browser requested the host %.100q, which could be a DNS rebinding attack: "+
+			"use localhost or an IP address, or allow the name with --allowed-hosts", host))
 	}
 	return nil
 }

@@ -196,10 +196,10 @@ func (c *conn) readHead(x *Exchange) error {
 		return err
 	}
 	if err := readFastHeader(&x.Header, c.in, head, x.requestHead); err != nil {
-		return framingError("the head of the request is malformed")
+		return framingError("the request line or the headers are malformed")
 	}
 	if bodyLength(&x.Header) != x.requestHead.length {
-		return framingError("the length of the body is not certain")
+		return framingError("the length of the body is ambiguous: send one plain Content-Length")
 	}
 	x.bodyConsumed = x.requestHead.length == 0
 	return nil
@@ -256,7 +256,7 @@ func (c *conn) growBuffer(x *Exchange, b []byte) error {
 	}
 	if !c.server.memory.acquireWithin(int64(size-len(b)), limit) {
 		c.server.metrics.countRefusal("bytes")
-		return Overloaded("too many large requests are being received")
+		return Overloaded("the node is receiving too many requests with large headers")
 	}
 	c.in = bufio.NewReaderSize(io.MultiReader(bytes.NewReader(bytes.Clone(b)), c.Conn), size)
 	x.largeHead = true
@@ -344,7 +344,7 @@ func (c *conn) negotiateTLS() bool {
 	opened, err := c.server.tls.Open(c.Conn, c.in, c.server.limits.HeadTimeout)
 	if err != nil {
 		c.server.metrics.handshakesFailed.Inc()
-		c.server.log.Debug("connection not secured", zap.Stringer("from", c.RemoteAddr()), zap.Error(err))
+		c.server.log.Debug("TLS handshake failed", zap.Stringer("from", c.RemoteAddr()), zap.Error(err))
 		return false
 	}
 	if opened == c.Conn {

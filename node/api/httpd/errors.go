@@ -51,7 +51,7 @@ func framingError(message string) error {
 func headTooLarge(message string) error {
 	return &Error{
 		Status: fasthttp.StatusRequestHeaderFieldsTooLarge, Code: kv.CodeTooLarge,
-		Message: "the head of the request is too large: " + message,
+		Message: "the request headers are too large: " + message,
 	}
 }
 
@@ -71,7 +71,7 @@ func Overloaded(message string) error {
 }
 
 var errTooSlow = &Error{
-	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request came in too slowly",
+	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request arrived too slowly: send it again without pauses",
 }
 
 // errNoLength refuses a write that may have a body but gives no length, because an empty value would be
@@ -79,7 +79,7 @@ var errTooSlow = &Error{
 // content type and does not use HTTP/1.0.
 var errNoLength = &Error{
 	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
-	Message: "the length of the value is not known: send Content-Length, which is 0 for an empty value, or the body in chunks",
+	Message: "the length of the value is missing: send Content-Length (0 for an empty value), or use chunked encoding",
 }
 
 // statuses maps error codes to HTTP status codes.
@@ -148,11 +148,11 @@ func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	case errors.As(err, &protocol):
 		e, status = kv.Error{Code: protocol.Code, Message: protocol.Message}, protocol.Status
 	case errors.Is(err, context.DeadlineExceeded):
-		e = kv.Error{Code: kv.CodeTimeout, Message: "the time given ran out"}
+		e = kv.Error{Code: kv.CodeTimeout, Message: "the request timed out"}
 	case errors.Is(err, context.Canceled):
-		e = kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: ask another"}
+		e = kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: try another node"}
 	default:
-		e = kv.Error{Code: kv.CodeInternal, Message: "an internal error, logged as request " + s.logInternalError(x, err)}
+		e = kv.Error{Code: kv.CodeInternal, Message: "internal error: see the node's log for request " + s.logInternalError(x, err)}
 	}
 	if status == 0 {
 		status = statuses[e.Code]
@@ -178,7 +178,7 @@ func timeoutUnitHint(query []byte) string {
 	for piece := range bytes.SplitSeq(query, []byte("&")) {
 		text, _ := bytes.CutPrefix(piece, []byte("timeout="))
 		if n, err := strconv.Atoi(string(text)); err == nil && time.Duration(n)*time.Second <= coordinator.MaxTimeout && len(text) < len(piece) {
-			return fmt.Sprintf("; %d ms were asked for: timeout=%ds for seconds", n, n)
+			return fmt.Sprintf("; the timeout was %d ms: write timeout=%ds for seconds", n, n)
 		}
 	}
 	return ""

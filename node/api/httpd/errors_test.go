@@ -27,7 +27,7 @@ func TestEveryCodeHasAStatus(t *testing.T) {
 		}
 		literal, ok := spec.Values[0].(*ast.BasicLit)
 		if !ok {
-			t.Fatalf("%s is no literal", spec.Names[0])
+			t.Fatalf("%s is not a literal", spec.Names[0])
 		}
 		text, err := strconv.Unquote(literal.Value)
 		if err != nil {

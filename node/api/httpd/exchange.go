@@ -34,7 +34,7 @@ type Exchange struct {
 	Path  []byte // rest of the request path after the route's path, not decoded
 	Query []byte // query string, not decoded
 
-	// bodyConsumed is true once the body has been read to its end, so that the next byte belongs to the next
+	// bodyConsumed is true once the body has been read completely, so that the next byte belongs to the next
 	// request.
 	bodyConsumed bool
 	largeHead    bool // the head was large, so the buffers of Header have grown

@@ -47,7 +47,7 @@ type headScanner struct {
 // pass the bytes of the previous call, possibly followed by more.
 func (s *headScanner) findEnd(b []byte) (int, error) {
 	if len(b) > 0 && !isUpper(b[0]) {
-		return 0, framingError("a request begins with a method in capital letters")
+		return 0, framingError("invalid request: it must start with an HTTP method in capital letters")
 	}
 	for {
 		i := bytes.IndexByte(b[s.seen:], '\n')
@@ -57,13 +57,13 @@ func (s *headScanner) findEnd(b []byte) (int, error) {
 		}
 		i += s.seen
 		if b[i-1] != '\r' {
-			return 0, framingError("a line of the head ends in a bare line feed: end it in CR LF")
+			return 0, framingError("a header line ends in a bare line feed: end each line with CR LF")
 		}
 		if i-1 == s.line {
 			return i + 1, nil
 		}
 		if s.lines++; s.lines > maxHeadLines {
-			return 0, headTooLarge("it has more than " + strconv.Itoa(maxHeadLines) + " lines")
+			return 0, headTooLarge("send at most " + strconv.Itoa(maxHeadLines) + " lines")
 		}
 		s.seen, s.line = i+1, i+1
 	}
@@ -91,22 +91,24 @@ func parseHead(b []byte) (requestHead, error) {
 func parseRequestLine(line []byte) (requestHead, error) {
 	method, rest, _ := bytes.Cut(line, space)
 	if len(method) == 0 || len(method) > maxMethod || !allBytes(method, isUpper) {
-		return requestHead{}, framingError("a method has 1 to " + strconv.Itoa(maxMethod) + " capital letters, such as GET")
+		return requestHead{}, framingError("invalid method: use 1 to " + strconv.Itoa(maxMethod) + " capital letters, such as GET")
 	}
 	target, version, _ := bytes.Cut(rest, space)
 	switch {
 	case len(target) == 0 || target[0] != '/':
 		return requestHead{}, framingError("the request target must be a path that begins with '/', not a whole URL, an authority or '*'")
 	case !allBytes(target, isTargetByte):
-		return requestHead{}, framingError("the request target holds a control character: percent-encode it")
+		return requestHead{}, framingError("the request target contains a control character: percent-encode it")
 	case string(version) == "HTTP/1.1":
 		return requestHead{}, nil
 	case string(version) == "HTTP/1.0":
 		return requestHead{http10: true, closeAfter: true}, nil
 	case isVersion(version):
-		return requestHead{}, &Error{Status: fasthttp.StatusHTTPVersionNotSupported, Code: codeBadRequest, Message: "use HTTP/1.1"}
+		return requestHead{}, &Error{
+			Status: fasthttp.StatusHTTPVersionNotSupported, Code: codeBadRequest, Message: "unsupported version: use HTTP/1.1",
+		}
 	}
-	return requestHead{}, framingError("a request line is a method, a target and HTTP/1.1, with one space between them")
+	return requestHead{}, framingError("invalid request line: send a method, a target and HTTP/1.1, separated by single spaces")
 }
 
 // isVersion reports whether b has the form of an HTTP version, supported or not.
@@ -126,11 +128,11 @@ func (p *headParser) parseField(line []byte) error {
 	name, value, found := bytes.Cut(line, colon)
 	switch {
 	case line[0] == ' ' || line[0] == '\t':
-		return framingError("a header field is continued on a second line: write it on one")
+		return framingError("a header continues on a second line: write it on one line")
 	case !found || len(name) == 0 || !allBytes(name, isTokenByte):
-		return framingError("a header field is a name, a colon without space before it, and a value")
+		return framingError("invalid header line: write it as \"Name: value\", with no space before the colon")
 	case !allBytes(value, isValueByte):
-		return framingError("the value of a header field holds a control character")
+		return framingError("a header value contains a control character: remove or encode it")
 	}
 	return p.checkField(name, bytes.Trim(value, " \t"))
 }
@@ -145,7 +147,7 @@ func (p *headParser) checkField(name, value []byte) error {
 		return p.parseTransferEncoding(value)
 	case isNamed(name, "Host"):
 		if p.hosts++; p.hosts > 1 || bytes.ContainsAny(value, " \t/\\@?#,") {
-			return framingError("one Host header names one host")
+			return framingError("invalid or repeated Host header: send it once, with one host name")
 		}
 		p.emptyHost = len(value) == 0
 	case isNamed(name, "Content-Type"):
@@ -160,14 +162,14 @@ func (p *headParser) checkField(name, value []byte) error {
 	case isNamed(name, "Origin"), isNamed(name, "Sec-Fetch-Site"), isNamed(name, "Accept-Language"):
 		p.maybeBrowser = true
 	case isNamed(name, "Trailer"):
-		return framingError("trailers after a body in chunks are not taken")
+		return framingError("trailers are not supported: send all headers before the body")
 	}
 	return nil
 }
 
 func checkSingle(times *int, name string) error {
 	if *times++; *times > 1 {
-		return framingError(name + " is given twice")
+		return framingError(name + " is given twice: send it only once")
 	}
 	return nil
 }
@@ -180,7 +182,7 @@ func isNamed(name []byte, known string) bool {
 func (p *headParser) parseContentLength(value []byte) error {
 	n, err := strconv.ParseUint(string(value), 10, 63)
 	if err != nil || p.hasLength {
-		return framingError("one Content-Length gives the length of the body as a decimal number")
+		return framingError("invalid or repeated Content-Length: send it once, as a decimal number")
 	}
 	p.hasLength, p.length = true, int64(n)
 	return nil
@@ -188,7 +190,7 @@ func (p *headParser) parseContentLength(value []byte) error {
 
 func (p *headParser) parseTransferEncoding(value []byte) error {
 	if p.isChunked || p.http10 || !bytes.EqualFold(value, []byte("chunked")) {
-		return framingError("the only transfer encoding is one chunked, in HTTP/1.1")
+		return framingError("unsupported Transfer-Encoding: use only \"chunked\", once, with HTTP/1.1")
 	}
 	p.isChunked = true
 	return nil
@@ -198,7 +200,7 @@ func (p *headParser) parseExpect(value []byte) error {
 	if p.hasExpect || !bytes.EqualFold(value, []byte("100-continue")) {
 		return &Error{
 			Status: fasthttp.StatusExpectationFailed, Code: codeBadRequest,
-			Message: "the only expectation that can be met is one 100-continue",
+			Message: "unsupported Expect header: use only \"100-continue\", once",
 		}
 	}
 	p.hasExpect = true
@@ -210,7 +212,7 @@ func (p *headParser) checkFraming() (requestHead, error) {
 	case p.hasLength && p.isChunked:
 		return requestHead{}, framingError("Content-Length and Transfer-Encoding contradict each other: send one of them")
 	case p.hosts == 0 && !p.http10:
-		return requestHead{}, framingError("HTTP/1.1 asks for a Host header")
+		return requestHead{}, framingError("missing Host header: HTTP/1.1 requires one")
 	}
 	if p.isChunked {
 		p.length = ChunkedLength

@@ -24,8 +24,8 @@ func TestParseHead(t *testing.T) {
 		{"chunks", "PUT / HTTP/1.1\r\nhost: a\r\nTRANSFER-ENCODING: \tChunked \r\n\r\n", requestHead{hasFraming: true, length: ChunkedLength}},
 		{"close", "GET / HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Close\r\n\r\n", requestHead{closeAfter: true}},
 		{"close in either of two", "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nConnection: te\r\n\r\n", requestHead{closeAfter: true}},
-		{"old", "GET / HTTP/1.0\r\n\r\n", requestHead{http10: true, closeAfter: true}},
-		{"old with keep-alive", "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", requestHead{http10: true, closeAfter: true}},
+		{"HTTP/1.0", "GET / HTTP/1.0\r\n\r\n", requestHead{http10: true, closeAfter: true}},
+		{"HTTP/1.0 with keep-alive", "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", requestHead{http10: true, closeAfter: true}},
 		{
 			"expect", "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nExpect: 100-Continue\r\n\r\n",
 			requestHead{hasFraming: true, length: 1, expectsContinue: true},
@@ -44,7 +44,7 @@ func TestParseHead(t *testing.T) {
 	}
 }
 
-// However a head is split into pieces, the scanner finds its end at the same offset, and never earlier.
+// However a head is split into pieces, the scanner reports the same length, and never before the head is complete.
 func TestHeadScanner(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		lines := rapid.SliceOfN(rapid.StringMatching(`[A-Z][a-z: ]{0,9}`), 1, 9).Draw(t, "lines")
@@ -70,16 +70,16 @@ func TestHeadScanner(t *testing.T) {
 
 func TestHeadScannerRefuses(t *testing.T) {
 	for name, head := range map[string]string{
-		"lower case":       "get / HTTP/1.1\r\n",
-		"TLS":              "\x16\x03\x01",
-		"empty line first": "\r\nGET / HTTP/1.1\r\n\r\n",
-		"bare line feed":   "GET / HTTP/1.1\n",
-		"bare in a field":  "GET / HTTP/1.1\r\nHost: a\nX: y\r\n\r\n",
-		"too many lines":   "GET / HTTP/1.1\r\n" + strings.Repeat("X: y\r\n", maxHeadLines) + "\r\n",
+		"lower case":                 "get / HTTP/1.1\r\n",
+		"TLS":                        "\x16\x03\x01",
+		"empty line first":           "\r\nGET / HTTP/1.1\r\n\r\n",
+		"bare line feed":             "GET / HTTP/1.1\n",
+		"bare line feed in a header": "GET / HTTP/1.1\r\nHost: a\nX: y\r\n\r\n",
+		"too many lines":             "GET / HTTP/1.1\r\n" + strings.Repeat("X: y\r\n", maxHeadLines) + "\r\n",
 	} {
 		var scan headScanner
 		if _, err := scan.findEnd([]byte(head)); err == nil {
-			t.Errorf("%s: %.40q was taken", name, head)
+			t.Errorf("%s: %.40q was accepted", name, head)
 		}
 	}
 }

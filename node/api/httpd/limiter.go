@@ -215,4 +215,4 @@ func (s *Server) Enter(timeout time.Duration) (remaining time.Duration, err erro
 // Leave ends a request that [Server.Enter] has admitted.
 func (s *Server) Leave() { s.limiter.release() }
 
-var errTooManyRequests = Overloaded("as many requests are under way as this node keeps up with")
+var errTooManyRequests = Overloaded("this node has reached its limit of concurrent requests")

@@ -23,11 +23,11 @@ func TestLimiterBounds(t *testing.T) {
 		next := l.nextLimit(limit, used, lag)
 		switch {
 		case next < l.minLimit || next > l.maxLimit:
-			t.Fatalf("%d is not within %d and %d", next, l.minLimit, l.maxLimit)
+			t.Fatalf("the limit %d is not between %d and %d", next, l.minLimit, l.maxLimit)
 		case lag > maxLag && next > limit, lag <= maxLag && next < limit:
-			t.Fatalf("from %d to %d when timers are %v late", limit, next, lag)
+			t.Fatalf("the limit went from %d to %d at a lag of %v", limit, next, lag)
 		case next > limit && used < limit/2:
-			t.Fatalf("from %d to %d while %d are under way", limit, next, used)
+			t.Fatalf("the limit went from %d to %d with %d requests in flight", limit, next, used)
 		}
 	})
 }
@@ -55,18 +55,18 @@ func TestLimiterFollowsSchedulerLag(t *testing.T) {
 		for range 100 {
 			flood(100 * time.Millisecond)
 			if n := l.currentLimit(); n < 150 || n > 250 {
-				t.Fatalf("%d requests are let in where the machine keeps up with 200", n)
+				t.Fatalf("the limit is %d on a machine that can handle 200 requests", n)
 			}
 		}
 		perRequest = 0
 		flood(3 * time.Second)
 		if n := l.currentLimit(); n != 1024 {
-			t.Errorf("%d requests are let in by a machine that keeps up", n)
+			t.Errorf("the limit is %d on a machine without lag, want the maximum", n)
 		}
 		perRequest = time.Second
 		flood(time.Second)
 		if n := l.currentLimit(); n != minRequests {
-			t.Errorf("%d requests are let in by a machine that others keep busy", n)
+			t.Errorf("the limit is %d on an overloaded machine, want the minimum", n)
 		}
 	})
 }
@@ -112,7 +112,7 @@ func (c *waitQueue) releaseAfter(after time.Duration) {
 func (c *waitQueue) checkOrder(t *testing.T, refused int64, order ...int) {
 	t.Helper()
 	if !slices.Equal(c.order, order) || c.refused.Load() != refused {
-		t.Errorf("%v were let in, not %v, and %d refused, not %d", c.order, order, c.refused.Load(), refused)
+		t.Errorf("admitted %v, want %v; refused %d, want %d", c.order, order, c.refused.Load(), refused)
 	}
 }
 
@@ -136,7 +136,7 @@ func TestLimiterSwitchesToLIFO(t *testing.T) {
 		c.releaseAfter(0)
 		c.checkOrder(t, 2, 0, 1, 2, 6, 5, 7, 8)
 		if c.inFlight() != 0 || c.waiting.Len() != 0 {
-			t.Errorf("%d are under way, %d wait", c.inFlight(), c.waiting.Len())
+			t.Errorf("%d in flight, %d waiting", c.inFlight(), c.waiting.Len())
 		}
 	})
 }
@@ -161,14 +161,14 @@ func TestLimiterCanceledWait(t *testing.T) {
 		l.admitOrEnqueue()
 		done := make(chan struct{})
 		if waited, ok := l.acquire(5*time.Millisecond, done); ok || waited != 5*time.Millisecond {
-			t.Errorf("let in: %v, after %v", ok, waited)
+			t.Errorf("admitted: %v, after %v", ok, waited)
 		}
 		close(done)
 		if waited, ok := l.acquire(maxWait, done); ok || waited != 0 {
-			t.Errorf("let in: %v, after %v", ok, waited)
+			t.Errorf("admitted: %v, after %v", ok, waited)
 		}
 		if l.release(); l.inFlight() != 0 {
-			t.Errorf("%d are under way", l.inFlight())
+			t.Errorf("%d requests are in flight", l.inFlight())
 		}
 	})
 }
@@ -186,7 +186,7 @@ func TestLimiterConcurrentUse(t *testing.T) {
 					continue
 				}
 				if n := inside.Add(1); n > 4 {
-					t.Errorf("%d are under way", n)
+					t.Errorf("%d requests are in flight", n)
 				}
 				runtime.Gosched()
 				inside.Add(-1)
@@ -197,6 +197,6 @@ func TestLimiterConcurrentUse(t *testing.T) {
 	}
 	crowd.Wait()
 	if l.inFlight() != 0 || l.waiting.Len() != 0 || done.Load() == 0 || done.Load()+refused.Load() != 32*200 {
-		t.Errorf("%d are under way, %d wait, %d done, %d refused", l.inFlight(), l.waiting.Len(), done.Load(), refused.Load())
+		t.Errorf("%d in flight, %d waiting, %d done, %d refused", l.inFlight(), l.waiting.Len(), done.Load(), refused.Load())
 	}
 }

@@ -65,7 +65,7 @@ func (l Limits) withDefaults() (Limits, error) {
 		return l, errors.New("api: a limit is negative: use zero for its default")
 	}
 	if least := max(2*l.ValueBytes, coordinator.ObjectBytes); l.HeldBytes < least {
-		return l, fmt.Errorf("api: HeldBytes is %d, too little to answer every request: set it to %d or more", l.HeldBytes, least)
+		return l, fmt.Errorf("api: HeldBytes is %d, too small for the largest requests: set it to %d or more", l.HeldBytes, least)
 	}
 	return l, nil
 }

@@ -43,7 +43,7 @@ func (x *Exchange) reserveMore(n int) error {
 	more := max(0, x.heldBytes+n-unbudgetedBytes) - max(0, x.heldBytes-unbudgetedBytes)
 	if more > 0 && !x.server.memory.acquire(int64(more)) {
 		x.server.metrics.countRefusal("bytes")
-		return Overloaded("the bodies on their way fill the memory set aside for them")
+		return Overloaded("the node has no memory left for request and response bodies")
 	}
 	x.heldBytes += n
 	return nil

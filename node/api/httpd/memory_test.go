@@ -16,7 +16,7 @@ func TestBudgetLowerLimit(t *testing.T) {
 	b := budget{limit: 100}
 	for !b.acquireWithin(10, b.limit/2) || b.used.Load() < 50 {
 		if b.used.Load() > 50 {
-			t.Fatal("they have taken more")
+			t.Fatal("more than half of the budget is in use")
 		}
 	}
 	if b.acquireWithin(10, b.limit/2) || !b.acquire(50) || b.acquire(1) {

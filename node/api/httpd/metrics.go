@@ -54,23 +54,23 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	}
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts(
-			opts("requests_total", "Requests answered.")), []string{"route", "method", "code"}),
+			opts("requests_total", "HTTP requests that received a response.")), []string{"route", "method", "code"}),
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Namespace: namespace, Subsystem: subsystem, Name: "request_seconds",
-			Help: "Time from the first byte of a request to its answer, before that is sent.", Buckets: latencyBounds,
+			Help: "Time from the first byte of a request until its response is ready to be sent.", Buckets: latencyBounds,
 		}, []string{"route", "method"}),
 		received: prometheus.NewCounter(prometheus.CounterOpts(
-			opts("received_bytes_total", "Bytes of the bodies of requests."))),
+			opts("received_bytes_total", "Bytes received in the bodies of requests on keys."))),
 		sent: prometheus.NewCounter(prometheus.CounterOpts(
 			opts("sent_bytes_total", "Bytes sent to clients."))),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts(
-			opts("requests_in_flight", "Requests that are being answered."))),
+			opts("requests_in_flight", "HTTP requests that are being handled."))),
 		connections: prometheus.NewGauge(prometheus.GaugeOpts(
-			opts("connections", "Connections of clients."))),
+			opts("connections", "Open HTTP connections."))),
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts(
 			opts("refused_total", "Requests and connections refused because the node was at a limit.")), []string{"limit"}),
 		handshakesFailed: prometheus.NewCounter(prometheus.CounterOpts(
-			opts("tls_handshakes_failed_total", "Connections that began TLS and did not come to a request."))),
+			opts("tls_handshakes_failed_total", "Connections on which the TLS handshake failed."))),
 	}
 	m.byLabels.Store(&map[responseLabels]responseCounters{})
 	for _, c := range []prometheus.Collector{
@@ -88,7 +88,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 func (*metrics) registerLimit(reg prometheus.Registerer, l *limiter) error {
 	return reg.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: namespace, Subsystem: subsystem, Name: "requests_limit",
-		Help: "Requests on keys that may be under way at once: fewer while the machine does not keep up.",
+		Help: "Current limit on concurrent requests on keys. It falls while the machine is overloaded.",
 	}, func() float64 { return float64(l.currentLimit()) }))
 }
 

@@ -198,7 +198,7 @@ func (r *Route) serveMethod(s *Server, x *Exchange) error {
 	}
 	return &Error{
 		Status: fasthttp.StatusMethodNotAllowed, Code: codeMethod, allow: r.allowedMethods(),
-		Message: "this path is served with " + r.allowedMethods(),
+		Message: "this path does not support the method: use one of " + r.allowedMethods(),
 	}
 }
 
@@ -210,7 +210,9 @@ func (s *Server) forwardsAuthenticatedRoute(target []byte) bool {
 	name, forwarded := bytes.CutPrefix(path, []byte(ForwardPath))
 	_, path, _ = bytes.Cut(name, []byte("/"))
 	path = append([]byte("/"), path...)
-	return forwarded && slices.ContainsFunc(s.routes, func(r *Route) bool { return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort) })
+	return forwarded && slices.ContainsFunc(s.routes, func(r *Route) bool {
+		return r.scope == ScopeAuthenticated && r.matchesPath(path, AdminPort)
+	})
 }
 
 // checkRequest runs the checks that precede the handler: browser protection, authorization, and the absence

@@ -19,7 +19,7 @@ func JSON(b []byte, into any) error {
 		return err
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return errors.New("there is more behind the JSON object")
+		return errors.New("unexpected data after the JSON object")
 	}
 	return nil
 }
@@ -27,10 +27,10 @@ func JSON(b []byte, into any) error {
 // DescribeJSONError rewords an error from [JSON] for the client, without the names of Go types.
 func DescribeJSONError(err error) string {
 	if errors.Is(err, io.EOF) {
-		return "it is empty"
+		return "the body is empty"
 	}
 	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
-		what := "it"
+		what := "the body"
 		if e.Field != "" {
 			what = strconv.Quote(e.Field)
 		}

@@ -42,7 +42,7 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 		case i < 0:
 			return into, badRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
 		case seen&(1<<i) != 0 && !isRepeatable(name):
-			return into, badRequest(fmt.Sprintf("parameter %s is given twice", name))
+			return into, badRequest(fmt.Sprintf("parameter %s is given twice: send it only once", name))
 		}
 		seen |= 1 << i
 		if err := known[i].Set(&into, value); err != nil {
@@ -67,13 +67,13 @@ func indexParam[T any](known []Param[T], name string) int {
 
 func listParams[T any](known []Param[T]) string {
 	if len(known) == 0 {
-		return "there are none here"
+		return "this route accepts no parameters"
 	}
 	names := make([]string, len(known))
 	for i, p := range known {
 		names[i] = p.Name
 	}
-	return "known here are " + strings.Join(names, ", ")
+	return "this route accepts " + strings.Join(names, ", ")
 }
 
 // Bool parses exactly "true" or "false".

@@ -11,7 +11,7 @@ import (
 // Target splits a raw request target into path and query. It neither decodes nor normalizes them.
 func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {
-		return nil, nil, badRequest("the request target holds a '#': percent-encode it as %23")
+		return nil, nil, badRequest("the request target contains a '#': percent-encode it as %23")
 	}
 	path, query, _ = bytes.Cut(raw, []byte("?"))
 	return path, query, nil
@@ -23,7 +23,7 @@ func Target(raw []byte) (path, query []byte, err error) {
 func Key(path []byte) (kv.Key, error) {
 	rawBucket, rawName, found := strings.Cut(string(path), "/")
 	if !found {
-		return kv.Key{}, badRequest("the path names no key: it ends in {bucket}/{key}")
+		return kv.Key{}, badRequest("missing key: the path must end in /{bucket}/{key}")
 	}
 	bucket, err := Unescape(rawBucket)
 	if err != nil {
@@ -58,7 +58,7 @@ func Unescape(s string) (string, error) {
 		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
 		if high < 0 || low < 0 {
 			return "", badRequest(fmt.Sprintf(
-				"bad percent-encoding %q: '%%' is followed by two hexadecimal digits, and a '%%' itself is written %%25",
+				"bad percent-encoding %q: follow '%%' with two hexadecimal digits, and write a literal '%%' as %%25",
 				s[i:min(i+3, len(s))]))
 		}
 		out.WriteByte(byte(high<<4 | low))

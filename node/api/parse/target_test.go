@@ -36,8 +36,8 @@ func TestParseKey(t *testing.T) {
 
 func TestParseKeyRefuses(t *testing.T) {
 	for _, c := range []struct{ path, message string }{
-		{"", "names no key"},
-		{"b", "names no key"},
+		{"", "missing key"},
+		{"b", "missing key"},
 		{"b/", "the key is empty"},
 		{"/k", "a bucket has 1 to 128"},
 		{"../k", "not allowed"},

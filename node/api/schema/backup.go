@@ -93,7 +93,7 @@ func ParseWants(v string) ([]backup.Want, error) {
 			bits, err = hex.DecodeString(leaves)
 		}
 		if err != nil || len(bits) != merkle.Leaves/8 {
-			return nil, fmt.Errorf("%.100q: use numbers of partitions, as 3,17, each with its leaves or without, as 3:ff00 and so on", part)
+			return nil, fmt.Errorf("%.100q: use partition numbers such as 3,17, each optionally followed by : and a hex bitmap of leaves", part)
 		}
 		w := backup.Want{Partition: int(partition)}
 		if pinned {
