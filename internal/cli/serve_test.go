@@ -221,6 +221,7 @@ func TestServeRefuses(t *testing.T) {
 		{"a config in a config", []string{file("config = \"x\"\n")}, `unknown key "config"`},
 		{"a hidden key", []string{file("exit-with-stdin = true\n")}, `unknown key "exit-with-stdin"`},
 		{"invalid TOML", []string{file("zone = \"a\"\nname: n1\n")}, "node.toml: line 2, column 5"},
+		{"a comment in Latin-1", []string{file("# caf\xe9\nnames = 1\n")}, `unknown key "names"`},
 		{"a byte order mark", []string{file("\ufeffnames = 1\r\n")}, `unknown key "names"`},
 		{"CR line endings", []string{file("# mine\rnames = 1\r")}, `unknown key "names"`},
 		{"UTF-16", []string{file("n\x00a\x00m\x00e\x00")}, "save it as UTF-8"},

@@ -109,8 +109,10 @@ func describeInvisibleCharacter(text []byte) string {
 // readKeys parses a configuration file. It rejects any key that is not a flag, so that a misspelled key does
 // not silently leave the default in effect.
 func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
+	// TOML allows neither, but editors add a byte order mark, or save comments in a legacy encoding.
+	text = bytes.ToValidUTF8(bytes.TrimPrefix(text, []byte("\uFEFF")), []byte("\uFFFD"))
 	var values map[string]any
-	if err := toml.Unmarshal(bytes.TrimPrefix(text, []byte("\uFEFF")), &values); err != nil { // some editors write a byte order mark
+	if err := toml.Unmarshal(text, &values); err != nil {
 		if syntax, ok := errors.AsType[*toml.DecodeError](err); ok {
 			line, column := syntax.Position()
 			err = fmt.Errorf("line %d, column %d: %w", line, column, err)
