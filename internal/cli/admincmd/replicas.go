@@ -327,7 +327,7 @@ func (d *replicaDump) readPartition(p int, fn func(schema.RecordDigest)) error {
 	case d.err != nil:
 		return d.wrapError(d.err)
 	case d.next.Partition < p:
-		return d.wrapError(fmt.Errorf("partition %d is out of order: use the starling binary of the node's release", d.next.Partition))
+		return d.wrapError(fmt.Errorf("partition %d is out of order: run this command with the node's release", d.next.Partition))
 	}
 	return nil
 }

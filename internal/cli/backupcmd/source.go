@@ -236,7 +236,7 @@ func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []
 		return nil, err
 	}
 	if got.Hashes != merkle.HashVersion || len(got.Partitions) != len(batch) {
-		return nil, errors.New("the node runs an incompatible release: use the starling binary of that release")
+		return nil, errors.New("the node runs an incompatible release: run this command with that release")
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

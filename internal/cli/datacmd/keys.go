@@ -97,8 +97,6 @@ func (*PutCmd) Help() string {
 the values that it finds, including siblings (values from concurrent writes). The new value
 has only the metadata and the TTL that you give.
 
---r and --w take a number, one, quorum, all, each_quorum or local_quorum.
-
 Examples:
   starling put carts/ann milk
   echo milk | starling put carts/ann - --w all

@@ -120,6 +120,7 @@ Each setting is available as a flag (--default-n=3), an environment variable
 variables, and both override the file.
 
 The read and write quorums take a number, one, quorum, all, each_quorum or local_quorum.
+
 The Redis port has 16 databases by default, which use the buckets redis-0~slot to redis-7~slot
 and redis-8~one to redis-15~one.
 
