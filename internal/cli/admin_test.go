@@ -98,7 +98,7 @@ func TestNoAdminPortReachable(t *testing.T) {
 		if r.code == 0 || !strings.Contains(r.err, "unreachable from here: run this on a node's machine") {
 			t.Errorf("%v: %+v", args, r)
 		}
-		if progress := strings.Contains(r.out, "n1    alive"); progress != (len(args) == 1) {
+		if hasTable := strings.Contains(r.out, "n1    alive"); hasTable != (len(args) == 1) {
 			t.Errorf("%v: %+v", args, r)
 		}
 	}

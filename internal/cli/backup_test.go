@@ -26,6 +26,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
@@ -260,11 +261,14 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 		"tombstones collected": {ReapEvery: 200 * time.Millisecond, Reap: reap.Rules{After: time.Second, IDMemory: time.Second}},
 	} {
 		t.Run(name, func(t *testing.T) {
+			if repairs.ReapEvery != 0 && !trials.All() {
+				t.Skip("waiting for tombstone garbage collection is slow: set TRIALS=all")
+			}
 			c := startBackupCluster(t, repairs)
 			keys := c.fill()
 			c.run("backup", "create", c.repository)
 			collected, least := repairs.ReapEvery != 0, len(keys)
-			if !collected { // batching is the same in both cases, and collecting this many tombstones is slow
+			if !collected && trials.All() { // batching is the same in both cases, and collecting this many tombstones is slow
 				c.fillPastLimits()
 				least = plainKeys + backup.BatchRecords
 			}

@@ -153,14 +153,14 @@ func TestQuarantineDiscard(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	all := []string{quarantinedJSON("k", "maybe_deleted", 1), quarantinedJSON("other", "maybe_deleted", 2)}
 	f.quarantined = map[string][]string{"n1": slices.Clone(all)}
-	ask := func(response string, args ...string) result {
-		w := &base.Env{Stdin: strings.NewReader(response), IsTerminal: true}
+	ask := func(answer string, args ...string) result {
+		w := &base.Env{Stdin: strings.NewReader(answer), IsTerminal: true}
 		return starlingIn(t.Context(), w, append([]string{"quarantine", "discard"}, args...)...)
 	}
-	for _, response := range []string{"", "\n", "no\n", "yours\n"} {
-		r := ask(response, "--all")
+	for _, answer := range []string{"", "\n", "no\n", "yours\n"} {
+		r := ask(answer, "--all")
 		if r.code != base.ExitFailure || !strings.Contains(r.err, "Permanently discard 2 records? [y/N] starling: nothing was discarded") {
-			t.Errorf("%q: %+v", response, r)
+			t.Errorf("%q: %+v", answer, r)
 		}
 	}
 	if !slices.Equal(f.quarantined["n1"], all) {

@@ -70,13 +70,13 @@ func get(k *scenarioRun) (any, error) {
 	if k.lastContext = client.ContextOf(err); err == nil {
 		k.lastContext, k.lastETag = o.Context, o.ETag
 	}
-	reported := make([]string, len(o.Siblings))
+	siblings := make([]string, len(o.Siblings))
 	for i, s := range o.Siblings {
-		reported[i] = fmt.Sprintf("%s %s %s %v %s, modified %v, expires %v", s.Data, s.ContentType, slices.Sorted(maps.Keys(s.Meta)),
+		siblings[i] = fmt.Sprintf("%s %s %s %v %s, modified %v, expires %v", s.Data, s.ContentType, slices.Sorted(maps.Keys(s.Meta)),
 			s.Meta["author"], s.Checksum, time.Since(s.Modified) < time.Minute, !s.Expires.IsZero())
 	}
-	slices.Sort(reported) // siblings have no order
-	return reported, err
+	slices.Sort(siblings) // siblings have no order
+	return siblings, err
 }
 
 func head(k *scenarioRun) (any, error) {
@@ -209,16 +209,16 @@ var valueScenarios = []scenario{
 func runScenario(t *testing.T, c *client.Client, s scenario) []string {
 	t.Helper()
 	k := &scenarioRun{t: t, client: c, key: kv.Key{Bucket: "stories", Name: s.name}, id: kv.NewWriteID(time.Now(), func() uint64 { return 7 })}
-	reported := make([]string, 0, len(s.steps))
+	lines := make([]string, 0, len(s.steps))
 	for _, send := range s.steps {
 		what, err := send(k)
 		line := fmt.Sprint(what)
 		if e, ok := errors.AsType[*client.Error](err); ok {
 			line = fmt.Sprintf("%s: %s, outcome %q, context %v", e.Op, client.CodeOf(err), e.Outcome, client.ContextOf(err) != "")
 		}
-		reported = append(reported, line)
+		lines = append(lines, line)
 	}
-	return reported
+	return lines
 }
 
 func increment(by int64) step {

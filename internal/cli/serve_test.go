@@ -348,7 +348,7 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	if err := manager.SetReadDeadline(time.Now().Add(30 * time.Second)); err != nil {
 		t.Fatal(err)
 	}
-	received := func() string {
+	readState := func() string {
 		text := make([]byte, 100)
 		n, err := manager.Read(text)
 		if err != nil {
@@ -361,14 +361,14 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	var asked sync.WaitGroup
 	serveScripted(t, nil, func(n *scriptedNode, cancel func()) {
 		asked.Go(func() {
-			states = append(states, received())
+			states = append(states, readState())
 			close(n.ready)
-			states = append(states, received(), received())
+			states = append(states, readState(), readState())
 			cancel()
 		})
 	})
 	asked.Wait()
-	if got, want := strings.Join(append(states, received()), ", "), "STATUS=synced: catching up, STATUS=, READY=1, STOPPING=1"; got != want {
+	if got, want := strings.Join(append(states, readState()), ", "), "STATUS=synced: catching up, STATUS=, READY=1, STOPPING=1"; got != want {
 		t.Errorf("sent %q, want %q", got, want)
 	}
 }

@@ -51,8 +51,8 @@ type confirmFunc func(*base.Env, rebalance.Plan) bool
 func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
 	names := strings.Join(p.Nodes, " ")
 	base.Printf(env.Stderr, "Type %s to continue: ", names)
-	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
-	return strings.Join(strings.Fields(response), " ") == names
+	answer, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
+	return strings.Join(strings.Fields(answer), " ") == names
 }
 
 // ChangeTimeout exceeds the time that a node allows itself to plan or start a topology change.
@@ -254,13 +254,13 @@ func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan
 // change waits for whenever that list changes.
 func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint64) error {
 	var reported string
-	received := time.Now()
+	lastResponse := time.Now()
 	for {
 		cluster, err := fetchClusterFromAny(ctx, urls)
 		switch {
 		case err == nil:
-			received = time.Now()
-		case time.Since(received) > maxChangeSilence:
+			lastResponse = time.Now()
+		case time.Since(lastResponse) > maxChangeSilence:
 			return err
 		}
 		if err == nil && cluster.Layout != nil {

@@ -11,14 +11,14 @@ import (
 )
 
 func TestWhatIfTable(t *testing.T) {
-	none, batch := whatif.Share{High: 0.00254}, whatif.Share{Ratio: 0.00294, Low: 0.0012, High: 0.0071}
+	none, some := whatif.Share{High: 0.00254}, whatif.Share{Ratio: 0.00294, Low: 0.0012, High: 0.0071}
 	got := schema.WhatIf{
 		Period: whatif.LastHour, Silent: map[string]string{"n3": "it does not answer"},
 		Report: whatif.Report{
 			Since:   time.Date(2026, 3, 1, 11, 10, 0, 0, time.UTC),
 			Traffic: whatif.Traffic{Bucket: "carts", Reads: 118300, Surveyed: 1183, Writes: 100, Timed: 1},
 			ByR: []whatif.Option{
-				{N: 3, Count: 1, Missed: &batch, MissedAway: &none, Oldest: 0.143, P50: 0.00091, P99: 0.004, Failed: none},
+				{N: 3, Count: 1, Missed: &some, MissedAway: &none, Oldest: 0.143, P50: 0.00091, P99: 0.004, Failed: none},
 				{N: 3, Count: 2, Now: true, Missed: &none, MissedAway: &none, P50: 0.0016, P99: 0.011, Failed: none},
 				{N: 2, Count: 1, Failed: none},
 			},

@@ -273,8 +273,8 @@ func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range wants {
-		if reported := s.mergedBy[w.Partition]; reported != o.Name {
-			return fmt.Errorf("%w: %s has merged partition %d but has stopped responding", repository.ErrAgain, reported, w.Partition)
+		if merger := s.mergedBy[w.Partition]; merger != o.Name {
+			return fmt.Errorf("%w: %s has merged partition %d but has stopped responding", repository.ErrAgain, merger, w.Partition)
 		}
 	}
 	return nil

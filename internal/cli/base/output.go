@@ -110,8 +110,8 @@ func CompareNames(a, b string) int {
 // Confirm asks the user a yes-or-no question, and reports whether the answer was yes.
 func Confirm(env *Env, question string) bool {
 	Printf(env.Stderr, "%s [y/N] ", question)
-	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
-	switch strings.ToLower(strings.TrimSpace(response)) {
+	answer, _ := bufio.NewReader(env.Stdin).ReadString('\n') // a failed read counts as a no
+	switch strings.ToLower(strings.TrimSpace(answer)) {
 	case "y", "yes":
 		return true
 	}

@@ -35,8 +35,8 @@ func CallJSON(ctx context.Context, method, target string, into any) error {
 }
 
 // CallJSONWithin is like [CallJSON], but with the given timeout.
-func CallJSONWithin(ctx context.Context, limit time.Duration, method, target string, into any) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, TimeoutError(limit))
+func CallJSONWithin(ctx context.Context, timeout time.Duration, method, target string, into any) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, TimeoutError(timeout))
 	defer cancel()
 	body, err := Open(ctx, method, target)
 	if err != nil {
@@ -119,10 +119,10 @@ func OpenStream(ctx context.Context, target string) (io.ReadCloser, error) {
 }
 
 // OpenStreamWithin is like [OpenStream], but with the given idle timeout.
-func OpenStreamWithin(ctx context.Context, limit time.Duration, target string) (io.ReadCloser, error) {
+func OpenStreamWithin(ctx context.Context, idleTimeout time.Duration, target string) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	s := &streamBody{ctx: ctx, cancel: cancel, idleTimeout: limit, target: target}
-	timer := time.AfterFunc(limit, func() { cancel(TimeoutError(limit)) })
+	s := &streamBody{ctx: ctx, cancel: cancel, idleTimeout: idleTimeout, target: target}
+	timer := time.AfterFunc(idleTimeout, func() { cancel(TimeoutError(idleTimeout)) })
 	defer timer.Stop()
 	body, err := Open(ctx, http.MethodGet, target)
 	if err != nil {

@@ -166,9 +166,9 @@ func manageThreads(getenv func(string) string) (compacting func() (ended func())
 func setThreads(compacting bool) {
 	runtime.SetDefaultGOMAXPROCS()
 	proposed := runtime.GOMAXPROCS(0)
-	want, limit := threadCounts(proposed, runtime.NumCPU())
+	want, duringCompaction := threadCounts(proposed, runtime.NumCPU())
 	if compacting {
-		want = limit
+		want = duringCompaction
 	}
 	if want != proposed {
 		runtime.GOMAXPROCS(want)

@@ -46,9 +46,9 @@ func TestMemory(t *testing.T) {
 }
 
 func TestThreads(t *testing.T) {
-	for _, tt := range []struct{ proposed, processors, usual, limit int }{{1, 1, 2, 2}, {2, 2, 2, 4}, {16, 16, 16, 32}, {2, 16, 2, 2}} {
-		if usual, limit := threadCounts(tt.proposed, tt.processors); usual != tt.usual || limit != tt.limit {
-			t.Errorf("%+v: %d and %d", tt, usual, limit)
+	for _, tt := range []struct{ proposed, processors, usual, compacting int }{{1, 1, 2, 2}, {2, 2, 2, 4}, {16, 16, 16, 32}, {2, 16, 2, 2}} {
+		if usual, compacting := threadCounts(tt.proposed, tt.processors); usual != tt.usual || compacting != tt.compacting {
+			t.Errorf("%+v: %d and %d", tt, usual, compacting)
 		}
 	}
 }
