@@ -30,20 +30,20 @@ type Calls[From, T any] struct {
 }
 
 // NewCalls returns an empty set with room for the results of most calls.
-func NewCalls[From, T any](c *Pool, most int) *Calls[From, T] {
-	return &Calls[From, T]{Pool: c, Results: make(chan Outcome[From, T], most)}
+func NewCalls[From, T any](p *Pool, capacity int) *Calls[From, T] {
+	return &Calls[From, T]{Pool: p, Results: make(chan Outcome[From, T], capacity)}
 }
 
 // Expect counts an asynchronous call, and returns the callback that delivers its result.
-func (a *Calls[From, T]) Expect(from From) func(T, error) {
-	a.Open++
-	return func(got T, err error) { a.Results <- Outcome[From, T]{from, got, err} }
+func (c *Calls[From, T]) Expect(from From) func(T, error) {
+	c.Open++
+	return func(got T, err error) { c.Results <- Outcome[From, T]{from, got, err} }
 }
 
 // Go runs a blocking call in a new goroutine. After Close, the call fails without running.
-func (a *Calls[From, T]) Go(from From, call func() (T, error)) {
-	done := a.Expect(from)
-	if !a.Spawn(func() { done(call()) }) {
+func (c *Calls[From, T]) Go(from From, call func() (T, error)) {
+	done := c.Expect(from)
+	if !c.Spawn(func() { done(call()) }) {
 		var none T
 		done(none, message.MarkNotRun(ErrClosed))
 	}
@@ -51,20 +51,20 @@ func (a *Calls[From, T]) Go(from From, call func() (T, error)) {
 
 // Await starts an asynchronous call and waits for its result.
 func Await[T any](call func(done func(T, error))) (T, error) {
-	answer := make(chan Outcome[struct{}, T], 1)
-	call(func(got T, err error) { answer <- Outcome[struct{}, T]{Value: got, Err: err} })
-	a := <-answer
+	result := make(chan Outcome[struct{}, T], 1)
+	call(func(got T, err error) { result <- Outcome[struct{}, T]{Value: got, Err: err} })
+	a := <-result
 	return a.Value, a.Err
 }
 
 // SpawnOrRun runs do in a goroutine that all tracks. After Close, it runs do in the calling goroutine.
-func (c *Pool) SpawnOrRun(all *sync.WaitGroup, do func()) {
-	all.Add(1)
+func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
+	wg.Add(1)
 	counted := func() {
-		defer all.Done()
+		defer wg.Done()
 		do()
 	}
-	if !c.Spawn(counted) {
+	if !p.Spawn(counted) {
 		counted()
 	}
 }
@@ -72,24 +72,24 @@ func (c *Pool) SpawnOrRun(all *sync.WaitGroup, do func()) {
 // AwaitTally counts the results of calls until t is reached, all calls have ended, or ctx ends. If t is lost, it waits
 // briefly for the remaining calls, so that an error can name every node that failed. It returns an error only if a node
 // knows newer layouts.
-func AwaitTally(ctx context.Context, p quorum.Plan, a *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
+func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
-	for state := t.Progress(); state != quorum.Reached && a.Open > 0; state = t.Progress() {
+	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
 		if state == quorum.Lost && late == nil {
 			late = time.After(ReplicaDelay(ctx))
 		}
 		select {
-		case answer := <-a.Results:
-			a.Open--
-			if stale := message.NewerView(p, answer.Err); stale != nil {
+		case result := <-c.Results:
+			c.Open--
+			if stale := message.NewerView(pl, result.Err); stale != nil {
 				return stale
 			}
-			t.Record(answer.From, answer.Err)
+			t.Record(result.From, result.Err)
 		case <-late:
 			t.MarkSilent(asked)
 			return nil
 		case <-ctx.Done():
-			if len(a.Results) == 0 { // results that arrived in time still count
+			if len(c.Results) == 0 { // results that arrived in time still count
 				t.MarkSilent(asked)
 				return nil
 			}
@@ -99,17 +99,17 @@ func AwaitTally(ctx context.Context, p quorum.Plan, a *Calls[kv.NodeID, struct{}
 }
 
 // Call is [CallAsync] for a blocking call.
-func Call[R any](p quorum.Plan, call func(message.Fence) (R, error)) (R, error) {
+func Call[R any](pl quorum.Plan, call func(message.Fence) (R, error)) (R, error) {
 	return Await(func(done func(R, error)) {
-		CallAsync(p, func(f message.Fence, done func(R, error)) { done(call(f)) }, done)
+		CallAsync(pl, func(f message.Fence, done func(R, error)) { done(call(f)) }, done)
 	})
 }
 
 // CallAsync makes a call with the digest of the plan's view. If the node lacks part of that view, it repeats the call
 // with the whole view.
-func CallAsync[R any](p quorum.Plan, call func(message.Fence, func(R, error)), done func(R, error)) {
-	call(message.FenceOf(p), func(got R, err error) {
-		if full, again := message.FullFence(p, err); again {
+func CallAsync[R any](pl quorum.Plan, call func(message.Fence, func(R, error)), done func(R, error)) {
+	call(message.FenceOf(pl), func(got R, err error) {
+		if full, again := message.FullFence(pl, err); again {
 			call(full, done)
 			return
 		}
@@ -118,22 +118,22 @@ func CallAsync[R any](p quorum.Plan, call func(message.Fence, func(R, error)), d
 }
 
 // StoreRecord stores a record on one replica. value returns the external values that the replica turns out to lack.
-func (c *Pool) StoreRecord(
+func (p *Pool) StoreRecord(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, value func(vclock.Dot) ([]byte, error),
 ) error {
 	req.Fence = message.FenceOf(pl)
-	return c.RepairStore(ctx, pl, to, req, c.StoreOnce(ctx, to, req), value)
+	return p.RetryStore(ctx, pl, to, req, p.StoreOnce(ctx, to, req), value)
 }
 
-// RepairStore continues a store call that has ended with err. It sends the record again with what the replica lacked:
+// RetryStore continues a store call that has ended with err. It sends the record again with what the replica lacked:
 // first the view, and then external values.
-func (c *Pool) RepairStore(
+func (p *Pool) RetryStore(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error, value func(vclock.Dot) ([]byte, error),
 ) error {
 	if full, again := message.FullFence(pl, err); again {
 		retry := req
 		retry.Fence = full
-		err = c.StoreOnce(ctx, to, retry)
+		err = p.StoreOnce(ctx, to, retry)
 	}
 	missing, ok := errors.AsType[*message.MissingBlobsError](err)
 	if !ok {
@@ -149,15 +149,15 @@ func (c *Pool) RepairStore(
 	}
 	_, err = Call(pl, func(f message.Fence) (struct{}, error) {
 		req.Fence = f
-		return struct{}{}, c.StoreOnce(ctx, to, req)
+		return struct{}{}, p.StoreOnce(ctx, to, req)
 	})
 	return err
 }
 
 // StoreOnce makes one store call and waits for it.
-func (c *Pool) StoreOnce(ctx context.Context, to kv.NodeID, req message.StoreRequest) error {
+func (p *Pool) StoreOnce(ctx context.Context, to kv.NodeID, req message.StoreRequest) error {
 	done := make(chan error, 1)
-	c.Replicas.Store(ctx, to, req, func(err error) { done <- err })
+	p.Replicas.Store(ctx, to, req, func(err error) { done <- err })
 	select {
 	case err := <-done:
 		return err

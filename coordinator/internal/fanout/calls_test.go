@@ -16,7 +16,7 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 // send tells a node that is behind what it lacks, once; one that knows more is
 // for the request to learn from.
-func TestSend(t *testing.T) {
+func TestCallResendsView(t *testing.T) {
 	old := coordtest.Layout(t, 1, nil, coordtest.Member(0))
 	behind, mine := coordtest.View(t, old), coordtest.View(t, old, coordtest.Layout(t, 2, old, coordtest.Member(0), coordtest.Member(1)))
 	p, err := quorum.NewPlan(mine, key, 1)

@@ -18,15 +18,15 @@ const (
 	// own percentile up.
 	HedgeFloor = time.Millisecond
 	HedgeCap   = 25 * time.Millisecond
-	// firstGuess is the latency estimate for a node that has never replied.
-	firstGuess = 2 * time.Millisecond
-	// leastEstimate and mostEstimate bound an estimate. A node that is even slower is avoided just the same, and the
+	// initialEstimate is the latency estimate for a node that has never replied.
+	initialEstimate = 2 * time.Millisecond
+	// minEstimate and maxEstimate bound an estimate. A node that is even slower is avoided just the same, and the
 	// bound lets it recover sooner.
-	leastEstimate = 10 * time.Microsecond
-	mostEstimate  = 4 * HedgeCap
-	// forgetting is the fraction by which a node's estimate shrinks whenever a read prefers faster nodes, so that reads
+	minEstimate = 10 * time.Microsecond
+	maxEstimate = 4 * HedgeCap
+	// skipDecay is the fraction by which a node's estimate shrinks whenever a read prefers faster nodes, so that reads
 	// eventually try it again.
-	forgetting = 1.0 / 1024
+	skipDecay = 1.0 / 1024
 	// avoidThreshold is the number of late calls at which reads avoid a node if they can. The number decays by
 	// 1/lateMemory with every call that is in time. So a node is avoided after about that many late calls in a row, or
 	// if one call in ten is late for long. A healthy node stays near lateMemory / 50.
@@ -35,18 +35,18 @@ const (
 	// ProbeEvery is how many reads skip an avoided node between two probes. The node is trusted again after Probation
 	// probes in a row that took at most grace times the estimate of the nodes used instead. It then starts with parole
 	// late calls. A node that loses one call in ten passes about once in 1500 probes.
-	ProbeEvery = 32
-	Probation  = 48
-	parole     = 2.5
-	grace      = 2.0
+	ProbeEvery         = 32
+	Probation          = 48
+	lateAfterProbation = 2.5
+	probeTolerance     = 2.0
 	// remoteZoneFactor is how much faster a node in another zone must seem before it is preferred to one in this zone.
 	remoteZoneFactor = 2.0
 )
 
 // Latencies estimates how fast each replica replies to reads. It is safe for concurrent use.
 type Latencies struct {
-	mu  sync.Mutex
-	per map[kv.NodeID]*estimate
+	mu     sync.Mutex
+	byNode map[kv.NodeID]*estimate
 }
 
 // estimate follows the 98th percentile of a stream: each sample above moves it
@@ -54,84 +54,84 @@ type Latencies struct {
 // itself (the stochastic approximation of Robbins and Monro, 1951; as "frugal
 // streaming" in Ma, Muthukrishnan and Sandler, 2013).
 type estimate struct {
-	p98   float64
-	heard bool
-	late  float64 // the decaying number of late calls
+	p98        float64
+	hasReplied bool
+	late       float64 // the decaying number of late calls
 
-	avoided bool
-	passed  int           // reads since it was last probed
-	limit   time.Duration // the time within which a probe must return
-	good    int           // consecutive probes that did
-	worst   time.Duration // the slowest of those
+	avoided      bool
+	skips        int           // reads since it was last probed
+	probeLimit   time.Duration // the time within which a probe must return
+	goodProbes   int           // consecutive probes that did
+	slowestProbe time.Duration // the slowest of those
 }
 
-const step = 1.0 / 16
+const estimateStep = 1.0 / 16
 
 // addSample records a call that got its reply after d, or had none by then. The first reply sets the order of
 // magnitude.
-func (e *estimate) addSample(d time.Duration, answered bool) {
-	if answered && !e.heard {
-		e.heard, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(mostEstimate))
+func (e *estimate) addSample(d time.Duration, replied bool) {
+	if replied && !e.hasReplied {
+		e.hasReplied, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(maxEstimate))
 	}
-	late := !answered || float64(d) > e.p98
+	late := !replied || float64(d) > e.p98
 	if late {
-		e.p98 = min(e.p98+e.p98*step*0.98, float64(mostEstimate))
+		e.p98 = min(e.p98+e.p98*estimateStep*0.98, float64(maxEstimate))
 	} else {
-		e.p98 = max(e.p98-e.p98*step*0.02, float64(leastEstimate))
+		e.p98 = max(e.p98-e.p98*estimateStep*0.02, float64(minEstimate))
 	}
 	switch {
 	case e.avoided:
-		e.addProbe(d, answered)
+		e.addProbe(d, replied)
 	case late:
 		e.late++
 		e.avoided = e.late > avoidThreshold
-		e.passed, e.good, e.worst = 0, 0, 0
+		e.skips, e.goodProbes, e.slowestProbe = 0, 0, 0
 	default:
 		e.late -= e.late / lateMemory
 	}
 }
 
 // addProbe records a call to an avoided node.
-func (e *estimate) addProbe(d time.Duration, answered bool) {
-	if !answered || d > e.limit {
-		e.good, e.worst = 0, 0
+func (e *estimate) addProbe(d time.Duration, replied bool) {
+	if !replied || d > e.probeLimit {
+		e.goodProbes, e.slowestProbe = 0, 0
 		return
 	}
-	e.good++
-	e.worst = max(e.worst, d)
-	if e.good == Probation {
-		e.p98 = min(e.p98, float64(max(e.worst, leastEstimate)))
-		e.avoided, e.late = false, parole
+	e.goodProbes++
+	e.slowestProbe = max(e.slowestProbe, d)
+	if e.goodProbes == Probation {
+		e.p98 = min(e.p98, float64(max(e.slowestProbe, minEstimate)))
+		e.avoided, e.late = false, lateAfterProbation
 	}
 }
 
-// passOver records that a read has preferred other nodes, the slowest of which has the given estimate. It reports
+// noteSkipped records that a read has preferred other nodes, the slowest of which has the given estimate. It reports
 // whether the node should be probed. A node that is skipped only because of its zone keeps its estimate.
-func (e *estimate) passOver(slowest float64, class int) bool {
+func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
-			e.p98 *= 1 - forgetting
+			e.p98 *= 1 - skipDecay
 		}
 		return false
 	}
-	e.limit = max(time.Duration(grace*slowest), HedgeFloor)
-	e.passed++
-	if e.passed < ProbeEvery {
+	e.probeLimit = max(time.Duration(probeTolerance*slowest), HedgeFloor)
+	e.skips++
+	if e.skips < ProbeEvery {
 		return false
 	}
-	e.passed = 0
+	e.skips = 0
 	return true
 }
 
-func newLatencies() *Latencies { return &Latencies{per: make(map[kv.NodeID]*estimate)} }
+func newLatencies() *Latencies { return &Latencies{byNode: make(map[kv.NodeID]*estimate)} }
 
 // Observe records that the node id replied after d, or had not replied by then. A call without a reply counts only if d
 // exceeds the node's estimate or reaches [HedgeCap].
-func (l *Latencies) Observe(id kv.NodeID, d time.Duration, answered bool) {
+func (l *Latencies) Observe(id kv.NodeID, d time.Duration, replied bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if e := l.estimateOf(id); answered || float64(d) > e.p98 || d >= HedgeCap {
-		e.addSample(d, answered)
+	if e := l.estimateOf(id); replied || float64(d) > e.p98 || d >= HedgeCap {
+		e.addSample(d, replied)
 	}
 }
 
@@ -139,8 +139,8 @@ func (l *Latencies) Observe(id kv.NodeID, d time.Duration, answered bool) {
 func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all := make(map[kv.NodeID]time.Duration, len(l.per))
-	for id, e := range l.per {
+	all := make(map[kv.NodeID]time.Duration, len(l.byNode))
+	for id, e := range l.byNode {
 		all[id] = time.Duration(e.p98)
 	}
 	return all
@@ -198,7 +198,7 @@ func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) in
 		}
 	}
 	for _, id := range others {
-		if c := class(id); c < classNew && l.estimateOf(id).passOver(slowest, c) {
+		if c := class(id); c < classNew && l.estimateOf(id).noteSkipped(slowest, c) {
 			probe = id
 		}
 	}
@@ -206,10 +206,10 @@ func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) in
 }
 
 func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
-	e, ok := l.per[id]
+	e, ok := l.byNode[id]
 	if !ok {
-		e = &estimate{p98: float64(firstGuess)}
-		l.per[id] = e
+		e = &estimate{p98: float64(initialEstimate)}
+		l.byNode[id] = e
 	}
 	return e
 }
@@ -254,9 +254,9 @@ func (b *Budget) Spend(hedges int) bool {
 	}
 }
 
-// zones records, for one view, which members are new or in another zone than this node. Members without a zone count as
+// nodeClasses records, for one view, which members are new or in another zone than this node. Members without a zone count as
 // one zone.
-type zones struct {
+type nodeClasses struct {
 	view  uint64 // its digest
 	class map[kv.NodeID]int
 }
@@ -265,16 +265,16 @@ type zones struct {
 type Locality struct {
 	*Pool
 
-	zones *zones
+	classes *nodeClasses
 }
 
 // Locality returns the classification of nodes under a view.
-func (c *Pool) Locality(v ring.View) Locality {
-	if z := c.zones.Load(); z != nil && z.view == v.Digest() {
-		return Locality{c, z}
+func (p *Pool) Locality(v ring.View) Locality {
+	if z := p.classes.Load(); z != nil && z.view == v.Digest() {
+		return Locality{p, z}
 	}
-	z := &zones{view: v.Digest(), class: make(map[kv.NodeID]int)}
-	self, _ := v.Member(c.Self)
+	z := &nodeClasses{view: v.Digest(), class: make(map[kv.NodeID]int)}
+	self, _ := v.Member(p.Self)
 	oldest := v.Active()[len(v.Active())-1]
 	for _, m := range v.Members() {
 		if m.Zone != self.Zone {
@@ -284,36 +284,36 @@ func (c *Pool) Locality(v ring.View) Locality {
 			z.class[m.ID] = classNew
 		}
 	}
-	c.zones.Store(z)
-	return Locality{c, z}
+	p.classes.Store(z)
+	return Locality{p, z}
 }
 
 // Class returns the class of a node, for [Latencies.Sort].
-func (p Locality) Class(id kv.NodeID) int {
+func (l Locality) Class(id kv.NodeID) int {
 	switch {
-	case id == p.Self:
+	case id == l.Self:
 		return classSelf
-	case !p.Cluster.Alive(id):
+	case !l.Cluster.Alive(id):
 		return classDead
 	}
-	return cmp.Or(p.zones.class[id], classNear)
+	return cmp.Or(l.classes.class[id], classNear)
 }
 
 // ReadOrder returns the replicas in the order in which a read tries them: this node, and then the fastest, preferring
 // this node's zone. Replicas that seem dead come last.
-func (c *Pool) ReadOrder(p quorum.Plan, here Locality) []kv.NodeID {
-	owners := slices.DeleteFunc(p.Owners(max(p.N, p.MaxN)), p.IsDown)
-	c.Latencies.Sort(owners, here.Class)
+func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
+	owners := slices.DeleteFunc(pl.Owners(max(pl.N, pl.MaxN)), pl.IsDown)
+	p.Latencies.Sort(owners, locality.Class)
 	return owners
 }
 
 // DeferEarlierOwners moves the owners that precede this node in the layout to the end of a read order. This node is
 // the home only because they have failed, which its own measurements may not show yet.
-func (c *Pool) DeferEarlierOwners(p quorum.Plan, order []kv.NodeID) {
-	layout := p.View.Owners(p.Partition, p.N)
-	earlier := layout[:max(slices.Index(layout, c.Self), 0)]
+func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
+	layout := pl.View.Owners(pl.Partition, pl.N)
+	earlier := layout[:max(slices.Index(layout, p.Self), 0)]
 	rank := func(id kv.NodeID) int {
-		if slices.Contains(earlier, id) || c.IsUnreachable(id) {
+		if slices.Contains(earlier, id) || p.IsUnreachable(id) {
 			return 1
 		}
 		return 0
@@ -325,4 +325,4 @@ func (c *Pool) DeferEarlierOwners(p quorum.Plan, order []kv.NodeID) {
 
 // PeerLatencies returns this node's estimate of the 98th percentile of each node's read latency. The estimates lie
 // between 10 microseconds and 100 milliseconds.
-func (c *Pool) PeerLatencies() map[kv.NodeID]time.Duration { return c.Latencies.snapshot() }
+func (p *Pool) PeerLatencies() map[kv.NodeID]time.Duration { return p.Latencies.snapshot() }

@@ -45,7 +45,7 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 
 func TestEstimateIsBounded(t *testing.T) {
 	l := newLatencies()
-	if got := l.HedgeDelay(1); got != firstGuess {
+	if got := l.HedgeDelay(1); got != initialEstimate {
 		t.Errorf("of a stranger: %v", got)
 	}
 	for range 100_000 {
@@ -55,7 +55,7 @@ func TestEstimateIsBounded(t *testing.T) {
 	if fast, slow := l.HedgeDelay(1), l.HedgeDelay(2); fast != HedgeFloor || slow != HedgeCap {
 		t.Errorf("%v and %v", fast, slow)
 	}
-	if p := l.estimateOf(2).p98; p > float64(mostEstimate) {
+	if p := l.estimateOf(2).p98; p > float64(maxEstimate) {
 		t.Errorf("the estimate ran away to %v", time.Duration(p))
 	}
 }
@@ -74,15 +74,15 @@ func TestEstimateOfCancelledCalls(t *testing.T) {
 	}
 }
 
-// choose orders the nodes for a read that asks k of them.
-func (l *Latencies) choose(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
+// chooseNodes orders the nodes for a read that asks k of them.
+func (l *Latencies) chooseNodes(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.Sort(ids, class)
 	return l.PassOver(ids[k:], ids[:k], class)
 }
 
 // A node once slow is tried again: it loses some of its estimate each time that
 // it is passed over.
-func TestOrder(t *testing.T) {
+func TestSlowNodeIsTriedAgain(t *testing.T) {
 	l := newLatencies()
 	for range 200 {
 		l.Observe(1, 50*time.Millisecond, true)
@@ -96,36 +96,36 @@ func TestOrder(t *testing.T) {
 		return 1
 	}
 	ids := []kv.NodeID{1, 2, 3, 9}
-	l.choose(ids, 2, class)
+	l.chooseNodes(ids, 2, class)
 	if want := []kv.NodeID{9, 2, 3, 1}; !slices.Equal(ids, want) {
 		t.Errorf("order %v, want %v", ids, want)
 	}
 	passed := 0
 	for ids[0] != 1 {
 		l.Observe(ids[0], time.Millisecond, true)
-		l.choose(ids, 1, func(kv.NodeID) int { return 0 })
+		l.chooseNodes(ids, 1, func(kv.NodeID) int { return 0 })
 		if passed++; passed > 10_000 {
 			t.Fatal("never tried again")
 		}
 	}
 }
 
-// readsOf plays reads of two replicas that prefer the faster, and probes that
+// simulateReads plays reads of two replicas that prefer the faster, and probes that
 // are due, while each node answers as answer says. It returns how many reads
 // asked node 1, and how many probes were made.
-func readsOf(l *Latencies, reads int, answer func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
+func simulateReads(l *Latencies, reads int, respond func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
 	class := func(kv.NodeID) int { return classNear }
 	for range reads {
 		ids := []kv.NodeID{1, 2}
-		if probe := l.choose(ids, 1, class); probe != 0 {
+		if probe := l.chooseNodes(ids, 1, class); probe != 0 {
 			probes++
-			d, ok := answer(probe)
+			d, ok := respond(probe)
 			l.Observe(probe, d, ok)
 		}
 		if ids[0] == 1 {
 			asked++
 		}
-		if d, ok := answer(ids[0]); ok {
+		if d, ok := respond(ids[0]); ok {
 			l.Observe(ids[0], d, true)
 		} else {
 			l.Observe(ids[0], l.HedgeDelay(ids[0])+time.Microsecond, false) // a hedge answered
@@ -137,32 +137,32 @@ func readsOf(l *Latencies, reads int, answer func(kv.NodeID) (time.Duration, boo
 // A node that answers no more, or much slower, is avoided after some tens of
 // reads, is not tried by reads after that, and gets its share again once it is
 // well.
-func TestSickNodesAreProbedNotTried(t *testing.T) {
-	well := func(kv.NodeID) (time.Duration, bool) { return 2 * time.Millisecond, true }
-	for name, sick := range map[string]func() (time.Duration, bool){
+func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
+	healthy := func(kv.NodeID) (time.Duration, bool) { return 2 * time.Millisecond, true }
+	for name, faulty := range map[string]func() (time.Duration, bool){
 		"stalled": func() (time.Duration, bool) { return time.Second, false },
 		"slow":    func() (time.Duration, bool) { return 20 * time.Millisecond, true },
 	} {
 		l := newLatencies()
-		readsOf(l, 5000, well)
-		ill := func(id kv.NodeID) (time.Duration, bool) {
+		simulateReads(l, 5000, healthy)
+		oneFaulty := func(id kv.NodeID) (time.Duration, bool) {
 			if id == 1 {
-				return sick()
+				return faulty()
 			}
-			return well(id)
+			return healthy(id)
 		}
-		if asked, _ := readsOf(l, 200, ill); asked > 30 {
+		if asked, _ := simulateReads(l, 200, oneFaulty); asked > 30 {
 			t.Errorf("%s: %d of the first 200 reads asked it", name, asked)
 		}
-		asked, probes := readsOf(l, 50_000, ill)
+		asked, probes := simulateReads(l, 50_000, oneFaulty)
 		if asked > 0 || probes < 50_000/ProbeEvery-1 || probes > 50_000/ProbeEvery+1 {
 			t.Errorf("%s: %d of 50,000 reads asked it, %d probes", name, asked, probes)
 		}
-		readsOf(l, (Probation+1)*ProbeEvery, well)
+		simulateReads(l, (Probation+1)*ProbeEvery, healthy)
 		if got := l.snapshot()[1]; got > 4*time.Millisecond {
 			t.Errorf("%s: after its recovery it is believed to take %v", name, got)
 		}
-		if asked, probes := readsOf(l, 10_000, well); asked < 1000 || probes > 0 {
+		if asked, probes := simulateReads(l, 10_000, healthy); asked < 1000 || probes > 0 {
 			t.Errorf("%s: after its recovery %d of 10,000 reads asked it, %d probes", name, asked, probes)
 		}
 	}
@@ -173,7 +173,7 @@ func TestSickNodesAreProbedNotTried(t *testing.T) {
 func TestLossyNodesAreAvoided(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	l := newLatencies()
-	asked, _ := readsOf(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
+	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
 	if asked > 10_000 { // of which one in ten is late: one read in 500
@@ -206,7 +206,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		{"and stays so", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
 	} {
 		left := 0
-		answer := func(id kv.NodeID) {
+		observe := func(id kv.NodeID) {
 			took := around(map[kv.NodeID]time.Duration{near: tt.near, far: tt.far}[id])
 			if id == near && tt.silent {
 				l.Observe(id, HedgeCap, false)
@@ -216,13 +216,13 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		}
 		for range tt.reads {
 			ids := []kv.NodeID{far, near}
-			if probe := l.choose(ids, 1, class); probe != 0 {
-				answer(probe)
+			if probe := l.chooseNodes(ids, 1, class); probe != 0 {
+				observe(probe)
 			}
 			if ids[0] == far {
 				left++
 			}
-			answer(ids[0])
+			observe(ids[0])
 		}
 		if left < tt.atLeast || left > tt.atMost {
 			t.Errorf("%s: %d of %d reads left the zone, want %d to %d", tt.name, left, tt.reads, tt.atLeast, tt.atMost)
@@ -231,7 +231,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 }
 
 // Estimates that are beyond the longest wait do not keep a silent node in use.
-func TestSilenceCountsHoweverLittleWasExpected(t *testing.T) {
+func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 	l := newLatencies()
 	for range 1000 {
 		l.Observe(1, 40*time.Millisecond, true)
@@ -251,8 +251,9 @@ func TestDeadNodesAreNotProbed(t *testing.T) {
 	for range 200 {
 		l.Observe(1, time.Second, true)
 	}
+	class := func(id kv.NodeID) int { return map[kv.NodeID]int{1: classDead, 2: classNear}[id] }
 	for range 10 * ProbeEvery {
-		if id := l.choose([]kv.NodeID{1, 2}, 1, func(id kv.NodeID) int { return map[kv.NodeID]int{1: classDead, 2: classNear}[id] }); id != 0 {
+		if id := l.chooseNodes([]kv.NodeID{1, 2}, 1, class); id != 0 {
 			t.Fatal("it was probed")
 		}
 	}

@@ -38,14 +38,14 @@ func TickCredit(took time.Duration) time.Duration {
 }
 
 // AwaitTick waits for one tick and returns how long that took. It returns false if stop is closed or the node shuts down.
-func (c *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
-	begun, timer := time.Now(), c.AcquireTimer(tickInterval)
-	defer c.ReleaseTimer(timer)
+func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
+	begun, timer := time.Now(), p.AcquireTimer(tickInterval)
+	defer p.ReleaseTimer(timer)
 	select {
 	case <-timer.C:
 		return time.Since(begun), true
 	case <-stop:
-	case <-c.Lifetime.Done():
+	case <-p.Lifetime.Done():
 	}
 	return 0, false
 }
@@ -125,17 +125,17 @@ type monitors struct {
 
 // Watch registers a waiting request with the monitor of a node, and starts the monitor if necessary.
 // The caller must pass the result to [Pool.Unwatch].
-func (c *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
-	c.monitors.mu.Lock()
-	defer c.monitors.mu.Unlock()
-	m := c.monitors.byNode[id]
+func (p *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
+	p.monitors.mu.Lock()
+	defer p.monitors.mu.Unlock()
+	m := p.monitors.byNode[id]
 	if m == nil {
 		m = &Monitor{node: id, Failed: make(chan struct{})}
-		if c.monitors.byNode == nil {
-			c.monitors.byNode = make(map[kv.NodeID]*Monitor)
+		if p.monitors.byNode == nil {
+			p.monitors.byNode = make(map[kv.NodeID]*Monitor)
 		}
-		c.monitors.byNode[id] = m
-		c.Spawn(func() { c.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
+		p.monitors.byNode[id] = m
+		p.Spawn(func() { p.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		m.state.stuckLimit = max(m.state.stuckLimit, time.Until(deadline)/3)
@@ -145,12 +145,12 @@ func (c *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 }
 
 // Unwatch ends the wait of a request. served says that the node has carried it out. m may be nil.
-func (c *Pool) Unwatch(m *Monitor, served bool) {
+func (p *Pool) Unwatch(m *Monitor, served bool) {
 	if m == nil {
 		return
 	}
-	c.monitors.mu.Lock()
-	defer c.monitors.mu.Unlock()
+	p.monitors.mu.Lock()
+	defer p.monitors.mu.Unlock()
 	if m.state.waiting--; served {
 		m.state.noteProgress()
 	}
@@ -165,64 +165,64 @@ func (m *Monitor) Failure() <-chan struct{} {
 }
 
 // runMonitor watches a node until it fails or nobody waits for it.
-func (c *Pool) runMonitor(m *Monitor) {
+func (p *Pool) runMonitor(m *Monitor) {
 	for action := sendProbe; action == sendProbe || action == keepWatching; {
-		if action == sendProbe && m.node != c.Self {
-			c.probeHome(m)
+		if action == sendProbe && m.node != p.Self {
+			p.probeHome(m)
 		}
-		took, ok := c.AwaitTick(nil)
+		took, ok := p.AwaitTick(nil)
 		if !ok {
 			return
 		}
-		action = c.advanceMonitor(m, took)
+		action = p.advanceMonitor(m, took)
 	}
 }
 
 // advanceMonitor counts a tick, and removes the monitor if that was its last.
-func (c *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
-	storeWorks := m.node == c.Self && c.StoreStall() < took
-	c.monitors.mu.Lock()
-	defer c.monitors.mu.Unlock()
+func (p *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
+	storeWorks := m.node == p.Self && p.StoreStall() < took
+	p.monitors.mu.Lock()
+	defer p.monitors.mu.Unlock()
 	if storeWorks {
 		m.state.noteProgress()
 	}
 	action := m.state.tick(TickCredit(took))
 	if action == reportFailure {
-		c.Avoid(m.node)
+		p.Avoid(m.node)
 		close(m.Failed)
 	}
 	if action == reportFailure || action == stopWatching {
-		delete(c.monitors.byNode, m.node)
+		delete(p.monitors.byNode, m.node)
 	}
 	return action
 }
 
 // probeHome asks the monitored node for its progress, and does not wait for the reply.
-func (c *Pool) probeHome(m *Monitor) {
-	c.monitors.mu.Lock()
+func (p *Pool) probeHome(m *Monitor) {
+	p.monitors.mu.Lock()
 	m.state.probing = true
-	c.monitors.mu.Unlock()
-	ctx, cancel := c.WithTimeout(c.Lifetime, c.Defaults.Timeout)
-	c.Replicas.Progress(ctx, m.node, func(progress uint64, err error) {
+	p.monitors.mu.Unlock()
+	ctx, cancel := p.WithTimeout(p.Lifetime, p.Defaults.Timeout)
+	p.Replicas.Progress(ctx, m.node, func(progress uint64, err error) {
 		cancel()
-		c.monitors.mu.Lock()
-		defer c.monitors.mu.Unlock()
+		p.monitors.mu.Lock()
+		defer p.monitors.mu.Unlock()
 		m.state.noteProbe(progress, err)
 	})
 }
 
-// DiskHangs reports whether this node has given up on its store, and the store has not recovered since.
-func (c *Pool) DiskHangs() bool {
-	_, shunned := c.avoided.Load(c.Self)
-	return shunned && c.StoreStall() >= WatchDelay
+// IsDiskHung reports whether this node has given up on its store, and the store has not recovered since.
+func (p *Pool) IsDiskHung() bool {
+	_, avoided := p.avoided.Load(p.Self)
+	return avoided && p.StoreStall() >= WatchDelay
 }
 
 // StoreStall returns for how long the local store has completed nothing. A large step occupies the store for seconds at
 // a time, and replacing its home would only start the step again elsewhere. While one is under way, a stall therefore
 // counts only once it is longer than any request may wait.
-func (c *Pool) StoreStall() time.Duration {
-	stall := c.Local.Stalled()
-	if stall < message.MaxTimeout && c.LargeSteps.Load() > 0 {
+func (p *Pool) StoreStall() time.Duration {
+	stall := p.Local.Stalled()
+	if stall < message.MaxTimeout && p.LargeSteps.Load() > 0 {
 		return 0
 	}
 	return stall
@@ -250,34 +250,34 @@ func OwnerDelay(ctx context.Context) time.Duration {
 }
 
 // Avoid moves a node that was silent, or whose disk hangs, to the end of the order of homes for [AvoidTime].
-func (c *Pool) Avoid(id kv.NodeID) { c.avoided.Store(id, time.Now()) }
+func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 
 // StopAvoiding undoes [Pool.Avoid].
-func (c *Pool) StopAvoiding(id kv.NodeID) { c.avoided.Delete(id) }
+func (p *Pool) StopAvoiding(id kv.NodeID) { p.avoided.Delete(id) }
 
 // Avoids reports whether [Pool.Avoid] is still in effect for a node.
-func (c *Pool) Avoids(id kv.NodeID) bool {
-	at, ok := c.avoided.Load(id)
+func (p *Pool) Avoids(id kv.NodeID) bool {
+	at, ok := p.avoided.Load(id)
 	if !ok {
 		return false
 	}
 	since, _ := at.(time.Time) // nothing else is stored
-	if time.Since(since) < AvoidTime || id == c.Self && c.DiskHangs() {
+	if time.Since(since) < AvoidTime || id == p.Self && p.IsDiskHung() {
 		return true
 	}
-	c.avoided.Delete(id)
+	p.avoided.Delete(id)
 	return false
 }
 
-// AvoidsOwner reports whether any replica of the plan is avoided.
-func (c *Pool) AvoidsOwner(pl quorum.Plan) bool {
-	return slices.ContainsFunc(pl.Owners(pl.N), c.Avoids)
+// AvoidsAnyOwner reports whether any replica of the plan is avoided.
+func (p *Pool) AvoidsAnyOwner(pl quorum.Plan) bool {
+	return slices.ContainsFunc(pl.Owners(pl.N), p.Avoids)
 }
 
 // Away reports whether a node is unreachable or avoided, so that other replicas are tried before it.
-func (c *Pool) Away(id kv.NodeID) bool { return c.IsUnreachable(id) || c.Avoids(id) }
+func (p *Pool) Away(id kv.NodeID) bool { return p.IsUnreachable(id) || p.Avoids(id) }
 
 // IsUnreachable reports whether gossip believes another node to be dead, or there is no connection to it.
-func (c *Pool) IsUnreachable(id kv.NodeID) bool {
-	return id != c.Self && (!c.Cluster.Alive(id) || !c.Replicas.Connected(id))
+func (p *Pool) IsUnreachable(id kv.NodeID) bool {
+	return id != p.Self && (!p.Cluster.Alive(id) || !p.Replicas.Connected(id))
 }

@@ -7,7 +7,7 @@ import (
 
 // A node that lacks processor time itself waits longer before it gives up on a silent one.
 func TestStarvedMonitorWaitsLonger(t *testing.T) {
-	for _, c := range []struct{ tick, least, most time.Duration }{
+	for _, c := range []struct{ tick, least, capacity time.Duration }{
 		{tickInterval, SilenceLimit, SilenceLimit},
 		{tickInterval + 2*time.Millisecond, SilenceLimit, 300 * time.Millisecond},
 		{100 * time.Millisecond, 2 * time.Second, 4 * time.Second}, // a throttled control group
@@ -16,8 +16,8 @@ func TestStarvedMonitorWaitsLonger(t *testing.T) {
 		for state.tick(TickCredit(c.tick)) != reportFailure {
 			waited += c.tick
 		}
-		if waited < c.least || waited > c.most {
-			t.Errorf("with ticks of %v the node is given up after %v, want %v to %v", c.tick, waited, c.least, c.most)
+		if waited < c.least || waited > c.capacity {
+			t.Errorf("with ticks of %v the node is given up after %v, want %v to %v", c.tick, waited, c.least, c.capacity)
 		}
 	}
 }

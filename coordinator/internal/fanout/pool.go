@@ -67,13 +67,13 @@ type Pool struct {
 	Counters    Counters
 	Sampling    Sampling
 
-	zones atomic.Pointer[zones] // computed for the view of the latest request
+	classes atomic.Pointer[nodeClasses] // computed for the view of the latest request
 	// LargeSteps is the number of large steps that this node is working on as a home.
 	LargeSteps atomic.Int32
 
 	monitors monitors
 	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
-	crew     *workerpool.Crew
+	workers  *workerpool.Crew
 	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
 	Lifetime context.Context // is canceled by Close; work that outlives its request derives its context from it
@@ -92,51 +92,51 @@ func NewPool(cfg Config) *Pool {
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)
 	}
-	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: workerpool.New(), Lifetime: base, stop: stop}
+	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), workers: workerpool.New(), Lifetime: base, stop: stop}
 }
 
 // Close cancels all calls in flight and waits until they have ended. Later requests are refused.
-func (c *Pool) Close() {
-	c.closing.Lock()
-	c.closed = true
-	c.closing.Unlock()
-	c.stop()
-	c.running.Wait()
-	c.crew.Close()
+func (p *Pool) Close() {
+	p.closing.Lock()
+	p.closed = true
+	p.closing.Unlock()
+	p.stop()
+	p.running.Wait()
+	p.workers.Close()
 }
 
 // BeginWork registers work that Close must wait for. The caller calls [Pool.EndWork] when the work ends. After Close,
 // BeginWork returns false and registers nothing.
-func (c *Pool) BeginWork() bool {
-	c.closing.RLock()
-	defer c.closing.RUnlock()
-	if !c.closed {
-		c.running.Add(1)
+func (p *Pool) BeginWork() bool {
+	p.closing.RLock()
+	defer p.closing.RUnlock()
+	if !p.closed {
+		p.running.Add(1)
 	}
-	return !c.closed
+	return !p.closed
 }
 
 // EndWork ends work that [Pool.BeginWork] has registered.
-func (c *Pool) EndWork() { c.running.Done() }
+func (p *Pool) EndWork() { p.running.Done() }
 
 // Resume runs fn in a goroutine, even during Close. The work must already be registered.
-func (c *Pool) Resume(fn func()) { c.crew.Do(fn) }
+func (p *Pool) Resume(fn func()) { p.workers.Do(fn) }
 
 // Spawn runs fn in a goroutine that Close waits for. After Close, it returns false and does not run fn.
-func (c *Pool) Spawn(fn func()) bool {
-	if !c.BeginWork() {
+func (p *Pool) Spawn(fn func()) bool {
+	if !p.BeginWork() {
 		return false
 	}
-	c.crew.Do(func() {
-		defer c.EndWork()
+	p.workers.Do(func() {
+		defer p.EndWork()
 		fn()
 	})
 	return true
 }
 
 // AcquireTimer returns a timer that fires after d. The caller passes it to [Pool.ReleaseTimer].
-func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
-	if t, ok := c.timers.Get().(*time.Timer); ok {
+func (p *Pool) AcquireTimer(d time.Duration) *time.Timer {
+	if t, ok := p.timers.Get().(*time.Timer); ok {
 		t.Reset(d)
 		return t
 	}
@@ -144,15 +144,15 @@ func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
 }
 
 // ReleaseTimer stops a timer and keeps it for reuse.
-func (c *Pool) ReleaseTimer(t *time.Timer) {
+func (p *Pool) ReleaseTimer(t *time.Timer) {
 	t.Stop() // this also empties its channel
-	c.timers.Put(t)
+	p.timers.Put(t)
 }
 
 // Sleep waits for d. If ctx ends first, it returns the error of ctx.
-func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
-	timer := c.AcquireTimer(d)
-	defer c.ReleaseTimer(timer)
+func (p *Pool) Sleep(ctx context.Context, d time.Duration) error {
+	timer := p.AcquireTimer(d)
+	defer p.ReleaseTimer(timer)
 	select {
 	case <-timer.C:
 		return nil
@@ -165,13 +165,13 @@ func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
 //
 // The context allocates its timer when Done is first called. A request therefore waits for replies and for its own
 // pooled timer first, and calls Done only after that timer has fired. By then nearly all requests have ended.
-func (c *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+func (p *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	at := time.Now().Add(timeout)
 	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {
 		at = sooner
 	}
-	within := &deadline.Context{Parent: ctx, Also: c.Lifetime, At: at}
-	return within, within.End
+	limited := &deadline.Context{Parent: ctx, Also: p.Lifetime, At: at}
+	return limited, limited.End
 }
 
 // ErrClosed is the error of a call that was not started because the pool is closed.
@@ -179,7 +179,7 @@ var ErrClosed = errors.New("the node is shutting down")
 
 // Counters holds the live values of [Stats].
 type Counters struct {
-	Hedges, Probes, Rescues, Forwards, restarts, Behind, unreached, ManySiblings, Homes atomic.Uint64
+	Hedges, Probes, Rescues, Forwards, restarts, StaleReplies, quorumFailures, ManySiblings, Homes atomic.Uint64
 }
 
 // Stats counts events since the coordinator was started.
@@ -196,17 +196,17 @@ type Stats struct {
 }
 
 // Stats returns the counts so far.
-func (c *Pool) Stats() Stats {
+func (p *Pool) Stats() Stats {
 	return Stats{
-		Hedges:    c.Counters.Hedges.Load(),
-		Probes:    c.Counters.Probes.Load(),
-		Rescues:   c.Counters.Rescues.Load(),
-		Forwards:  c.Counters.Forwards.Load(),
-		Restarts:  c.Counters.restarts.Load(),
-		Behind:    c.Counters.Behind.Load(),
-		Unreached: c.Counters.unreached.Load(),
-		Siblings:  c.Counters.ManySiblings.Load(),
-		Homes:     c.Counters.Homes.Load(),
+		Hedges:    p.Counters.Hedges.Load(),
+		Probes:    p.Counters.Probes.Load(),
+		Rescues:   p.Counters.Rescues.Load(),
+		Forwards:  p.Counters.Forwards.Load(),
+		Restarts:  p.Counters.restarts.Load(),
+		Behind:    p.Counters.StaleReplies.Load(),
+		Unreached: p.Counters.quorumFailures.Load(),
+		Siblings:  p.Counters.ManySiblings.Load(),
+		Homes:     p.Counters.Homes.Load(),
 	}
 }
 
@@ -225,21 +225,21 @@ func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) /
 
 // RunWithPlan calls try with the key's plan under the current view. If try returns a replica's newer view, it learns
 // that view and calls try again.
-func (c *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quorum.Plan) error) error {
+func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quorum.Plan) error) error {
 	for range MaxRestarts {
-		if c.Lifetime.Err() != nil {
+		if p.Lifetime.Err() != nil {
 			return ErrShuttingDown
 		}
-		p, err := quorum.NewPlan(c.Cluster.View(), key, n)
+		pl, err := quorum.NewPlan(p.Cluster.View(), key, n)
 		if err != nil {
 			return err
 		}
-		err = try(p)
+		err = try(pl)
 		stale, ok := errors.AsType[*message.StaleViewError](err)
 		if !ok {
 			return err
 		}
-		if err := c.LearnView(stale); err != nil {
+		if err := p.LearnView(stale); err != nil {
 			return err
 		}
 		if ctx.Err() != nil {
@@ -259,37 +259,37 @@ var ErrShuttingDown = &kv.Error{
 }
 
 // LearnView merges the view of a replica that has refused a request because it knows newer layouts.
-func (c *Pool) LearnView(stale *message.StaleViewError) error {
-	c.Counters.restarts.Add(1)
-	if err := c.Cluster.Learn(stale.View); err != nil {
+func (p *Pool) LearnView(stale *message.StaleViewError) error {
+	p.Counters.restarts.Add(1)
+	if err := p.Cluster.Learn(stale.View); err != nil {
 		return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "learn a peer's layouts: " + err.Error()}
 	}
 	return nil
 }
 
 // CountFailure counts err if it is a missed quorum or a timeout, and returns it.
-func (c *Pool) CountFailure(err error) error {
+func (p *Pool) CountFailure(err error) error {
 	if e, ok := errors.AsType[*kv.Error](err); ok && (e.Code == kv.CodeQuorumUnreached || e.Code == kv.CodeTimeout) {
-		c.Counters.unreached.Add(1)
+		p.Counters.quorumFailures.Add(1)
 	}
 	return err
 }
 
 // NewActor returns a random actor, which is never zero.
-func (c *Pool) NewActor() vclock.Actor {
+func (p *Pool) NewActor() vclock.Actor {
 	for {
-		if a := vclock.Actor(c.Random()); a != 0 {
+		if a := vclock.Actor(p.Random()); a != 0 {
 			return a
 		}
 	}
 }
 
 // StampAfter returns a hybrid time that is later than every stamp in the records.
-func (c *Pool) StampAfter(records []kv.Record) kv.HLC {
+func (p *Pool) StampAfter(records []kv.Record) kv.HLC {
 	for _, r := range records {
-		c.Clock.Hear(r.LatestStamp())
+		p.Clock.Hear(r.LatestStamp())
 	}
-	return c.Clock.Stamp()
+	return p.Clock.Stamp()
 }
 
 // Sampling holds the samples from which the node estimates what requests would have got with another n, r or w.
@@ -299,7 +299,9 @@ type Sampling struct {
 }
 
 // WhatIf returns the counts of this node's samples, by bucket.
-func (c *Pool) WhatIf(p whatif.Period) whatif.Buckets { return c.Sampling.Ledger.Buckets(p, c.Now()) }
+func (p *Pool) WhatIf(period whatif.Period) whatif.Buckets {
+	return p.Sampling.Ledger.Buckets(period, p.Now())
+}
 
 // noRepairs ignores all reports of stale replicas.
 type noRepairs struct{}

@@ -20,11 +20,11 @@ type Defaults struct {
 }
 
 // BucketOf returns the properties of a key's bucket.
-func (c *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
-	if c.Bucket == nil {
+func (p *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
+	if p.Bucket == nil {
 		return bucket.Entry{}, nil
 	}
-	return c.Bucket(key.Bucket)
+	return p.Bucket(key.Bucket)
 }
 
 // CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that choose
@@ -62,60 +62,60 @@ func (d Defaults) CheckHome(p bucket.Properties) error {
 }
 
 // parseBucketCount parses and validates a bucket's r or w. Empty text stands for the cluster's default.
-func parseBucketCount(what, text string, n int, otherwise quorum.Count) (quorum.Count, error) {
+func parseBucketCount(name, text string, n int, fallback quorum.Count) (quorum.Count, error) {
 	if text == "" {
-		return cmp.Or(otherwise, quorum.Quorum), nil
+		return cmp.Or(fallback, quorum.Quorum), nil
 	}
 	c, err := quorum.ParseCount(text)
 	if err != nil {
-		return c, message.BadRequest("%s=%v", what, err)
+		return c, message.BadRequest("%s=%v", name, err)
 	}
 	if c.IsNumber() && c.Number() > n {
-		return c, message.BadRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, c.Number(), n, what)
+		return c, message.BadRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", name, c.Number(), n, name)
 	}
 	return c, nil
 }
 
 // resolveCount returns the r or w of a request: its own choice, or else that of its bucket, or else that of the
 // cluster.
-func (c *Pool) resolveCount(asked quorum.Count, ofBucket string, otherwise quorum.Count) (quorum.Count, error) {
-	if asked == (quorum.Count{}) && ofBucket != "" {
+func (p *Pool) resolveCount(requested quorum.Count, bucketCount string, fallback quorum.Count) (quorum.Count, error) {
+	if requested == (quorum.Count{}) && bucketCount != "" {
 		var err error
-		if asked, err = quorum.ParseCount(ofBucket); err != nil {
-			return asked, &kv.Error{
+		if requested, err = quorum.ParseCount(bucketCount); err != nil {
+			return requested, &kv.Error{
 				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 				Message: fmt.Sprintf("the bucket's requests ask for %s replicas, which this node's release does not know: "+
-					"upgrade the node, or choose r and w in the request", ofBucket),
+					"upgrade the node, or choose r and w in the request", bucketCount),
 			}
 		}
 	}
-	return c.bindZone(cmp.Or(asked, otherwise, quorum.Quorum)), nil
+	return p.bindZone(cmp.Or(requested, fallback, quorum.Quorum)), nil
 }
 
 // ResolveOptions validates a request's key and options, and fills in the defaults. A forwarded request then means the
 // same on nodes with other defaults.
-func (c *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, error) {
+func (p *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, error) {
 	if err := key.Validate(); err != nil {
 		return o, message.BadRequest("%v", err)
 	}
-	b, err := c.BucketOf(key)
+	b, err := p.BucketOf(key)
 	if err != nil {
 		return o, err
 	}
 	if o.N == 0 {
-		o.N = cmp.Or(b.N, c.Defaults.N)
+		o.N = cmp.Or(b.N, p.Defaults.N)
 	}
 	if o.N < 1 || o.N > kv.MaxN {
 		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
 	}
-	if o.R, err = c.resolveCount(o.R, b.R, c.Defaults.R); err != nil {
+	if o.R, err = p.resolveCount(o.R, b.R, p.Defaults.R); err != nil {
 		return o, err
 	}
-	if o.W, err = c.resolveCount(o.W, b.W, c.Defaults.W); err != nil {
+	if o.W, err = p.resolveCount(o.W, b.W, p.Defaults.W); err != nil {
 		return o, err
 	}
 	if o.Timeout == 0 {
-		o.Timeout = c.Defaults.Timeout
+		o.Timeout = p.Defaults.Timeout
 	}
 	if o.Timeout < 0 || o.Timeout > message.MaxTimeout {
 		return o, message.BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, message.MaxTimeout)
@@ -125,28 +125,28 @@ func (c *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 
 // bindZone binds a local quorum to this node's zone, so that it means the same on whichever node coordinates the
 // request.
-func (c *Pool) bindZone(count quorum.Count) quorum.Count {
+func (p *Pool) bindZone(count quorum.Count) quorum.Count {
 	if count == quorum.LocalQuorum {
-		self, _ := c.Cluster.View().Member(c.Self)
+		self, _ := p.Cluster.View().Member(p.Self)
 		return quorum.LocalQuorumIn(self.Zone)
 	}
 	return count
 }
 
 // CheckItemSupport returns nil if all members can store items.
-func (c *Pool) CheckItemSupport(ctx context.Context) error {
-	if c.Typed == nil {
+func (p *Pool) CheckItemSupport(ctx context.Context) error {
+	if p.Typed == nil {
 		return nil
 	}
-	return c.Typed(ctx)
+	return p.Typed(ctx)
 }
 
 // CheckLongNames refuses operations on items with long names until all members can store them.
-func (c *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
-	if c.Large == nil || !hasLongNames(ops) {
+func (p *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
+	if p.Large == nil || !hasLongNames(ops) {
 		return nil
 	}
-	return c.Large(ctx)
+	return p.Large(ctx)
 }
 
 func hasLongNames(ops []message.Op) bool {

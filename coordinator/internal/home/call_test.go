@@ -16,30 +16,30 @@ import (
 )
 
 // A home that was deposed may have answered what its successor knows nothing of.
-func TestAnswerThatHolds(t *testing.T) {
-	const nothing, doubtful, open, answer = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
+func TestFindFinalReply(t *testing.T) {
+	const notRun, inDoubt, open, replied = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
 	for _, test := range []struct {
-		tries       []attemptPhase
+		attempts    []attemptPhase
 		home, owner int
 	}{
 		{nil, -1, -1},
 		{[]attemptPhase{open}, -1, -1},
-		{[]attemptPhase{answer}, 0, 0},
-		{[]attemptPhase{answer, nothing}, 0, 0},
-		{[]attemptPhase{answer, open}, -1, 0},
-		{[]attemptPhase{answer, doubtful}, -1, 0},
-		{[]attemptPhase{doubtful, answer}, 1, 1},
-		{[]attemptPhase{answer, answer, nothing}, 1, 1},
+		{[]attemptPhase{replied}, 0, 0},
+		{[]attemptPhase{replied, notRun}, 0, 0},
+		{[]attemptPhase{replied, open}, -1, 0},
+		{[]attemptPhase{replied, inDoubt}, -1, 0},
+		{[]attemptPhase{inDoubt, replied}, 1, 1},
+		{[]attemptPhase{replied, replied, notRun}, 1, 1},
 	} {
-		tries := make([]attemptState[int], len(test.tries))
-		for i, state := range test.tries {
-			tries[i].state = state
+		attempts := make([]attemptState[int], len(test.attempts))
+		for i, state := range test.attempts {
+			attempts[i].state = state
 		}
-		if got := findFinalReply(tries, true); got != test.home {
-			t.Errorf("%v of homes: %d", test.tries, got)
+		if got := findFinalReply(attempts, true); got != test.home {
+			t.Errorf("%v of homes: %d", test.attempts, got)
 		}
-		if got := findFinalReply(tries, false); got != test.owner {
-			t.Errorf("%v: %d", test.tries, got)
+		if got := findFinalReply(attempts, false); got != test.owner {
+			t.Errorf("%v: %d", test.attempts, got)
 		}
 	}
 }
@@ -55,11 +55,11 @@ func TestFailuresNameNodes(t *testing.T) {
 	}
 	id := coordtest.Member(1).ID
 	refused := message.MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
-	e := &homeCall[int]{
-		Sequencer: &Sequencer{Writer: &write.Writer{Reader: new(read.Reader)}}, home: true, attempts: []attemptState[int]{{owner: id}},
+	c := &homeCall[int]{
+		Sequencer: &Sequencer{Writer: &write.Writer{Reader: new(read.Reader)}}, homed: true, attempts: []attemptState[int]{{owner: id}},
 	}
-	e.recordOutcome(pl, fanout.Outcome[int, int]{Err: refused})
-	for _, text := range []string{pl.Failure(id, refused).Reason, e.exhaustedError(t.Context()).Error()} {
+	c.recordOutcome(pl, fanout.Outcome[int, int]{Err: refused})
+	for _, text := range []string{pl.Failure(id, refused).Reason, c.exhaustedError(t.Context()).Error()} {
 		if !strings.Contains(text, "call to node n2 not run") {
 			t.Errorf("the error does not name n2: %s", text)
 		}

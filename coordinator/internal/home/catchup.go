@@ -18,32 +18,32 @@ import (
 
 // catchUp merges the key's records from a quorum into this node's store, and writes back those that differ. The records
 // keep their versions, as in any repair. It reports whether this node may hold more than before.
-func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
-	if running := d.homes.catchUps.find(d.catchUpID()); running != nil {
-		return true, running.wait(ctx, d)
+func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
+	if running := hr.homes.catchUps.findJob(hr.catchUpID()); running != nil {
+		return true, running.wait(ctx, hr)
 	}
-	found, err := d.readQuorum(ctx, &message.Under{Counts: message.ItemKinds})
+	found, err := hr.readQuorum(ctx, &message.Under{Counts: message.ItemKinds})
 	if err != nil {
 		return false, err
 	}
-	unlike := differingKinds(&found)
-	if !found.HasReplyFrom(d.Self) {
-		unlike = message.ItemKinds
+	differing := differingKinds(&found)
+	if !found.HasReplyFrom(hr.Self) {
+		differing = message.ItemKinds
 	}
 	if mayHaveIncrements(&found) {
-		page, err := d.readQuorum(ctx, &message.Under{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
+		page, err := hr.readQuorum(ctx, &message.Under{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
 		if err != nil {
 			return false, err
 		}
 		if names, _, _ := page.ListNames(0); len(names) > 0 {
-			unlike = append(slices.Clip(unlike), kv.ItemReceipt)
+			differing = append(slices.Clip(differing), kv.ItemReceipt)
 		}
 	}
-	if len(unlike) == 0 && len(found.StaleOwners()) == 0 {
-		d.homes.markCaughtUp(d.key, d.number)
+	if len(differing) == 0 && len(found.StaleOwners()) == 0 {
+		hr.homes.markCaughtUp(hr.key, hr.epoch)
 		return false, nil
 	}
-	return true, d.shareCatchUp(ctx, unlike, logBytes(found.Merged))
+	return true, hr.shareCatchUp(ctx, differing, logBytes(found.Merged))
 }
 
 // mayHaveIncrements reports whether the key may hold counters that were incremented without a home.
@@ -63,8 +63,8 @@ func mayHaveIncrements(found *read.Result) bool {
 // logBytes estimates the size of the step whose writes a log record lists, as [storedBytes] does.
 func logBytes(log kv.Record) int {
 	size := int(log.Bytes())
-	for _, due := range log.Pending() {
-		size += 256 + 4*(len(due.Name)+len(due.Item.Name)) + len(due.Record) + len(due.Value)
+	for _, pending := range log.Pending() {
+		size += 256 + 4*(len(pending.Name)+len(pending.Item.Name)) + len(pending.Record) + len(pending.Value)
 	}
 	return size
 }
@@ -82,7 +82,7 @@ type catchUpID struct {
 	key  kv.Key
 }
 
-func (d *decision) catchUpID() catchUpID { return catchUpID{d.term, d.key} }
+func (hr *homeRequest) catchUpID() catchUpID { return catchUpID{hr.term, hr.key} }
 
 // catchUps holds the running catch-ups. The zero value is ready, and safe for concurrent use.
 type catchUps struct {
@@ -93,14 +93,14 @@ type catchUps struct {
 // maxCatchUps bounds the catch-ups that outlive their requests.
 const maxCatchUps = 1024
 
-func (c *catchUps) find(id catchUpID) *catchUp {
+func (c *catchUps) findJob(id catchUpID) *catchUp {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.running[id]
 }
 
-// join returns the catch-up with the given id, or nil if there is no room for it. If isNew, the caller must run and finish it.
-func (c *catchUps) join(id catchUpID) (job *catchUp, isNew bool) {
+// joinJob returns the catch-up with the given id, or nil if there is no room for it. If isNew, the caller must run and finish it.
+func (c *catchUps) joinJob(id catchUpID) (job *catchUp, isNew bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if job = c.running[id]; job != nil || len(c.running) >= maxCatchUps {
@@ -114,7 +114,7 @@ func (c *catchUps) join(id catchUpID) (job *catchUp, isNew bool) {
 	return job, true
 }
 
-func (c *catchUps) finish(id catchUpID, err error) {
+func (c *catchUps) finishJob(id catchUpID, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.running[id].err = err
@@ -123,27 +123,29 @@ func (c *catchUps) finish(id catchUpID, err error) {
 }
 
 // shareCatchUp starts or joins the catch-up of the key, and waits for it. ownBytes is the size of the key's own record.
-func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
-	id := d.catchUpID()
-	job, isNew := d.homes.catchUps.join(id)
+func (hr *homeRequest) shareCatchUp(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
+	id := hr.catchUpID()
+	job, isNew := hr.homes.catchUps.joinJob(id)
 	if job == nil {
-		return d.copyKey(ctx, kinds, ownBytes)
+		return hr.copyKey(ctx, kinds, ownBytes)
 	}
 	if isNew {
-		own := &decision{Sequencer: d.Sequencer, pl: d.pl, key: d.key, term: d.term, number: d.number}
-		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.copyKey(own.Lifetime, kinds, ownBytes))) }
-		if !d.Spawn(run) {
-			d.homes.catchUps.finish(id, fanout.ErrShuttingDown)
+		own := &homeRequest{Sequencer: hr.Sequencer, pl: hr.pl, key: hr.key, term: hr.term, epoch: hr.epoch}
+		run := func() {
+			own.homes.catchUps.finishJob(id, own.markRivalError(own.copyKey(own.Lifetime, kinds, ownBytes)))
+		}
+		if !hr.Spawn(run) {
+			hr.homes.catchUps.finishJob(id, fanout.ErrShuttingDown)
 		}
 	}
-	return job.wait(ctx, d)
+	return job.wait(ctx, hr)
 }
 
 // wait returns the result of the catch-up, or errStillCopying if the request ends first.
-func (c *catchUp) wait(ctx context.Context, d *decision) error {
+func (c *catchUp) wait(ctx context.Context, hr *homeRequest) error {
 	select {
 	case <-c.done:
-		d.awaitTurn()
+		hr.noteResume()
 		return c.err
 	case <-ctx.Done():
 		return errStillCopying
@@ -155,49 +157,49 @@ var errStillCopying = &kv.Error{
 	Message: "the new home of the key is still copying it from the other replicas, and nothing was done: try again",
 }
 
-// readPage is [decision.readQuorum] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
-func (d *decision) readPage(ctx context.Context, under *message.Under) (read.Result, error) {
-	if d.homes.findTerm(d.pl.Partition, d.number) == nil {
+// readPage is [homeRequest.readQuorum] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
+func (hr *homeRequest) readPage(ctx context.Context, query *message.Under) (read.Result, error) {
+	if hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return read.Result{}, errDeposed
 	}
-	ctx, cancel := d.WithTimeout(ctx, scaleTimeout(d.Defaults.Timeout, d.ownBytes))
+	ctx, cancel := hr.WithTimeout(ctx, scaleTimeout(hr.Defaults.Timeout, hr.ownBytes))
 	defer cancel()
-	return d.readQuorum(ctx, under)
+	return hr.readQuorum(ctx, query)
 }
 
 // copyKey copies the key's own record, and those items of the given kinds on which replicas differ, to a quorum.
-func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
-	d.ownBytes = ownBytes
-	if err := d.copyRecords(ctx, nil); err != nil {
+func (hr *homeRequest) copyKey(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
+	hr.ownBytes = ownBytes
+	if err := hr.copyRecords(ctx, nil); err != nil {
 		return err
 	}
 	for _, kind := range kinds {
-		if err := d.copyKind(ctx, kind); err != nil {
+		if err := hr.copyKind(ctx, kind); err != nil {
 			return err
 		}
 	}
-	d.homes.markCaughtUp(d.key, d.number)
+	hr.homes.markCaughtUp(hr.key, hr.epoch)
 	return nil
 }
 
 // copyKind copies the items of one kind on which replicas differ.
-func (d *decision) copyKind(ctx context.Context, kind kv.ItemKind) error {
+func (hr *homeRequest) copyKind(ctx context.Context, kind kv.ItemKind) error {
 	if kind == kv.ItemReceipt {
-		return d.eachPage(ctx, kind, func(found *read.Result, names []string) error { return d.voidRepeats(ctx, found, names) })
+		return hr.forEachPage(ctx, kind, func(found *read.Result, names []string) error { return hr.voidRepeatedIncrements(ctx, found, names) })
 	}
-	if alike, err := d.copyRecent(ctx, kind); err != nil || alike {
+	if matches, err := hr.copyRecent(ctx, kind); err != nil || matches {
 		return err
 	}
-	return d.eachPage(ctx, kind, func(found *read.Result, names []string) error {
-		return d.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) read.Result { return resultOfItem(found, names[i]) })
+	return hr.forEachPage(ctx, kind, func(found *read.Result, names []string) error {
+		return hr.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) read.Result { return resultOfItem(found, names[i]) })
 	})
 }
 
-// voidRepeats copies each receipt that lists several attempts at an increment together with its counter, which then
+// voidRepeatedIncrements copies each receipt that lists several attempts at an increment together with its counter, which then
 // counts only one of them. Once a home has written the counter, a receipt can no longer correct it.
-func (d *decision) voidRepeats(ctx context.Context, page *read.Result, names []string) error {
+func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
-		counter, _, ok := d.key.Of(kv.ItemReceipt, name).Received()
+		counter, _, ok := hr.key.Of(kv.ItemReceipt, name).Received()
 		if !ok || len(resultOfItem(page, name).Merged.Increments()) < 2 {
 			continue
 		}
@@ -205,7 +207,7 @@ func (d *decision) voidRepeats(ctx context.Context, page *read.Result, names []s
 		if counter.Kind != 0 {
 			items = append(items, message.Item{Kind: counter.Kind, Name: counter.Item})
 		}
-		if err := d.copyRecords(ctx, items); err != nil {
+		if err := hr.copyRecords(ctx, items); err != nil {
 			return err
 		}
 	}
@@ -214,68 +216,68 @@ func (d *decision) voidRepeats(ctx context.Context, page *read.Result, names []s
 
 // copyRecent copies the items of a kind that the replicas have stored most recently, and reports whether a quorum then
 // holds the same items. Reading all items of a long queue would block it for seconds.
-func (d *decision) copyRecent(ctx context.Context, kind kv.ItemKind) (alike bool, err error) {
-	found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
+func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matches bool, err error) {
+	found, err := hr.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
 	if err != nil {
 		return false, err
 	}
 	names, _, _ := found.ListNames(0)
-	for some := range slices.Chunk(itemsOf(kind, names), recentAtOnce) {
-		found, err := d.readPage(ctx, &message.Under{Items: some})
+	for batch := range slices.Chunk(itemsOf(kind, names), recentBatchSize) {
+		found, err := hr.readPage(ctx, &message.Under{Items: batch})
 		if err == nil {
-			err = d.copyDiffering(ctx, &found, some, func(i int) read.Result { return found.RecordAt(i + 1) })
+			err = hr.copyDiffering(ctx, &found, batch, func(i int) read.Result { return found.RecordAt(i + 1) })
 		}
 		if err != nil {
 			return false, err
 		}
 	}
-	if found, err = d.readPage(ctx, &message.Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, d.Self) {
+	if found, err = hr.readPage(ctx, &message.Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, hr.Self) {
 		return err == nil, err
 	}
 	// An owner that is far behind may have answered first.
-	q := d.quorumRequest(&message.Under{Counts: []kv.ItemKind{kind}})
+	q := hr.quorumRequest(&message.Under{Counts: []kv.ItemKind{kind}})
 	q.Need, q.Hedge, q.AwaitAll = quorum.All, message.HedgeAll, true
 	q.Timeout = func(context.Context) time.Duration { return fanout.WatchDelay }
-	found, err = d.Collect(ctx, d.pl, q)
-	return err == nil && quorumMatches(&found, d.Self), err
+	found, err = hr.Collect(ctx, hr.pl, q)
+	return err == nil && quorumMatches(&found, hr.Self), err
 }
 
-// recentAtOnce bounds the items of one read, which keeps the reply below a few MiB.
-const recentAtOnce = message.MaxOps / 2
+// recentBatchSize bounds the items of one read, which keeps the reply below a few MiB.
+const recentBatchSize = message.MaxOps / 2
 
 // copyDiffering copies those of the items on which the replicas differ. of returns the read result for the i-th item.
-func (d *decision) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
-	var unlike []message.Item
+func (hr *homeRequest) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
+	var differing []message.Item
 	size := 0
 	for i, item := range items {
-		if one := of(i); len(one.StaleOwners()) > 0 || !found.HasReplyFrom(d.Self) {
-			unlike, size = append(unlike, item), size+4*item.Of(d.key).Size()+kv.SizeHint(one.Merged)
+		if one := of(i); len(one.StaleOwners()) > 0 || !found.HasReplyFrom(hr.Self) {
+			differing, size = append(differing, item), size+4*item.Of(hr.key).Size()+kv.SizeHint(one.Merged)
 		}
-		if len(unlike) > 0 && (i == len(items)-1 || len(unlike) == message.MaxOps-1 || size > roundBytes) {
-			if err := d.copyRecords(ctx, unlike); err != nil {
+		if len(differing) > 0 && (i == len(items)-1 || len(differing) == message.MaxOps-1 || size > roundBytes) {
+			if err := hr.copyRecords(ctx, differing); err != nil {
 				return err
 			}
-			unlike, size = nil, 0
+			differing, size = nil, 0
 		}
 	}
 	return nil
 }
 
-// eachPage reads the items of a kind from a quorum, and calls do for each page.
-func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
+// forEachPage reads the items of a kind from a quorum, and calls do for each page.
+func (hr *homeRequest) forEachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
 	for from, more := "", true; more; {
-		found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
+		found, err := hr.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
 		if err != nil {
 			return err
 		}
-		names, end, cut := found.ListNames(0)
-		if at, there := slices.BinarySearch(names, end); cut && there {
+		names, end, truncated := found.ListNames(0)
+		if at, exists := slices.BinarySearch(names, end); truncated && exists {
 			names = names[:at+1]
 		}
 		if err := do(&found, names); err != nil {
 			return err
 		}
-		from, more = end+"\x00", cut
+		from, more = end+"\x00", truncated
 	}
 	return nil
 }
@@ -289,25 +291,26 @@ func itemsOf(kind kv.ItemKind, names []string) []message.Item {
 }
 
 // copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
-func (d *decision) copyRecords(ctx context.Context, items []message.Item) error {
-	ctx, cancel := d.WithTimeout(ctx, scaleTimeout(d.Defaults.Timeout, d.ownBytes))
+func (hr *homeRequest) copyRecords(ctx context.Context, items []message.Item) error {
+	ctx, cancel := hr.WithTimeout(ctx, scaleTimeout(hr.Defaults.Timeout, hr.ownBytes))
 	defer cancel()
 	ops := append(make([]message.Op, 0, 1+len(items)), message.Op{Verb: message.VerbResend})
 	for _, i := range items {
 		ops = append(ops, message.Op{Verb: message.VerbResend, Item: i})
 	}
 	in := write.Request{
-		Put: message.Put{Options: message.Options{N: d.pl.N, W: quorum.Quorum}, Key: d.key, Ops: ops}, Width: max(d.pl.N, d.pl.MaxN), Fresh: true,
+		Put:  message.Put{Options: message.Options{N: hr.pl.N, W: quorum.Quorum}, Key: hr.key, Ops: ops},
+		MaxN: max(hr.pl.N, hr.pl.MaxN), Fresh: true,
 	}
-	in.Home, in.IsCopy = d, true
-	s, err := d.AssignAfterRead(ctx, d.pl, in, d.quorumRequest(in.ItemsToRead()))
-	if err != nil || len(s.Changes) == 0 {
+	in.Home, in.IsCopy = hr, true
+	rep, err := hr.AssignAfterRead(ctx, hr.pl, in, hr.quorumRequest(in.ItemsToRead()))
+	if err != nil || len(rep.Changes) == 0 {
 		return err
 	}
-	if _, err = s.Run(ctx); err != nil {
+	if _, err = rep.Run(ctx); err != nil {
 		return message.NotStarted(err)
 	}
-	return d.awaitLocalCommit(s, d.ownBytes)
+	return hr.awaitLocalCommit(rep, hr.ownBytes)
 }
 
 // differingKinds returns the kinds of items on which the replicas differ.
@@ -352,14 +355,14 @@ func (s *leafSet) add(leaf uint8) { s[leaf/64] |= 1 << (leaf % 64) }
 func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 
 // compareLeaves makes sure that the term has compared the leaves for the request's bucket.
-func (d *decision) compareLeaves(ctx context.Context) error {
-	t, name := d.term, d.key.Bucket
+func (hr *homeRequest) compareLeaves(ctx context.Context) error {
+	t, name := hr.term, hr.key.Bucket
 	if _, compared := t.bucketState(name); compared {
 		return nil
 	}
-	d.awaitTurn()
-	mine := *d // the request may go on, and change d, before the goroutine has begun
-	compared := d.homes.flights.DoChan(fmt.Sprint(t.partition, t.number, " ", name), func() (any, error) {
+	hr.noteResume()
+	mine := *hr // the request may go on, and change d, before the goroutine has begun
+	compared := hr.homes.flights.DoChan(fmt.Sprint(t.partition, t.epoch, " ", name), func() (any, error) {
 		equal := mine.findEqualLeaves(mine.Lifetime)
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -376,24 +379,24 @@ func (d *decision) compareLeaves(ctx context.Context) error {
 
 // findEqualLeaves returns the leaves in which this node holds the same as a quorum. It returns none if the replicas do
 // not reply soon, or while n or the layout changes: the home then catches up with each key when it is used.
-func (d *decision) findEqualLeaves(ctx context.Context) (equal leafSet) {
-	if len(d.pl.Groups) > 1 || d.pl.MaxN != 0 {
+func (hr *homeRequest) findEqualLeaves(ctx context.Context) (equal leafSet) {
+	if len(hr.pl.Groups) > 1 || hr.pl.MaxN != 0 {
 		return equal
 	}
-	ctx, cancel := d.WithTimeout(ctx, fanout.HomeDiskTimeout)
+	ctx, cancel := hr.WithTimeout(ctx, fanout.HomeDiskTimeout)
 	defer cancel()
-	found, err := d.Collect(ctx, d.pl, d.quorumRequest(&message.Under{Leaves: uint8(d.pl.N)}))
+	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(&message.Under{Leaves: uint8(hr.pl.N)}))
 	if err != nil {
 		return equal
 	}
 	var all [][]merkle.Node
-	here := false
+	hasOwn := false
 	for _, r := range found.Replies {
 		if r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Leaves) == merkle.Leaves {
-			all, here = append(all, r.Under.Leaves), here || r.From == d.Self
+			all, hasOwn = append(all, r.Under.Leaves), hasOwn || r.From == hr.Self
 		}
 	}
-	for leaf := 0; here && leaf < merkle.Leaves; leaf++ {
+	for leaf := 0; hasOwn && leaf < merkle.Leaves; leaf++ {
 		same := true
 		for _, other := range all[1:] {
 			same = same && other[leaf] == all[0][leaf]

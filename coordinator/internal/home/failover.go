@@ -12,37 +12,37 @@ import (
 )
 
 // homeHasLargeStep reports whether the home of a key says that it is working on a large step.
-func (c *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
-	home := c.HomeOf(key)
+func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
+	home := sq.HomeOf(key)
 	if home == 0 || ctx.Err() != nil {
 		return false
 	}
-	if home == c.Self {
-		return c.Progress()&fanout.LargeStepFlag != 0
+	if home == sq.Self {
+		return sq.Progress()&fanout.LargeStepFlag != 0
 	}
-	return c.hasLargeStep(ctx, home)
+	return sq.hasLargeStep(ctx, home)
 }
 
 // hasLargeStep reports whether another node says that it is working on a large step.
-func (c *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
-	if c.IsUnreachable(id) {
+func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
+	if sq.IsUnreachable(id) {
 		return false
 	}
-	ctx, cancel := c.WithTimeout(ctx, fanout.LargeSilenceLimit)
+	ctx, cancel := sq.WithTimeout(ctx, fanout.LargeSilenceLimit)
 	defer cancel()
-	progress, err := fanout.Await(func(done func(uint64, error)) { c.Replicas.Progress(ctx, id, done) })
+	progress, err := fanout.Await(func(done func(uint64, error)) { sq.Replicas.Progress(ctx, id, done) })
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
 // checkNoLargeStep is called before this node begins a term. It returns errBusyHome if the key's log record lists a large
 // step and another replica is working on one. A new term would depose that replica, and start the step again.
-func (d *decision) checkNoLargeStep(ctx context.Context) error {
-	log, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: d.key.Log()})
+func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
+	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
 		return nil //nolint:nilerr // the catch-up repairs a damaged record
 	}
-	for _, id := range d.pl.Owners(d.pl.N) {
-		if id != d.Self && (d.hasLargeStep(ctx, id) || ctx.Err() != nil) {
+	for _, id := range hr.pl.Owners(hr.pl.N) {
+		if id != hr.Self && (hr.hasLargeStep(ctx, id) || ctx.Err() != nil) {
 			return errBusyHome
 		}
 	}
@@ -51,27 +51,27 @@ func (d *decision) checkNoLargeStep(ctx context.Context) error {
 
 // Progress returns how many reads and writes this node has completed on a quorum as a home. Other
 // nodes keep waiting for a slow home while the number grows.
-func (c *Sequencer) Progress() uint64 {
-	if c.LargeSteps.Load() > 0 && c.StoreStall() == 0 {
-		return c.homes.progress.Add(1) | fanout.LargeStepFlag
+func (sq *Sequencer) Progress() uint64 {
+	if sq.LargeSteps.Load() > 0 && sq.StoreStall() == 0 {
+		return sq.homes.progress.Add(1) | fanout.LargeStepFlag
 	}
-	return c.homes.progress.Load()
+	return sq.homes.progress.Load()
 }
 
 // errUnresponsive ends the wait for a node that its monitor has given up.
 var errUnresponsive = errors.New("the home of the key does not respond")
 
 // receiveFrom waits for a result that depends on a node. It fails if ctx ends, or with errUnresponsive.
-func receiveFrom[T any](ctx context.Context, c *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
-	timer := c.AcquireTimer(fanout.HomeDelay(ctx))
-	defer c.ReleaseTimer(timer)
+func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
+	timer := sq.AcquireTimer(fanout.HomeDelay(ctx))
+	defer sq.ReleaseTimer(timer)
 	select {
 	case got = <-result:
 		return got, nil
 	case <-timer.C:
 	}
-	m := c.Watch(ctx, id)
-	defer c.Unwatch(m, false)
+	m := sq.Watch(ctx, id)
+	defer sq.Unwatch(m, false)
 	select {
 	case got = <-result:
 		return got, nil
@@ -84,13 +84,13 @@ func receiveFrom[T any](ctx context.Context, c *Sequencer, id kv.NodeID, result 
 
 // callHome has the home carry out a request that another node has sent here, and waits for the reply. The
 // home is usually this node. If it is another, this node must watch it, because the sender watches only this one.
-func callHome[T any](ctx context.Context, c *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
-	if home == c.Self {
+func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
+	if home == sq.Self {
 		return fanout.Await(call)
 	}
-	calls := fanout.NewCalls[kv.NodeID, T](c.Pool, 1)
+	calls := fanout.NewCalls[kv.NodeID, T](sq.Pool, 1)
 	call(calls.Expect(home))
-	reply, err := receiveFrom(ctx, c, home, calls.Results)
+	reply, err := receiveFrom(ctx, sq, home, calls.Results)
 	if err != nil {
 		return reply.Value, err
 	}
@@ -116,12 +116,12 @@ func asBusy(err error) error {
 
 // markBusy rewrites the error with which this home refuses a request for lack of room, so that the sender keeps the home.
 // A queue that is full because the disk hangs does not count.
-func (c *Sequencer) markBusy(err error) error {
-	e, ours := errors.AsType[*kv.Error](err)
-	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.Avoids(c.Self) {
+func (sq *Sequencer) markBusy(err error) error {
+	e, isKV := errors.AsType[*kv.Error](err)
+	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.Avoids(sq.Self) {
 		return err
 	}
-	if e != fanout.ErrQueueFull && c.StoreStall() >= fanout.HomeDiskTimeout {
+	if e != fanout.ErrQueueFull && sq.StoreStall() >= fanout.HomeDiskTimeout {
 		return err
 	}
 	busy := *e

@@ -37,12 +37,12 @@ type groupLog struct {
 
 // logStep is one atomic change that waits for a round.
 type logStep struct {
-	home   *decision
-	opts   message.Options
-	keys   []kv.Key // the records that decide is given
-	size   int      // an estimate, in bytes
-	frees  bool     // the step only removes data, so a full disk may take it
-	adopts bool     // the step is a takeover: it is never refused for its size or for the state of the log
+	home        *homeRequest
+	opts        message.Options
+	keys        []kv.Key // the records that decide is given
+	size        int      // an estimate, in bytes
+	onlyRemoves bool     // the step only removes data, so a full disk may take it
+	isTakeover  bool     // the step is a takeover: it is never refused for its size or for the state of the log
 	// decide returns the records that the step changes. It is called in the store's serial order, and again
 	// in a later round if the changes do not fit.
 	decide func(message.Held) ([]message.Made, error)
@@ -61,8 +61,8 @@ func (s *logStep) finish(err error) {
 	close(s.done)
 }
 
-// drop keeps a step from being decided, and reports whether it was accepted before.
-func (s *logStep) drop() (accepted bool) {
+// markDropped keeps a step from being decided, and reports whether it was accepted before.
+func (s *logStep) markDropped() (accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.dropped = true
@@ -96,14 +96,14 @@ func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
 // commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller
 // holds its locks until then, so a request that locks a key exclusively finds all earlier changes of that key in this
 // node's store.
-func (d *decision) commitStep(ctx context.Context, s *logStep) error {
-	s.home, s.done = d, make(chan struct{})
-	if !d.enqueue(s) {
+func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
+	s.home, s.done = hr, make(chan struct{})
+	if !hr.enqueueStep(s) {
 		return message.MarkNotRun(fanout.ErrClosed)
 	}
 	select {
 	case <-s.done:
-		d.awaitTurn() // a round ends all of its steps together
+		hr.noteResume() // a round ends all of its steps together
 		return s.err
 	case <-ctx.Done():
 	}
@@ -113,16 +113,16 @@ func (d *decision) commitStep(ctx context.Context, s *logStep) error {
 		<-s.done
 		return s.err
 	}
-	if !s.drop() {
+	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	d.homes.endTerm(d.pl.Partition, d.number) // the locks are released while the step is in flight
+	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // the locks are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
-// enqueue adds a step to its group's log, and starts the log if it is idle. It returns false if the node is shutting down.
-func (d *decision) enqueue(s *logStep) bool {
-	key, t := d.key.Log(), d.term
+// enqueueStep adds a step to its group's log, and starts the log if it is idle. It returns false if the node is shutting down.
+func (hr *homeRequest) enqueueStep(s *logStep) bool {
+	key, t := hr.key.Log(), hr.term
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if l := t.logs[key]; l != nil {
@@ -133,8 +133,8 @@ func (d *decision) enqueue(s *logStep) bool {
 		}
 		return true
 	}
-	l := &groupLog{Sequencer: d.Sequencer, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
-	if !d.Spawn(l.run) {
+	l := &groupLog{Sequencer: hr.Sequencer, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
+	if !hr.Spawn(l.run) {
 		return false
 	}
 	t.logs[key] = l
@@ -154,7 +154,7 @@ func (l *groupLog) run() {
 		case len(l.pending) > 0:
 			l.applyPending()
 		default:
-			l.trim()
+			l.trimLog()
 		}
 	}
 }
@@ -208,30 +208,30 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
-	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)
+	rep, err := r.submitRound(ctx, steps[0].home.pl, steps[0].opts)
 	if err != nil { // nothing was sent, and the log record is unchanged
 		r.refuseOpenSteps(err)
 		l.applyNext = true
 		return
 	}
-	l.requeue(r.deferred)
+	l.requeueSteps(r.deferred)
 	l.committed = append(l.committed, r.accepted...)
-	if err := r.awaitQuorum(ctx, s); err != nil {
-		l.fail(err)
+	if err := r.awaitQuorum(ctx, rep); err != nil {
+		l.failCommitted(err)
 		return
 	}
 	for _, st := range r.accepted {
-		st.acks, l.last = s.Broadcast, st
+		st.acks, l.last = rep.Broadcast, st
 	}
 	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
 	l.pending, l.applyNext = r.added, len(r.deferred) > 0
 	if len(l.pending) == 0 {
-		l.finishRound(s, len(l.committed))
+		l.finishRound(rep, len(l.committed))
 		return
 	}
-	l.finishRound(s, len(l.committed)-len(r.accepted))
+	l.finishRound(rep, len(l.committed)-len(r.accepted))
 	if l.mayReplyEarly() && l.applyLocally() {
-		l.reply(len(l.committed))
+		l.replyToSteps(len(l.committed))
 	}
 }
 
@@ -246,50 +246,50 @@ func (l *groupLog) applyPending() {
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, l.last.opts.Timeout), l.last.size))
 	defer cancel()
 	var r *logRound
-	var s *write.Replication
+	var rep *write.Replication
 	err := l.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
-		s, err = r.begin(ctx, pl.WithWidths(l.last.home.pl.Widths), l.last.opts)
+		rep, err = r.submitRound(ctx, pl.WithWidths(l.last.home.pl.Widths), l.last.opts)
 		return err
 	})
 	if err == nil {
-		err = r.awaitQuorum(ctx, s)
+		err = r.awaitQuorum(ctx, rep)
 	}
 	if err != nil {
-		l.fail(err)
+		l.failCommitted(err)
 		return
 	}
 	l.pending, l.applyNext = l.pending[n:], n < len(l.pending)
 	if len(l.pending) == 0 && l.last.size <= largeStepBytes {
-		l.finishRound(s, len(l.committed))
+		l.finishRound(rep, len(l.committed))
 		return
 	}
-	err = decisionOf(s).awaitLocalCommit(s, l.last.size)
+	err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	if len(l.pending) == 0 {
 		if err == nil {
-			l.trim()
+			l.trimLog()
 		}
-		l.reply(len(l.committed))
+		l.replyToSteps(len(l.committed))
 	}
 	if err != nil {
-		l.fail(err)
+		l.failCommitted(err)
 	}
 }
 
 // finishRound waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
 // records a quorum has after that round.
-func (l *groupLog) finishRound(s *write.Replication, n int) {
+func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
-	if len(s.Changes) > 0 {
-		err = decisionOf(s).awaitLocalCommit(s, l.last.size) // later steps read this node's store, and a trim relies on it
+	if len(rep.Changes) > 0 {
+		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size) // later steps read this node's store, and a trim relies on it
 	}
-	if l.reply(n); err != nil {
-		l.fail(err)
+	if l.replyToSteps(n); err != nil {
+		l.failCommitted(err)
 	}
 }
 
-// reply ends the first n committed steps with success.
-func (l *groupLog) reply(n int) {
+// replyToSteps ends the first n committed steps with success.
+func (l *groupLog) replyToSteps(n int) {
 	for _, st := range l.committed[:n] {
 		st.finish(nil)
 	}
@@ -307,7 +307,7 @@ func (l *groupLog) mayReplyEarly() bool {
 	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.adopts })
+	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.isTakeover })
 	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !list.SeesPending(w.Key) })
 	return !takesOver && !unlisted && l.allUpgraded()
 }
@@ -323,7 +323,7 @@ func (l *groupLog) applyLocally() bool {
 	}
 	done := make(chan error, 1)
 	err := l.Local.Assign(message.AssignRequest{
-		Slots: slots, Fence: pl.View.Digest(), Home: l.term.number, Redundant: true, Size: storedBytes(writes), Removes: true,
+		Slots: slots, Fence: pl.View.Digest(), Home: l.term.epoch, Redundant: true, Size: storedBytes(writes), Removes: true,
 		Decide: func(at message.Held) ([]message.Made, error) {
 			made := make([]message.Made, len(writes))
 			for i := range writes {
@@ -358,19 +358,19 @@ type upgradeCheck struct {
 const upgradeCheckInterval = 5 * time.Second
 
 // allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
-func (c *Sequencer) allUpgraded() bool {
-	u := &c.homes.upgrade
-	if c.Large == nil || u.passed.Load() {
+func (sq *Sequencer) allUpgraded() bool {
+	u := &sq.homes.upgrade
+	if sq.Large == nil || u.passed.Load() {
 		return true
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if now := time.Now(); !now.Before(u.next) {
 		u.next = now.Add(upgradeCheckInterval)
-		c.Spawn(func() {
-			ctx, cancel := c.WithTimeout(c.Lifetime, upgradeCheckInterval)
+		sq.Spawn(func() {
+			ctx, cancel := sq.WithTimeout(sq.Lifetime, upgradeCheckInterval)
 			defer cancel()
-			if c.Large(ctx) == nil {
+			if sq.Large(ctx) == nil {
 				u.passed.Store(true)
 			}
 		})
@@ -378,29 +378,29 @@ func (c *Sequencer) allUpgraded() bool {
 	return false
 }
 
-// trim removes the applied writes from the log record. If the trim is lost, the next home applies the writes once more.
+// trimLog removes the applied writes from the log record. If the trim is lost, the next home applies the writes once more.
 // That is cheap unless the step is large, so only then does trim wait for the replicas.
-func (l *groupLog) trim() {
+func (l *groupLog) trimLog() {
 	l.untrimmed = false
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
 	defer cancel()
 	r := newLogRound(l, nil, nil)
-	s, err := r.begin(ctx, l.last.home.pl, l.last.opts)
+	rep, err := r.submitRound(ctx, l.last.home.pl, l.last.opts)
 	switch {
-	case err != nil || len(s.Changes) == 0:
+	case err != nil || len(rep.Changes) == 0:
 	case l.last.size > largeStepBytes:
-		_ = r.awaitQuorum(ctx, s) // the step is complete either way
+		_ = r.awaitQuorum(ctx, rep) // the step is complete either way
 	default:
-		s.Detach()
+		rep.Detach()
 	}
 }
 
-// fail ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
-func (l *groupLog) fail(cause error) {
-	l.homes.endTerm(l.term.partition, l.term.number)
+// failCommitted ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
+func (l *groupLog) failCommitted(cause error) {
+	l.homes.endTerm(l.term.partition, l.term.epoch)
 	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}
-	if ours, ok := errors.AsType[*kv.Error](cause); ok {
-		*e = *ours
+	if kvErr, ok := errors.AsType[*kv.Error](cause); ok {
+		*e = *kvErr
 	}
 	e.Outcome = kv.Unknown
 	for _, st := range l.committed {
@@ -409,8 +409,8 @@ func (l *groupLog) fail(cause error) {
 	l.pending, l.committed, l.untrimmed = nil, nil, false
 }
 
-// requeue puts steps that did not fit into a round back at the head of the queue.
-func (l *groupLog) requeue(steps []*logStep) {
+// requeueSteps puts steps that did not fit into a round back at the head of the queue.
+func (l *groupLog) requeueSteps(steps []*logStep) {
 	if len(steps) == 0 {
 		return
 	}

@@ -61,23 +61,23 @@ func (r *logRound) addKey(key kv.Key) {
 	}
 }
 
-// begin decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
-func (r *logRound) begin(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
+// submitRound decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
+func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
 	l := r.log
 	if !pl.Owns(l.Self) {
 		return nil, message.ErrNotOwner
 	}
-	d := &decision{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, number: l.term.number}
+	hr := &homeRequest{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, epoch: l.term.epoch}
 	put := message.Put{
 		Options: message.Options{N: pl.N, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []message.Op{{Verb: message.VerbResend}},
 	}
-	return l.AssignOnce(ctx, pl, write.Request{Put: put, Width: max(pl.N, pl.MaxN), Fresh: true, Home: d, LogRound: r}, nil)
+	return l.AssignOnce(ctx, pl, write.Request{Put: put, MaxN: max(pl.N, pl.MaxN), Fresh: true, Home: hr, LogRound: r}, nil)
 }
 
 // awaitQuorum returns once a quorum has stored the round.
-func (r *logRound) awaitQuorum(ctx context.Context, s *write.Replication) error {
-	_, err := s.RunEdit(ctx, s.Plan)
-	return decisionOf(s).blameRivals(err)
+func (r *logRound) awaitQuorum(ctx context.Context, rep *write.Replication) error {
+	_, err := rep.RunMutation(ctx, rep.Plan)
+	return homeRequestOf(rep).markRivalError(err)
 }
 
 // refuseOpenSteps fails the steps that still wait after begin has failed.
@@ -88,19 +88,19 @@ func (r *logRound) refuseOpenSteps(err error) {
 }
 
 // EstimateSize returns about how many bytes the round stores, and whether it only removes data.
-func (r *logRound) EstimateSize() (size int, frees bool) {
-	size, frees = 2*storedBytes(r.applies), true
+func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
+	size, onlyRemoves = 2*storedBytes(r.applies), true
 	for _, s := range r.steps {
-		size, frees = size+s.size, frees && s.frees
+		size, onlyRemoves = size+s.size, onlyRemoves && s.onlyRemoves
 	}
-	return size, frees
+	return size, onlyRemoves
 }
 
 // Decide returns the records that the round stores. It is called in the store's serial order.
-func (r *logRound) Decide(s *write.Replication, at message.Held) ([]message.Made, error) {
-	d := decisionOf(s)
+func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Made, error) {
+	hr := homeRequestOf(rep)
 	// After a failed round the log record may list writes that this log does not know. Applying committed writes is always safe.
-	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && d.homes.findTerm(d.pl.Partition, d.number) == nil {
+	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
 	r.records = slices.Clone(at.Records)
@@ -109,7 +109,7 @@ func (r *logRound) Decide(s *write.Replication, at message.Held) ([]message.Made
 	for i := range r.applies {
 		w := &r.applies[i]
 		at := r.index[w.Key]
-		m := applyWrite(w, s.Slots[at], r.records[at])
+		m := applyWrite(w, rep.Slots[at], r.records[at])
 		made, r.records[at] = append(made, m), m.Record
 	}
 	for _, st := range r.steps {
@@ -117,7 +117,7 @@ func (r *logRound) Decide(s *write.Replication, at message.Held) ([]message.Made
 		r.decided++
 	}
 	stored := at.Records[0]
-	trims := len(r.steps)+len(r.applies) == 0 && len(stored.Pending()) > 0 && stored.HomeNumber() == d.number
+	trims := len(r.steps)+len(r.applies) == 0 && len(stored.Pending()) > 0 && stored.HomeNumber() == hr.epoch
 	if len(r.accepted) == 0 && !trims {
 		return made[1:], nil
 	}
@@ -126,10 +126,10 @@ func (r *logRound) Decide(s *write.Replication, at message.Held) ([]message.Made
 		_, replaced := r.addedAt[w.Key]
 		return replaced
 	})
-	by := kv.Author{N: uint8(s.Request.Width), Session: at.Session, Mint: s.NewActor, Stamp: s.Clock.Stamp()}
-	log, attached := s.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), by)
+	author := kv.Author{N: uint8(rep.Request.MaxN), Session: at.Session, Mint: rep.NewActor, Stamp: rep.Clock.Stamp()}
+	log, attached := rep.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), author)
 	made[0] = message.Made{
-		Slot: s.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
+		Slot: rep.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
 	}
 	return made, nil
 }
@@ -162,7 +162,7 @@ func (r *logRound) decideStep(s *logStep, at message.Held) {
 		s.finish(err)
 	case shared && r.size+size > applyBytes:
 		r.deferred = append(r.deferred, s)
-	case !s.adopts && !fitsLog(writes):
+	case !s.isTakeover && !fitsLog(writes):
 		s.finish(errStepTooLarge)
 	default:
 		r.added = slices.Grow(r.added, len(writes))
@@ -175,7 +175,7 @@ func (r *logRound) decideStep(s *logStep, at message.Held) {
 
 // runStep returns the writes that a step makes of the records as the earlier steps have left them.
 func (r *logRound) runStep(s *logStep, at message.Held) ([]kv.PendingWrite, error) {
-	if !s.adopts {
+	if !s.isTakeover {
 		if err := s.home.CheckLog(r.records[0]); err != nil {
 			return nil, err
 		}

@@ -11,7 +11,7 @@ import (
 // idSource issues the request ids by which a replica recognizes a retry. It also tracks which requests have ended, so
 // that their replies can be dropped. It is safe for concurrent use.
 type idSource struct {
-	maker uint64 // the random suffix of all ids of this process
+	process uint64 // the random suffix of all ids of this process
 
 	mu   sync.Mutex
 	last uint64
@@ -21,49 +21,49 @@ type idSource struct {
 // idsPerMillisecond is how many ids the UUID format leaves room for in one millisecond.
 const idsPerMillisecond = 1 << 12
 
-// next returns an id that is later than all before it. The caller must pass it to [idSource.end].
-func (i *idSource) next(now time.Time) kv.WriteID {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	i.last = max(i.last+1, uint64(max(0, now.UnixMilli()))*idsPerMillisecond)
-	id := i.build(i.last)
-	i.open = append(i.open, id)
+// issueID returns an id that is later than all before it. The caller must pass it to [idSource.endID].
+func (s *idSource) issueID(now time.Time) kv.WriteID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.last = max(s.last+1, uint64(max(0, now.UnixMilli()))*idsPerMillisecond)
+	id := s.buildID(s.last)
+	s.open = append(s.open, id)
 	return id
 }
 
-func (i *idSource) build(n uint64) kv.WriteID {
-	parts := [...]uint64{n % idsPerMillisecond, i.maker}
+func (s *idSource) buildID(n uint64) kv.WriteID {
+	parts := [...]uint64{n % idsPerMillisecond, s.process}
 	return kv.NewWriteID(time.UnixMilli(int64(n/idsPerMillisecond)), func() (part uint64) {
 		part, parts[0] = parts[0], parts[1]
 		return part
 	})
 }
 
-// end records that nobody waits for a request any more. An attempt may still be in flight: records refuse it by
+// endID records that nobody waits for a request any more. An attempt may still be in flight: records refuse it by
 // [kv.Home.Dropped].
-func (i *idSource) end(id kv.WriteID) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if at, ok := slices.BinarySearchFunc(i.open, id, kv.WriteID.Compare); ok {
-		i.open = slices.Delete(i.open, at, at+1)
+func (s *idSource) endID(id kv.WriteID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if at, ok := slices.BinarySearchFunc(s.open, id, kv.WriteID.Compare); ok {
+		s.open = slices.Delete(s.open, at, at+1)
 	}
 }
 
 // oldestOpen returns an id such that all requests of this process with earlier ids have ended.
-func (i *idSource) oldestOpen() kv.WriteID {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	if len(i.open) > 0 {
-		return i.open[0]
+func (s *idSource) oldestOpen() kv.WriteID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.open) > 0 {
+		return s.open[0]
 	}
-	return i.build(i.last + 1)
+	return s.buildID(s.last + 1)
 }
 
 // senders records when each sending process last sent a program to this node. It uses only this node's clock. The zero
 // value is ready, and safe for concurrent use.
 type senders struct {
-	mu    sync.Mutex
-	heard map[uint64]time.Time
+	mu          sync.Mutex
+	lastRequest map[uint64]time.Time
 }
 
 // maxSenders is far more than the processes whose replies records keep. Forgetting all of them only delays
@@ -78,10 +78,10 @@ func (s *senders) noteRequest(id kv.WriteID) {
 
 // noteLocked records a request of the process that issued id. The caller holds mu.
 func (s *senders) noteLocked(id kv.WriteID) {
-	if s.heard == nil || len(s.heard) >= maxSenders {
-		s.heard = make(map[uint64]time.Time)
+	if s.lastRequest == nil || len(s.lastRequest) >= maxSenders {
+		s.lastRequest = make(map[uint64]time.Time)
 	}
-	s.heard[id.Maker()] = time.Now()
+	s.lastRequest[id.Maker()] = time.Now()
 }
 
 // silentFor returns how long the process that issued id has sent nothing. For an unknown process, it counts from this
@@ -89,7 +89,7 @@ func (s *senders) noteLocked(id kv.WriteID) {
 func (s *senders) silentFor(id kv.WriteID) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if at, ok := s.heard[id.Maker()]; ok {
+	if at, ok := s.lastRequest[id.Maker()]; ok {
 		return time.Since(at)
 	}
 	s.noteLocked(id)

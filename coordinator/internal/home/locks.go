@@ -18,8 +18,8 @@ type keyLock struct {
 const (
 	// exclusiveWeight is the whole weight of a [keyLock].
 	exclusiveWeight = 1 << 20
-	// maxKnown bounds each of the two generations of caught-up keys in [homeState].
-	maxKnown = 1 << 15
+	// maxCaughtUp bounds each of the two generations of caught-up keys in [homeState].
+	maxCaughtUp = 1 << 15
 )
 
 // heldLock is a request's hold on a key. The zero value holds nothing.
@@ -33,45 +33,45 @@ type heldLock struct {
 type heldLocks struct{ own, group heldLock }
 
 // lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
-func (d *decision) lock(ctx context.Context) (heldLocks, error) {
-	return d.homes.lockWith(d.key, d.exclusive, func(t *keyLock, places int64) bool {
-		if t.sem.TryAcquire(places) { // Acquire makes ctx allocate its timer
+func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
+	return hr.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
+		if l.sem.TryAcquire(weight) { // Acquire makes ctx allocate its timer
 			return true
 		}
-		defer d.awaitTurn() // all requests that waited for the group go on together, and queue for their keys
-		return t.sem.Acquire(ctx, places) == nil
+		defer hr.noteResume() // all requests that waited for the group go on together, and queue for their keys
+		return l.sem.Acquire(ctx, weight) == nil
 	})
 }
 
 // tryLock takes shared locks for a request, if that is possible without waiting.
 func (h *homeState) tryLock(key kv.Key) (s heldLocks, ok bool) {
-	s, err := h.lockWith(key, false, func(t *keyLock, places int64) bool { return t.sem.TryAcquire(places) })
+	s, err := h.lockWith(key, false, func(l *keyLock, weight int64) bool { return l.sem.TryAcquire(weight) })
 	return s, err == nil
 }
 
-func (h *homeState) lockWith(key kv.Key, alone bool, acquire func(*keyLock, int64) bool) (s heldLocks, err error) {
+func (h *homeState) lockWith(key kv.Key, exclusive bool, acquire func(*keyLock, int64) bool) (s heldLocks, err error) {
 	if group, ok := key.Group(); ok && group != key {
 		if s.group, err = h.lockKey(group, 1, acquire); err != nil {
 			return heldLocks{}, err
 		}
 	}
-	places := int64(1)
-	if alone {
-		places = exclusiveWeight
+	weight := int64(1)
+	if exclusive {
+		weight = exclusiveWeight
 	}
-	if s.own, err = h.lockKey(key, places, acquire); err != nil {
+	if s.own, err = h.lockKey(key, weight, acquire); err != nil {
 		h.unlock(s)
 		return heldLocks{}, err
 	}
 	return s, nil
 }
 
-func (h *homeState) lockKey(key kv.Key, places int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
-	t, crowded := h.retainLock(key)
-	if !crowded && acquire(t, places) {
-		return heldLock{key, t, places}, nil
+func (h *homeState) lockKey(key kv.Key, weight int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
+	l, crowded := h.retainLock(key)
+	if !crowded && acquire(l, weight) {
+		return heldLock{key, l, weight}, nil
 	}
-	h.releaseLock(key, t)
+	h.releaseLock(key, l)
 	if crowded {
 		return heldLock{}, fanout.ErrQueueFull
 	}
@@ -79,11 +79,11 @@ func (h *homeState) lockKey(key kv.Key, places int64, acquire func(*keyLock, int
 }
 
 // tryUpgrade makes the lock exclusive if no other request holds it or waits for it, and reports whether it did.
-func (s *heldLock) tryUpgrade() bool {
-	if !s.lock.sem.TryAcquire(exclusiveWeight - s.weight) {
+func (h *heldLock) tryUpgrade() bool {
+	if !h.lock.sem.TryAcquire(exclusiveWeight - h.weight) {
 		return false
 	}
-	s.weight = exclusiveWeight
+	h.weight = exclusiveWeight
 	return true
 }
 
@@ -99,29 +99,29 @@ func (h *homeState) unlock(s heldLocks) {
 
 // retainLock returns the lock of a key and counts the request as its user. crowded reports that too many requests use
 // it.
-func (h *homeState) retainLock(key kv.Key) (t *keyLock, crowded bool) {
+func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	t = h.locks[key]
-	if t == nil {
+	l = h.locks[key]
+	if l == nil {
 		if h.locks == nil {
 			h.locks = make(map[kv.Key]*keyLock)
 		}
-		t = &keyLock{sem: semaphore.NewWeighted(exclusiveWeight)}
-		h.locks[key] = t
+		l = &keyLock{sem: semaphore.NewWeighted(exclusiveWeight)}
+		h.locks[key] = l
 	}
-	t.count++
-	most := fanout.MaxQueue
+	l.count++
+	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		most = exclusiveWeight / 2 // these are requests for other keys, which have their own bounds
+		limit = exclusiveWeight / 2 // these are requests for other keys, which have their own bounds
 	}
-	return t, t.count > most
+	return l, l.count > limit
 }
 
-func (h *homeState) releaseLock(key kv.Key, t *keyLock) {
+func (h *homeState) releaseLock(key kv.Key, l *keyLock) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if t.count--; t.count == 0 {
+	if l.count--; l.count == 0 {
 		delete(h.locks, key)
 	}
 }

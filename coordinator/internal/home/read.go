@@ -14,73 +14,73 @@ import (
 )
 
 // readAtHome reads a key's own record, and the items that under names, at the key's home. It is a [read.HomeReader].
-func (c *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, under *message.Under) (read.Result, error) {
-	e := &homeCall[read.Reply]{Sequencer: c, delay: fanout.HomeDelay, home: true}
-	defer e.releaseID()
-	e.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, t message.Trip, done func(read.Reply, error)) {
-		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, Under: under}, Trip: t}
-		c.sendExact(ctx, pl, to, req, func(got message.FetchReply, err error) {
+func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.Under) (read.Result, error) {
+	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true}
+	defer c.releaseID()
+	c.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, _ kv.WriteID, retry message.Trip, done func(read.Reply, error)) {
+		req := message.ExactRequest{FetchRequest: message.FetchRequest{Key: key, Under: query}, Trip: retry}
+		sq.sendExact(ctx, pl, to, req, func(got message.FetchReply, err error) {
 			done(read.Reply{FetchReply: got, From: to, Owner: to}, err)
 		})
 	}
-	r, err := e.run(ctx, pl)
+	r, err := c.run(ctx, pl)
 	if err != nil {
 		return read.Result{}, err
 	}
 	found := read.Result{Plan: pl.RestrictTo(r.From), Replies: []read.Reply{r}, FromHome: true}
-	if found.Tally = found.Plan.NewTally(quorum.One); under != nil {
-		found.Items = under.Items
+	if found.Tally = found.Plan.NewTally(quorum.One); query != nil {
+		found.Items = query.Items
 	}
 	found.Merge(r)
-	c.ObserveClocks(found.Replies)
+	sq.ObserveClocks(found.Replies)
 	return found, nil
 }
 
-func (c *Sequencer) sendExact(
+func (sq *Sequencer) sendExact(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error),
 ) {
-	if to == c.Self {
-		done(c.serveExact(ctx, pl, req.Key, req.Under))
+	if to == sq.Self {
+		done(sq.readAsHome(ctx, pl, req.Key, req.Under))
 		return
 	}
 	fanout.CallAsync(pl, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
-		c.Replicas.Exact(ctx, to, req, done)
+		sq.Replicas.Exact(ctx, to, req, done)
 	}, done)
 }
 
 // Exactly serves a read that another node has sent to this node as the key's home.
-func (c *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
-	v := c.Cluster.View()
+func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
+	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return got, &message.StaleViewError{View: v}
 	}
-	b, err := c.BucketOf(req.Key)
+	b, err := sq.BucketOf(req.Key)
 	if err != nil {
 		return got, err
 	}
-	pl, err := quorum.NewPlan(v, req.Key, b.Wide(c.Defaults.N))
+	pl, err := quorum.NewPlan(v, req.Key, b.Wide(sq.Defaults.N))
 	if err != nil {
 		return got, err
 	}
-	if !pl.Owns(c.Self) {
+	if !pl.Owns(sq.Self) {
 		return got, message.ErrNotOwner
 	}
-	ctx, cancel := c.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	to := c.chooseHome(pl, &req.Trip)
-	return callHome(ctx, c, to, func(done func(message.FetchReply, error)) { c.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
+	to := sq.chooseHome(pl, &req.Trip)
+	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) { sq.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
 }
 
 // readItems reads items directly from this node's store. ok is false if a full read is necessary: d is nil, a value is
 // external, or the disk may have lost a record.
-func (d *decision) readItems(items []message.Item) (records []kv.Record, ok bool) {
-	if d == nil {
+func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok bool) {
+	if hr == nil {
 		return nil, false
 	}
 	records = make([]kv.Record, len(items))
 	for i, item := range items {
-		if records[i], ok = d.Local.Item(kv.Slot{Partition: uint16(d.pl.Partition), Key: item.Of(d.key)}); !ok || records[i].Outside() {
+		if records[i], ok = hr.Local.Item(kv.Slot{Partition: uint16(hr.pl.Partition), Key: item.Of(hr.key)}); !ok || records[i].Outside() {
 			return nil, false
 		}
 	}
@@ -109,7 +109,7 @@ type readBatch struct {
 type readBatchID struct {
 	key     kv.Key
 	view    uint64
-	n, wide int
+	n, maxN int
 }
 
 // readBatches has the batches that still take reads. The zero value is ready, and safe for concurrent use.
@@ -118,8 +118,8 @@ type readBatches struct {
 	open map[readBatchID]*readBatch
 }
 
-// join adds a read to a batch, and returns its index there. The read with index 0 must run the batch.
-func (r *readBatches) join(id readBatchID, under *message.Under) (b *readBatch, index int) {
+// joinBatch adds a read to a batch, and returns its index there. The read with index 0 must run the batch.
+func (r *readBatches) joinBatch(id readBatchID, query *message.Under) (b *readBatch, index int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if b = r.open[id]; b == nil || len(b.queries) == maxBatchedReads {
@@ -129,12 +129,12 @@ func (r *readBatches) join(id readBatchID, under *message.Under) (b *readBatch, 
 		b = &readBatch{id: id, done: make(chan struct{})}
 		r.open[id] = b
 	}
-	b.queries = append(b.queries, under)
+	b.queries = append(b.queries, query)
 	return b, len(b.queries) - 1
 }
 
-// seal makes a batch take no more reads. A read that arrives later must see the writes that follow this batch.
-func (r *readBatches) seal(b *readBatch) {
+// sealBatch makes a batch take no more reads. A read that arrives later must see the writes that follow this batch.
+func (r *readBatches) sealBatch(b *readBatch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.open[b.id] == b {
@@ -142,32 +142,32 @@ func (r *readBatches) seal(b *readBatch) {
 	}
 }
 
-// serveExact reads a key as its home. The reply shows every acknowledged write, and only committed ones.
-func (c *Sequencer) serveExact(ctx context.Context, pl quorum.Plan, key kv.Key, under *message.Under) (message.FetchReply, error) {
-	b, index := c.homes.reads.join(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, under)
+// readAsHome reads a key as its home. The reply shows every acknowledged write, and only committed ones.
+func (sq *Sequencer) readAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.Under) (message.FetchReply, error) {
+	b, index := sq.homes.reads.joinBatch(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, query)
 	if index == 0 {
-		b.err = c.runAsHome(ctx, pl, key, true, func(d *decision) error { return d.readAll(ctx, b) })
+		b.err = sq.runAsHome(ctx, pl, key, true, func(hr *homeRequest) error { return hr.readAll(ctx, b) })
 		b.expired = b.err != nil && ctx.Err() != nil
-		c.homes.reads.seal(b)
+		sq.homes.reads.sealBatch(b)
 		close(b.done)
-		return b.result(index)
+		return b.resultAt(index)
 	}
-	place := c.homes.arrivals.Add(1)
+	arrival := sq.homes.arrivals.Add(1)
 	select {
 	case <-b.done:
 	case <-ctx.Done():
-		return message.FetchReply{}, c.markBusy(fanout.ErrQueueTimeout)
+		return message.FetchReply{}, sq.markBusy(fanout.ErrQueueTimeout)
 	}
-	if c.Turn != nil {
-		c.Turn(place)
+	if sq.Turn != nil {
+		sq.Turn(arrival)
 	}
 	if b.expired && ctx.Err() == nil {
-		return c.serveExact(ctx, pl, key, under)
+		return sq.readAsHome(ctx, pl, key, query)
 	}
-	return b.result(index)
+	return b.resultAt(index)
 }
 
-func (b *readBatch) result(index int) (message.FetchReply, error) {
+func (b *readBatch) resultAt(index int) (message.FetchReply, error) {
 	if b.err != nil {
 		return message.FetchReply{}, b.err
 	}
@@ -175,41 +175,41 @@ func (b *readBatch) result(index int) (message.FetchReply, error) {
 }
 
 // readAll runs the reads of a batch in this node's store, and has a quorum confirm that this node is still the home.
-func (d *decision) readAll(ctx context.Context, b *readBatch) error {
-	d.homes.reads.seal(b)
+func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
+	hr.homes.reads.sealBatch(b)
 	b.replies = b.replies[:0]
-	for _, under := range b.queries {
+	for _, query := range b.queries {
 		q := read.Request{Key: b.id.key, LocalOnly: true}
-		if under != nil {
-			d.Clock.Hear(under.Clock)
-			q.Under = new(*under) // collect changes it, and the caller may be sending it to another node
+		if query != nil {
+			hr.Clock.Hear(query.Clock)
+			q.ItemQuery = new(*query) // collect changes it, and the caller may be sending it to another node
 		}
-		found, err := d.Collect(ctx, d.pl, q)
+		found, err := hr.Collect(ctx, hr.pl, q)
 		if err != nil {
 			return message.NotStarted(err)
 		}
 		b.replies = append(b.replies, found.Replies[0].FetchReply)
 	}
-	if err := d.checkOwnLog(); err != nil {
+	if err := hr.checkOwnLog(); err != nil {
 		return err
 	}
-	d.homes.unlock(d.locks) // writers need not wait for the confirmation: the reads have happened
-	d.locks = heldLocks{}
-	_, err := d.readQuorum(ctx, nil)
+	hr.homes.unlock(hr.locks) // writers need not wait for the confirmation: the reads have happened
+	hr.locks = heldLocks{}
+	_, err := hr.readQuorum(ctx, nil)
 	return err
 }
 
 // fetchNames returns the lists of this node and of a quorum of the group's replicas.
-func (d *decision) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
-	pl, tally := d.pl, d.pl.NewTally(quorum.Quorum)
+func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
+	pl, tally := hr.pl, hr.pl.NewTally(quorum.Quorum)
 	owners := tally.Owners()
-	calls := fanout.NewCalls[kv.NodeID, message.ListReply](d.Pool, len(owners))
+	calls := fanout.NewCalls[kv.NodeID, message.ListReply](hr.Pool, len(owners))
 	for _, id := range owners {
 		calls.Go(id, func() (message.ListReply, error) {
 			return fanout.Call(pl, func(f message.Fence) (message.ListReply, error) {
 				fenced := req
 				fenced.Fence = f
-				return d.Replicas.Names(ctx, id, fenced)
+				return hr.Replicas.Names(ctx, id, fenced)
 			})
 		})
 	}
@@ -223,7 +223,7 @@ func (d *decision) fetchNames(ctx context.Context, req message.ListRequest) ([]l
 			return nil, stale
 		}
 		switch {
-		case a.Err != nil && a.From == d.Self:
+		case a.Err != nil && a.From == hr.Self:
 			return nil, message.NotStarted(a.Err)
 		case a.Err != nil:
 			tally.No(a.From, a.Err)
@@ -233,7 +233,7 @@ func (d *decision) fetchNames(ctx context.Context, req message.ListRequest) ([]l
 		default:
 			tally.Yes(a.From)
 		}
-		lists, hasOwn = append(lists, list.NodeList{ListReply: a.Value, From: a.From}), hasOwn || a.From == d.Self
+		lists, hasOwn = append(lists, list.NodeList{ListReply: a.Value, From: a.From}), hasOwn || a.From == hr.Self
 	}
 	return lists, nil
 }

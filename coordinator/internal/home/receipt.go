@@ -54,7 +54,7 @@ func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)
-	answer := rd.Bytes(MaxReceiptBytes)
+	reply := rd.Bytes(MaxReceiptBytes)
 	changed := rd.Count(2, message.MaxItems)
 	ops := make([]message.Op, 0, changed+2)
 	ops = append(ops, message.Op{Verb: message.VerbResend}, message.Op{Verb: message.VerbResend, Item: receiptOf(t.Key, t.id)})
@@ -86,5 +86,5 @@ func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byt
 			Message: "the program has run, and too few owners are known to have its changes: " + quorum.Describe(err),
 		}
 	}
-	return answer, nil
+	return reply, nil
 }

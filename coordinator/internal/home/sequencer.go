@@ -32,9 +32,9 @@ type Sequencer struct {
 // NewSequencer returns a sequencer with its own reader and writer. runner may be nil.
 func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
 	process := pool.Random()
-	s := &Sequencer{runner: runner, leaseManager: lease.NewManager(pool, process), ids: idSource{maker: process}}
-	s.Writer = &write.Writer{Reader: read.NewReader(pool, s.readAtHome)}
-	return s
+	sq := &Sequencer{runner: runner, leaseManager: lease.NewManager(pool, process), ids: idSource{process: process}}
+	sq.Writer = &write.Writer{Reader: read.NewReader(pool, sq.readAtHome)}
+	return sq
 }
 
 // rivalsPrefix starts the error message of a home that was deposed during a request. It is part of the protocol:
@@ -50,8 +50,8 @@ var errRivals = &kv.Error{
 // learns that it can reach the other.
 const maxTerms = 5
 
-// decision is one request at the home of its key. It implements [write.Home].
-type decision struct {
+// homeRequest is one request at the home of its key. It implements [write.Home].
+type homeRequest struct {
 	*Sequencer
 
 	pl        quorum.Plan
@@ -60,35 +60,35 @@ type decision struct {
 	locks     heldLocks
 	arrival   uint64 // the request's position among all that came to this home
 	term      *term
-	number    uint64 // the epoch of the term
+	epoch     uint64 // the epoch of the term
 	caughtUp  bool   // this node holds every acknowledged change of the key
 	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
 	seenLog *kv.Record
 
 	deposed bool // a replica has refused a write because it knows a later home
-	large   bool // see [decision.markLarge]
+	large   bool // see [homeRequest.markLarge]
 
 	ownBytes int // the size of the key's own record, which every call of a catch-up carries
 	// parent is the request on the group's key, if this is its view of another key of the group.
-	parent *decision
+	parent *homeRequest
 }
 
 // runAsHome locks a key, exclusively if alone is set, and calls do as the key's home. It calls do again after an error
 // which says that nothing was done: once it has the exclusive lock, has taken over the group, or has begun a new term.
-func (c *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, alone bool, do func(*decision) error) error {
-	d := &decision{Sequencer: c, pl: pl, key: key.Own(), exclusive: alone, arrival: c.homes.arrivals.Add(1)}
+func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
+	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
 	for terms := 0; ; {
-		shared := !d.exclusive
-		err := d.runOnce(ctx, do)
+		shared := !hr.exclusive
+		err := hr.runOnce(ctx, do)
 		switch {
 		case errors.Is(err, write.ErrNeedsLock) && shared:
-			d.exclusive = true
+			hr.exclusive = true
 		case !errors.Is(err, errDeposed) && !errors.Is(err, errTakeOver):
-			return c.markBusy(err)
+			return sq.markBusy(err)
 		case terms == maxTerms || ctx.Err() != nil:
 			return errRivals
 		case errors.Is(err, errTakeOver):
-			if err := c.takeOverGroup(ctx, pl, key); err != nil {
+			if err := sq.takeOverGroup(ctx, pl, key); err != nil {
 				return err
 			}
 			terms++
@@ -98,94 +98,94 @@ func (c *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, a
 	}
 }
 
-func (d *decision) runOnce(ctx context.Context, do func(*decision) error) (err error) {
-	if d.locks, err = d.lock(ctx); err != nil {
+func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error) (err error) {
+	if hr.locks, err = hr.lock(ctx); err != nil {
 		return err
 	}
 	defer func() {
-		if d.homes.unlock(d.locks); d.large {
-			d.large = false
-			d.LargeSteps.Add(-1)
+		if hr.homes.unlock(hr.locks); hr.large {
+			hr.large = false
+			hr.LargeSteps.Add(-1)
 		}
 	}()
-	if d.DiskHangs() {
+	if hr.IsDiskHung() {
 		return write.ErrSlowDisk
 	}
-	if err := d.joinTerm(ctx); err != nil {
+	if err := hr.joinTerm(ctx); err != nil {
 		return err
 	}
-	d.number, d.seenLog = d.term.number, nil
-	if err := d.compareLeaves(ctx); err != nil {
+	hr.epoch, hr.seenLog = hr.term.epoch, nil
+	if err := hr.compareLeaves(ctx); err != nil {
 		return message.NotStarted(err)
 	}
-	d.awaitTurn()
-	if !d.homes.isGroupCaughtUp(d.term, d.key) {
+	hr.noteResume()
+	if !hr.homes.isGroupCaughtUp(hr.term, hr.key) {
 		return errTakeOver
 	}
-	d.caughtUp = d.homes.isCaughtUp(d.term, d.key)
-	if d.exclusive { // otherwise the step that writes the record checks this
-		if err := d.prepareKey(ctx); err != nil {
-			return d.handleError(err)
+	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)
+	if hr.exclusive { // otherwise the step that writes the record checks this
+		if err := hr.prepareKey(ctx); err != nil {
+			return hr.handleError(err)
 		}
 	}
-	return d.handleError(do(d))
+	return hr.handleError(do(hr))
 }
 
 // joinTerm sets d.term to this node's term in the key's partition, and begins a term if there is none.
-func (d *decision) joinTerm(ctx context.Context) (err error) {
-	if d.term = d.homes.findTerm(d.pl.Partition, d.Local.HomeNumber(uint16(d.pl.Partition))); d.term != nil {
+func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
+	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeNumber(uint16(hr.pl.Partition))); hr.term != nil {
 		return nil
 	}
-	if err := d.checkNoLargeStep(ctx); err != nil {
+	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
-	d.awaitTurn() // which request begins the term decides its number
-	if d.term, err = d.homes.currentTerm(ctx, d.Sequencer, d.pl); err != nil {
+	hr.noteResume() // which request begins the term decides its number
+	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
 	return nil
 }
 
-// awaitTurn lets a simulation order the requests that are woken at the same moment.
-func (d *decision) awaitTurn() {
-	if d.Turn != nil {
-		d.Turn(d.arrival)
+// noteResume lets a simulation order the requests that are woken at the same moment.
+func (hr *homeRequest) noteResume() {
+	if hr.Turn != nil {
+		hr.Turn(hr.arrival)
 	}
 }
 
 // TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports whether the
 // lock is exclusive. That saves the first write of a key a second attempt. It fails if the term has ended, which a
 // request that has just left may have caused.
-func (d *decision) TryLock() bool {
-	d.exclusive = d.exclusive || d.locks.own.tryUpgrade() && d.homes.findTerm(d.pl.Partition, d.number) != nil
-	return d.exclusive
+func (hr *homeRequest) TryLock() bool {
+	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
+	return hr.exclusive
 }
 
 // prepareKey makes this node's store authoritative for a key that the request has locked exclusively. It catches up
 // with the key. If the key's record is a log record with the pending writes of another home, it also takes that record
 // over.
-func (d *decision) prepareKey(ctx context.Context) error {
-	own, err := d.readLocal(d.key)
-	if err != nil || d.CheckCaughtUp(own) != nil {
-		if _, err = d.catchUp(ctx); err == nil {
-			own, err = d.readLocal(d.key)
+func (hr *homeRequest) prepareKey(ctx context.Context) error {
+	own, err := hr.readLocal(hr.key)
+	if err != nil || hr.CheckCaughtUp(own) != nil {
+		if _, err = hr.catchUp(ctx); err == nil {
+			own, err = hr.readLocal(hr.key)
 		}
 	}
-	if err == nil && d.key == d.key.Log() && d.isForeign(own) && len(own.Pending()) > 0 {
-		err = d.takeOver(ctx, own)
+	if err == nil && hr.key == hr.key.Log() && hr.isForeign(own) && len(own.Pending()) > 0 {
+		err = hr.takeOver(ctx, own)
 	}
 	if err != nil {
 		return err
 	}
-	if _, grouped := d.key.Group(); grouped && !d.caughtUp {
-		d.homes.markCaughtUp(d.key, d.number) // requests for other keys of the group do not read this record first
+	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
+		hr.homes.markCaughtUp(hr.key, hr.epoch) // requests for other keys of the group do not read this record first
 	}
-	d.caughtUp, d.seenLog = true, &own
+	hr.caughtUp, hr.seenLog = true, &own
 	return nil
 }
 
-func (d *decision) readLocal(key kv.Key) (kv.Record, error) {
-	r, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: key})
+func (hr *homeRequest) readLocal(key kv.Key) (kv.Record, error) {
+	r, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 	if err != nil {
 		return r, message.NotStarted(err)
 	}
@@ -194,8 +194,8 @@ func (d *decision) readLocal(key kv.Key) (kv.Record, error) {
 
 // CheckCaughtUp returns [write.ErrNeedsLock] if this node must first catch up with the key, whose own record is given.
 // A home writes a key's own record only after it has caught up.
-func (d *decision) CheckCaughtUp(own kv.Record) error {
-	if !d.caughtUp && own.HomeNumber() != d.number {
+func (hr *homeRequest) CheckCaughtUp(own kv.Record) error {
+	if !hr.caughtUp && own.HomeNumber() != hr.epoch {
 		return write.ErrNeedsLock
 	}
 	return nil
@@ -203,63 +203,63 @@ func (d *decision) CheckCaughtUp(own kv.Record) error {
 
 // handleError returns the error to report for a request. It ends the term if err shows that there is a later home, or
 // that this node no longer knows what a quorum holds.
-func (d *decision) handleError(err error) error {
+func (hr *homeRequest) handleError(err error) error {
 	if err == nil || errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errTakeOver) {
 		return err
 	}
 	if later, ok := errors.AsType[*message.StaleHomeError](err); ok && message.NotRun(err) {
-		if err := d.Local.RaiseHome(d.Lifetime, uint16(d.pl.Partition), later.Number); err != nil {
+		if err := hr.Local.RaiseHome(hr.Lifetime, uint16(hr.pl.Partition), later.Number); err != nil {
 			return message.NotStarted(err)
 		}
 		return errDeposed
 	}
 	if message.ConsequenceOf(err) != message.Harmless && !message.IsRefusal(err) {
-		d.homes.endTerm(d.pl.Partition, d.number)
+		hr.homes.endTerm(hr.pl.Partition, hr.epoch)
 	}
-	return d.blameRivals(err)
+	return hr.markRivalError(err)
 }
 
-// blameRivals prefixes the error of a write with rivalsPrefix if a replica has refused the write because it knows a
+// markRivalError prefixes the error of a write with rivalsPrefix if a replica has refused the write because it knows a
 // later home.
-func (d *decision) blameRivals(err error) error {
-	if e, ours := errors.AsType[*kv.Error](err); ours && d.deposed {
-		told := *e
-		told.Message = rivalsPrefix + ": " + e.Message
-		return &told
+func (hr *homeRequest) markRivalError(err error) error {
+	if e, isKV := errors.AsType[*kv.Error](err); isKV && hr.deposed {
+		marked := *e
+		marked.Message = rivalsPrefix + ": " + e.Message
+		return &marked
 	}
 	return err
 }
 
 // readQuorum reads the key's record, and the items that under names, from a quorum. The replicas that reply refuse
 // earlier homes from then on.
-func (d *decision) readQuorum(ctx context.Context, under *message.Under) (read.Result, error) {
-	found, err := d.Collect(ctx, d.pl, d.quorumRequest(under))
+func (hr *homeRequest) readQuorum(ctx context.Context, query *message.Under) (read.Result, error) {
+	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(query))
 	if err != nil {
 		return found, message.NotStarted(err)
 	}
-	d.homes.progress.Add(1)
+	hr.homes.progress.Add(1)
 	return found, nil
 }
 
-func (d *decision) quorumRequest(under *message.Under) read.Request {
-	return read.Request{Key: d.key, Need: quorum.Quorum, Epoch: d.number, Under: under}
+func (hr *homeRequest) quorumRequest(query *message.Under) read.Request {
+	return read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
 }
 
 // confirmEpoch returns nil if the request's reads of this node's store were up to date: no repair has brought a foreign
 // log record, and a quorum knows no later home.
-func (d *decision) confirmEpoch(ctx context.Context) error {
-	if err := d.checkOwnLog(); err != nil {
+func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
+	if err := hr.checkOwnLog(); err != nil {
 		return err
 	}
-	_, err := d.readQuorum(ctx, nil)
+	_, err := hr.readQuorum(ctx, nil)
 	return err
 }
 
 // checkOwnLog returns errTakeOver if another home has written the key's log record.
-func (d *decision) checkOwnLog() error {
-	if log, err := d.readLocal(d.key.Log()); err != nil {
+func (hr *homeRequest) checkOwnLog() error {
+	if log, err := hr.readLocal(hr.key.Log()); err != nil {
 		return err
-	} else if d.isForeign(log) {
+	} else if hr.isForeign(log) {
 		return errTakeOver
 	}
 	return nil
@@ -267,54 +267,54 @@ func (d *decision) checkOwnLog() error {
 
 // confirmUnchanged confirms the result of a request that has changed nothing, and then returns err, which is a refusal
 // or nil.
-func (d *decision) confirmUnchanged(ctx context.Context, err error) error {
-	if !d.exclusive { // the result may depend on a write that no quorum has yet
+func (hr *homeRequest) confirmUnchanged(ctx context.Context, err error) error {
+	if !hr.exclusive { // the result may depend on a write that no quorum has yet
 		return write.ErrNeedsLock
 	}
-	if failed := d.confirmEpoch(ctx); failed != nil {
+	if failed := hr.confirmEpoch(ctx); failed != nil {
 		return failed
 	}
 	return err
 }
 
 // Epoch implements [write.Term].
-func (d *decision) Epoch() uint64 { return d.number }
+func (hr *homeRequest) Epoch() uint64 { return hr.epoch }
 
 // NextStep implements [write.Term].
-func (d *decision) NextStep() uint64 { return d.term.nextStep() }
+func (hr *homeRequest) NextStep() uint64 { return hr.term.nextStep() }
 
 // ServedSince implements [write.Term].
-func (d *decision) ServedSince(bucket string) time.Time {
-	b, _ := d.term.bucketState(bucket)
+func (hr *homeRequest) ServedSince(bucket string) time.Time {
+	b, _ := hr.term.bucketState(bucket)
 	return b.since
 }
 
 // SilentFor implements [write.Term].
-func (d *decision) SilentFor(id kv.WriteID) time.Duration { return d.homes.senders.silentFor(id) }
+func (hr *homeRequest) SilentFor(id kv.WriteID) time.Duration { return hr.homes.senders.silentFor(id) }
 
 // NoteProgress implements [write.Term].
-func (d *decision) NoteProgress() { d.homes.progress.Add(1) }
+func (hr *homeRequest) NoteProgress() { hr.homes.progress.Add(1) }
 
 // NoteDeposed implements [write.Term].
-func (d *decision) NoteDeposed() { d.deposed = true }
+func (hr *homeRequest) NoteDeposed() { hr.deposed = true }
 
 // HoldsLock implements [write.Home].
-func (d *decision) HoldsLock() bool { return d.exclusive }
+func (hr *homeRequest) HoldsLock() bool { return hr.exclusive }
 
-// decisionOf returns the decision under which this package has started a write.
-func decisionOf(s *write.Replication) *decision {
-	d, _ := s.Request.Home.(*decision) // there is no other implementation
-	return d
+// homeRequestOf returns the decision under which this package has started a write.
+func homeRequestOf(rep *write.Replication) *homeRequest {
+	hr, _ := rep.Request.Home.(*homeRequest) // there is no other implementation
+	return hr
 }
 
 // markLarge has the rest of the request count as progress. A large step computes for seconds between its rounds, and the
 // next home would take as long.
-func (d *decision) markLarge() {
-	if root := d.root(); !root.large {
+func (hr *homeRequest) markLarge() {
+	if root := hr.rootRequest(); !root.large {
 		root.large = true
-		d.LargeSteps.Add(1)
+		hr.LargeSteps.Add(1)
 	}
 }
 
-// root returns the request that d belongs to.
-func (d *decision) root() *decision { return cmp.Or(d.parent, d) }
+// rootRequest returns the request that d belongs to.
+func (hr *homeRequest) rootRequest() *homeRequest { return cmp.Or(hr.parent, hr) }

@@ -19,30 +19,30 @@ import (
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
 // isForeign reports whether another home, or none, has written the log record.
-func (d *decision) isForeign(log kv.Record) bool {
-	return !log.Absent() && log.HomeNumber() != d.number
+func (hr *homeRequest) isForeign(log kv.Record) bool {
+	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
 // CheckLog returns errTakeOver unless a step may follow the given log record. A step on the log record's own key commits a
 // foreign record along with its change. That is wrong if the request has read the key before a repair brought this record.
-func (d *decision) CheckLog(log kv.Record) error {
-	if !d.isForeign(log) {
+func (hr *homeRequest) CheckLog(log kv.Record) error {
+	if !hr.isForeign(log) {
 		return nil
 	}
-	if len(log.Pending()) > 0 || d.key != d.key.Log() || d.seenLog != nil && kv.CompareVersions(*d.seenLog, log) != 0 {
+	if len(log.Pending()) > 0 || hr.key != hr.key.Log() || hr.seenLog != nil && kv.CompareVersions(*hr.seenLog, log) != 0 {
 		return errTakeOver
 	}
 	return nil
 }
 
 // takeOverGroup takes over the group of key.
-func (c *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
-	return c.runAsHome(ctx, pl, key.Log(), true, func(d *decision) error {
-		log, err := d.readLocal(d.key)
-		if err != nil || !d.isForeign(log) {
+func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
+	return sq.runAsHome(ctx, pl, key.Log(), true, func(hr *homeRequest) error {
+		log, err := hr.readLocal(hr.key)
+		if err != nil || !hr.isForeign(log) {
 			return err
 		}
-		return d.takeOver(ctx, log)
+		return hr.takeOver(ctx, log)
 	})
 }
 
@@ -51,37 +51,37 @@ const largeTakeoverTime = 5 * time.Minute
 
 // takeOver commits a foreign log record and its pending writes under this home's epoch. The caller has locked the log
 // record's key exclusively, and has caught up with it.
-func (d *decision) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
-	writes, err := d.readPending(ctx, log)
+func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
+	writes, err := hr.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)
 	}
 	size := storedBytes(writes)
 	if size > largeStepBytes { // it may take longer than any request, and until it is done the group serves none
 		var cancel context.CancelFunc
-		ctx, cancel = d.WithTimeout(d.Lifetime, largeTakeoverTime)
+		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
 		defer cancel()
-		d.markLarge()
+		hr.markLarge()
 	}
-	keys := []kv.Key{d.key}
+	keys := []kv.Key{hr.key}
 	for i := range writes {
 		if keys = append(keys, writes[i].Key); keys[i].Name == keys[i+1].Name {
 			continue
 		}
-		if err := d.catchUpWith(ctx, writes[i].Key.Own()); err != nil {
+		if err := hr.catchUpWith(ctx, writes[i].Key.Own()); err != nil {
 			return err
 		}
 	}
-	err = d.commitStep(ctx, &logStep{
-		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, frees: true, adopts: true,
+	err = hr.commitStep(ctx, &logStep{
+		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, onlyRemoves: true, isTakeover: true,
 		decide: func(at message.Held) ([]message.Made, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
 				return nil, errDeposed // a repair has replaced the log record: start again
 			}
-			return d.reissue(at.Records, writes), nil
+			return hr.reissueWrites(at.Records, writes), nil
 		},
 	})
-	if _, ours := errors.AsType[*kv.Error](err); ours {
+	if _, isKV := errors.AsType[*kv.Error](err); isKV {
 		return message.WithOutcome(err, kv.NotApplied) // the client's request has not begun
 	}
 	return err
@@ -89,27 +89,27 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error { //nolint
 
 // catchUpWith catches up with a key that a pending write names. Once the write is applied, the key's own record may have this
 // home's number, and the key then counts as caught up.
-func (d *decision) catchUpWith(ctx context.Context, key kv.Key) error {
-	if key == d.key || d.homes.isCaughtUp(d.term, key) {
+func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
+	if key == hr.key || hr.homes.isCaughtUp(hr.term, key) {
 		return nil
 	}
-	other := *d
+	other := *hr
 	other.key = key
 	_, err := other.catchUp(ctx)
 	return err
 }
 
 // readPending decodes the pending writes of a log record, and loads their external values from this node's store.
-func (d *decision) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
+func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
 	writes := make([]kv.PendingWrite, len(log.Pending()))
-	for i, due := range log.Pending() {
-		record, err := kv.DecodeRecord(due.Record)
+	for i, pending := range log.Pending() {
+		record, err := kv.DecodeRecord(pending.Record)
 		if err != nil {
 			return nil, err
 		}
-		writes[i] = kv.PendingWrite{Key: due.Of(d.key), Record: record, Encoded: due.Record}
+		writes[i] = kv.PendingWrite{Key: pending.Of(hr.key), Record: record, Encoded: pending.Record}
 		for _, v := range record.Live {
-			data, err := d.pendingValue(ctx, log, due, v)
+			data, err := hr.pendingValue(ctx, log, pending, v)
 			if err != nil {
 				return nil, err
 			}
@@ -123,12 +123,12 @@ func (d *decision) readPending(ctx context.Context, log kv.Record) ([]kv.Pending
 
 // pendingValue returns the external value of a sibling of a pending write. It returns nil if the sibling has
 // none, or if the value was applied with an earlier write.
-func (d *decision) pendingValue(ctx context.Context, log kv.Record, due kv.Due, v kv.Version) ([]byte, error) {
+func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil
 	}
-	if uint64(len(due.Value)) == v.Value.Length && kv.Checksum(due.Value) == v.Value.Checksum {
-		return due.Value, nil
+	if uint64(len(pending.Value)) == v.Value.Length && kv.Checksum(pending.Value) == v.Value.Checksum {
+		return pending.Value, nil
 	}
 	i := slices.IndexFunc(log.Live, func(a kv.Version) bool {
 		return kv.IsAttachment(a) && a.Value.Length == v.Value.Length && a.Value.Checksum == v.Value.Checksum
@@ -136,25 +136,25 @@ func (d *decision) pendingValue(ctx context.Context, log kv.Record, due kv.Due, 
 	if i < 0 {
 		return nil, nil
 	}
-	return d.FetchValueFrom(ctx, d.pl, d.key, log.Live[i], read.Source{ID: d.Self})
+	return hr.FetchValueFrom(ctx, hr.pl, hr.key, log.Live[i], read.Source{ID: hr.Self})
 }
 
-// reissue returns the log record, held[0], and its pending writes under new versions. The other elements of held are the
+// reissueWrites returns the log record, held[0], and its pending writes under new versions. The other elements of held are the
 // data records of the writes.
 //
 // Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If a data record has
 // a later home than the log record, that home never saw the writes, so they were never committed and all are dropped. If
 // a data record is newer than its pending write, that write is obsolete.
-func (d *decision) reissue(held []kv.Record, writes []kv.PendingWrite) []message.Made {
-	made := []message.Made{{Slot: kv.Slot{Key: d.key}, Record: held[0].Reissued(d.number, d.term.nextStep())}}
+func (hr *homeRequest) reissueWrites(held []kv.Record, writes []kv.PendingWrite) []message.Made {
+	made := []message.Made{{Slot: kv.Slot{Key: hr.key}, Record: held[0].Reissued(hr.epoch, hr.term.nextStep())}}
 	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {
 		return made
 	}
 	for i, w := range writes {
-		if w.Key != d.key && kv.CompareVersions(held[1+i], w.Record) > 0 {
+		if w.Key != hr.key && kv.CompareVersions(held[1+i], w.Record) > 0 {
 			continue
 		}
-		record := w.Record.Reissued(d.number, d.term.nextStep())
+		record := w.Record.Reissued(hr.epoch, hr.term.nextStep())
 		record.Mine = held[1+i].Mine
 		made = append(made, message.Made{Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs})
 	}

@@ -24,14 +24,14 @@ type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
 	locks map[kv.Key]*keyLock
-	// known and older map the hashes of keys to the epoch in which this node caught up with them. Most keys need no
+	// caughtUp and older map the hashes of keys to the epoch in which this node caught up with them. Most keys need no
 	// entry, because their records carry the epoch. When known is full it replaces older, and the home catches up again
 	// with the keys that it has forgotten.
-	known, older map[uint64]uint64
+	caughtUp, caughtUpOlder map[uint64]uint64
 
-	flights  singleflight.Group // lets concurrent requests share the start of a term, or a comparison of leaves
-	programs programQueues
-	arrivals atomic.Uint64 // counts requests
+	flights    singleflight.Group // lets concurrent requests share the start of a term, or a comparison of leaves
+	procedures procedureQueues
+	arrivals   atomic.Uint64 // counts requests
 
 	senders  senders
 	progress atomic.Uint64 // see [Sequencer.Progress]
@@ -43,7 +43,7 @@ type homeState struct {
 // term is one period in which this node is the home of a partition.
 type term struct {
 	partition ring.Partition
-	number    uint64 // the epoch
+	epoch     uint64 // the epoch
 	begun     time.Time
 	steps     atomic.Uint64 // the last step that a record was given
 
@@ -57,7 +57,7 @@ func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 
 // bucketInTerm is what a term knows of a bucket from its first request for it.
 type bucketInTerm struct {
-	equal leafSet // see [decision.compareLeaves]
+	equal leafSet // see [homeRequest.compareLeaves]
 	since time.Time
 }
 
@@ -70,17 +70,17 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 
 // currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
 // none, or knows of a later home.
-func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl quorum.Plan) (*term, error) {
+func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
-	heard := c.Local.HomeNumber(uint16(p))
-	if t := h.findTerm(p, heard); t != nil {
+	knownEpoch := sq.Local.HomeNumber(uint16(p))
+	if t := h.findTerm(p, knownEpoch); t != nil {
 		return t, nil
 	}
-	if h.justDeposed(p, heard) && c.reachesEarlierOwner(pl) {
+	if h.justDeposed(p, knownEpoch) && sq.reachesEarlierOwner(pl) {
 		return nil, errRivals
 	}
-	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(c.Lifetime, c, p) })
-	got, err := receiveFrom(ctx, c, c.Self, taken)
+	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(sq.Lifetime, sq, p) })
+	got, err := receiveFrom(ctx, sq, sq.Self, taken)
 	if errors.Is(err, errUnresponsive) {
 		err = write.ErrSlowDisk
 	}
@@ -89,10 +89,10 @@ func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl quorum.Pla
 }
 
 // findTerm returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
-func (h *homeState) findTerm(p ring.Partition, number uint64) *term {
+func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if t := h.terms[p]; t != nil && t.number == number {
+	if t := h.terms[p]; t != nil && t.epoch == epoch {
 		return t
 	}
 	return nil
@@ -100,11 +100,11 @@ func (h *homeState) findTerm(p ring.Partition, number uint64) *term {
 
 // justDeposed reports whether this node was deposed right after it began its term, and forgets the term. The rival is
 // alive in that case. If both began new terms they would keep deposing each other, while requests time out at both.
-func (h *homeState) justDeposed(p ring.Partition, heard uint64) bool {
+func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
-	if !had || t.number >= heard { // another request may have begun a term since heard was read
+	if !had || t.epoch >= knownEpoch { // another request may have begun a term since heard was read
 		return false
 	}
 	delete(h.terms, p)
@@ -113,45 +113,45 @@ func (h *homeState) justDeposed(p ring.Partition, heard uint64) bool {
 
 // beginTerm makes this node the home of a partition. The lower half of the new epoch is random, so that no other node
 // takes the same one.
-func (h *homeState) beginTerm(ctx context.Context, c *Sequencer, p ring.Partition) (*term, error) {
-	if t := h.findTerm(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
+func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
+	if t := h.findTerm(p, sq.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
 		return t, nil
 	}
-	next := (c.Local.HomeNumber(uint16(p))>>32+1)<<32 | c.Random()&math.MaxUint32
-	if err := c.Local.RaiseHome(ctx, uint16(p), next); err != nil {
+	next := (sq.Local.HomeNumber(uint16(p))>>32+1)<<32 | sq.Random()&math.MaxUint32
+	if err := sq.Local.RaiseHome(ctx, uint16(p), next); err != nil {
 		return nil, err
 	}
-	t := &term{partition: p, number: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
+	t := &term{partition: p, epoch: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.terms == nil {
 		h.terms = make(map[ring.Partition]*term)
 	}
 	h.terms[p] = t
-	c.Counters.Homes.Add(1)
+	sq.Counters.Homes.Add(1)
 	return t, nil
 }
 
 // endTerm ends this node's term as the home of a partition, if the term has the given epoch.
-func (h *homeState) endTerm(p ring.Partition, number uint64) {
+func (h *homeState) endTerm(p ring.Partition, epoch uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if t := h.terms[p]; t != nil && t.number == number {
+	if t := h.terms[p]; t != nil && t.epoch == epoch {
 		delete(h.terms, p)
 	}
 }
 
 // markCaughtUp records that this node has caught up with a key in the given epoch.
-func (h *homeState) markCaughtUp(key kv.Key, number uint64) {
+func (h *homeState) markCaughtUp(key kv.Key, epoch uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.known) >= maxKnown {
-		h.known, h.older = nil, h.known
+	if len(h.caughtUp) >= maxCaughtUp {
+		h.caughtUp, h.caughtUpOlder = nil, h.caughtUp
 	}
-	if h.known == nil {
-		h.known = make(map[uint64]uint64)
+	if h.caughtUp == nil {
+		h.caughtUp = make(map[uint64]uint64)
 	}
-	h.known[key.Hash()] = number
+	h.caughtUp[key.Hash()] = epoch
 }
 
 // isGroupCaughtUp reports whether this node has caught up with the log record of key. The log record of a key
@@ -169,16 +169,16 @@ func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
 	hash := key.Hash()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.known[hash] == t.number || h.older[hash] == t.number
+	return h.caughtUp[hash] == t.epoch || h.caughtUpOlder[hash] == t.epoch
 }
 
 // ActiveEpoch returns the epoch in which this node writes as the home of a partition. It returns 0 if the node
 // is not the home, or has not written in its term yet. A home catches up before it writes, so a quorum refuses
 // all earlier epochs by then.
-func (c *Sequencer) ActiveEpoch(partition uint16) uint64 {
-	t := c.homes.findTerm(ring.Partition(partition), c.Local.HomeNumber(partition))
+func (sq *Sequencer) ActiveEpoch(partition uint16) uint64 {
+	t := sq.homes.findTerm(ring.Partition(partition), sq.Local.HomeNumber(partition))
 	if t == nil || t.steps.Load() == 0 {
 		return 0
 	}
-	return t.number
+	return t.epoch
 }

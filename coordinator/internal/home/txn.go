@@ -36,19 +36,19 @@ type Turn struct {
 	// are carried out only if [Turn.AtHome] holds.
 	Effects []Effect
 
-	home       *decision // nil if the programs run under a lease
-	entry      bucket.Entry
-	programs   []*queuedProgram
+	home       *homeRequest // nil if the programs run under a lease
+	bucket     bucket.Entry
+	procedures []*queuedProcedure
 	unverified []unverifiedKey // keys of the group: see [Turn.verifyKeys]
 
-	lease   *lease.Lease
-	id      kv.WriteID   // the program's id; zero if no other replica is asked to run it
-	writeID kv.WriteID   // the id of its changes: the same, unless they were withdrawn once
-	first   *read.Looked // the read of [Turn.runOnce], which the first [Turn.Open] reuses
+	lease     *lease.Lease
+	id        kv.WriteID   // the program's id; zero if no other replica is asked to run it
+	writeID   kv.WriteID   // the id of its changes: the same, unless they were withdrawn once
+	firstRead *read.Looked // the read of [Turn.runOnce], which the first [Turn.Open] reuses
 
-	writes bool              // [Turn.Edit] was called
-	opened []message.ItemSum // the sums of all kinds of items when the program began
-	named  []message.Item    // the items that the program has read; before [Turn.Open], those of its previous run
+	writes     bool              // [Turn.Edit] was called
+	openedSums []message.ItemSum // the sums of all kinds of items when the program began
+	usedItems  []message.Item    // the items that the program has read; before [Turn.Open], those of its previous run
 }
 
 // Effect is what a program does outside the store, such as publishing messages. The home calls it once the program's
@@ -80,21 +80,21 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 	if key == t.Key {
 		return t, nil
 	}
-	d := *t.home
-	d.key, d.caughtUp, d.parent = key, d.homes.isCaughtUp(d.term, key), t.home
-	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: key})
+	hr := *t.home
+	hr.key, hr.caughtUp, hr.parent = key, hr.homes.isCaughtUp(hr.term, key), t.home
+	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: key})
 	if err != nil {
 		return nil, err
 	}
-	if d.CheckCaughtUp(own) != nil {
-		held, err := d.readOwnSums(d.Lifetime)
+	if hr.CheckCaughtUp(own) != nil {
+		held, err := hr.readOwnSums(hr.Lifetime)
 		if err != nil {
 			return nil, err
 		}
-		t.unverified = append(t.unverified, unverifiedKey{&d, held})
+		t.unverified = append(t.unverified, unverifiedKey{&hr, held})
 	}
 	one := *t
-	one.Key, one.home = key, &d
+	one.Key, one.home = key, &hr
 	return &one, nil
 }
 
@@ -103,8 +103,8 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 func (t *Turn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
-	for i, g := range t.unverified {
-		t.SpawnOrRun(&all, func() { more[i], errs[i] = g.isStale(ctx) })
+	for i, k := range t.unverified {
+		t.SpawnOrRun(&all, func() { more[i], errs[i] = k.isStale(ctx) })
 	}
 	all.Wait()
 	t.unverified = nil
@@ -150,7 +150,7 @@ func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err err
 	pl := t.home.pl
 	lists, err := t.home.fetchNames(ctx, message.ListRequest{
 		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.N, pl.MaxN), Limit: cmp.Or(l.Limit, message.MaxList),
-		At: t.Clock.Now(), Latest: t.entry.Policy() == bucket.LWW,
+		At: t.Clock.Now(), Latest: t.bucket.Policy() == bucket.LWW,
 	})
 	if err != nil {
 		return page, err
@@ -201,25 +201,25 @@ func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
 func (t *Turn) startEffects() {
 	for i, effect := range t.Effects {
 		if effect != nil {
-			t.programs[i].finish = effect()
+			t.procedures[i].finish = effect()
 		}
 	}
 }
 
 // IsRetry reports whether an earlier attempt at the i-th program may still arrive. The program's answer must
 // then be stored even if it changes nothing, or that attempt would run on a different state.
-func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.programs[i].isRetry }
+func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
 // confirmUnchanged confirms the replies of programs that together have changed nothing. It stores the reply of a retry,
 // because the first attempt may still arrive. It also stores the replies of programs whose changes cancel out, such as
 // a push and a pop: another client has seen the change, so a retry must not make it again.
-func (t *Turn) confirmUnchanged(ctx context.Context, answers [][]byte) error {
+func (t *Turn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
 	}
-	kept := make([][]byte, len(answers))
+	kept := make([][]byte, len(replies))
 	copy(kept, t.Answers)
-	for i, a := range answers {
+	for i, a := range replies {
 		if t.IsRetry(i) && kept[i] == nil {
 			kept[i] = a
 		}
@@ -230,30 +230,30 @@ func (t *Turn) confirmUnchanged(ctx context.Context, answers [][]byte) error {
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
-// editAtHome stores the changes that programs have made to the turn's key.
-func (t *Turn) editAtHome(ctx context.Context, ops []message.Op, ends int64) error {
+// mutateAtHome stores the changes that programs have made to the turn's key.
+func (t *Turn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
 	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
 	}
-	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: ends}}, nil)
+	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: expiry}}, nil)
 }
 
 // storeAtHome stores an edit of the key, or of several keys of its group, along with the replies of the programs that
 // may be retried.
-func (t *Turn) storeAtHome(ctx context.Context, p message.Put, parts []write.Change) error {
+func (t *Turn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
-	p, err := p.ApplyBucket(&t.entry)
+	p, err := p.ApplyBucket(&t.bucket)
 	if err != nil {
 		return err
 	}
-	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Trip: &message.Trip{}}, t.home, &t.entry)
-	in.GroupChanges = parts
-	for i, answer := range t.Answers {
-		if q := t.programs[i]; !q.ID.IsZero() && answer != nil {
-			in.Replies = append(in.Replies, kv.Answer{ID: q.ID, Data: answer})
+	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Trip: &message.Trip{}}, t.home, &t.bucket)
+	in.GroupChanges = changes
+	for i, reply := range t.Answers {
+		if q := t.procedures[i]; !q.ID.IsZero() && reply != nil {
+			in.Replies = append(in.Replies, kv.Answer{ID: q.ID, Data: reply})
 		}
 	}
-	for _, q := range t.programs {
+	for _, q := range t.procedures {
 		in.BatchSince = append(in.BatchSince, q.since)
 	}
 	done, err := t.home.applyWrite(ctx, in)
@@ -272,7 +272,7 @@ func (t *Turn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
 	}
-	if _, ours := errors.AsType[*kv.Error](err); ours {
+	if _, isKV := errors.AsType[*kv.Error](err); isKV {
 		return message.WithOutcome(err, kv.NotApplied)
 	}
 	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the program failed, nothing was written: " + err.Error()}
@@ -283,7 +283,7 @@ func (t *Turn) classifyError(err error) error {
 }
 
 // runOnce runs the program, or returns its stored reply if it has already run.
-func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err error) {
+func (t *Turn) runOnce(ctx context.Context, body []byte) (reply []byte, err error) {
 	if !t.id.IsZero() {
 		got, err := t.readKey(ctx)
 		if err != nil {
@@ -292,27 +292,27 @@ func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err err
 		if kept := got.Items[len(got.Items)-1]; kept.There {
 			return t.repeatFromReceipt(ctx, kept)
 		}
-		t.first = &got
+		t.firstRead = &got
 	}
-	answers, err := t.runner.Run(ctx, t, [][]byte{body})
+	replies, err := t.runner.Run(ctx, t, [][]byte{body})
 	if err != nil {
 		return nil, err
 	}
-	return answers[0], nil
+	return replies[0], nil
 }
 
 // newAttempt returns a fresh turn for a program that must run again.
 func (t *Turn) newAttempt() *Turn {
-	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, named: t.named}
+	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
 }
 
 // readKey makes the first read of a program: the key's record, the items of its previous run, and its receipt.
 func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
-	l := read.Look{Options: t.Options, Key: t.Key, Items: t.named, Counts: message.ItemKinds, WithRecords: true}
+	q := read.Look{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
-		l.Items = append(slices.Clip(t.named), receiptOf(t.Key, t.id))
+		q.Items = append(slices.Clip(t.usedItems), receiptOf(t.Key, t.id))
 	}
-	return t.Sequencer.Look(ctx, l)
+	return t.Sequencer.Look(ctx, q)
 }
 
 // Open returns the state of the key. Like all records that a [Turn] returns, the key's own record contains its value,
@@ -324,17 +324,17 @@ func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	if err != nil {
 		return o, err
 	}
-	got := t.first
-	if t.first = nil; got == nil {
+	got := t.firstRead
+	if t.firstRead = nil; got == nil {
 		l, err := t.readKey(ctx)
 		if err != nil {
 			return o, err
 		}
 		got = &l
 	}
-	t.opened = got.Sums
-	o = Opened{Own: *got.Own.Record, TTL: b.TTL, Home: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.named))}
-	for i, at := range t.named {
+	t.openedSums = got.Sums
+	o = Opened{Own: *got.Own.Record, TTL: b.TTL, Home: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.usedItems))}
+	for i, at := range t.usedItems {
 		o.Items[at] = *got.Items[i].Record
 	}
 	o.Kinds, err = t.ListKinds(ctx, read.Look{Options: t.Options, Key: t.Key}, got.Counts)
@@ -344,18 +344,18 @@ func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 // renewDeadline gives each call of a large program a timeout of its own. Otherwise the program might never get as far as
 // its step on a busy node, however often it is sent.
 func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
-	if t.home == nil || !t.home.root().large {
+	if t.home == nil || !t.home.rootRequest().large {
 		return ctx, func() {}
 	}
 	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
 }
 
 // Look is [read.Reader.Look] for the turn's key.
-func (t *Turn) Look(ctx context.Context, l read.Look) (read.Looked, error) {
+func (t *Turn) Look(ctx context.Context, q read.Look) (read.Looked, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	l.Options, l.Key = t.Options, t.Key
-	return t.Sequencer.Look(ctx, l)
+	q.Options, q.Key = t.Options, t.Key
+	return t.Sequencer.Look(ctx, q)
 }
 
 // Items returns the records of items.
@@ -373,14 +373,14 @@ func (t *Turn) Range(ctx context.Context, r message.Range) (p message.Page, err 
 	if err != nil {
 		return p, err
 	}
-	shelf := got.Pages[0]
-	if t.home != nil && len(shelf.Items) == message.MaxRange && r.From != "" {
+	page := got.Pages[0]
+	if t.home != nil && len(page.Items) == message.MaxRange && r.From != "" {
 		t.home.markLarge()
 	}
-	for i := range shelf.Items {
-		p.Names = append(p.Names, shelf.Items[i].Name)
+	for i := range page.Items {
+		p.Names = append(p.Names, page.Items[i].Name)
 	}
-	p.Records, p.More = recordsOf(shelf.Items), shelf.Next != ""
+	p.Records, p.More = recordsOf(page.Items), page.Next != ""
 	return p, nil
 }
 
@@ -408,7 +408,7 @@ func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 
 // Edit changes the key atomically. If the key no longer matches what the program has read, the error matches
 // [message.ErrChanged]. Edit may be called only once.
-func (t *Turn) Edit(ctx context.Context, ops []message.Op, seen message.Seen) error {
+func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	if err := t.checkStorable(ctx, ops); err != nil {
@@ -416,9 +416,9 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, seen message.Seen) er
 	}
 	t.writes = true
 	if t.home != nil {
-		return t.editAtHome(ctx, ops, seen.Ends)
+		return t.mutateAtHome(ctx, ops, readSet.Ends)
 	}
-	t.rememberItems(ops, &seen)
+	t.rememberItems(ops, &readSet)
 	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
 		return err
 	}
@@ -427,9 +427,9 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, seen message.Seen) er
 		return err
 	}
 	if !t.id.IsZero() {
-		ops, seen.Stamps = t.withReceipt(ops), append(slices.Clip(seen.Stamps), 0)
+		ops, readSet.Stamps = t.withReceipt(ops), append(slices.Clip(readSet.Stamps), 0)
 	}
-	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, Seen: &seen, OpenedSums: t.opened}.ApplyBucket(&b)
+	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, Seen: &readSet, OpenedSums: t.openedSums}.ApplyBucket(&b)
 	if err != nil {
 		return err
 	}
@@ -474,43 +474,43 @@ func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Pu
 
 // Confirm checks that the reads of a program which has changed nothing were all valid at one moment. Otherwise the
 // error matches [message.ErrChanged].
-func (t *Turn) Confirm(ctx context.Context, seen message.Seen) error {
+func (t *Turn) Confirm(ctx context.Context, readSet message.Seen) error {
 	if t.home != nil { // the home has locked the key, and confirms its epoch at the end
 		return nil
 	}
-	t.rememberItems(nil, &seen)
-	names := seen.ItemsRead()
+	t.rememberItems(nil, &readSet)
+	names := readSet.ItemsRead()
 	got, err := t.Look(ctx, read.Look{Items: names, NoValues: true, Counts: message.ItemKinds})
 	if err != nil {
 		return err
 	}
-	if got.Ends != seen.Ends {
+	if got.Ends != readSet.Ends {
 		return message.ErrChanged
 	}
 	at := 0
-	for _, r := range seen.Read {
-		shown := &got.Own
+	for _, r := range readSet.Read {
+		entry := &got.Own
 		if r.Item.Kind != 0 {
-			shown = &got.Items[at]
+			entry = &got.Items[at]
 			at++
 		}
-		if shown.Stamp != r.Stamp {
+		if entry.Stamp != r.Stamp {
 			return message.ErrChanged
 		}
 	}
-	return seen.CheckKinds(ctx, t.opened, got.Sums)
+	return readSet.CheckKinds(ctx, t.openedSums, got.Sums)
 }
 
 // rememberItems records which items a program has used. If it must run again, it reads all of them together at the
 // start.
-func (t *Turn) rememberItems(ops []message.Op, seen *message.Seen) {
-	t.named = seen.ItemsRead()
+func (t *Turn) rememberItems(ops []message.Op, readSet *message.Seen) {
+	t.usedItems = readSet.ItemsRead()
 	for i := range ops {
 		if ops[i].Item.Kind != 0 {
-			t.named = append(t.named, ops[i].Item)
+			t.usedItems = append(t.usedItems, ops[i].Item)
 		}
 	}
-	t.named = t.named[:min(len(t.named), message.MaxOps-1)] // leave room for the receipt
+	t.usedItems = t.usedItems[:min(len(t.usedItems), message.MaxOps-1)] // leave room for the receipt
 }
 
 // State returns a hash of the key and all its items, which differs after every change. It may also change without a
@@ -537,26 +537,26 @@ func (t *Turn) State(ctx context.Context) (uint64, error) {
 
 // unverifiedKey is a key that a program has read before this node had caught up with it.
 type unverifiedKey struct {
-	*decision
+	*homeRequest
 
 	held read.Result // what this node held before the program read the key
 }
 
 // readOwnSums returns this node's own record of the key, and the sums of its items.
-func (d *decision) readOwnSums(ctx context.Context) (read.Result, error) {
-	return d.Collect(ctx, d.pl, read.Request{Key: d.key, LocalOnly: true, Under: &message.Under{Counts: message.ItemKinds}})
+func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
+	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.Under{Counts: message.ItemKinds}})
 }
 
 // isStale catches up with the key, and reports whether the program may have read outdated data. It also compares with
 // what this node held earlier: if a repair has arrived since, this node agrees with the quorum although the program's
 // read was stale.
-func (g unverifiedKey) isStale(ctx context.Context) (bool, error) {
-	if more, err := g.catchUp(ctx); more || err != nil {
+func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
+	if more, err := k.catchUp(ctx); more || err != nil {
 		return more, err
 	}
-	now, err := g.readOwnSums(ctx)
+	now, err := k.readOwnSums(ctx)
 	if err != nil {
 		return false, message.NotStarted(err)
 	}
-	return !g.held.Merged.Covers(now.Merged) || !slices.Equal(g.held.ItemSums(), now.ItemSums()), nil
+	return !k.held.Merged.Covers(now.Merged) || !slices.Equal(k.held.ItemSums(), now.ItemSums()), nil
 }

@@ -14,23 +14,23 @@ import (
 )
 
 // BeginWrite sends a write to the home of its key, and does not wait. The caller must call [Write.Finish].
-func (c *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, widths bucket.Widths) *Write {
-	w := c.newHomeWrite(p, widths)
-	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.Trip, done func(message.PutDone, error)) bool {
-		return w.ForwardedNow(ctx, w.request(pl, id, t), done)
+func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Put, factors bucket.Widths) *Write {
+	w := sq.newHomeWrite(p, factors)
+	w.sendNow = func(ctx context.Context, pl quorum.Plan, id kv.WriteID, retry message.Trip, done func(message.PutDone, error)) bool {
+		return w.ForwardedNow(ctx, w.buildRequest(pl, id, retry), done)
 	}
 	w.started = true
-	w.begin(ctx, pl.WithWidths(widths))
+	w.sendFirst(ctx, pl.WithWidths(factors))
 	return w
 }
 
 // Forwarded coordinates a write that another node has forwarded. This node must be a replica of the key, or a fallback
 // node for one.
-func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error) {
-	if c.Lifetime.Err() != nil {
+func (sq *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error) {
+	if sq.Lifetime.Err() != nil {
 		return message.PutDone{}, fanout.ErrShuttingDown
 	}
-	v := c.Cluster.View()
+	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return message.PutDone{}, &message.StaleViewError{View: v}
 	}
@@ -38,17 +38,17 @@ func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (
 	if err != nil {
 		return message.PutDone{}, err
 	}
-	if req.StandInFor == 0 && !pl.Owns(c.Self) || req.StandInFor != 0 && !pl.Owns(req.StandInFor) {
+	if req.StandInFor == 0 && !pl.Owns(sq.Self) || req.StandInFor != 0 && !pl.Owns(req.StandInFor) {
 		return message.PutDone{}, message.ErrNotOwner
 	}
 	if err := pl.CheckCount("w", req.Put.W); err != nil {
 		return message.PutDone{}, err
 	}
 	pl = pl.WithWidths(req.Widths)
-	c.Clock.Hear(req.Clock)
-	ctx, cancel := c.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
+	sq.Clock.Hear(req.Clock)
+	ctx, cancel := sq.WithTimeout(ctx, fanout.ReplyTimeout(ctx))
 	defer cancel()
-	b, err := c.BucketOf(req.Put.Key)
+	b, err := sq.BucketOf(req.Put.Key)
 	if err != nil {
 		return message.PutDone{}, err
 	}
@@ -57,12 +57,12 @@ func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (
 	case !b.Homed && req.Trip != nil:
 		return done, errNotHomedYet
 	case !b.Homed:
-		done, err = c.Coordinate(ctx, pl, req)
+		done, err = sq.Coordinate(ctx, pl, req)
 	case req.Trip == nil: // the sender has not heard yet that the bucket has homes
-		return c.PutAtHome(ctx, req.Put, b)
+		return sq.PutAtHome(ctx, req.Put, b)
 	default:
-		home := c.chooseHome(pl, req.Trip)
-		done, err = callHome(ctx, c, home, func(done func(message.PutDone, error)) { c.sendWrite(ctx, pl, home, &req, done) })
+		home := sq.chooseHome(pl, req.Trip)
+		done, err = callHome(ctx, sq, home, func(done func(message.PutDone, error)) { sq.sendWrite(ctx, pl, home, &req, done) })
 	}
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
@@ -75,35 +75,40 @@ var errNotHomedYet = &kv.Error{
 }
 
 // PutAtHome sends a validated write to the home of its key, and waits for the reply.
-func (c *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutDone, err error) {
-	if err := p.CheckHome(&b, c.Defaults.N); err != nil {
+func (sq *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutDone, err error) {
+	if err := p.CheckHome(&b, sq.Defaults.N); err != nil {
 		return done, err
 	}
-	ctx, cancel := c.WithTimeout(ctx, p.Timeout)
+	ctx, cancel := sq.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	return c.newHomeWrite(p, b.Widths).Finish(ctx)
+	return sq.newHomeWrite(p, b.Widths).Finish(ctx)
 }
 
 // Write is a write on its way to the home of its key.
 type Write struct {
 	homeCall[message.PutDone]
 
-	put    message.Put
-	widths bucket.Widths
+	put     message.Put
+	factors bucket.Widths
 }
 
-func (c *Sequencer) newHomeWrite(p message.Put, widths bucket.Widths) *Write {
-	w := &Write{homeCall: homeCall[message.PutDone]{Sequencer: c, id: p.WriteID, delay: fanout.HomeDelay, home: true}, put: p, widths: widths}
+func (sq *Sequencer) newHomeWrite(p message.Put, factors bucket.Widths) *Write {
+	w := &Write{
+		homeCall: homeCall[message.PutDone]{Sequencer: sq, id: p.WriteID, delay: fanout.HomeDelay, homed: true},
+		put:      p, factors: factors,
+	}
 	w.isFirst = p.First
-	w.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.Trip, done func(message.PutDone, error)) {
-		req := w.request(pl, id, t)
-		c.sendWrite(ctx, pl, to, &req, done)
+	w.send = func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, retry message.Trip, done func(message.PutDone, error)) {
+		req := w.buildRequest(pl, id, retry)
+		sq.sendWrite(ctx, pl, to, &req, done)
 	}
 	return w
 }
 
-func (w *Write) request(pl quorum.Plan, id kv.WriteID, t message.Trip) message.ForwardRequest {
-	req := message.ForwardRequest{Fence: message.FenceOf(pl), Put: w.put, Fresh: !t.Again, Widths: pl.Widths, Clock: w.Clock.Now(), Trip: &t}
+func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.Trip) message.ForwardRequest {
+	req := message.ForwardRequest{
+		Fence: message.FenceOf(pl), Put: w.put, Fresh: !retry.Again, Widths: pl.Widths, Clock: w.Clock.Now(), Trip: &retry,
+	}
 	req.Put.WriteID = id
 	return req
 }
@@ -129,7 +134,7 @@ func (w *Write) Finish(ctx context.Context) (done message.PutDone, err error) {
 	defer w.releaseID()
 	var need int
 	err = w.RunWithPlan(ctx, w.put.Key, w.put.N, func(pl quorum.Plan) error {
-		pl = pl.WithWidths(w.widths)
+		pl = pl.WithWidths(w.factors)
 		need = pl.RepliesNeeded(w.put.W)
 		done, err = w.run(ctx, pl)
 		return err
@@ -140,108 +145,108 @@ func (w *Write) Finish(ctx context.Context) (done message.PutDone, err error) {
 	return done, err
 }
 
-func (c *Sequencer) sendWrite(
+func (sq *Sequencer) sendWrite(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
 ) {
-	if to == c.Self {
-		done(c.serveWrite(ctx, pl, req))
+	if to == sq.Self {
+		done(sq.writeAsHome(ctx, pl, req))
 		return
 	}
-	c.Forward(ctx, pl, to, req, done)
+	sq.Forward(ctx, pl, to, req, done)
 }
 
-// serveWrite executes a write as the home of its key.
-func (c *Sequencer) serveWrite(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutDone, err error) {
-	b, err := c.BucketOf(req.Put.Key)
+// writeAsHome executes a write as the home of its key.
+func (sq *Sequencer) writeAsHome(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutDone, err error) {
+	b, err := sq.BucketOf(req.Put.Key)
 	if err != nil {
 		return done, err
 	}
-	if err := c.CheckReachable(ctx, pl, req.Put); err != nil {
+	if err := sq.CheckReachable(ctx, pl, req.Put); err != nil {
 		return done, err
 	}
-	err = c.runAsHome(ctx, pl, req.Put.Key, false, func(d *decision) error {
-		done, err = d.applyWrite(ctx, requestAtHome(*req, d, &b))
+	err = sq.runAsHome(ctx, pl, req.Put.Key, false, func(hr *homeRequest) error {
+		done, err = hr.applyWrite(ctx, requestAtHome(*req, hr, &b))
 		return err
 	})
 	return done, err
 }
 
 // applyWrite executes one write and returns its reply.
-func (d *decision) applyWrite(ctx context.Context, in write.Request) (done message.PutDone, err error) {
+func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done message.PutDone, err error) {
 	if len(in.Ops) > message.MaxOps {
-		if err := d.checkStepSize(ctx, &in); err != nil {
+		if err := hr.checkStepSize(ctx, &in); err != nil {
 			return done, err
 		}
-		d.markLarge()
+		hr.markLarge()
 	}
-	s, err := d.AssignIf(ctx, d.pl, in)
+	rep, err := hr.AssignIf(ctx, hr.pl, in)
 	if errors.Is(err, write.ErrReceipts) {
-		if err := d.checkReceipts(ctx, &in); err != nil {
+		if err := hr.checkReceipts(ctx, &in); err != nil {
 			return done, err
 		}
-		s, err = d.AssignIf(ctx, d.pl, in)
+		rep, err = hr.AssignIf(ctx, hr.pl, in)
 	}
 	if message.IsRefusal(err) {
-		return done, d.recordRefusal(ctx, in, err)
+		return done, hr.recordRefusal(ctx, in, err)
 	}
 	if err != nil {
 		return done, err
 	}
-	return d.awaitOutcome(ctx, s)
+	return hr.awaitOutcome(ctx, rep)
 }
 
 // CommitInLog runs a write as a step of its group's log, and returns when the step is complete.
-func (d *decision) CommitInLog(s *write.Replication, pl quorum.Plan) error {
-	size := s.SetSlots(pl)
-	st := &logStep{opts: s.Request.Options, size: size, frees: s.Request.OnlyRemoves()}
-	st.keys = make([]kv.Key, len(s.Slots))
-	for i := range s.Slots {
-		st.keys[i] = s.Slots[i].Key
+func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
+	size := rep.SetSlots(pl)
+	st := &logStep{opts: rep.Request.Options, size: size, onlyRemoves: rep.Request.OnlyRemoves()}
+	st.keys = make([]kv.Key, len(rep.Slots))
+	for i := range rep.Slots {
+		st.keys[i] = rep.Slots[i].Key
 	}
 	st.decide = func(at message.Held) ([]message.Made, error) {
-		s.Assignment = write.Assignment{}
-		err := s.MakeChanges(at)
-		return s.Changes, err
+		rep.Assignment = write.Assignment{}
+		err := rep.MakeChanges(at)
+		return rep.Changes, err
 	}
-	if err := d.commitStep(s.Context, st); err != nil {
+	if err := hr.commitStep(rep.Context, st); err != nil {
 		if message.ConsequenceOf(err) == message.Doubtful { // errors after a step was accepted are of type kv.Error
 			return message.MarkNotRun(err)
 		}
 		return err
 	}
-	s.Logged, s.Broadcast = true, st.acks
+	rep.Logged, rep.Broadcast = true, st.acks
 	return nil
 }
 
 // awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write changed nothing,
 // it confirms the epoch instead.
-func (d *decision) awaitOutcome(ctx context.Context, s *write.Replication) (done message.PutDone, err error) {
-	if s.Logged && len(s.Changes) > 0 {
-		return s.BuildReply(), nil
+func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication) (done message.PutDone, err error) {
+	if rep.Logged && len(rep.Changes) > 0 {
+		return rep.BuildReply(), nil
 	}
-	if !s.Logged {
-		done, err = d.Replicate(ctx, d.pl, s)
+	if !rep.Logged {
+		done, err = hr.Replicate(ctx, hr.pl, rep)
 	}
-	if err == nil && len(s.Changes) == 0 {
-		return s.BuildUnchangedReply(), d.confirmUnchanged(ctx, nil)
+	if err == nil && len(rep.Changes) == 0 {
+		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)
 	}
 	if err == nil {
-		_ = d.awaitLocalCommit(s, 0) // a quorum has it
+		_ = hr.awaitLocalCommit(rep, 0) // a quorum has it
 	}
 	return done, err
 }
 
 // recordRefusal confirms and returns the refusal of a write. If another attempt may still arrive, it also stores the
 // refusal, because that attempt could find the key changed and succeed.
-func (d *decision) recordRefusal(ctx context.Context, in write.Request, err error) error {
-	e, ours := errors.AsType[*kv.Error](err)
+func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err error) error {
+	e, isKV := errors.AsType[*kv.Error](err)
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
-	if !d.exclusive || !again || !ours || e.Code != kv.CodePrecondition || e == write.ErrRefusedBefore {
-		return d.confirmUnchanged(ctx, err)
+	if !hr.exclusive || !again || !isKV || e.Code != kv.CodePrecondition || e == write.ErrRefusedBefore {
+		return hr.confirmUnchanged(ctx, err)
 	}
 	in.Ops, in.Premise = []message.Op{{Verb: message.VerbResend}}, message.PremiseNone
-	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.RefusedBefore}}
-	if _, failed := d.applyWrite(ctx, in); failed != nil {
+	in.Replies = []kv.Answer{{ID: in.ReplyID, Data: write.RefusalReply}}
+	if _, failed := hr.applyWrite(ctx, in); failed != nil {
 		return failed
 	}
 	return err
@@ -250,26 +255,26 @@ func (d *decision) recordRefusal(ctx context.Context, in write.Request, err erro
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from there. If
 // the disk fails or is too slow, it ends the term.
 // stepBytes is the size of the step that the write belongs to: a large one gets more time.
-func (d *decision) awaitLocalCommit(s *write.Replication, stepBytes int) error {
-	if over, err := s.CommitResult(); over && err == nil {
+func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) error {
+	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
 	limit := fanout.HomeDiskTimeout
-	if stepBytes > largeStepBytes || d.LargeSteps.Load() > 0 { // all groups share the store
+	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 { // all groups share the store
 		limit = message.MaxTimeout
 	}
 	for waited := time.Duration(0); waited < limit; {
-		took, ok := d.AwaitTick(s.CommitDone())
+		took, ok := hr.AwaitTick(rep.CommitDone())
 		if !ok {
 			break
 		}
 		waited += fanout.TickCredit(took)
 	}
-	if over, err := s.CommitResult(); over && err == nil {
+	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
-	d.Avoid(d.Self)
-	d.homes.endTerm(d.pl.Partition, d.number)
+	hr.Avoid(hr.Self)
+	hr.homes.endTerm(hr.pl.Partition, hr.epoch)
 	return errOwnDisk
 }
 
@@ -278,21 +283,21 @@ var errOwnDisk = &kv.Error{
 	Message: "the home of the key cannot store it on its own disk: ask another node",
 }
 
-// CheckPremise returns an error if the precondition of an edit does not hold for the key with the given record. It is
+// CheckPrecondition returns an error if the precondition of an edit does not hold for the key with the given record. It is
 // called in the store's serial order.
-func (d *decision) CheckPremise(in *write.Request, own kv.Record) error {
-	if in.Premise == message.PremiseNone || in.Known != nil {
+func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
+	if in.Premise == message.PremiseNone || in.PreRead != nil {
 		return nil
 	}
-	over := own.Over(d.Clock.Now())
-	kinds, known := d.Local.Kinds(kv.Slot{Partition: uint16(d.pl.Partition), Key: d.key}, over)
+	cutoff := own.Over(hr.Clock.Now())
+	kinds, known := hr.Local.Kinds(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key}, cutoff)
 	if !known {
 		return write.ErrKindsUnknown
 	}
-	if own.Shows(over) {
+	if own.Shows(cutoff) {
 		kinds = append(kinds, 0)
 	}
-	if (len(kinds) == 0 || in.Premise == message.PremiseSome) && !d.TryLock() {
+	if (len(kinds) == 0 || in.Premise == message.PremiseSome) && !hr.TryLock() {
 		return write.ErrNeedsLock // a concurrent request may add another kind, or remove the last item
 	}
 	in.KindsBefore = kinds
@@ -300,9 +305,9 @@ func (d *decision) CheckPremise(in *write.Request, own kv.Record) error {
 }
 
 // requestAtHome returns the request with which the home of a key executes a forwarded write.
-func requestAtHome(r message.ForwardRequest, d *decision, b *bucket.Entry) write.Request {
-	in := write.NewRequest(r, d.pl, b)
-	in.Home, in.HeardAll, in.Searched, in.Since = d, true, true, r.Trip.Since
+func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) write.Request {
+	in := write.NewRequest(r, hr.pl, b)
+	in.Home, in.ReadAll, in.Searched, in.Since = hr, true, true, r.Trip.Since
 	if len(in.Ops) > 0 {
 		in.ReplyID, in.WriteID = in.WriteID, kv.WriteID{}
 	}
@@ -315,12 +320,12 @@ const switchTime = time.Minute
 // checkReceipts returns an error if a replica has a receipt of the edit. A replica that does not reply may have one if the
 // edit began before the bucket's last change, or soon after it. Other edits wait only for a quorum: they are usually
 // retried because a replica has stopped.
-func (d *decision) checkReceipts(ctx context.Context, in *write.Request) error {
-	b, err := d.BucketOf(d.key)
+func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
+	b, err := hr.BucketOf(hr.key)
 	if err != nil {
 		return err
 	}
-	err = d.checkNoReceipts(ctx, in.ReceiptItems(), isNearSwitch(in.ReplyID, &b))
+	err = hr.checkNoReceipts(ctx, in.ReceiptItems(), isNearSwitch(in.ReplyID, &b))
 	in.ReceiptsChecked = err == nil
 	return err
 }
@@ -332,12 +337,12 @@ func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
 
 // checkNoReceipts returns [write.ErrAttemptedWithoutHome] if a quorum has one of the receipts. With askAll it asks every
 // replica, and returns that error also if one does not reply.
-func (d *decision) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
-	q := d.quorumRequest(&message.Under{Items: receipts})
+func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
+	q := hr.quorumRequest(&message.Under{Items: receipts})
 	if q.AwaitAll = true; askAll {
 		q.Need = quorum.All
 	}
-	found, err := d.Collect(ctx, d.pl, q.BestEffort())
+	found, err := hr.Collect(ctx, hr.pl, q.BestEffort())
 	if err != nil {
 		return message.NotStarted(err)
 	}
@@ -354,16 +359,16 @@ func (d *decision) checkNoReceipts(ctx context.Context, receipts []message.Item,
 
 // checkStepSize refuses a step that is certainly too large, before its records are read, and one that a member could not
 // decode. The round that commits a step checks its exact size.
-func (c *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error {
-	if in.Size()+leastRecordBytes*len(in.Ops) > MaxStepBytes {
+func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error {
+	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}
 	// An operation changes at most an item and the record of its key.
-	if c.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
+	if sq.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
 		return nil
 	}
-	return c.Large(ctx)
+	return sq.Large(ctx)
 }
 
-// leastRecordBytes is less than what any record adds to a step.
-const leastRecordBytes = 56
+// minRecordBytes is less than what any record adds to a step.
+const minRecordBytes = 56

@@ -19,7 +19,7 @@ type Manager struct {
 	*fanout.Pool
 
 	holder uint64 // identifies this process to the replicas
-	leases keyQueues
+	queues keyQueues
 }
 
 // NewManager returns a manager. holder must be random, so that replicas can tell this process from an earlier one.
@@ -28,27 +28,27 @@ func NewManager(pool *fanout.Pool, holder uint64) *Manager {
 }
 
 const (
-	// leaseUse is how long a holder relies on a lease. The rest is a margin for clock drift.
-	leaseUse = message.LeaseTime / 8 * 7
-	// leaseKept is the age up to which a holder passes a lease on to its next program.
-	leaseKept = message.LeaseTime / 2
+	// usableTime is how long a holder relies on a lease. The rest is a margin for clock drift.
+	usableTime = message.LeaseTime / 8 * 7
+	// maxReuseAge is the age up to which a holder passes a lease on to its next program.
+	maxReuseAge = message.LeaseTime / 2
 
-	leasePause = 2 * time.Millisecond // the first pause before a refused request is repeated
+	firstPause = 2 * time.Millisecond // the first pause before a refused request is repeated
 )
 
 // Lease is the right to run programs on a key, which a quorum has granted to this node.
 type Lease struct {
-	key   kv.Key
-	id    uint64
-	begun time.Time
-	pl    quorum.Plan
+	key       kv.Key
+	id        uint64
+	requested time.Time
+	pl        quorum.Plan
 }
 
 // TimeLeft returns how long the holder may still rely on the lease. It checks the wall clock too, because the monotonic
 // clock stands still while a machine is suspended.
 func (l *Lease) TimeLeft(now time.Time) time.Duration {
-	wall := now.Round(0).Sub(l.begun.Round(0))
-	return leaseUse - max(now.Sub(l.begun), wall)
+	wall := now.Round(0).Sub(l.requested.Round(0))
+	return usableTime - max(now.Sub(l.requested), wall)
 }
 
 // ValidUnder reports whether the lease excludes other holders under the view v. That requires a layout that is active
@@ -72,78 +72,78 @@ type keyQueues struct {
 
 // queue holds the programs that run on a key or wait for it.
 type queue struct {
-	turn    chan *Lease // has one entry while no program runs: the lease, or nil
+	free    chan *Lease // has one entry while no program runs: the lease, or nil
 	waiting int         // includes the running program; guarded by keyQueues.mu
 }
 
-// enter waits until the key is free, and returns the lease that the previous program has left, if any. A lease that is
+// lockKey waits until the key is free, and returns the lease that the previous program has left, if any. A lease that is
 // returned with an error has no user left, and the caller must release it.
-func (l *keyQueues) enter(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
-	l.mu.Lock()
-	q := l.queues[key]
+func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
+	qs.mu.Lock()
+	q := qs.queues[key]
 	if q == nil {
-		q = &queue{turn: make(chan *Lease, 1)}
-		q.turn <- nil
-		if l.queues == nil {
-			l.queues = make(map[kv.Key]*queue)
+		q = &queue{free: make(chan *Lease, 1)}
+		q.free <- nil
+		if qs.queues == nil {
+			qs.queues = make(map[kv.Key]*queue)
 		}
-		l.queues[key] = q
+		qs.queues[key] = q
 	}
 	full := q.waiting >= fanout.MaxQueue
 	if !full {
 		q.waiting++
 	}
-	l.mu.Unlock()
+	qs.mu.Unlock()
 	if full {
 		return nil, nil, fanout.ErrQueueFull
 	}
 	select {
-	case left := <-q.turn:
-		return q, left, nil
+	case previous := <-q.free:
+		return q, previous, nil
 	case <-ctx.Done():
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		return nil, l.leave(q, key), fanout.ErrQueueTimeout
+		qs.mu.Lock()
+		defer qs.mu.Unlock()
+		return nil, qs.leaveQueue(q, key), fanout.ErrQueueTimeout
 	}
 }
 
-// handOver frees the key, and passes the lease to the next program. It returns a lease that the caller must release, or
+// unlockKey frees the key, and passes the lease to the next program. It returns a lease that the caller must release, or
 // nil.
-func (l *keyQueues) handOver(q *queue, key kv.Key, left *Lease) (unused *Lease) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if left != nil && time.Since(left.begun) > leaseKept {
-		left, unused = nil, left
+func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *Lease) {
+	qs.mu.Lock()
+	defer qs.mu.Unlock()
+	if previous != nil && time.Since(previous.requested) > maxReuseAge {
+		previous, unused = nil, previous
 	}
-	q.turn <- left
-	return cmp.Or(l.leave(q, key), unused)
+	q.free <- previous
+	return cmp.Or(qs.leaveQueue(q, key), unused)
 }
 
-// leave removes one program from the queue. If that was the last, it returns the lease that was left in the queue.
-func (l *keyQueues) leave(q *queue, key kv.Key) (unused *Lease) {
+// leaveQueue removes one program from the queue. If that was the last, it returns the lease that was left in the queue.
+func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
 	if q.waiting--; q.waiting > 0 {
 		return nil
 	}
-	delete(l.queues, key)
-	return <-q.turn
+	delete(qs.queues, key)
+	return <-q.free
 }
 
 // WithLease runs fn while this node holds the lease of a key. The context of fn ends before the lease does.
-func (c *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Context, *Lease) error) error {
-	q, l, err := c.leases.enter(ctx, key)
+func (m *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Context, *Lease) error) error {
+	q, l, err := m.queues.lockKey(ctx, key)
 	if err != nil {
 		if l != nil {
-			c.release(l)
+			m.releaseLease(l)
 		}
 		return err
 	}
 	defer func() {
-		if unused := c.leases.handOver(q, key, l); unused != nil {
-			c.release(unused)
+		if unused := m.queues.unlockKey(q, key, l); unused != nil {
+			m.releaseLease(unused)
 		}
 	}()
-	if l == nil || !l.ValidUnder(c.Cluster.View()) {
-		if l, err = c.acquire(ctx, key); err != nil {
+	if l == nil || !l.ValidUnder(m.Cluster.View()) {
+		if l, err = m.acquireLease(ctx, key); err != nil {
 			return err
 		}
 	}
@@ -152,24 +152,24 @@ func (c *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 	return fn(ctx, l)
 }
 
-// acquire requests the lease of a key until a quorum has granted it.
-func (c *Manager) acquire(ctx context.Context, key kv.Key) (*Lease, error) {
-	b, err := c.BucketOf(key)
+// acquireLease requests the lease of a key until a quorum has granted it.
+func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) {
+	b, err := m.BucketOf(key)
 	if err != nil {
 		return nil, err
 	}
-	for pause := leasePause; ; pause = min(2*pause, message.MaxLeasePause) {
+	for pause := firstPause; ; pause = min(2*pause, message.MaxLeasePause) {
 		var l *Lease
 		// The request's own n is ignored: all nodes must ask the same replicas.
-		err := c.RunWithPlan(ctx, key, cmp.Or(b.N, c.Defaults.N), func(pl quorum.Plan) (err error) {
-			l, err = c.requestOnce(ctx, pl.WithWidths(b.Widths), key)
+		err := m.RunWithPlan(ctx, key, cmp.Or(b.N, m.Defaults.N), func(pl quorum.Plan) (err error) {
+			l, err = m.requestOnce(ctx, pl.WithWidths(b.Widths), key)
 			return err
 		})
 		if !errors.Is(err, message.ErrLeased) {
 			return l, err
 		}
 		// Two concurrent requesters may each get half of the replicas. A random pause lets one of them win.
-		if c.Sleep(ctx, pause/2+time.Duration(c.Random()%uint64(pause))) != nil {
+		if m.Sleep(ctx, pause/2+time.Duration(m.Random()%uint64(pause))) != nil {
 			return nil, &kv.Error{
 				Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: message.LeaseTime,
 				Message: "another node runs programs on the key, and did not end in time: nothing was written",
@@ -184,8 +184,8 @@ type leaseReply struct {
 }
 
 // requestOnce sends one lease request to each replica, and waits for a quorum.
-func (c *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
-	l := &Lease{key: key, id: max(1, c.Random()), begun: time.Now(), pl: pl}
+func (m *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
+	l := &Lease{key: key, id: max(1, m.Random()), requested: time.Now(), pl: pl}
 	owners := pl.Owners(max(pl.N, pl.MaxN))
 	inbox := make(chan leaseReply, len(owners))
 	for _, id := range owners {
@@ -193,20 +193,20 @@ func (c *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 			inbox <- leaseReply{id, quorum.ErrTakenDown}
 			continue
 		}
-		if !c.Spawn(func() { inbox <- leaseReply{id, c.sendRequest(ctx, l, id, false)} }) {
+		if !m.Spawn(func() { inbox <- leaseReply{id, m.sendRequest(ctx, l, id, false)} }) {
 			return nil, fanout.ErrShuttingDown
 		}
 	}
 	tally := pl.NewZonelessTally(quorum.Quorum)
 	for state := tally.Progress(); state != quorum.Reached; state = tally.Progress() {
 		if state == quorum.Lost {
-			c.release(l)
+			m.releaseLease(l)
 			return nil, refusalError(ctx, pl, tally)
 		}
 		select {
 		case a := <-inbox:
 			if stale := message.NewerView(pl, a.err); stale != nil {
-				c.release(l)
+				m.releaseLease(l)
 				return nil, stale
 			}
 			if a.err != nil {
@@ -240,23 +240,23 @@ func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// leaseCall is the timeout of one lease request.
-const leaseCall = time.Second
+// callTimeout is the timeout of one lease request.
+const callTimeout = time.Second
 
-func (c *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, ends bool) error {
-	ctx, cancel := context.WithTimeout(ctx, leaseCall)
+func (m *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, release bool) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := fanout.Call(l.pl, func(f message.Fence) (struct{}, error) {
-		return struct{}{}, c.Replicas.Lease(ctx, to, message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: c.holder, Ends: ends})
+		return struct{}{}, m.Replicas.Lease(ctx, to, message.LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: m.holder, Ends: release})
 	})
 	return err
 }
 
-// release returns a lease to all replicas that may have granted it. It does not wait: if a message is lost, the lease
+// releaseLease returns a lease to all replicas that may have granted it. It does not wait: if a message is lost, the lease
 // expires.
-func (c *Manager) release(l *Lease) {
+func (m *Manager) releaseLease(l *Lease) {
 	for _, id := range l.pl.Owners(max(l.pl.N, l.pl.MaxN)) {
-		c.Spawn(func() { _ = c.sendRequest(c.Lifetime, l, id, true) })
+		m.Spawn(func() { _ = m.sendRequest(m.Lifetime, l, id, true) })
 	}
 }
 

@@ -11,18 +11,18 @@ var cart = kv.Key{Bucket: "cart", Name: "ann"}
 
 // Who gives up waiting must not keep the lease that the one before has left for him: others
 // would wait until it ends.
-func TestLeaseThatNobodyTakes(t *testing.T) {
+func TestAbandonedLeaseIsReleased(t *testing.T) {
 	var l keyQueues
-	q, _, err := l.enter(t.Context(), cart)
+	q, _, err := l.lockKey(t.Context(), cart)
 	if err != nil {
 		t.Fatal(err)
 	}
 	q.waiting++ // another program
-	held := &Lease{key: cart, begun: time.Now()}
-	if unused := l.handOver(q, cart, held); unused != nil {
+	held := &Lease{key: cart, requested: time.Now()}
+	if unused := l.unlockKey(q, cart, held); unused != nil {
 		t.Error("the lease is given back though somebody waits for it")
 	}
-	if unused := l.leave(q, cart); unused != held {
+	if unused := l.leaveQueue(q, cart); unused != held {
 		t.Error("the lease is lost")
 	}
 	if len(l.queues) != 0 {

@@ -11,17 +11,17 @@ import (
 // coverage chooses the nodes that a listing asks. It picks as few as possible, such that enough replicas of every
 // partition reply in every active layout. It does no I/O and has no clock.
 type coverage struct {
-	tallies []*quorum.Tally     // by partition
-	owns    map[kv.NodeID][]int // the partitions of each node
-	nodes   []kv.NodeID         // not asked yet, best first
-	asked   map[kv.NodeID]bool  // maps each node that was asked to whether it has replied
-	late    bool                // outstanding replies are overdue, and no longer relied on
+	tallies    []*quorum.Tally     // by partition
+	partitions map[kv.NodeID][]int // the partitions of each node
+	nodes      []kv.NodeID         // not asked yet, best first
+	asked      map[kv.NodeID]bool  // maps each node that was asked to whether it has replied
+	late       bool                // outstanding replies are overdue, and no longer relied on
 }
 
 // newCoverage returns a coverage that requires need replies for each partition. best sorts nodes into the order in
 // which to ask them.
-func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, best func([]kv.NodeID)) *coverage {
-	c := &coverage{owns: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
+func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, sortNodes func([]kv.NodeID)) *coverage {
+	c := &coverage{partitions: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
 	for i := range partitions {
 		p := plan(ring.Partition(i))
 		t := p.NewTally(need)
@@ -30,15 +30,15 @@ func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quo
 				t.No(id, quorum.ErrTakenDown)
 				continue
 			}
-			if c.owns[id] == nil {
+			if c.partitions[id] == nil {
 				c.nodes = append(c.nodes, id)
 			}
-			c.owns[id] = append(c.owns[id], i)
+			c.partitions[id] = append(c.partitions[id], i)
 		}
 		c.tallies = append(c.tallies, t)
 	}
 	slices.Sort(c.nodes)
-	best(c.nodes)
+	sortNodes(c.nodes)
 	return c
 }
 
@@ -47,21 +47,21 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil
 	}
-	hoped := make([]*quorum.Tally, len(c.tallies))
+	expected := make([]*quorum.Tally, len(c.tallies))
 	for i, t := range c.tallies {
-		hoped[i] = t.Clone()
+		expected[i] = t.Clone()
 	}
 	if !c.late {
-		for id, answered := range c.asked {
-			if !answered {
-				c.countReply(hoped, id)
+		for id, replied := range c.asked {
+			if !replied {
+				c.countReply(expected, id)
 			}
 		}
 	}
 	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
-		wanted := slices.ContainsFunc(c.owns[id], func(i int) bool { return hoped[i].Wants(id) })
+		wanted := slices.ContainsFunc(c.partitions[id], func(i int) bool { return expected[i].Wants(id) })
 		if wanted {
-			c.countReply(hoped, id)
+			c.countReply(expected, id)
 			c.asked[id] = false
 			ask = append(ask, id)
 		}
@@ -71,19 +71,19 @@ func (c *coverage) nextNodes() (ask []kv.NodeID) {
 }
 
 func (c *coverage) countReply(tallies []*quorum.Tally, id kv.NodeID) {
-	for _, i := range c.owns[id] {
+	for _, i := range c.partitions[id] {
 		tallies[i].Yes(id)
 	}
 }
 
 // recordReply records a node's reply or its error. The reply does not count for the partitions in behind.
-func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
+func (c *coverage) recordReply(id kv.NodeID, outOfSync []uint16, err error) {
 	c.asked[id] = true
-	for _, i := range c.owns[id] {
+	for _, i := range c.partitions[id] {
 		switch {
 		case err != nil:
 			c.tallies[i].No(id, err)
-		case slices.Contains(behind, uint16(i)):
+		case slices.Contains(outOfSync, uint16(i)):
 			c.tallies[i].No(id, quorum.ErrNotInSync)
 		default:
 			c.tallies[i].Yes(id)
@@ -93,7 +93,7 @@ func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
 
 // handleDeadline counts every node that has not replied as failed.
 func (c *coverage) handleDeadline() {
-	for id := range c.owns {
+	for id := range c.partitions {
 		if !c.asked[id] {
 			c.recordReply(id, nil, quorum.ErrNoReply)
 		}

@@ -47,8 +47,8 @@ func TestCoverage(t *testing.T) {
 		possible := true
 		for i := range view.Partitions() {
 			for _, owners := range view.OwnersByLayout(ring.Partition(i), 3) {
-				well := slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return bad[id] })
-				possible = possible && len(well) >= need.Of(3)
+				healthy := slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return bad[id] })
+				possible = possible && len(healthy) >= need.Of(3)
 			}
 		}
 		if (state == quorum.Reached) != possible {

@@ -52,23 +52,23 @@ type ListedKey struct {
 	Name string
 }
 
-// readsAtOnce bounds the concurrent reads of keys on which replicas differ. readAhead bounds how many names are
+// maxConcurrentReads bounds the concurrent reads of keys on which replicas differ. readAhead bounds how many names are
 // resolved before it is known whether the page needs them.
 const (
-	readsAtOnce = 16
-	readAhead   = 100
+	maxConcurrentReads = 16
+	readAhead          = 100
 )
 
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
-func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
-	at := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
-	b, err := c.BucketOf(at)
+func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
+	key := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
+	b, err := ls.BucketOf(key)
 	if l.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if err == nil {
-		l.Options, err = c.ResolveOptions(at, l.Options)
+		l.Options, err = ls.ResolveOptions(key, l.Options)
 	}
 	if err != nil {
 		return Listed{}, message.WithoutOutcome(err)
@@ -80,21 +80,21 @@ func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
 		return Listed{}, message.WithoutOutcome(message.BadRequest("no key has more than %d bytes: shorten prefix and after", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
-	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
+	ctx, cancel := ls.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Listed{Next: l.After}
 	for {
 		var more bool
-		err := c.RunWithPlan(ctx, at, l.N, func(p quorum.Plan) (err error) {
+		err := ls.RunWithPlan(ctx, key, l.N, func(p quorum.Plan) (err error) {
 			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
-			more, err = c.listPage(ctx, p, l, b, &out)
+			more, err = ls.listPage(ctx, p, l, b, &out)
 			return err
 		})
 		switch {
 		case err != nil:
-			return Listed{}, c.CountFailure(message.WithoutOutcome(err))
+			return Listed{}, ls.CountFailure(message.WithoutOutcome(err))
 		case !more:
 			out.Next = ""
 			return out, nil
@@ -105,12 +105,12 @@ func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
 }
 
 // listPage appends keys after out.Next to out, and advances out.Next. more says that others follow.
-func (c *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
-	pending, err := c.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
+func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
+	pending, err := ls.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
 	if err != nil {
 		return false, err
 	}
-	lists, covered, err := c.fetchLists(ctx, p, l, b, out.Next)
+	lists, covered, err := ls.fetchLists(ctx, p, l, b, out.Next)
 	if err != nil {
 		return false, err
 	}
@@ -118,18 +118,18 @@ func (c *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.E
 		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
 	})
 	for len(names) > 0 {
-		some := names[:min(len(names), readAhead)]
-		names = names[len(some):]
-		if err := c.readDiffering(ctx, l, some, b.Homed); err != nil {
+		batch := names[:min(len(names), readAhead)]
+		names = names[len(batch):]
+		if err := ls.readDiffering(ctx, l, batch, b.Homed); err != nil {
 			return false, err
 		}
-		for i, m := range some {
-			if l.wants(m.Presence) {
+		for i, m := range batch {
+			if l.includesKey(m.Presence) {
 				out.Keys = append(out.Keys, ListedKey{m.Presence, m.Name})
 			}
 			out.Next = m.Name
 			if len(out.Keys) == l.Limit {
-				return more || len(names) > 0 || i < len(some)-1, nil
+				return more || len(names) > 0 || i < len(batch)-1, nil
 			}
 		}
 	}
@@ -142,18 +142,18 @@ func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGro
 
 // listPending returns the names that have pending writes in a bucket that is one group. They are marked as uncertain, so
 // the listing reads each of them.
-func (c *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
+func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
 	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
 		return message.ListReply{}, nil
 	}
 	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
-	found, err := c.Collect(ctx, p.WithWidths(b.Widths), read.Request{Key: log, Need: l.R})
+	found, err := ls.Collect(ctx, p.WithWidths(b.Widths), read.Request{Key: log, Need: l.R})
 	if err != nil {
 		return message.ListReply{}, err
 	}
 	var reply message.ListReply
-	for _, due := range found.Merged.Pending() {
-		if name := due.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
+	for _, pending := range found.Merged.Pending() {
+		if name := pending.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
 			reply.Names = append(reply.Names, message.NameState{Name: name, Presence: message.Presence{}.Uncertain()})
 		}
 	}
@@ -162,8 +162,8 @@ func (c *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buck
 	return reply, nil
 }
 
-// wants reports whether a key in the state s belongs in the listing.
-func (l *List) wants(s message.Presence) bool {
+// includesKey reports whether a key in the state s belongs in the listing.
+func (l *List) includesKey(s message.Presence) bool {
 	if l.Siblings {
 		return s.Values > 1
 	}
@@ -176,27 +176,27 @@ func namesPerNode(p quorum.Plan, l List) int {
 }
 
 // fetchLists fetches one list from each of as many nodes as it takes to cover all partitions.
-func (c *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
-	here := c.Locality(p.View)
+func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
+	locality := ls.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
 		return quorum.NewPartitionPlan(p.View, at, l.N).WithWidths(b.Widths)
 	}
-	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { c.Latencies.Sort(ids, here.Class) })
+	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { ls.Latencies.Sort(ids, locality.Class) })
 	req := message.ListRequest{
-		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: c.Clock.Now(),
+		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: ls.Clock.Now(),
 		Latest: b.Policy() == bucket.LWW,
 	}
-	calls := fanout.NewCalls[kv.NodeID, message.ListReply](c.Pool, len(covered.nodes))
+	calls := fanout.NewCalls[kv.NodeID, message.ListReply](ls.Pool, len(covered.nodes))
 	var lists []NodeList
-	timer := c.AcquireTimer(fanout.RescueDelay(ctx))
-	defer c.ReleaseTimer(timer)
+	timer := ls.AcquireTimer(fanout.RescueDelay(ctx))
+	defer ls.ReleaseTimer(timer)
 	for {
 		for _, id := range covered.nextNodes() {
 			calls.Go(id, func() (message.ListReply, error) {
 				return fanout.Call(p, func(f message.Fence) (message.ListReply, error) {
 					asked := req
 					asked.Fence = f
-					return c.Replicas.Names(ctx, id, asked)
+					return ls.Replicas.Names(ctx, id, asked)
 				})
 			})
 		}
@@ -231,8 +231,8 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	e.Message = fmt.Sprintf("too few owners of a part of the keys answered: %s", p.DescribeTally(t))
 	for _, id := range t.Owners() {
 		v, _ := t.VoteOf(id)
-		if theirs, ok := errors.AsType[*kv.Error](v.Reason); ok && theirs.Code == kv.CodeNotReady {
-			e.Code, e.RetryAfter = kv.CodeNotReady, max(e.RetryAfter, theirs.RetryAfter)
+		if kvErr, ok := errors.AsType[*kv.Error](v.Reason); ok && kvErr.Code == kv.CodeNotReady {
+			e.Code, e.RetryAfter = kv.CodeNotReady, max(e.RetryAfter, kvErr.RetryAfter)
 		}
 	}
 	return e
@@ -240,13 +240,13 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 
 // readDiffering reads those of names on which the owners do not agree. With homes, a key may have items that no
 // owner has reported, because they were pending.
-func (c *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
+func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
-	reads.SetLimit(readsAtOnce)
+	reads.SetLimit(maxConcurrentReads)
 	for i := range names {
 		if m := &names[i]; !m.Agreed {
 			reads.Go(func() (err error) {
-				m.Presence, err = c.readPresence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
+				m.Presence, err = ls.readPresence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
 				return err
 			})
 		}
@@ -255,12 +255,12 @@ func (c *Lister) readDiffering(ctx context.Context, l List, names []MergedName, 
 }
 
 // readPresence reads what a client sees of a key. It looks for items only if items is set.
-func (c *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
-	got, err := c.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
+func (ls *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
+	got, err := ls.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {
 		return s, err
 	}
-	kinds, err := c.Stands(ctx, o, key)
+	kinds, err := ls.Stands(ctx, o, key)
 	for _, kind := range kinds {
 		if kind == 0 {
 			s.Values = max(s.Values, 1)

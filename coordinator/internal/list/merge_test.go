@@ -11,14 +11,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// bucketOf is a bucket of three nodes: each name has a newest state, and nodes that hold
+// testBucket is a bucket of three nodes: each name has a newest state, and nodes that hold
 // another one, or nothing.
-type bucketOf struct {
+type testBucket struct {
 	newest map[string]uint64
 	lists  [3]map[string]uint64
 }
 
-func (b bucketOf) list(i int, after string, limit int) NodeList {
+func (b testBucket) list(i int, after string, limit int) NodeList {
 	a := NodeList{From: kv.NodeID(i)}
 	for name, state := range b.lists[i] {
 		if name > after {
@@ -32,18 +32,18 @@ func (b bucketOf) list(i int, after string, limit int) NodeList {
 	return a
 }
 
-func drawBucket(random *rand.Rand) bucketOf {
-	b := bucketOf{newest: map[string]uint64{}}
+func drawBucket(random *rand.Rand) testBucket {
+	b := testBucket{newest: map[string]uint64{}}
 	for i := range b.lists {
 		b.lists[i] = map[string]uint64{}
 	}
 	for range random.IntN(12) {
 		name, state := string(rune('a'+random.IntN(12))), 1+random.Uint64N(5)
 		b.newest[name] = state
-		behind := random.IntN(6) // one node at most
+		stale := random.IntN(6) // one node at most
 		for i := range b.lists {
 			switch {
-			case i != behind:
+			case i != stale:
 				b.lists[i][name] = state
 			case random.IntN(2) == 0:
 				b.lists[i][name] = 99

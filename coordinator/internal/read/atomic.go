@@ -18,15 +18,15 @@ func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 
 // settleRead returns found, unless the read must be atomic and a step was in flight. In that case it repeats the read
 // at the home.
-func (c *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
+func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.IsSettled(q.Key) {
 		return found, nil
 	}
-	atHome, err := c.askHome(ctx, p, q.Key, q.Under.ForNode(true))
+	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
 	e, _ := errors.AsType[*kv.Error](err)
 	// A home of release 0.3 returns no items. While one exists, steps are acknowledged only after a quorum has applied
 	// them, so the quorum's result is not stale. A home with a full disk cannot take over.
-	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.showsQuietLog() {
+	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err
@@ -34,34 +34,34 @@ func (c *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q R
 
 // IsSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
 // the reap number, and the log record lists no write of the key.
-func (f *Result) IsSettled(key kv.Key) bool {
+func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
-	for i := range f.Replies {
-		r := &f.Replies[i]
+	for i := range res.Replies {
+		r := &res.Replies[i]
 		if r.Err != nil || r.Under == nil {
 			continue
 		}
-		log, ok := r.Under.LogSummary(len(f.Items))
+		log, ok := r.Under.LogSummary(len(res.Items))
 		if !ok { // only the value in the log record was read, or the replica runs release 0.3
-			return !f.Merged.HasPendingFor(key) || key != key.Log() || len(f.Items)+len(r.Under.Pages) == 0 && f.Merged.Shows(0)
+			return !res.Merged.HasPendingFor(key) || key != key.Log() || len(res.Items)+len(r.Under.Pages) == 0 && res.Merged.Shows(0)
 		}
 		if first == nil {
 			first = r
 		}
-		if len(log.Pending()) > 0 || r != first && !r.showsSameAs(first) {
+		if len(log.Pending()) > 0 || r != first && !r.hasSameData(first) {
 			return false
 		}
 	}
 	return true
 }
 
-// showsQuietLog reports whether all replies have the same log record, without a pending write of the key. Every
+// hasIdleLog reports whether all replies have the same log record, without a pending write of the key. Every
 // acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not stale.
-func (f *Result) showsQuietLog() bool {
+func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
-	for i := range f.Replies {
-		if r := &f.Replies[i]; r.Err == nil && r.Under != nil {
-			log, ok := r.Under.LogSummary(len(f.Items))
+	for i := range res.Replies {
+		if r := &res.Replies[i]; r.Err == nil && r.Under != nil {
+			log, ok := r.Under.LogSummary(len(res.Items))
 			if !ok || len(log.Pending()) > 0 {
 				return false
 			}
@@ -71,6 +71,6 @@ func (f *Result) showsQuietLog() bool {
 	return !slices.ContainsFunc(logs, func(log kv.Record) bool { return kv.CompareVersions(log, logs[0]) != 0 })
 }
 
-func (r *Reply) showsSameAs(o *Reply) bool {
+func (r *Reply) hasSameData(o *Reply) bool {
 	return r.Reap == o.Reap && message.SameRecord(r.Record, o.Record) && r.Under.HasSameData(o.Under)
 }

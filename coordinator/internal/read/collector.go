@@ -18,206 +18,207 @@ type collector struct {
 	quorumRead
 
 	// Calls that outlive the read still use ctx, key and inbox; these never change.
-	ctx   context.Context //nolint:containedctx // of the one read
-	inbox chan Reply
-	own   message.FetchReply // this node's reply
-	known atomic.Bool        // own is set, and does not change
+	ctx    context.Context //nolint:containedctx // of the one read
+	inbox  chan Reply
+	own    message.FetchReply // this node's reply
+	hasOwn atomic.Bool        // own is set, and does not change
 
-	begun []time.Time // the start times of the calls that were made
-	heard []Reply     // the buffer for replies
+	begun       []time.Time // the start times of the calls that were made
+	replyBuffer []Reply     // the buffer for replies
 }
 
 // acquireCollector returns an idle collector, or a new one.
-func (c *Reader) acquireCollector(ctx context.Context) *collector {
-	g, ok := c.collectors.Get().(*collector)
+func (rd *Reader) acquireCollector(ctx context.Context) *collector {
+	c, ok := rd.collectors.Get().(*collector)
 	if !ok {
-		g = new(collector)
+		c = new(collector)
 	}
-	g.Reader, g.ctx = c, ctx
-	return g
+	c.Reader, c.ctx = rd, ctx
+	return c
 }
 
 // growBuffers makes the buffers large enough for a reply from every node that may be called.
-func (g *collector) growBuffers() {
-	most := len(g.calls) + len(g.owners) + len(g.fallbacks)
-	if cap(g.inbox) < most {
-		g.inbox = make(chan Reply, most)
+func (c *collector) growBuffers() {
+	most := len(c.calls) + len(c.owners) + len(c.fallbacks)
+	if cap(c.inbox) < most {
+		c.inbox = make(chan Reply, most)
 	}
-	g.begun, g.Replies, g.collector = slices.Grow(g.begun, most), slices.Grow(g.heard, len(g.calls)), g
+	c.begun, c.Replies, c.collector = slices.Grow(c.begun, most), slices.Grow(c.replyBuffer, len(c.calls)), c
 }
 
 // release returns the collector for reuse. A collector with outstanding calls is not reused, because their callbacks
 // still refer to it.
-func (g *collector) release() {
-	if g == nil || len(g.Replies) < len(g.begun) { // a read at the home has no collector
+func (c *collector) release() {
+	if c == nil || len(c.Replies) < len(c.begun) { // a read at the home has no collector
 		return
 	}
-	c := g.Reader
-	clear(g.Replies)
-	*g = collector{inbox: g.inbox, begun: g.begun[:0], heard: g.Replies[:0]}
-	c.collectors.Put(g)
+	rd := c.Reader
+	clear(c.Replies)
+	*c = collector{inbox: c.inbox, begun: c.begun[:0], replyBuffer: c.Replies[:0]}
+	rd.collectors.Put(c)
 }
 
 // Collect reads a key from as many replicas as q needs, and from one more whenever a replica is late or fails. If
 // q.Timeout is set, it fails only if a node knows newer layouts, which may name other replicas.
-func (c *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
+func (rd *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
 	if q.Timeout != nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, q.Timeout(ctx))
 		defer cancel()
 	}
-	if q.Under != nil {
-		q.Under.Clock, q.Under.ByHome = c.Clock.Now(), q.LocalOnly
+	if q.ItemQuery != nil {
+		q.ItemQuery.Clock, q.ItemQuery.ByHome = rd.Clock.Now(), q.LocalOnly
 	}
-	here := c.Locality(p.View)
+	locality := rd.Locality(p.View)
 	var owners []kv.NodeID
 	if q.LocalOnly {
-		p, q.Need, q.Hedge, q.Floor = p.RestrictTo(c.Self), quorum.One, message.HedgeOff, nil
-		owners = []kv.NodeID{c.Self}
+		p, q.Need, q.Hedge, q.Floor = p.RestrictTo(rd.Self), quorum.One, message.HedgeOff, nil
+		owners = []kv.NodeID{rd.Self}
 	} else {
-		owners = c.ReadOrder(p, here)
+		owners = rd.ReadOrder(p, locality)
 	}
 	if q.Epoch != 0 {
-		c.DeferEarlierOwners(p, owners)
+		rd.DeferEarlierOwners(p, owners)
 	}
-	g := c.acquireCollector(ctx)
-	asked := g.start(p, q, owners)
-	if suspect := c.Latencies.PassOver(g.owners, asked, here.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
-		c.Probe(p, q.Key, suspect) //nolint:contextcheck // no request waits for a probe
+	c := rd.acquireCollector(ctx)
+	asked := c.start(p, q, owners)
+	if suspect := rd.Latencies.PassOver(c.owners, asked, locality.Class); suspect != 0 && q.Hedge == message.HedgeAuto {
+		rd.Probe(p, q.Key, suspect) //nolint:contextcheck // no request waits for a probe
 	}
-	c.HedgeBudget.Earn(g.Tally.Need())
-	g.growBuffers()
-	err := g.run()
-	g.observeUnanswered()
-	if q.Under != nil {
-		c.ObserveClocks(g.Replies)
+	rd.HedgeBudget.Earn(c.Tally.Need())
+	c.growBuffers()
+	err := c.run()
+	c.observeUnanswered()
+	if q.ItemQuery != nil {
+		rd.ObserveClocks(c.Replies)
 	}
 	if q.Timeout != nil && message.NewerView(p, err) == nil {
 		err = nil
 	}
-	return g.Result, err
+	return c.Result, err
 }
 
-func (g *collector) run() error {
-	a := readTimers{hedgeEvery: g.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(g.ctx)}
-	g.sendPending()
-	timer := g.AcquireTimer(a.start(time.Now()))
-	defer g.ReleaseTimer(timer)
-	var gone <-chan struct{} // see [fanout.Pool.WithTimeout]
+func (c *collector) run() error {
+	timers := readTimers{hedgeEvery: c.hedgeDelay(), rescueEvery: fanout.ReplicaDelay(c.ctx)}
+	c.sendPending()
+	timer := c.AcquireTimer(timers.start(time.Now()))
+	defer c.ReleaseTimer(timer)
+	var ctxDone <-chan struct{} // see [fanout.Pool.WithTimeout]
 	for {
-		switch g.progress() {
+		switch c.progress() {
 		case quorum.Reached:
 			return nil
 		case quorum.Lost:
-			return g.shortfallError(message.ShortfallCode(g.ctx))
+			return c.shortfallError(message.ShortfallCode(c.ctx))
 		case quorum.Pending:
 		}
-		g.sendPending()
+		c.sendPending()
 		select {
-		case r := <-g.inbox:
-			g.observeLatency(r)
-			if err := g.handleReply(r); err != nil {
+		case r := <-c.inbox:
+			c.observeLatency(r)
+			if err := c.handleReply(r); err != nil {
 				return err
 			}
 		case <-timer.C:
 			now := time.Now()
-			if a.rescueDue(now) {
-				g.rescueLate()
+			if timers.rescueDue(now) {
+				c.rescueLate()
 			} else {
-				g.hedgeNow()
+				c.hedgeNow()
 			}
-			timer.Reset(a.advance(now, g.mayHedge()))
-			gone = g.ctx.Done()
-		case <-gone:
-			if len(g.inbox) == 0 { // replies that arrived in time still count
-				g.handleDeadline()
+			timer.Reset(timers.advance(now, c.mayHedge()))
+			ctxDone = c.ctx.Done()
+		case <-ctxDone:
+			if len(c.inbox) == 0 { // replies that arrived in time still count
+				c.handleDeadline()
 			}
 		}
 	}
 }
 
 // rescueLate handles overdue replies, and counts the additional calls.
-func (g *collector) rescueLate() {
-	before := len(g.calls)
-	g.handleDelay()
-	g.Counters.Rescues.Add(uint64(len(g.calls) - before))
+func (c *collector) rescueLate() {
+	before := len(c.calls)
+	c.handleDelay()
+	c.Counters.Rescues.Add(uint64(len(c.calls) - before))
 }
 
 // hedgeNow calls one more replica, if the hedge budget allows it.
-func (g *collector) hedgeNow() {
-	if g.mayHedge() && len(g.inbox) == 0 && g.HedgeBudget.Spend(1) {
-		g.Counters.Hedges.Add(1)
-		g.askNext()
+func (c *collector) hedgeNow() {
+	if c.mayHedge() && len(c.inbox) == 0 && c.HedgeBudget.Spend(1) {
+		c.Counters.Hedges.Add(1)
+		c.callNext()
 	}
 }
 
 // hedgeDelay returns the longest hedge delay among the replicas that are called first.
-func (g *collector) hedgeDelay() time.Duration {
+func (c *collector) hedgeDelay() time.Duration {
 	longest := fanout.HedgeFloor
-	for _, a := range g.calls {
-		if a.node != g.Self {
-			longest = max(longest, g.Latencies.HedgeDelay(a.node))
+	for _, a := range c.calls {
+		if a.node != c.Self {
+			longest = max(longest, c.Latencies.HedgeDelay(a.node))
 		}
 	}
 	return longest
 }
 
 // sendPending makes the calls that the read has listed since the last time.
-func (g *collector) sendPending() {
-	for _, a := range g.calls[len(g.begun):] {
+func (c *collector) sendPending() {
+	for _, a := range c.calls[len(c.begun):] {
 		begun := time.Now()
-		g.begun = append(g.begun, begun)
-		g.sendFetch(a, begun)
+		c.begun = append(c.begun, begun)
+		c.sendFetch(a, begun)
 	}
 }
 
-func (g *collector) sendFetch(a fetchCall, begun time.Time) {
-	g.Replicas.Fetch(g.ctx, a.node, g.buildRequest(a, message.FenceOf(g.Plan)), func(got message.FetchReply, err error) {
-		full, again := message.FullFence(g.Plan, err)
+func (c *collector) sendFetch(a fetchCall, begun time.Time) {
+	c.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, message.FenceOf(c.Plan)), func(got message.FetchReply, err error) {
+		full, again := message.FullFence(c.Plan, err)
 		if !again {
-			g.deliverReply(a, begun, got, err)
+			c.deliverReply(a, begun, got, err)
 			return
 		}
-		g.Replicas.Fetch(g.ctx, a.node, g.buildRequest(a, full), func(got message.FetchReply, err error) { g.deliverReply(a, begun, got, err) })
+		c.Replicas.Fetch(c.ctx, a.node, c.buildRequest(a, full), func(got message.FetchReply, err error) { c.deliverReply(a, begun, got, err) })
 	})
 }
 
-func (g *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequest {
+func (c *collector) buildRequest(a fetchCall, f message.Fence) message.FetchRequest {
 	req := message.FetchRequest{
-		Fence: f, Key: g.Key, StandIn: g.WithHints || a.node != a.owner, Reap: g.Reap, Under: g.Under.ForNode(a.node == g.Self), Home: g.Epoch,
+		Fence: f, Key: c.Key, StandIn: c.WithHints || a.node != a.owner, Reap: c.Reap,
+		Under: c.ItemQuery.ForNode(a.node == c.Self), Home: c.Epoch,
 	}
-	if g.known.Load() {
-		req.Known = req.DigestToOffer(&g.own)
+	if c.hasOwn.Load() {
+		req.Known = req.DigestToOffer(&c.own)
 	}
 	return req
 }
 
-func (g *collector) deliverReply(a fetchCall, begun time.Time, got message.FetchReply, err error) {
+func (c *collector) deliverReply(a fetchCall, begun time.Time, got message.FetchReply, err error) {
 	switch {
 	case err != nil:
-	case a.node == g.Self:
-		g.own = got
-		g.known.Store(true)
+	case a.node == c.Self:
+		c.own = got
+		c.hasOwn.Store(true)
 	case got.Same:
-		got.Record = g.own.Record
+		got.Record = c.own.Record
 	}
-	g.inbox <- Reply{From: a.node, Owner: a.owner, FetchReply: got, took: time.Since(begun), Err: err}
+	c.inbox <- Reply{From: a.node, Owner: a.owner, FetchReply: got, took: time.Since(begun), Err: err}
 }
 
 // observeLatency updates a node's latency estimate from its reply.
-func (g *collector) observeLatency(r Reply) {
-	if r.Err != nil && g.ctx.Err() == nil {
+func (c *collector) observeLatency(r Reply) {
+	if r.Err != nil && c.ctx.Err() == nil {
 		r.took = max(r.took, fanout.HedgeCap) // a quick failure must not make the node look fast
 	}
-	g.Latencies.Observe(r.From, r.took, r.Err == nil)
+	c.Latencies.Observe(r.From, r.took, r.Err == nil)
 }
 
 // observeUnanswered updates the latency estimates of the nodes that had not replied when the read ended. Their replies
 // are ignored.
-func (g *collector) observeUnanswered() {
-	for i, begun := range g.begun {
-		if id := g.calls[i].node; !slices.ContainsFunc(g.Replies, func(r Reply) bool { return r.From == id }) {
-			g.Latencies.Observe(id, time.Since(begun), false)
+func (c *collector) observeUnanswered() {
+	for i, begun := range c.begun {
+		if id := c.calls[i].node; !slices.ContainsFunc(c.Replies, func(r Reply) bool { return r.From == id }) {
+			c.Latencies.Observe(id, time.Since(begun), false)
 		}
 	}
 }
@@ -230,35 +231,35 @@ type readTimers struct {
 }
 
 // start sets both times, and returns the delay until the earlier one.
-func (a *readTimers) start(now time.Time) time.Duration {
-	a.rescue = now.Add(a.rescueEvery)
-	a.hedge = now.Add(a.hedgeEvery)
-	return min(a.hedgeEvery, a.rescueEvery)
+func (t *readTimers) start(now time.Time) time.Duration {
+	t.rescue = now.Add(t.rescueEvery)
+	t.hedge = now.Add(t.hedgeEvery)
+	return min(t.hedgeEvery, t.rescueEvery)
 }
 
-func (a *readTimers) rescueDue(now time.Time) bool { return !now.Before(a.rescue) }
+func (t *readTimers) rescueDue(now time.Time) bool { return !now.Before(t.rescue) }
 
 // advance reschedules whatever was due, and returns the delay until the next event.
-func (a *readTimers) advance(now time.Time, hedges bool) time.Duration {
-	if a.rescueDue(now) {
-		a.rescue = now.Add(a.rescueEvery)
+func (t *readTimers) advance(now time.Time, hedges bool) time.Duration {
+	if t.rescueDue(now) {
+		t.rescue = now.Add(t.rescueEvery)
 	}
 	if !hedges {
-		return a.rescue.Sub(now)
+		return t.rescue.Sub(now)
 	}
-	if !now.Before(a.hedge) {
-		a.hedge = now.Add(a.hedgeEvery)
+	if !now.Before(t.hedge) {
+		t.hedge = now.Add(t.hedgeEvery)
 	}
-	return min(a.hedge.Sub(now), a.rescue.Sub(now))
+	return min(t.hedge.Sub(now), t.rescue.Sub(now))
 }
 
-// fetchAside fetches from nodes concurrently, in the background. It calls done with all replies, in the order of the
+// fetchInBackground fetches from nodes concurrently, in the background. It calls done with all replies, in the order of the
 // nodes, unless the pool is closed. done must not block.
-func (c *Reader) fetchAside(nodes []kv.NodeID, req message.FetchRequest, timeout time.Duration, done func([]Reply)) {
-	if len(nodes) == 0 || !c.BeginWork() {
+func (rd *Reader) fetchInBackground(nodes []kv.NodeID, req message.FetchRequest, timeout time.Duration, done func([]Reply)) {
+	if len(nodes) == 0 || !rd.BeginWork() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.Lifetime, timeout)
+	ctx, cancel := context.WithTimeout(rd.Lifetime, timeout)
 	replies := make([]Reply, len(nodes))
 	var open atomic.Int64
 	open.Store(int64(len(nodes)))
@@ -266,10 +267,10 @@ func (c *Reader) fetchAside(nodes []kv.NodeID, req message.FetchRequest, timeout
 	finish := func() {
 		done(replies)
 		cancel()
-		c.EndWork()
+		rd.EndWork()
 	}
 	for i, id := range nodes {
-		c.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) {
+		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) {
 			replies[i] = Reply{FetchReply: got, From: id, Owner: id, took: time.Since(begun), Err: err}
 			if open.Add(-1) == 0 {
 				finish()
@@ -279,12 +280,13 @@ func (c *Reader) fetchAside(nodes []kv.NodeID, req message.FetchRequest, timeout
 }
 
 // Probe measures the latency of a node that reads avoid, to notice when it has recovered. No request waits for it.
-func (c *Reader) Probe(p quorum.Plan, key kv.Key, id kv.NodeID) {
-	if !c.HedgeBudget.Spend(1) {
+func (rd *Reader) Probe(p quorum.Plan, key kv.Key, id kv.NodeID) {
+	if !rd.HedgeBudget.Spend(1) {
 		return
 	}
-	c.Counters.Probes.Add(1)
-	c.fetchAside([]kv.NodeID{id}, message.FetchRequest{Fence: message.FenceOf(p), Key: key}, fanout.MaxRescueDelay, func(replies []Reply) {
-		c.Latencies.Observe(id, replies[0].took, replies[0].Err == nil)
+	rd.Counters.Probes.Add(1)
+	req := message.FetchRequest{Fence: message.FenceOf(p), Key: key}
+	rd.fetchInBackground([]kv.NodeID{id}, req, fanout.MaxRescueDelay, func(replies []Reply) {
+		rd.Latencies.Observe(id, replies[0].took, replies[0].Err == nil)
 	})
 }

@@ -10,13 +10,13 @@ import (
 )
 
 // FillKinds sets found.Kinds to the kinds of data that a key holds. found must have counted all kinds. Further reads use o.
-func (c *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
-	s := &presenter{Reader: c, ctx: ctx, look: Look{Key: key, NoValues: true}, found: *found}
-	got, err := s.showOwn()
+func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
+	pr := &presenter{Reader: rd, ctx: ctx, query: Look{Key: key, NoValues: true}, found: *found}
+	got, err := pr.presentOwn()
 	if err != nil {
 		return err
 	}
-	found.Kinds, err = c.ListKinds(ctx, Look{Options: o, Key: key}, s.countKinds(message.ItemKinds))
+	found.Kinds, err = rd.ListKinds(ctx, Look{Options: o, Key: key}, pr.countKinds(message.ItemKinds))
 	if got.Own.There {
 		found.Kinds = append(found.Kinds, 0)
 	}
@@ -32,28 +32,28 @@ const (
 )
 
 // Count returns how many items of a kind a key has. The error is a [kv.Error].
-func (c *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	for try, tries := 0, countTries; try < tries; try++ {
-		got, err := c.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
+		got, err := rd.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
 		if err != nil {
 			return 0, err
 		}
 		if got.Counts[0].Known {
-			return got.Counts[0].shown, nil
+			return got.Counts[0].visible, nil
 		}
-		if got.Counts[0].shown > message.MaxRange {
+		if got.Counts[0].visible > message.MaxRange {
 			tries = countTriesMany
 		}
 		if try < countTries {
 			continue
 		}
-		if err := c.Sleep(ctx, countPause); err != nil {
+		if err := rd.Sleep(ctx, countPause); err != nil {
 			return 0, message.WithoutOutcome(err)
 		}
 	}
-	l := Look{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
+	q := Look{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
 	for {
-		got, err := c.Look(ctx, l)
+		got, err := rd.Look(ctx, q)
 		if err != nil {
 			return 0, err
 		}
@@ -61,47 +61,47 @@ func (c *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind 
 		if n += uint64(len(page.Items)); page.Next == "" {
 			return n, nil
 		}
-		l.Ranges[0].From = page.Next
+		q.Ranges[0].From = page.Next
 	}
 }
 
 // KindCount is the number of visible items of one kind. It is an estimate unless Known is set.
 type KindCount struct {
-	shown uint64
-	Known bool
-	Some  bool // every replica that replied has at least one
+	visible uint64
+	Known   bool
+	Some    bool // every replica that replied has at least one
 }
 
 // countKinds returns the counts of the requested kinds.
-func (s *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
+func (pr *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	all := make([]KindCount, len(kinds))
 	for i := range all {
-		all[i].shown, all[i].Known = s.countKind(i)
-		all[i].Some = s.allShowKind(i)
+		all[i].visible, all[i].Known = pr.countKind(i)
+		all[i].Some = pr.allShowKind(i)
 	}
 	return all
 }
 
 // countKind returns the count of the i-th requested kind. It is known if the replicas that replied agree on it.
-func (s *presenter) countKind(i int) (n uint64, known bool) {
+func (pr *presenter) countKind(i int) (n uint64, known bool) {
 	var first *message.ItemCount
-	for at := range s.found.Replies {
-		r := &s.found.Replies[at]
+	for at := range pr.found.Replies {
+		r := &pr.found.Replies[at]
 		if r.Err != nil || !r.Standing || r.Under == nil {
 			continue
 		}
 		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
 			return 0, false
 		}
-		told := &r.Under.Counts[i]
+		count := &r.Under.Counts[i]
 		if first == nil {
-			first = told
+			first = count
 		}
-		if !first.Alike(told.Items) {
+		if !first.Alike(count.Items) {
 			return first.Shown, false
 		}
 		if !known { // another replica may have tighter bounds
-			n, known = told.Count(s.over)
+			n, known = count.Count(pr.cutoff)
 		}
 	}
 	return n, known
@@ -109,48 +109,48 @@ func (s *presenter) countKind(i int) (n uint64, known bool) {
 
 // allShowKind reports whether every replica that replied has visible items of the i-th kind. The key then has some,
 // even if the replicas differ.
-func (s *presenter) allShowKind(i int) bool {
-	return !slices.ContainsFunc(s.found.Replies, func(r Reply) bool {
+func (pr *presenter) allShowKind(i int) bool {
+	return !slices.ContainsFunc(pr.found.Replies, func(r Reply) bool {
 		if r.Err != nil || !r.Standing || r.Under == nil {
 			return false
 		}
 		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
 			return true
 		}
-		n, known := r.Under.Counts[i].Count(s.over)
+		n, known := r.Under.Counts[i].Count(pr.cutoff)
 		return !known || n == 0
 	})
 }
 
 // Stands returns the kinds of data that a key holds: kind 0 if it has a value, and each kind of which it has items.
-func (c *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
-	l := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
-	got, err := c.Look(ctx, l)
+func (rd *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
+	q := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
+	got, err := rd.Look(ctx, q)
 	if err != nil {
 		return nil, err
 	}
 	if got.Own.There {
 		kinds = append(kinds, 0)
 	}
-	items, err := c.ListKinds(ctx, l, got.Counts)
+	items, err := rd.ListKinds(ctx, q, got.Counts)
 	return append(kinds, items...), err
 }
 
 // ListKinds returns the kinds of which a key has items. If the replicas disagree on the count of a kind, it reads that
 // kind's first item.
-func (c *Reader) ListKinds(ctx context.Context, l Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
-	first := Look{Options: l.Options, Key: l.Key, NoValues: true}
+func (rd *Reader) ListKinds(ctx context.Context, q Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
+	first := Look{Options: q.Options, Key: q.Key, NoValues: true}
 	for i, n := range counts {
 		if !n.Known && !n.Some {
 			first.Ranges = append(first.Ranges, message.Range{Kind: message.ItemKinds[i], Limit: 1})
-		} else if n.Some || n.shown > 0 {
+		} else if n.Some || n.visible > 0 {
 			kinds = append(kinds, message.ItemKinds[i])
 		}
 	}
 	if len(first.Ranges) == 0 {
 		return kinds, nil
 	}
-	got, err := c.Look(ctx, first)
+	got, err := rd.Look(ctx, first)
 	if err != nil {
 		return nil, err
 	}

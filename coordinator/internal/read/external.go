@@ -17,33 +17,33 @@ var errBadValue = errors.New("the value does not match its checksum")
 
 // Source is a node that may have an external value.
 type Source struct {
-	ID      kv.NodeID
-	standIn bool
+	ID       kv.NodeID
+	fallback bool
 }
 
 // fetchExternal fetches the bytes of v. It tries the next source when one fails or is late, and never returns an older
 // value in place of v.
-func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
+func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	sources := found.listSources(v, c.Self)
+	sources := found.listSources(v, rd.Self)
 	ids := make([]kv.NodeID, len(sources))
 	for i, s := range sources {
 		ids[i] = s.ID
 	}
-	answers := quorum.NewTally(quorum.One, [][]kv.NodeID{ids})
-	calls, asked := fanout.NewCalls[Source, []byte](c.Pool, len(sources)), 0
-	askNext := func() {
+	tally := quorum.NewTally(quorum.One, [][]kv.NodeID{ids})
+	calls, asked := fanout.NewCalls[Source, []byte](rd.Pool, len(sources)), 0
+	callNext := func() {
 		if asked < len(sources) {
 			from := sources[asked]
-			calls.Go(from, func() ([]byte, error) { return c.FetchValueFrom(ctx, found.Plan, key, v, from) })
+			calls.Go(from, func() ([]byte, error) { return rd.FetchValueFrom(ctx, found.Plan, key, v, from) })
 			asked++
 		}
 	}
-	patience := fanout.RescueDelay(ctx)
-	timer := c.AcquireTimer(patience)
-	defer c.ReleaseTimer(timer)
-	for askNext(); calls.Open > 0; {
+	delay := fanout.RescueDelay(ctx)
+	timer := rd.AcquireTimer(delay)
+	defer rd.ReleaseTimer(timer)
+	for callNext(); calls.Open > 0; {
 		select {
 		case d := <-calls.Results:
 			if d.Err == nil {
@@ -52,29 +52,29 @@ func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v 
 			if stale := message.NewerView(found.Plan, d.Err); stale != nil {
 				return nil, stale
 			}
-			answers.No(d.From.ID, d.Err)
+			tally.No(d.From.ID, d.Err)
 			calls.Open--
-			askNext()
+			callNext()
 		case <-timer.C:
 			if len(calls.Results) == 0 {
-				askNext()
+				callNext()
 			}
-			timer.Reset(patience)
+			timer.Reset(delay)
 		case <-ctx.Done():
 			if len(calls.Results) == 0 {
-				answers.MarkSilent(ids[:asked])
-				return nil, undeliveredError(found, v, kv.CodeTimeout, answers)
+				tally.MarkSilent(ids[:asked])
+				return nil, undeliveredError(found, v, kv.CodeTimeout, tally)
 			}
 		}
 	}
-	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), answers))
+	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), tally))
 }
 
 // FetchValueFrom fetches the bytes of v from one source, and verifies their checksum.
-func (c *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
+func (rd *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
 	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
-		return c.Replicas.Value(ctx, from.ID, message.ValueRequest{
-			Fence: f, Key: key, StandIn: from.standIn,
+		return rd.Replicas.Value(ctx, from.ID, message.ValueRequest{
+			Fence: f, Key: key, StandIn: from.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})
 	})
@@ -84,15 +84,15 @@ func (c *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, 
 	return data, err
 }
 
-func undeliveredError(found Result, v kv.Version, code kv.Code, answers *quorum.Tally) error {
-	e := found.Plan.ShortfallError(code, answers)
+func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Tally) error {
+	e := found.Plan.ShortfallError(code, tally)
 	e.R = found.Tally.Need()
 	e.Message = fmt.Sprintf("no owner could deliver the value of %d bytes: %s", v.Value.Length, quorum.FormatFailures(e.Failed))
 	return e
 }
 
 // FetchBlob fetches the external value that has the dot d in a read result.
-func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
+func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)
 	}
@@ -100,7 +100,7 @@ func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vcl
 	if i < 0 {
 		return kv.Blob{}, unknownDotError(d)
 	}
-	data, err := c.fetchExternal(ctx, at, found, found.Merged.Live[i])
+	data, err := rd.fetchExternal(ctx, at, found, found.Merged.Live[i])
 	return kv.Blob{Dot: d, Data: data}, err
 }
 
@@ -108,14 +108,14 @@ func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no owner told of %
 
 // listSources returns the nodes that may have the bytes of v: those that replied with v, starting with this node, and
 // then the replicas that did not reply.
-func (f *Result) listSources(v kv.Version, self kv.NodeID) []Source {
+func (res *Result) listSources(v kv.Version, self kv.NodeID) []Source {
 	var list []Source
-	unheard := slices.DeleteFunc(f.Plan.Owners(f.Plan.N), f.Plan.IsDown)
-	for _, r := range f.Replies {
+	silent := slices.DeleteFunc(res.Plan.Owners(res.Plan.N), res.Plan.IsDown)
+	for _, r := range res.Replies {
 		if r.Err != nil {
 			continue
 		}
-		unheard = slices.DeleteFunc(unheard, func(id kv.NodeID) bool { return id == r.From })
+		silent = slices.DeleteFunc(silent, func(id kv.NodeID) bool { return id == r.From })
 		switch s := (Source{r.From, r.From != r.Owner}); {
 		case !r.Record.Holds(v.Dot):
 		case r.From == self:
@@ -124,7 +124,7 @@ func (f *Result) listSources(v kv.Version, self kv.NodeID) []Source {
 			list = append(list, s)
 		}
 	}
-	for _, id := range unheard {
+	for _, id := range silent {
 		list = append(list, Source{ID: id})
 	}
 	return list

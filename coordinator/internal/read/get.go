@@ -70,8 +70,8 @@ type Got struct {
 
 // Get reads a key from r of its n replicas, and returns every value that no other has replaced. The error is a
 // [kv.Error]. A key without a value is not an error.
-func (c *Reader) Get(ctx context.Context, g Get) (Got, error) {
-	b, err := c.BucketOf(g.Key)
+func (rd *Reader) Get(ctx context.Context, g Get) (Got, error) {
+	b, err := rd.BucketOf(g.Key)
 	if err != nil {
 		return Got{}, message.WithoutOutcome(err)
 	}
@@ -79,55 +79,55 @@ func (c *Reader) Get(ctx context.Context, g Get) (Got, error) {
 	if g.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
-	if g.Options, err = c.ResolveOptions(g.Key, g.Options); err != nil {
+	if g.Options, err = rd.ResolveOptions(g.Key, g.Options); err != nil {
 		return Got{}, message.WithoutOutcome(err)
 	}
-	ctx, cancel := c.WithTimeout(ctx, g.Timeout)
+	ctx, cancel := rd.WithTimeout(ctx, g.Timeout)
 	defer cancel()
 	if g.Exact {
-		got, err := c.getExactly(ctx, g, &b)
-		return got, c.CountFailure(message.WithoutOutcome(err))
+		got, err := rd.getAtHome(ctx, g, &b)
+		return got, rd.CountFailure(message.WithoutOutcome(err))
 	}
 	asked := g.Options
 	asked.R = g.requiredCount()
 	g.inGroup = b.Homed && g.Key.Kind == 0 && g.Key != g.Key.Log()
 	g.atomic = g.inGroup && ReadsAtomically(&b, asked)
 	var got Got
-	err = c.RunWithPlan(ctx, g.Key, g.N, func(p quorum.Plan) error {
+	err = rd.RunWithPlan(ctx, g.Key, g.N, func(p quorum.Plan) error {
 		if err := p.CheckCount("r", g.R); err != nil {
 			return err
 		}
-		got, err = c.getWithPlan(ctx, p.WithWidths(b.Widths), g)
+		got, err = rd.getWithPlan(ctx, p.WithWidths(b.Widths), g)
 		return err
 	})
-	return got, c.CountFailure(message.WithoutOutcome(err))
+	return got, rd.CountFailure(message.WithoutOutcome(err))
 }
 
-func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, error) {
+func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, error) {
 	q := Request{Key: g.Key, Need: g.requiredCount(), Sloppy: g.Sloppy, Hedge: g.Hedge, Floor: g.Floor}
 	if g.atomic {
-		q.Under = new(message.Under) // for the summary of the log record
+		q.ItemQuery = new(message.Under) // for the summary of the log record
 	}
 	differed := false
 	defer func() {
 		if differed {
-			c.Repairs.Behind(g.Key, p.N)
+			rd.Repairs.Behind(g.Key, p.N)
 		}
 	}()
 	for pause := 2 * time.Millisecond; ; pause *= 2 {
-		found, err := c.Collect(ctx, p, q)
+		found, err := rd.Collect(ctx, p, q)
 		if err != nil {
 			return Got{}, g.explainError(err)
 		}
 		differed = differed || len(found.StaleOwners()) > 0
-		if found, err = c.settleGet(ctx, p, g, q, found); err != nil {
+		if found, err = rd.settleGet(ctx, p, g, q, found); err != nil {
 			return Got{}, err
 		}
-		got, err := c.buildGot(ctx, g, found)
+		got, err := rd.buildGetResult(ctx, g, found)
 		if err == nil && !g.Monotonic { // a write-back may still use the result
 			found.release()
 		}
-		if !errors.Is(err, message.ErrReadAgain) || c.Sleep(ctx, pause) != nil {
+		if !errors.Is(err, message.ErrReadAgain) || rd.Sleep(ctx, pause) != nil {
 			return got, err
 		}
 		if g.Monotonic {
@@ -141,31 +141,31 @@ func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, er
 
 // settleGet is [Reader.settleRead] for a value. It also reads at the home if the replicas lack a write that the client's
 // token covers, because that write may still be pending in its group's log record.
-func (c *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request, found Result) (Result, error) {
+func (rd *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request, found Result) (Result, error) {
 	if g.inGroup && !g.Sloppy && !found.Merged.Clock.Dominates(g.Floor) {
-		return c.askHome(ctx, p, g.Key, nil)
+		return rd.readAtHome(ctx, p, g.Key, nil)
 	}
-	return c.settleRead(ctx, g.atomic, p, q, found)
+	return rd.settleRead(ctx, g.atomic, p, q, found)
 }
 
-// buildGot turns a read result into the client's reply. It also checks the token's floor, and fetches external values.
-func (c *Reader) buildGot(ctx context.Context, g Get, found Result) (Got, error) {
+// buildGetResult turns a read result into the client's reply. It also checks the token's floor, and fetches external values.
+func (rd *Reader) buildGetResult(ctx context.Context, g Get, found Result) (Got, error) {
 	if !found.Merged.Clock.Dominates(g.Floor) {
-		wide, reaped := c.confirmReaped(ctx, g, found)
+		wide, reaped := rd.confirmReaped(ctx, g, found)
 		if !reaped {
 			return Got{}, errors.Join(message.ErrReadAgain, staleError(found))
 		}
 		found = wide
 	}
 	if g.Monotonic && !found.FromHome {
-		if err := checkEnoughKeepers(found, g.requiredCount()); err != nil {
+		if err := checkEnoughReplicas(found, g.requiredCount()); err != nil {
 			return Got{}, err
 		}
-		if err := c.writeBack(ctx, g.Key, found, g.requiredCount()); err != nil {
+		if err := rd.writeBack(ctx, g.Key, found, g.requiredCount()); err != nil {
 			return Got{}, err
 		}
 	}
-	values, deleted := Visible(g.policy, found.Merged, c.Clock.Time())
+	values, deleted := Visible(g.policy, found.Merged, rd.Clock.Time())
 	clock := found.Merged.Clock
 	got := Got{Deleted: deleted, Token: vclock.Token{Seen: clock, Floor: clock, Reap: TokenReap(g.Sloppy, found.maxReap)}}
 	if len(values) > 0 {
@@ -178,7 +178,7 @@ func (c *Reader) buildGot(ctx context.Context, g Get, found Result) (Got, error)
 		val := Value{Version: v, Data: v.Value.Inline}
 		if v.Value.External && !g.NoValues {
 			var err error
-			if val.Data, err = c.fetchShared(ctx, g, found, v); err != nil {
+			if val.Data, err = rd.fetchShared(ctx, g, found, v); err != nil {
 				return Got{}, err
 			}
 		}
@@ -187,21 +187,21 @@ func (c *Reader) buildGot(ctx context.Context, g Get, found Result) (Got, error)
 	for _, id := range found.StaleOwners() {
 		got.Behind = append(got.Behind, found.Plan.NodeName(id))
 	}
-	c.Counters.Behind.Add(uint64(len(got.Behind)))
+	rd.Counters.StaleReplies.Add(uint64(len(got.Behind)))
 	return got, nil
 }
 
 // fetchShared fetches an external value, unless the request's room has a copy from another request.
-func (c *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Version) ([]byte, error) {
-	room, shares := g.Room.(SharingRoom)
-	if !shares || v.Value.Length < leastShared {
-		return c.fetchExternal(ctx, g.Key, found, v)
+func (rd *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Version) ([]byte, error) {
+	budget, shares := g.Room.(SharingRoom)
+	if !shares || v.Value.Length < minSharedBytes {
+		return rd.fetchExternal(ctx, g.Key, found, v)
 	}
-	return room.Share(ctx, g.Key, v, func() ([]byte, error) { return c.fetchExternal(ctx, g.Key, found, v) })
+	return budget.Share(ctx, g.Key, v, func() ([]byte, error) { return rd.fetchExternal(ctx, g.Key, found, v) })
 }
 
-// leastShared is the size of the smallest value that is worth sharing.
-const leastShared = 128 << 10
+// minSharedBytes is the size of the smallest value that is worth sharing.
+const minSharedBytes = 128 << 10
 
 // reserveMemory reserves memory for the values if some of them must be fetched.
 func (g Get) reserveMemory(values []kv.Version) error {
@@ -225,17 +225,17 @@ func staleError(found Result) error {
 	return e
 }
 
-// getExactly reads a key at its home.
-func (c *Reader) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
+// getAtHome reads a key at its home.
+func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
 	if !b.Homed {
 		return got, message.BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
 	g.Floor = nil // the home has every acknowledged write
-	err = c.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
-		found, err := c.askHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
+	err = rd.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
+		found, err := rd.readAtHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
 		if err == nil {
-			got, err = c.buildGot(ctx, g, found)
+			got, err = rd.buildGetResult(ctx, g, found)
 		}
 		return err
 	})
@@ -257,7 +257,7 @@ func TokenReap(sloppy bool, number uint64) uint64 {
 // confirmReaped reports whether the writes that found lacks of the request's floor were garbage-collected after the
 // token was issued. That is proven if every node that could ever have held the key replies, is in sync, and knows of a
 // later round. It returns their replies.
-func (c *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
+func (rd *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
 	if g.Sloppy || found.maxReap <= g.FloorReap {
 		return Result{}, false
 	}
@@ -265,6 +265,6 @@ func (c *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result
 	if err != nil {
 		return Result{}, false
 	}
-	wide, err := c.Collect(ctx, p, Request{Key: g.Key, Need: quorum.All, Hedge: message.HedgeAll, Reap: found.maxReap})
+	wide, err := rd.Collect(ctx, p, Request{Key: g.Key, Need: quorum.All, Hedge: message.HedgeAll, Reap: found.maxReap})
 	return wide, err == nil && wide.Tally.Progress() == quorum.Reached && wide.maxReap > g.FloorReap
 }

@@ -27,16 +27,16 @@ func (g Get) requiredCount() quorum.Count {
 
 // writeBack sends the merged record to replicas that returned less, until need replicas that are in sync hold it in
 // every active layout.
-func (c *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
+func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
 	held, lacking := found.countHolders(need)
-	calls := fanout.NewCalls[kv.NodeID, struct{}](c.Pool, len(lacking))
+	calls := fanout.NewCalls[kv.NodeID, struct{}](rd.Pool, len(lacking))
 	for _, id := range lacking {
-		calls.Go(id, func() (struct{}, error) { return struct{}{}, c.sendMerged(ctx, key, found, id) })
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, rd.sendMerged(ctx, key, found, id) })
 	}
 	if err := fanout.AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil || held.Progress() == quorum.Reached {
 		return err
 	}
-	err := errors.Join(message.ErrReadAgain, unheldError(found, held))
+	err := errors.Join(message.ErrReadAgain, tooFewHoldersError(found, held))
 	for _, v := range held.Votes {
 		if _, outdated := errors.AsType[*message.StaleReapError](v.Reason); outdated {
 			err = errors.Join(err, v.Reason)
@@ -45,9 +45,9 @@ func (c *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need q
 	return err
 }
 
-// checkEnoughKeepers returns an error if a monotonic read needs more holders than the key has replicas, given the
+// checkEnoughReplicas returns an error if a monotonic read needs more holders than the key has replicas, given the
 // largest n that it was written with.
-func checkEnoughKeepers(found Result, c quorum.Count) error {
+func checkEnoughReplicas(found Result, c quorum.Count) error {
 	kept, keepers := int(found.Merged.NMax), found.Plan.NewTally(c)
 	for _, id := range found.Plan.Owners(kept) {
 		keepers.Yes(id)
@@ -64,19 +64,19 @@ func checkEnoughKeepers(found Result, c quorum.Count) error {
 
 // sendMerged stores the merged record on one replica. That is useful even if the read ends first, so only the read's
 // deadline cancels it.
-func (c *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
+func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(c.Lifetime, deadline) //nolint:contextcheck // what the answer no longer needs, the owner still does
+	ctx, cancel := context.WithDeadline(rd.Lifetime, deadline) //nolint:contextcheck // what the answer no longer needs, the owner still does
 	defer cancel()
-	return c.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
-		b, err := c.FetchBlob(ctx, key, &found, d)
+	return rd.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
+		b, err := rd.FetchBlob(ctx, key, &found, d)
 		return b.Data, err
 	})
 }
 
-// unheldError returns the error for a monotonic read whose result too few replicas hold.
-func unheldError(found Result, held *quorum.Tally) error {
+// tooFewHoldersError returns the error for a monotonic read whose result too few replicas hold.
+func tooFewHoldersError(found Result, held *quorum.Tally) error {
 	e := found.Plan.ShortfallError(kv.CodeStale, held)
 	e.R = held.Need()
 	e.Message = fmt.Sprintf("too few owners hold what was found: %s%s", found.Plan.DescribeTally(held), monotonicRemedy)

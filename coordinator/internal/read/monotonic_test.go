@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
-func TestNeeds(t *testing.T) {
+func TestRequiredCount(t *testing.T) {
 	for _, c := range []struct{ r, n, plain, monotonic int }{
 		{1, 1, 1, 1}, {1, 3, 1, 3}, {2, 3, 2, 2}, {3, 3, 3, 3}, {2, 4, 2, 3}, {3, 5, 3, 3}, {1, 5, 1, 5},
 	} {

@@ -29,7 +29,7 @@ type Look struct {
 	Counts      []kv.ItemKind // see [Reader.Count]
 	scores      *kv.Scores    // see [Reader.ByScore]
 	WithRecords bool          // also return the records
-	tails       bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
+	withTails   bool          // the tails of long names are wanted for the first Items, up to maxPageBytes
 	Atomic      bool          // see [ReadsAtomically]
 }
 
@@ -50,9 +50,9 @@ type Looked struct {
 	Over  kv.HLC  // data of the key with an earlier stamp has expired
 	Kinds []kv.ItemKind
 
-	Counts []KindCount       // in the order of the request
-	Sums   []message.ItemSum // for the same kinds as Counts
-	places scorePlaces
+	Counts    []KindCount       // in the order of the request
+	Sums      []message.ItemSum // for the same kinds as Counts
+	positions scorePositions
 }
 
 // Shown is a value or an item as a client sees it: the latest version, with all increments applied.
@@ -78,139 +78,139 @@ type Shelf struct {
 const (
 	// MinPage is the least number of records to request for a range, since some may be tombstones.
 	MinPage = 32
-	// maxLookBytes is the size of values after which a page ends.
-	maxLookBytes = 4 << 20
+	// maxPageBytes is the size of values after which a page ends.
+	maxPageBytes = 4 << 20
 )
 
 // Look reads a key's value and items from r of its n replicas. The error is a [kv.Error]. Missing data is not an error.
-func (c *Reader) Look(ctx context.Context, l Look) (Looked, error) {
-	widths, err := c.PrepareLook(ctx, &l)
+func (rd *Reader) Look(ctx context.Context, q Look) (Looked, error) {
+	factors, err := rd.PrepareLook(ctx, &q)
 	if err != nil {
 		return Looked{}, message.WithoutOutcome(err)
 	}
-	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
+	ctx, cancel := rd.WithTimeout(ctx, q.Timeout)
 	defer cancel()
 	var got Looked
-	err = c.RunWithPlan(ctx, l.Key, l.N, func(p quorum.Plan) error {
-		if err := p.CheckCount("r", l.R); err != nil {
+	err = rd.RunWithPlan(ctx, q.Key, q.N, func(p quorum.Plan) error {
+		if err := p.CheckCount("r", q.R); err != nil {
 			return err
 		}
-		p = p.WithWidths(widths)
-		found, err := c.lookOnce(ctx, p, l, MinPage)
+		p = p.WithWidths(factors)
+		found, err := rd.queryOnce(ctx, p, q, MinPage)
 		if err == nil {
-			if got, err = c.BuildLooked(ctx, p, l, found); l.Absence != nil && !got.Shows() {
-				*l.Absence = found.buildAbsence(got.Over)
+			if got, err = rd.BuildLooked(ctx, p, q, found); q.Absence != nil && !got.Shows() {
+				*q.Absence = found.buildAbsence(got.Over)
 			}
 			found.release()
 		}
-		if err == nil && l.Kinds && !got.Shows() {
-			got.Kinds, err = c.ListKinds(ctx, l, got.Counts)
+		if err == nil && q.Kinds && !got.Shows() {
+			got.Kinds, err = rd.ListKinds(ctx, q, got.Counts)
 		}
 		return err
 	})
-	return got, c.CountFailure(message.WithoutOutcome(err))
+	return got, rd.CountFailure(message.WithoutOutcome(err))
 }
 
 // PrepareLook validates a look, and fills in the defaults of its bucket and of the cluster.
-func (c *Reader) PrepareLook(ctx context.Context, l *Look) (bucket.Widths, error) {
-	if l.Sloppy || len(l.Items) > message.MaxOps || len(l.Ranges) > message.MaxRanges {
+func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, error) {
+	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("ask for at most %d items, and not with sloppy=true", message.MaxOps)
 	}
-	b, err := c.BucketOf(l.Key)
-	if l.N != 0 { // an explicit n counts only the first n replicas
+	b, err := rd.BucketOf(q.Key)
+	if q.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if err == nil {
-		l.Options, err = c.ResolveOptions(l.Key, l.Options)
+		q.Options, err = rd.ResolveOptions(q.Key, q.Options)
 	}
 	if err == nil {
-		err = c.CheckItemSupport(ctx)
+		err = rd.CheckItemSupport(ctx)
 	}
-	if l.Kinds {
-		l.Counts = message.ItemKinds
+	if q.Kinds {
+		q.Counts = message.ItemKinds
 	}
-	l.Atomic = ReadsAtomically(&b, l.Options)
+	q.Atomic = ReadsAtomically(&b, q.Options)
 	return b.Widths, err
 }
 
 // Shows reports whether any of the requested data exists.
-func (l *Looked) Shows() bool {
-	if len(l.Items)+len(l.Pages) == 0 {
-		return l.Own.There
+func (res *Looked) Shows() bool {
+	if len(res.Items)+len(res.Pages) == 0 {
+		return res.Own.There
 	}
-	return slices.ContainsFunc(l.Items, func(s Shown) bool { return s.There }) ||
-		slices.ContainsFunc(l.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
+	return slices.ContainsFunc(res.Items, func(s Shown) bool { return s.There }) ||
+		slices.ContainsFunc(res.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
 }
 
 // BuildLooked turns the first replies to a look into its result. It reads further pages if a range needs them.
-func (c *Reader) BuildLooked(ctx context.Context, p quorum.Plan, l Look, found Result) (Looked, error) {
-	s := &presenter{Reader: c, ctx: ctx, look: l, found: found}
-	got, err := s.showOwn()
+func (rd *Reader) BuildLooked(ctx context.Context, p quorum.Plan, q Look, found Result) (Looked, error) {
+	pr := &presenter{Reader: rd, ctx: ctx, query: q, found: found}
+	got, err := pr.presentOwn()
 	if err != nil {
 		return Looked{}, err
 	}
-	if got.Items, err = s.showItems(l.Items); err != nil {
+	if got.Items, err = pr.presentItems(q.Items); err != nil {
 		return Looked{}, err
 	}
-	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // otherwise the replicas have skipped the counts
-		got.Counts, got.Sums = s.countKinds(l.Counts), found.ItemSums()
-		got.places = found.mergePlaces(l.scores, l.LocalOnly || found.collector == nil)
+	if !q.Kinds || !got.Own.There || len(q.Items)+len(q.Ranges) > 0 { // otherwise the replicas have skipped the counts
+		got.Counts, got.Sums = pr.countKinds(q.Counts), found.ItemSums()
+		got.positions = found.mergePositions(q.scores, q.LocalOnly || found.collector == nil)
 	}
-	got.Pages = make([]Shelf, len(l.Ranges))
-	for i, r := range l.Ranges {
-		s.found = found
-		if got.Pages[i], err = s.fillPage(p, l, i, r); err != nil {
+	got.Pages = make([]Shelf, len(q.Ranges))
+	for i, r := range q.Ranges {
+		pr.found = found
+		if got.Pages[i], err = pr.fillPage(p, q, i, r); err != nil {
 			return Looked{}, err
 		}
 	}
 	return got, nil
 }
 
-// lookOnce makes one quorum read for a look. It requests at least least records of each range, and more than the
+// queryOnce makes one quorum read for a look. It requests at least least records of each range, and more than the
 // range's limit, because replicas also list removed items.
-func (c *Reader) lookOnce(ctx context.Context, p quorum.Plan, l Look, least int) (Result, error) {
-	q := l.buildRequest(least)
-	offered := c.offerDigests(p, q.Key, q.Under.Ranges)
-	found, err := c.Collect(ctx, p, q)
-	if err == nil && offered && !found.fillMatchingPages(c.Self) {
-		q.Under = q.Under.ForNode(true)
-		found, err = c.Collect(ctx, p, q)
+func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Look, minRecords int) (Result, error) {
+	q := query.buildRequest(minRecords)
+	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
+	found, err := rd.Collect(ctx, p, q)
+	if err == nil && offered && !found.fillMatchingPages(rd.Self) {
+		q.ItemQuery = q.ItemQuery.ForNode(true)
+		found, err = rd.Collect(ctx, p, q)
 	}
 	if err != nil {
 		return found, err
 	}
-	c.RequestRepairs(found, l.Key)
-	return c.settleRead(ctx, l.Atomic, p, q, found)
+	rd.RequestRepairs(found, query.Key)
+	return rd.settleRead(ctx, query.Atomic, p, q, found)
 }
 
-func (l *Look) buildRequest(least int) Request {
-	asked := slices.Clone(l.Ranges)
-	for i := range asked {
-		asked[i].Limit = max(least, min(asked[i].Limit, message.MaxRange)+1)
+func (q *Look) buildRequest(minRecords int) Request {
+	ranges := slices.Clone(q.Ranges)
+	for i := range ranges {
+		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
 	// With IfNone, replicas do not count the items beside an expired value.
-	u := &message.Under{Items: l.Items, Ranges: asked, Counts: l.Counts, IfNone: l.Kinds && l.Absence == nil, Scores: l.scores}
-	return Request{Key: l.Key, Need: l.R, Hedge: l.Hedge, Under: u, LocalOnly: l.LocalOnly}
+	u := &message.Under{Items: q.Items, Ranges: ranges, Counts: q.Counts, IfNone: q.Kinds && q.Absence == nil, Scores: q.scores}
+	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
 
 // ObserveClocks advances this node's hybrid clock to the clocks in the replies.
-func (c *Reader) ObserveClocks(replies []Reply) {
+func (rd *Reader) ObserveClocks(replies []Reply) {
 	for _, r := range replies {
 		if r.Err == nil && r.Under != nil {
-			c.Clock.Hear(r.Under.Clock)
+			rd.Clock.Hear(r.Under.Clock)
 		}
 	}
 }
 
 // RequestRepairs requests read repair for the key and the named items on which replicas differ.
-func (c *Reader) RequestRepairs(found Result, key kv.Key) {
+func (rd *Reader) RequestRepairs(found Result, key kv.Key) {
 	if len(found.StaleOwners()) > 0 {
-		c.Repairs.Behind(key, found.Plan.N)
+		rd.Repairs.Behind(key, found.Plan.N)
 	}
 	for i := range found.Items {
 		of := found.RecordAt(i + 1)
 		if len(of.StaleOwners()) > 0 {
-			c.Repairs.Behind(found.Items[i].Of(key), found.Plan.N)
+			rd.Repairs.Behind(found.Items[i].Of(key), found.Plan.N)
 		}
 	}
 }
@@ -219,16 +219,16 @@ func (c *Reader) RequestRepairs(found Result, key kv.Key) {
 type presenter struct {
 	*Reader
 
-	ctx   context.Context //nolint:containedctx // of the one look
-	look  Look
-	found Result
-	over  kv.HLC
-	bytes int // the size of the values so far
+	ctx    context.Context //nolint:containedctx // of the one look
+	query  Look
+	found  Result
+	cutoff kv.HLC
+	bytes  int // the size of the values so far
 }
 
 // maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
-func (l *Look) maxBytes() int {
-	if l.WithRecords || l.tails {
+func (q *Look) maxBytes() int {
+	if q.WithRecords || q.withTails {
 		return 4 * message.ObjectBytes
 	}
 	return message.ObjectBytes
@@ -249,77 +249,77 @@ func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 
 // fillPage reads until the i-th range has as many visible items as requested, or ends. The reads grow, to get past long
 // runs of removed items.
-func (s *presenter) fillPage(p quorum.Plan, l Look, i int, r message.Range) (Shelf, error) {
-	shelf, err := s.mergePage(i, r)
-	for least := MinPage; err == nil && shelf.Next != "" && len(shelf.Items) < r.Limit && s.bytes < maxLookBytes; {
-		least = min(4*least, message.MaxItems)
+func (pr *presenter) fillPage(p quorum.Plan, q Look, i int, r message.Range) (Shelf, error) {
+	page, err := pr.mergePage(i, r)
+	for minRecords := MinPage; err == nil && page.Next != "" && len(page.Items) < r.Limit && pr.bytes < maxPageBytes; {
+		minRecords = min(4*minRecords, message.MaxItems)
 		rest := r
-		rest.From, rest.Any, rest.Limit = shelf.Next, 0, r.Limit-len(shelf.Items)
-		l.Items, l.Ranges, l.Counts, l.scores, l.Kinds = nil, []message.Range{rest}, []kv.ItemKind{r.Kind}, nil, false
-		if s.found, err = s.readOn(p, l, least, s.found.mostlyRemoved(i)); err != nil {
+		rest.From, rest.Any, rest.Limit = page.Next, 0, r.Limit-len(page.Items)
+		q.Items, q.Ranges, q.Counts, q.scores, q.Kinds = nil, []message.Range{rest}, []kv.ItemKind{r.Kind}, nil, false
+		if pr.found, err = pr.readNextPage(p, q, minRecords, pr.found.isMostlyRemoved(i)); err != nil {
 			break
 		}
 		i = 0
-		if n, known := s.countKind(0); known && n == 0 { // all that follows is removed
-			return Shelf{Items: shelf.Items}, nil
+		if n, known := pr.countKind(0); known && n == 0 { // all that follows is removed
+			return Shelf{Items: page.Items}, nil
 		}
 		var more Shelf
-		more, err = s.mergePage(0, rest)
-		shelf.Items, shelf.Next = append(shelf.Items, more.Items...), more.Next
+		more, err = pr.mergePage(0, rest)
+		page.Items, page.Next = append(page.Items, more.Items...), more.Next
 	}
-	return shelf, err
+	return page, err
 }
 
-// readOn reads the next page of a range. In a quorum read, replicas must list removed items, because another
+// readNextPage reads the next page of a range. In a quorum read, replicas must list removed items, because another
 // replica may have missed the removal. One that is known to be up to date can skip them. So after a page of mostly
-// removed items, readOn asks the home, or this node if a quorum has just reported the same items.
-func (s *presenter) readOn(p quorum.Plan, l Look, least int, skipRemoved bool) (Result, error) {
+// removed items, readNextPage asks the home, or this node if a quorum has just reported the same items.
+func (pr *presenter) readNextPage(p quorum.Plan, q Look, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
-	case !skipRemoved || l.LocalOnly:
-	case l.Atomic:
+	case !skipRemoved || q.LocalOnly:
+	case q.Atomic:
 		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
-		if found, err := s.askHome(s.ctx, p, l.Key, l.buildRequest(least).Under); err == nil && found.Replies[0].Under != nil {
+		if found, err := pr.readAtHome(pr.ctx, p, q.Key, q.buildRequest(minRecords).ItemQuery); err == nil && found.Replies[0].Under != nil {
 			return found, nil
 		}
-	case s.found.HasReplyFrom(s.Self) && len(s.found.StaleOwners()) == 0:
-		if agreed := s.found.ItemSums(); len(agreed) == 1 && agreed[0].Known {
-			local := l
+	case pr.found.HasReplyFrom(pr.Self) && len(pr.found.StaleOwners()) == 0:
+		if agreed := pr.found.ItemSums(); len(agreed) == 1 && agreed[0].Known {
+			local := q
 			local.LocalOnly = true
-			if found, err := s.lookOnce(s.ctx, p, local, least); err == nil && slices.Equal(found.ItemSums(), agreed) {
+			if found, err := pr.queryOnce(pr.ctx, p, local, minRecords); err == nil && slices.Equal(found.ItemSums(), agreed) {
 				return found, nil
 			}
 		}
 	}
-	return s.lookOnce(s.ctx, p, l, least)
+	return pr.queryOnce(pr.ctx, p, q, minRecords)
 }
 
-func (s *presenter) showOwn() (Looked, error) {
-	own := s.found.Merged
-	s.over = own.Over(s.Clock.Now())
-	got := Looked{Over: s.over}
-	if end := own.End(); end != 0 && kv.Instant(end) > s.over {
-		got.Ends = end
+func (pr *presenter) presentOwn() (Looked, error) {
+	own := pr.found.Merged
+	pr.cutoff = own.Over(pr.Clock.Now())
+	got := Looked{Over: pr.cutoff}
+	if expiry := own.End(); expiry != 0 && kv.Instant(expiry) > pr.cutoff {
+		got.Ends = expiry
 	}
 	var err error
-	got.Own, err = s.showRecord(s.look.Key, "", s.found)
+	got.Own, err = pr.presentRecord(pr.query.Key, "", pr.found)
 	return got, err
 }
 
-func (s *presenter) showItems(names []message.Item) ([]Shown, error) {
+func (pr *presenter) presentItems(names []message.Item) ([]Shown, error) {
 	out := make([]Shown, len(names))
 	for i, item := range names {
 		var err error
-		key, found := item.Of(s.look.Key), s.found.RecordAt(i+1)
-		if out[i], err = s.showRecord(key, item.Name, found); err == nil && s.look.tails && s.bytes < maxLookBytes {
-			err = s.loadNameTail(key, found, &out[i])
+		key, found := item.Of(pr.query.Key), pr.found.RecordAt(i+1)
+		if out[i], err = pr.presentRecord(key, item.Name, found); err == nil && pr.query.withTails && pr.bytes < maxPageBytes {
+			err = pr.loadNameTail(key, found, &out[i])
 		}
 		if err != nil {
 			return nil, err
 		}
-		if most := s.look.maxBytes(); s.bytes > most {
+		if limit := pr.query.maxBytes(); pr.bytes > limit {
 			return nil, &kv.Error{
 				Code:    kv.CodeTooLarge,
-				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", most),
+				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", limit),
 			}
 		}
 	}
@@ -328,110 +328,110 @@ func (s *presenter) showItems(names []message.Item) ([]Shown, error) {
 
 // mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends, because
 // that replica has said nothing about later items.
-func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
-	names, end, cut := s.found.ListNames(i)
-	var shelf Shelf
-	alike, all := s.found.matchingPage(i)
+func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
+	names, end, truncated := pr.found.ListNames(i)
+	var page Shelf
+	matching, all := pr.found.matchingPage(i)
 	for at, name := range names {
-		if cut && name > end {
+		if truncated && name > end {
 			break
 		}
-		var of Result
-		if all && !alike.Records[at].Outside() {
-			of.Merged = alike.Records[at]
+		var merged Result
+		if all && !matching.Records[at].Outside() {
+			merged.Merged = matching.Records[at]
 		} else {
-			of = s.found.Project(func(f *message.Found) kv.Record { return f.Pages[i].FindRecord(name) })
+			merged = pr.found.Project(func(f *message.Found) kv.Record { return f.Pages[i].FindRecord(name) })
 		}
-		s.repairIfStale(s.look.Key.Of(r.Kind, name), &of)
-		shown, err := s.showRecord(s.look.Key.Of(r.Kind, name), name, of)
+		pr.repairIfStale(pr.query.Key.Of(r.Kind, name), &merged)
+		entry, err := pr.presentRecord(pr.query.Key.Of(r.Kind, name), name, merged)
 		if err != nil {
 			return Shelf{}, err
 		}
-		if !shown.There {
+		if !entry.There {
 			continue
 		}
-		if len(shelf.Items) == r.Limit {
-			shelf.Next = name
-			return shelf, nil
+		if len(page.Items) == r.Limit {
+			page.Next = name
+			return page, nil
 		}
-		if err := s.loadNameTail(s.look.Key.Of(r.Kind, name), of, &shown); err != nil {
+		if err := pr.loadNameTail(pr.query.Key.Of(r.Kind, name), merged, &entry); err != nil {
 			return Shelf{}, err
 		}
-		shelf.Items = append(shelf.Items, shown)
-		if s.bytes >= maxLookBytes {
-			shelf.Next = name + "\x00"
-			return shelf, nil
+		page.Items = append(page.Items, entry)
+		if pr.bytes >= maxPageBytes {
+			page.Next = name + "\x00"
+			return page, nil
 		}
 	}
-	if cut {
-		shelf.Next = end + "\x00"
+	if truncated {
+		page.Next = end + "\x00"
 	}
-	return shelf, nil
+	return page, nil
 }
 
 // repairIfStale requests read repair for an item if some replica lacks part of its merged record.
-func (s *presenter) repairIfStale(item kv.Key, found *Result) {
+func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 	if len(found.StaleOwners()) > 0 {
-		s.Repairs.Behind(item, s.found.Plan.N)
+		pr.Repairs.Behind(item, pr.found.Plan.N)
 	}
 }
 
-func (s *presenter) showRecord(key kv.Key, name string, found Result) (shown Shown, err error) {
-	defer func() { s.bytes += len(shown.Data) }()
-	r, over, policy := found.Merged, s.over, bucket.LWW // an item shows one value, whatever its bucket says
-	if key.Kind == kv.ItemReceipt {                     // a receipt stays valid after its key has expired
-		over = 0
+func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Shown, err error) {
+	defer func() { pr.bytes += len(entry.Data) }()
+	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW // an item shows one value, whatever its bucket says
+	if key.Kind == kv.ItemReceipt {                          // a receipt stays valid after its key has expired
+		cutoff = 0
 	}
-	if key.Kind == 0 && holdsEdits(&r) {
-		b, err := s.BucketOf(key)
+	if key.Kind == 0 && hasCounterOrExpiry(&r) {
+		b, err := pr.BucketOf(key)
 		if err != nil {
 			return Shown{}, err
 		}
 		policy = b.Policy()
 	}
-	shown, v := ShownOf(name, r, policy, over)
-	if v.Value.External && !s.look.NoValues {
-		if s.look.Room != nil {
-			if err := s.look.Room.Reserve(s.bytes + int(v.Value.Length)); err != nil {
+	entry, v := ShownOf(name, r, policy, cutoff)
+	if v.Value.External && !pr.query.NoValues {
+		if pr.query.Room != nil {
+			if err := pr.query.Room.Reserve(pr.bytes + int(v.Value.Length)); err != nil {
 				return Shown{}, err
 			}
 		}
-		shown.Data, err = s.fetchExternal(s.ctx, key, found, v)
+		entry.Data, err = pr.fetchExternal(pr.ctx, key, found, v)
 	}
-	if s.look.WithRecords {
-		shown.Record = withInlineValue(r, v, shown.Data)
+	if pr.query.WithRecords {
+		entry.Record = withInlineValue(r, v, entry.Data)
 	}
-	return shown, err
+	return entry, err
 }
 
 // loadNameTail completes an item whose name is too long to be stored in its record.
-func (s *presenter) loadNameTail(key kv.Key, found Result, shown *Shown) error {
-	if !shown.There || !key.HasLongName() {
+func (pr *presenter) loadNameTail(key kv.Key, found Result, entry *Shown) error {
+	if !entry.There || !key.HasLongName() {
 		return nil
 	}
 	if v, _ := found.Merged.NameTail(); v.Value.External {
-		tail, err := s.fetchExternal(s.ctx, key, found, v)
+		tail, err := pr.fetchExternal(pr.ctx, key, found, v)
 		if err != nil {
 			return err
 		}
-		if shown.NameTail = string(tail); shown.Record != nil {
-			shown.Record = withInlineValue(*shown.Record, v, tail)
+		if entry.NameTail = string(tail); entry.Record != nil {
+			entry.Record = withInlineValue(*entry.Record, v, tail)
 		}
 	}
-	s.bytes += len(shown.NameTail)
+	pr.bytes += len(entry.NameTail)
 	return nil
 }
 
 // offerDigests adds a checksum of this node's own items to each range that covers a whole collection. Replicas nearly
 // always hold the same items, and one with the same checksum sends no list.
-func (c *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
-	if !p.Owns(c.Self) {
+func (rd *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
+	if !p.Owns(rd.Self) {
 		return false
 	}
 	own := kv.Slot{Partition: uint16(p.Partition), Key: key}
 	for i := range ranges {
 		if r := &ranges[i]; r.From == "" && r.To == "" && r.Any == 0 {
-			r.Alike = c.Local.Sum(own, r.Kind)
+			r.Alike = rd.Local.Sum(own, r.Kind)
 			offered = offered || r.Alike != 0
 		}
 	}
@@ -440,14 +440,14 @@ func (c *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range)
 
 // fillMatchingPages copies this node's own pages into the replies that reported a matching checksum. It returns false
 // if that is necessary and this node has not replied.
-func (f *Result) fillMatchingPages(self kv.NodeID) bool {
+func (res *Result) fillMatchingPages(self kv.NodeID) bool {
 	var own *message.Found
-	for _, r := range f.Replies {
+	for _, r := range res.Replies {
 		if r.From == self && r.Err == nil {
 			own = r.Under
 		}
 	}
-	for _, r := range f.Replies {
+	for _, r := range res.Replies {
 		if r.Err != nil || r.Under == nil {
 			continue
 		}
@@ -466,23 +466,23 @@ func (f *Result) fillMatchingPages(self kv.NodeID) bool {
 }
 
 // matchingPage returns the i-th page if it is the same in all replies.
-func (f *Result) matchingPage(i int) (page *message.Page, ok bool) {
-	alone := 0
-	for _, r := range f.Replies {
-		if r.Err != nil || r.Under == nil || !f.isMergeable(r) {
+func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
+	listed := 0
+	for _, r := range res.Replies {
+		if r.Err != nil || r.Under == nil || !res.isMergeable(r) {
 			return nil, false
 		}
 		if page = &r.Under.Pages[i]; !page.Alike {
-			alone++ // this node itself
+			listed++ // this node itself
 		}
 	}
-	return page, alone == 1 && len(f.Replies) > 1
+	return page, listed == 1 && len(res.Replies) > 1
 }
 
-func (f *Result) buildAbsence(over kv.HLC) Absence {
-	a := Absence{Own: f.Merged, Over: over}
-	for i := range f.Replies {
-		if r := &f.Replies[i]; r.Err == nil && r.Standing && r.Under != nil {
+func (res *Result) buildAbsence(cutoff kv.HLC) Absence {
+	a := Absence{Own: res.Merged, Over: cutoff}
+	for i := range res.Replies {
+		if r := &res.Replies[i]; r.Err == nil && r.Standing && r.Under != nil {
 			a.Items = append(a.Items, r.Under.Counts...)
 		}
 	}
@@ -491,9 +491,9 @@ func (f *Result) buildAbsence(over kv.HLC) Absence {
 
 // ListNames returns the sorted names that any reply lists in the i-th range. If a list was truncated, cut is true, and
 // only the names up to end are reliable.
-func (f *Result) ListNames(i int) (all []string, end string, cut bool) {
-	for _, r := range f.Replies {
-		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
+func (res *Result) ListNames(i int) (all []string, end string, truncated bool) {
+	for _, r := range res.Replies {
+		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
 			continue
 		}
 		p := &r.Under.Pages[i]
@@ -501,10 +501,10 @@ func (f *Result) ListNames(i int) (all []string, end string, cut bool) {
 		if !p.More || len(p.Names) == 0 {
 			continue
 		}
-		if last := p.Names[len(p.Names)-1]; !cut || last < end {
-			end, cut = last, true
+		if last := p.Names[len(p.Names)-1]; !truncated || last < end {
+			end, truncated = last, true
 		}
 	}
 	slices.Sort(all)
-	return slices.Compact(all), end, cut
+	return slices.Compact(all), end, truncated
 }

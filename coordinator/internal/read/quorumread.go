@@ -25,7 +25,7 @@ type Request struct {
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
 	WithHints bool           // also read the hints that nodes hold for others
-	Under     *message.Under // the items to read, or nil
+	ItemQuery *message.Under // the items to read, or nil
 	CountSelf kv.NodeID      // this node, if it counts without being read because its record is merged later
 	LocalOnly bool           // read only this node, which is known to be up to date
 	Epoch     uint64         // the epoch of the home that reads; 0 for other reads
@@ -42,7 +42,7 @@ type quorumRead struct {
 	callBuffer [4]fetchCall // backs calls for the usual number of replicas
 	owners     []kv.NodeID  // replicas not called yet, best first
 	fallbacks  []kv.NodeID  // fallback nodes not called yet
-	unproven   []Reply      // replies of fallback nodes that do not count yet
+	uncounted  []Reply      // replies of fallback nodes that do not count yet
 	timeUp     bool         // the read waits for no further replies
 }
 
@@ -53,8 +53,8 @@ type fetchCall struct{ node, owner kv.NodeID }
 func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first []kv.NodeID) {
 	r.Request = q
 	r.Result = Result{Plan: p, Tally: p.NewTally(q.Need), minReap: q.Reap}
-	if q.Under != nil {
-		r.Items = q.Under.Items
+	if q.ItemQuery != nil {
+		r.Items = q.ItemQuery.Items
 	}
 	r.calls = r.callBuffer[:0]
 	if q.Sloppy {
@@ -71,7 +71,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 	for _, id := range r.Tally.Owners() {
 		if p.IsDown(id) {
 			r.Tally.No(id, quorum.ErrTakenDown)
-			r.askFallback(id)
+			r.callFallback(id)
 		}
 	}
 	return first
@@ -107,17 +107,17 @@ func (r *quorumRead) chooseOwners(owners []kv.NodeID) (first, others []kv.NodeID
 // replicas.
 func (r *quorumRead) progress() quorum.Progress {
 	r.countFallbacks()
-	heard, state := len(r.calls) == len(r.Replies), r.Tally.Progress()
+	allReplied, state := len(r.calls) == len(r.Replies), r.Tally.Progress()
 	switch {
 	case state == quorum.Reached:
-		if r.timeUp || heard && len(r.owners) == 0 || r.Merged.Clock.Dominates(r.Floor) {
+		if r.timeUp || allReplied && len(r.owners) == 0 || r.Merged.Clock.Dominates(r.Floor) {
 			return quorum.Reached
 		}
-		r.askAll()
-	case r.timeUp || heard && state == quorum.Lost:
+		r.callAll()
+	case r.timeUp || allReplied && state == quorum.Lost:
 		return quorum.Lost
-	case heard: // all calls have succeeded, but one layout still lacks replies
-		r.askNext()
+	case allReplied: // all calls have succeeded, but one layout still lacks replies
+		r.callNext()
 	}
 	return quorum.Pending
 }
@@ -136,7 +136,7 @@ func (r *quorumRead) handleReply(a Reply) error {
 	r.Merge(a)
 	switch {
 	case a.Reap < r.minReap:
-		r.replaceOwner(a.Owner, errNotLearnt)
+		r.replaceOwner(a.Owner, errOldReapNumber)
 	case a.From != a.Owner:
 		r.handleFallbackReply(a)
 	case a.Standing:
@@ -148,14 +148,14 @@ func (r *quorumRead) handleReply(a Reply) error {
 	return nil
 }
 
-var errNotLearnt = errors.New("it has not learnt of the last round of reaping")
+var errOldReapNumber = errors.New("it has not learnt of the last round of reaping")
 
 // handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is absent. So
 // while no reply has a record, it does not count, and the next fallback node is called.
 func (r *quorumRead) handleFallbackReply(a Reply) {
-	r.unproven = append(r.unproven, a)
+	r.uncounted = append(r.uncounted, a)
 	if r.Merged.Absent() {
-		r.askFallback(a.Owner)
+		r.callFallback(a.Owner)
 	}
 }
 
@@ -164,17 +164,17 @@ func (r *quorumRead) countFallbacks() {
 	if r.Merged.Absent() {
 		return
 	}
-	for _, a := range r.unproven {
+	for _, a := range r.uncounted {
 		r.Tally.StandIn(a.Owner, a.From)
 	}
-	r.unproven = nil
+	r.uncounted = nil
 }
 
 // replaceOwner records that a replica does not count, and calls other nodes in its place.
 func (r *quorumRead) replaceOwner(owner kv.NodeID, reason error) {
 	r.Tally.No(owner, reason)
-	r.askNext()
-	r.askFallback(owner)
+	r.callNext()
+	r.callFallback(owner)
 }
 
 // handleDelay is called when replies are overdue. It ends the read if r is already reached or cannot be reached.
@@ -184,11 +184,11 @@ func (r *quorumRead) handleDelay() {
 		r.handleDeadline()
 		return
 	}
-	for r.askNext() {
+	for r.callNext() {
 	}
 	for _, id := range r.Tally.Owners() {
 		if !r.Tally.Answered(id) {
-			r.askFallback(id)
+			r.callFallback(id)
 		}
 	}
 }
@@ -208,8 +208,8 @@ func (r *quorumRead) mayHedge() bool {
 	return r.Hedge == message.HedgeAuto && slices.ContainsFunc(r.owners, r.Tally.Wants)
 }
 
-// askNext calls the best remaining replica that would help to reach r. It returns false if there is none.
-func (r *quorumRead) askNext() bool {
+// callNext calls the best remaining replica that would help to reach r. It returns false if there is none.
+func (r *quorumRead) callNext() bool {
 	i := slices.IndexFunc(r.owners, r.Tally.Wants)
 	if i < 0 {
 		return false
@@ -219,15 +219,15 @@ func (r *quorumRead) askNext() bool {
 	return true
 }
 
-func (r *quorumRead) askAll() {
+func (r *quorumRead) callAll() {
 	for _, id := range r.owners {
 		r.addCall(id, id)
 	}
 	r.owners = nil
 }
 
-// askFallback calls a fallback node in place of owner, if one is left and owner counts toward r or may hold the floor.
-func (r *quorumRead) askFallback(owner kv.NodeID) {
+// callFallback calls a fallback node in place of owner, if one is left and owner counts toward r or may hold the floor.
+func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return
 	}

@@ -24,8 +24,8 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 var update = flag.Bool("update", false, "write what the scripts in testdata print now")
 
-// anyCount draws a number up to n, or a word.
-func anyCount(n int) *rapid.Generator[quorum.Count] {
+// drawCount draws a number up to n, or a word.
+func drawCount(n int) *rapid.Generator[quorum.Count] {
 	return rapid.OneOf(rapid.Map(rapid.IntRange(1, n), quorum.Exactly), rapid.SampledFrom([]quorum.Count{quorum.Quorum, quorum.All}))
 }
 
@@ -44,11 +44,11 @@ func anyCount(n int) *rapid.Generator[quorum.Count] {
 //	a new
 //	c old    reached: new behind c
 func TestReadScripts(t *testing.T) {
-	coordtest.RunScripts(t, "testdata/read*.txt", *update, readScript)
+	coordtest.RunScripts(t, "testdata/read*.txt", *update, runReadScript)
 }
 
-// records are what a node of a script may hold: new has replaced old.
-func records() map[string]kv.Record {
+// scriptRecords are what a node of a script may hold: new has replaced old.
+func scriptRecords() map[string]kv.Record {
 	mint := func() vclock.Actor { return 1 }
 	write := func(base kv.Record, value string) kv.Record {
 		s := kv.ValueOf([]byte(value))
@@ -60,7 +60,7 @@ func records() map[string]kv.Record {
 	return map[string]kv.Record{"nothing": {}, "old": old, "new": write(old, "new")}
 }
 
-func readScript(t *testing.T, script string) string {
+func runReadScript(t *testing.T, script string) string {
 	t.Helper()
 	lines := strings.Split(script, "\n")
 	width := 0
@@ -90,12 +90,12 @@ func readScript(t *testing.T, script string) string {
 			words = append(words, "asks")
 		}
 		for _, a := range r.calls[asked:] {
-			words = append(words, rank(list, a.node))
+			words = append(words, nodeLetter(list, a.node))
 			if a.node != a.owner {
-				words = append(words, "for", rank(list, a.owner))
+				words = append(words, "for", nodeLetter(list, a.owner))
 			}
 		}
-		words = append(words, ending(r, list, state)...)
+		words = append(words, describeOutcome(r, list, state)...)
 		out.WriteString(strings.TrimRight(strings.Join(words, " "), " ") + "\n")
 	}
 	return out.String()
@@ -117,7 +117,7 @@ func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 		case "hedge":
 			q.Hedge, err = message.ParseHedge(value)
 		case "floor":
-			q.Floor = records()[value].Clock
+			q.Floor = scriptRecords()[value].Clock
 		case "sloppy":
 			q.Sloppy = true
 		default:
@@ -142,7 +142,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 	case "late":
 		r.handleDelay()
 	case "hedge":
-		r.askNext()
+		r.callNext()
 	case "end":
 		r.handleDeadline()
 	default:
@@ -152,7 +152,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 			t.Fatalf("%s was not asked", f[0])
 		}
 		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: message.FetchReply{Standing: true}}
-		held, ok := records()[f[1]]
+		held, ok := scriptRecords()[f[1]]
 		switch {
 		case f[1] == "fails":
 			a.Err = errConnRefused
@@ -167,8 +167,8 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 	}
 }
 
-// ending says how the read ended, if it has.
-func ending(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
+// describeOutcome says how the read ended, if it has.
+func describeOutcome(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
 	var words []string
 	switch state {
 	case quorum.Pending:
@@ -176,7 +176,7 @@ func ending(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
 		words = append(words, "lost: failed")
 		for _, id := range r.Tally.Owners() {
 			if v, ok := r.Tally.VoteOf(id); ok && !v.Yes {
-				words = append(words, rank(list, id))
+				words = append(words, nodeLetter(list, id))
 			}
 		}
 	case quorum.Reached:
@@ -188,19 +188,21 @@ func ending(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
 		if behind := r.StaleOwners(); len(behind) > 0 {
 			words = append(words, "behind")
 			for _, id := range behind {
-				words = append(words, rank(list, id))
+				words = append(words, nodeLetter(list, id))
 			}
 		}
 	}
 	return words
 }
 
-func rank(list []kv.NodeID, id kv.NodeID) string { return string(rune('a' + slices.Index(list, id))) }
+func nodeLetter(list []kv.NodeID, id kv.NodeID) string {
+	return string(rune('a' + slices.Index(list, id)))
+}
 
 // However answers come, a read asks no node twice, ends once everybody was heard,
 // and what it returns is as new as anything that was counted.
-func TestReadEnds(t *testing.T) {
-	held := records()
+func TestReadTerminates(t *testing.T) {
+	held := scriptRecords()
 	rapid.Check(t, func(t *rapid.T) {
 		v := coordtest.DrawView(t)
 		n := rapid.IntRange(1, 5).Draw(t, "n")
@@ -209,27 +211,27 @@ func TestReadEnds(t *testing.T) {
 			t.Fatal(err)
 		}
 		q := Request{
-			Key: key, Need: anyCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "each"),
+			Key: key, Need: drawCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "each"),
 			Hedge: rapid.SampledFrom([]message.Hedge{message.HedgeAuto, message.HedgeOff, message.HedgeAll}).Draw(t, "hedge"),
 			Floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
 		}
 		r := new(quorumRead)
 		r.start(p, q, slices.DeleteFunc(p.Owners(n), p.IsDown))
 		state := r.progress()
-		for answered := 0; state == quorum.Pending; state = r.progress() {
-			if answered == len(r.calls) {
-				t.Fatalf("after %d answers the read waits for nobody", answered)
+		for replied := 0; state == quorum.Pending; state = r.progress() {
+			if replied == len(r.calls) {
+				t.Fatalf("after %d answers the read waits for nobody", replied)
 			}
 			switch rapid.IntRange(0, 9).Draw(t, "event") {
 			case 0:
 				r.handleDelay()
 				continue
 			case 1:
-				r.askNext()
+				r.callNext()
 				continue
 			}
-			a := r.calls[answered]
-			answered++
+			a := r.calls[replied]
+			replied++
 			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "standing") > 0}}
 			if rapid.IntRange(0, 3).Draw(t, "fails") == 0 {
 				got.Err = errConnRefused

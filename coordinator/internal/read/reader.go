@@ -14,14 +14,14 @@ import (
 type Reader struct {
 	*fanout.Pool
 
-	askHome    HomeReader
+	readAtHome HomeReader
 	collectors sync.Pool // of *collector, for reuse by later reads
 }
 
 // HomeReader reads a key's own record, and the items that under names, at the key's home.
-type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, under *message.Under) (Result, error)
+type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, items *message.Under) (Result, error)
 
-// NewReader returns a reader that calls askHome for the reads that a quorum cannot serve.
-func NewReader(pool *fanout.Pool, askHome HomeReader) *Reader {
-	return &Reader{Pool: pool, askHome: askHome}
+// NewReader returns a reader that calls readAtHome for the reads that a quorum cannot serve.
+func NewReader(pool *fanout.Pool, readAtHome HomeReader) *Reader {
+	return &Reader{Pool: pool, readAtHome: readAtHome}
 }

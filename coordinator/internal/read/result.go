@@ -39,42 +39,42 @@ type Result struct {
 }
 
 // HasReplyFrom reports whether a node has replied and is in sync. Only such replies take part in comparisons.
-func (f *Result) HasReplyFrom(id kv.NodeID) bool {
-	return slices.ContainsFunc(f.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
+func (res *Result) HasReplyFrom(id kv.NodeID) bool {
+	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
 }
 
 // Merge merges a reply into the result. A replica that is in sync has confirmed every round of garbage collection, so
 // it returns no collected data even if it does not know the latest reap number. Any other replica may have a
 // rolled-back disk, and is ignored if its reap number is lower.
-func (f *Result) Merge(r Reply) {
-	if r.Standing && r.Reap > f.maxReap {
-		f.maxReap = r.Reap
-		f.Merged = kv.Record{}
-		for _, earlier := range f.Replies {
-			f.mergeRecord(earlier)
+func (res *Result) Merge(r Reply) {
+	if r.Standing && r.Reap > res.maxReap {
+		res.maxReap = r.Reap
+		res.Merged = kv.Record{}
+		for _, earlier := range res.Replies {
+			res.mergeRecord(earlier)
 		}
 		return
 	}
-	f.mergeRecord(r)
+	res.mergeRecord(r)
 }
 
-func (f *Result) mergeRecord(r Reply) {
-	if f.isMergeable(r) && !f.Merged.Covers(r.Record) {
-		f.Merged = f.Merged.Merge(r.Record)
+func (res *Result) mergeRecord(r Reply) {
+	if res.isMergeable(r) && !res.Merged.Covers(r.Record) {
+		res.Merged = res.Merged.Merge(r.Record)
 	}
 }
 
 // isMergeable reports whether a reply may be part of the merge.
-func (f *Result) isMergeable(r Reply) bool {
-	return r.Err == nil && r.Reap >= f.minReap && (r.Standing || r.Reap >= f.maxReap)
+func (res *Result) isMergeable(r Reply) bool {
+	return r.Err == nil && r.Reap >= res.minReap && (r.Standing || r.Reap >= res.maxReap)
 }
 
 // ReapNumber returns the reap number under which the merge may be stored: the lowest among the replies that went into
 // it.
-func (f *Result) ReapNumber() uint64 {
+func (res *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
-	for _, r := range f.Replies {
-		if f.isMergeable(r) && !r.Record.Absent() {
+	for _, r := range res.Replies {
+		if res.isMergeable(r) && !r.Record.Absent() {
 			lowest = min(lowest, r.Reap)
 		}
 	}
@@ -83,10 +83,10 @@ func (f *Result) ReapNumber() uint64 {
 
 // StaleOwners returns the replicas whose replies lack part of the merge. It leaves out nodes beyond the largest n that
 // the key was written with.
-func (f *Result) StaleOwners() []kv.NodeID {
+func (res *Result) StaleOwners() []kv.NodeID {
 	var ids []kv.NodeID
-	for _, r := range f.Replies {
-		if r.Err == nil && r.From == r.Owner && !r.Record.Covers(f.Merged) && f.Plan.Keeps(r.From, f.Merged) {
+	for _, r := range res.Replies {
+		if r.Err == nil && r.From == r.Owner && !r.Record.Covers(res.Merged) && res.Plan.Keeps(r.From, res.Merged) {
 			ids = append(ids, r.From)
 		}
 	}
@@ -94,49 +94,49 @@ func (f *Result) StaleOwners() []kv.NodeID {
 }
 
 // shortfallError returns the error for a read that too few replicas have replied to.
-func (f *Result) shortfallError(code kv.Code) error {
-	for _, r := range f.Replies {
+func (res *Result) shortfallError(code kv.Code) error {
+	for _, r := range res.Replies {
 		if later, ok := errors.AsType[*message.StaleHomeError](r.Err); ok {
 			return message.MarkNotRun(later)
 		}
 	}
-	e := f.Plan.ShortfallError(code, f.Tally)
-	e.R = f.Tally.Need()
-	e.Message = fmt.Sprintf("too few owners answered: %s", f.Plan.DescribeTally(f.Tally))
+	e := res.Plan.ShortfallError(code, res.Tally)
+	e.R = res.Tally.Need()
+	e.Message = fmt.Sprintf("too few owners answered: %s", res.Plan.DescribeTally(res.Tally))
 	return e
 }
 
 // release returns the buffers of the result to the reader. The result must not be used afterwards.
-func (f *Result) release() { f.collector.release() }
+func (res *Result) release() { res.collector.release() }
 
-// mostlyRemoved reports whether a replica has listed more removed items than others in the i-th range.
-func (f *Result) mostlyRemoved(i int) bool {
-	return slices.ContainsFunc(f.Replies, func(r Reply) bool {
-		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
+// isMostlyRemoved reports whether a replica has listed more removed items than others in the i-th range.
+func (res *Result) isMostlyRemoved(i int) bool {
+	return slices.ContainsFunc(res.Replies, func(r Reply) bool {
+		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
 			return false
 		}
-		records, shown := r.Under.Pages[i].Records, 0
+		records, visible := r.Under.Pages[i].Records, 0
 		for at := range records {
-			if records[at].Shows(f.Merged.Over(r.Under.Clock)) {
-				shown++
+			if records[at].Shows(res.Merged.Over(r.Under.Clock)) {
+				visible++
 			}
 		}
-		return 2*shown < len(records)
+		return 2*visible < len(records)
 	})
 }
 
 // countHolders counts the replicas that hold the whole merge, and lists those that would count if they did.
-func (f *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
-	held = f.Plan.NewTally(need)
-	for _, v := range f.Tally.Votes {
+func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
+	held = res.Plan.NewTally(need)
+	for _, v := range res.Tally.Votes {
 		if !v.Yes {
 			held.No(v.Owner, v.Reason)
 		}
 	}
-	for _, r := range f.Replies {
+	for _, r := range res.Replies {
 		switch {
 		case r.Err != nil || r.From != r.Owner || !r.Standing:
-		case r.Record.Covers(f.Merged):
+		case r.Record.Covers(res.Merged):
 			held.Yes(r.From)
 		default:
 			lacking = append(lacking, r.From)
@@ -146,10 +146,10 @@ func (f *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []
 }
 
 // ItemSums returns the sums for the kinds that the read has counted.
-func (f *Result) ItemSums() (all []message.ItemSum) {
+func (res *Result) ItemSums() (all []message.ItemSum) {
 	first := true
-	for i := range f.Replies {
-		r := &f.Replies[i]
+	for i := range res.Replies {
+		r := &res.Replies[i]
 		if r.Err != nil || !r.Standing || r.Under == nil {
 			continue
 		}
@@ -168,11 +168,11 @@ func (f *Result) ItemSums() (all []message.ItemSum) {
 }
 
 // RecordAt returns the result for one of the requested records. Index 0 is the key's own record, and the items follow.
-func (f *Result) RecordAt(i int) Result {
+func (res *Result) RecordAt(i int) Result {
 	if i == 0 {
-		return *f
+		return *res
 	}
-	return f.Project(func(h *message.Found) (r kv.Record) {
+	return res.Project(func(h *message.Found) (r kv.Record) {
 		if i <= len(h.Items) {
 			r = h.Items[i-1]
 		}
@@ -181,9 +181,9 @@ func (f *Result) RecordAt(i int) Result {
 }
 
 // Project returns the result for the one record that the function record selects from each reply.
-func (f *Result) Project(record func(*message.Found) kv.Record) Result {
-	out := Result{Plan: f.Plan, Tally: f.Tally, minReap: f.minReap, Replies: make([]Reply, 0, len(f.Replies))}
-	for _, r := range f.Replies {
+func (res *Result) Project(record func(*message.Found) kv.Record) Result {
+	out := Result{Plan: res.Plan, Tally: res.Tally, minReap: res.minReap, Replies: make([]Reply, 0, len(res.Replies))}
+	for _, r := range res.Replies {
 		r.Record = kv.Record{}
 		if r.Err == nil && r.Under != nil {
 			r.Record = record(r.Under)
@@ -196,13 +196,13 @@ func (f *Result) Project(record func(*message.Found) kv.Record) Result {
 
 // findDot finds the value with the dot d, in the record of key or of a requested item. i is its index among that
 // record's siblings, or -1.
-func (f *Result) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found Result, i int) {
-	for n := range len(f.Items) + 1 {
-		found = f.RecordAt(n)
+func (res *Result) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found Result, i int) {
+	for n := range len(res.Items) + 1 {
+		found = res.RecordAt(n)
 		i = slices.IndexFunc(found.Merged.Live, func(v kv.Version) bool { return v.Dot == d })
 		if i >= 0 {
 			if n > 0 {
-				item := f.Items[n-1]
+				item := res.Items[n-1]
 				key = item.Of(key)
 			}
 			return key, found, i

@@ -11,48 +11,48 @@ import (
 )
 
 // SampleLook is [Reader.SampleRead] for a look.
-func (c *Reader) SampleLook(ctx context.Context, l Look) {
-	asked := l.Options
-	if _, err := c.PrepareLook(ctx, &l); err != nil {
+func (rd *Reader) SampleLook(ctx context.Context, q Look) {
+	asked := q.Options
+	if _, err := rd.PrepareLook(ctx, &q); err != nil {
 		return
 	}
 	// Where each owner chooses the beginning of a range, the pages cannot be compared.
-	ranges := slices.DeleteFunc(l.buildRequest(MinPage).Under.Ranges, func(r message.Range) bool { return r.Any != 0 })
-	var under *message.Under
-	if len(l.Items)+len(ranges) > 0 {
-		under = &message.Under{Items: slices.Clone(l.Items), Ranges: ranges}
+	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.Any != 0 })
+	var items *message.Under
+	if len(q.Items)+len(ranges) > 0 {
+		items = &message.Under{Items: slices.Clone(q.Items), Ranges: ranges}
 	}
-	c.SampleRead(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
+	rd.SampleRead(q.Key, asked, items) //nolint:contextcheck // no request waits for a survey
 }
 
 // SampleRead reads a key from all replicas in the background, and adds their replies to the estimates. It does not
 // touch the hedge budget, the latency estimates or read repair, because measuring must not change how reads behave.
-func (c *Reader) SampleRead(key kv.Key, o message.Options, under *message.Under) {
-	p, o, ok := c.planSample(key, o)
+func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.Under) {
+	p, o, ok := rd.planSample(key, o)
 	if !ok {
 		return
 	}
-	s := &whatif.Survey{At: c.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
-	asked := c.ReadOrder(p, c.Locality(p.View))
-	c.fetchAside(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, Under: under}, o.Timeout, func(replies []Reply) {
+	s := &whatif.Survey{At: rd.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
+	asked := rd.ReadOrder(p, rd.Locality(p.View))
+	rd.fetchInBackground(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, Under: items}, o.Timeout, func(replies []Reply) {
 		if slices.ContainsFunc(replies, func(r Reply) bool { return message.IsStaleView(r.Err) }) {
 			return
 		}
-		c.Spawn(func() { // long pages take a while to compare
-			s.Answers = surveyAnswers(p.Groups[0], replies, under)
-			c.Sampling.Ledger.Add(key.Bucket, c.Now(), s.Counts())
+		rd.Spawn(func() { // long pages take a while to compare
+			s.Answers = surveyAnswers(p.Groups[0], replies, items)
+			rd.Sampling.Ledger.Add(key.Bucket, rd.Now(), s.Counts())
 		})
 	})
 }
 
 // planSample returns the plan and the options of a read, unless the read is refused or cannot be sampled.
-func (c *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
-	b, err := c.BucketOf(key)
+func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
+	b, err := rd.BucketOf(key)
 	if err == nil {
-		o, err = c.ResolveOptions(key, asked)
+		o, err = rd.ResolveOptions(key, asked)
 	}
 	if err == nil {
-		p, err = quorum.NewPlan(c.Cluster.View(), key, o.N)
+		p, err = quorum.NewPlan(rd.Cluster.View(), key, o.N)
 	}
 	if err != nil || p.CheckCount("r", o.R) != nil {
 		return p, o, false
@@ -65,10 +65,10 @@ func (c *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o
 
 // surveyAnswers returns the answers of all owners, in the order of the replies. Owners that were not
 // asked come last, as failed.
-func surveyAnswers(owners []kv.NodeID, replies []Reply, under *message.Under) []whatif.Answer {
+func surveyAnswers(owners []kv.NodeID, replies []Reply, items *message.Under) []whatif.Answer {
 	answers := make([]whatif.Answer, 0, len(owners))
-	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !under.IsAnsweredBy(r.Under) })
-	records := alignedRecords(good, under)
+	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !items.IsAnsweredBy(r.Under) })
+	records := alignedRecords(good, items)
 	for i, r := range good {
 		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.From), Took: r.took, Records: records[i]})
 	}
@@ -81,15 +81,15 @@ func surveyAnswers(owners []kv.NodeID, replies []Reply, under *message.Under) []
 }
 
 // alignedRecords lists the records of each reply, so that an index means the same key in all lists.
-func alignedRecords(replies []Reply, under *message.Under) [][]kv.Record {
+func alignedRecords(replies []Reply, items *message.Under) [][]kv.Record {
 	all := make([][]kv.Record, len(replies))
 	for i, r := range replies {
 		all[i] = []kv.Record{r.Record}
-		if under != nil {
+		if items != nil {
 			all[i] = append(all[i], r.Under.Items...)
 		}
 	}
-	for page := 0; under != nil && page < len(under.Ranges); page++ {
+	for page := 0; items != nil && page < len(items.Ranges); page++ {
 		names := comparableNames(replies, page)
 		for i, r := range replies {
 			for _, name := range names {

@@ -32,24 +32,24 @@ func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name
 //
 // The replicas list positions from their indexes, and one of them may be stale. So every member that any of them lists
 // is looked up, and returned with its current score.
-func (c *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (rd *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
 	}
-	ctx, cancel := c.WithTimeout(ctx, cmp.Or(q.Timeout, c.Defaults.Timeout))
+	ctx, cancel := rd.WithTimeout(ctx, cmp.Or(q.Timeout, rd.Defaults.Timeout))
 	defer cancel()
 	if q.Skip > 0 {
-		if q.After, err = c.skipMembers(ctx, q); err != nil || q.After == nil {
+		if q.After, err = rd.skipMembers(ctx, q); err != nil || q.After == nil {
 			return nil, false, err
 		}
 		q.Skip = 0
 	}
 	for {
-		if found, more, err = c.pageByScore(ctx, q); err != nil {
+		if found, more, err = rd.pageByScore(ctx, q); err != nil {
 			return nil, false, err
 		}
-		complete, cut, err := c.loadNameTails(ctx, q, found)
-		if more = more || cut; err != nil || len(complete) > 0 || !more {
+		complete, truncated, err := rd.loadNameTails(ctx, q, found)
+		if more = more || truncated; err != nil || len(complete) > 0 || !more {
 			return complete, more, err
 		}
 	}
@@ -57,9 +57,9 @@ func (c *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more b
 
 // loadNameTails reads the tails that are too long to be stored in the members' records. It leaves out members that
 // were removed meanwhile, and cuts the list short where the tails become too large for one page.
-func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, cut bool, err error) {
+func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, truncated bool, err error) {
 	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
-	l := Look{Options: q.Options, Key: q.Key, tails: true}
+	l := Look{Options: q.Options, Key: q.Key, withTails: true}
 	for i := range members {
 		if lacksTail(&members[i]) {
 			l.Items = append(l.Items, message.Item{Kind: kv.ItemZSet, Name: members[i].Name})
@@ -68,7 +68,7 @@ func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored)
 	if len(l.Items) == 0 {
 		return members, false, nil
 	}
-	got, err := c.Look(ctx, l)
+	got, err := rd.Look(ctx, l)
 	if err != nil {
 		return nil, false, err
 	}
@@ -87,27 +87,27 @@ func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored)
 	return complete, false, nil
 }
 
-func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (rd *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	asked := q.Scores
 	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) { // grow, to get past long runs of removed members
-		got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+		got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
 			return nil, false, err
 		}
-		members, err := c.lookUpMembers(ctx, q, got.places.names)
+		members, err := rd.lookUpMembers(ctx, q, got.positions.names)
 		if err != nil {
 			return nil, false, err
 		}
 		for _, m := range members {
-			if asked.Holds(m.Place()) && got.places.covers(&asked, m.Place()) {
+			if asked.Holds(m.Place()) && got.positions.covers(&asked, m.Place()) {
 				found = append(found, m)
 			}
 		}
-		none := got.Counts[0].Known && got.Counts[0].shown == 0
-		if len(found) > q.Limit || !got.places.cut || none {
+		none := got.Counts[0].Known && got.Counts[0].visible == 0
+		if len(found) > q.Limit || !got.positions.truncated || none {
 			break
 		}
-		asked.After = &got.places.end
+		asked.After = &got.positions.end
 	}
 	slices.SortFunc(found, func(a, b Scored) int { return q.Order(a.Place(), b.Place()) })
 	more = len(found) > q.Limit
@@ -116,22 +116,22 @@ func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, mo
 
 // skipMembers returns the position of the last member that q skips, or nil if there are fewer. If the replicas agree,
 // the skipped members are not read.
-func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
+func (rd *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
-	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 	if err != nil {
 		return nil, err
 	}
-	if got.placesAreExact() {
-		if len(got.places.names) == 0 {
+	if got.hasExactPositions() {
+		if len(got.positions.names) == 0 {
 			return nil, nil //nolint:nilnil // as said above
 		}
-		return &got.places.first, nil
+		return &got.positions.first, nil
 	}
 	for left := q.Skip; ; {
 		q.Skip, q.Limit = 0, min(left, message.MaxRange)
-		found, more, err := c.pageByScore(ctx, q)
+		found, more, err := rd.pageByScore(ctx, q)
 		if err != nil || len(found) == 0 {
 			return nil, err
 		}
@@ -148,15 +148,15 @@ func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) 
 
 // CountScores returns how many members are in a range of scores, ignoring q's limit. It uses the replicas' indexes if
 // they agree, and otherwise reads the members.
-func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
+func (rd *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
 	asked := q.Scores
 	asked.Limit = 0
-	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
-	if err != nil || got.placesAreExact() {
-		return got.places.within, err
+	got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	if err != nil || got.hasExactPositions() {
+		return got.positions.within, err
 	}
 	for q.Limit = message.MaxRange; ; {
-		found, more, err := c.pageByScore(ctx, q)
+		found, more, err := rd.pageByScore(ctx, q)
 		if n += uint64(len(found)); err != nil || !more {
 			return n, err
 		}
@@ -166,13 +166,13 @@ func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err erro
 }
 
 // lookUpMembers returns the current scores of those of the named members that exist.
-func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
-	for some := range slices.Chunk(names, message.MaxOps) {
-		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(some))}
-		for i, name := range some {
+func (rd *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
+	for batch := range slices.Chunk(names, message.MaxOps) {
+		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(batch))}
+		for i, name := range batch {
 			l.Items[i] = message.Item{Kind: kv.ItemZSet, Name: name}
 		}
-		got, err := c.Look(ctx, l)
+		got, err := rd.Look(ctx, l)
 		if err != nil {
 			return nil, err
 		}
@@ -185,11 +185,11 @@ func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (
 	return found, nil
 }
 
-// scorePlaces is the merge of the replicas' lists by score.
-type scorePlaces struct {
-	names []string // of members, each once
-	end   kv.Place // if cut is set, the last position that all lists cover
-	cut   bool
+// scorePositions is the merge of the replicas' lists by score.
+type scorePositions struct {
+	names     []string // of members, each once
+	end       kv.Place // if cut is set, the last position that all lists cover
+	truncated bool
 
 	first  kv.Place
 	within uint64 // the number of members in the range, if requested
@@ -197,47 +197,49 @@ type scorePlaces struct {
 	atHome bool   // the home has replied, and has checked its index against the members
 }
 
-// placesAreExact reports whether the number of members in a range, and the place behind the skipped ones, can be
+// hasExactPositions reports whether the number of members in a range, and the place behind the skipped ones, can be
 // used without reading the members.
-func (l *Looked) placesAreExact() bool {
-	return l.places.agreed && (l.places.atHome || l.Counts[0].Known)
+func (res *Looked) hasExactPositions() bool {
+	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }
 
 // covers reports whether all lists reach the position p.
-func (s *scorePlaces) covers(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
+func (s *scorePositions) covers(q *kv.Scores, p kv.Place) bool {
+	return !s.truncated || q.Order(p, s.end) <= 0
+}
 
 // noteAgreement sets agreed if at least two replicas have replied, all with the same positions.
-func (s *scorePlaces) noteAgreement(q *kv.Scores, said []*message.Found) {
-	for _, f := range said {
-		if q.Limit == 0 && !f.Counted || f.Within != said[0].Within || !slices.Equal(f.Places, said[0].Places) {
+func (s *scorePositions) noteAgreement(q *kv.Scores, results []*message.Found) {
+	for _, f := range results {
+		if q.Limit == 0 && !f.Counted || f.Within != results[0].Within || !slices.Equal(f.Places, results[0].Places) {
 			return
 		}
 	}
-	if len(said) == 0 || len(said) == 1 && !s.atHome {
+	if len(results) == 0 || len(results) == 1 && !s.atHome {
 		return
 	}
-	s.agreed, s.within = true, said[0].Within
-	if len(said[0].Places) > 0 {
-		s.first = said[0].Places[0]
+	s.agreed, s.within = true, results[0].Within
+	if len(results[0].Places) > 0 {
+		s.first = results[0].Places[0]
 	}
 }
 
-// mergePlaces merges the lists of the owners that answered.
-func (f *Result) mergePlaces(q *kv.Scores, atHome bool) (all scorePlaces) {
+// mergePositions merges the lists of the owners that answered.
+func (res *Result) mergePositions(q *kv.Scores, atHome bool) (all scorePositions) {
 	if q == nil {
-		return scorePlaces{}
+		return scorePositions{}
 	}
 	var lists [][]kv.Place
-	var said []*message.Found
-	for _, r := range f.Replies {
-		if !f.isMergeable(r) || r.Under == nil {
+	var results []*message.Found
+	for _, r := range res.Replies {
+		if !res.isMergeable(r) || r.Under == nil {
 			continue
 		}
 		listed := r.Under.Places
-		said = append(said, r.Under)
+		results = append(results, r.Under)
 		lists = append(lists, listed)
 		if n := len(listed); n > 0 && r.Under.MorePlaces && all.covers(q, listed[n-1]) {
-			all.end, all.cut = listed[n-1], true
+			all.end, all.truncated = listed[n-1], true
 		}
 	}
 	for _, p := range slices.Concat(lists...) {
@@ -248,6 +250,6 @@ func (f *Result) mergePlaces(q *kv.Scores, atHome bool) (all scorePlaces) {
 	slices.Sort(all.names)
 	all.names = slices.Compact(all.names)
 	all.atHome = atHome
-	all.noteAgreement(q, said)
+	all.noteAgreement(q, results)
 	return all
 }

@@ -15,9 +15,9 @@ import (
 
 // Survey returns the records of a key's first n replicas in every active layout, for read repair. It leaves out
 // replicas that do not reply in time. ctx must have a deadline.
-func (c *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
-	err = c.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
-		found, err := c.Collect(ctx, p, Request{Key: key}.toAllOwners())
+func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
+	err = rd.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
+		found, err := rd.Collect(ctx, p, Request{Key: key}.toAllOwners())
 		replies = replies[:0]
 		for _, r := range found.Replies {
 			if r.Err == nil {
@@ -51,35 +51,35 @@ type Explanation struct {
 
 // Explain reads a key from every node of its preference list. If n is 0, the record's own n decides which of them are
 // replicas. It repairs nothing, and reports an error for each node that does not reply within timeout.
-func (c *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
-	o, err := c.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
+func (rd *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
+	o, err := rd.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
 	if err != nil {
 		return Explanation{}, err
 	}
-	ctx, cancel := c.WithTimeout(ctx, o.Timeout)
+	ctx, cancel := rd.WithTimeout(ctx, o.Timeout)
 	defer cancel()
 	var ex Explanation
-	err = c.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
-		ex = c.explainPlan(ctx, p, key, n)
+	err = rd.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
+		ex = rd.explainPlan(ctx, p, key, n)
 		return nil
 	})
 	return ex, err
 }
 
-func (c *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, asked int) Explanation {
+func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, requestedN int) Explanation {
 	list := p.Owners(kv.MaxN)
 	ex := Explanation{Partition: p.Partition, N: p.N, Holdings: make([]Holding, len(list))}
-	type answer struct {
+	type indexedReply struct {
 		message.FetchReply
 		at  int
 		err error
 	}
-	inbox := make(chan answer, len(list))
+	inbox := make(chan indexedReply, len(list))
 	for i, id := range list {
-		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == c.Self || c.Cluster.Alive(id)}
+		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
 		// Fallback nodes also return their hints.
 		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, StandIn: !p.Owns(id)}
-		c.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- answer{got, i, err} })
+		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
 	}
 	var merged kv.Record
 	for range list {
@@ -88,7 +88,7 @@ func (c *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, ask
 		h.Record, h.Standing, h.Err = a.Record, a.Standing, a.err
 		merged = merged.Merge(a.Record)
 	}
-	ex.N = max(asked, int(merged.NMax))
+	ex.N = max(requestedN, int(merged.NMax))
 	if ex.N == 0 {
 		ex.N = p.N
 	}

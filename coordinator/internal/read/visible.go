@@ -21,7 +21,7 @@ func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 			values = []kv.Version{v}
 		}
 	}
-	if holdsEdits(&r) {
+	if hasCounterOrExpiry(&r) {
 		values = applyCountersAndExpiry(policy, values, r, now)
 	}
 	return values, deleted
@@ -30,9 +30,9 @@ func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 // typeNumber is the content type of a counter's value.
 const typeNumber = "text/plain; charset=utf-8"
 
-// holdsEdits reports whether a record holds an increment or an expiry, besides values and tombstones. Every read calls
+// hasCounterOrExpiry reports whether a record holds an increment or an expiry, besides values and tombstones. Every read calls
 // it.
-func holdsEdits(r *kv.Record) bool {
+func hasCounterOrExpiry(r *kv.Record) bool {
 	for i := range r.Live {
 		if k := r.Live[i].Value.Kind; k != kv.KindValue && k != kv.KindTombstone {
 			return true
@@ -49,7 +49,7 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 			values[i].Value.Expires = r.End()
 		}
 	}
-	n, on, ok := numberOf(policy, r, r.Over(kv.Instant(now.UnixMilli())))
+	n, on, ok := counterValue(policy, r, r.Over(kv.Instant(now.UnixMilli())))
 	switch {
 	case !ok:
 		return values
@@ -59,9 +59,9 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// numberOf returns the value of a counter. In a bucket with siblings, on is the dot of the value that the increments
+// counterValue returns the value of a counter. In a bucket with siblings, on is the dot of the value that the increments
 // were added to, if any. ok is false if no increment counts, or if the last write wins and is not a number.
-func numberOf(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
+func counterValue(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {
 		return n, on, false
 	}
@@ -93,10 +93,10 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 
 // ShownOf returns the value that a record shows, ignoring what was stamped before over. last is the version with that
 // value, unless increments were added to it.
-func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Shown, last kv.Version) {
-	last, there := r.Latest(over)
-	n, _, added := numberOf(policy, r, over)
-	if !there && !added {
+func ShownOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Shown, last kv.Version) {
+	last, exists := r.Latest(cutoff)
+	n, _, added := counterValue(policy, r, cutoff)
+	if !exists && !added {
 		return Shown{Name: name}, last
 	}
 	s = Shown{

@@ -27,14 +27,14 @@ type Assignment struct {
 	Changes []message.Made
 	// These are set only for an edit:
 	ops       []message.OpDone
-	ends      int64        // when the key ends after it
+	expiry    int64        // when the key ends after it
 	exclusive []vclock.Dot // of exclusive values
 }
 
 // checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
 // replica may be able to serve it.
 func (in *Request) checkInSync(old message.Held) error {
-	if old.Standing || in.standInFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
+	if old.Standing || in.fallbackFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
 		return nil
 	}
 	return catchingUpError()
@@ -58,17 +58,17 @@ func catchingUpError() error {
 // block it, and a token that listed the ids would grow with every write of the key.
 var errUnseen = errors.New("the context has seen more than this replica")
 
-// assign applies a write to the record in its slot, and gives it a dot. It is called inside the store's
+// assignWrite applies a write to the record in its slot, and gives it a dot. It is called inside the store's
 // read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless the error says
 // otherwise. now is hybrid time.
-func assign(in *Request, at message.Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
+func assignWrite(in *Request, at message.Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
-	if in.Known != nil {
-		if !base.Covers(in.Known.Merged) && in.Known.ReapNumber() < at.Reap {
+	if in.PreRead != nil {
+		if !base.Covers(in.PreRead.Merged) && in.PreRead.ReapNumber() < at.Reap {
 			// The records of the other replicas may have been garbage-collected since they were read.
 			return Assignment{}, &message.StaleReapError{Number: at.Reap}
 		}
-		base = base.Merge(in.Known.Merged)
+		base = base.Merge(in.PreRead.Merged)
 	}
 	a, err := in.assignDot(base, at.Session, mint, now)
 	a.reap = at.Reap
@@ -92,7 +92,7 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	}
 	s := newSibling(in, base, now)
 	next, dot := in.dropOverwritten(base).Put(s, in.supersededClock(base), session, mint, in.forgetBefore(now))
-	if err := checkObject(in.Key, base, next, cmp.Or(in.siblings, message.SiblingsMax)); err != nil {
+	if err := checkKeyLimits(in.Key, base, next, cmp.Or(in.maxSiblings, message.SiblingsMax)); err != nil {
 		return Assignment{}, err
 	}
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
@@ -170,7 +170,7 @@ func (in *Request) checkCondition(values []kv.Version) error {
 		return nil
 	}
 	e := &kv.Error{Code: kv.CodePrecondition, Message: failed + ": read the key again", Outcome: kv.NotApplied}
-	if !in.Fresh && !in.HeardAll {
+	if !in.Fresh && !in.ReadAll {
 		// A replica that did not reply may hold an earlier attempt of this write.
 		e.Outcome = kv.Unknown
 	}
@@ -180,17 +180,17 @@ func (in *Request) checkCondition(values []kv.Version) error {
 // repeatAssignment returns the assignment for a retry, which keeps the dot of the first attempt.
 func repeatAssignment(in *Request, base kv.Record, dot vclock.Dot, now time.Time) (Assignment, error) {
 	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
-	if at >= 0 && !sameWrite(in, base.Live[at].Value) {
+	if at >= 0 && !isSameWrite(in, base.Live[at].Value) {
 		return Assignment{}, &kv.Error{
 			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
 			Message: "the write id already named another value of this key: use a new id for a new write",
 		}
 	}
-	base.NMax = max(base.NMax, uint8(in.Width))
+	base.NMax = max(base.NMax, uint8(in.MaxN))
 	return Assignment{record: base, dot: dot, token: in.tokenAfter(base, dot, now), repeated: true}, nil
 }
 
-func sameWrite(in *Request, s kv.Sibling) bool {
+func isSameWrite(in *Request, s kv.Sibling) bool {
 	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
 }
 
@@ -225,10 +225,10 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	return nil
 }
 
-// checkObject refuses a write that takes a key beyond the limits on siblings or size. A write that does not increase
+// checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that does not increase
 // them always passes, so that clients can resolve conflicts.
-func checkObject(key kv.Key, old, next kv.Record, most int) error {
-	if len(next.Live) > max(most, len(old.Live)) && !key.HasLongName() { // the tail of a name is a sibling too
+func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
+	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() { // the tail of a name is a sibling too
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
 			Message: fmt.Sprintf("%v has %d siblings: read it and write the merged value with the context of that read", key, len(old.Live)),
@@ -265,7 +265,7 @@ func (in *Request) isOwnVersion(v kv.Version, dot vclock.Dot) bool {
 
 func newSibling(in *Request, base kv.Record, now time.Time) kv.Sibling {
 	s := kv.ValueOf(in.Value)
-	s.N, s.Stamp, s.WriteID = uint8(in.Width), base.LatestStamp().Next(now), in.WriteID
+	s.N, s.Stamp, s.WriteID = uint8(in.MaxN), base.LatestStamp().Next(now), in.WriteID
 	s.ContentType, s.Meta = in.ContentType, in.Meta
 	if in.TTL > 0 {
 		s.Expires = now.Add(in.TTL).UnixMilli()

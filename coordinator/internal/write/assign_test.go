@@ -20,47 +20,47 @@ import (
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-var epoch = time.UnixMilli(1_700_000_000_000)
+var baseTime = time.UnixMilli(1_700_000_000_000)
 
-// desk assigns writes to one record, as a replica does.
-type desk struct {
+// testReplica assigns writes to one record, as a replica does.
+type testReplica struct {
 	reap   uint64
 	record kv.Record
 	minted vclock.Actor
 	issued uint64
 }
 
-func (d *desk) mint() vclock.Actor {
+func (d *testReplica) mint() vclock.Actor {
 	d.minted++
 	return d.minted
 }
 
-func (d *desk) id(at time.Time) kv.WriteID {
+func (d *testReplica) newID(at time.Time) kv.WriteID {
 	d.issued++
 	return kv.NewWriteID(at, func() uint64 { return d.issued << 2 })
 }
 
 // assign runs in at a time, and keeps the record if it succeeds.
-func (d *desk) assign(in Request, at time.Time) (Assignment, error) {
-	in.Width = max(in.Width, 3)
+func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
+	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
-	a, err := assign(&in, message.Held{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, Standing: true}, d.mint, at)
+	a, err := assignWrite(&in, message.Held{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, Standing: true}, d.mint, at)
 	if err == nil {
 		d.record = a.record
 	}
 	return a, err
 }
 
-func (d *desk) must(t *testing.T, in Request) Assignment {
+func (d *testReplica) mustAssign(t *testing.T, in Request) Assignment {
 	t.Helper()
-	a, err := d.assign(in, epoch)
+	a, err := d.assign(in, baseTime)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return a
 }
 
-func (d *desk) values(at time.Time) []string {
+func (d *testReplica) values(at time.Time) []string {
 	visible, _ := d.record.Visible(at)
 	list := make([]string, 0, len(visible))
 	for _, v := range visible {
@@ -70,17 +70,17 @@ func (d *desk) values(at time.Time) []string {
 	return list
 }
 
-func value(s string) Request {
+func putOf(s string) Request {
 	return Request{Put: message.Put{Value: []byte(s)}, Fresh: true}
 }
 
-func TestAssignCaps(t *testing.T) {
-	var d desk
+func TestAssignSiblingLimit(t *testing.T) {
+	var d testReplica
 	for i := range message.SiblingsMax {
-		d.must(t, value(strconv.Itoa(i)))
+		d.mustAssign(t, putOf(strconv.Itoa(i)))
 	}
 	before := d.record
-	_, err := d.assign(value("one more"), epoch)
+	_, err := d.assign(putOf("one more"), baseTime)
 	var e *kv.Error
 	if !errors.As(err, &e) || e.Code != kv.CodeTooManySiblings || e.Outcome != kv.NotApplied ||
 		!strings.Contains(e.Message, "b/k has 100 siblings") {
@@ -88,54 +88,54 @@ func TestAssignCaps(t *testing.T) {
 	}
 	// One that replaces another is let through, also above the cap, which repair
 	// does not know.
-	var other desk
+	var other testReplica
 	other.minted = 1000
-	other.must(t, value("from elsewhere"))
+	other.mustAssign(t, putOf("from elsewhere"))
 	d.record = before.Merge(other.record)
-	in := value("in place of one")
+	in := putOf("in place of one")
 	in.Token.Seen = other.record.Clock
-	d.must(t, in)
-	in = value("in place of all")
+	d.mustAssign(t, in)
+	in = putOf("in place of all")
 	in.Token.Seen = d.record.Clock
-	if d.must(t, in); len(d.record.Live) != 1 {
+	if d.mustAssign(t, in); len(d.record.Live) != 1 {
 		t.Errorf("%d siblings are left", len(d.record.Live))
 	}
 }
 
 func TestAssignObjectBytes(t *testing.T) {
-	var d desk
+	var d testReplica
 	big := Request{Put: message.Put{Value: make([]byte, message.ObjectBytes/2)}, Fresh: true}
-	d.must(t, big)
-	d.must(t, big)
-	_, err := d.assign(value("x"), epoch)
+	d.mustAssign(t, big)
+	d.mustAssign(t, big)
+	_, err := d.assign(putOf("x"), baseTime)
 	var e *kv.Error
 	if !errors.As(err, &e) || e.Code != kv.CodeTooLarge || e.Outcome != kv.NotApplied {
 		t.Errorf("over the limit: %v", err)
 	}
-	in := value("x")
+	in := putOf("x")
 	in.Token.Seen = d.record.Clock
-	d.must(t, in)
+	d.mustAssign(t, in)
 }
 
 func TestAssignSibling(t *testing.T) {
-	var d desk
-	in := Request{Put: message.Put{Value: []byte("v"), ContentType: "a/b", Meta: []kv.Meta{{Name: "m"}}, WriteID: d.id(epoch)}, Width: 5}
-	a := d.must(t, in)
+	var d testReplica
+	in := Request{Put: message.Put{Value: []byte("v"), ContentType: "a/b", Meta: []kv.Meta{{Name: "m"}}, WriteID: d.newID(baseTime)}, MaxN: 5}
+	a := d.mustAssign(t, in)
 	got := a.record.Live[0].Value
-	if got.Kind != kv.KindValue || got.N != 5 || a.record.NMax != 5 || got.Stamp.Time() != epoch || got.External || got.Length != 1 ||
+	if got.Kind != kv.KindValue || got.N != 5 || a.record.NMax != 5 || got.Stamp.Time() != baseTime || got.External || got.Length != 1 ||
 		got.Checksum != kv.Checksum(in.Value) || got.WriteID != in.WriteID || got.ContentType != "a/b" || len(got.Meta) != 1 {
 		t.Errorf("%+v", got)
 	}
 	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit+1)}, Fresh: true}
-	a = d.must(t, in)
+	a = d.mustAssign(t, in)
 	if v := a.record.Live[1].Value; !v.External || v.Inline != nil || v.Stamp <= got.Stamp {
 		t.Errorf("large: %+v", v)
 	}
 	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit)}, Fresh: true}
-	if v := d.must(t, in).record.Live[2].Value; v.External {
+	if v := d.mustAssign(t, in).record.Live[2].Value; v.External {
 		t.Errorf("just small enough: %+v", v)
 	}
-	v := d.must(t, Request{Put: message.Put{Tombstone: true}, Fresh: true}).record.Live[3].Value
+	v := d.mustAssign(t, Request{Put: message.Put{Tombstone: true}, Fresh: true}).record.Live[3].Value
 	if v.Kind != kv.KindTombstone || v.External || v.Length != 0 {
 		t.Errorf("tombstone: %+v", v)
 	}
@@ -147,7 +147,7 @@ func TestAssignSibling(t *testing.T) {
 // A write's token covers what it found only if that is no value of others which
 // a reader would be shown: not a tombstone, nor what has expired.
 func TestTokenAfterWrite(t *testing.T) {
-	soon := value("for now")
+	soon := putOf("for now")
 	soon.TTL = time.Minute
 	for _, c := range []struct {
 		name   string
@@ -155,14 +155,14 @@ func TestTokenAfterWrite(t *testing.T) {
 		at     time.Time
 		covers bool
 	}{
-		{"a value", value("old"), epoch, false},
-		{"a tombstone", Request{Put: message.Put{Tombstone: true}, Fresh: true}, epoch, true},
-		{"a value before its time", soon, epoch.Add(time.Minute - time.Millisecond), false},
-		{"a value that has expired", soon, epoch.Add(time.Minute), true},
+		{"a value", putOf("old"), baseTime, false},
+		{"a tombstone", Request{Put: message.Put{Tombstone: true}, Fresh: true}, baseTime, true},
+		{"a value before its time", soon, baseTime.Add(time.Minute - time.Millisecond), false},
+		{"a value that has expired", soon, baseTime.Add(time.Minute), true},
 	} {
-		var d desk
-		first := d.must(t, c.before)
-		second, err := d.assign(value("new"), c.at)
+		var d testReplica
+		first := d.mustAssign(t, c.before)
+		second, err := d.assign(putOf("new"), c.at)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -170,7 +170,7 @@ func TestTokenAfterWrite(t *testing.T) {
 		if got := seen.Covers(first.dot) && seen.Covers(second.dot); got != c.covers || !got && len(seen) > 0 {
 			t.Errorf("beside %s: seen is %v", c.name, seen)
 		}
-		next := value("next")
+		next := putOf("next")
 		next.Token = second.token
 		if _, err := d.assign(next, c.at); err != nil {
 			t.Fatal(err)
@@ -184,12 +184,12 @@ func TestTokenAfterWrite(t *testing.T) {
 // External values come along under their dots, the write's own under its new
 // one; those that the record held before are not asked for.
 func TestAssignmentBlobs(t *testing.T) {
-	var d desk
+	var d testReplica
 	large := func(b byte) Request {
 		return Request{Put: message.Put{Value: slices.Repeat([]byte{b}, kv.InlineLimit+1)}, Fresh: true}
 	}
-	first := d.must(t, large('a'))
-	second := d.must(t, large('b'))
+	first := d.mustAssign(t, large('a'))
+	second := d.mustAssign(t, large('b'))
 	old := first.record
 	blobs, err := second.neededBlobs(old, newBlobs(new(large('b'))))
 	if err != nil || len(blobs) != 1 || blobs[0].Dot != second.dot || blobs[0].Data[0] != 'b' {
@@ -200,8 +200,8 @@ func TestAssignmentBlobs(t *testing.T) {
 	if !errors.As(err, &missing) || !slices.Equal(missing.Dots, []vclock.Dot{first.dot}) {
 		t.Errorf("another's: %v", err)
 	}
-	given := append(newBlobs(new(large('b'))), kv.Blob{Dot: first.dot, Data: large('a').Value})
-	if blobs, err = second.neededBlobs(kv.Record{}, given); err != nil || len(blobs) != 2 || blobs[0].Data[0] != 'a' ||
+	fetched := append(newBlobs(new(large('b'))), kv.Blob{Dot: first.dot, Data: large('a').Value})
+	if blobs, err = second.neededBlobs(kv.Record{}, fetched); err != nil || len(blobs) != 2 || blobs[0].Data[0] != 'a' ||
 		blobs[1].Data[0] != 'b' {
 		t.Errorf("both: %v, %v", blobs, err)
 	}
@@ -211,7 +211,7 @@ func TestAssignIDs(t *testing.T) {
 	const minute = time.Minute
 	for _, tt := range []struct {
 		name    string
-		before  func(d *desk) kv.WriteID
+		before  func(d *testReplica) kv.WriteID
 		at      time.Duration
 		fresh   bool
 		value   string
@@ -219,74 +219,74 @@ func TestAssignIDs(t *testing.T) {
 		outcome kv.Outcome
 		after   []string
 	}{
-		{"new", (*desk).now, 0, false, "v", "", "", []string{"v"}},
-		{"at the end of the window", (*desk).now, message.WriteIDWindow, false, "v", "", "", []string{"v"}},
-		{"after it", (*desk).now, message.WriteIDWindow + time.Millisecond, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
-		{"of the near future", (*desk).now, -minute, false, "v", "", "", []string{"v"}},
-		{"of the future", (*desk).now, -3 * minute, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
-		{"repeated", (*desk).once, minute, false, "first", "", "", []string{"first"}},
-		{"repeated after the window, still known", (*desk).once, 3 * minute, false, "first", "", "", []string{"first"}},
-		{"repeated with another value", (*desk).once, minute, false, "other", kv.CodeWriteIDReused, kv.NotApplied, []string{"first"}},
-		{"repeated after it was replaced", (*desk).replaced, minute, false, "first", "", "", []string{"second"}},
-		{"pushed out by later ones", (*desk).pushedOut, 0, false, "first", kv.CodeWriteIDExpired, kv.Unknown, []string{"last"}},
-		{"older than what is remembered, and new", (*desk).late, 0, true, "v", "", "", []string{"last", "v"}},
+		{"new", (*testReplica).unusedID, 0, false, "v", "", "", []string{"v"}},
+		{"at the end of the window", (*testReplica).unusedID, message.WriteIDWindow, false, "v", "", "", []string{"v"}},
+		{"after it", (*testReplica).unusedID, message.WriteIDWindow + time.Millisecond, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
+		{"of the near future", (*testReplica).unusedID, -minute, false, "v", "", "", []string{"v"}},
+		{"of the future", (*testReplica).unusedID, -3 * minute, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
+		{"repeated", (*testReplica).usedID, minute, false, "first", "", "", []string{"first"}},
+		{"repeated after the window, still known", (*testReplica).usedID, 3 * minute, false, "first", "", "", []string{"first"}},
+		{"repeated with another value", (*testReplica).usedID, minute, false, "other", kv.CodeWriteIDReused, kv.NotApplied, []string{"first"}},
+		{"repeated after it was replaced", (*testReplica).replacedID, minute, false, "first", "", "", []string{"second"}},
+		{"pushed out by later ones", (*testReplica).forgottenID, 0, false, "first", kv.CodeWriteIDExpired, kv.Unknown, []string{"last"}},
+		{"older than what is remembered, and new", (*testReplica).oldUnusedID, 0, true, "v", "", "", []string{"last", "v"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			var d desk
-			in := value(tt.value)
+			var d testReplica
+			in := putOf(tt.value)
 			in.WriteID = tt.before(&d)
 			in.Fresh = tt.fresh
-			_, err := d.assign(in, epoch.Add(tt.at))
+			_, err := d.assign(in, baseTime.Add(tt.at))
 			var e *kv.Error
 			if tt.code == "" && err != nil || tt.code != "" && (!errors.As(err, &e) || e.Code != tt.code || e.Outcome != tt.outcome) {
 				t.Errorf("%v, want %q and %q", err, tt.code, tt.outcome)
 			}
-			if got := d.values(epoch.Add(tt.at)); !slices.Equal(got, tt.after) {
+			if got := d.values(baseTime.Add(tt.at)); !slices.Equal(got, tt.after) {
 				t.Errorf("values %q, want %q", got, tt.after)
 			}
 		})
 	}
 }
 
-func (d *desk) write(s string, id kv.WriteID, seen vclock.Clock) {
-	in := value(s)
+func (d *testReplica) write(s string, id kv.WriteID, seen vclock.Clock) {
+	in := putOf(s)
 	in.WriteID, in.Token.Seen = id, seen
-	if _, err := d.assign(in, epoch); err != nil {
+	if _, err := d.assign(in, baseTime); err != nil {
 		panic(err)
 	}
 }
 
-// now issues an id.
-func (d *desk) now() kv.WriteID { return d.id(epoch) }
+// unusedID issues an id.
+func (d *testReplica) unusedID() kv.WriteID { return d.newID(baseTime) }
 
-// once writes under an id.
-func (d *desk) once() kv.WriteID {
-	id := d.id(epoch)
+// usedID writes under an id.
+func (d *testReplica) usedID() kv.WriteID {
+	id := d.newID(baseTime)
 	d.write("first", id, nil)
 	return id
 }
 
-// replaced does, and another write replaces it.
-func (d *desk) replaced() kv.WriteID {
-	id := d.once()
+// replacedID does, and another write replaces it.
+func (d *testReplica) replacedID() kv.WriteID {
+	id := d.usedID()
 	d.write("second", kv.WriteID{}, d.record.Clock)
 	return id
 }
 
-// pushedOut does, and later writes make the record forget the id.
-func (d *desk) pushedOut() kv.WriteID {
-	id := d.once()
+// forgottenID does, and later writes make the record forget the id.
+func (d *testReplica) forgottenID() kv.WriteID {
+	id := d.usedID()
 	for i := range kv.MaxIDs {
-		d.write(strconv.Itoa(i), d.id(epoch.Add(time.Second)), d.record.Clock)
+		d.write(strconv.Itoa(i), d.newID(baseTime.Add(time.Second)), d.record.Clock)
 	}
 	d.write("last", kv.WriteID{}, d.record.Clock)
 	return id
 }
 
-// late returns an id that was never used and lies before those remembered.
-func (d *desk) late() kv.WriteID {
-	d.pushedOut()
-	return d.id(epoch.Add(-time.Second))
+// oldUnusedID returns an id that was never used and lies before those remembered.
+func (d *testReplica) oldUnusedID() kv.WriteID {
+	d.forgottenID()
+	return d.newID(baseTime.Add(-time.Second))
 }
 
 // Two clocks must agree that an id is old before it is forgotten.
@@ -298,17 +298,20 @@ func TestAssignForgetsByTwoClocks(t *testing.T) {
 		issued time.Time // zero: a write without an id
 		kept   bool
 	}{
-		{"soon after", epoch.Add(time.Second), epoch.Add(time.Second), true},
-		{"long after", epoch.Add(year), epoch.Add(year), false},
-		{"the replica's clock is ahead", epoch.Add(message.WriteIDMemory + time.Second), epoch.Add(message.WriteIDWindow + 2*time.Second), true},
-		{"the replica's clock is ahead, no id", epoch.Add(year), time.Time{}, true},
+		{"soon after", baseTime.Add(time.Second), baseTime.Add(time.Second), true},
+		{"long after", baseTime.Add(year), baseTime.Add(year), false},
+		{
+			"the replica's clock is ahead",
+			baseTime.Add(message.WriteIDMemory + time.Second), baseTime.Add(message.WriteIDWindow + 2*time.Second), true,
+		},
+		{"the replica's clock is ahead, no id", baseTime.Add(year), time.Time{}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			var d desk
-			id := d.once()
-			in := value("later")
+			var d testReplica
+			id := d.usedID()
+			in := putOf("later")
 			if !tt.issued.IsZero() {
-				in.WriteID = d.id(tt.issued)
+				in.WriteID = d.newID(tt.issued)
 			}
 			a, err := d.assign(in, tt.now)
 			if err != nil {
@@ -322,13 +325,13 @@ func TestAssignForgetsByTwoClocks(t *testing.T) {
 }
 
 func TestAssignConditions(t *testing.T) {
-	var empty, held, deleted desk
-	tag := func(d desk) uint64 {
-		visible, _ := d.record.Visible(epoch)
+	var empty, held, deleted testReplica
+	tag := func(d testReplica) uint64 {
+		visible, _ := d.record.Visible(baseTime)
 		return kv.ETag(visible)
 	}
-	held.must(t, value("a"))
-	deleted.must(t, Request{Put: message.Put{Tombstone: true}, Fresh: true})
+	held.mustAssign(t, putOf("a"))
+	deleted.mustAssign(t, Request{Put: message.Put{Tombstone: true}, Fresh: true})
 	for _, tt := range []struct {
 		name                 string
 		c                    message.Condition
@@ -347,80 +350,80 @@ func TestAssignConditions(t *testing.T) {
 		{"both", message.Condition{IfMatch: []uint64{tag(held)}, IfNoneMatch: []uint64{tag(held)}}, false, false, false},
 	} {
 		for _, s := range []struct {
-			d    desk
+			d    testReplica
 			want bool
 		}{{empty, tt.empty}, {held, tt.held}, {deleted, tt.deleted}} {
-			in := value("b")
+			in := putOf("b")
 			in.Condition = tt.c
 			// What was collected is judged like what is held.
 			for _, elsewhere := range []bool{false, true} {
 				d := s.d
 				if elsewhere {
-					d.record, in.Known = kv.Record{}, &read.Result{Merged: s.d.record}
+					d.record, in.PreRead = kv.Record{}, &read.Result{Merged: s.d.record}
 				}
-				_, err := d.assign(in, epoch)
+				_, err := d.assign(in, baseTime)
 				var e *kv.Error
 				if met := err == nil; met != s.want || !met && (!errors.As(err, &e) || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied) {
-					t.Errorf("%s on %q: %v", tt.name, s.d.values(epoch), err)
+					t.Errorf("%s on %q: %v", tt.name, s.d.values(baseTime), err)
 				}
 			}
 		}
 		// Only all owners can tell that an attempt under an id is the first.
-		in := value("b")
-		in.Condition, in.WriteID, in.Fresh = tt.c, held.id(epoch), false
-		for _, in.HeardAll = range []bool{false, true} {
+		in := putOf("b")
+		in.Condition, in.WriteID, in.Fresh = tt.c, held.newID(baseTime), false
+		for _, in.ReadAll = range []bool{false, true} {
 			d := held
-			_, err := d.assign(in, epoch)
+			_, err := d.assign(in, baseTime)
 			var e *kv.Error
-			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.HeardAll {
-				t.Errorf("%s: complete %v: %v", tt.name, in.HeardAll, err)
+			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.ReadAll {
+				t.Errorf("%s: complete %v: %v", tt.name, in.ReadAll, err)
 			}
 		}
 	}
 }
 
-// shown is a token and the writes whose values its client was shown.
-type shown struct {
+// clientState is a token and the writes whose values its client was shown.
+type clientState struct {
 	vclock.Token
 	writes map[string]bool
 }
 
-// TestAssignReplacesOnlyWhatWasShown has clients write with any tokens that
+// TestAssignReplacesOnlySeenValues has clients write with any tokens that
 // they were ever given, repeat attempts and meet conditions, at replicas that
 // hear of one another now and then. No write may replace a value that its client
 // was not shown, no token may cover one, and no write may show twice or return.
-func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
+func TestAssignReplacesOnlySeenValues(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		desks := make([]desk, 3)
-		for i := range desks {
-			desks[i].minted = vclock.Actor(1000 * i)
+		replicas := make([]testReplica, 3)
+		for i := range replicas {
+			replicas[i].minted = vclock.Actor(1000 * i)
 		}
-		anyDesk := func() *desk { return &desks[rapid.IntRange(0, 2).Draw(t, "replica")] }
-		tokens := []shown{{}}
-		anyToken := func() shown { return rapid.SampledFrom(tokens).Draw(t, "token") }
+		anyReplica := func() *testReplica { return &replicas[rapid.IntRange(0, 2).Draw(t, "replica")] }
+		tokens := []clientState{{}}
+		anyToken := func() clientState { return rapid.SampledFrom(tokens).Draw(t, "token") }
 		used := map[string]Request{}      // by value
 		dots := map[string][]vclock.Dot{} // that attempts were given
-		gone := map[string]bool{}         // replaced by somebody to whom it was shown
-		replaced := func(name string, by vclock.Clock) bool { return slices.ContainsFunc(dots[name], by.Covers) }
+		superseded := map[string]bool{}   // replaced by somebody to whom it was shown
+		replaced := func(name string, clock vclock.Clock) bool { return slices.ContainsFunc(dots[name], clock.Covers) }
 
-		write := func(d *desk, in Request, s shown) {
+		write := func(d *testReplica, in Request, s clientState) {
 			old := d.record
-			a, err := d.assign(in, epoch)
+			a, err := d.assign(in, baseTime)
 			if errors.Is(err, errUnseen) {
 				in.Searched = true
-				in.Known = &read.Result{Merged: desks[0].record.Merge(desks[1].record).Merge(desks[2].record)}
-				a, err = d.assign(in, epoch)
+				in.PreRead = &read.Result{Merged: replicas[0].record.Merge(replicas[1].record).Merge(replicas[2].record)}
+				a, err = d.assign(in, baseTime)
 			}
 			if err != nil {
 				return
 			}
-			base := desk{record: old}
-			if in.Known != nil {
-				base.record = old.Merge(in.Known.Merged)
+			base := testReplica{record: old}
+			if in.PreRead != nil {
+				base.record = old.Merge(in.PreRead.Merged)
 			}
-			before := base.values(epoch)
+			before := base.values(baseTime)
 			name := string(in.Value)
-			next := shown{Token: a.token, writes: map[string]bool{name: true}}
+			next := clientState{Token: a.token, writes: map[string]bool{name: true}}
 			maps.Copy(next.writes, s.writes)
 			if in.Overwrite || in.Condition.IfMatch != nil {
 				for _, v := range before {
@@ -437,37 +440,37 @@ func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
 				replaces = replaces.Merge(base.record.Clock)
 			}
 			for v := range dots {
-				if replaced(v, a.token.Seen) && !next.writes[v] && !gone[v] {
+				if replaced(v, a.token.Seen) && !next.writes[v] && !superseded[v] {
 					t.Fatalf("the token after %q covers %q", name, v)
 				}
 				if a.repeated || v == name || !replaced(v, replaces) {
 					continue
 				}
-				if !next.writes[v] && !gone[v] {
+				if !next.writes[v] && !superseded[v] {
 					t.Fatalf("%q replaced %q, which its client was not shown", name, v)
 				}
-				gone[v] = true
+				superseded[v] = true
 			}
-			if a.repeated && !slices.Equal(before, d.values(epoch)) {
-				t.Fatalf("attempt %q again: %q became %q", name, before, d.values(epoch))
+			if a.repeated && !slices.Equal(before, d.values(baseTime)) {
+				t.Fatalf("attempt %q again: %q became %q", name, before, d.values(baseTime))
 			}
 		}
 		t.Repeat(map[string]func(*rapid.T){
 			"read": func(*rapid.T) {
-				d := anyDesk()
-				s := shown{Token: vclock.Token{Seen: d.record.Clock, Floor: d.record.Clock}, writes: map[string]bool{}}
-				for _, v := range d.values(epoch) {
+				d := anyReplica()
+				s := clientState{Token: vclock.Token{Seen: d.record.Clock, Floor: d.record.Clock}, writes: map[string]bool{}}
+				for _, v := range d.values(baseTime) {
 					s.writes[v] = true
 				}
 				tokens = append(tokens, s)
 			},
 			"write": func(t *rapid.T) {
-				d, s := anyDesk(), anyToken()
-				in := value(fmt.Sprint("v", len(used)))
+				d, s := anyReplica(), anyToken()
+				in := putOf(fmt.Sprint("v", len(used)))
 				in.Token, in.Fresh = s.Token, false
-				in.WriteID = desks[0].id(epoch)
+				in.WriteID = replicas[0].newID(baseTime)
 				in.Overwrite = rapid.IntRange(0, 9).Draw(t, "overwrite") == 0
-				if visible, _ := d.record.Visible(epoch); rapid.IntRange(0, 4).Draw(t, "condition") == 0 {
+				if visible, _ := d.record.Visible(baseTime); rapid.IntRange(0, 4).Draw(t, "condition") == 0 {
 					in.Condition.IfMatch = []uint64{kv.ETag(visible)}
 				}
 				used[string(in.Value)] = in
@@ -481,18 +484,18 @@ func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
 				s := anyToken()
 				in := used[name]
 				in.Token, in.Condition = s.Token, message.Condition{}
-				write(anyDesk(), in, s)
+				write(anyReplica(), in, s)
 			},
 			"hear": func(*rapid.T) {
-				d := anyDesk()
-				d.record = d.record.Merge(anyDesk().record)
+				d := anyReplica()
+				d.record = d.record.Merge(anyReplica().record)
 			},
 			"": func(t *rapid.T) {
-				all := desk{record: desks[0].record.Merge(desks[1].record).Merge(desks[2].record)}
+				all := testReplica{record: replicas[0].record.Merge(replicas[1].record).Merge(replicas[2].record)}
 				seen := map[string]bool{}
-				for _, v := range all.values(epoch) {
-					if seen[v] || gone[v] {
-						t.Fatalf("%q shows twice, or was replaced (%v) and came back", v, gone[v])
+				for _, v := range all.values(baseTime) {
+					if seen[v] || superseded[v] {
+						t.Fatalf("%q shows twice, or was replaced (%v) and came back", v, superseded[v])
 					}
 					seen[v] = true
 				}

@@ -30,36 +30,36 @@ const (
 )
 
 // noteRival records a replica's report of a rival value, which is not a failure. It returns any other error.
-func (s *Replication) noteRival(err error) error {
+func (rep *Replication) noteRival(err error) error {
 	b, ok := errors.AsType[*message.BesideError](err)
 	if !ok {
 		return err
 	}
-	s.beside.Store(true)
+	rep.hasRival.Store(true)
 	if !b.First {
-		s.behind.Store(true)
+		rep.rivalWins.Store(true)
 	}
 	return nil
 }
 
 // awaitExclusive returns nil once w replicas have stored the exclusive values without a rival.
-func (s *Replication) awaitExclusive(ctx context.Context) error {
+func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	pause := rivalPause
 	for waited := time.Duration(0); ; waited += pause {
-		if !s.beside.Load() && s.isExclusiveHere() {
+		if !rep.hasRival.Load() && rep.isExclusiveHere() {
 			return nil
 		}
-		if s.behind.Load() || waited > rivalTimeout {
+		if rep.rivalWins.Load() || waited > rivalTimeout {
 			return errRivalValue
 		}
-		if err := s.Sleep(ctx, pause); err != nil {
+		if err := rep.Sleep(ctx, pause); err != nil {
 			return errRivalValue
 		}
 		pause = min(2*pause, rivalTimeout/8)
-		s.beside.Store(false)
-		s.beginBroadcast(new(Broadcast), s.Plan)
-		s.sendAll()
-		if err := s.awaitQuorum(ctx); err != nil {
+		rep.hasRival.Store(false)
+		rep.beginBroadcast(new(Broadcast), rep.Plan)
+		rep.sendAll()
+		if err := rep.awaitQuorum(ctx); err != nil {
 			return err
 		}
 	}
@@ -67,25 +67,25 @@ func (s *Replication) awaitExclusive(ctx context.Context) error {
 
 // isExclusiveHere reports whether this node's own store shows no rival. Until the local commit succeeds it reports
 // true, because this node is not among the counted replicas then.
-func (s *Replication) isExclusiveHere() bool {
-	if committed, err := s.commit.result(); !committed || err != nil {
+func (rep *Replication) isExclusiveHere() bool {
+	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
 	}
-	own, _, err := s.Local.Read(kv.Slot{Partition: uint16(s.Plan.Partition), Key: s.Request.Key})
+	ownRecord, _, err := rep.Local.Read(kv.Slot{Partition: uint16(rep.Plan.Partition), Key: rep.Request.Key})
 	if err != nil {
 		return false
 	}
-	over := own.Over(s.Clock.Now())
-	for _, m := range s.Changes {
-		if !s.Request.isExclusive(m) {
+	cutoff := ownRecord.Over(rep.Clock.Now())
+	for _, m := range rep.Changes {
+		if !rep.Request.isExclusive(m) {
 			continue
 		}
-		r, _, err := s.Local.Read(m.Slot)
-		alone, first := r.Alone(m.Dot, over)
+		r, _, err := rep.Local.Read(m.Slot)
+		exclusive, first := r.Alone(m.Dot, cutoff)
 		if !first {
-			s.behind.Store(true)
+			rep.rivalWins.Store(true)
 		}
-		if err != nil || !alone {
+		if err != nil || !exclusive {
 			return false
 		}
 	}
@@ -108,8 +108,8 @@ type lostAttempt struct {
 	claims map[message.Item]vclock.Dot
 }
 
-// withdraw removes the write's value from the record of an item.
-func (l *lostAttempt) withdraw(item message.Item, r kv.Record) (kv.Record, error) {
+// withdrawValue removes the write's value from the record of an item.
+func (l *lostAttempt) withdrawValue(item message.Item, r kv.Record) (kv.Record, error) {
 	if l.id.IsZero() { // a write without an id has only one attempt
 		return r.Replace(func(v kv.Version) bool { return v.Dot == l.claims[item] }), nil
 	}
@@ -123,12 +123,12 @@ func (l *lostAttempt) withdraw(item message.Item, r kv.Record) (kv.Record, error
 }
 
 // withdrawAndFail withdraws the exclusive values of an attempt that has lost, and returns the client's error.
-func (s *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) error {
+func (rep *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) error {
 	e := &kv.Error{
-		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: s.Request.Width,
+		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: rep.Request.MaxN,
 		Message: errRivalValue.Error() + ", and exclusive=true requires that the key has none: try again",
 	}
-	if err := s.withdrawValues(ctx, pl); err != nil {
+	if err := rep.withdrawValues(ctx, pl); err != nil {
 		e.Outcome = kv.Unknown
 		e.Message += "; this value may not have been withdrawn: " + quorum.Describe(err)
 	}
@@ -136,57 +136,57 @@ func (s *Replication) withdrawAndFail(ctx context.Context, pl quorum.Plan) error
 }
 
 // withdrawValues removes the exclusive values, unless another attempt at the write still claims them.
-func (s *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err error) {
-	lost := &lostAttempt{id: s.Request.WriteID, claims: make(map[message.Item]vclock.Dot)}
-	for _, m := range s.Changes {
-		if s.Request.isExclusive(m) {
+func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err error) {
+	lost := &lostAttempt{id: rep.Request.WriteID, claims: make(map[message.Item]vclock.Dot)}
+	for _, m := range rep.Changes {
+		if rep.Request.isExclusive(m) {
 			lost.claims[message.Item{Kind: m.Slot.Key.Kind, Name: m.Slot.Key.Item}] = m.Claim
 		}
 	}
-	in := s.followUp(message.VerbWithdraw, lost)
+	in := rep.followUp(message.VerbWithdraw, lost)
 	if !lost.id.IsZero() {
-		if in.Known, err = s.storeAbandonMarkers(ctx, pl, lost); err != nil {
+		if in.PreRead, err = rep.storeAbandonMarkers(ctx, pl, lost); err != nil {
 			return err
 		}
 	}
-	return s.storeFollowUp(ctx, pl, in)
+	return rep.storeFollowUp(ctx, pl, in)
 }
 
 // storeAbandonMarkers stores the abandon markers of a lost attempt, and returns the records of a quorum of owners that hold
 // them. Any attempt that can still win stored its claim at one of these owners before the markers arrived.
-func (s *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
-	in := s.followUp(message.VerbAbandon, lost)
-	if err := s.storeFollowUp(ctx, pl, in); err != nil {
+func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
+	in := rep.followUp(message.VerbAbandon, lost)
+	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
 		return nil, err
 	}
 	for pause := rivalPause; ; pause = min(2*pause, rivalTimeout/8) {
-		found, err := s.Collect(ctx, pl, read.Request{Key: in.Key, Need: in.W, Under: in.ItemsToRead()})
+		found, err := rep.Collect(ctx, pl, read.Request{Key: in.Key, Need: in.W, ItemQuery: in.ItemsToRead()})
 		if err != nil {
 			return nil, err
 		}
 		if holdsAbandonMarkers(&found, &in) {
 			return &found, nil
 		}
-		if err := s.Sleep(ctx, pause); err != nil {
+		if err := rep.Sleep(ctx, pause); err != nil {
 			return nil, err
 		}
 	}
 }
 
 // followUp returns the write that applies verb to every item that the lost attempt has claimed.
-func (s *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
-	in := Request{Put: s.Request.Put, Width: s.Request.Width, Fresh: true, lost: lost}
+func (rep *Replication) followUp(verb message.Verb, lost *lostAttempt) Request {
+	in := Request{Put: rep.Request.Put, MaxN: rep.Request.MaxN, Fresh: true, lost: lost}
 	in.WriteID, in.Ops, in.Seen = kv.WriteID{}, nil, nil
-	for i := range s.Request.Ops {
-		if _, claimed := lost.claims[s.Request.Ops[i].Item]; claimed {
-			in.Ops = append(in.Ops, message.Op{Verb: verb, Item: s.Request.Ops[i].Item})
+	for i := range rep.Request.Ops {
+		if _, claimed := lost.claims[rep.Request.Ops[i].Item]; claimed {
+			in.Ops = append(in.Ops, message.Op{Verb: verb, Item: rep.Request.Ops[i].Item})
 		}
 	}
 	return in
 }
 
-func (s *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Request) error {
-	next, err := s.assignLocally(ctx, pl, in)
+func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Request) error {
+	next, err := rep.assignLocally(ctx, pl, in)
 	if err == nil && len(next.Changes) > 0 {
 		_, err = next.Run(ctx)
 	}

@@ -24,8 +24,8 @@ type Home interface {
 	CheckCaughtUp(own kv.Record) error
 	// CheckLog returns an error if the home must first take over the given log record.
 	CheckLog(log kv.Record) error
-	// CheckPremise returns an error if the precondition of a write does not hold for the key with the given record.
-	CheckPremise(in *Request, own kv.Record) error
+	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the given record.
+	CheckPrecondition(in *Request, own kv.Record) error
 	// HoldsLock reports whether the request has locked the key exclusively.
 	HoldsLock() bool
 	// TryLock locks the key exclusively if no other request holds it, and reports whether it is locked.
@@ -57,7 +57,7 @@ type Round interface {
 	// HasSteps reports whether the round commits changes, as opposed to only applying or trimming them.
 	HasSteps() bool
 	// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
-	EstimateSize() (size int, frees bool)
+	EstimateSize() (size int, onlyRemoves bool)
 	// Decide returns the records that the round stores. It is called in the store's serial order.
 	Decide(s *Replication, at message.Held) ([]message.Made, error)
 }
@@ -87,24 +87,24 @@ func (in *Request) needsLog() bool {
 		return false
 	}
 	item := func(op message.Op) bool { return op.Item.Kind != 0 }
-	return in.queued || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.Seen.ItemsRead()) > 0
+	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.Seen.ItemsRead()) > 0
 }
 
 // checkDirect returns why a write may not be stored straight into its log record.
-func (s *Replication) checkDirect(log kv.Record) error {
-	if !s.Request.isStep() {
+func (rep *Replication) checkDirect(log kv.Record) error {
+	if !rep.Request.isStep() {
 		return nil
 	}
-	if err := s.Request.Home.CheckLog(log); err != nil || len(log.Pending()) == 0 {
+	if err := rep.Request.Home.CheckLog(log); err != nil || len(log.Pending()) == 0 {
 		return err
 	}
 	return errNeedsLog
 }
 
-// RefusedBefore is stored as the reply to an edit whose condition did not hold.
-var RefusedBefore = []byte("refused")
+// RefusalReply is stored as the reply to an edit whose condition did not hold.
+var RefusalReply = []byte("refused")
 
-// ErrRefusedBefore is the error for a retry of an edit whose stored reply is [RefusedBefore].
+// ErrRefusedBefore is the error for a retry of an edit whose stored reply is [RefusalReply].
 var ErrRefusedBefore = &kv.Error{
 	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
 	Message: "an earlier attempt was refused, for the key was not as the request asks: send it as a new one",
@@ -114,62 +114,62 @@ var ErrRefusedBefore = &kv.Error{
 // its requests as ended, so its large replies are dropped after a silence. Otherwise they would be rewritten with every
 // change of the key.
 func (in *Request) hasEnded(a kv.Answer) bool {
-	if precedes(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return precedes(a.ID, since) }) {
+	if isEarlierID(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return isEarlierID(a.ID, since) }) {
 		return true
 	}
 	return in.BatchSince != nil && len(a.Data) > largeReply && in.Home.SilentFor(a.ID) > 2*in.Timeout
 }
 
-// precedes reports whether id is from the same process as since, and earlier. Its request has ended in that case.
-func precedes(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
+// isEarlierID reports whether id is from the same process as since, and earlier. Its request has ended in that case.
+func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
 // largeReply is about the size of a record without stored replies, in bytes.
 const largeReply = 128
 
 // StampVersion returns next with the home's next version and the given replies, as the successor of was.
-func (in *Request) StampVersion(next, was kv.Record, answers ...kv.Answer) kv.Record {
-	next.NMax = max(next.NMax, uint8(in.Width))
-	return next.By(in.Home.Epoch(), in.Home.NextStep(), was, in.hasEnded, answers...)
+func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
+	next.NMax = max(next.NMax, uint8(in.MaxN))
+	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
-// beforeEdit runs the home's checks before an edit. over reports that an earlier attempt has already applied it.
-func (s *Replication) beforeEdit(at message.Held, base []kv.Record) (over bool, err error) {
-	if err := s.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
+// checkAtHome runs the home's checks before an edit. over reports that an earlier attempt has already applied it.
+func (rep *Replication) checkAtHome(at message.Held, base []kv.Record) (repeated bool, err error) {
+	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
 	}
-	if again, err := s.repeatReply(at, base); again || err != nil {
+	if again, err := rep.repeatReply(at, base); again || err != nil {
 		return again, err
 	}
-	if err := s.Request.checkAttemptWithoutHome(base); err != nil {
+	if err := rep.Request.checkAttemptWithoutHome(base); err != nil {
 		return false, err
 	}
-	return false, s.Request.Home.CheckPremise(&s.Request, base[0])
+	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
 }
 
 // repeatReply finds the stored reply of a retried edit. The first attempt may not be committed yet, so the record with
 // the reply is written again: committing that step commits all before it.
-func (s *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
+func (rep *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
-		kept, ok := r.Answered(s.Request.ReplyID)
+		kept, ok := r.Answered(rep.Request.ReplyID)
 		if !ok {
 			continue
 		}
-		if bytes.Equal(kept, RefusedBefore) {
+		if bytes.Equal(kept, RefusalReply) {
 			return true, ErrRefusedBefore
 		}
-		next := make([]editedRecord, len(base))
+		next := make([]mutatedRecord, len(base))
 		for i := range base {
 			next[i].record = base[i]
 		}
-		next[found] = editedRecord{record: s.Request.StampVersion(r, r), repeated: true}
-		s.Assignment = Assignment{reap: at.Reap, record: next[0].record}
-		if s.Changes, err = s.listChanges(at.Records, base, next); err == nil {
-			s.ops, s.ends, err = decodeReply(kept)
+		next[found] = mutatedRecord{record: rep.Request.StampVersion(r, r), repeated: true}
+		rep.Assignment = Assignment{reap: at.Reap, record: next[0].record}
+		if rep.Changes, err = rep.listChanges(at.Records, base, next); err == nil {
+			rep.ops, rep.expiry, err = decodeReply(kept)
 		}
 		return true, err
 	}
 	for _, r := range base {
-		if err := s.Request.CheckID(r, s.Clock.Time()); err != nil {
+		if err := rep.Request.CheckID(r, rep.Clock.Time()); err != nil {
 			return false, err
 		}
 	}
@@ -178,7 +178,7 @@ func (s *Replication) repeatReply(at message.Held, base []kv.Record) (again bool
 
 // recordReply gives new versions to the records that the edit has changed, and stores the reply in the first. If the
 // edit changed nothing, the reply is stored only if another attempt may still arrive.
-func (in *Request) recordReply(base []kv.Record, next []editedRecord, done []message.OpDone, e *editor) error {
+func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []message.OpDone, m *mutator) error {
 	changed := firstChange(base, next)
 	switch {
 	case changed < 0 && !in.Home.TryLock():
@@ -193,20 +193,20 @@ func (in *Request) recordReply(base []kv.Record, next []editedRecord, done []mes
 			continue
 		}
 		next[i].repeated = true
-		var answers []kv.Answer
+		var replies []kv.Answer
 		if i == changed {
-			answers = in.repliesToKeep(done, next[0].record.Conclude(e.by.Stamp).End())
+			replies = in.repliesToKeep(done, next[0].record.Conclude(m.author.Stamp).End())
 		}
-		next[i].record = in.StampVersion(next[i].record, base[i], answers...)
+		next[i].record = in.StampVersion(next[i].record, base[i], replies...)
 	}
 	return nil
 }
 
 // differsFrom reports whether the record must be stored in place of was.
-func (e *editedRecord) differsFrom(was *kv.Record) bool { return e.repeated || !was.Covers(e.record) }
+func (m *mutatedRecord) differsFrom(old *kv.Record) bool { return m.repeated || !old.Covers(m.record) }
 
 // firstChange returns the index of the first record that changes, or -1.
-func firstChange(base []kv.Record, next []editedRecord) int {
+func firstChange(base []kv.Record, next []mutatedRecord) int {
 	for i := range next {
 		if next[i].differsFrom(&base[i]) {
 			return i
@@ -216,11 +216,11 @@ func firstChange(base []kv.Record, next []editedRecord) int {
 }
 
 // repliesToKeep returns the replies to store with the changes.
-func (in *Request) repliesToKeep(done []message.OpDone, ends int64) []kv.Answer {
+func (in *Request) repliesToKeep(done []message.OpDone, expiry int64) []kv.Answer {
 	if in.Replies != nil || in.ReplyID.IsZero() {
 		return in.Replies
 	}
-	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpsDone(nil, message.PutDone{Ops: done, Ends: ends})}}
+	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpsDone(nil, message.PutDone{Ops: done, Ends: expiry})}}
 }
 
 func decodeReply(kept []byte) ([]message.OpDone, int64, error) {

@@ -19,10 +19,10 @@ type sendResult struct {
 // inbox collects the results of one broadcast. It wakes the request's goroutine only after a failure, or once there may
 // be enough successes, so most writes sleep only once.
 type inbox struct {
-	wake   chan struct{} // holds a token while there may be something to decide
-	enough int           // the number of successes that may satisfy w
-	timed  *stopwatch
-	notify func() // if not nil, is called whenever the inbox wakes its reader
+	wake      chan struct{} // holds a token while there may be something to decide
+	enough    int           // the number of successes that may satisfy w
+	stopwatch *stopwatch
+	notify    func() // if not nil, is called whenever the inbox wakes its reader
 
 	mu        sync.Mutex
 	results   []sendResult // not yet taken, in order of arrival
@@ -45,8 +45,8 @@ func (b *inbox) expectOne() {
 	b.enough = 1
 }
 
-func (b *inbox) put(r sendResult) {
-	b.timed.noteResult(r)
+func (b *inbox) addResult(r sendResult) {
+	b.stopwatch.noteResult(r)
 	b.mu.Lock()
 	b.results = append(b.results, r)
 	if r.err == nil {
@@ -71,8 +71,8 @@ func (b *inbox) wakeReader() {
 	}
 }
 
-// next removes and returns the oldest result.
-func (b *inbox) next() (r sendResult, ok bool) {
+// nextResult removes and returns the oldest result.
+func (b *inbox) nextResult() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if len(b.results) == 0 {
@@ -98,7 +98,7 @@ type localCommit struct {
 	mu    sync.Mutex
 	ended bool
 	err   error
-	tell  *inbox        // the inbox of the current broadcast
+	inbox *inbox        // the inbox of the current broadcast
 	done  chan struct{} // closed when the commit ends; allocated on demand
 }
 
@@ -109,20 +109,20 @@ func (c *localCommit) end(err error) {
 	if c.done != nil {
 		close(c.done)
 	}
-	tell := c.tell
+	target := c.inbox
 	c.mu.Unlock()
-	tell.put(sendResult{err: err})
+	target.addResult(sendResult{err: err})
 }
 
 // reportTo directs the result to the inbox of a new broadcast. If the commit has ended, it delivers the result
 // immediately.
-func (c *localCommit) reportTo(tell *inbox) {
+func (c *localCommit) reportTo(target *inbox) {
 	c.mu.Lock()
-	c.tell = tell
+	c.inbox = target
 	ended, err := c.ended, c.err
 	c.mu.Unlock()
 	if ended {
-		tell.put(sendResult{err: err})
+		target.addResult(sendResult{err: err})
 	}
 }
 

@@ -32,23 +32,23 @@ type Edited struct {
 }
 
 // ToPut returns the write that carries the edit.
-func (e Edit) ToPut() message.Put {
-	return message.Put{Options: e.Options, Key: e.Key, Ops: e.Ops, WriteID: e.WriteID, First: e.First, Premise: e.Premise}
+func (m Edit) ToPut() message.Put {
+	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, First: m.First, Premise: m.Premise}
 }
 
 // Validate refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
-func (e Edit) Validate() error {
-	if len(e.Ops) == 0 || len(e.Ops) > message.MaxOps {
-		return message.BadRequest("a request has 1 to %d operations, this one has %d: send several requests", message.MaxOps, len(e.Ops))
+func (m Edit) Validate() error {
+	if len(m.Ops) == 0 || len(m.Ops) > message.MaxOps {
+		return message.BadRequest("a request has 1 to %d operations, this one has %d: send several requests", message.MaxOps, len(m.Ops))
 	}
-	if err := e.ValidateOps(); err != nil {
+	if err := m.ValidateOps(); err != nil {
 		return err
 	}
 	size := 0
-	for i := range e.Ops {
-		size += e.Ops[i].Size()
+	for i := range m.Ops {
+		size += m.Ops[i].Size()
 	}
-	if size > message.MaxEditBytes && len(e.Ops) > 1 {
+	if size > message.MaxEditBytes && len(m.Ops) > 1 {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
 			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",
@@ -58,24 +58,24 @@ func (e Edit) Validate() error {
 }
 
 // ValidateOps refuses an edit that is invalid, whatever its size.
-func (e Edit) ValidateOps() error {
-	if e.Sloppy {
+func (m Edit) ValidateOps() error {
+	if m.Sloppy {
 		return message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
 	}
 	type name struct {
 		message.Item
-		ends bool // the expiry is separate from the value
+		expiry bool // the expiry is separate from the value
 	}
-	met := make(map[name]bool, len(e.Ops))
-	for _, op := range e.Ops {
-		if err := checkOp(op, e.Key); err != nil {
+	seen := make(map[name]bool, len(m.Ops))
+	for _, op := range m.Ops {
+		if err := checkOp(op, m.Key); err != nil {
 			return err
 		}
 		at := name{op.Item, op.Verb >= message.VerbExpire}
-		if met[at] {
-			return message.BadRequest("%v is named twice: name each item once", op.Item.Of(e.Key))
+		if seen[at] {
+			return message.BadRequest("%v is named twice: name each item once", op.Item.Of(m.Key))
 		}
-		met[at] = true
+		seen[at] = true
 	}
 	return nil
 }

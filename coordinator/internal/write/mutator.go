@@ -11,24 +11,24 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// editor applies operations to the records of a key, at the replica that assigns the dots. It applies no operation
+// mutator applies operations to the records of a key, at the replica that assigns the dots. It applies no operation
 // twice, whatever earlier attempts have done. It does no I/O.
-type editor struct {
+type mutator struct {
 	*Request
 
-	by kv.Author
+	author kv.Author
 }
 
-// editedRecord is one record after an edit.
-type editedRecord struct {
+// mutatedRecord is one record after an edit.
+type mutatedRecord struct {
 	record   kv.Record
 	repeated bool       // an earlier attempt had already done this
 	earlier  vclock.Dot // the exclusive value of that attempt, which may still have a rival
 }
 
 // newDot returns the dot that the edit has added to a record with the given clock, or the zero dot.
-func (e *editedRecord) newDot(before vclock.Clock) (dot vclock.Dot) {
-	for _, v := range e.record.Live {
+func (m *mutatedRecord) newDot(before vclock.Clock) (dot vclock.Dot) {
+	for _, v := range m.record.Live {
 		if !before.Covers(v.Dot) && !kv.IsNameTail(v) {
 			dot = v.Dot
 		}
@@ -37,49 +37,49 @@ func (e *editedRecord) newDot(before vclock.Clock) (dot vclock.Dot) {
 }
 
 // applyOps applies all operations, or none, to the records that [Request.RecordKeys] names.
-func (e *editor) applyOps(held []kv.Record) ([]editedRecord, []message.OpDone, error) {
-	e.by.Over = held[0].Over(e.by.Stamp)
-	e.by.Siblings, e.by.TTL = e.policy == bucket.Siblings, e.TTL
-	e.by.WriteID, e.by.Forget = e.WriteID, e.forgetBefore(e.by.Stamp.Time())
-	if !e.Fresh && e.Home == nil {
-		e.by.First = e.issuedAt()
+func (m *mutator) applyOps(held []kv.Record) ([]mutatedRecord, []message.OpDone, error) {
+	m.author.Over = held[0].Over(m.author.Stamp)
+	m.author.Siblings, m.author.TTL = m.policy == bucket.Siblings, m.TTL
+	m.author.WriteID, m.author.Forget = m.WriteID, m.forgetBefore(m.author.Stamp.Time())
+	if !m.Fresh && m.Home == nil {
+		m.author.First = m.issuedAt()
 	}
-	next := make([]editedRecord, len(held))
+	next := make([]mutatedRecord, len(held))
 	for i, r := range held {
 		next[i].record = r
 	}
-	done := make([]message.OpDone, len(e.Ops))
+	done := make([]message.OpDone, len(m.Ops))
 	item, receipt := 1, 1
-	for i := range e.Ops {
-		if e.Ops[i].Item.Kind != 0 {
+	for i := range m.Ops {
+		if m.Ops[i].Item.Kind != 0 {
 			receipt++
 		}
 	}
-	for i := range e.Ops {
-		op, at := &e.Ops[i], 0
+	for i := range m.Ops {
+		op, at := &m.Ops[i], 0
 		if op.Item.Kind != 0 {
 			at, item = item, item+1
 		}
 		var err error
-		if op.Verb == message.VerbAdd && !e.WriteID.IsZero() {
-			done[i], err = e.addOnce(op, &next[at], &next[receipt])
+		if op.Verb == message.VerbAdd && !m.WriteID.IsZero() {
+			done[i], err = m.addOnce(op, &next[at], &next[receipt])
 			receipt++
 		} else {
-			done[i], err = e.applyOp(op, &next[at])
+			done[i], err = m.applyOp(op, &next[at])
 		}
 		if err != nil {
 			return nil, nil, err
 		}
 	}
-	next[0].record = e.by.Limit(next[0].record, e.Ops)
-	if e.IsCopy {
-		honorReceipts(e.RecordKeys(), next)
+	next[0].record = m.author.Limit(next[0].record, m.Ops)
+	if m.IsCopy {
+		honorReceipts(m.RecordKeys(), next)
 	}
 	return next, done, nil
 }
 
 // honorReceipts applies the receipts among the records to their counters, as a replica does when it stores a receipt.
-func honorReceipts(keys []kv.Key, records []editedRecord) {
+func honorReceipts(keys []kv.Key, records []mutatedRecord) {
 	for i, key := range keys {
 		counter, _, ok := key.Received()
 		if !ok {
@@ -91,35 +91,35 @@ func honorReceipts(keys []kv.Key, records []editedRecord) {
 	}
 }
 
-func (e *editor) applyOp(op *message.Op, at *editedRecord) (done message.OpDone, err error) {
-	was := at.record
-	lives := e.by.Lives(op.Item, was)
-	if repeated, err := e.isRepeat(op, was, lives); repeated || err != nil {
+func (m *mutator) applyOp(op *message.Op, at *mutatedRecord) (done message.OpDone, err error) {
+	old := at.record
+	live := m.author.Lives(op.Item, old)
+	if repeated, err := m.isRepeat(op, old, live); repeated || err != nil {
 		at.repeated = true
-		if err == nil && op.Exclusive && e.Home == nil {
-			err = e.claimEarlierValue(op, lives, at)
+		if err == nil && op.Exclusive && m.Home == nil {
+			err = m.claimEarlierValue(op, live, at)
 		}
-		return message.OpDone{Was: lives.Shows(0)}, err
+		return message.OpDone{Was: live.Shows(0)}, err
 	}
 	switch op.Verb {
 	case message.VerbResend:
 	case message.VerbAbandon:
-		at.record = e.by.Abandon(lives, e.lost.id, e.lost.claims[op.Item])
+		at.record = m.author.Abandon(live, m.lost.id, m.lost.claims[op.Item])
 	case message.VerbWithdraw:
-		at.record, err = e.lost.withdraw(op.Item, lives)
+		at.record, err = m.lost.withdrawValue(op.Item, live)
 	default:
-		at.record, done, err = e.by.Apply(e.Key, op, was)
+		at.record, done, err = m.author.Apply(m.Key, op, old)
 	}
 	if err == nil && op.Verb == message.VerbSet {
-		err = checkObject(op.Item.Of(e.Key), was, at.record, cmp.Or(e.siblings, message.SiblingsMax))
+		err = checkKeyLimits(op.Item.Of(m.Key), old, at.record, cmp.Or(m.maxSiblings, message.SiblingsMax))
 	}
 	return done, err
 }
 
 // claimEarlierValue lets this attempt compete with the exclusive value that an earlier attempt has written. A stored
 // value is not yet a lock: the earlier attempt may have met a rival, and may still withdraw the value.
-func (e *editor) claimEarlierValue(op *message.Op, lives kv.Record, at *editedRecord) error {
-	i := slices.IndexFunc(lives.Live, func(v kv.Version) bool { return v.Value.WriteID == e.WriteID })
+func (m *mutator) claimEarlierValue(op *message.Op, live kv.Record, at *mutatedRecord) error {
+	i := slices.IndexFunc(live.Live, func(v kv.Version) bool { return v.Value.WriteID == m.WriteID })
 	switch {
 	case i < 0 && op.Verb == message.VerbResend && op.Item.Kind != kv.ItemReceipt: // the program wrote no value here, or it was replaced
 		return nil
@@ -129,107 +129,107 @@ func (e *editor) claimEarlierValue(op *message.Op, lives kv.Record, at *editedRe
 			Message: "an earlier attempt wrote the exclusive value, and the value is gone: try again under a new write id",
 		}
 	}
-	at.earlier = lives.Live[i].Dot
-	at.record, _ = e.by.Claim(lives, e.WriteID)
-	return message.WithOutcome(checkObject(op.Item.Of(e.Key), lives, at.record, message.SiblingsMax), kv.Unknown)
+	at.earlier = live.Live[i].Dot
+	at.record, _ = m.author.Claim(live, m.WriteID)
+	return message.WithOutcome(checkKeyLimits(op.Item.Of(m.Key), live, at.record, message.SiblingsMax), kv.Unknown)
 }
 
 // isRepeat reports whether an earlier attempt has applied the operation to r. lives is the unexpired part of r.
-func (e *editor) isRepeat(op *message.Op, r, lives kv.Record) (bool, error) {
+func (m *mutator) isRepeat(op *message.Op, r, live kv.Record) (bool, error) {
 	switch op.Verb {
 	case message.VerbResend:
 		return !r.Absent(), nil
 	case message.VerbExpire: // an earlier attempt may have set the expiry
-		return slices.ContainsFunc(lives.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && e.by.Late(v) }), nil
+		return slices.ContainsFunc(live.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && m.author.Late(v) }), nil
 	case message.VerbSet, message.VerbRemove:
-		if !e.WriteID.IsZero() && len(r.Attempts(e.WriteID)) > 0 {
+		if !m.WriteID.IsZero() && len(r.Attempts(m.WriteID)) > 0 {
 			return true, nil
 		}
-		return false, e.CheckID(r, e.by.Stamp.Time())
+		return false, m.CheckID(r, m.author.Stamp.Time())
 	default:
 		return false, nil
 	}
 }
 
 // addOnce applies an increment that has a write id, unless its receipt shows that an earlier attempt did.
-func (e *editor) addOnce(op *message.Op, at, receipt *editedRecord) (done message.OpDone, err error) {
+func (m *mutator) addOnce(op *message.Op, at, receipt *mutatedRecord) (done message.OpDone, err error) {
 	if len(receipt.record.Increments()) > 0 {
-		r := e.by.Lives(op.Item, at.record.Honour(receipt.record))
+		r := m.author.Lives(op.Item, at.record.Honour(receipt.record))
 		at.record, at.repeated, receipt.repeated = r, true, true
 		done.Was = r.Shows(0)
 		done.Number, _, err = r.Number(0)
 		return done, err
 	}
-	if err := e.CheckID(at.record, e.by.Stamp.Time()); err != nil {
+	if err := m.CheckID(at.record, m.author.Stamp.Time()); err != nil {
 		return done, err
 	}
-	next, done, err := e.by.Apply(e.Key, op, at.record)
+	next, done, err := m.author.Apply(m.Key, op, at.record)
 	if err == nil {
 		at.record = next
-		receipt.record = receipt.record.Receive(kv.Increment{Dot: next.Last(), Amount: op.Amount}, e.by)
+		receipt.record = receipt.record.Receive(kv.Increment{Dot: next.Last(), Amount: op.Amount}, m.author)
 	}
 	return done, err
 }
 
-// editAll applies the operations of a write that changes one key, or several keys of a group.
-func (e *editor) editAll(held []kv.Record) (next []editedRecord, done []message.OpDone, err error) {
-	if e.GroupChanges == nil {
-		return e.applyOps(held)
+// applyAll applies the operations of a write that changes one key, or several keys of a group.
+func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []message.OpDone, err error) {
+	if m.GroupChanges == nil {
+		return m.applyOps(held)
 	}
-	next = make([]editedRecord, len(held))
+	next = make([]mutatedRecord, len(held))
 	for i := range held {
 		next[i].record = held[i]
 	}
 	at := 1
-	for _, p := range e.GroupChanges {
-		places := []int{0}
-		if p.Key != e.Key {
-			places[0] = at
+	for _, change := range m.GroupChanges {
+		indexes := []int{0}
+		if change.Key != m.Key {
+			indexes[0] = at
 			at++
 		}
-		for i := range p.Ops {
-			if p.Ops[i].Item.Kind != 0 {
-				places = append(places, at)
+		for i := range change.Ops {
+			if change.Ops[i].Item.Kind != 0 {
+				indexes = append(indexes, at)
 				at++
 			}
 		}
-		if err := e.editPart(p, held, next, places); err != nil {
+		if err := m.applyChange(change, held, next, indexes); err != nil {
 			return nil, nil, err
 		}
 	}
 	return next, nil, nil
 }
 
-// editPart applies the change of one key. places are the indexes of its records in held and next.
-func (e *editor) editPart(p Change, held []kv.Record, next []editedRecord, places []int) error {
-	of := *e.Request
-	of.Key, of.Ops, of.GroupChanges = p.Key, p.Ops, nil
-	one := editor{Request: &of, by: e.by}
-	were := make([]kv.Record, len(places))
-	for i, at := range places {
-		were[i] = held[at]
+// applyChange applies the change of one key. places are the indexes of its records in held and next.
+func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRecord, indexes []int) error {
+	req := *m.Request
+	req.Key, req.Ops, req.GroupChanges = change.Key, change.Ops, nil
+	one := mutator{Request: &req, author: m.author}
+	before := make([]kv.Record, len(indexes))
+	for i, at := range indexes {
+		before[i] = held[at]
 	}
-	if were[0].Conclude(e.by.Stamp).End() != p.Ends {
+	if before[0].Conclude(m.author.Stamp).End() != change.Ends {
 		return message.ErrChanged
 	}
-	are, _, err := one.applyOps(were)
-	for i := range are {
-		next[places[i]] = are[i]
+	after, _, err := one.applyOps(before)
+	for i := range after {
+		next[indexes[i]] = after[i]
 	}
 	return err
 }
 
 // isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the program has read.
-func (e *editor) isReadSetIntact(held []kv.Record) bool {
-	own := held[0].Conclude(e.by.Stamp)
-	if own.End() != e.Seen.Ends || e.Home != nil { // the home has locked the key
-		return own.End() == e.Seen.Ends
+func (m *mutator) isReadSetIntact(held []kv.Record) bool {
+	own := held[0].Conclude(m.author.Stamp)
+	if own.End() != m.Seen.Ends || m.Home != nil { // the home has locked the key
+		return own.End() == m.Seen.Ends
 	}
-	over, item := held[0].Over(e.by.Stamp), 1
+	cutoff, item := held[0].Over(m.author.Stamp), 1
 	same := func(of message.Item, from *int, stamp kv.HLC) bool {
 		r := own
 		if of.Kind != 0 {
-			r = held[*from].Before(over)
+			r = held[*from].Before(cutoff)
 			*from++
 		}
 		if !r.Shows(0) {
@@ -237,62 +237,64 @@ func (e *editor) isReadSetIntact(held []kv.Record) bool {
 		}
 		return r.LatestStamp() == stamp
 	}
-	for i := range e.Ops {
-		if !same(e.Ops[i].Item, &item, e.Seen.Stamps[i]) {
+	for i := range m.Ops {
+		if !same(m.Ops[i].Item, &item, m.Seen.Stamps[i]) {
 			return false
 		}
 	}
-	read := len(held) - len(e.Seen.ItemsRead())
-	return !slices.ContainsFunc(e.Seen.Read, func(r message.Reading) bool { return !same(r.Item, &read, r.Stamp) })
+	read := len(held) - len(m.Seen.ItemsRead())
+	return !slices.ContainsFunc(m.Seen.Read, func(r message.Reading) bool { return !same(r.Item, &read, r.Stamp) })
 }
 
-// makeEdit applies the write's operations to the local records, and sets the assignment.
-func (s *Replication) makeEdit(at message.Held) error {
+// makeMutation applies the write's operations to the local records, and sets the assignment.
+func (rep *Replication) makeMutation(at message.Held) error {
 	if !at.Standing {
 		return catchingUpError()
 	}
-	base, err := mergeKnown(s.Request.Known, at.Records, at.Reap)
+	base, err := mergePreRead(rep.Request.PreRead, at.Records, at.Reap)
 	if err != nil {
 		return err
 	}
-	if s.Request.isStep() {
-		if over, err := s.beforeEdit(at, base); over || err != nil {
+	if rep.Request.isStep() {
+		if repeated, err := rep.checkAtHome(at, base); repeated || err != nil {
 			return err
 		}
 	}
-	by := kv.Author{N: uint8(s.Request.Width), Session: at.Session, Mint: s.NewActor, Stamp: s.StampAfter(base), Home: s.Request.Home != nil}
-	e := &editor{Request: &s.Request, by: by}
-	if s.Request.Seen != nil && !e.isReadSetIntact(base) {
+	author := kv.Author{
+		N: uint8(rep.Request.MaxN), Session: at.Session, Mint: rep.NewActor, Stamp: rep.StampAfter(base), Home: rep.Request.Home != nil,
+	}
+	m := &mutator{Request: &rep.Request, author: author}
+	if rep.Request.Seen != nil && !m.isReadSetIntact(base) {
 		return message.ErrChanged
 	}
-	next, done, err := e.editAll(base)
+	next, done, err := m.applyAll(base)
 	if err != nil {
 		return err
 	}
-	ends := next[0].record.Conclude(e.by.Stamp).End()
-	if s.Request.isStep() {
-		if err := s.Request.recordReply(base, next, done, e); err != nil {
+	expiry := next[0].record.Conclude(m.author.Stamp).End()
+	if rep.Request.isStep() {
+		if err := rep.Request.recordReply(base, next, done, m); err != nil {
 			return err
 		}
 	}
-	made, err := s.listChanges(at.Records, base, next)
+	made, err := rep.listChanges(at.Records, base, next)
 	if err != nil {
 		return err
 	}
-	s.Assignment = Assignment{Changes: made, reap: at.Reap, ops: done, ends: ends}
+	rep.Assignment = Assignment{Changes: made, reap: at.Reap, ops: done, expiry: expiry}
 	if len(made) == 0 {
 		return nil
 	}
-	s.record, s.exclusive = made[0].Record, s.Request.exclusiveDots(made)
-	if s.Request.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
-		s.token, s.dot = s.Request.exclusiveToken(made[0], at.Reap), made[0].Dot
+	rep.record, rep.exclusive = made[0].Record, rep.Request.exclusiveDots(made)
+	if rep.Request.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
+		rep.token, rep.dot = rep.Request.exclusiveToken(made[0], at.Reap), made[0].Dot
 	}
 	return nil
 }
 
 // listChanges returns the records that the edit has changed. It includes those that an earlier attempt changed, because
 // they may not have reached enough replicas.
-func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) ([]message.Made, error) {
+func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord) ([]message.Made, error) {
 	var all []message.Made
 	if len(next) > message.MaxOps { // a slice that grows by appending allocates five times its size
 		all = make([]message.Made, 0, len(next))
@@ -302,21 +304,21 @@ func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) (
 		if !n.repeated && base[i].Covers(n.record) {
 			continue
 		}
-		m := message.Made{Slot: s.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
-		m.Claim = n.newDot(base[i].Clock)
-		m.Dot = cmp.Or(n.earlier, m.Claim)
+		change := message.Made{Slot: rep.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
+		change.Claim = n.newDot(base[i].Clock)
+		change.Dot = cmp.Or(n.earlier, change.Claim)
 		for _, v := range n.record.Live {
 			if !v.Value.External || held[i].Holds(v.Dot) {
 				continue
 			}
-			data, ok := s.valueOf(v, base[i].Holds(v.Dot))
+			data, ok := rep.findValue(v, base[i].Holds(v.Dot))
 			if !ok {
 				missing = append(missing, v.Dot)
 				continue
 			}
-			m.Blobs = append(m.Blobs, kv.Blob{Dot: v.Dot, Data: data})
+			change.Blobs = append(change.Blobs, kv.Blob{Dot: v.Dot, Data: data})
 		}
-		all = append(all, m)
+		all = append(all, change)
 	}
 	if len(missing) > 0 {
 		return nil, &message.MissingBlobsError{Dots: missing}
@@ -324,35 +326,35 @@ func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) (
 	return all, nil
 }
 
-// valueOf returns the bytes of an external value. If told is set, the value came from another replica's record and was
+// findValue returns the bytes of an external value. If told is set, the value came from another replica's record and was
 // fetched. Otherwise it is the write's own.
-func (s *Replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
-	if told {
-		i := slices.IndexFunc(s.given, func(b kv.Blob) bool { return b.Dot == v.Dot })
+func (rep *Replication) findValue(v kv.Version, fromPeer bool) ([]byte, bool) {
+	if fromPeer {
+		i := slices.IndexFunc(rep.blobs, func(b kv.Blob) bool { return b.Dot == v.Dot })
 		if i < 0 {
 			return nil, false
 		}
-		return s.given[i].Data, true
+		return rep.blobs[i].Data, true
 	}
-	return s.Request.findExternal(v)
+	return rep.Request.findExternal(v)
 }
 
-// mergeKnown merges the replies in f, which may be nil, into the local records. It fails if a reply was read before the
+// mergePreRead merges the replies in f, which may be nil, into the local records. It fails if a reply was read before the
 // garbage collection round with the number reap.
-func mergeKnown(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
+func mergePreRead(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil
 	}
 	base := slices.Clone(held)
 	for i := range base {
-		told := f.RecordAt(i)
-		if base[i].Covers(told.Merged) {
+		remote := f.RecordAt(i)
+		if base[i].Covers(remote.Merged) {
 			continue
 		}
-		if told.ReapNumber() < reap {
+		if remote.ReapNumber() < reap {
 			return nil, &message.StaleReapError{Number: reap}
 		}
-		base[i] = base[i].Merge(told.Merged)
+		base[i] = base[i].Merge(remote.Merged)
 	}
 	return base, nil
 }

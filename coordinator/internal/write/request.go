@@ -18,12 +18,12 @@ type Writer struct{ *read.Reader }
 // Request is a write at the node that is to give it its dot.
 type Request struct {
 	message.Put
-	Width      int       // the largest n of the bucket, which the record remembers
-	standInFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
-	// Known is the result of reading other replicas first, or nil.
-	Known *read.Result
-	// HeardAll says that Known covers all n replicas.
-	HeardAll bool
+	MaxN        int       // the largest n of the bucket, which the record remembers
+	fallbackFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
+	// PreRead is the result of reading other replicas first, or nil.
+	PreRead *read.Result
+	// ReadAll says that Known covers all n replicas.
+	ReadAll bool
 	// Fresh says that no earlier attempt can have run.
 	Fresh bool
 	// Searched says that other replicas were read for the writes that the token covers.
@@ -40,7 +40,7 @@ type Request struct {
 	Replies         []kv.Answer   // replies to store instead: those of programs, or a refusal
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write is not a step: it copies records under their versions
-	queued          bool          // the write must go through the group's log, although it changes only the log record
+	viaLog          bool          // the write must go through the group's log, although it changes only the log record
 	ReceiptsChecked bool          // the home has found no receipt of an attempt without a home
 	LogRound        Round         // the write is this round of a group's log
 	GroupChanges    []Change      // changes of several keys of the group that Key represents
@@ -48,16 +48,16 @@ type Request struct {
 	BatchSince      []kv.WriteID  // Since for each program of a batch
 
 	// policy, siblings and widths are properties of the bucket.
-	policy   bucket.Policy
-	siblings int // the limit on siblings; 0 if the bucket sets none
-	widths   bucket.Widths
+	policy      bucket.Policy
+	maxSiblings int // the limit on siblings; 0 if the bucket sets none
+	factors     bucket.Widths
 }
 
 // NewRequest returns the request with which this node coordinates a write.
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	return Request{
-		Put: r.Put, Width: max(pl.N, pl.MaxN), standInFor: r.StandInFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
-		policy: b.Policy(), siblings: b.MaxSiblings, widths: b.Widths,
+		Put: r.Put, MaxN: max(pl.N, pl.MaxN), fallbackFor: r.StandInFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
+		policy: b.Policy(), maxSiblings: b.MaxSiblings, factors: b.Widths,
 	}
 }
 
@@ -171,22 +171,22 @@ func (in *Request) readOptions() message.Options {
 
 // kindsForReply returns the kinds of data that the key held before the write, if a precondition has determined them.
 func (in *Request) kindsForReply() []kv.ItemKind {
-	if in.Known == nil {
+	if in.PreRead == nil {
 		return in.KindsBefore
 	}
-	return in.Known.Kinds
+	return in.PreRead.Kinds
 }
 
 // Admit validates a write, and fills in the defaults of its bucket and of the cluster.
-func (c *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
-	b, err := c.BucketOf(p.Key)
+func (wr *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
+	b, err := wr.BucketOf(p.Key)
 	if err != nil {
 		return p, b, err
 	}
 	if p.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
-	if p.Options, err = c.ResolveOptions(p.Key, p.Options); err != nil {
+	if p.Options, err = wr.ResolveOptions(p.Key, p.Options); err != nil {
 		return p, b, err
 	}
 	if err := cmp.Or(p.Validate(), p.CheckExclusive()); err != nil {

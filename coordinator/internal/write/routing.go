@@ -15,29 +15,29 @@ import (
 )
 
 // Route has a replica of the key coordinate a write in a bucket without homes. p must be validated, and ctx must have a deadline.
-func (c *Writer) Route(ctx context.Context, p message.Put, widths bucket.Widths) (done message.PutDone, err error) {
-	r := &router{Writer: c, put: p, minted: p.First}
+func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Widths) (done message.PutDone, err error) {
+	r := &router{Writer: wr, put: p, newID: p.First}
 	need := p.W.Number() // 0 for a word such as quorum, until there is a plan
-	err = c.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
+	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
 		}
-		pl = pl.WithWidths(widths)
+		pl = pl.WithWidths(factors)
 		need = pl.RepliesNeeded(p.W)
 		done, err = r.run(ctx, pl)
 		return err
 	})
-	return done, message.FinishError(message.MarkInDoubt(err, r.doubt || r.openAttempts() > 0), r.put, need)
+	return done, message.FinishError(message.MarkInDoubt(err, r.inDoubt || r.openAttempts() > 0), r.put, need)
 }
 
 // candidate is a node that could coordinate a write: a replica, or a fallback node for one.
-type candidate struct{ node, standInFor kv.NodeID }
+type candidate struct{ node, fallbackFor kv.NodeID }
 
 // listCandidates returns the nodes that may coordinate a write, best first: this node if it is a replica, then the
 // other replicas, and then fallback nodes if the request is sloppy.
-func (c *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
+func (wr *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
-	c.Latencies.Sort(owners, c.Locality(pl.View).Class)
+	wr.Latencies.Sort(owners, wr.Locality(pl.View).Class)
 	list := make([]candidate, 0, len(owners)+1)
 	for _, id := range owners {
 		list = append(list, candidate{node: id})
@@ -46,10 +46,10 @@ func (c *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 		return list
 	}
 	counting, all := pl.NewTally(p.W), pl.Owners(pl.N)
-	for _, id := range selfFirst(pl.Fallbacks(), c.Self) {
+	for _, id := range selfFirst(pl.Fallbacks(), wr.Self) {
 		i := slices.IndexFunc(all, func(owner kv.NodeID) bool { return counting.Counts(owner) && pl.CanReplace(p.W, id, owner) })
 		if i >= 0 {
-			list = append(list, candidate{node: id, standInFor: all[i]})
+			list = append(list, candidate{node: id, fallbackFor: all[i]})
 		}
 	}
 	return list
@@ -69,20 +69,20 @@ type attempt = fanout.Outcome[candidate, message.PutDone]
 // dots count as one write. If this node is a replica, it tries itself first, with no concurrent attempt.
 type router struct {
 	*Writer
-	put      message.Put // its write id is the same in all attempts
-	minted   bool
-	list     []candidate
-	calls    *fanout.Calls[candidate, message.PutDone]
-	tried    int
-	refused  []kv.Failure
-	first    *kv.Error // the first refusal that was a kv.Error
-	sameCode bool      // every candidate so far was unreachable, or refused with the code of first
-	doubt    bool      // an attempt may have been applied, or may be yet
+	put        message.Put // its write id is the same in all attempts
+	newID      bool
+	candidates []candidate
+	calls      *fanout.Calls[candidate, message.PutDone]
+	tried      int
+	refused    []kv.Failure
+	first      *kv.Error // the first refusal that was a kv.Error
+	sameCode   bool      // every candidate so far was unreachable, or refused with the code of first
+	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
 
 func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
-	r.doubt = r.doubt || r.openAttempts() > 0 // attempts under an older view may still run
-	r.list, r.calls = nil, nil
+	r.inDoubt = r.inDoubt || r.openAttempts() > 0 // attempts under an older view may still run
+	r.candidates, r.calls = nil, nil
 	for pause := firstPause; ; pause *= 2 {
 		done, err := r.tryAll(ctx, pl)
 		if err == nil || !r.shouldRetry(ctx, err, pause) {
@@ -102,7 +102,7 @@ const firstPause = 50 * time.Millisecond
 // none of them may have applied the write, and there is time for another pass.
 func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	if !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || r.openAttempts() > 0 || r.doubt {
+	if !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || r.openAttempts() > 0 || r.inDoubt {
 		return false
 	}
 	deadline, ok := ctx.Deadline()
@@ -122,9 +122,9 @@ func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, e
 		}
 		r.tried = 1
 	}
-	if r.list == nil {
-		r.list = r.listCandidates(pl, r.put)
-		r.calls = fanout.NewCalls[candidate, message.PutDone](r.Pool, len(r.list))
+	if r.candidates == nil {
+		r.candidates = r.listCandidates(pl, r.put)
+		r.calls = fanout.NewCalls[candidate, message.PutDone](r.Pool, len(r.candidates))
 	}
 	return r.tryOthers(ctx, pl)
 }
@@ -147,12 +147,12 @@ func (r *router) openAttempts() int {
 }
 
 // isFirst reports whether no earlier attempt can have run under the write id.
-func (r *router) isFirst() bool { return r.minted && r.openAttempts() == 0 && !r.doubt }
+func (r *router) isFirst() bool { return r.newID && r.openAttempts() == 0 && !r.inDoubt }
 
 // tryOthers tries the candidates that were not tried yet.
 func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
-	patience := fanout.RescueDelay(ctx)
-	timer := r.AcquireTimer(patience)
+	delay := fanout.RescueDelay(ctx)
+	timer := r.AcquireTimer(delay)
 	defer r.ReleaseTimer(timer)
 	// There is no case for ctx: each attempt ends with it, and reports its own outcome.
 	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
@@ -170,7 +170,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone
 			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() {
 				r.rescueLate(ctx, pl)
 			}
-			timer.Reset(patience)
+			timer.Reset(delay)
 		}
 	}
 	return message.PutDone{}, r.exhaustedError(ctx, pl)
@@ -185,14 +185,14 @@ func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 
 // tryNext starts the attempt of the next candidate, if one is left.
 func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
-	if r.tried == len(r.list) || ctx.Err() != nil {
+	if r.tried == len(r.candidates) || ctx.Err() != nil {
 		return
 	}
-	to := r.list[r.tried]
+	to := r.candidates[r.tried]
 	if to.node != r.Self && r.put.WriteID.IsZero() {
-		r.put.WriteID, r.minted = kv.NewWriteID(r.Now(), r.Random), true
+		r.put.WriteID, r.newID = kv.NewWriteID(r.Now(), r.Random), true
 	}
-	req := message.ForwardRequest{Put: r.put, StandInFor: to.standInFor, Fresh: r.isFirst(), Widths: pl.Widths}
+	req := message.ForwardRequest{Put: r.put, StandInFor: to.fallbackFor, Fresh: r.isFirst(), Widths: pl.Widths}
 	if len(r.put.Ops) > 0 {
 		req.Clock = r.Clock.Now()
 	}
@@ -205,13 +205,13 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 }
 
 // Forward sends a write to another node, which coordinates it.
-func (c *Writer) Forward(
+func (wr *Writer) Forward(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
 ) {
-	c.Counters.Forwards.Add(1)
+	wr.Counters.Forwards.Add(1)
 	fanout.CallAsync(pl, func(f message.Fence, done func(message.PutDone, error)) {
 		req.Fence = f
-		c.Replicas.Forward(ctx, to, *req, done)
+		wr.Replicas.Forward(ctx, to, *req, done)
 	}, done)
 }
 
@@ -225,9 +225,9 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	case message.Final:
 		return a.Err
 	case message.Doubtful:
-		r.doubt, r.sameCode = true, false
+		r.inDoubt, r.sameCode = true, false
 	case message.Harmless:
-		if e, ours := errors.AsType[*kv.Error](a.Err); ours {
+		if e, isKV := errors.AsType[*kv.Error](a.Err); isKV {
 			r.sameCode = r.sameCode && (r.first == nil || r.first.Code == e.Code)
 			r.first = cmp.Or(r.first, e)
 		}
