@@ -26,10 +26,10 @@ type Calls[From, T any] struct {
 	*Pool
 
 	Results chan Outcome[From, T]
-	Open    int // outstanding results; whoever receives one decrements it
+	Open    int // number of results not yet received; the receiver decrements it
 }
 
-// NewCalls returns an empty set with room for the results of most calls.
+// NewCalls returns an empty set whose channel can buffer the results of capacity calls.
 func NewCalls[From, T any](p *Pool, capacity int) *Calls[From, T] {
 	return &Calls[From, T]{Pool: p, Results: make(chan Outcome[From, T], capacity)}
 }
@@ -57,7 +57,7 @@ func Await[T any](call func(done func(T, error))) (T, error) {
 	return a.Value, a.Err
 }
 
-// SpawnOrRun runs do in a goroutine that all tracks. After Close, it runs do in the calling goroutine.
+// SpawnOrRun runs do in a goroutine that wg tracks. After Close, it runs do in the calling goroutine.
 func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 	wg.Add(1)
 	counted := func() {
@@ -69,9 +69,9 @@ func (p *Pool) SpawnOrRun(wg *sync.WaitGroup, do func()) {
 	}
 }
 
-// AwaitTally counts the results of calls until t is reached, all calls have ended, or ctx ends. If t is lost, it waits
-// briefly for the remaining calls, so that an error can name every node that failed. It returns an error only if a node
-// knows newer layouts.
+// AwaitTally counts the results of the calls until the tally t has its quorum, all calls have ended, or ctx
+// ends. If the quorum becomes impossible, it waits briefly for the remaining calls, so that an error can name
+// every node that failed. It returns an error only if a node knows newer layouts.
 func AwaitTally(ctx context.Context, pl quorum.Plan, c *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && c.Open > 0; state = t.Progress() {
@@ -117,7 +117,8 @@ func CallAsync[R any](pl quorum.Plan, call func(message.Fence, func(R, error)), 
 	})
 }
 
-// StoreRecord stores a record on one replica. value returns the external values that the replica turns out to lack.
+// StoreRecord stores a record on one replica. If the replica lacks large values that the record refers to,
+// StoreRecord gets them from the function value and sends them too.
 func (p *Pool) StoreRecord(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, value func(vclock.Dot) ([]byte, error),
 ) error {
@@ -125,8 +126,9 @@ func (p *Pool) StoreRecord(
 	return p.RetryStore(ctx, pl, to, req, p.StoreOnce(ctx, to, req), value)
 }
 
-// RetryStore continues a store call that has ended with err. It sends the record again with what the replica lacked:
-// first the view, and then external values.
+// RetryStore continues a store call that has ended with err. If the replica lacked the cluster view, or
+// external values (large values stored outside the record), RetryStore sends the record again with the
+// missing data.
 func (p *Pool) RetryStore(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error, value func(vclock.Dot) ([]byte, error),
 ) error {
@@ -166,8 +168,8 @@ func (p *Pool) StoreOnce(ctx context.Context, to kv.NodeID, req message.StoreReq
 	}
 }
 
-// ReplyTimeout returns the timeout for serving a peer's request. It is slightly shorter than that of ctx, so that the
-// reply, which says who has the write, arrives before the peer gives up.
+// ReplyTimeout returns the timeout for serving a peer's request. It is slightly shorter than that of ctx, so
+// that the reply, which says which replicas have the write, arrives before the peer gives up.
 func ReplyTimeout(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {

@@ -14,8 +14,8 @@ var errConnLost = errors.New("connection lost")
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// send tells a node that is behind what it lacks, once; one that knows more is
-// for the request to learn from.
+// Call sends the whole view, once, to a node that lacks part of it. If a node knows a newer view, Call
+// returns that node's error, so that the request can learn the view.
 func TestCallResendsView(t *testing.T) {
 	old := coordtest.Layout(t, 1, nil, coordtest.Member(0))
 	behind, mine := coordtest.View(t, old), coordtest.View(t, old, coordtest.Layout(t, 2, old, coordtest.Member(0), coordtest.Member(1)))

@@ -14,27 +14,28 @@ import (
 
 // The parameters of hedging and of the latency estimates.
 const (
-	// HedgeFloor and HedgeCap bound the delay before a read is hedged. The cap is fixed because a slow node drags its
-	// own percentile up.
+	// HedgeFloor and HedgeCap bound how long a read waits before it hedges, that is, calls one more replica.
+	// The cap is fixed because a slow node raises its own latency percentile.
 	HedgeFloor = time.Millisecond
 	HedgeCap   = 25 * time.Millisecond
 	// initialEstimate is the latency estimate for a node that has never replied.
 	initialEstimate = 2 * time.Millisecond
-	// minEstimate and maxEstimate bound an estimate. A node that is even slower is avoided just the same, and the
-	// bound lets it recover sooner.
+	// minEstimate and maxEstimate bound a latency estimate. A node that is slower than the maximum is avoided
+	// all the same, and the bound lets its estimate recover sooner.
 	minEstimate = 10 * time.Microsecond
 	maxEstimate = 4 * HedgeCap
-	// skipDecay is the fraction by which a node's estimate shrinks whenever a read prefers faster nodes, so that reads
-	// eventually try it again.
+	// skipDecay is the fraction by which a node's latency estimate shrinks whenever a read prefers faster
+	// nodes, so that reads eventually try the node again.
 	skipDecay = 1.0 / 1024
-	// avoidThreshold is the number of late calls at which reads avoid a node if they can. The number decays by
-	// 1/lateMemory with every call that is in time. So a node is avoided after about that many late calls in a row, or
-	// if one call in ten is late for long. A healthy node stays near lateMemory / 50.
+	// avoidThreshold is the number of late calls at which reads start to avoid a node. The number decays by
+	// 1/lateMemory with every call that is on time. So a node is avoided after about that many late calls in
+	// a row, or if one call in ten is late over a long period. A healthy node stays near lateMemory / 50.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// ProbeEvery is how many reads skip an avoided node between two probes. The node is trusted again after Probation
-	// probes in a row that took at most grace times the estimate of the nodes used instead. It then starts with parole
-	// late calls. A node that loses one call in ten passes about once in 1500 probes.
+	// ProbeEvery is how many reads skip an avoided node between two probes of its latency. Reads use the node
+	// again after ProbationProbes probes in a row have each taken at most probeTolerance times the estimate
+	// of the nodes used instead. Its count of late calls then starts at lateAfterProbation. A node that loses
+	// one call in ten passes about once in 1500 probes.
 	ProbeEvery         = 32
 	Probation          = 48
 	lateAfterProbation = 2.5
@@ -49,26 +50,26 @@ type Latencies struct {
 	byNode map[kv.NodeID]*estimate
 }
 
-// estimate follows the 98th percentile of a stream: each sample above moves it
-// up by 49 times what a sample below moves it down, in steps proportional to
-// itself (the stochastic approximation of Robbins and Monro, 1951; as "frugal
-// streaming" in Ma, Muthukrishnan and Sandler, 2013).
+// estimate tracks the 98th percentile of one node's latency. A sample above the estimate moves it up 49 times
+// as far as a sample below moves it down, in steps proportional to the estimate. This is the stochastic
+// approximation of Robbins and Monro (1951), called "frugal streaming" by Ma, Muthukrishnan and Sandler
+// (2013).
 type estimate struct {
 	p98        float64
 	hasReplied bool
-	late       float64 // the decaying number of late calls
+	late       float64 // number of late calls, which decays with calls that are on time
 
 	avoided      bool
-	skips        int           // reads since it was last probed
-	probeLimit   time.Duration // the time within which a probe must return
-	goodProbes   int           // consecutive probes that did
-	slowestProbe time.Duration // the slowest of those
+	skips        int           // number of reads that have skipped the node since its last probe
+	probeLimit   time.Duration // time within which a probe must return to count as good
+	goodProbes   int           // number of consecutive probes that returned within probeLimit
+	slowestProbe time.Duration // latency of the slowest of the consecutive good probes
 }
 
 const estimateStep = 1.0 / 16
 
-// addSample records a call that got its reply after d, or had none by then. The first reply sets the order of
-// magnitude.
+// addSample records a call that got its reply after d, or had none by then. A node's first reply raises the
+// estimate to the right order of magnitude immediately.
 func (e *estimate) addSample(d time.Duration, replied bool) {
 	if replied && !e.hasReplied {
 		e.hasReplied, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(maxEstimate))
@@ -91,7 +92,7 @@ func (e *estimate) addSample(d time.Duration, replied bool) {
 	}
 }
 
-// addProbe records a call to an avoided node.
+// addProbe records a call to an avoided node, and stops avoiding the node after enough fast replies in a row.
 func (e *estimate) addProbe(d time.Duration, replied bool) {
 	if !replied || d > e.probeLimit {
 		e.goodProbes, e.slowestProbe = 0, 0
@@ -105,8 +106,9 @@ func (e *estimate) addProbe(d time.Duration, replied bool) {
 	}
 }
 
-// noteSkipped records that a read has preferred other nodes, the slowest of which has the given estimate. It reports
-// whether the node should be probed. A node that is skipped only because of its zone keeps its estimate.
+// noteSkipped records that a read has preferred other nodes, the slowest of which has the given estimate. It
+// reports whether the skipped node is due for a probe. A node that is skipped only because of its zone keeps
+// its estimate.
 func (e *estimate) noteSkipped(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
@@ -146,7 +148,7 @@ func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	return all
 }
 
-// HedgeDelay returns how long a read waits for the node id before it also asks another.
+// HedgeDelay returns how long a read waits for the node id before it also calls another replica.
 func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -186,8 +188,8 @@ func (e *estimate) computeRank(class int) (group int, cost float64) {
 	return group, cost
 }
 
-// PassOver records that a read uses the nodes asked and skips the others. It returns a skipped node that should be
-// probed, or zero.
+// NoteSkipped records that a read calls the nodes in asked and skips the nodes in others. It returns a
+// skipped node that is due for a latency probe, or zero.
 func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -214,8 +216,9 @@ func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 	return e
 }
 
-// Budget is a token bucket that calls fill instead of time. Each call earns a twentieth of a hedge or probe, so these
-// stay within 5% of the calls to replicas. It is safe for concurrent use.
+// Budget limits hedged reads and latency probes. It is a token bucket that is filled by calls instead of
+// time: each call to a replica earns a twentieth of a hedge or probe, so these stay within 5% of the calls.
+// It is safe for concurrent use.
 type Budget struct{ calls atomic.Int64 }
 
 // CallsPerHedge is the price of one hedge, and BudgetBurst is how many hedges a full [Budget] holds.
@@ -235,7 +238,7 @@ func (b *Budget) Earn(calls int) {
 	for {
 		had := b.calls.Load()
 		has := min(had+int64(calls), BudgetBurst*CallsPerHedge)
-		if has == had || b.calls.CompareAndSwap(had, has) { // nearly always it is full
+		if has == had || b.calls.CompareAndSwap(had, has) { // the budget is nearly always full, so no write is needed
 			return
 		}
 	}
@@ -254,10 +257,10 @@ func (b *Budget) Spend(hedges int) bool {
 	}
 }
 
-// nodeClasses records, for one view, which members are new or in another zone than this node. Members without a zone count as
-// one zone.
+// nodeClasses records, for one view, which members are new or in another zone than this node. Members without
+// a zone count as one zone.
 type nodeClasses struct {
-	view  uint64 // its digest
+	view  uint64 // digest of the view for which the classes were computed
 	class map[kv.NodeID]int
 }
 
@@ -307,8 +310,9 @@ func (p *Pool) ReadOrder(pl quorum.Plan, locality Locality) []kv.NodeID {
 	return owners
 }
 
-// DeferEarlierOwners moves the owners that precede this node in the layout to the end of a read order. This node is
-// the home only because they have failed, which its own measurements may not show yet.
+// DeferEarlierOwners moves the replicas that precede this node in the layout, and unreachable ones, to the
+// end of a read order. This node acts as the key's home only because the earlier replicas have failed, which
+// its latency estimates may not show yet.
 func (p *Pool) DeferEarlierOwners(pl quorum.Plan, order []kv.NodeID) {
 	layout := pl.View.Owners(pl.Partition, pl.N)
 	earlier := layout[:max(slices.Index(layout, p.Self), 0)]

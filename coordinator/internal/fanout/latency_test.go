@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The estimate settles around the 98th percentile of what it is shown, follows
-// when that changes, and comes back.
+// The latency estimate settles around the 98th percentile of its samples, follows when the node slows down,
+// and returns when the node recovers.
 func TestEstimateFollowsThePercentile(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	fast := func() time.Duration { return time.Duration((0.5 + random.ExpFloat64()) * float64(time.Millisecond)) }
@@ -60,7 +60,7 @@ func TestEstimateIsBounded(t *testing.T) {
 	}
 }
 
-// A call that was cancelled says only that the answer took longer than that.
+// A canceled call shows only that the reply would have taken longer than the call lasted.
 func TestEstimateOfCancelledCalls(t *testing.T) {
 	l := newLatencies()
 	before := l.estimateOf(1).p98
@@ -74,14 +74,14 @@ func TestEstimateOfCancelledCalls(t *testing.T) {
 	}
 }
 
-// chooseNodes orders the nodes for a read that asks k of them.
+// chooseNodes sorts ids for a read that calls the first k of them, and returns the node to probe, or zero.
 func (l *Latencies) chooseNodes(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.Sort(ids, class)
 	return l.PassOver(ids[k:], ids[:k], class)
 }
 
-// A node once slow is tried again: it loses some of its estimate each time that
-// it is passed over.
+// A node that was slow is eventually tried again, because its latency estimate shrinks each time a read skips
+// it.
 func TestSlowNodeIsTriedAgain(t *testing.T) {
 	l := newLatencies()
 	for range 200 {
@@ -110,9 +110,9 @@ func TestSlowNodeIsTriedAgain(t *testing.T) {
 	}
 }
 
-// simulateReads plays reads of two replicas that prefer the faster, and probes that
-// are due, while each node answers as answer says. It returns how many reads
-// asked node 1, and how many probes were made.
+// simulateReads simulates reads that each call the faster of two replicas, and the probes that become due.
+// respond returns a node's latency and whether it replies. The results are the number of reads that called
+// node 1, and the number of probes.
 func simulateReads(l *Latencies, reads int, respond func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
 	class := func(kv.NodeID) int { return classNear }
 	for range reads {
@@ -128,15 +128,14 @@ func simulateReads(l *Latencies, reads int, respond func(kv.NodeID) (time.Durati
 		if d, ok := respond(ids[0]); ok {
 			l.Observe(ids[0], d, true)
 		} else {
-			l.Observe(ids[0], l.HedgeDelay(ids[0])+time.Microsecond, false) // a hedge answered
+			l.Observe(ids[0], l.HedgeDelay(ids[0])+time.Microsecond, false) // the hedged call to the other replica replied first
 		}
 	}
 	return asked, probes
 }
 
-// A node that answers no more, or much slower, is avoided after some tens of
-// reads, is not tried by reads after that, and gets its share again once it is
-// well.
+// A node that stops replying, or becomes much slower, is avoided after a few dozen reads. From then on it
+// gets only probes, until it recovers and gets its share of reads again.
 func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 	healthy := func(kv.NodeID) (time.Duration, bool) { return 2 * time.Millisecond, true }
 	for name, faulty := range map[string]func() (time.Duration, bool){
@@ -168,21 +167,21 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 	}
 }
 
-// A node that loses one call in ten seldom has a row of good probes, and costs
-// few reads when it has.
+// A node that loses one call in ten rarely passes enough probes in a row to be used again, and delays few
+// reads when it does.
 func TestLossyNodesAreAvoided(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	l := newLatencies()
 	asked, _ := simulateReads(l, 500_000, func(id kv.NodeID) (time.Duration, bool) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
-	if asked > 10_000 { // of which one in ten is late: one read in 500
+	if asked > 10_000 { // one in ten of these is late, which is one read in 500
 		t.Errorf("%d of 500,000 reads asked it", asked)
 	}
 }
 
-// Reads stay in their own zone while its nodes are well, also where others are a
-// little faster; they leave it while these are sick or much slower, and come back.
+// Reads stay in their own zone while its nodes are healthy, even if another zone is slightly faster. They
+// leave the zone while its nodes are silent or much slower, and return afterwards.
 func TestReadsPreferTheirZone(t *testing.T) {
 	random := rand.New(rand.NewPCG(5, 6))
 	const near, far = 1, 2
@@ -194,7 +193,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		near, far       time.Duration
 		silent          bool
 		reads           int
-		atLeast, atMost int // of these, reads that leave the zone
+		atLeast, atMost int // bounds on the number of reads that leave the zone
 	}{
 		{"as fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
 		{"suddenly a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 50 * ProbeEvery},
@@ -230,7 +229,8 @@ func TestReadsPreferTheirZone(t *testing.T) {
 	}
 }
 
-// Estimates that are beyond the longest wait do not keep a silent node in use.
+// A silent node is ranked last even if its latency estimate already exceeds the longest time that a read
+// waits for it.
 func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 	l := newLatencies()
 	for range 1000 {
@@ -245,7 +245,7 @@ func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 	}
 }
 
-// What gossip believes dead is neither tried nor probed.
+// A node that gossip believes to be dead gets neither reads nor probes.
 func TestDeadNodesAreNotProbed(t *testing.T) {
 	l := newLatencies()
 	for range 200 {

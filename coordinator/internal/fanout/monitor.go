@@ -12,22 +12,26 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file decides when a home is replaced. A new home must store an epoch and catch up, so replacing a home that is
-// only busy adds work, and on overloaded nodes the next home is late too. A home is therefore replaced only if it serves
-// nobody. Safety does not depend on any of these decisions.
+// This file decides when a home, the replica that orders a key's writes, is replaced. A new home must store
+// an epoch and catch up, so replacing a home that is only busy adds work, and on overloaded nodes the next
+// home is late too. A home is therefore replaced only if it completes no requests at all. Safety does not
+// depend on any of these decisions.
 
 const (
-	// WatchDelay is how long a request waits for a home, or a home for its store, before a [Monitor] takes over.
+	// WatchDelay is how long a request waits for its key's home replica, or a home for its own store, before
+	// a [Monitor] starts to watch that node.
 	WatchDelay = 100 * time.Millisecond
 	// SilenceLimit is how long a monitored node may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
-	// LargeSilenceLimit replaces it while the node works on a large step, whose garbage collection delays replies.
+	// LargeSilenceLimit replaces SilenceLimit while the node works on a large step (an atomic change of many
+	// records), because Go's garbage collector then delays its replies.
 	LargeSilenceLimit = 5 * time.Second
-	// minStuckLimit is the least time for which a home that replies to probes may complete nothing.
+	// minStuckLimit is the minimum time that a monitor waits for a node that replies to probes but completes
+	// no requests.
 	minStuckLimit = time.Second
-	// tickInterval is how often a monitor looks at its node.
+	// tickInterval is how often a monitor checks its node.
 	tickInterval = 25 * time.Millisecond
-	// AvoidTime is how long an owner that has failed as a home comes last.
+	// AvoidTime is how long a replica that has failed as a home is tried last.
 	AvoidTime = 5 * time.Second
 )
 
@@ -50,16 +54,16 @@ func (p *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
 	return 0, false
 }
 
-// liveness is what a monitor knows of its node. Its durations are sums of [TickCredit].
+// liveness is a monitor's knowledge of the node that it watches. Its durations are sums of [TickCredit].
 type liveness struct {
-	waiting    int           // requests
-	stuckLimit time.Duration // a third of the longest time that a waiting request had left
+	waiting    int           // number of requests that wait for the node
+	stuckLimit time.Duration // how long the node may complete nothing: a third of the longest time that a waiting request had left
 	probing    bool          // a probe is in flight
-	progress   uint64        // from the last reply to a probe
+	progress   uint64        // progress counter in the node's last reply to a probe
 
-	silent time.Duration // since the last sign of life
-	stuck  time.Duration // since the node last completed something
-	idle   time.Duration // since a request last waited
+	silent time.Duration // time since the node's last sign of life
+	stuck  time.Duration // time since the node last completed a request
+	idle   time.Duration // time since a request last waited for the node
 }
 
 // monitorAction is what a monitor does after a tick.
@@ -72,8 +76,8 @@ const (
 	stopWatching
 )
 
-// tick advances the time and returns what to do. A monitor outlasts its requests for a moment, so that requests with
-// short timeouts add up to one observation.
+// tick advances the time and returns the monitor's next action. A monitor keeps running briefly after its
+// last request, so that requests with short timeouts add up to one observation.
 func (l *liveness) tick(credit time.Duration) monitorAction {
 	l.silent, l.stuck, l.idle = l.silent+credit, l.stuck+credit, l.idle+credit
 	if l.waiting > 0 {
@@ -97,7 +101,8 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 // noteProgress records that the node has completed something.
 func (l *liveness) noteProgress() { l.silent, l.stuck = 0, 0 }
 
-// noteProbe records the result of a probe. A node of release 0.3 refuses probes, which shows only that it runs.
+// noteProbe records the result of a probe. A node of release 0.3 refuses probes; its refusal shows that it is
+// running, but not that it makes progress.
 func (l *liveness) noteProbe(progress uint64, err error) {
 	l.probing = false
 	switch {
@@ -109,11 +114,12 @@ func (l *liveness) noteProbe(progress uint64, err error) {
 	}
 }
 
-// Monitor watches one node for all requests that have waited for it longer than WatchDelay, so that more requests add
-// no probes and no timers. It probes a remote node. For this node, it watches the store.
+// Monitor detects the failure of one node on behalf of all requests that have waited for that node longer
+// than WatchDelay, so that more requests add no probes and no timers. It probes a remote node. For the local
+// node, it watches the store.
 type Monitor struct {
 	node   kv.NodeID
-	Failed chan struct{} // closed when the node is given up
+	Failed chan struct{} // closed when the monitor declares the node failed
 	state  liveness      // guarded by monitors.mu
 }
 
@@ -135,7 +141,7 @@ func (p *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 			p.monitors.byNode = make(map[kv.NodeID]*Monitor)
 		}
 		p.monitors.byNode[id] = m
-		p.Spawn(func() { p.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
+		p.Spawn(func() { p.runMonitor(m) }) //nolint:contextcheck // the monitor outlives the request, and ends on Close
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		m.state.stuckLimit = max(m.state.stuckLimit, time.Until(deadline)/3)
@@ -144,7 +150,8 @@ func (p *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 	return m
 }
 
-// Unwatch ends the wait of a request. served says that the node has carried it out. m may be nil.
+// Unwatch ends the wait of a request. served says that the monitored node has carried out the request. m may
+// be nil.
 func (p *Pool) Unwatch(m *Monitor, served bool) {
 	if m == nil {
 		return
@@ -156,7 +163,8 @@ func (p *Pool) Unwatch(m *Monitor, served bool) {
 	}
 }
 
-// Failure returns a channel that is closed when the node is given up. For a nil monitor it is never ready.
+// Failure returns a channel that is closed when the monitor declares its node failed. For a nil monitor the
+// channel is never ready.
 func (m *Monitor) Failure() <-chan struct{} {
 	if m == nil {
 		return nil
@@ -178,7 +186,8 @@ func (p *Pool) runMonitor(m *Monitor) {
 	}
 }
 
-// advanceMonitor counts a tick, and removes the monitor if that was its last.
+// advanceMonitor counts a tick, and removes the monitor if the node has failed or no request waits for it any
+// more.
 func (p *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
 	storeWorks := m.node == p.Self && p.StoreStall() < took
 	p.monitors.mu.Lock()
@@ -211,15 +220,17 @@ func (p *Pool) probeHome(m *Monitor) {
 	})
 }
 
-// IsDiskHung reports whether this node has given up on its store, and the store has not recovered since.
+// IsDiskHung reports whether this node has declared its own store failed, and the store has not recovered
+// since.
 func (p *Pool) IsDiskHung() bool {
 	_, avoided := p.avoided.Load(p.Self)
 	return avoided && p.StoreStall() >= WatchDelay
 }
 
-// StoreStall returns for how long the local store has completed nothing. A large step occupies the store for seconds at
-// a time, and replacing its home would only start the step again elsewhere. While one is under way, a stall therefore
-// counts only once it is longer than any request may wait.
+// StoreStall returns for how long the local store has completed nothing. A large step (an atomic change of
+// many records) occupies the store for seconds at a time, and a failover would only start the step again on
+// another node. During such a step, a stall therefore counts only once it is longer than any request may
+// wait.
 func (p *Pool) StoreStall() time.Duration {
 	stall := p.Local.Stalled()
 	if stall < message.MaxTimeout && p.LargeSteps.Load() > 0 {
@@ -228,19 +239,23 @@ func (p *Pool) StoreStall() time.Duration {
 	return stall
 }
 
-// HomeDelay returns how long a request waits for its home before a [Monitor] takes over.
+// HomeDelay returns how long a request waits for its key's home replica before a [Monitor] starts to watch
+// that replica.
 func HomeDelay(ctx context.Context) time.Duration {
 	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
 
-// LargeStepFlag is set in the result of [home.Sequencer.Progress] while a large step is under way.
+// LargeStepFlag is set in the result of [home.Sequencer.Progress] while the node works on a large step, an
+// atomic change of many records.
 const LargeStepFlag = 1 << 62
 
-// HomeDiskTimeout is how far a home's own disk may lag behind a quorum, and how long a new home waits for optional replies.
+// HomeDiskTimeout is how far the disk of a key's home replica may lag behind a quorum of the others. It is
+// also how long a new home waits for optional replies.
 const HomeDiskTimeout = 250 * time.Millisecond
 
-// OwnerDelay returns how long a program waits for a replica that runs it under a lease, before the next replica is
-// tried too. The delay is long because programs queue up, and the next replica would have to wait for the lease anyway.
+// OwnerDelay returns how long a procedure, such as a script, waits for the replica that runs it under a
+// lease, before the next replica is tried too. The delay is long because procedures queue up, and the next
+// replica would have to wait for the lease anyway.
 func OwnerDelay(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -249,19 +264,20 @@ func OwnerDelay(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-// Avoid moves a node that was silent, or whose disk hangs, to the end of the order of homes for [AvoidTime].
+// Avoid makes requests try a node last as the home of their keys, for [AvoidTime]. It is for a node that was
+// silent or whose disk hangs.
 func (p *Pool) Avoid(id kv.NodeID) { p.avoided.Store(id, time.Now()) }
 
 // StopAvoiding undoes [Pool.Avoid].
 func (p *Pool) StopAvoiding(id kv.NodeID) { p.avoided.Delete(id) }
 
-// Avoids reports whether [Pool.Avoid] is still in effect for a node.
+// IsAvoided reports whether [Pool.Avoid] is still in effect for a node.
 func (p *Pool) Avoids(id kv.NodeID) bool {
 	at, ok := p.avoided.Load(id)
 	if !ok {
 		return false
 	}
-	since, _ := at.(time.Time) // nothing else is stored
+	since, _ := at.(time.Time) // the map holds no other type
 	if time.Since(since) < AvoidTime || id == p.Self && p.IsDiskHung() {
 		return true
 	}
@@ -269,12 +285,13 @@ func (p *Pool) Avoids(id kv.NodeID) bool {
 	return false
 }
 
-// AvoidsAnyOwner reports whether any replica of the plan is avoided.
+// AvoidsAnyOwner reports whether [Pool.Avoid] is in effect for any replica of the plan.
 func (p *Pool) AvoidsAnyOwner(pl quorum.Plan) bool {
 	return slices.ContainsFunc(pl.Owners(pl.N), p.Avoids)
 }
 
-// Away reports whether a node is unreachable or avoided, so that other replicas are tried before it.
+// IsDownOrAvoided reports whether a node is unreachable or has recently failed, so that other replicas are
+// tried before it.
 func (p *Pool) Away(id kv.NodeID) bool { return p.IsUnreachable(id) || p.Avoids(id) }
 
 // IsUnreachable reports whether gossip believes another node to be dead, or there is no connection to it.

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// A node that lacks processor time itself waits longer before it gives up on a silent one.
+// A node that lacks processor time itself waits longer before it declares a silent peer failed.
 func TestStarvedMonitorWaitsLonger(t *testing.T) {
 	for _, c := range []struct{ tick, least, capacity time.Duration }{
 		{tickInterval, SilenceLimit, SilenceLimit},
 		{tickInterval + 2*time.Millisecond, SilenceLimit, 300 * time.Millisecond},
-		{100 * time.Millisecond, 2 * time.Second, 4 * time.Second}, // a throttled control group
+		{100 * time.Millisecond, 2 * time.Second, 4 * time.Second}, // a node in a CPU-throttled cgroup
 	} {
 		state, waited := liveness{waiting: 1, probing: true}, c.tick
 		for state.tick(TickCredit(c.tick)) != reportFailure {

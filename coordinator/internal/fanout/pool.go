@@ -27,8 +27,8 @@ const (
 	MaxRestarts = 8
 )
 
-// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, Typed, Rows, Large and Turn are
-// optional. Without Repairs, stale replicas stay stale.
+// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, OnResume and the
+// Require functions are optional. Without Repairs, stale replicas stay stale.
 type Config struct {
 	Self     kv.NodeID
 	Cluster  message.Cluster
@@ -41,18 +41,22 @@ type Config struct {
 	Bucket func(name string) (bucket.Entry, error)
 	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
-	// Typed returns nil if all members can store items, and otherwise an error that names the remedy.
+	// RequireItems returns nil if all members can store items (the entries of sets, hashes and sorted sets),
+	// and otherwise an error that names the remedy.
 	Typed func(context.Context) error
-	// Rows is like Typed, for lists and streams.
+	// RequireLists returns nil if all members can store lists and streams, and otherwise an error that names
+	// the remedy.
 	Rows func(context.Context) error
-	// Large is like Typed, for features that need release 0.4 on all members: long names, steps of more than
-	// [kv.MaxPendingWritesOld] records, and replies after one round.
+	// RequireUpgrade returns nil if all members run release 0.4 or later, and otherwise an error that names
+	// the remedy. It guards long item names, atomic changes of more than [kv.MaxPendingWritesOld] records,
+	// and replies after one round of replication.
 	Large func(context.Context) error
 	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
-	// Turn is called whenever a request resumes at its home, with the request's position in the order of arrival. A
-	// simulation uses it to order requests that resume at the same moment.
+	// OnResume is called whenever a request that has waited at its key's home resumes, with the request's
+	// position in the order of arrival. The simulation uses it to order requests that resume at the same
+	// instant.
 	Turn func(place uint64)
 	Log  *zap.Logger
 }
@@ -67,8 +71,9 @@ type Pool struct {
 	Counters    Counters
 	Sampling    Sampling
 
-	classes atomic.Pointer[nodeClasses] // computed for the view of the latest request
-	// LargeSteps is the number of large steps that this node is working on as a home.
+	classes atomic.Pointer[nodeClasses] // classes of the members under the view of the latest request
+	// LargeSteps is the number of large steps (atomic changes of many records) that this node is working on
+	// as a home.
 	LargeSteps atomic.Int32
 
 	monitors monitors
@@ -76,9 +81,9 @@ type Pool struct {
 	workers  *workerpool.Crew
 	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
-	Lifetime context.Context // is canceled by Close; work that outlives its request derives its context from it
+	Lifetime context.Context // canceled by Close; parent context of work that outlives its request
 	stop     context.CancelFunc
-	closing  sync.RWMutex // held for reading while running grows
+	closing  sync.RWMutex // read-locked while work is added to running, so that Close excludes additions
 	closed   bool
 	running  sync.WaitGroup
 }
@@ -145,7 +150,7 @@ func (p *Pool) AcquireTimer(d time.Duration) *time.Timer {
 
 // ReleaseTimer stops a timer and keeps it for reuse.
 func (p *Pool) ReleaseTimer(t *time.Timer) {
-	t.Stop() // this also empties its channel
+	t.Stop() // Stop also empties the timer's channel
 	p.timers.Put(t)
 }
 
@@ -184,13 +189,13 @@ type Counters struct {
 
 // Stats counts events since the coordinator was started.
 type Stats struct {
-	Hedges    uint64 // replicas asked because another was late, within the budget
-	Probes    uint64 // nodes asked to see whether they are still slow, within the budget
-	Rescues   uint64 // nodes asked because another did not answer for long
-	Forwards  uint64 // writes handed to an owner to coordinate
-	Restarts  uint64 // requests begun again because views differed
-	Behind    uint64 // replicas seen to lack what others hold
-	Unreached uint64 // requests that did not reach their count
+	Hedges    uint64 // extra replicas called because another was late, within the hedge budget
+	Probes    uint64 // calls that checked whether an avoided node is still slow, within the hedge budget
+	Rescues   uint64 // extra nodes called, regardless of the budget, because another was silent for long
+	Forwards  uint64 // writes forwarded to a replica that coordinates them
+	Restarts  uint64 // requests restarted because a peer knew newer layouts
+	Behind    uint64 // replies to reads that lacked data which other replicas hold
+	Unreached uint64 // requests that timed out or did not reach r or w replicas
 	Siblings  uint64 // writes that left SiblingsWarn siblings or more
 	Homes     uint64 // times that this node became the home of a partition
 }
@@ -292,7 +297,8 @@ func (p *Pool) StampAfter(records []kv.Record) kv.HLC {
 	return p.Clock.Stamp()
 }
 
-// Sampling holds the samples from which the node estimates what requests would have got with another n, r or w.
+// Sampling holds the samples from which the node estimates how stale and how fast requests would be with
+// another n, r or w.
 type Sampling struct {
 	Reads, Writes whatif.Sampler
 	Ledger        whatif.Ledger
@@ -310,7 +316,7 @@ func (noRepairs) Missed(kv.NodeID, uint16, kv.Key) {}
 
 func (noRepairs) Behind(kv.Key, int) {}
 
-// The errors of a request that waits for its key.
+// The errors of a request that waits in the queue for its key's lock.
 var (
 	ErrQueueFull = &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,

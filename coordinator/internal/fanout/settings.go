@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Defaults are the settings of requests that choose none.
+// Defaults are the cluster's settings for requests that do not specify their own.
 type Defaults struct {
 	N       int
 	R, W    quorum.Count
@@ -27,8 +27,8 @@ func (p *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	return p.Bucket(key.Bucket)
 }
 
-// CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that choose
-// neither, so that reads see earlier writes.
+// CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that
+// specify neither r nor w, so that reads see earlier writes.
 func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	n := cmp.Or(p.N, d.N)
 	r, err := parseBucketCount("r", p.R, n, d.R)
@@ -51,7 +51,8 @@ func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	return r.Overlaps(w, n), nil
 }
 
-// CheckHome refuses properties that are unsafe in a bucket with homes, where any two write quorums must overlap.
+// CheckHome refuses properties that are unsafe in a linearizable bucket (home=true), where any two write
+// quorums must overlap.
 func (d Defaults) CheckHome(p bucket.Properties) error {
 	n := cmp.Or(p.N, d.N)
 	w, err := parseBucketCount("w", p.W, n, d.W)
@@ -133,7 +134,7 @@ func (p *Pool) bindZone(count quorum.Count) quorum.Count {
 	return count
 }
 
-// CheckItemSupport returns nil if all members can store items.
+// CheckItemSupport returns nil if all members can store items, the entries of collections.
 func (p *Pool) CheckItemSupport(ctx context.Context) error {
 	if p.Typed == nil {
 		return nil
@@ -141,7 +142,8 @@ func (p *Pool) CheckItemSupport(ctx context.Context) error {
 	return p.Typed(ctx)
 }
 
-// CheckLongNames refuses operations on items with long names until all members can store them.
+// CheckLongNames refuses operations on collection items with long names until all members can store such
+// names.
 func (p *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
 	if p.Large == nil || !hasLongNames(ops) {
 		return nil

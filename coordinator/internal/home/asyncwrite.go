@@ -13,11 +13,11 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// asyncWrite is an edit at its home for which no goroutine waits.
+// asyncWrite is a mutation that runs at its key's home without a goroutine of its own.
 //
-// Two of three edits reach their home from another node. If such an edit changes only a log record, the connection's
-// read loop submits it, and the acknowledgement that completes the quorum sends the reply. A goroutine takes over as
-// soon as anything fails, is late, or needs a second round.
+// Two of three mutations reach their home from another node. If such a mutation changes only a log record,
+// the connection's read loop submits it, and the acknowledgement that completes the quorum sends the reply. A
+// goroutine takes over as soon as anything fails, is late, or needs a second round.
 type asyncWrite struct {
 	homeRequest
 
@@ -27,11 +27,11 @@ type asyncWrite struct {
 	write   write.Replication
 	timer   *time.Timer
 	begun   time.Time
-	claimed atomic.Bool // set by whoever finishes the edit
+	claimed atomic.Bool // set by the callback or timer that takes on finishing the write
 }
 
-// ForwardedNow starts a write that another node has forwarded, and does not wait. It calls done once, on any goroutine.
-// If it returns false, it has done nothing, and the caller must use [Sequencer.Forwarded].
+// TryServeForward starts a write that another node has forwarded, and does not wait. It calls done once, on
+// any goroutine. If it returns false, it has done nothing, and the caller must use [Sequencer.ServeForward].
 func (sq *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool {
 	if req.Trip == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
@@ -52,8 +52,8 @@ func (sq *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardReques
 	sq.Clock.Hear(req.Clock)
 	w.ctx = deadline.Context{Parent: ctx, Also: sq.Lifetime, At: w.begun.Add(fanout.ReplyTimeout(ctx))}
 	in := requestAtHome(req, &w.homeRequest, &b)
-	w.write.Init(&w.ctx, sq.Writer, pl, in, w.onProgress)    //nolint:contextcheck // u.ctx is a child of ctx
-	w.timer = time.AfterFunc(fanout.HomeDelay(ctx), func() { //nolint:contextcheck // attend uses u.ctx, a child of ctx
+	w.write.Init(&w.ctx, sq.Writer, pl, in, w.onProgress)    //nolint:contextcheck // w.ctx is a child of ctx
+	w.timer = time.AfterFunc(fanout.HomeDelay(ctx), func() { //nolint:contextcheck // the callback uses w.ctx, a child of ctx
 		if w.claimed.CompareAndSwap(false, true) {
 			w.awaitInGoroutine()
 		}
@@ -99,7 +99,7 @@ func (w *asyncWrite) onProgress() {
 	w.Resume(w.awaitInGoroutine)
 }
 
-// awaitInGoroutine waits for the edit in the same way as an ordinary request.
+// awaitInGoroutine waits for the mutation in the same way as an ordinary request.
 func (w *asyncWrite) awaitInGoroutine() {
 	w.write.Waited = time.Since(w.begun)
 	switch err := w.write.AwaitDot(); {
@@ -107,12 +107,12 @@ func (w *asyncWrite) awaitInGoroutine() {
 		w.sendReply(w.awaitOutcome(&w.ctx, &w.write))
 	case errors.Is(err, write.ErrSlowDisk):
 		w.sendReply(message.PutDone{}, err)
-	default: // nothing was done
+	default: // nothing was written, so the ordinary path can retry
 		w.sendReply(message.PutDone{}, write.ErrNeedsLock)
 	}
 }
 
-// sendReply sends the reply. If the edit has done nothing and can be retried, it starts again on the ordinary path.
+// sendReply sends the reply. If the mutation has done nothing and can be retried, it starts again on the ordinary path.
 func (w *asyncWrite) sendReply(done message.PutDone, err error) {
 	defer w.EndWork()
 	err = w.handleError(err)

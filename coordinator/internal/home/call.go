@@ -15,13 +15,13 @@ import (
 
 // homeCall sends a request to the one replica that is to execute it, and fails over to the next.
 //
-// All nodes try the replicas in the same order. They move on if a replica refuses, is disconnected, or stays silent.
-// That replica may have executed the request all the same. Therefore a replica stores its reply with the changes, under
-// the request's id, and the next replica looks for that reply before it does anything.
+// All nodes try the replicas in the same order. They move on if a replica refuses, is disconnected, or stays
+// silent. That replica may have executed the request all the same. Therefore a replica stores its reply with
+// the changes, under the request's id, and the next replica looks for that reply before it does anything.
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // the same for all attempts; without homes, zero until another node is tried
+	id      kv.WriteID // request id, shared by all attempts; without homes, zero until another node is tried
 	delay   func(context.Context) time.Duration
 	isFirst bool // the client chose the id, and says that this is its first attempt
 	homed   bool // the bucket has homes
@@ -31,20 +31,20 @@ type homeCall[T any] struct {
 	// be nil.
 	sendNow func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.Trip, done func(T, error)) bool
 
-	started  bool        // begin has sent the first attempt, and run has not been called yet
+	started  bool        // sendFirst has sent the first attempt, and run has not been called yet
 	view     uint64      // the digest of the view under which the attempts are made
-	issued   bool        // this node chose the id
-	owners   []kv.NodeID // the replicas that this round has not tried yet
+	issued   bool        // this node chose the request id, not the client
+	owners   []kv.NodeID // replicas not yet tried in the current pass over all replicas
 	attempts []attemptState[T]
 	calls    *fanout.Calls[int, T]
 	latest   int   // the index of the attempt that the request waits for
-	first    int   // the index of this round's first attempt
-	rounds   int   // how often all replicas were tried
+	first    int   // index of the first attempt of the current pass over all replicas
+	rounds   int   // number of completed passes over all replicas
 	inDoubt  bool  // a replica may have executed the request, or may yet do so
 	lastErr  error // the error of the latest failed attempt
 
 	monitor *fanout.Monitor // watches the latest home while its reply is overdue
-	arrival uint64          // see [fanout.Config.Turn]
+	arrival uint64          // position in the order of arrival, by which the simulation orders requests
 }
 
 // attemptState is the state of the request at one replica.
@@ -127,20 +127,21 @@ func (c *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err erro
 	return none, c.exhaustedError(ctx)
 }
 
-// noteResume lets a simulation order the requests that go on to another owner at the same moment.
+// noteResume lets the simulation order the requests that fail over to another replica at the same instant.
 func (c *homeCall[T]) noteResume() {
 	if c.Turn != nil {
 		c.Turn(c.arrival)
 	}
 }
 
-// isWaiting reports whether an outstanding reply can still be used. With homes, only that of the latest attempt can.
+// isWaiting reports whether an outstanding reply can still be used. In a bucket with homes, only the reply to
+// the latest attempt can.
 func (c *homeCall[T]) isWaiting() bool {
 	return c.openAttempts() > 0 && (!c.homed || c.attempts[c.latest].state == attemptOpen)
 }
 
-// handleDelay is called when the latest owner has not replied in time. A home is left to its monitor. Without
-// homes, the next owner is asked too.
+// handleDelay is called when the latest replica has not replied in time. In a bucket with homes, a monitor
+// then decides whether that replica has failed. Otherwise the next replica is tried concurrently.
 func (c *homeCall[T]) handleDelay(ctx context.Context, pl quorum.Plan, timer *time.Timer, delay time.Duration) {
 	latest := &c.attempts[c.latest]
 	if c.homed {
@@ -161,12 +162,13 @@ func (c *homeCall[T]) stopWatching(served bool) {
 	c.monitor = nil
 }
 
-// tryAnother tries the next replica, in this round or a new one. It returns false if none is left.
+// tryAnother tries the next replica, and starts over with the first if all were tried. It returns false if
+// the request must give up.
 func (c *homeCall[T]) tryAnother(ctx context.Context, pl quorum.Plan, timer *time.Timer, delay time.Duration) bool {
 	if c.tryNext(ctx, pl); !c.isWaiting() && !c.beginRound(ctx, pl) {
 		return false
 	}
-	timer.Reset(delay) // it may have fired meanwhile, which would make the new attempt overdue immediately
+	timer.Reset(delay) // the timer may have fired meanwhile, which would make the new attempt overdue immediately
 	return true
 }
 
@@ -182,9 +184,9 @@ func (c *homeCall[T]) exhaustedError(ctx context.Context) error {
 }
 
 const (
-	// maxRounds is how often all replicas are tried, with a pause between rounds. One round is not enough, because the
-	// home may change during it. A request whose outcome is in doubt continues until its deadline: a queue client that
-	// gets an unknown outcome loses a job or runs it twice.
+	// maxRounds is how often all replicas are tried, with a pause between rounds. One round is not enough,
+	// because the home may change during it. A request whose outcome is in doubt continues until its
+	// deadline, because an unknown outcome makes the client of a job queue lose a job or run it twice.
 	maxRounds  = 4
 	roundPause = 50 * time.Millisecond
 )
@@ -195,7 +197,8 @@ func (c *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	if c.rounds++; !c.homed || c.rounds >= maxRounds && !c.inDoubt || reachable < quorum.Quorum.Of(pl.N) {
 		return false
 	}
-	// A request that was caught between two homes hurries at first: a busy key keeps only the last [kv.MaxAnswers] replies.
+	// A request whose home was deposed meanwhile skips the first pauses, because a busy key keeps only the
+	// last [kv.MaxAnswers] replies for retries.
 	hurries := c.inDoubt && c.rounds < maxRounds && metRival(c.lastErr)
 	if !hurries && c.Sleep(ctx, roundPause<<min(c.rounds, maxRounds-1)) != nil {
 		return false
@@ -227,14 +230,15 @@ func (c *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 		if isKV && kvErr.Code == kv.CodeOverloaded && !busy {
 			c.Avoid(t.owner)
 		}
-	case c.id.IsZero(), c.homed && isKV && kvErr.Code == kv.CodeWriteIDExpired: // no other replica knows more
+	case c.id.IsZero(), c.homed && isKV && kvErr.Code == kv.CodeWriteIDExpired: // no other replica could tell the outcome
 		t.state = attemptReplied
 	default:
 		t.state, c.inDoubt, c.lastErr = attemptInDoubt, true, pl.WithNodeName(t.owner, a.Err)
 	}
 }
 
-// handleResult handles the result of a try.
+// handleResult records the result of an attempt. If the home is busy or was deposed, it keeps the request
+// from failing over to the next replica.
 func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	if c.homed {
 		a.Err = asBusy(a.Err)
@@ -253,8 +257,8 @@ func (c *homeCall[T]) handleResult(pl quorum.Plan, a fanout.Outcome[int, T]) {
 // replica would depose the home.
 func (c *homeCall[T]) endRound() { c.owners, c.first = nil, len(c.attempts) }
 
-// yieldToRival ends the round if err says that the home has met a rival. The next replica would start a new epoch and
-// depose the rival in turn, and under load that would never end.
+// yieldToRival stops the failover if err says that another node has deposed the home. The next replica would
+// start a new epoch and depose that node in turn, and under load that would never end.
 func (c *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	if !metRival(err) {
 		return
@@ -297,7 +301,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	if c.latest >= 0 {
 		return
 	}
-	clientRetry := !c.id.IsZero() && !c.issued && !c.isFirst // the client may have sent it to other nodes before
+	clientRetry := !c.id.IsZero() && !c.issued && !c.isFirst // the client may have sent the request to other nodes before
 	if (to != c.Self || c.homed) && c.id.IsZero() {
 		c.id, c.issued = c.ids.issueID(c.Now()), true
 	}
@@ -311,7 +315,7 @@ func (c *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 
 // sendAttempt sends the attempt that was added last.
 func (c *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, retry message.Trip) {
-	waits := c.homed && c.openAttempts() == 0 && !c.started // a home does not fail over from itself
+	waits := c.homed && c.openAttempts() == 0 && !c.started // a home does not fail over from itself, so the call may block
 	id, do, done := c.id, c.send, c.calls.Expect(len(c.attempts)-1)
 	switch {
 	case to != c.Self || waits:
@@ -330,8 +334,9 @@ func (c *homeCall[T]) releaseID() {
 	}
 }
 
-// chooseHome returns the node that is to execute a request which another node has sent here. That is an earlier replica
-// if this node can reach one and the sender has not tried it, and otherwise this node.
+// chooseHome returns the node that is to execute a request which another node has sent here. That is an
+// earlier replica in the layout if this node can reach one and the sender has not tried it, and otherwise
+// this node.
 func (sq *Sequencer) chooseHome(pl quorum.Plan, retry *message.Trip) kv.NodeID {
 	if first := sq.homeOrder(pl); !retry.Anyway && len(first) > 0 {
 		retry.Anyway = true

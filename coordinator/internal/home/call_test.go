@@ -15,7 +15,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A home that was deposed may have answered what its successor knows nothing of.
+// In a bucket with homes, only the reply of the last attempt that may have run is final, because a deposed
+// home may have replied with a result that its successor never saw.
 func TestFindFinalReply(t *testing.T) {
 	const notRun, inDoubt, open, replied = attemptNotRun, attemptInDoubt, attemptOpen, attemptReplied
 	for _, test := range []struct {

@@ -16,8 +16,9 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// catchUp merges the key's records from a quorum into this node's store, and writes back those that differ. The records
-// keep their versions, as in any repair. It reports whether this node may hold more than before.
+// catchUp merges the key's records from a quorum into this node's store, and writes back the records that
+// differ. They keep their versions, as in any repair. more reports whether this node may have received new
+// data.
 func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 	if running := hr.homes.catchUps.findJob(hr.catchUpID()); running != nil {
 		return true, running.wait(ctx, hr)
@@ -46,7 +47,8 @@ func (hr *homeRequest) catchUp(ctx context.Context) (more bool, err error) {
 	return true, hr.shareCatchUp(ctx, differing, logBytes(found.Merged))
 }
 
-// mayHaveIncrements reports whether the key may hold counters that were incremented without a home.
+// mayHaveIncrements reports whether the key may hold counters that were incremented before the bucket had
+// homes.
 func mayHaveIncrements(found *read.Result) bool {
 	if found.Merged.Home != nil {
 		return false
@@ -60,7 +62,8 @@ func mayHaveIncrements(found *read.Result) bool {
 	return added
 }
 
-// logBytes estimates the size of the step whose writes a log record lists, as [storedBytes] does.
+// logBytes estimates the size of the pending writes that a log record lists, in the same way as
+// [storedBytes].
 func logBytes(log kv.Record) int {
 	size := int(log.Bytes())
 	for _, pending := range log.Pending() {
@@ -99,7 +102,8 @@ func (c *catchUps) findJob(id catchUpID) *catchUp {
 	return c.running[id]
 }
 
-// joinJob returns the catch-up with the given id, or nil if there is no room for it. If isNew, the caller must run and finish it.
+// joinJob returns the catch-up with the given id, and creates it if necessary. It returns nil if too many are
+// running. If isNew is true, the caller must run and finish the catch-up.
 func (c *catchUps) joinJob(id catchUpID) (job *catchUp, isNew bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,7 +199,8 @@ func (hr *homeRequest) copyKind(ctx context.Context, kind kv.ItemKind) error {
 	})
 }
 
-// voidRepeatedIncrements copies each receipt that lists several attempts at an increment together with its counter, which then
+// voidRepeatedIncrements corrects counters to which several replicas applied the same increment before the
+// bucket had homes. It copies each receipt that lists several attempts together with its counter, which then
 // counts only one of them. Once a home has written the counter, a receipt can no longer correct it.
 func (hr *homeRequest) voidRepeatedIncrements(ctx context.Context, page *read.Result, names []string) error {
 	for _, name := range names {
@@ -234,7 +239,7 @@ func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matche
 	if found, err = hr.readPage(ctx, &message.Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, hr.Self) {
 		return err == nil, err
 	}
-	// An owner that is far behind may have answered first.
+	// A replica that is far behind may have replied first, so compare with all replicas.
 	q := hr.quorumRequest(&message.Under{Counts: []kv.ItemKind{kind}})
 	q.Need, q.Hedge, q.AwaitAll = quorum.All, message.HedgeAll, true
 	q.Timeout = func(context.Context) time.Duration { return fanout.WatchDelay }
@@ -242,10 +247,12 @@ func (hr *homeRequest) copyRecent(ctx context.Context, kind kv.ItemKind) (matche
 	return err == nil && quorumMatches(&found, hr.Self), err
 }
 
-// recentBatchSize bounds the items of one read, which keeps the reply below a few MiB.
+// recentBatchSize bounds the items that copyRecent requests in one read, which keeps the reply below a few
+// MiB.
 const recentBatchSize = message.MaxOps / 2
 
-// copyDiffering copies those of the items on which the replicas differ. of returns the read result for the i-th item.
+// copyDiffering copies the items on which the replicas differ. The function of returns the read result for
+// the i-th item.
 func (hr *homeRequest) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
 	var differing []message.Item
 	size := 0
@@ -354,14 +361,15 @@ func (s *leafSet) add(leaf uint8) { s[leaf/64] |= 1 << (leaf % 64) }
 
 func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 
-// compareLeaves makes sure that the term has compared the leaves for the request's bucket.
+// compareLeaves compares this node's Merkle leaves for the request's bucket with a quorum's, once per term.
+// Keys in equal leaves need no catch-up.
 func (hr *homeRequest) compareLeaves(ctx context.Context) error {
 	t, name := hr.term, hr.key.Bucket
 	if _, compared := t.bucketState(name); compared {
 		return nil
 	}
 	hr.noteResume()
-	mine := *hr // the request may go on, and change d, before the goroutine has begun
+	mine := *hr // copy the request, which may go on and change before the goroutine has begun
 	compared := hr.homes.flights.DoChan(fmt.Sprint(t.partition, t.epoch, " ", name), func() (any, error) {
 		equal := mine.findEqualLeaves(mine.Lifetime)
 		t.mu.Lock()

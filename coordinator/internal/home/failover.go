@@ -11,7 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// homeHasLargeStep reports whether the home of a key says that it is working on a large step.
+// homeHasLargeStep reports whether the home of a key says that it is working on a large step, an atomic
+// change of many records.
 func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	home := sq.HomeOf(key)
 	if home == 0 || ctx.Err() != nil {
@@ -23,7 +24,8 @@ func (sq *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	return sq.hasLargeStep(ctx, home)
 }
 
-// hasLargeStep reports whether another node says that it is working on a large step.
+// hasLargeStep reports whether the node id says that it is working on a large step, an atomic change of many
+// records.
 func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	if sq.IsUnreachable(id) {
 		return false
@@ -34,8 +36,9 @@ func (sq *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
 	return err == nil && progress&fanout.LargeStepFlag != 0
 }
 
-// checkNoLargeStep is called before this node begins a term. It returns errBusyHome if the key's log record lists a large
-// step and another replica is working on one. A new term would depose that replica, and start the step again.
+// checkNoLargeStep is called before this node begins a term as the home. It returns errBusyHome if the key's
+// log record lists a large change and another replica is working on one. A new term would depose that
+// replica, and start the change again.
 func (hr *homeRequest) checkNoLargeStep(ctx context.Context) error {
 	log, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key.Log()})
 	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
@@ -58,10 +61,11 @@ func (sq *Sequencer) Progress() uint64 {
 	return sq.homes.progress.Load()
 }
 
-// errUnresponsive ends the wait for a node that its monitor has given up.
+// errUnresponsive ends the wait for a node that its monitor has declared failed.
 var errUnresponsive = errors.New("the home of the key does not respond")
 
-// receiveFrom waits for a result that depends on a node. It fails if ctx ends, or with errUnresponsive.
+// receiveFrom waits for a result that depends on the node id. It fails if ctx ends, or with errUnresponsive
+// if the node's monitor declares it failed.
 func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
 	timer := sq.AcquireTimer(fanout.HomeDelay(ctx))
 	defer sq.ReleaseTimer(timer)
@@ -82,8 +86,9 @@ func receiveFrom[T any](ctx context.Context, sq *Sequencer, id kv.NodeID, result
 	}
 }
 
-// callHome has the home carry out a request that another node has sent here, and waits for the reply. The
-// home is usually this node. If it is another, this node must watch it, because the sender watches only this one.
+// callHome runs call, which executes a forwarded request at the key's home, and waits for the reply. The home
+// is usually this node. If it is another node, this node must monitor it, because the original sender
+// monitors only this node.
 func callHome[T any](ctx context.Context, sq *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
 	if home == sq.Self {
 		return fanout.Await(call)
@@ -114,8 +119,8 @@ func asBusy(err error) error {
 	return err
 }
 
-// markBusy rewrites the error with which this home refuses a request for lack of room, so that the sender keeps the home.
-// A queue that is full because the disk hangs does not count.
+// markBusy adds busyPrefix to the error with which this home refuses a request for lack of capacity, so that
+// the sender does not fail over. It leaves the error unchanged if the cause is a hanging disk.
 func (sq *Sequencer) markBusy(err error) error {
 	e, isKV := errors.AsType[*kv.Error](err)
 	if !isKV || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || sq.Avoids(sq.Self) {
@@ -129,7 +134,7 @@ func (sq *Sequencer) markBusy(err error) error {
 	return &busy
 }
 
-// isBusyHome reports whether e comes from a home that works, but had no room or no time for a request.
+// isBusyHome reports whether e comes from a home that works, but had no capacity or no time for a request.
 func isBusyHome(e *kv.Error) bool {
 	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyPrefix)
 }

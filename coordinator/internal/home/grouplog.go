@@ -16,43 +16,44 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A groupLog commits the steps of one group and applies them; see DESIGN.md. It exists while the group is busy, and one
-// goroutine runs it. That goroutine has one round in flight at a time. A round commits the steps that have queued up and
-// stores the data records of the round before, so a busy group needs one round per batch of steps.
+// A groupLog commits and applies the steps (atomic changes) of one group of keys; see DESIGN.md. It exists
+// while the group is busy, and one goroutine runs it. That goroutine has one replication round in flight at a
+// time. A round commits the steps that have queued up and stores the data records of the previous round, so a
+// busy group needs one round per batch of steps.
 type groupLog struct {
 	*Sequencer
 
 	term  *term
 	key   kv.Key        // the key of the log record
-	woken chan struct{} // holds a token after a step was queued
+	woken chan struct{} // signaled after a step was queued
 	queue []*logStep    // guarded by term.mu
 
-	// Only the log's goroutine uses these:
-	pending   []kv.PendingWrite // committed, and not yet stored on a quorum
-	committed []*logStep        // the steps whose replies wait for the pending writes
-	last      *logStep          // the latest committed step: applies and trims use its options
-	untrimmed bool              // the log record lists writes that a quorum has stored
-	applyNext bool              // the next round takes no steps
+	// Only the log's goroutine uses the remaining fields.
+	pending   []kv.PendingWrite // writes that are committed in the log record, but not yet in the data records of a quorum
+	committed []*logStep        // committed steps whose replies wait until the pending writes are applied
+	last      *logStep          // latest committed step, whose options the rounds without steps use
+	untrimmed bool              // the log record still lists writes that a quorum has applied
+	applyNext bool              // the next round only applies pending writes, and takes no new steps
 }
 
-// logStep is one atomic change that waits for a round.
+// logStep is one atomic change that waits for a replication round of its group's log.
 type logStep struct {
 	home        *homeRequest
 	opts        message.Options
-	keys        []kv.Key // the records that decide is given
-	size        int      // an estimate, in bytes
-	onlyRemoves bool     // the step only removes data, so a full disk may take it
-	isTakeover  bool     // the step is a takeover: it is never refused for its size or for the state of the log
+	keys        []kv.Key // keys of the records that are passed to decide
+	size        int      // estimated size of the change, in bytes
+	onlyRemoves bool     // the step only removes data, so it is allowed on a full disk
+	isTakeover  bool     // the step recommits an earlier home's log record, and is never refused for its size or the state of the log
 	// decide returns the records that the step changes. It is called in the store's serial order, and again
 	// in a later round if the changes do not fit.
 	decide func(message.Held) ([]message.Made, error)
 
 	mu       sync.Mutex // held during decide
 	accepted bool       // the changes are in the log record
-	dropped  bool       // the request has ended: decide must not be called
+	dropped  bool       // the request has ended, so decide must not be called
 
 	done chan struct{}    // closed once the fields below are set
-	acks *write.Broadcast // of the round that committed the step; nil if it changed nothing
+	acks *write.Broadcast // acknowledgements of the round that committed the step; nil if the step changed nothing
 	err  error
 }
 
@@ -61,7 +62,7 @@ func (s *logStep) finish(err error) {
 	close(s.done)
 }
 
-// markDropped keeps a step from being decided, and reports whether it was accepted before.
+// markDropped keeps a round from taking the step, and reports whether a round has already accepted it.
 func (s *logStep) markDropped() (accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -69,7 +70,8 @@ func (s *logStep) markDropped() (accepted bool) {
 	return s.accepted
 }
 
-// sharesRoundWith reports whether one round can serve both steps.
+// sharesRoundWith reports whether one replication round can commit both steps, which requires the same w,
+// durability and replicas.
 func (s *logStep) sharesRoundWith(o *logStep) bool {
 	a, b := &s.home.pl, &o.home.pl
 	return s.opts.W == o.opts.W && s.opts.Durability == o.opts.Durability &&
@@ -77,13 +79,16 @@ func (s *logStep) sharesRoundWith(o *logStep) bool {
 }
 
 const (
-	// roundBytes bounds the steps that one round batches, and the pending writes that it applies beside them.
+	// roundBytes bounds the size of the steps that one round batches, and separately the size of the pending
+	// writes that it applies along with them.
 	roundBytes = 192 << 10
 	// applyBytes bounds the pending writes that one round applies. A replica stores a round in one transaction.
 	applyBytes = 512 << 10
-	// largeStepBytes is the size from which on a step needs many rounds, and may outlast its request.
+	// largeStepBytes is the size above which a step (an atomic change) needs many rounds, and may outlast its
+	// request.
 	largeStepBytes = 4 * applyBytes
-	// lingerTime is how long the log waits for another step, whose round applies and trims at no extra cost.
+	// lingerTime is how long the log waits for another step before it applies or trims in a round of its own.
+	// The round of a step does both at no extra cost.
 	lingerTime = 2 * time.Millisecond
 )
 
@@ -103,7 +108,7 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	}
 	select {
 	case <-s.done:
-		hr.noteResume() // a round ends all of its steps together
+		hr.noteResume() // a round wakes all of its steps at the same instant
 		return s.err
 	case <-ctx.Done():
 	}
@@ -116,7 +121,7 @@ func (hr *homeRequest) commitStep(ctx context.Context, s *logStep) error {
 	if !s.markDropped() {
 		return fanout.ErrQueueTimeout
 	}
-	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // the locks are released while the step is in flight
+	hr.homes.endTerm(hr.pl.Partition, hr.epoch) // end the term, because the locks are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
@@ -141,7 +146,7 @@ func (hr *homeRequest) enqueueStep(s *logStep) bool {
 	return true
 }
 
-// run runs rounds until nothing is left to do.
+// run executes replication rounds until no step is queued and all writes are applied and trimmed.
 func (l *groupLog) run() {
 	for {
 		steps, idle := l.takeSteps()
@@ -159,7 +164,8 @@ func (l *groupLog) run() {
 	}
 }
 
-// takeSteps returns the steps of the next round. If there is no work at all, it removes the log and reports that it is idle.
+// takeSteps removes the steps for the next round from the queue and returns them. If there is no work at all,
+// it unregisters the log and reports that it is idle.
 func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
 	l.term.mu.Lock()
 	defer l.term.mu.Unlock()
@@ -203,7 +209,7 @@ func (l *groupLog) hasQueuedSteps() bool {
 	return len(l.queue) > 0
 }
 
-// commitSteps runs a round that commits steps and applies all pending writes.
+// commitSteps runs a replication round that commits steps and applies all pending writes.
 func (l *groupLog) commitSteps(steps []*logStep) {
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
 	defer cancel()
@@ -276,19 +282,20 @@ func (l *groupLog) applyPending() {
 	}
 }
 
-// finishRound waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
-// records a quorum has after that round.
+// finishRound waits until this node has stored the round rep too. Then it replies to the first n committed
+// steps, whose data records a quorum has after that round.
 func (l *groupLog) finishRound(rep *write.Replication, n int) {
 	var err error
 	if len(rep.Changes) > 0 {
-		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size) // later steps read this node's store, and a trim relies on it
+		// later steps read this node's store, and trimming the log relies on it
+		err = homeRequestOf(rep).awaitLocalCommit(rep, l.last.size)
 	}
 	if l.replyToSteps(n); err != nil {
 		l.failCommitted(err)
 	}
 }
 
-// replyToSteps ends the first n committed steps with success.
+// replyToSteps completes the first n committed steps with success, which wakes their requests.
 func (l *groupLog) replyToSteps(n int) {
 	for _, st := range l.committed[:n] {
 		st.finish(nil)
@@ -395,7 +402,8 @@ func (l *groupLog) trimLog() {
 	}
 }
 
-// failCommitted ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
+// failCommitted ends this node's term as the home, because it no longer knows what a quorum holds, and fails
+// the waiting steps with an unknown outcome. The next home finishes the steps that were committed.
 func (l *groupLog) failCommitted(cause error) {
 	l.homes.endTerm(l.term.partition, l.term.epoch)
 	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}

@@ -11,7 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// MaxStepBytes bounds one step: its names, its values and the bookkeeping of its records. The largest value fits.
+// MaxStepBytes bounds one step (an atomic change): its names, its values and the bookkeeping of its records.
+// It is large enough for the largest value.
 const MaxStepBytes = message.ObjectBytes + 1<<20
 
 // logRound is one round of a [groupLog]: a single write, which every replica stores atomically. It holds the data
@@ -21,18 +22,18 @@ type logRound struct {
 	steps   []*logStep
 	applies []kv.PendingWrite
 
-	keys  []kv.Key       // the records that the round reads; the log record is the first, unless the round only applies
-	index map[kv.Key]int // into keys
+	keys  []kv.Key       // keys of the records that the round reads; the log record is first, unless the round only applies
+	index map[kv.Key]int // maps each key to its position in keys
 
-	// decide sets these:
-	records  []kv.Record       // what the keys hold after the applies and the steps so far
+	// Decide sets the remaining fields.
+	records  []kv.Record       // the record of each key after the applied writes and the steps so far
 	blobs    []kv.Blob         // new external values of the log record's own key
 	added    []kv.PendingWrite // the newest write of each data record that the steps change
-	addedAt  map[kv.Key]int    // index into added
-	size     int               // of the accepted steps
+	addedAt  map[kv.Key]int    // maps each key to the position of its write in added
+	size     int               // total size of the accepted steps, in bytes
 	accepted []*logStep
-	deferred []*logStep // the steps that did not fit
-	decided  int        // how many of steps were refused, accepted or deferred
+	deferred []*logStep // steps that did not fit, and wait for the next round
+	decided  int        // number of steps that were refused, accepted or deferred
 }
 
 func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
@@ -41,7 +42,9 @@ func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logR
 		keys += len(s.keys)
 	}
 	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
-	if len(steps) > 0 || len(applies) == 0 { // to read a long list in each of its apply rounds would take quadratic time
+	// A round that only applies skips the log record: reading a long list of pending writes in every such
+	// round would take quadratic time.
+	if len(steps) > 0 || len(applies) == 0 {
 		r.addKey(l.key)
 	}
 	for i := range applies {
@@ -61,7 +64,8 @@ func (r *logRound) addKey(key kv.Key) {
 	}
 }
 
-// submitRound decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
+// submitRound computes the round's records in the local store, and starts sending them to the other replicas.
+// After an error nothing was sent.
 func (r *logRound) submitRound(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
 	l := r.log
 	if !pl.Owns(l.Self) {
@@ -80,7 +84,7 @@ func (r *logRound) awaitQuorum(ctx context.Context, rep *write.Replication) erro
 	return homeRequestOf(rep).markRivalError(err)
 }
 
-// refuseOpenSteps fails the steps that still wait after begin has failed.
+// refuseOpenSteps fails the steps that are still waiting after submitRound has failed.
 func (r *logRound) refuseOpenSteps(err error) {
 	for _, s := range slices.Concat(r.accepted, r.deferred, r.steps[r.decided:]) {
 		s.finish(err)
@@ -99,7 +103,8 @@ func (r *logRound) EstimateSize() (size int, onlyRemoves bool) {
 // Decide returns the records that the round stores. It is called in the store's serial order.
 func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Made, error) {
 	hr := homeRequestOf(rep)
-	// After a failed round the log record may list writes that this log does not know. Applying committed writes is always safe.
+	// After a failed round has ended the term, the log record may list writes that this groupLog does not
+	// know, so it must not be rewritten. Applying committed writes is always safe.
 	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && hr.homes.findTerm(hr.pl.Partition, hr.epoch) == nil {
 		return nil, errDeposed
 	}
@@ -134,7 +139,7 @@ func (r *logRound) Decide(rep *write.Replication, at message.Held) ([]message.Ma
 	return made, nil
 }
 
-// applyWrite returns the data record that a committed write makes of the stored one.
+// applyWrite returns the data record that results from applying a committed write to the stored record.
 func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.Made {
 	m := message.Made{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
 	if !w.Record.Covers(stored) { // a repair has extended the clock, or raised n
@@ -173,7 +178,8 @@ func (r *logRound) decideStep(s *logStep, at message.Held) {
 	}
 }
 
-// runStep returns the writes that a step makes of the records as the earlier steps have left them.
+// runStep returns the writes of a step, computed from the records as the round's earlier steps have left
+// them.
 func (r *logRound) runStep(s *logStep, at message.Held) ([]kv.PendingWrite, error) {
 	if !s.isTakeover {
 		if err := s.home.CheckLog(r.records[0]); err != nil {
@@ -206,7 +212,7 @@ func fitsLog(writes []kv.PendingWrite) bool {
 			return false
 		}
 	}
-	return size <= MaxStepBytes // far fewer than kv.MaxPendingWrites
+	return size <= MaxStepBytes // within this size, a step has far fewer than kv.MaxPendingWrites writes
 }
 
 // addWrite makes w the newest write of its record. It inherits the external values that it still refers to from

@@ -15,7 +15,7 @@ type idSource struct {
 
 	mu   sync.Mutex
 	last uint64
-	open []kv.WriteID // sorted
+	open []kv.WriteID // ids of the requests in flight, sorted
 }
 
 // idsPerMillisecond is how many ids the UUID format leaves room for in one millisecond.
@@ -39,8 +39,8 @@ func (s *idSource) buildID(n uint64) kv.WriteID {
 	})
 }
 
-// endID records that nobody waits for a request any more. An attempt may still be in flight: records refuse it by
-// [kv.Home.Dropped].
+// endID records that the request with the given id has ended at its sender. An attempt may still be in
+// flight; records refuse it by [kv.Home.Dropped].
 func (s *idSource) endID(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -59,15 +59,15 @@ func (s *idSource) oldestOpen() kv.WriteID {
 	return s.buildID(s.last + 1)
 }
 
-// senders records when each sending process last sent a program to this node. It uses only this node's clock. The zero
+// senders records when each sending process last sent a procedure to this node. It uses only this node's clock. The zero
 // value is ready, and safe for concurrent use.
 type senders struct {
 	mu          sync.Mutex
 	lastRequest map[uint64]time.Time
 }
 
-// maxSenders is far more than the processes whose replies records keep. Forgetting all of them only delays
-// [senders.silentFor].
+// maxSenders bounds the table of senders. It is far more than the number of processes whose replies a record
+// keeps. Clearing a full table only restarts the times that [senders.silentFor] returns.
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {

@@ -18,7 +18,7 @@ type keyLock struct {
 const (
 	// exclusiveWeight is the whole weight of a [keyLock].
 	exclusiveWeight = 1 << 20
-	// maxCaughtUp bounds each of the two generations of caught-up keys in [homeState].
+	// maxCaughtUp bounds each of the two generations of keys that [homeState] remembers as caught up.
 	maxCaughtUp = 1 << 15
 )
 
@@ -35,10 +35,10 @@ type heldLocks struct{ own, group heldLock }
 // lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
 func (hr *homeRequest) lock(ctx context.Context) (heldLocks, error) {
 	return hr.homes.lockWith(hr.key, hr.exclusive, func(l *keyLock, weight int64) bool {
-		if l.sem.TryAcquire(weight) { // Acquire makes ctx allocate its timer
+		if l.sem.TryAcquire(weight) { // try first, because Acquire makes ctx allocate its timer
 			return true
 		}
-		defer hr.noteResume() // all requests that waited for the group go on together, and queue for their keys
+		defer hr.noteResume() // all requests that waited for the group's lock resume together, and then queue for their keys
 		return l.sem.Acquire(ctx, weight) == nil
 	})
 }
@@ -113,7 +113,7 @@ func (h *homeState) retainLock(key kv.Key) (l *keyLock, crowded bool) {
 	l.count++
 	limit := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		limit = exclusiveWeight / 2 // these are requests for other keys, which have their own bounds
+		limit = exclusiveWeight / 2 // a group's lock is shared by requests for many keys, each of which has its own bound
 	}
 	return l, l.count > limit
 }

@@ -16,19 +16,20 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Runner runs programs, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
+// Runner runs procedures, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
 type Runner interface {
-	// Run executes programs on the key one after the other, and stores all their changes atomically. It returns the
-	// replies of those that it has executed, which include at least the first. If its error matches
-	// [message.ErrChanged], it may be called again for the same programs, so it must have no effects except through t.
+	// Run executes procedures on the key one after the other, and stores all their changes atomically. It may
+	// stop after any procedure but must execute the first, and it returns one reply for each that it has
+	// executed. If its error matches [message.ErrChanged], it may be called again for the same procedures, so
+	// it must have no effects except through t.
 	Run(ctx context.Context, t *Turn, bodies [][]byte) (replies [][]byte, err error)
 }
 
-// maxRuns bounds how often a program is run again because of concurrent writes to its key.
+// maxRuns bounds how often a procedure is run again because of concurrent writes to its key.
 const maxRuns = 50
 
-// Run runs a program at a replica of its key, and returns the program's reply. All nodes try the same replica first,
-// and that replica runs the programs on a key one at a time. The error is a [kv.Error].
+// Run runs a procedure at a replica of its key, and returns the procedure's reply. All nodes try the same replica first,
+// and that replica runs the procedures on a key one at a time. The error is a [kv.Error].
 func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, err error) {
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
@@ -56,8 +57,9 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		sq.sendProcedure(ctx, pl, to, message.RunRequest{Clock: sq.Clock.Now(), Program: p, Trip: &retry}, done)
 	}
-	// A large step may take longer than the timeout. While the home works on one, the program is sent again under its id.
-	// It is sent once more afterwards, because the step may have ended just as an attempt timed out.
+	// A large atomic change may take longer than the timeout. While the home works on one, the procedure is
+	// sent again under its id. It is sent once more afterwards, because the change may have ended just as an
+	// attempt timed out.
 	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := sq.WithTimeout(ctx, p.Timeout)
 		err = sq.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
@@ -74,14 +76,16 @@ func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, 
 	return reply, sq.CountFailure(message.FinishError(c.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))
 }
 
-// ProgramsPerKey returns how many programs on one key this node should have in flight. More make the home's batches
-// larger. But the key's record must be able to keep the replies to those of all members, because any of them may be retried.
+// ProceduresPerKey returns how many procedures on one key this node should have in flight. A higher number
+// makes the home's batches larger. But the key's record must be able to keep the replies to the procedures of
+// all members, because any of them may be retried.
 func (sq *Sequencer) ProgramsPerKey() int {
 	members := max(len(sq.Cluster.View().Members()), 1)
 	return min(max(kv.MaxAnswers/members, minProceduresPerKey), maxBatch)
 }
 
-// minProceduresPerKey keeps a queue fast in a large cluster, where few of the members use the same key at one time.
+// minProceduresPerKey is the lower bound of ProceduresPerKey. It keeps a job queue fast in a large cluster,
+// where few of the members use the same key at one time.
 const minProceduresPerKey = 16
 
 func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
@@ -100,7 +104,7 @@ func (sq *Sequencer) sendProcedure(ctx context.Context, pl quorum.Plan, to kv.No
 	})
 }
 
-// Ran runs a program that another node has sent to this one.
+// ServeRun runs a procedure that another node has sent to this one.
 func (sq *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, error) {
 	if sq.Lifetime.Err() != nil {
 		return nil, fanout.ErrShuttingDown
@@ -160,26 +164,26 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 	return reply, err
 }
 
-// maxBatch bounds how many programs are committed together. The record keeps their replies along with those of the
-// previous step, which may not have reached the senders yet.
+// maxBatch bounds how many procedures are committed together. The record keeps their replies along with the
+// replies of the previous batch, which may not have reached the senders yet.
 const maxBatch = kv.MaxAnswers / 2
 
-// queuedProcedure is a program that waits at the home of its key.
+// queuedProcedure is a procedure that waits at the home of its key.
 type queuedProcedure struct {
 	message.Program
 
-	since   kv.WriteID // see [message.Trip]
+	since   kv.WriteID // the sender's requests with earlier ids have ended
 	isRetry bool
-	next    chan struct{} // closed when the program has its reply, or must run the next batch
+	next    chan struct{} // closed when the procedure has its reply, or must run the next batch
 	done    bool
 	reply   []byte
 	err     error
-	finish  func(context.Context) // completes the program's [Effect]; nil if it has none
+	finish  func(context.Context) // completes the procedure's [Effect]; nil if it has none
 }
 
-// procedureQueues holds the waiting programs of each key. A key has an entry as long as a program runs on it.
+// procedureQueues holds the waiting procedures of each key. A key has an entry as long as a procedure runs on it.
 //
-// Programs on one key run one at a time, and each waits for a quorum. To share that wait, the first program of a queue
+// Procedures on one key run one at a time, and each waits for a quorum. To share that wait, the first procedure of a queue
 // runs those behind it too: each sees the changes of the earlier ones, and all are committed atomically.
 //
 // The zero value is ready, and safe for concurrent use.
@@ -188,7 +192,8 @@ type procedureQueues struct {
 	byKey map[kv.Key][]*queuedProcedure
 }
 
-// joinQueue queues a program. It reports true instead if the key is idle, and the program may run immediately.
+// joinQueue queues a procedure. If no procedure runs on the key, it returns true instead, and the procedure
+// may run immediately.
 func (qs *procedureQueues) joinQueue(q *queuedProcedure) (first bool, err error) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -207,7 +212,7 @@ func (qs *procedureQueues) joinQueue(q *queuedProcedure) (first bool, err error)
 	return !busy, nil
 }
 
-// leaveQueue removes a program from its queue, and reports whether it was still there.
+// leaveQueue removes a procedure from its queue, and reports whether it was still there.
 func (qs *procedureQueues) leaveQueue(q *queuedProcedure) bool {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -218,13 +223,14 @@ func (qs *procedureQueues) leaveQueue(q *queuedProcedure) bool {
 	return at >= 0
 }
 
-// takeBatch removes and returns up to more programs that can share a step with first.
+// takeBatch removes and returns up to more queued procedures that can be committed together with first.
 func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []*queuedProcedure) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
 	rest := qs.byKey[first.Key][:0:0]
 	for _, q := range qs.byKey[first.Key] {
-		same := func(o *queuedProcedure) bool { return !q.ID.IsZero() && o.ID == q.ID } // a retry waits for the stored reply
+		// a retry waits for the next batch, where it finds the stored reply
+		same := func(o *queuedProcedure) bool { return !q.ID.IsZero() && o.ID == q.ID }
 		if len(batch) < more && q.Options == first.Options && !same(first) && !slices.ContainsFunc(batch, same) {
 			batch = append(batch, q)
 		} else {
@@ -235,7 +241,8 @@ func (qs *procedureQueues) takeBatch(first *queuedProcedure, more int) (batch []
 	return batch
 }
 
-// handOver puts back at the head of the key's queue, and wakes the first program there.
+// handOver returns the unfinished procedures to the head of the key's queue, and wakes the first procedure
+// there to run the next batch.
 func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -248,7 +255,7 @@ func (qs *procedureQueues) handOver(key kv.Key, unfinished []*queuedProcedure) {
 	close(waiting[0].next)
 }
 
-// queueProcedure runs a program as the home of its key, after the programs that came before it.
+// queueProcedure runs a procedure as the home of its key, after the procedures that came before it.
 func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (reply []byte, err error) {
 	q := &queuedProcedure{Program: req.Program, next: make(chan struct{})}
 	if req.Trip != nil {
@@ -266,11 +273,11 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 			if sq.homes.procedures.leaveQueue(q) {
 				return nil, fanout.ErrQueueTimeout
 			}
-			<-q.next // the batch that has taken it has a deadline too
+			<-q.next // a batch has taken the procedure, and that batch has a deadline too
 		}
 	}
 	if !q.done {
-		sq.runBatch(pl, q, b) //nolint:contextcheck // who sent the first program may not wait any more
+		sq.runBatch(pl, q, b) //nolint:contextcheck // the batch must go on if the first procedure's sender gives up
 	}
 	if q.finish != nil {
 		q.finish(ctx)
@@ -278,7 +285,7 @@ func (sq *Sequencer) queueProcedure(ctx context.Context, pl quorum.Plan, req mes
 	return q.reply, q.err
 }
 
-// runBatch runs a program and those that have queued up behind it. The batch has its own timeout.
+// runBatch runs a procedure and those that have queued up behind it. The batch has its own timeout.
 func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.Entry) {
 	ctx, cancel := sq.WithTimeout(sq.Lifetime, sq.Defaults.Timeout)
 	defer cancel()
@@ -305,7 +312,8 @@ func (sq *Sequencer) runBatch(pl quorum.Plan, first *queuedProcedure, b bucket.E
 	sq.homes.procedures.handOver(first.Key, unfinished)
 }
 
-// runProcedures runs the first of the programs, and as many of the others as fit into the same step.
+// runProcedures runs the first of the procedures, and as many of the others as fit into the same atomic
+// change.
 func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure, b bucket.Entry) error {
 	own, _, err := hr.Local.Read(kv.Slot{Partition: uint16(hr.pl.Partition), Key: hr.key})
 	if err != nil {
@@ -314,7 +322,8 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 	var fresh []*queuedProcedure
 	for _, q := range all {
 		if q.done = hr.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, &b) {
-			// The first attempt may have run under a lease. If the key still has such data, any replica may hold the receipt.
+			// The first attempt may have run under a lease, before the bucket had homes. If no home has
+			// written the key yet, any replica may hold that attempt's receipt.
 			q.err = hr.checkNoReceipts(ctx, []message.Item{receiptOf(hr.key, q.ID)}, own.Home == nil && !own.Absent())
 			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
 				return q.err
@@ -324,7 +333,7 @@ func (hr *homeRequest) runProcedures(ctx context.Context, all []*queuedProcedure
 			fresh = append(fresh, q)
 		}
 	}
-	if len(fresh) < len(all) { // a repair may have brought an answer that was never committed
+	if len(fresh) < len(all) { // a repair may have brought a stored reply that was never committed
 		if err := hr.confirmEpoch(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}
@@ -360,8 +369,8 @@ func procedureBodies(all []*queuedProcedure) [][]byte {
 	return list
 }
 
-// findStoredReply reports whether a program must not run. It then sets the program's reply to the stored one, or to an
-// error if the record may have forgotten it.
+// findStoredReply reports whether a procedure must not run because it has, or may have, run before. It then
+// sets the procedure's reply to the stored one, or to an error if the record may have forgotten it.
 func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {

@@ -13,7 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// readAtHome reads a key's own record, and the items that under names, at the key's home. It is a [read.HomeReader].
+// readAtHome reads a key's own record, and the items that query names, at the key's home. It is a
+// [read.HomeReader].
 func (sq *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, query *message.Under) (read.Result, error) {
 	c := &homeCall[read.Reply]{Sequencer: sq, delay: fanout.HomeDelay, homed: true}
 	defer c.releaseID()
@@ -49,7 +50,7 @@ func (sq *Sequencer) sendExact(
 	}, done)
 }
 
-// Exactly serves a read that another node has sent to this node as the key's home.
+// ServeExact serves a read that another node has sent to this node as the key's home.
 func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
 	v := sq.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
@@ -72,8 +73,8 @@ func (sq *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got
 	return callHome(ctx, sq, to, func(done func(message.FetchReply, error)) { sq.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
 }
 
-// readItems reads items directly from this node's store. ok is false if a full read is necessary: d is nil, a value is
-// external, or the disk may have lost a record.
+// readItems reads items directly from this node's store. ok is false if a full read is necessary: hr is nil,
+// a value is stored outside its record, or the disk may have lost a record.
 func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok bool) {
 	if hr == nil {
 		return nil, false
@@ -87,11 +88,12 @@ func (hr *homeRequest) readItems(items []message.Item) (records []kv.Record, ok 
 	return records, true
 }
 
-// A read at the home locks its key exclusively, and so waits for the writes before it. If each read took the lock
-// separately, the writes between two reads could not share a round with the others. Reads that wait for the same key
-// therefore take the lock together, and one confirmation serves all of them.
+// A read at the home locks its key exclusively, and so waits for the writes before it. If each read took the
+// lock separately, the writes between two reads could not share a replication round with the others. Reads
+// that wait for the same key therefore take the lock together, and one confirmation of the epoch serves all
+// of them.
 
-// maxBatchedReads bounds how long a batch keeps writers from their key.
+// maxBatchedReads bounds the reads of one batch, and so how long the batch blocks writers of its key.
 const maxBatchedReads = 128
 
 // readBatch is a set of reads of one key that arrived before the first of them got the lock.
@@ -102,17 +104,19 @@ type readBatch struct {
 	done    chan struct{} // closed once the fields below are set
 	replies []message.FetchReply
 	err     error
-	expired bool // the first read has run out of time; the others may have more
+	expired bool // the first read has timed out; the others may have time left to retry
 }
 
-// readBatchID says which reads may share a batch: they must count the same quorum.
+// readBatchID identifies the reads that may share a batch: they must have the same key and count the same
+// quorum.
 type readBatchID struct {
 	key     kv.Key
 	view    uint64
 	n, maxN int
 }
 
-// readBatches has the batches that still take reads. The zero value is ready, and safe for concurrent use.
+// readBatches holds the batches that still accept reads. The zero value is ready, and safe for concurrent
+// use.
 type readBatches struct {
 	mu   sync.Mutex
 	open map[readBatchID]*readBatch
@@ -133,7 +137,8 @@ func (r *readBatches) joinBatch(id readBatchID, query *message.Under) (b *readBa
 	return b, len(b.queries) - 1
 }
 
-// sealBatch makes a batch take no more reads. A read that arrives later must see the writes that follow this batch.
+// sealBatch closes a batch to further reads. A read that arrives later must see the writes that follow this
+// batch.
 func (r *readBatches) sealBatch(b *readBatch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -182,7 +187,7 @@ func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 		q := read.Request{Key: b.id.key, LocalOnly: true}
 		if query != nil {
 			hr.Clock.Hear(query.Clock)
-			q.ItemQuery = new(*query) // collect changes it, and the caller may be sending it to another node
+			q.ItemQuery = new(*query) // copy the query: Collect changes it, and the caller may be sending it to another node
 		}
 		found, err := hr.Collect(ctx, hr.pl, q)
 		if err != nil {
@@ -193,13 +198,13 @@ func (hr *homeRequest) readAll(ctx context.Context, b *readBatch) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
 	}
-	hr.homes.unlock(hr.locks) // writers need not wait for the confirmation: the reads have happened
+	hr.homes.unlock(hr.locks) // the reads are done, so writers need not wait for the confirmation
 	hr.locks = heldLocks{}
 	_, err := hr.readQuorum(ctx, nil)
 	return err
 }
 
-// fetchNames returns the lists of this node and of a quorum of the group's replicas.
+// fetchNames returns the lists of key names from this node and from a quorum of the group's replicas.
 func (hr *homeRequest) fetchNames(ctx context.Context, req message.ListRequest) ([]list.NodeList, error) {
 	pl, tally := hr.pl, hr.pl.NewTally(quorum.Quorum)
 	owners := tally.Owners()

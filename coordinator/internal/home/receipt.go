@@ -13,22 +13,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket without homes, a program stores a receipt with its changes. A retry at another replica finds the
-// program's reply there.
+// In a bucket without homes, a procedure stores a receipt with its changes: an item that holds its reply. A
+// retry at another replica finds the reply there, and does not run the procedure again.
 
-// receiptOf returns the item that holds the receipt of the program with the given id.
+// receiptOf returns the item that holds the receipt of the procedure with the given id.
 func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
 	return message.Item{Kind: at.Kind, Name: at.Item}
 }
 
-// exclusiveReceipt is the content type of the receipt of a program that wrote an exclusive value.
+// exclusiveReceipt is the content type of the receipt of a procedure that wrote an exclusive value.
 const exclusiveReceipt = "exclusive"
 
-// MaxReceiptBytes bounds a receipt. If a reply does not fit, a retry of its program ends with an unknown outcome.
+// MaxReceiptBytes bounds a receipt. If a reply does not fit, a retry of its procedure ends with an unknown outcome.
 const MaxReceiptBytes = 64 << 10
 
-// withReceipt returns ops plus a write of the program's receipt, which holds the reply and names the changed records.
+// withReceipt returns ops plus a write of the procedure's receipt, which holds the reply and names the changed records.
 func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
 	keys := in.RecordKeys()
@@ -49,8 +49,9 @@ func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeatFromReceipt returns the stored reply of a program that has already run, once enough replicas have its changes.
-// An exclusive value may still have a rival, so this attempt competes with it as a retry of any exclusive write does.
+// repeatFromReceipt returns the stored reply of a procedure that has already run, once enough replicas have
+// its changes. If the procedure wrote an exclusive value, a concurrent writer may still contest it, so this
+// attempt competes as a retry of any exclusive write does.
 func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// errDeposed says that the home has learned of a later home before it did anything.
+// errDeposed says that this node has learned of a newer home of the key before the request did anything.
 var errDeposed = message.MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
 
 // Sequencer sends requests to the homes of their keys, and orders the requests for which this node is the home.
@@ -23,8 +23,8 @@ var errDeposed = message.MarkNotRun(errors.New("another node has become the home
 type Sequencer struct {
 	*write.Writer
 
-	runner       Runner         // nil if this node runs no programs
-	leaseManager *lease.Manager // for programs in buckets without homes
+	runner       Runner         // nil if this node runs no procedures
+	leaseManager *lease.Manager // for procedures in buckets without homes
 	homes        homeState
 	ids          idSource
 }
@@ -46,35 +46,37 @@ var errRivals = &kv.Error{
 	Message: rivalsPrefix + ": the network between them may be cut in part; try again",
 }
 
-// maxTerms bounds how many terms one request may start. Two nodes that both act as the home depose each other until one
-// learns that it can reach the other.
+// maxTerms bounds how often one request may make this node the home again. Two nodes that both act as the
+// home depose each other until one learns that it can reach the other.
 const maxTerms = 5
 
-// homeRequest is one request at the home of its key. It implements [write.Home].
+// homeRequest is the state of one request at the home of its key. It implements [write.Home].
 type homeRequest struct {
 	*Sequencer
 
 	pl        quorum.Plan
-	key       kv.Key // without an item
+	key       kv.Key // the key of the request, with no item part
 	exclusive bool   // the request holds the key's lock exclusively
 	locks     heldLocks
-	arrival   uint64 // the request's position among all that came to this home
+	arrival   uint64 // position in the order of arrival, by which the simulation orders requests
 	term      *term
-	epoch     uint64 // the epoch of the term
+	epoch     uint64 // epoch of term
 	caughtUp  bool   // this node holds every acknowledged change of the key
 	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
 	seenLog *kv.Record
 
 	deposed bool // a replica has refused a write because it knows a later home
-	large   bool // see [homeRequest.markLarge]
+	large   bool // the request counts as a large step: see [homeRequest.markLarge]
 
 	ownBytes int // the size of the key's own record, which every call of a catch-up carries
-	// parent is the request on the group's key, if this is its view of another key of the group.
+	// parent is set if this value gives a multi-key procedure access to one key of its group. It is the
+	// request that has locked the group.
 	parent *homeRequest
 }
 
-// runAsHome locks a key, exclusively if alone is set, and calls do as the key's home. It calls do again after an error
-// which says that nothing was done: once it has the exclusive lock, has taken over the group, or has begun a new term.
+// runAsHome locks a key, and calls do as the key's home. If do fails without having done anything, runAsHome
+// removes the cause and calls do again: it takes the lock exclusively, takes over the group's log from an
+// earlier home, or begins a new term.
 func (sq *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, exclusive bool, do func(*homeRequest) error) error {
 	hr := &homeRequest{Sequencer: sq, pl: pl, key: key.Own(), exclusive: exclusive, arrival: sq.homes.arrivals.Add(1)}
 	for terms := 0; ; {
@@ -123,7 +125,7 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 		return errTakeOver
 	}
 	hr.caughtUp = hr.homes.isCaughtUp(hr.term, hr.key)
-	if hr.exclusive { // otherwise the step that writes the record checks this
+	if hr.exclusive { // under a shared lock, the write checks this itself in the store's serial order
 		if err := hr.prepareKey(ctx); err != nil {
 			return hr.handleError(err)
 		}
@@ -131,7 +133,8 @@ func (hr *homeRequest) runOnce(ctx context.Context, do func(*homeRequest) error)
 	return hr.handleError(do(hr))
 }
 
-// joinTerm sets d.term to this node's term in the key's partition, and begins a term if there is none.
+// joinTerm sets hr.term to this node's current term as the home of the key's partition, and begins a term if
+// there is none.
 func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if hr.term = hr.homes.findTerm(hr.pl.Partition, hr.Local.HomeNumber(uint16(hr.pl.Partition))); hr.term != nil {
 		return nil
@@ -139,31 +142,31 @@ func (hr *homeRequest) joinTerm(ctx context.Context) (err error) {
 	if err := hr.checkNoLargeStep(ctx); err != nil {
 		return err
 	}
-	hr.noteResume() // which request begins the term decides its number
+	hr.noteResume() // the epoch depends on which request begins the term
 	if hr.term, err = hr.homes.currentTerm(ctx, hr.Sequencer, hr.pl); err != nil {
 		return message.NotStarted(err)
 	}
 	return nil
 }
 
-// noteResume lets a simulation order the requests that are woken at the same moment.
+// noteResume lets the simulation order the requests that are woken at the same instant.
 func (hr *homeRequest) noteResume() {
 	if hr.Turn != nil {
 		hr.Turn(hr.arrival)
 	}
 }
 
-// TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports whether the
-// lock is exclusive. That saves the first write of a key a second attempt. It fails if the term has ended, which a
-// request that has just left may have caused.
+// TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports
+// whether the lock is exclusive. That saves the first write of a key a second attempt. It fails if this
+// node's term as the home has ended, which the previous holder of the lock may just have caused.
 func (hr *homeRequest) TryLock() bool {
 	hr.exclusive = hr.exclusive || hr.locks.own.tryUpgrade() && hr.homes.findTerm(hr.pl.Partition, hr.epoch) != nil
 	return hr.exclusive
 }
 
-// prepareKey makes this node's store authoritative for a key that the request has locked exclusively. It catches up
-// with the key. If the key's record is a log record with the pending writes of another home, it also takes that record
-// over.
+// prepareKey makes this node's store authoritative for a key that the request has locked exclusively. It
+// merges the key's records from a quorum. If the key's record is a log record with the pending writes of
+// another home, it also commits that record again under this home's epoch.
 func (hr *homeRequest) prepareKey(ctx context.Context) error {
 	own, err := hr.readLocal(hr.key)
 	if err != nil || hr.CheckCaughtUp(own) != nil {
@@ -178,7 +181,7 @@ func (hr *homeRequest) prepareKey(ctx context.Context) error {
 		return err
 	}
 	if _, grouped := hr.key.Group(); grouped && !hr.caughtUp {
-		hr.homes.markCaughtUp(hr.key, hr.epoch) // requests for other keys of the group do not read this record first
+		hr.homes.markCaughtUp(hr.key, hr.epoch) // remember it, because requests for other keys of the group do not read this record first
 	}
 	hr.caughtUp, hr.seenLog = true, &own
 	return nil
@@ -219,8 +222,8 @@ func (hr *homeRequest) handleError(err error) error {
 	return hr.markRivalError(err)
 }
 
-// markRivalError prefixes the error of a write with rivalsPrefix if a replica has refused the write because it knows a
-// later home.
+// markRivalError prefixes the error of a write with rivalsPrefix if a replica has refused the write because
+// it knows a later home.
 func (hr *homeRequest) markRivalError(err error) error {
 	if e, isKV := errors.AsType[*kv.Error](err); isKV && hr.deposed {
 		marked := *e
@@ -230,8 +233,8 @@ func (hr *homeRequest) markRivalError(err error) error {
 	return err
 }
 
-// readQuorum reads the key's record, and the items that under names, from a quorum. The replicas that reply refuse
-// earlier homes from then on.
+// readQuorum reads the key's record, and the items that query names, from a quorum. The replicas that reply
+// refuse homes with earlier epochs from then on.
 func (hr *homeRequest) readQuorum(ctx context.Context, query *message.Under) (read.Result, error) {
 	found, err := hr.Collect(ctx, hr.pl, hr.quorumRequest(query))
 	if err != nil {
@@ -245,8 +248,8 @@ func (hr *homeRequest) quorumRequest(query *message.Under) read.Request {
 	return read.Request{Key: hr.key, Need: quorum.Quorum, Epoch: hr.epoch, ItemQuery: query}
 }
 
-// confirmEpoch returns nil if the request's reads of this node's store were up to date: no repair has brought a foreign
-// log record, and a quorum knows no later home.
+// confirmEpoch returns nil if the request's reads of this node's store were up to date: no repair has brought
+// another home's log record, and a quorum knows no later home.
 func (hr *homeRequest) confirmEpoch(ctx context.Context) error {
 	if err := hr.checkOwnLog(); err != nil {
 		return err
@@ -265,8 +268,8 @@ func (hr *homeRequest) checkOwnLog() error {
 	return nil
 }
 
-// confirmUnchanged confirms the result of a request that has changed nothing, and then returns err, which is a refusal
-// or nil.
+// confirmUnchanged checks that this node was still the home when it computed the result of a request that has
+// changed nothing. If so, it returns err, which is a refusal or nil.
 func (hr *homeRequest) confirmUnchanged(ctx context.Context, err error) error {
 	if !hr.exclusive { // the result may depend on a write that no quorum has yet
 		return write.ErrNeedsLock
@@ -301,14 +304,15 @@ func (hr *homeRequest) NoteDeposed() { hr.deposed = true }
 // HoldsLock implements [write.Home].
 func (hr *homeRequest) HoldsLock() bool { return hr.exclusive }
 
-// homeRequestOf returns the decision under which this package has started a write.
+// homeRequestOf returns the request for which this package has started the write rep.
 func homeRequestOf(rep *write.Replication) *homeRequest {
-	hr, _ := rep.Request.Home.(*homeRequest) // there is no other implementation
+	hr, _ := rep.Request.Home.(*homeRequest) // write.Home has no other implementation
 	return hr
 }
 
-// markLarge has the rest of the request count as progress. A large step computes for seconds between its rounds, and the
-// next home would take as long.
+// markLarge marks the request as a large step until it ends, so that this node reports progress and is not
+// replaced as the home. A large step computes for seconds between its replication rounds, and the next home
+// would take as long.
 func (hr *homeRequest) markLarge() {
 	if root := hr.rootRequest(); !root.large {
 		root.large = true
@@ -316,5 +320,5 @@ func (hr *homeRequest) markLarge() {
 	}
 }
 
-// rootRequest returns the request that d belongs to.
+// rootRequest returns the request that has locked the group: the parent of hr, or hr itself.
 func (hr *homeRequest) rootRequest() *homeRequest { return cmp.Or(hr.parent, hr) }

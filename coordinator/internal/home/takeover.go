@@ -12,19 +12,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A log record that an earlier home wrote may or may not be committed, and equal copies prove nothing, because a repair
-// may have made them equal. Before a home relies on such a record, it commits it again under its own number.
+// A log record that an earlier home wrote may or may not be committed, and equal copies prove nothing,
+// because a repair may have made them equal. Before a home relies on such a record, it takes the record over:
+// it commits the record again under its own epoch.
 
-// errTakeOver says that the home must take over the key's group before it can serve the request.
+// errTakeOver says that an earlier home may have written the log record of the key's group. This home must
+// commit that record again before it can serve the request.
 var errTakeOver = errors.New("the home has not taken over the group of the key")
 
-// isForeign reports whether another home, or none, has written the log record.
+// isForeign reports whether the log record exists and was not written in this home's epoch.
 func (hr *homeRequest) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != hr.epoch
 }
 
-// CheckLog returns errTakeOver unless a step may follow the given log record. A step on the log record's own key commits a
-// foreign record along with its change. That is wrong if the request has read the key before a repair brought this record.
+// CheckLog returns errTakeOver unless a new change may follow the given log record. A change of the log
+// record's own key commits another home's record along with it. That is allowed only if the record lists no
+// pending writes, and the request has not read the key before a repair brought this record.
 func (hr *homeRequest) CheckLog(log kv.Record) error {
 	if !hr.isForeign(log) {
 		return nil
@@ -35,7 +38,7 @@ func (hr *homeRequest) CheckLog(log kv.Record) error {
 	return nil
 }
 
-// takeOverGroup takes over the group of key.
+// takeOverGroup locks the group of key, and commits its log record again if an earlier home wrote it.
 func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
 	return sq.runAsHome(ctx, pl, key.Log(), true, func(hr *homeRequest) error {
 		log, err := hr.readLocal(hr.key)
@@ -49,15 +52,15 @@ func (sq *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.K
 // largeTakeoverTime bounds the takeover of a large step, which may have to catch up with 100,000 keys.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver commits a foreign log record and its pending writes under this home's epoch. The caller has locked the log
-// record's key exclusively, and has caught up with it.
+// takeOver commits an earlier home's log record and its pending writes under this home's epoch. The caller
+// has locked the log record's key exclusively, and has caught up with it.
 func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := hr.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)
 	}
 	size := storedBytes(writes)
-	if size > largeStepBytes { // it may take longer than any request, and until it is done the group serves none
+	if size > largeStepBytes { // a large takeover may outlast any request, and the group serves no request until it is done
 		var cancel context.CancelFunc
 		ctx, cancel = hr.WithTimeout(hr.Lifetime, largeTakeoverTime)
 		defer cancel()
@@ -87,8 +90,9 @@ func (hr *homeRequest) takeOver(ctx context.Context, log kv.Record) error { //no
 	return err
 }
 
-// catchUpWith catches up with a key that a pending write names. Once the write is applied, the key's own record may have this
-// home's number, and the key then counts as caught up.
+// catchUpWith merges another key of the group from a quorum, unless this home has already done so. A takeover
+// must call it before it applies a pending write: afterwards the key's own record may have this home's epoch,
+// and the key then counts as caught up.
 func (hr *homeRequest) catchUpWith(ctx context.Context, key kv.Key) error {
 	if key == hr.key || hr.homes.isCaughtUp(hr.term, key) {
 		return nil

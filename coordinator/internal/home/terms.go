@@ -24,17 +24,17 @@ type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
 	locks map[kv.Key]*keyLock
-	// caughtUp and older map the hashes of keys to the epoch in which this node caught up with them. Most keys need no
-	// entry, because their records carry the epoch. When known is full it replaces older, and the home catches up again
-	// with the keys that it has forgotten.
+	// caughtUp and caughtUpOlder map the hashes of keys to the epoch in which this node merged them from a
+	// quorum. Most keys need no entry, because their records carry the epoch. When caughtUp is full it
+	// replaces caughtUpOlder, and the home catches up again with the keys that it has forgotten.
 	caughtUp, caughtUpOlder map[uint64]uint64
 
 	flights    singleflight.Group // lets concurrent requests share the start of a term, or a comparison of leaves
 	procedures procedureQueues
-	arrivals   atomic.Uint64 // counts requests
+	arrivals   atomic.Uint64 // numbers requests in their order of arrival
 
 	senders  senders
-	progress atomic.Uint64 // see [Sequencer.Progress]
+	progress atomic.Uint64 // number of quorum reads and writes completed: see [Sequencer.Progress]
 	catchUps catchUps
 	upgrade  upgradeCheck
 	reads    readBatches
@@ -43,21 +43,21 @@ type homeState struct {
 // term is one period in which this node is the home of a partition.
 type term struct {
 	partition ring.Partition
-	epoch     uint64 // the epoch
+	epoch     uint64 // number of the term; later terms have higher epochs
 	begun     time.Time
-	steps     atomic.Uint64 // the last step that a record was given
+	steps     atomic.Uint64 // last step number that was used in a record's version
 
 	mu      sync.Mutex
 	buckets map[string]bucketInTerm
 	logs    map[kv.Key]*groupLog
 }
 
-// nextStep returns the step of a new version. It is called in the store's serial order.
+// nextStep returns the step number for a new version of a record. It is called in the store's serial order.
 func (t *term) nextStep() uint64 { return t.steps.Add(1) }
 
-// bucketInTerm is what a term knows of a bucket from its first request for it.
+// bucketInTerm holds what a home learns about a bucket when it first serves that bucket in a term.
 type bucketInTerm struct {
-	equal leafSet // see [homeRequest.compareLeaves]
+	equal leafSet // Merkle leaves that were equal on a quorum, whose keys need no catch-up
 	since time.Time
 }
 
@@ -88,7 +88,8 @@ func (h *homeState) currentTerm(ctx context.Context, sq *Sequencer, pl quorum.Pl
 	return t, cmp.Or(err, got.Err)
 }
 
-// findTerm returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
+// findTerm returns this node's term as the home of a partition if that term has the given epoch, and
+// otherwise nil.
 func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -98,23 +99,24 @@ func (h *homeState) findTerm(p ring.Partition, epoch uint64) *term {
 	return nil
 }
 
-// justDeposed reports whether this node was deposed right after it began its term, and forgets the term. The rival is
-// alive in that case. If both began new terms they would keep deposing each other, while requests time out at both.
+// justDeposed reports whether this node was deposed right after it began its term, and forgets the term. The
+// node that deposed it is alive in that case. If both began new terms they would keep deposing each other,
+// while requests time out at both.
 func (h *homeState) justDeposed(p ring.Partition, knownEpoch uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
-	if !had || t.epoch >= knownEpoch { // another request may have begun a term since heard was read
+	if !had || t.epoch >= knownEpoch { // another request may have begun a term since knownEpoch was read
 		return false
 	}
 	delete(h.terms, p)
 	return time.Since(t.begun) < fanout.HomeDiskTimeout
 }
 
-// beginTerm makes this node the home of a partition. The lower half of the new epoch is random, so that no other node
-// takes the same one.
+// beginTerm makes this node the home of a partition. The lower 32 bits of the new epoch are random, so that
+// no other node takes the same epoch.
 func (h *homeState) beginTerm(ctx context.Context, sq *Sequencer, p ring.Partition) (*term, error) {
-	if t := h.findTerm(p, sq.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
+	if t := h.findTerm(p, sq.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun a term
 		return t, nil
 	}
 	next := (sq.Local.HomeNumber(uint16(p))>>32+1)<<32 | sq.Random()&math.MaxUint32

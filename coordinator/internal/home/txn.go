@@ -21,49 +21,49 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Turn is the transaction of a batch of programs: it gives them exclusive access to a key, at the key's home or under a
-// lease.
+// Txn is the transaction of a batch of procedures. It gives them exclusive access to a key, at the key's home
+// or under a lease.
 type Turn struct {
 	*Sequencer
 	message.Options
 	Key kv.Key
-	// Acked is how many replicas had stored the changes when [Turn.Edit] returned.
+	// Acked is how many replicas had stored the changes when [Txn.Mutate] returned.
 	Acked int
-	// Answers are the programs' replies. Set them before [Turn.Edit], which stores them with the changes. The reply of
-	// a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
+	// Replies are the procedures' replies. Set them before [Txn.Mutate], which stores them with the changes.
+	// The reply of a procedure that has changed nothing may be nil, unless [Txn.IsRetry] holds for it.
 	Answers [][]byte
-	// Effects are what the programs do outside the store, in the order of Answers; nil for a program without any. They
-	// are carried out only if [Turn.AtHome] holds.
+	// Effects are the procedures' side effects outside the store, in the order of Replies; nil for a
+	// procedure without any. They are carried out only if [Txn.AtHome] holds.
 	Effects []Effect
 
-	home       *homeRequest // nil if the programs run under a lease
+	home       *homeRequest // nil if the procedures run under a lease
 	bucket     bucket.Entry
 	procedures []*queuedProcedure
-	unverified []unverifiedKey // keys of the group: see [Turn.verifyKeys]
+	unverified []unverifiedKey // keys that were read before this node had caught up with them: see [Txn.verifyKeys]
 
 	lease     *lease.Lease
-	id        kv.WriteID   // the program's id; zero if no other replica is asked to run it
-	writeID   kv.WriteID   // the id of its changes: the same, unless they were withdrawn once
-	firstRead *read.Looked // the read of [Turn.runOnce], which the first [Turn.Open] reuses
+	id        kv.WriteID   // the procedure's id; zero if no other replica is asked to run it
+	writeID   kv.WriteID   // write id of the changes: equal to id, unless an earlier run's exclusive write was withdrawn
+	firstRead *read.Looked // result of the read in [Txn.runOnce], which the first [Txn.Open] reuses
 
-	writes     bool              // [Turn.Edit] was called
-	openedSums []message.ItemSum // the sums of all kinds of items when the program began
-	usedItems  []message.Item    // the items that the program has read; before [Turn.Open], those of its previous run
+	writes     bool              // the transaction has begun to write
+	openedSums []message.ItemSum // checksums of the key's items, by kind, when the procedure began
+	usedItems  []message.Item    // items that the procedure has used; before [Txn.Open], the items of its previous run
 }
 
-// Effect is what a program does outside the store, such as publishing messages. The home calls it once the program's
-// outcome is final, and before the next program on the key runs, so it must not block. It then calls finish, once and
-// without holding the key, and replies when that returns.
+// Effect is a side effect of a procedure outside the store, such as publishing messages. The home calls it
+// once the procedure's outcome is final, and before the next procedure on the key runs, so it must not block.
+// The home then calls finish, once and without holding the key's lock, and replies when finish returns.
 type Effect func() (finish func(context.Context))
 
-// Opened is the state of a key when a program begins.
+// KeyState is the state of a key when a procedure begins.
 type Opened struct {
 	Own   kv.Record
-	Kinds []kv.ItemKind // the kinds of which there are items
-	// Items holds the items that the program used in its previous run.
+	Kinds []kv.ItemKind // kinds of collections in which the key has items
+	// Items holds the items that the procedure used in its previous run.
 	Items map[message.Item]kv.Record
 	TTL   time.Duration // the bucket's default TTL; 0 if it has none
-	Home  bool          // the program runs at the home, so nobody else writes the key
+	Home  bool          // the procedure runs at the key's home, so no other request writes the key
 }
 
 func recordsOf(all []read.Shown) []kv.Record {
@@ -74,8 +74,8 @@ func recordsOf(all []read.Shown) []kv.Record {
 	return records
 }
 
-// At returns the turn for another key of the same group. If this node has not caught up with that key, the program
-// reads the local copy, which is verified before anything is stored or returned.
+// At returns the transaction for another key of the same group. If this node has not caught up with that key,
+// the procedure reads the local copy, which is verified before anything is stored or returned.
 func (t *Turn) At(key kv.Key) (*Turn, error) {
 	if key == t.Key {
 		return t, nil
@@ -98,8 +98,8 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 	return &one, nil
 }
 
-// verifyKeys concurrently catches up with all keys that the program has read too early. It returns an error if the
-// program has read outdated data, and must run again.
+// verifyKeys concurrently merges from a quorum all keys that the procedure has read from an unverified local
+// copy. It returns an error if the procedure has read outdated data, and must run again.
 func (t *Turn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
@@ -117,7 +117,7 @@ func (t *Turn) verifyKeys(ctx context.Context) error {
 	return nil
 }
 
-// EditAll changes several keys of the group atomically. It may be called only once.
+// MutateAll changes several keys of the group atomically. It may be called only once.
 func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -138,11 +138,12 @@ func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
 	return t.storeAtHome(ctx, message.Put{Ops: all}, changes)
 }
 
-// List returns a page of the keys of a bucket that is one group. The turn must be at the home of that group, so no key
-// changes meanwhile. Of l, only Prefix, After and Limit are used.
+// List returns a page of the keys of a bucket whose keys all form one group. The transaction must run at the
+// home of that group, so no key changes meanwhile. Only the fields Prefix, After and Limit of l are used.
 //
-// The home's own store has every change of this term, but may lack keys that it has not caught up with. A quorum has
-// those. So the home merges its own names with a quorum's, and where they differ it catches up and reads its own store.
+// The home's own store has every change of this term, but may lack keys that it has not caught up with. A
+// quorum has those keys. So the home merges its own names with a quorum's, and where they differ it catches
+// up and reads its own store.
 func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
 		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
@@ -172,7 +173,8 @@ func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err err
 	return page, nil
 }
 
-// readPresence catches up with a key of the group, and returns what the home's store shows of it.
+// readPresence catches up with a key of the group, and returns which kinds of data the key holds in the
+// home's store.
 func (t *Turn) readPresence(ctx context.Context, key kv.Key) (message.Presence, error) {
 	if err := t.home.catchUpWith(ctx, key); err != nil {
 		return message.Presence{}, err
@@ -181,7 +183,8 @@ func (t *Turn) readPresence(ctx context.Context, key kv.Key) (message.Presence, 
 	return message.PresenceOf(kinds), err
 }
 
-// checkStorable refuses operations that a member cannot store yet, and lists and streams under a key without a home.
+// checkStorable refuses operations that some member cannot store yet, and operations on lists and streams in
+// a bucket without homes.
 func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
 	if err := t.CheckLongNames(ctx, ops); err != nil {
 		return err
@@ -197,7 +200,7 @@ func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
 	return t.Rows(ctx)
 }
 
-// startEffects starts the effects of the programs, in the order in which the programs ran.
+// startEffects starts the effects of the procedures, in the order in which the procedures ran.
 func (t *Turn) startEffects() {
 	for i, effect := range t.Effects {
 		if effect != nil {
@@ -206,12 +209,12 @@ func (t *Turn) startEffects() {
 	}
 }
 
-// IsRetry reports whether an earlier attempt at the i-th program may still arrive. The program's answer must
-// then be stored even if it changes nothing, or that attempt would run on a different state.
+// IsRetry reports whether an earlier attempt at the i-th procedure may still arrive. The procedure's reply
+// must then be stored even if it changes nothing, or that attempt would run on a different state.
 func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.procedures[i].isRetry }
 
-// confirmUnchanged confirms the replies of programs that together have changed nothing. It stores the reply of a retry,
-// because the first attempt may still arrive. It also stores the replies of programs whose changes cancel out, such as
+// confirmUnchanged confirms the replies of procedures that together have changed nothing. It stores the reply of a retry,
+// because the first attempt may still arrive. It also stores the replies of procedures whose changes cancel out, such as
 // a push and a pop: another client has seen the change, so a retry must not make it again.
 func (t *Turn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
@@ -230,7 +233,7 @@ func (t *Turn) confirmUnchanged(ctx context.Context, replies [][]byte) error {
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
-// mutateAtHome stores the changes that programs have made to the turn's key.
+// mutateAtHome stores the changes that procedures have made to the transaction's key.
 func (t *Turn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64) error {
 	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
@@ -238,7 +241,7 @@ func (t *Turn) mutateAtHome(ctx context.Context, ops []message.Op, expiry int64)
 	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: expiry}}, nil)
 }
 
-// storeAtHome stores an edit of the key, or of several keys of its group, along with the replies of the programs that
+// storeAtHome stores a mutation of the key, or of several keys of its group, along with the replies of the procedures that
 // may be retried.
 func (t *Turn) storeAtHome(ctx context.Context, p message.Put, changes []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
@@ -259,15 +262,15 @@ func (t *Turn) storeAtHome(ctx context.Context, p message.Put, changes []write.C
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)
 	if errors.Is(err, message.ErrChanged) { // a key has expired meanwhile
-		return errDeposed // the programs run again
+		return errDeposed // this error makes runAsHome run the procedures again
 	}
 	return err
 }
 
-// AtHome reports whether the programs run at the home of their key, and not under a lease.
+// AtHome reports whether the procedures run at the home of their key, and not under a lease.
 func (t *Turn) AtHome() bool { return t.home != nil }
 
-// classifyError sets the outcome of a program's error. If the program has not begun to write, nothing was applied.
+// classifyError sets the outcome of a procedure's error. If the procedure has not begun to write, nothing was applied.
 func (t *Turn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
@@ -282,7 +285,7 @@ func (t *Turn) classifyError(err error) error {
 	return e
 }
 
-// runOnce runs the program, or returns its stored reply if it has already run.
+// runOnce runs the procedure, or returns its stored reply if it has already run.
 func (t *Turn) runOnce(ctx context.Context, body []byte) (reply []byte, err error) {
 	if !t.id.IsZero() {
 		got, err := t.readKey(ctx)
@@ -301,12 +304,12 @@ func (t *Turn) runOnce(ctx context.Context, body []byte) (reply []byte, err erro
 	return replies[0], nil
 }
 
-// newAttempt returns a fresh turn for a program that must run again.
+// newAttempt returns a fresh transaction for a procedure that must run again.
 func (t *Turn) newAttempt() *Turn {
 	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, usedItems: t.usedItems}
 }
 
-// readKey makes the first read of a program: the key's record, the items of its previous run, and its receipt.
+// readKey makes the first read of a procedure: the key's record, the items of its previous run, and its receipt.
 func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
 	q := read.Look{Options: t.Options, Key: t.Key, Items: t.usedItems, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
@@ -315,8 +318,8 @@ func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
 	return t.Sequencer.Look(ctx, q)
 }
 
-// Open returns the state of the key. Like all records that a [Turn] returns, the key's own record contains its value,
-// however large.
+// Open returns the state of the key. Like all records that a [Txn] returns, the key's own record contains its
+// value inline, however large.
 func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -341,8 +344,8 @@ func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	return o, err
 }
 
-// renewDeadline gives each call of a large program a timeout of its own. Otherwise the program might never get as far as
-// its step on a busy node, however often it is sent.
+// renewDeadline gives each call of a large procedure a timeout of its own. Otherwise the procedure might
+// never reach its commit on a busy node, however often it is sent.
 func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if t.home == nil || !t.home.rootRequest().large {
 		return ctx, func() {}
@@ -350,7 +353,7 @@ func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.Canc
 	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
 }
 
-// Look is [read.Reader.Look] for the turn's key.
+// Look is [read.Reader.Look] for the transaction's key.
 func (t *Turn) Look(ctx context.Context, q read.Look) (read.Looked, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -358,7 +361,7 @@ func (t *Turn) Look(ctx context.Context, q read.Look) (read.Looked, error) {
 	return t.Sequencer.Look(ctx, q)
 }
 
-// Items returns the records of items.
+// Items returns the records of the given items of the key.
 func (t *Turn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
 	if records, ok := t.home.readItems(items); ok {
 		return records, nil
@@ -406,8 +409,8 @@ func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
 }
 
-// Edit changes the key atomically. If the key no longer matches what the program has read, the error matches
-// [message.ErrChanged]. Edit may be called only once.
+// Mutate changes the key atomically. If the key no longer matches what the procedure has read, the error
+// matches [message.ErrChanged]. Mutate may be called only once.
 func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -446,8 +449,9 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen)
 	}
 }
 
-// wasWithdrawn reports whether err says that the program's exclusive value met a rival and was withdrawn. Records remember
-// the write id of that value, so the next run needs a new one.
+// wasWithdrawn reports whether err says that the procedure's exclusive value lost against a concurrent writer
+// and was withdrawn. Records remember the write id of that value, so wasWithdrawn then picks a new id for the
+// next run.
 func (t *Turn) wasWithdrawn(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
@@ -459,7 +463,7 @@ func (t *Turn) wasWithdrawn(err error) bool {
 	return true
 }
 
-// storeUnderLease stores an edit on the replicas, with this node as its coordinator.
+// storeUnderLease stores a mutation on the replicas, with this node as its coordinator.
 func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
 	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
@@ -472,7 +476,7 @@ func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Pu
 	})
 }
 
-// Confirm checks that the reads of a program which has changed nothing were all valid at one moment. Otherwise the
+// Confirm checks that the reads of a procedure which has changed nothing were all valid at one moment. Otherwise the
 // error matches [message.ErrChanged].
 func (t *Turn) Confirm(ctx context.Context, readSet message.Seen) error {
 	if t.home != nil { // the home has locked the key, and confirms its epoch at the end
@@ -501,7 +505,7 @@ func (t *Turn) Confirm(ctx context.Context, readSet message.Seen) error {
 	return readSet.CheckKinds(ctx, t.openedSums, got.Sums)
 }
 
-// rememberItems records which items a program has used. If it must run again, it reads all of them together at the
+// rememberItems records which items a procedure has used. If it must run again, it reads all of them together at the
 // start.
 func (t *Turn) rememberItems(ops []message.Op, readSet *message.Seen) {
 	t.usedItems = readSet.ItemsRead()
@@ -513,15 +517,15 @@ func (t *Turn) rememberItems(ops []message.Op, readSet *message.Seen) {
 	t.usedItems = t.usedItems[:min(len(t.usedItems), message.MaxOps-1)] // leave room for the receipt
 }
 
-// State returns a hash of the key and all its items, which differs after every change. It may also change without a
-// write, for example when the key gets another home. The turn must be at the key's home.
+// State returns a hash of the key and all its items, which differs after every change. It may also change
+// without a write, for example when the key gets another home. The transaction must run at the key's home.
 func (t *Turn) State(ctx context.Context) (uint64, error) {
 	got, err := t.Look(ctx, read.Look{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
 		return 0, err
 	}
 	own := got.Own.Record.WithoutAttachments()
-	own.Home = nil // a trim or a takeover gives the record a new version, and changes no data
+	own.Home = nil // ignore the version, which trimming the log or a takeover changes without changing data
 	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Over)), own)
 	for _, s := range got.Sums {
 		if !s.Known {
@@ -535,20 +539,20 @@ func (t *Turn) State(ctx context.Context) (uint64, error) {
 	return xxhash.Sum64(b), nil
 }
 
-// unverifiedKey is a key that a program has read before this node had caught up with it.
+// unverifiedKey is a key that a procedure has read before this node had caught up with it.
 type unverifiedKey struct {
 	*homeRequest
 
-	held read.Result // what this node held before the program read the key
+	held read.Result // this node's record and item checksums before the procedure read the key
 }
 
-// readOwnSums returns this node's own record of the key, and the sums of its items.
+// readOwnSums returns this node's own record of the key, and the checksums of its items.
 func (hr *homeRequest) readOwnSums(ctx context.Context) (read.Result, error) {
 	return hr.Collect(ctx, hr.pl, read.Request{Key: hr.key, LocalOnly: true, ItemQuery: &message.Under{Counts: message.ItemKinds}})
 }
 
-// isStale catches up with the key, and reports whether the program may have read outdated data. It also compares with
-// what this node held earlier: if a repair has arrived since, this node agrees with the quorum although the program's
+// isStale catches up with the key, and reports whether the procedure may have read outdated data. It also compares with
+// what this node held earlier: if a repair has arrived since, this node agrees with the quorum although the procedure's
 // read was stale.
 func (k unverifiedKey) isStale(ctx context.Context) (bool, error) {
 	if more, err := k.catchUp(ctx); more || err != nil {

@@ -24,8 +24,8 @@ func (sq *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.P
 	return w
 }
 
-// Forwarded coordinates a write that another node has forwarded. This node must be a replica of the key, or a fallback
-// node for one.
+// ServeForward coordinates a write that another node has forwarded. This node must be a replica of the key,
+// or a fallback node for one.
 func (sq *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error) {
 	if sq.Lifetime.Err() != nil {
 		return message.PutDone{}, fanout.ErrShuttingDown
@@ -58,7 +58,7 @@ func (sq *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) 
 		return done, errNotHomedYet
 	case !b.Homed:
 		done, err = sq.Coordinate(ctx, pl, req)
-	case req.Trip == nil: // the sender has not heard yet that the bucket has homes
+	case req.Trip == nil: // the sender has not learned yet that the bucket has homes
 		return sq.PutAtHome(ctx, req.Put, b)
 	default:
 		home := sq.chooseHome(pl, req.Trip)
@@ -113,8 +113,9 @@ func (w *Write) buildRequest(pl quorum.Plan, id kv.WriteID, retry message.Trip) 
 	return req
 }
 
-// Peek waits for the first reply, and leaves it for [Write.Finish]. It reports whether the write has succeeded, so
-// that finish will not block. If alarm fires first, peek sets *late; while *late is set, it does not wait.
+// Peek waits for the first reply, and leaves it for [Write.Finish]. It reports whether the write has
+// succeeded, in which case Finish will not block. If alarm fires first, Peek sets *late. While *late is set,
+// Peek does not wait.
 func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutDone, ok bool) {
 	if w.calls.Open == 0 || *late && len(w.calls.Results) == 0 {
 		return done, false
@@ -195,7 +196,8 @@ func (hr *homeRequest) applyWrite(ctx context.Context, in write.Request) (done m
 	return hr.awaitOutcome(ctx, rep)
 }
 
-// CommitInLog runs a write as a step of its group's log, and returns when the step is complete.
+// CommitInLog commits a write atomically through the log record of its key's group, and returns when the
+// write is complete.
 func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error {
 	size := rep.SetSlots(pl)
 	st := &logStep{opts: rep.Request.Options, size: size, onlyRemoves: rep.Request.OnlyRemoves()}
@@ -209,7 +211,7 @@ func (hr *homeRequest) CommitInLog(rep *write.Replication, pl quorum.Plan) error
 		return rep.Changes, err
 	}
 	if err := hr.commitStep(rep.Context, st); err != nil {
-		if message.ConsequenceOf(err) == message.Doubtful { // errors after a step was accepted are of type kv.Error
+		if message.ConsequenceOf(err) == message.Doubtful { // the step was not accepted: errors after acceptance are of type kv.Error
 			return message.MarkNotRun(err)
 		}
 		return err
@@ -231,7 +233,7 @@ func (hr *homeRequest) awaitOutcome(ctx context.Context, rep *write.Replication)
 		return rep.BuildUnchangedReply(), hr.confirmUnchanged(ctx, nil)
 	}
 	if err == nil {
-		_ = hr.awaitLocalCommit(rep, 0) // a quorum has it
+		_ = hr.awaitLocalCommit(rep, 0) // the write has succeeded either way, because a quorum has it
 	}
 	return done, err
 }
@@ -252,15 +254,16 @@ func (hr *homeRequest) recordRefusal(ctx context.Context, in write.Request, err 
 	return err
 }
 
-// awaitLocalCommit waits until this node's store has committed a write, because the next request reads from there. If
-// the disk fails or is too slow, it ends the term.
-// stepBytes is the size of the step that the write belongs to: a large one gets more time.
+// awaitLocalCommit waits until this node's store has committed a write, because the next request reads from
+// there. If the disk fails or is too slow, it ends this node's term as the home. stepBytes is the size of the
+// atomic change that the write belongs to; a large change gets more time.
 func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) error {
 	if ended, err := rep.CommitResult(); ended && err == nil {
 		return nil
 	}
 	limit := fanout.HomeDiskTimeout
-	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 { // all groups share the store
+	// a large step of any group delays this write, because all groups share the store
+	if stepBytes > largeStepBytes || hr.LargeSteps.Load() > 0 {
 		limit = message.MaxTimeout
 	}
 	for waited := time.Duration(0); waited < limit; {
@@ -283,8 +286,8 @@ var errOwnDisk = &kv.Error{
 	Message: "the home of the key cannot store it on its own disk: ask another node",
 }
 
-// CheckPrecondition returns an error if the precondition of an edit does not hold for the key with the given record. It is
-// called in the store's serial order.
+// CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the
+// given record. It is called in the store's serial order.
 func (hr *homeRequest) CheckPrecondition(in *write.Request, own kv.Record) error {
 	if in.Premise == message.PremiseNone || in.PreRead != nil {
 		return nil
@@ -317,9 +320,10 @@ func requestAtHome(r message.ForwardRequest, hr *homeRequest, b *bucket.Entry) w
 // switchTime bounds how long a node may go on writing without a home after a bucket's homes were turned on.
 const switchTime = time.Minute
 
-// checkReceipts returns an error if a replica has a receipt of the edit. A replica that does not reply may have one if the
-// edit began before the bucket's last change, or soon after it. Other edits wait only for a quorum: they are usually
-// retried because a replica has stopped.
+// checkReceipts returns an error if a replica has a receipt which shows that the mutation's increment was
+// applied before the bucket had homes. If the mutation began before or soon after the last change of the
+// bucket's properties, every replica must reply, because a silent one may have the receipt. Other mutations
+// wait only for a quorum: they are usually retried because a replica has stopped.
 func (hr *homeRequest) checkReceipts(ctx context.Context, in *write.Request) error {
 	b, err := hr.BucketOf(hr.key)
 	if err != nil {
@@ -335,8 +339,8 @@ func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
 	return id.Issued().Before(b.Last.At.Time().Add(switchTime))
 }
 
-// checkNoReceipts returns [write.ErrAttemptedWithoutHome] if a quorum has one of the receipts. With askAll it asks every
-// replica, and returns that error also if one does not reply.
+// checkNoReceipts reads the receipts from a quorum, and returns [write.ErrAttemptedWithoutHome] if one of
+// them exists. With askAll it reads every replica, and also returns that error if a replica does not reply.
 func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
 	q := hr.quorumRequest(&message.Under{Items: receipts})
 	if q.AwaitAll = true; askAll {
@@ -357,8 +361,8 @@ func (hr *homeRequest) checkNoReceipts(ctx context.Context, receipts []message.I
 	return nil
 }
 
-// checkStepSize refuses a step that is certainly too large, before its records are read, and one that a member could not
-// decode. The round that commits a step checks its exact size.
+// checkStepSize refuses an atomic change, before its records are read, if it is certainly too large or a
+// member of release 0.3 could not decode it. The round that commits the change checks its exact size.
 func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error {
 	if in.Size()+minRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
@@ -370,5 +374,5 @@ func (sq *Sequencer) checkStepSize(ctx context.Context, in *write.Request) error
 	return sq.Large(ctx)
 }
 
-// minRecordBytes is less than what any record adds to a step.
+// minRecordBytes is a lower bound on the bytes that one record adds to an atomic change.
 const minRecordBytes = 56

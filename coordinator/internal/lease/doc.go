@@ -1,10 +1,12 @@
-// Package lease lets one program at a time change a key in a bucket without homes.
+// Package lease lets only one procedure, such as a script, change a key at a time. It serves buckets without
+// homes, where no single replica orders the writes of a key.
 //
-// A replica grants the lease of a key to one node at a time (see [message.Leases]). A node that has it from a quorum runs
-// its programs. Any two quorums share a replica, so the next holder finds what the previous one has stored.
+// A replica grants the lease of a key to one node at a time (see [message.Leases]). A node that has the lease
+// from a quorum may run its procedures. Any two quorums share a replica, so the next holder finds the changes
+// of the previous one, provided that those were stored in time.
 //
-// That holds only if the previous holder stores its changes in time. Invariants:
-//   - A holder counts from before its request, and stops relying on the lease well before the replicas let it expire.
-//     A write that completes later has an unknown outcome.
+// Invariants:
+//   - A holder counts the lease time from before its request, and stops relying on the lease well before the
+//     replicas let it expire. A write that completes later has an unknown outcome.
 //   - A replica that has restarted remembers no leases, and grants none until all earlier ones have expired.
 package lease

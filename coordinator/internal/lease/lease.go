@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Manager acquires leases for the programs that run on this node. It is safe for concurrent use.
+// Manager acquires leases for the procedures that run on this node. It is safe for concurrent use.
 type Manager struct {
 	*fanout.Pool
 
@@ -28,15 +28,16 @@ func NewManager(pool *fanout.Pool, holder uint64) *Manager {
 }
 
 const (
-	// usableTime is how long a holder relies on a lease. The rest is a margin for clock drift.
+	// usableTime is how long a holder relies on a lease. The rest of the lease time is a margin for clock
+	// drift.
 	usableTime = message.LeaseTime / 8 * 7
-	// maxReuseAge is the age up to which a holder passes a lease on to its next program.
+	// maxReuseAge is the age up to which a holder passes a lease on to its next procedure.
 	maxReuseAge = message.LeaseTime / 2
 
-	firstPause = 2 * time.Millisecond // the first pause before a refused request is repeated
+	firstPause = 2 * time.Millisecond // first pause before a refused lease request is repeated
 )
 
-// Lease is the right to run programs on a key, which a quorum has granted to this node.
+// Lease is the right to run procedures on a key, which a quorum has granted to this node.
 type Lease struct {
 	key       kv.Key
 	id        uint64
@@ -64,20 +65,21 @@ func (l *Lease) ValidUnder(v ring.View) bool {
 	return false
 }
 
-// keyQueues makes this node's programs on a key run one at a time. It is safe for concurrent use.
+// keyQueues makes this node's procedures on a key run one at a time. It is safe for concurrent use.
 type keyQueues struct {
 	mu     sync.Mutex
 	queues map[kv.Key]*queue
 }
 
-// queue holds the programs that run on a key or wait for it.
+// queue holds the procedures that run on a key or wait for it.
 type queue struct {
-	free    chan *Lease // has one entry while no program runs: the lease, or nil
-	waiting int         // includes the running program; guarded by keyQueues.mu
+	free    chan *Lease // holds one element while no procedure runs: the lease that was left, or nil
+	waiting int         // number of procedures, including the running one; guarded by keyQueues.mu
 }
 
-// lockKey waits until the key is free, and returns the lease that the previous program has left, if any. A lease that is
-// returned with an error has no user left, and the caller must release it.
+// lockKey waits until no other procedure of this node runs on the key, and returns the lease that the
+// previous procedure has left, if any. If it returns a lease along with an error, no procedure needs that
+// lease, and the caller must release it.
 func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	qs.mu.Lock()
 	q := qs.queues[key]
@@ -107,8 +109,8 @@ func (qs *keyQueues) lockKey(ctx context.Context, key kv.Key) (*queue, *Lease, e
 	}
 }
 
-// unlockKey frees the key, and passes the lease to the next program. It returns a lease that the caller must release, or
-// nil.
+// unlockKey frees the key, and passes the lease to the next procedure. If the lease is too old or no
+// procedure waits, it returns the lease, which the caller must release.
 func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *Lease) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -119,7 +121,7 @@ func (qs *keyQueues) unlockKey(q *queue, key kv.Key, previous *Lease) (unused *L
 	return cmp.Or(qs.leaveQueue(q, key), unused)
 }
 
-// leaveQueue removes one program from the queue. If that was the last, it returns the lease that was left in the queue.
+// leaveQueue removes one procedure from the queue. If that was the last, it returns the lease that was left in the queue.
 func (qs *keyQueues) leaveQueue(q *queue, key kv.Key) (unused *Lease) {
 	if q.waiting--; q.waiting > 0 {
 		return nil
@@ -160,7 +162,7 @@ func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) 
 	}
 	for pause := firstPause; ; pause = min(2*pause, message.MaxLeasePause) {
 		var l *Lease
-		// The request's own n is ignored: all nodes must ask the same replicas.
+		// The request's own n is ignored: all nodes must request the lease from the same replicas.
 		err := m.RunWithPlan(ctx, key, cmp.Or(b.N, m.Defaults.N), func(pl quorum.Plan) (err error) {
 			l, err = m.requestOnce(ctx, pl.WithWidths(b.Widths), key)
 			return err
@@ -260,7 +262,7 @@ func (m *Manager) releaseLease(l *Lease) {
 	}
 }
 
-// OutdatedError returns the error for a replica whose release cannot run programs.
+// OutdatedError returns the error for a replica whose release cannot run procedures.
 func OutdatedError(pl quorum.Plan, id kv.NodeID) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied,

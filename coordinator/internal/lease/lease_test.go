@@ -9,15 +9,15 @@ import (
 
 var cart = kv.Key{Bucket: "cart", Name: "ann"}
 
-// Who gives up waiting must not keep the lease that the one before has left for him: others
-// would wait until it ends.
+// If the last waiting procedure gives up, the lease that its predecessor has left for it must be released.
+// Otherwise other nodes would wait until the lease expires.
 func TestAbandonedLeaseIsReleased(t *testing.T) {
 	var l keyQueues
 	q, _, err := l.lockKey(t.Context(), cart)
 	if err != nil {
 		t.Fatal(err)
 	}
-	q.waiting++ // another program
+	q.waiting++ // simulate a second procedure that waits for the key
 	held := &Lease{key: cart, requested: time.Now()}
 	if unused := l.unlockKey(q, cart, held); unused != nil {
 		t.Error("the lease is given back though somebody waits for it")

@@ -8,18 +8,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// coverage chooses the nodes that a listing asks. It picks as few as possible, such that enough replicas of every
-// partition reply in every active layout. It does no I/O and has no clock.
+// coverage chooses the nodes that a listing calls. It picks as few as possible, such that enough replicas of
+// every partition reply in every active layout. It does no I/O and has no clock.
 type coverage struct {
-	tallies    []*quorum.Tally     // by partition
-	partitions map[kv.NodeID][]int // the partitions of each node
-	nodes      []kv.NodeID         // not asked yet, best first
-	asked      map[kv.NodeID]bool  // maps each node that was asked to whether it has replied
-	late       bool                // outstanding replies are overdue, and no longer relied on
+	tallies    []*quorum.Tally     // replies counted so far, indexed by partition
+	partitions map[kv.NodeID][]int // partitions of which each node is a replica
+	nodes      []kv.NodeID         // nodes not called yet, best first
+	asked      map[kv.NodeID]bool  // maps each node that was called to whether it has replied
+	late       bool                // outstanding replies are overdue, so other nodes are called in their place
 }
 
-// newCoverage returns a coverage that requires need replies for each partition. best sorts nodes into the order in
-// which to ask them.
+// newCoverage returns a coverage that requires need replies for each partition. sortNodes sorts nodes into
+// the order in which to call them.
 func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, sortNodes func([]kv.NodeID)) *coverage {
 	c := &coverage{partitions: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
 	for i := range partitions {
@@ -42,7 +42,8 @@ func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quo
 	return c
 }
 
-// nextNodes returns the nodes to ask now: those that are needed even if all outstanding calls succeed.
+// nextNodes returns the nodes to call now, which are the nodes that are needed even if all outstanding calls
+// succeed.
 func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil
@@ -76,7 +77,7 @@ func (c *coverage) countReply(tallies []*quorum.Tally, id kv.NodeID) {
 	}
 }
 
-// recordReply records a node's reply or its error. The reply does not count for the partitions in behind.
+// recordReply records a node's reply or its error. The reply does not count for the partitions in outOfSync.
 func (c *coverage) recordReply(id kv.NodeID, outOfSync []uint16, err error) {
 	c.asked[id] = true
 	for _, i := range c.partitions[id] {
@@ -101,7 +102,8 @@ func (c *coverage) handleDeadline() {
 	c.nodes = nil
 }
 
-// progress returns the state of the coverage. If that is lost, it also returns a partition with too few replicas.
+// progress reports whether all partitions have enough replies. If one can no longer get enough, it returns
+// [quorum.Lost] and that partition.
 func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 	state := quorum.Reached
 	for i, t := range c.tallies {
@@ -116,7 +118,7 @@ func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 	return state, 0
 }
 
-// countsFor reports whether the answer of a node counts for a partition.
+// countsFor reports whether a node's reply counts toward r for a partition.
 func (c *coverage) countsFor(id kv.NodeID, p ring.Partition) bool {
 	v, _ := c.tallies[p].VoteOf(id)
 	return v.Yes

@@ -31,13 +31,14 @@ type List struct {
 	Prefix string // list only names with this prefix
 	After  string // list only names after this one
 	Limit  int    // the most keys to return; 0 means [message.MaxList], which is also the maximum
-	// Siblings asks only for keys with several values.
+	// Siblings lists only keys that have several concurrent values.
 	Siblings bool
-	// Removed also lists keys that have only invisible records: tombstones, expired values and receipts.
+	// Removed also lists keys that have only invisible records: tombstones, expired values, and the receipts
+	// that deduplicate retries.
 	Removed bool
 }
 
-// Listed is a page of keys.
+// ListResult is one page of a bucket's keys.
 type Listed struct {
 	Keys []ListedKey
 	// Next is the After for the next page, or empty on the last page. A page with few or no keys may still have a
@@ -45,7 +46,7 @@ type Listed struct {
 	Next string
 }
 
-// ListedKey is a key of a bucket.
+// ListedKey is one key of a listing, with the kinds of data that it holds.
 type ListedKey struct {
 	message.Presence
 
@@ -62,7 +63,7 @@ const (
 // List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
 // keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
 func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
-	key := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
+	key := kv.Key{Bucket: l.Bucket, Name: "-"} // only the bucket matters, so any name will do
 	b, err := ls.BucketOf(key)
 	if l.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
@@ -104,9 +105,11 @@ func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
 	}
 }
 
-// listPage appends keys after out.Next to out, and advances out.Next. more says that others follow.
+// listPage appends the keys after out.Next to out, and advances out.Next. more reports whether further keys
+// follow.
 func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
-	pending, err := ls.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
+	// The log record is read first: a pending write that leaves it meanwhile is then in the replicas' lists.
+	pending, err := ls.listPending(ctx, p, l, &b, out.Next)
 	if err != nil {
 		return false, err
 	}
@@ -136,12 +139,13 @@ func (ls *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.
 	return more, nil
 }
 
-// SeesPending reports whether a listing sees a pending write of a key. It does if the log record is the key's own record,
-// which the replicas report, or the only one of its bucket, which the listing reads.
+// SeesPending reports whether a listing sees a write of key that is committed in a log record but not yet
+// applied. It does if the log record is the key's own record, which the replicas report, or the only log
+// record of its bucket, which the listing reads.
 func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
 
-// listPending returns the names that have pending writes in a bucket that is one group. They are marked as uncertain, so
-// the listing reads each of them.
+// listPending returns the keys whose writes are committed in the log record but not yet applied, for a bucket
+// whose keys all share one log record. The names are marked as uncertain, so the listing reads each of them.
 func (ls *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
 	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
 		return message.ListReply{}, nil
@@ -238,8 +242,9 @@ func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// readDiffering reads those of names on which the owners do not agree. With homes, a key may have items that no
-// owner has reported, because they were pending.
+// readDiffering reads the keys in names on which the replicas disagree, and sets their state. If homed is
+// set, it always looks for items too, because a key may have items that are still pending in its log record,
+// which no replica has reported.
 func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentReads)
@@ -254,7 +259,7 @@ func (ls *Lister) readDiffering(ctx context.Context, l List, names []MergedName,
 	return reads.Wait()
 }
 
-// readPresence reads what a client sees of a key. It looks for items only if items is set.
+// readPresence reads which kinds of data a key holds. It looks for collection items only if items is set.
 func (ls *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
 	got, err := ls.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {

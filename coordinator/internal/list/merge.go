@@ -18,8 +18,9 @@ type MergedName struct {
 	Agreed bool
 }
 
-// Merge merges lists in the order of names. counts says whether a node's reply counts for a name. The result ends where
-// the first truncated list ends, because that node has said nothing about later names.
+// Merge merges the nodes' lists in the order of names. counts reports whether a node's reply counts for a
+// name. The result ends where the first truncated list ends, because that node has reported nothing about
+// later names.
 func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {
@@ -39,7 +40,7 @@ func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (nam
 // merger holds the state of [Merge].
 type merger struct {
 	lists []NodeList
-	next  []int // the position in each list
+	next  []int // index of the next entry in each list
 }
 
 // peek returns the next entry of the i-th list, or nil if none is left.

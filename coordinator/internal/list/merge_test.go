@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// testBucket is a bucket of three nodes: each name has a newest state, and nodes that hold
-// another one, or nothing.
+// testBucket models a bucket on three replicas. Each name has a newest state, and one replica may hold
+// another state or none.
 type testBucket struct {
 	newest map[string]uint64
 	lists  [3]map[string]uint64
@@ -40,7 +40,7 @@ func drawBucket(random *rand.Rand) testBucket {
 	for range random.IntN(12) {
 		name, state := string(rune('a'+random.IntN(12))), 1+random.Uint64N(5)
 		b.newest[name] = state
-		stale := random.IntN(6) // one node at most
+		stale := random.IntN(6) // index of the one stale replica; no replica is stale if it is 3 or more
 		for i := range b.lists {
 			switch {
 			case i != stale:
@@ -55,8 +55,8 @@ func drawBucket(random *rand.Rand) testBucket {
 	return b
 }
 
-// Pages of any two of three nodes, of which one may lack any write, make the whole
-// bucket: what is agreed is the newest, and all else is known to be in doubt.
+// Merging pages from any two of three replicas lists every key of the bucket, although one replica may have
+// missed each write. A name that is marked as agreed has its newest state.
 func TestMergeLists(t *testing.T) {
 	for seed := range trials.Of(5000) {
 		random := rand.New(rand.NewPCG(seed, 1))

@@ -11,29 +11,32 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ReadsAtomically reports whether a read with the options o must show all of a step or nothing of it.
+// ReadsAtomically reports whether a read with the options o must show all of a multi-record change or nothing
+// of it. That holds for quorum reads in linearizable buckets.
 func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.Homed && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
-// settleRead returns found, unless the read must be atomic and a step was in flight. In that case it repeats the read
-// at the home.
+// settleRead returns found, unless the read must be atomic and a multi-record change was in flight. In that
+// case it repeats the read at the key's home replica.
 func (rd *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.IsSettled(q.Key) {
 		return found, nil
 	}
 	atHome, err := rd.readAtHome(ctx, p, q.Key, q.ItemQuery.ForNode(true))
 	e, _ := errors.AsType[*kv.Error](err)
-	// A home of release 0.3 returns no items. While one exists, steps are acknowledged only after a quorum has applied
-	// them, so the quorum's result is not stale. A home with a full disk cannot take over.
+	// A home of release 0.3 returns no items. While such a node exists, changes are acknowledged only after a
+	// quorum has applied them, so the quorum's result is not stale. The quorum's result is also used, if no
+	// write is pending, when a full disk keeps the home from taking over.
 	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.hasIdleLog() {
 		return found, nil
 	}
 	return atHome, err
 }
 
-// IsSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
-// the reap number, and the log record lists no write of the key.
+// IsSettled reports whether the replies show one committed state of a key. They must agree on the data, on
+// the log record that commits its changes, and on the round of tombstone garbage collection (the reap
+// number), and the log record must list no pending write of the key.
 func (res *Result) IsSettled(key kv.Key) bool {
 	var first *Reply
 	for i := range res.Replies {
@@ -56,7 +59,8 @@ func (res *Result) IsSettled(key kv.Key) bool {
 }
 
 // hasIdleLog reports whether all replies have the same log record, without a pending write of the key. Every
-// acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not stale.
+// acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not
+// stale.
 func (res *Result) hasIdleLog() bool {
 	var logs []kv.Record
 	for i := range res.Replies {

@@ -17,14 +17,14 @@ type collector struct {
 	*Reader
 	quorumRead
 
-	// Calls that outlive the read still use ctx, key and inbox; these never change.
-	ctx    context.Context //nolint:containedctx // of the one read
+	// ctx, the key and inbox never change during a read, because calls that outlive the read still use them.
+	ctx    context.Context //nolint:containedctx // the collector serves one read at a time
 	inbox  chan Reply
 	own    message.FetchReply // this node's reply
-	hasOwn atomic.Bool        // own is set, and does not change
+	hasOwn atomic.Bool        // true once own is set; own does not change afterwards
 
 	begun       []time.Time // the start times of the calls that were made
-	replyBuffer []Reply     // the buffer for replies
+	replyBuffer []Reply     // backs Replies, and is reused by later reads
 }
 
 // acquireCollector returns an idle collector, or a new one.
@@ -49,7 +49,7 @@ func (c *collector) growBuffers() {
 // release returns the collector for reuse. A collector with outstanding calls is not reused, because their callbacks
 // still refer to it.
 func (c *collector) release() {
-	if c == nil || len(c.Replies) < len(c.begun) { // a read at the home has no collector
+	if c == nil || len(c.Replies) < len(c.begun) { // a result from the key's home has no collector
 		return
 	}
 	rd := c.Reader
@@ -103,7 +103,7 @@ func (c *collector) run() error {
 	c.sendPending()
 	timer := c.AcquireTimer(timers.start(time.Now()))
 	defer c.ReleaseTimer(timer)
-	var ctxDone <-chan struct{} // see [fanout.Pool.WithTimeout]
+	var ctxDone <-chan struct{} // set only after the timer has fired, which saves an allocation: see [fanout.Pool.WithTimeout]
 	for {
 		switch c.progress() {
 		case quorum.Reached:
@@ -143,7 +143,7 @@ func (c *collector) rescueLate() {
 	c.Counters.Rescues.Add(uint64(len(c.calls) - before))
 }
 
-// hedgeNow calls one more replica, if the hedge budget allows it.
+// hedgeNow calls one more replica, if the budget for hedged reads allows it.
 func (c *collector) hedgeNow() {
 	if c.mayHedge() && len(c.inbox) == 0 && c.HedgeBudget.Spend(1) {
 		c.Counters.Hedges.Add(1)
@@ -162,7 +162,7 @@ func (c *collector) hedgeDelay() time.Duration {
 	return longest
 }
 
-// sendPending makes the calls that the read has listed since the last time.
+// sendPending makes the calls that the state machine has added since sendPending last ran.
 func (c *collector) sendPending() {
 	for _, a := range c.calls[len(c.begun):] {
 		begun := time.Now()
@@ -223,8 +223,8 @@ func (c *collector) observeUnanswered() {
 	}
 }
 
-// readTimers holds the times at which a waiting read hedges or rescues. One timer serves both, so that their order is
-// deterministic.
+// readTimers holds the times at which a waiting read calls more nodes: one replica within the hedge budget
+// (hedge), or all that could help (rescue). One timer serves both, so that their order is deterministic.
 type readTimers struct {
 	hedgeEvery, rescueEvery time.Duration
 	hedge, rescue           time.Time

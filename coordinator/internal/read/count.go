@@ -9,7 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// FillKinds sets found.Kinds to the kinds of data that a key holds. found must have counted all kinds. Further reads use o.
+// FillKinds sets found.Kinds to the kinds of data that a key holds. found must come from a read that counted
+// the items of all kinds. If further reads are needed, they use the options o.
 func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
 	pr := &presenter{Reader: rd, ctx: ctx, query: Look{Key: key, NoValues: true}, found: *found}
 	got, err := pr.presentOwn()
@@ -23,12 +24,12 @@ func (rd *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, 
 	return err
 }
 
-// How often the replicas are asked for matching counts. While items change, one replica may be slightly ahead. If many
-// items would have to be read instead, more tries are worthwhile.
+// Limits on how often Count repeats a read until the replicas' counts match. While items change, one replica
+// may be slightly ahead. If many items would have to be read instead, more tries are worthwhile.
 const (
 	countTries     = 3
 	countTriesMany = 100
-	countPause     = time.Millisecond // after the first few
+	countPause     = time.Millisecond // pause between tries, after the first countTries
 )
 
 // Count returns how many items of a kind a key has. The error is a [kv.Error].
@@ -65,11 +66,12 @@ func (rd *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind
 	}
 }
 
-// KindCount is the number of visible items of one kind. It is an estimate unless Known is set.
+// KindCount is the number of a key's visible items of one kind, such as hash fields. It is an estimate unless
+// Known is set.
 type KindCount struct {
 	visible uint64
 	Known   bool
-	Some    bool // every replica that replied has at least one
+	Some    bool // every replica that replied has at least one such item
 }
 
 // countKinds returns the counts of the requested kinds.
@@ -100,7 +102,7 @@ func (pr *presenter) countKind(i int) (n uint64, known bool) {
 		if !first.Alike(count.Items) {
 			return first.Shown, false
 		}
-		if !known { // another replica may have tighter bounds
+		if !known { // a later replica may be able to give the exact count
 			n, known = count.Count(pr.cutoff)
 		}
 	}
@@ -122,7 +124,8 @@ func (pr *presenter) allShowKind(i int) bool {
 	})
 }
 
-// Stands returns the kinds of data that a key holds: kind 0 if it has a value, and each kind of which it has items.
+// KindsOf returns the kinds of data that a key holds: kind 0 if it has a value, and each kind of collection
+// in which it has items.
 func (rd *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
 	q := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
 	got, err := rd.Look(ctx, q)

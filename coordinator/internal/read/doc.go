@@ -1,11 +1,14 @@
-// Package read reads a key's value and items from its replicas, and merges their replies.
+// Package read reads a key's value and items (the entries of its collections) from its replicas, and merges
+// their replies.
 //
-// [Reader.Collect] is the quorum read on which the rest builds: [Reader.Get] for values, and [Reader.Look] for items,
-// counts and scores. A state machine without I/O decides which nodes to call, and a collector makes the calls.
+// [Reader.Collect] is the quorum read on which the rest builds: [Reader.Get] for values, and [Reader.Look]
+// for items, counts and scores. A state machine without I/O decides which nodes to call, and a collector
+// makes the calls.
 //
 // Invariants:
 //   - A result reflects every reply that was counted toward r.
-//   - The reply of a replica that may have lost data does not count, and cannot bring back garbage-collected data.
-//   - In a bucket with homes, a quorum read shows all of a step or nothing of it. If the replies cannot prove that, the
-//     read is repeated at the home.
+//   - The reply of a replica that may have lost data does not count, and cannot bring back garbage-collected
+//     data.
+//   - In a bucket with homes, where one replica orders the writes of a key, a quorum read shows all of an
+//     atomic change or nothing of it. If the replies cannot prove that, the read is repeated at the home.
 package read

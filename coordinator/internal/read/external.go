@@ -15,14 +15,14 @@ import (
 
 var errBadValue = errors.New("the value does not match its checksum")
 
-// Source is a node that may have an external value.
+// Source is a node that may have an external value, which is a large value stored outside its record.
 type Source struct {
 	ID       kv.NodeID
 	fallback bool
 }
 
-// fetchExternal fetches the bytes of v. It tries the next source when one fails or is late, and never returns an older
-// value in place of v.
+// fetchExternal fetches the bytes of v, a large value that is stored outside its record. It tries the next
+// source when one fails or is late, and never returns an older value in place of v.
 func (rd *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -91,7 +91,7 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Ta
 	return e
 }
 
-// FetchBlob fetches the external value that has the dot d in a read result.
+// FetchBlob fetches the large value that has the dot d in the read result known.
 func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)

@@ -18,36 +18,38 @@ import (
 type Get struct {
 	message.Options
 	Key kv.Key
-	// Floor is the floor of the client's token: the result must reflect these writes.
+	// Floor is the clock from the client's token. The result must reflect all writes that it covers.
 	Floor vclock.Clock
-	// FloorReap is the reap number of that token.
+	// FloorReap is the round of tombstone garbage collection (the reap number) in which the client's token
+	// was issued.
 	FloorReap uint64
 	// Monotonic delays the result until enough replicas hold it that every later read with the same r reflects it.
 	Monotonic bool
-	// Exact reads at the key's home, so that no later read contradicts the result.
+	// Exact reads at the key's home, the replica that orders its writes, so that no later read contradicts
+	// the result.
 	Exact bool
-	// NoValues leaves external values unread, for a HEAD.
+	// NoValues skips fetching large values that are stored outside their records, as for an HTTP HEAD.
 	NoValues bool
-	// Room, if not nil, must grant the memory for all values before external ones are fetched. It is not used after Get
-	// has returned.
+	// Memory, if not nil, must grant the memory for all values before large ones are fetched. It is not used
+	// after Get has returned.
 	Room Room
 
 	policy  bucket.Policy
-	inGroup bool // the bucket has homes, and the value is in a data record
-	atomic  bool // the read also checks the log record: see [ReadsAtomically]
+	inGroup bool // the bucket has homes, and another key's log record commits this key's writes
+	atomic  bool // the read also checks the log record for pending writes: see [ReadsAtomically]
 }
 
-// Room bounds the memory of replies.
+// MemoryBudget bounds the memory that replies to clients may use.
 type Room interface {
 	// Reserve grows the reservation of one reply to a total of the given bytes. Its error ends the read.
 	Reserve(bytes int) error
 }
 
-// SharingRoom is a [Room] that lets concurrent requests use one copy of an external value.
+// SharingBudget is a [MemoryBudget] that lets concurrent requests use one copy of a large value.
 type SharingRoom interface {
 	Room
-	// Share returns the bytes of a version: those that another request holds, or else the result of fetch. The caller
-	// must not change them.
+	// Share returns the bytes of v. It uses the copy of another request if there is one, and otherwise calls
+	// fetch. The caller must not change the bytes.
 	Share(ctx context.Context, key kv.Key, v kv.Version, fetch func() ([]byte, error)) ([]byte, error)
 }
 
@@ -57,14 +59,14 @@ type Value struct {
 	Data []byte // nil if the values were not requested
 }
 
-// Got is the result of a [Get]. Values is empty if the key has no value.
+// GetResult is the result of a [Get]. Values is empty if the key has no value.
 type Got struct {
 	Values []Value
 	// Deleted says that the record holds a tombstone, possibly as a sibling of Values.
 	Deleted bool
 	Token   vclock.Token
 	ETag    uint64
-	// Behind names the replicas that returned stale records.
+	// StaleReplicas names the replicas that returned stale records.
 	Behind []string
 }
 
@@ -106,7 +108,7 @@ func (rd *Reader) Get(ctx context.Context, g Get) (Got, error) {
 func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, error) {
 	q := Request{Key: g.Key, Need: g.requiredCount(), Sloppy: g.Sloppy, Hedge: g.Hedge, Floor: g.Floor}
 	if g.atomic {
-		q.ItemQuery = new(message.Under) // for the summary of the log record
+		q.ItemQuery = new(message.Under) // an empty item query makes replicas add a summary of the log record
 	}
 	differed := false
 	defer func() {
@@ -124,7 +126,7 @@ func (rd *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, e
 			return Got{}, err
 		}
 		got, err := rd.buildGetResult(ctx, g, found)
-		if err == nil && !g.Monotonic { // a write-back may still use the result
+		if err == nil && !g.Monotonic { // the write-back of a monotonic read may still use the result
 			found.release()
 		}
 		if !errors.Is(err, message.ErrReadAgain) || rd.Sleep(ctx, pause) != nil {
@@ -148,7 +150,8 @@ func (rd *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request
 	return rd.settleRead(ctx, g.atomic, p, q, found)
 }
 
-// buildGetResult turns a read result into the client's reply. It also checks the token's floor, and fetches external values.
+// buildGetResult turns a read result into the client's reply. It also checks that the result covers the
+// client's token, and fetches large values.
 func (rd *Reader) buildGetResult(ctx context.Context, g Get, found Result) (Got, error) {
 	if !found.Merged.Clock.Dominates(g.Floor) {
 		wide, reaped := rd.confirmReaped(ctx, g, found)
@@ -191,7 +194,7 @@ func (rd *Reader) buildGetResult(ctx context.Context, g Get, found Result) (Got,
 	return got, nil
 }
 
-// fetchShared fetches an external value, unless the request's room has a copy from another request.
+// fetchShared fetches a large value, unless the request's memory budget has a copy from another request.
 func (rd *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Version) ([]byte, error) {
 	budget, shares := g.Room.(SharingRoom)
 	if !shares || v.Value.Length < minSharedBytes {
@@ -200,7 +203,7 @@ func (rd *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Ver
 	return budget.Share(ctx, g.Key, v, func() ([]byte, error) { return rd.fetchExternal(ctx, g.Key, found, v) })
 }
 
-// minSharedBytes is the size of the smallest value that is worth sharing.
+// minSharedBytes is the size of the smallest value that is worth sharing between concurrent requests.
 const minSharedBytes = 128 << 10
 
 // reserveMemory reserves memory for the values if some of them must be fetched.
@@ -225,7 +228,7 @@ func staleError(found Result) error {
 	return e
 }
 
-// getAtHome reads a key at its home.
+// getAtHome reads a key at its home, the replica that orders its writes.
 func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
 	if !b.Homed {
 		return got, message.BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
@@ -242,11 +245,13 @@ func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Go
 	return got, err
 }
 
-// NeverReaped is the reap number of a token whose floor garbage collection never excuses. Such a token may cover a
-// write that only a fallback node holds, so it proves nothing if all replicas lack that write.
+// NeverReaped is a special reap number (round of tombstone garbage collection) for a token. It says that
+// reads must never assume that the writes which the token covers were garbage-collected. Such a token may
+// cover a write that only a fallback node holds, so it proves nothing if all replicas lack that write.
 const NeverReaped = math.MaxUint64
 
-// TokenReap returns the reap number for a token that is issued under the given one.
+// TokenReap returns the round of tombstone garbage collection to record in a new token. That is the given
+// round, or [NeverReaped] for a sloppy request.
 func TokenReap(sloppy bool, number uint64) uint64 {
 	if sloppy {
 		return NeverReaped
@@ -254,9 +259,10 @@ func TokenReap(sloppy bool, number uint64) uint64 {
 	return number
 }
 
-// confirmReaped reports whether the writes that found lacks of the request's floor were garbage-collected after the
-// token was issued. That is proven if every node that could ever have held the key replies, is in sync, and knows of a
-// later round. It returns their replies.
+// confirmReaped reports whether the writes that the client's token covers, and that found lacks, were
+// garbage-collected after the token was issued. That is proven if every node that could ever have held the
+// key replies, is in sync, and knows of a later round of garbage collection. It returns the replies of those
+// nodes.
 func (rd *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
 	if g.Sloppy || found.maxReap <= g.FloorReap {
 		return Result{}, false

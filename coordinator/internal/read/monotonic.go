@@ -45,8 +45,8 @@ func (rd *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need 
 	return err
 }
 
-// checkEnoughReplicas returns an error if a monotonic read needs more holders than the key has replicas, given the
-// largest n that it was written with.
+// checkEnoughReplicas returns an error if a monotonic read needs more copies than the key has replicas, given
+// the largest n that the key was written with.
 func checkEnoughReplicas(found Result, c quorum.Count) error {
 	kept, keepers := int(found.Merged.NMax), found.Plan.NewTally(c)
 	for _, id := range found.Plan.Owners(kept) {
@@ -62,12 +62,12 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 	}
 }
 
-// sendMerged stores the merged record on one replica. That is useful even if the read ends first, so only the read's
-// deadline cancels it.
+// sendMerged stores the merged record on one replica. The store is useful even if the read returns first, so
+// only the read's deadline cancels it.
 func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(rd.Lifetime, deadline) //nolint:contextcheck // what the answer no longer needs, the owner still does
+	ctx, cancel := context.WithDeadline(rd.Lifetime, deadline) //nolint:contextcheck // the store may outlive the read
 	defer cancel()
 	return rd.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
 		b, err := rd.FetchBlob(ctx, key, &found, d)

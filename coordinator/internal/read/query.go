@@ -11,74 +11,77 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Look is a request to read a key's value, items by name, and ranges of items.
+// Query is a request to read a key's value, and items of its collections by name or by range.
 type Look struct {
 	message.Options
 	Key    kv.Key
 	Items  []message.Item
-	Ranges []message.Range // their limits count visible items
-	// NoValues and Room are as in [Get].
+	Ranges []message.Range // the limit of a range counts only visible items
+	// NoValues and Memory are as in [Get].
 	NoValues bool
 	Room     Room
 	// Kinds asks which kinds of items the key has, in case none of the requested items exists. If no items are
 	// requested, it applies when the key has no value.
 	Kinds bool
-	// Absence, if not nil, is filled in with what the replicas hold when nothing is shown. It requires Kinds.
+	// Absence, if not nil, is filled in with the replicas' records when the query finds no visible data. It
+	// requires Kinds.
 	Absence *Absence
 
-	Counts      []kv.ItemKind // see [Reader.Count]
-	scores      *kv.Scores    // see [Reader.ByScore]
-	WithRecords bool          // also return the records
-	withTails   bool          // the tails of long names are wanted for the first Items, up to maxPageBytes
-	Atomic      bool          // see [ReadsAtomically]
+	Counts      []kv.ItemKind // kinds of items to count: see [Reader.Count]
+	scores      *kv.Scores    // range of scores to list: see [Reader.ByScore]
+	WithRecords bool          // also return the record of each entry
+	withTails   bool          // also load the full long names of the first Items, up to maxPageBytes
+	Atomic      bool          // the query must not see part of a multi-record change: see [ReadsAtomically]
 }
 
-// Absence is what the replicas hold of a key that shows nothing. It tells a delete from an expiry, and both from a key that
-// never existed.
+// Absence describes the records of a key that has no visible data. It lets the caller distinguish a deleted
+// key, an expired key, and a key that never existed.
 type Absence struct {
-	Own   kv.Record           // merged over the replicas
-	Over  kv.HLC              // see [Looked.Over]
-	Items []message.ItemCount // for each replica and kind
+	Own   kv.Record           // the key's own record, merged from the replicas
+	Over  kv.HLC              // data of the key with an earlier timestamp has expired
+	Items []message.ItemCount // item counts, one for each replica and kind
 }
 
-// Looked is the result of a [Look].
+// QueryResult is the result of a [Query].
 type Looked struct {
 	Own   Shown
 	Ends  int64   // the key's expiry time, in Unix milliseconds; 0 if it has none
-	Items []Shown // in the order of the request
-	Pages []Shelf // one for each range
-	Over  kv.HLC  // data of the key with an earlier stamp has expired
+	Items []Shown // the items requested by name, in the order of the request
+	Pages []Shelf // one page for each requested range
+	Over  kv.HLC  // data of the key with an earlier timestamp has expired
 	Kinds []kv.ItemKind
 
-	Counts    []KindCount       // in the order of the request
-	Sums      []message.ItemSum // for the same kinds as Counts
+	Counts    []KindCount       // item counts, in the order of the requested kinds
+	Sums      []message.ItemSum // checksums of the items, for the same kinds as Counts
 	positions scorePositions
 }
 
-// Shown is a value or an item as a client sees it: the latest version, with all increments applied.
+// Entry is a value or a collection item as a client sees it: the latest version, with all increments applied.
 type Shown struct {
-	Name        string // as it is stored
-	NameTail    string // of a long name: see [kv.FullName]. It may be missing if the item was asked for by name.
-	There       bool   // the value exists; otherwise only the name is set
+	Name string // the name as it is stored, which shortens a long name
+	// NameTail is the rest of a long name: see [kv.FullName]. It may be missing if the item was requested by
+	// name.
+	NameTail    string
+	There       bool // if false, only Name is set
 	Data        []byte
 	ContentType string
 	Meta        []kv.Meta
 	Stamp       kv.HLC
 
-	Record *kv.Record // with the value in it, if a [Look] asks for records
+	Record *kv.Record // the record with its value inline, if the query sets WithRecords
 }
 
-// Shelf is one page of a range of items. If Next is not empty, the range continues there.
+// EntryPage is one page of a range of items. If Next is not empty, the range continues at that name.
 type Shelf struct {
 	Items []Shown
 	Next  string
 }
 
-// Bounds of one look.
+// Bounds of one query.
 const (
-	// MinPage is the least number of records to request for a range, since some may be tombstones.
+	// MinPage is the minimum number of records to request for a range, since some may be tombstones.
 	MinPage = 32
-	// maxPageBytes is the size of values after which a page ends.
+	// maxPageBytes is the total size of values after which a page ends.
 	maxPageBytes = 4 << 20
 )
 
@@ -111,7 +114,8 @@ func (rd *Reader) Look(ctx context.Context, q Look) (Looked, error) {
 	return got, rd.CountFailure(message.WithoutOutcome(err))
 }
 
-// PrepareLook validates a look, and fills in the defaults of its bucket and of the cluster.
+// PrepareQuery validates a query, and fills in the defaults of its bucket and of the cluster. It returns the
+// replication factors under which the query must reach its quorum.
 func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, error) {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("ask for at most %d items, and not with sloppy=true", message.MaxOps)
@@ -133,7 +137,7 @@ func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, erro
 	return b.Widths, err
 }
 
-// Shows reports whether any of the requested data exists.
+// HasData reports whether any of the requested data exists.
 func (res *Looked) Shows() bool {
 	if len(res.Items)+len(res.Pages) == 0 {
 		return res.Own.There
@@ -142,7 +146,8 @@ func (res *Looked) Shows() bool {
 		slices.ContainsFunc(res.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
 }
 
-// BuildLooked turns the first replies to a look into its result. It reads further pages if a range needs them.
+// BuildQueryResult turns the first replies to a query into its result. It reads further pages if a range
+// needs them.
 func (rd *Reader) BuildLooked(ctx context.Context, p quorum.Plan, q Look, found Result) (Looked, error) {
 	pr := &presenter{Reader: rd, ctx: ctx, query: q, found: found}
 	got, err := pr.presentOwn()
@@ -166,8 +171,8 @@ func (rd *Reader) BuildLooked(ctx context.Context, p quorum.Plan, q Look, found 
 	return got, nil
 }
 
-// queryOnce makes one quorum read for a look. It requests at least least records of each range, and more than the
-// range's limit, because replicas also list removed items.
+// queryOnce makes one quorum read for a query. For each range it requests at least minRecords records, and
+// more than the range's limit, because replicas also list removed items.
 func (rd *Reader) queryOnce(ctx context.Context, p quorum.Plan, query Look, minRecords int) (Result, error) {
 	q := query.buildRequest(minRecords)
 	offered := rd.offerDigests(p, q.Key, q.ItemQuery.Ranges)
@@ -188,7 +193,8 @@ func (q *Look) buildRequest(minRecords int) Request {
 	for i := range ranges {
 		ranges[i].Limit = max(minRecords, min(ranges[i].Limit, message.MaxRange)+1)
 	}
-	// With IfNone, replicas do not count the items beside an expired value.
+	// IfNone stays off for Absence, because it makes replicas skip the item counts of a key with an expired
+	// value.
 	u := &message.Under{Items: q.Items, Ranges: ranges, Counts: q.Counts, IfNone: q.Kinds && q.Absence == nil, Scores: q.scores}
 	return Request{Key: q.Key, Need: q.R, Hedge: q.Hedge, ItemQuery: u, LocalOnly: q.LocalOnly}
 }
@@ -219,14 +225,15 @@ func (rd *Reader) RequestRepairs(found Result, key kv.Key) {
 type presenter struct {
 	*Reader
 
-	ctx    context.Context //nolint:containedctx // of the one look
+	ctx    context.Context //nolint:containedctx // the presenter lives for one query
 	query  Look
 	found  Result
 	cutoff kv.HLC
-	bytes  int // the size of the values so far
+	bytes  int // total size of the values returned so far
 }
 
-// maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
+// maxBytes bounds the total size of the items that a query requests by name. The bound is higher for a
+// procedure, which may read as much as it may hold in memory.
 func (q *Look) maxBytes() int {
 	if q.WithRecords || q.withTails {
 		return 4 * message.ObjectBytes
@@ -234,7 +241,7 @@ func (q *Look) maxBytes() int {
 	return message.ObjectBytes
 }
 
-// withInlineValue returns r with the bytes of v in it.
+// withInlineValue returns r with data stored inline as the value of its sibling v.
 func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 	if v.Value.External {
 		r.Live = slices.Clone(r.Live)
@@ -260,7 +267,7 @@ func (pr *presenter) fillPage(p quorum.Plan, q Look, i int, r message.Range) (Sh
 			break
 		}
 		i = 0
-		if n, known := pr.countKind(0); known && n == 0 { // all that follows is removed
+		if n, known := pr.countKind(0); known && n == 0 { // all remaining items are removed
 			return Shelf{Items: page.Items}, nil
 		}
 		var more Shelf
@@ -270,9 +277,10 @@ func (pr *presenter) fillPage(p quorum.Plan, q Look, i int, r message.Range) (Sh
 	return page, err
 }
 
-// readNextPage reads the next page of a range. In a quorum read, replicas must list removed items, because another
-// replica may have missed the removal. One that is known to be up to date can skip them. So after a page of mostly
-// removed items, readNextPage asks the home, or this node if a quorum has just reported the same items.
+// readNextPage reads the next page of a range. In a quorum read, replicas must list removed items, because
+// another replica may have missed the removal. A replica that is known to be up to date can skip them. So
+// after a page of mostly removed items, readNextPage reads from the key's home, or from this node if a quorum
+// has just reported the same items.
 func (pr *presenter) readNextPage(p quorum.Plan, q Look, minRecords int, skipRemoved bool) (Result, error) {
 	switch {
 	case !skipRemoved || q.LocalOnly:
@@ -326,8 +334,8 @@ func (pr *presenter) presentItems(names []message.Item) ([]Shown, error) {
 	return out, nil
 }
 
-// mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends, because
-// that replica has said nothing about later items.
+// mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends,
+// because that replica has reported nothing about later items.
 func (pr *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 	names, end, truncated := pr.found.ListNames(i)
 	var page Shelf
@@ -378,8 +386,9 @@ func (pr *presenter) repairIfStale(item kv.Key, found *Result) {
 
 func (pr *presenter) presentRecord(key kv.Key, name string, found Result) (entry Shown, err error) {
 	defer func() { pr.bytes += len(entry.Data) }()
-	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW // an item shows one value, whatever its bucket says
-	if key.Kind == kv.ItemReceipt {                          // a receipt stays valid after its key has expired
+	r, cutoff, policy := found.Merged, pr.cutoff, bucket.LWW // an item has one visible value, whatever the bucket's conflict policy
+	// a receipt, which deduplicates retries, stays valid after its key has expired
+	if key.Kind == kv.ItemReceipt {
 		cutoff = 0
 	}
 	if key.Kind == 0 && hasCounterOrExpiry(&r) {
@@ -473,7 +482,7 @@ func (res *Result) matchingPage(i int) (page *message.Page, ok bool) {
 			return nil, false
 		}
 		if page = &r.Under.Pages[i]; !page.Alike {
-			listed++ // this node itself
+			listed++ // only this node's own reply should lack the mark
 		}
 	}
 	return page, listed == 1 && len(res.Replies) > 1
@@ -489,8 +498,8 @@ func (res *Result) buildAbsence(cutoff kv.HLC) Absence {
 	return a
 }
 
-// ListNames returns the sorted names that any reply lists in the i-th range. If a list was truncated, cut is true, and
-// only the names up to end are reliable.
+// ListNames returns the sorted names that any reply lists in the i-th range. If a replica's list was
+// truncated, only the names up to end are reliable.
 func (res *Result) ListNames(i int) (all []string, end string, truncated bool) {
 	for _, r := range res.Replies {
 		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {

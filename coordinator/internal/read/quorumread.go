@@ -20,25 +20,25 @@ type Request struct {
 	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
 	Floor    vclock.Clock // wait for additional replies until the result covers this clock
-	Reap     uint64       // the reap number that replicas must learn before they reply
+	Reap     uint64       // round of tombstone garbage collection (reap number) that replicas must learn before they reply
 	AwaitAll bool         // wait for all calls, even if they cannot satisfy Need
 	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
-	WithHints bool           // also read the hints that nodes hold for others
-	ItemQuery *message.Under // the items to read, or nil
-	CountSelf kv.NodeID      // this node, if it counts without being read because its record is merged later
+	WithHints bool           // also read the records that fallback nodes keep for other replicas
+	ItemQuery *message.Under // collection items to read along with the key's record, or nil
+	CountSelf kv.NodeID      // this node's id, if it counts toward Need without a call because the caller merges its record later
 	LocalOnly bool           // read only this node, which is known to be up to date
-	Epoch     uint64         // the epoch of the home that reads; 0 for other reads
+	Epoch     uint64         // epoch of the home replica that makes the read; 0 for other reads
 }
 
-// quorumRead is the state machine of one read. It decides which nodes to call, what their replies amount to, and when
-// to stop waiting. It does no I/O and has no clock: its driver makes the calls that it lists, passes it the replies,
-// and tells it when they are overdue.
+// quorumRead is the state machine of one read. It decides which nodes to call, merges their replies, and
+// decides when to stop waiting. It does no I/O and has no clock: its driver makes the calls that it lists,
+// passes it the replies, and tells it when replies are overdue.
 type quorumRead struct {
 	Request
 	Result
 
-	calls      []fetchCall  // made or still to be made; at most one for each node
+	calls      []fetchCall  // calls made or still to be made; at most one for each node
 	callBuffer [4]fetchCall // backs calls for the usual number of replicas
 	owners     []kv.NodeID  // replicas not called yet, best first
 	fallbacks  []kv.NodeID  // fallback nodes not called yet
@@ -46,7 +46,8 @@ type quorumRead struct {
 	timeUp     bool         // the read waits for no further replies
 }
 
-// fetchCall is a call to a node that counts for owner. The two differ if the node is a fallback.
+// fetchCall is a call to node, whose reply counts for the replica owner. The two differ if node is a fallback
+// node.
 type fetchCall struct{ node, owner kv.NodeID }
 
 // start lists the first calls, and returns the replicas that they go to. owners are all replicas, best first.
@@ -65,7 +66,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 		owners = slices.DeleteFunc(owners, func(id kv.NodeID) bool { return id == q.CountSelf })
 	}
 	first, r.owners = r.chooseOwners(owners)
-	for _, id := range first { // this node comes first, so that the others need not send a record that it has
+	for _, id := range first { // this node comes first, so that the others need not send a record that it already has
 		r.addCall(id, id)
 	}
 	for _, id := range r.Tally.Owners() {
@@ -103,8 +104,8 @@ func (r *quorumRead) chooseOwners(owners []kv.NodeID) (first, others []kv.NodeID
 	return first, others
 }
 
-// progress reports whether the read must keep waiting. If r is reached but the floor is not, it calls all remaining
-// replicas.
+// progress reports whether the read must keep waiting. If r replicas have replied but their merge does not
+// cover the client's token, it calls all remaining replicas.
 func (r *quorumRead) progress() quorum.Progress {
 	r.countFallbacks()
 	allReplied, state := len(r.calls) == len(r.Replies), r.Tally.Progress()
@@ -226,7 +227,8 @@ func (r *quorumRead) callAll() {
 	r.owners = nil
 }
 
-// callFallback calls a fallback node in place of owner, if one is left and owner counts toward r or may hold the floor.
+// callFallback calls a fallback node in place of the replica owner, if one is left. It does so only if owner
+// counts toward r, or may hold writes that the client's token covers.
 func (r *quorumRead) callFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return

@@ -24,30 +24,31 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 var update = flag.Bool("update", false, "write what the scripts in testdata print now")
 
-// drawCount draws a number up to n, or a word.
+// drawCount returns a generator of values for r: a number up to n, quorum, or all.
 func drawCount(n int) *rapid.Generator[quorum.Count] {
 	return rapid.OneOf(rapid.Map(rapid.IntRange(1, n), quorum.Exactly), rapid.SampledFrom([]quorum.Count{quorum.Quorum, quorum.All}))
 }
 
-// TestReadScripts runs the scripts in testdata/read*.txt: what a read of one key
-// does when answers come in this order. The first line says what is asked of five
-// nodes, a to e in the order of preference; below the dashes stands after each
-// step who is asked next and how far the read is:
+// TestReadScripts runs the scripts in testdata/read*.txt, which show how a read reacts to replies in a given
+// order. The cluster has five nodes, a to e in order of preference. The first line of a script holds the
+// options of the read, and each further line is an event. The output below the dashes repeats each line, with
+// the nodes that are called next and the result of the read:
 //
 //	r=2 n=3
-//	b fails
 //	a new
+//	b fails
 //	c old
 //	----
-//	r=2 n=3  asks b a
-//	b fails  asks c
+//	r=2 n=3  asks a b
 //	a new
+//	b fails  asks c
 //	c old    reached: new behind c
 func TestReadScripts(t *testing.T) {
 	coordtest.RunScripts(t, "testdata/read*.txt", *update, runReadScript)
 }
 
-// scriptRecords are what a node of a script may hold: new has replaced old.
+// scriptRecords returns the records that a node in a script may hold, by name. The record "new" has replaced
+// "old".
 func scriptRecords() map[string]kv.Record {
 	mint := func() vclock.Actor { return 1 }
 	write := func(base kv.Record, value string) kv.Record {
@@ -101,7 +102,8 @@ func runReadScript(t *testing.T, script string) string {
 	return out.String()
 }
 
-// startRead reads the first line of a script.
+// startRead starts the read that the first line of a script describes. It also returns the five nodes in
+// order of preference.
 func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 	t.Helper()
 	q := Request{Key: key}
@@ -157,7 +159,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 		case f[1] == "fails":
 			a.Err = errConnRefused
 		case ok:
-			a.Record, a.Standing = held, len(f) == 2 // else: "catching up"
+			a.Record, a.Standing = held, len(f) == 2 // further words on the line ("catching up") mean that the node is not in sync
 		default:
 			t.Fatalf("%q is not known", f)
 		}
@@ -167,7 +169,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 	}
 }
 
-// describeOutcome says how the read ended, if it has.
+// describeOutcome returns the words that describe how the read has ended, or nil if it is still waiting.
 func describeOutcome(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
 	var words []string
 	switch state {
@@ -199,8 +201,8 @@ func nodeLetter(list []kv.NodeID, id kv.NodeID) string {
 	return string(rune('a' + slices.Index(list, id)))
 }
 
-// However answers come, a read asks no node twice, ends once everybody was heard,
-// and what it returns is as new as anything that was counted.
+// In whatever order replies arrive, a read calls no node twice, ends once all called nodes have replied, and
+// returns a merge that covers every reply that was counted.
 func TestReadTerminates(t *testing.T) {
 	held := scriptRecords()
 	rapid.Check(t, func(t *rapid.T) {

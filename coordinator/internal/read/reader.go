@@ -15,10 +15,11 @@ type Reader struct {
 	*fanout.Pool
 
 	readAtHome HomeReader
-	collectors sync.Pool // of *collector, for reuse by later reads
+	collectors sync.Pool // idle *collector values, for reuse by later reads
 }
 
-// HomeReader reads a key's own record, and the items that under names, at the key's home.
+// HomeReader reads a key's own record, and the requested items, at the key's home: the replica that orders
+// its writes.
 type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, items *message.Under) (Result, error)
 
 // NewReader returns a reader that calls readAtHome for the reads that a quorum cannot serve.

@@ -17,7 +17,7 @@ import (
 type Reply struct {
 	message.FetchReply
 	From  kv.NodeID
-	Owner kv.NodeID // the replica that it counts for: From, unless that is a fallback node
+	Owner kv.NodeID // the replica for which the reply counts: From, unless From is a fallback node
 	took  time.Duration
 	Err   error
 }
@@ -28,13 +28,13 @@ type Result struct {
 	Tally   *quorum.Tally
 	Merged  kv.Record
 	Replies []Reply        // in order of arrival
-	minReap uint64         // the reap number that replicas had to learn before they replied
-	maxReap uint64         // the highest reap number of a replica that is in sync
+	minReap uint64         // round of tombstone garbage collection (reap number) that replicas had to learn before they replied
+	maxReap uint64         // latest garbage collection round reported by a replica that is in sync
 	Items   []message.Item // the items that were requested by name
 
-	FromHome bool // the only reply is the home's, and no later read can contradict it
+	FromHome bool // the only reply is from the key's home replica, and no later read can contradict it
 
-	collector *collector    // owns the buffers
+	collector *collector    // owns the buffers of the result, and gets them back on release
 	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
 }
 
@@ -43,9 +43,9 @@ func (res *Result) HasReplyFrom(id kv.NodeID) bool {
 	return slices.ContainsFunc(res.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
 }
 
-// Merge merges a reply into the result. A replica that is in sync has confirmed every round of garbage collection, so
-// it returns no collected data even if it does not know the latest reap number. Any other replica may have a
-// rolled-back disk, and is ignored if its reap number is lower.
+// Merge merges a reply into the result. A replica that is in sync has confirmed every round of tombstone
+// garbage collection, so it returns no collected data even if it does not know the number of the latest
+// round. Any other replica may have a rolled-back disk, and is ignored if its round number is lower.
 func (res *Result) Merge(r Reply) {
 	if r.Standing && r.Reap > res.maxReap {
 		res.maxReap = r.Reap
@@ -69,8 +69,8 @@ func (res *Result) isMergeable(r Reply) bool {
 	return r.Err == nil && r.Reap >= res.minReap && (r.Standing || r.Reap >= res.maxReap)
 }
 
-// ReapNumber returns the reap number under which the merge may be stored: the lowest among the replies that went into
-// it.
+// ReapNumber returns the round of tombstone garbage collection under which the merged record may be stored:
+// the lowest among the replies that went into it.
 func (res *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
 	for _, r := range res.Replies {
@@ -109,7 +109,8 @@ func (res *Result) shortfallError(code kv.Code) error {
 // release returns the buffers of the result to the reader. The result must not be used afterwards.
 func (res *Result) release() { res.collector.release() }
 
-// isMostlyRemoved reports whether a replica has listed more removed items than others in the i-th range.
+// isMostlyRemoved reports whether a replica has listed more removed items than visible ones in the i-th
+// range.
 func (res *Result) isMostlyRemoved(i int) bool {
 	return slices.ContainsFunc(res.Replies, func(r Reply) bool {
 		if !res.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
@@ -125,7 +126,8 @@ func (res *Result) isMostlyRemoved(i int) bool {
 	})
 }
 
-// countHolders counts the replicas that hold the whole merge, and lists those that would count if they did.
+// countHolders counts the replicas that hold the whole merged record. It also lists the stale replicas that
+// would count if they were sent the record.
 func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
 	held = res.Plan.NewTally(need)
 	for _, v := range res.Tally.Votes {
@@ -145,7 +147,8 @@ func (res *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking 
 	return held, lacking
 }
 
-// ItemSums returns the sums for the kinds that the read has counted.
+// ItemSums returns a checksum of the key's items for each kind that the read has counted. A checksum is
+// marked as known only if the replicas agree on it.
 func (res *Result) ItemSums() (all []message.ItemSum) {
 	first := true
 	for i := range res.Replies {

@@ -10,23 +10,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// SampleLook is [Reader.SampleRead] for a look.
+// SampleQuery is [Reader.SampleRead] for a query.
 func (rd *Reader) SampleLook(ctx context.Context, q Look) {
 	asked := q.Options
 	if _, err := rd.PrepareLook(ctx, &q); err != nil {
 		return
 	}
-	// Where each owner chooses the beginning of a range, the pages cannot be compared.
+	// Leave out ranges in which each replica chooses its own start, because their pages cannot be compared.
 	ranges := slices.DeleteFunc(q.buildRequest(MinPage).ItemQuery.Ranges, func(r message.Range) bool { return r.Any != 0 })
 	var items *message.Under
 	if len(q.Items)+len(ranges) > 0 {
 		items = &message.Under{Items: slices.Clone(q.Items), Ranges: ranges}
 	}
-	rd.SampleRead(q.Key, asked, items) //nolint:contextcheck // no request waits for a survey
+	rd.SampleRead(q.Key, asked, items) //nolint:contextcheck // no request waits for a sampled read
 }
 
-// SampleRead reads a key from all replicas in the background, and adds their replies to the estimates. It does not
-// touch the hedge budget, the latency estimates or read repair, because measuring must not change how reads behave.
+// SampleRead reads a key from all replicas in the background, and adds their replies to the statistics of
+// "starling whatif". It does not touch the hedge budget, the latency estimates or read repair, because
+// measuring must not change how reads behave.
 func (rd *Reader) SampleRead(key kv.Key, o message.Options, items *message.Under) {
 	p, o, ok := rd.planSample(key, o)
 	if !ok {
@@ -63,8 +64,8 @@ func (rd *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, 
 	return p, o, p.CanSample()
 }
 
-// surveyAnswers returns the answers of all owners, in the order of the replies. Owners that were not
-// asked come last, as failed.
+// surveyAnswers converts the replies of a sampled read for package whatif, in their order. Replicas without a
+// usable reply come last, marked as failed.
 func surveyAnswers(owners []kv.NodeID, replies []Reply, items *message.Under) []whatif.Answer {
 	answers := make([]whatif.Answer, 0, len(owners))
 	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !items.IsAnsweredBy(r.Under) })
@@ -104,8 +105,8 @@ func alignedRecords(replies []Reply, items *message.Under) [][]kv.Record {
 	return all
 }
 
-// comparableNames lists the items of a page up to where the first owner's page was cut off. That
-// owner may well hold the items beyond.
+// comparableNames returns the names that the replies list in a page, up to the end of the first truncated
+// list. Later names cannot be compared, because that replica may hold them without having listed them.
 func comparableNames(replies []Reply, page int) (names []string) {
 	for _, r := range replies {
 		names = append(names, r.Under.Pages[page].Names...)

@@ -9,29 +9,30 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ByScore is a request for members of a sorted set by score. Scores are compared as 64-bit floats.
+// ScoreQuery is a request for members of a sorted set by score. Scores are compared as 64-bit floats.
 type ByScore struct {
 	message.Options
-	kv.Scores // its limit is 1 to [message.MaxRange]
+	kv.Scores // the range of scores; its Limit must be 1 to [message.MaxRange]
 
 	Key kv.Key
 }
 
-// Scored is a member of a sorted set.
+// ScoredMember is a member of a sorted set, with its score.
 type Scored struct {
-	Name     string // as it is stored
-	NameTail string // of a long name: see [kv.FullName]
+	Name     string // the name as it is stored, which shortens a long name
+	NameTail string // the rest of a long name: see [kv.FullName]
 	Score    kv.Number
 }
 
 // Place returns the member's position in the order of scores.
 func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of a sorted set by score, and by their stored names if scores are equal. more says that
-// others follow. If names are long, it may return fewer members than the limit even then, but at least one.
+// ByScore returns members of a sorted set, ordered by score and then by stored name. more reports whether
+// further members follow. If names are long, it may return fewer members than the limit even then, but at
+// least one.
 //
-// The replicas list positions from their indexes, and one of them may be stale. So every member that any of them lists
-// is looked up, and returned with its current score.
+// The replicas list positions from their indexes, and one of them may be stale. So every member that any of
+// them lists is looked up, and returned with its current score.
 func (rd *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
@@ -55,8 +56,8 @@ func (rd *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more 
 	}
 }
 
-// loadNameTails reads the tails that are too long to be stored in the members' records. It leaves out members that
-// were removed meanwhile, and cuts the list short where the tails become too large for one page.
+// loadNameTails completes the members whose names are too long to be stored in their records. It leaves out
+// members that were removed meanwhile, and truncates the list where the names become too large for one page.
 func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, truncated bool, err error) {
 	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
 	l := Look{Options: q.Options, Key: q.Key, withTails: true}
@@ -89,7 +90,8 @@ func (rd *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored
 
 func (rd *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	asked := q.Scores
-	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) { // grow, to get past long runs of removed members
+	// the limit grows, to get past long runs of removed members
+	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) {
 		got, err := rd.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
 			return nil, false, err
@@ -125,7 +127,7 @@ func (rd *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error)
 	}
 	if got.hasExactPositions() {
 		if len(got.positions.names) == 0 {
-			return nil, nil //nolint:nilnil // as said above
+			return nil, nil //nolint:nilnil // the range has fewer members than are skipped
 		}
 		return &got.positions.first, nil
 	}
@@ -140,7 +142,7 @@ func (rd *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error)
 			return &last, nil
 		}
 		if !more {
-			return nil, nil //nolint:nilnil // as said above
+			return nil, nil //nolint:nilnil // the range has fewer members than are skipped
 		}
 		q.After = &last
 	}
@@ -165,7 +167,7 @@ func (rd *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err err
 	}
 }
 
-// lookUpMembers returns the current scores of those of the named members that exist.
+// lookUpMembers returns the named members that exist, with their current scores.
 func (rd *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
 	for batch := range slices.Chunk(names, message.MaxOps) {
 		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(batch))}
@@ -187,18 +189,18 @@ func (rd *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) 
 
 // scorePositions is the merge of the replicas' lists by score.
 type scorePositions struct {
-	names     []string // of members, each once
-	end       kv.Place // if cut is set, the last position that all lists cover
+	names     []string // names of the listed members, without duplicates
+	end       kv.Place // if truncated is set, the last position that all lists cover
 	truncated bool
 
 	first  kv.Place
 	within uint64 // the number of members in the range, if requested
-	agreed bool   // several replicas returned the same; a single one may have a wrong index after a crash
-	atHome bool   // the home has replied, and has checked its index against the members
+	agreed bool   // several replicas returned the same positions; a single one may have a wrong index after a crash
+	atHome bool   // the reply is from the key's home, which has checked its index against the members
 }
 
-// hasExactPositions reports whether the number of members in a range, and the place behind the skipped ones, can be
-// used without reading the members.
+// hasExactPositions reports whether the replicas' indexes can be trusted without reading the members. That
+// applies to the number of members in a range, and to the position after the skipped members.
 func (res *Looked) hasExactPositions() bool {
 	return res.positions.agreed && (res.positions.atHome || res.Counts[0].Known)
 }
@@ -224,7 +226,7 @@ func (s *scorePositions) noteAgreement(q *kv.Scores, results []*message.Found) {
 	}
 }
 
-// mergePositions merges the lists of the owners that answered.
+// mergePositions merges the lists of members by score that the replicas have returned.
 func (res *Result) mergePositions(q *kv.Scores, atHome bool) (all scorePositions) {
 	if q == nil {
 		return scorePositions{}

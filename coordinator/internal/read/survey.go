@@ -30,22 +30,22 @@ func (rd *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []read
 	return replies, err
 }
 
-// Holding is one node's copy of a key.
+// ReplicaState describes one node's copy of a key.
 type Holding struct {
 	Node     kv.NodeID
 	Name     string
-	Owner    bool // the node is among the first n; the others are fallback nodes
+	Owner    bool // the node is among the key's first n; otherwise it is a fallback node
 	Alive    bool
 	Standing bool
 	Record   kv.Record
-	Behind   bool // lacks what other nodes of the list hold
+	Behind   bool // the node is a replica, and lacks versions that other nodes hold
 	Err      error
 }
 
 // Explanation shows which nodes should hold a key, and what they hold.
 type Explanation struct {
 	Partition ring.Partition
-	N         int // the owners asked about: the request's n, or the record's if it is larger
+	N         int // number of replicas: the request's n, or the record's if that is larger
 	Holdings  []Holding
 }
 
@@ -77,7 +77,7 @@ func (rd *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, re
 	inbox := make(chan indexedReply, len(list))
 	for i, id := range list {
 		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == rd.Self || rd.Cluster.Alive(id)}
-		// Fallback nodes also return their hints.
+		// Fallback nodes also return the records that they keep for unreachable replicas.
 		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, StandIn: !p.Owns(id)}
 		rd.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- indexedReply{got, i, err} })
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Visible returns the values that a read of r shows at now, and whether r holds a tombstone: see [kv.Record.Visible].
-// Under last write wins, the latest version hides all earlier ones, even after it has expired. A counter is the first
-// value, under a dot that r does not hold.
+// Visible returns the values that a read of r shows at now, and whether r holds a tombstone: see
+// [kv.Record.Visible]. Under last write wins, the latest version hides all earlier ones, even after it has
+// expired. If r holds a counter, its total is the first value, under a synthetic dot that r does not hold.
 func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
@@ -30,8 +30,8 @@ func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 // typeNumber is the content type of a counter's value.
 const typeNumber = "text/plain; charset=utf-8"
 
-// hasCounterOrExpiry reports whether a record holds an increment or an expiry, besides values and tombstones. Every read calls
-// it.
+// hasCounterOrExpiry reports whether a record holds an increment or an expiry, besides values and tombstones.
+// It must be cheap, because every read calls it.
 func hasCounterOrExpiry(r *kv.Record) bool {
 	for i := range r.Live {
 		if k := r.Live[i].Value.Kind; k != kv.KindValue && k != kv.KindTombstone {
@@ -91,8 +91,8 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	return v
 }
 
-// ShownOf returns the value that a record shows, ignoring what was stamped before over. last is the version with that
-// value, unless increments were added to it.
+// EntryOf returns the visible value of a record, ignoring versions with timestamps before cutoff. last is the
+// version that holds the value, or zero if increments were added to it.
 func ShownOf(name string, r kv.Record, policy bucket.Policy, cutoff kv.HLC) (s Shown, last kv.Version) {
 	last, exists := r.Latest(cutoff)
 	n, _, added := counterValue(policy, r, cutoff)

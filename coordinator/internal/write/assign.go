@@ -21,14 +21,14 @@ type Assignment struct {
 	token  vclock.Token
 	// repeated says that an earlier attempt had already been assigned the dot.
 	repeated bool
-	// reap is the reap number under which the record is sent.
+	// reap is the round of tombstone garbage collection under which the record is sent.
 	reap uint64
-	// Changes are the records that change. The first of them is record.
+	// Changes are the records that the write changes. The first of them is also in the field record.
 	Changes []message.Made
-	// These are set only for an edit:
+	// The remaining fields are set only for a mutation.
 	ops       []message.OpDone
-	expiry    int64        // when the key ends after it
-	exclusive []vclock.Dot // of exclusive values
+	expiry    int64        // the key's expiry time after the mutation
+	exclusive []vclock.Dot // dots of the values that were written with exclusive=true
 }
 
 // checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
@@ -47,20 +47,20 @@ func catchingUpError() error {
 	}
 }
 
-// errUnseen says that the client's token covers writes that the local record lacks, so other replicas must be read
-// first.
+// errUnseen says that the client's token covers writes that the local record lacks, so other replicas must be
+// read first.
 //
-// A record should not cover writes that it never held, because it would not know their write ids. It would take late
-// attempts at those writes for new ones, and let them replace newer values.
+// A record's clock should not cover writes that the record never held, because it would not know their write
+// ids. It would mistake late attempts at those writes for new writes, and let them replace newer values.
 //
-// If no replica that holds such a write replies, the record covers it all the same. A late attempt then shows as a
-// sibling until one of those replicas is reached, and nothing is lost. Refusing the write would let one silent node
-// block it, and a token that listed the ids would grow with every write of the key.
+// If no replica that holds such a write replies, the clock covers it all the same. A late attempt then shows
+// as a sibling until one of those replicas is reached, and nothing is lost. Refusing the write would let one
+// silent node block it, and a token that listed the ids would grow with every write of the key.
 var errUnseen = errors.New("the context has seen more than this replica")
 
-// assignWrite applies a write to the record in its slot, and gives it a dot. It is called inside the store's
-// read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless the error says
-// otherwise. now is hybrid time.
+// assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
+// store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
+// the error says otherwise. now comes from the hybrid clock.
 func assignWrite(in *Request, at message.Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
 	if in.PreRead != nil {
@@ -98,9 +98,9 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock returns the clock of the versions that the write replaces, besides those that
-// [Request.dropOverwritten] removes. These are the versions that its token covers. For a write without an id, which has
-// no late attempts, an overwrite covers the whole record.
+// supersededClock returns the clock of the versions that the write replaces, besides the versions that
+// [Request.dropOverwritten] removes. Normally that is the clock of the client's token. An overwrite without a
+// write id has no late attempts, so it covers the whole record.
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -108,22 +108,25 @@ func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	return in.Token.Seen
 }
 
-// namesValues reports whether the write's condition names the stored values, which shows that the client has seen them.
-// If-Match: * names nothing.
+// namesValues reports whether the write's If-Match condition names the stored values by ETag, which shows
+// that the client has seen them. If-Match: * names no value.
 func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 
-// replacesAll reports whether the write replaces whatever is stored: it overwrites, or it requires that only tombstones
-// are left.
+// replacesAll reports whether the write replaces whatever is stored: it is an overwrite, or its condition
+// requires that the key has no value.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten removes from base the versions that a write with an id replaces although its token does not cover
-// them: the values that its condition names, and all versions that are not newer than the id.
+// dropOverwritten removes from base the versions that an overwrite or conditional write with an id replaces
+// although its token does not cover them: the values that its condition names, and all versions that are not
+// newer than the id.
 //
-// Newer versions must stay, because this may be a late attempt at a write that another replica acknowledged long ago.
-// If a later write has replaced the first attempt, this one is hidden too, and whatever it had removed would be lost.
+// Newer versions must stay, because this may be a late attempt at a write that another replica acknowledged
+// long ago. If a later write has replaced the first attempt, this attempt is hidden too, and any version that
+// it had removed would be lost.
 //
-// In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write without this
-// bound, and none with it and exact clocks. A clock that is behind leaves siblings; one that is ahead widens the bound.
+// In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write
+// without this bound, and none with it and exact clocks. A clock that is behind leaves siblings; a clock that
+// is ahead widens the bound.
 func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base
@@ -194,8 +197,8 @@ func isSameWrite(in *Request, s kv.Sibling) bool {
 	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
 }
 
-// CheckID refuses an id whose earlier attempts the record may have forgotten. It also refuses ids from the future,
-// which would push valid ids out of the record.
+// CheckID refuses a write id whose earlier attempts the record may have forgotten. It also refuses ids from
+// the future, which would push valid ids out of the record.
 func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	id := cmp.Or(in.WriteID, in.ReplyID)
 	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
@@ -225,10 +228,10 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	return nil
 }
 
-// checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that does not increase
-// them always passes, so that clients can resolve conflicts.
+// checkKeyLimits refuses a write that takes a key beyond the limits on siblings or size. A write that
+// increases neither always passes, so that clients can resolve conflicts.
 func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
-	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() { // the tail of a name is a sibling too
+	if len(next.Live) > max(maxSiblings, len(old.Live)) && !key.HasLongName() { // the rest of a long name is stored as a sibling too
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
 			Message: fmt.Sprintf("%v has %d siblings: read it and write the merged value with the context of that read", key, len(old.Live)),
@@ -244,9 +247,10 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 	return nil
 }
 
-// tokenAfter returns the token for the reply to a write. Its floor is the whole record, which later reads must reflect.
-// It counts the whole record as seen only if no other writer's value is visible at now. Tombstones, expired values and
-// values that last-write-wins hides do not matter, since a reader's token would cover them too.
+// tokenAfter returns the context token for the reply to a write. The token's Floor is the record's whole
+// clock, which later reads must reflect. Its Seen is the whole clock only if no other writer's value is
+// visible at now. Tombstones, expired values and values that last-write-wins hides do not matter, since a
+// reader's token would cover them too.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {

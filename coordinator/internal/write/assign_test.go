@@ -22,7 +22,7 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 var baseTime = time.UnixMilli(1_700_000_000_000)
 
-// testReplica assigns writes to one record, as a replica does.
+// testReplica applies writes to one record in memory, as a coordinating replica does.
 type testReplica struct {
 	reap   uint64
 	record kv.Record
@@ -40,7 +40,7 @@ func (d *testReplica) newID(at time.Time) kv.WriteID {
 	return kv.NewWriteID(at, func() uint64 { return d.issued << 2 })
 }
 
-// assign runs in at a time, and keeps the record if it succeeds.
+// assign applies the write in at the given time, and keeps the new record if it succeeds.
 func (d *testReplica) assign(in Request, at time.Time) (Assignment, error) {
 	in.MaxN = max(in.MaxN, 3)
 	in.Key = key
@@ -86,8 +86,8 @@ func TestAssignSiblingLimit(t *testing.T) {
 		!strings.Contains(e.Message, "b/k has 100 siblings") {
 		t.Errorf("sibling %d: %v", message.SiblingsMax+1, err)
 	}
-	// One that replaces another is let through, also above the cap, which repair
-	// does not know.
+	// A write that replaces a sibling is accepted even above the limit, which a record can exceed because
+	// repairs ignore it.
 	var other testReplica
 	other.minted = 1000
 	other.mustAssign(t, putOf("from elsewhere"))
@@ -144,8 +144,8 @@ func TestAssignSibling(t *testing.T) {
 	}
 }
 
-// A write's token covers what it found only if that is no value of others which
-// a reader would be shown: not a tombstone, nor what has expired.
+// The token in a write's reply covers the existing versions only if none of them is a visible value of
+// another writer. Tombstones and expired values are not visible.
 func TestTokenAfterWrite(t *testing.T) {
 	soon := putOf("for now")
 	soon.TTL = time.Minute
@@ -181,8 +181,8 @@ func TestTokenAfterWrite(t *testing.T) {
 	}
 }
 
-// External values come along under their dots, the write's own under its new
-// one; those that the record held before are not asked for.
+// neededBlobs returns the large values of a record under their dots, and the write's own value under its new
+// dot. It does not require values that the old record already held.
 func TestAssignmentBlobs(t *testing.T) {
 	var d testReplica
 	large := func(b byte) Request {
@@ -256,24 +256,25 @@ func (d *testReplica) write(s string, id kv.WriteID, seen vclock.Clock) {
 	}
 }
 
-// unusedID issues an id.
+// unusedID returns a write id that no write has used.
 func (d *testReplica) unusedID() kv.WriteID { return d.newID(baseTime) }
 
-// usedID writes under an id.
+// usedID makes a write and returns its id.
 func (d *testReplica) usedID() kv.WriteID {
 	id := d.newID(baseTime)
 	d.write("first", id, nil)
 	return id
 }
 
-// replacedID does, and another write replaces it.
+// replacedID returns the id of a write that a later write has replaced.
 func (d *testReplica) replacedID() kv.WriteID {
 	id := d.usedID()
 	d.write("second", kv.WriteID{}, d.record.Clock)
 	return id
 }
 
-// forgottenID does, and later writes make the record forget the id.
+// forgottenID returns the id of a write that so many later writes have followed that the record has forgotten
+// the id.
 func (d *testReplica) forgottenID() kv.WriteID {
 	id := d.usedID()
 	for i := range kv.MaxIDs {
@@ -283,19 +284,20 @@ func (d *testReplica) forgottenID() kv.WriteID {
 	return id
 }
 
-// oldUnusedID returns an id that was never used and lies before those remembered.
+// oldUnusedID returns an id that was never used, and is older than all ids that the record remembers.
 func (d *testReplica) oldUnusedID() kv.WriteID {
 	d.forgottenID()
 	return d.newID(baseTime.Add(-time.Second))
 }
 
-// Two clocks must agree that an id is old before it is forgotten.
+// A record forgets a write id only if the id is old by both the replica's clock and the clock that issued the
+// current write's id.
 func TestAssignForgetsByTwoClocks(t *testing.T) {
 	const year = 365 * 24 * time.Hour
 	for _, tt := range []struct {
 		name   string
-		now    time.Time // at the replica
-		issued time.Time // zero: a write without an id
+		now    time.Time // time on the replica's clock
+		issued time.Time // issue time of the later write's id; zero for a write without an id
 		kept   bool
 	}{
 		{"soon after", baseTime.Add(time.Second), baseTime.Add(time.Second), true},
@@ -355,7 +357,7 @@ func TestAssignConditions(t *testing.T) {
 		}{{empty, tt.empty}, {held, tt.held}, {deleted, tt.deleted}} {
 			in := putOf("b")
 			in.Condition = tt.c
-			// What was collected is judged like what is held.
+			// The condition has the same result whether the record is local or was read from other replicas.
 			for _, elsewhere := range []bool{false, true} {
 				d := s.d
 				if elsewhere {
@@ -368,7 +370,8 @@ func TestAssignConditions(t *testing.T) {
 				}
 			}
 		}
-		// Only all owners can tell that an attempt under an id is the first.
+		// A failed condition has the outcome not_applied only if all replicas were read, because any of them
+		// may hold an earlier attempt under the write id.
 		in := putOf("b")
 		in.Condition, in.WriteID, in.Fresh = tt.c, held.newID(baseTime), false
 		for _, in.ReadAll = range []bool{false, true} {
@@ -382,16 +385,16 @@ func TestAssignConditions(t *testing.T) {
 	}
 }
 
-// clientState is a token and the writes whose values its client was shown.
+// clientState is a client's context token, and the writes whose values that client has seen.
 type clientState struct {
 	vclock.Token
 	writes map[string]bool
 }
 
-// TestAssignReplacesOnlySeenValues has clients write with any tokens that
-// they were ever given, repeat attempts and meet conditions, at replicas that
-// hear of one another now and then. No write may replace a value that its client
-// was not shown, no token may cover one, and no write may show twice or return.
+// In TestAssignReplacesOnlySeenValues, clients write with any token that they were ever given, retry writes
+// and use conditions, at replicas that merge each other's records at random times. No write may replace a
+// value that its client has not seen, and no token may cover such a value. No value may appear twice, or
+// reappear after it was replaced.
 func TestAssignReplacesOnlySeenValues(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		replicas := make([]testReplica, 3)
@@ -401,9 +404,9 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 		anyReplica := func() *testReplica { return &replicas[rapid.IntRange(0, 2).Draw(t, "replica")] }
 		tokens := []clientState{{}}
 		anyToken := func() clientState { return rapid.SampledFrom(tokens).Draw(t, "token") }
-		used := map[string]Request{}      // by value
-		dots := map[string][]vclock.Dot{} // that attempts were given
-		superseded := map[string]bool{}   // replaced by somebody to whom it was shown
+		used := map[string]Request{}      // the request that wrote each value
+		dots := map[string][]vclock.Dot{} // the dots that the attempts at each value were given
+		superseded := map[string]bool{}   // values that were replaced by a client that had seen them
 		replaced := func(name string, clock vclock.Clock) bool { return slices.ContainsFunc(dots[name], clock.Covers) }
 
 		write := func(d *testReplica, in Request, s clientState) {
@@ -436,7 +439,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
 			replaces := in.supersededClock(base.record)
-			if in.Overwrite || in.namesValues() { // all was written when the id was issued
+			if in.Overwrite || in.namesValues() { // no stored version is newer than the write id, so all are replaced
 				replaces = replaces.Merge(base.record.Clock)
 			}
 			for v := range dots {

@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Coordinate gives a write its dot at this node, and replicates the record. If req.StandInFor is not zero, this node
-// acts as a fallback for that replica.
+// Coordinate gives a write its dot at this node, and replicates the record. If req names an unreachable
+// replica, this node acts as the fallback for that replica.
 func (wr *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutDone, error) {
 	if !req.Put.Sloppy {
 		if err := wr.CheckReachable(ctx, pl, req.Put); err != nil {
@@ -69,7 +69,7 @@ func (wr *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Re
 		case in.Premise != message.PremiseNone || in.Seen != nil && len(in.Seen.Kinds) > 0:
 			q.ItemQuery.Counts = message.ItemKinds
 		default:
-			q.CountSelf = wr.Self // the store checks that this node is in sync
+			q.CountSelf = wr.Self // this node needs no call: the store checks later that it is in sync
 		}
 		return wr.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -99,8 +99,8 @@ func (wr *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Requ
 	return rep, again
 }
 
-// maxReapRounds bounds how often one request reads again because of garbage collection. The rounds of a partition are
-// minutes apart.
+// maxReapRounds bounds how often one request reads again because a round of tombstone garbage collection has
+// intervened. The rounds of a partition are minutes apart.
 const maxReapRounds = 3
 
 // AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot. If this
@@ -148,8 +148,9 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *
 
 var errIncompleteRead = errors.New("not all were heard")
 
-// searchAllNodes extends known if it lacks writes that the client's token covers. It also reads the nodes beyond the
-// first n, and the hints on all nodes, because the key may have been written with a larger n or to fallback nodes.
+// searchAllNodes extends preRead if it lacks writes that the client's token covers. It also reads the nodes
+// beyond the first n, and the records that fallback nodes keep, because the key may have been written with a
+// larger n or with a sloppy quorum.
 func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *read.Result) error {
 	if preRead.Merged.Clock.Dominates(q.Floor) {
 		return nil
@@ -161,15 +162,15 @@ func (wr *Writer) searchAllNodes(ctx context.Context, q read.Request, preRead *r
 	q.Need, q.WithHints = quorum.One, true
 	found, err := wr.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
-		r.Owner = 0 // the reply includes hints for other replicas
+		r.Owner = 0 // the reply counts for no replica, because it includes records kept for others
 		preRead.Replies = append(preRead.Replies, r)
 		preRead.Merge(r)
 	}
 	return err
 }
 
-// CheckReachable refuses a strict write that cannot reach w replicas, before anything is sent. Only a failed connection
-// counts against a replica: one that is merely silent may still reply.
+// CheckReachable refuses a write without sloppy=true that cannot reach w replicas, before anything is sent.
+// Only a failed connection counts against a replica, because a replica that is merely silent may still reply.
 func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.Put) error {
 	if wr.AllConnected(pl) {
 		return nil
@@ -191,7 +192,7 @@ func (wr *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.
 	return wr.awaitConnections(ctx, pl, p.W, t)
 }
 
-// AllConnected reports whether this node is connected to every replica that counts.
+// AllConnected reports whether this node is connected to every replica that counts toward w.
 func (wr *Writer) AllConnected(pl quorum.Plan) bool {
 	for _, group := range pl.Groups {
 		for _, id := range group {
@@ -233,8 +234,8 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 	return e
 }
 
-// checkKinds determines which kinds of data the key holds, and returns an error if the edit's precondition does not
-// hold for them.
+// checkKinds determines which kinds of data the key holds, and returns an error if the mutation's
+// precondition does not hold for them.
 func (wr *Writer) checkKinds(ctx context.Context, in *Request, found *read.Result) error {
 	if err := wr.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
 		return err

@@ -13,23 +13,26 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// errRivalValue says that an exclusive write has lost against a concurrent one.
+// errRivalValue says that an exclusive write (one that requires the key to have no value) has lost against a
+// concurrent one, its rival.
 //
-// An exclusive value is written only if a quorum shows no value, and each replica that stores it reports whether it has
-// a sibling. Concurrent writers therefore meet at some replica. All but the one with the earliest stamp withdraw their
-// values. That one waits, and stores its value again: it succeeds only if w replicas then show no sibling. A read would
-// not do, because a later writer must find the value at these replicas.
+// An exclusive value is written only if a quorum shows no value, and each replica that stores it reports
+// whether it has a sibling. Concurrent writers therefore meet at some replica. All but the writer with the
+// earliest timestamp withdraw their values. That writer waits, and stores its value again: it succeeds only
+// if w replicas then show no sibling. A read would not suffice, because a later writer must find the value at
+// these replicas.
 //
-// A write with an id may have several attempts in flight. Before one of them withdraws the value, it makes sure that no
-// other has won or can still win: see kv/exclusive.go.
+// A write with an id may have several attempts in flight. Before an attempt withdraws the value, it makes
+// sure that no other attempt has won or can still win: see [kv.Author.Claim].
 var errRivalValue = errors.New("another value was written at the same moment")
 
 const (
-	rivalPause   = 5 * time.Millisecond   // the first wait for rivals to withdraw
-	rivalTimeout = 500 * time.Millisecond // the total wait
+	rivalPause   = 5 * time.Millisecond   // first wait for concurrent exclusive writers to withdraw their values
+	rivalTimeout = 500 * time.Millisecond // total wait for concurrent exclusive writers to withdraw their values
 )
 
-// noteRival records a replica's report of a rival value, which is not a failure. It returns any other error.
+// noteRival records a replica's report that a concurrent exclusive write has stored a value too, which is not
+// a failure of the call. It returns any other error unchanged.
 func (rep *Replication) noteRival(err error) error {
 	b, ok := errors.AsType[*message.BesideError](err)
 	if !ok {
@@ -42,7 +45,8 @@ func (rep *Replication) noteRival(err error) error {
 	return nil
 }
 
-// awaitExclusive returns nil once w replicas have stored the exclusive values without a rival.
+// awaitExclusive returns nil once w replicas have stored the write's exclusive values without a concurrent
+// sibling.
 func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	pause := rivalPause
 	for waited := time.Duration(0); ; waited += pause {
@@ -65,8 +69,8 @@ func (rep *Replication) awaitExclusive(ctx context.Context) error {
 	}
 }
 
-// isExclusiveHere reports whether this node's own store shows no rival. Until the local commit succeeds it reports
-// true, because this node is not among the counted replicas then.
+// isExclusiveHere reports whether this node's own store shows no sibling of the exclusive values. Until the
+// local commit succeeds it reports true, because this node is not among the counted replicas then.
 func (rep *Replication) isExclusiveHere() bool {
 	if committed, err := rep.commit.result(); !committed || err != nil {
 		return true
@@ -102,7 +106,7 @@ func (in *Request) isExclusive(m message.Made) bool {
 	return false
 }
 
-// lostAttempt is an attempt at an exclusive write that has met a rival.
+// lostAttempt is an attempt at an exclusive write that has lost against a concurrent writer.
 type lostAttempt struct {
 	id     kv.WriteID
 	claims map[message.Item]vclock.Dot
@@ -152,8 +156,9 @@ func (rep *Replication) withdrawValues(ctx context.Context, pl quorum.Plan) (err
 	return rep.storeFollowUp(ctx, pl, in)
 }
 
-// storeAbandonMarkers stores the abandon markers of a lost attempt, and returns the records of a quorum of owners that hold
-// them. Any attempt that can still win stored its claim at one of these owners before the markers arrived.
+// storeAbandonMarkers stores markers which say that a lost attempt at an exclusive write has given up, and
+// returns the records of a quorum of replicas that hold them. Any attempt that can still win stored its claim
+// at one of these replicas before the markers arrived.
 func (rep *Replication) storeAbandonMarkers(ctx context.Context, pl quorum.Plan, lost *lostAttempt) (*read.Result, error) {
 	in := rep.followUp(message.VerbAbandon, lost)
 	if err := rep.storeFollowUp(ctx, pl, in); err != nil {
@@ -193,8 +198,8 @@ func (rep *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Re
 	return err
 }
 
-// holdsAbandonMarkers reports whether enough of the replicas that replied have seen that the claims of in are
-// abandoned.
+// holdsAbandonMarkers reports whether w of the replicas that replied have recorded that the lost attempt has
+// given up all its claims.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
@@ -213,7 +218,7 @@ func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 
 // exclusiveDots returns the dots of the write's exclusive values.
 func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
-	if in.Home != nil { // a home allows no concurrent write
+	if in.Home != nil { // the key's home replica allows no concurrent write
 		return nil
 	}
 	for i := range in.Ops {

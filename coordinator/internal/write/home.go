@@ -12,33 +12,38 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on more than it stores.
+// ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on
+// data that the request does not write.
 var ErrNeedsLock = errors.New("the request must be alone with its key")
 
-// Home is the node that orders the writes of a key, as one write sees it. The methods that take a record are
-// called in the store's serial order, and must not block.
+// Home is the replica that orders the writes of a key in a linearizable bucket, as one write sees it. The
+// methods that take a record are called in the store's serial order, and must not block.
 type Home interface {
 	Term
 
-	// CheckCaughtUp returns an error if the home must first catch up with the key, whose own record is given.
+	// CheckCaughtUp returns an error if the home must first merge the key's records from a quorum. own is the
+	// key's own record.
 	CheckCaughtUp(own kv.Record) error
-	// CheckLog returns an error if the home must first take over the given log record.
+	// CheckLog returns an error if an earlier home wrote the given log record, and this home must first
+	// commit it again.
 	CheckLog(log kv.Record) error
-	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the given record.
+	// CheckPrecondition returns an error if the precondition of a write does not hold for the key with the
+	// given record.
 	CheckPrecondition(in *Request, own kv.Record) error
 	// HoldsLock reports whether the request has locked the key exclusively.
 	HoldsLock() bool
 	// TryLock locks the key exclusively if no other request holds it, and reports whether it is locked.
 	TryLock() bool
-	// CommitInLog runs the write as a step of its group's log, and returns when the step is complete.
+	// CommitInLog commits the write atomically through the log record of its key's group, and returns when
+	// the write is complete.
 	CommitInLog(s *Replication, pl quorum.Plan) error
 }
 
-// Term is one period in which this node is the home of a partition.
+// Term is one period in which this node is the home of a partition, and so orders its writes.
 type Term interface {
-	// Epoch returns the number of the term.
+	// Epoch returns the number of the term. Later terms have higher epochs.
 	Epoch() uint64
-	// NextStep returns the step number for a new version of a record.
+	// NextStep returns the next step number. With the epoch, it forms a record's new version.
 	NextStep() uint64
 	// ServedSince returns when the term first served the bucket.
 	ServedSince(bucket string) time.Time
@@ -50,7 +55,8 @@ type Term interface {
 	NoteDeposed()
 }
 
-// Round is a write that carries one round of a group's log: several steps, or the data records of earlier ones.
+// Round is a write that carries one replication round of a group's log. It commits several atomic changes
+// (steps), or stores the data records of earlier ones.
 type Round interface {
 	// RecordKeys returns the keys of the records that the round reads.
 	RecordKeys() []kv.Key
@@ -70,18 +76,20 @@ func (in *Request) epoch() uint64 {
 	return in.Home.Epoch()
 }
 
-// errNeedsLog says that a write must go through the group's log, because the log record has pending writes.
+// errNeedsLog says that a write must queue in its group's log, because the log record lists committed writes
+// that are not yet applied.
 var errNeedsLog = errors.New("the log record has pending writes")
 
 // ErrKindsUnknown says that the item counts are not available, so the items must be read to know which kinds a key
 // holds.
 var ErrKindsUnknown = errors.New("the numbers of items are not known")
 
-// isStep reports whether the write is a change that a home decides, as opposed to a copy or a round of the group's log.
+// isStep reports whether the write is a new change that a home orders, as opposed to a copy of existing
+// records or a replication round of the group's log.
 func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
 
-// needsLog reports whether the write goes through the group's log. One that touches only the log record is committed
-// by storing that record, and needs no other round.
+// needsLog reports whether the write must queue in its group's log. A write that touches only the log record
+// is committed by storing that record, and needs no other round.
 func (in *Request) needsLog() bool {
 	if !in.isStep() {
 		return false
@@ -90,7 +98,8 @@ func (in *Request) needsLog() bool {
 	return in.viaLog || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.Seen.ItemsRead()) > 0
 }
 
-// checkDirect returns why a write may not be stored straight into its log record.
+// checkDirect returns an error if a write may not bypass the queue and be stored directly into its log
+// record.
 func (rep *Replication) checkDirect(log kv.Record) error {
 	if !rep.Request.isStep() {
 		return nil
@@ -101,10 +110,11 @@ func (rep *Replication) checkDirect(log kv.Record) error {
 	return errNeedsLog
 }
 
-// RefusalReply is stored as the reply to an edit whose condition did not hold.
+// RefusalReply is stored as the reply to a mutation whose condition did not hold, so that a retry is refused
+// too.
 var RefusalReply = []byte("refused")
 
-// ErrRefusedBefore is the error for a retry of an edit whose stored reply is [RefusalReply].
+// ErrRefusedBefore is the error for a retry of a mutation whose stored reply is [RefusalReply].
 var ErrRefusedBefore = &kv.Error{
 	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
 	Message: "an earlier attempt was refused, for the key was not as the request asks: send it as a new one",
@@ -126,13 +136,15 @@ func isEarlierID(id, since kv.WriteID) bool { return id.SameMaker(since) && id.C
 // largeReply is about the size of a record without stored replies, in bytes.
 const largeReply = 128
 
-// StampVersion returns next with the home's next version and the given replies, as the successor of was.
+// StampVersion returns next as the successor of old: with the home's next version number, and with the given
+// replies stored for retries.
 func (in *Request) StampVersion(next, old kv.Record, replies ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.MaxN))
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), old, in.hasEnded, replies...)
 }
 
-// checkAtHome runs the home's checks before an edit. over reports that an earlier attempt has already applied it.
+// checkAtHome runs the home's checks before a mutation. repeated reports that an earlier attempt has already
+// applied the mutation.
 func (rep *Replication) checkAtHome(at message.Held, base []kv.Record) (repeated bool, err error) {
 	if err := rep.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
@@ -146,8 +158,8 @@ func (rep *Replication) checkAtHome(at message.Held, base []kv.Record) (repeated
 	return false, rep.Request.Home.CheckPrecondition(&rep.Request, base[0])
 }
 
-// repeatReply finds the stored reply of a retried edit. The first attempt may not be committed yet, so the record with
-// the reply is written again: committing that step commits all before it.
+// repeatReply finds the stored reply of a retried mutation. The first attempt may not be committed yet, so
+// the record with the reply is written again: committing that write commits all earlier ones.
 func (rep *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
 		kept, ok := r.Answered(rep.Request.ReplyID)
@@ -176,8 +188,8 @@ func (rep *Replication) repeatReply(at message.Held, base []kv.Record) (again bo
 	return false, nil
 }
 
-// recordReply gives new versions to the records that the edit has changed, and stores the reply in the first. If the
-// edit changed nothing, the reply is stored only if another attempt may still arrive.
+// recordReply gives new versions to the records that the mutation has changed, and stores the reply in the first. If the
+// mutation changed nothing, the reply is stored only if another attempt may still arrive.
 func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []message.OpDone, m *mutator) error {
 	changed := firstChange(base, next)
 	switch {
@@ -185,7 +197,7 @@ func (in *Request) recordReply(base []kv.Record, next []mutatedRecord, done []me
 		return ErrNeedsLock
 	case changed < 0 && in.Fresh && in.Replies == nil:
 		return nil
-	case changed < 0 || in.Replies != nil: // a retry of a program looks for its answer in the key's own record
+	case changed < 0 || in.Replies != nil: // a retry of a procedure looks for its reply in the key's own record
 		next[0].repeated, changed = true, 0
 	}
 	for i := range next {
@@ -230,15 +242,16 @@ func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
 	return d.Ops, d.Ends, rd.Close()
 }
 
-// ErrAttemptedWithoutHome is the error for an edit that was attempted before the bucket's homes were turned on, and is
+// ErrAttemptedWithoutHome is the error for a mutation that was attempted before the bucket's homes were turned on, and is
 // retried afterwards. The first attempt has stored no reply, only a write id or, for an increment, a receipt. The home
-// must not apply the edit again.
+// must not apply the mutation again.
 var ErrAttemptedWithoutHome = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",
 }
 
-// ErrReceipts says that the home must ask the replicas for the receipts of an increment before it applies the increment.
+// ErrReceipts says that a retried increment may have been applied before the bucket had homes. The home must
+// look for the increment's receipt on the replicas before it applies the increment.
 var ErrReceipts = errors.New("the increment may have been applied without a home")
 
 // checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied without a home.
@@ -262,7 +275,8 @@ func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
 	return ErrReceipts
 }
 
-// ReceiptItems names the receipts that the edit's increments would have left without a home.
+// ReceiptItems returns the items in which the mutation's increments would have stored their receipts in a
+// bucket without homes.
 func (in *Request) ReceiptItems() (items []message.Item) {
 	for i := range in.Ops {
 		if in.Ops[i].Verb == message.VerbAdd {

@@ -19,14 +19,14 @@ type sendResult struct {
 // inbox collects the results of one broadcast. It wakes the request's goroutine only after a failure, or once there may
 // be enough successes, so most writes sleep only once.
 type inbox struct {
-	wake      chan struct{} // holds a token while there may be something to decide
+	wake      chan struct{} // signaled when there may be results for the reader to act on
 	enough    int           // the number of successes that may satisfy w
 	stopwatch *stopwatch
 	notify    func() // if not nil, is called whenever the inbox wakes its reader
 
 	mu        sync.Mutex
-	results   []sendResult // not yet taken, in order of arrival
-	successes int          // including those already taken
+	results   []sendResult // results not yet taken by the reader, in order of arrival
+	successes int          // number of successes, including those that the reader has taken
 	failed    bool         // after a failure, every result wakes the reader
 	buffer    [4]sendResult
 }
@@ -146,8 +146,8 @@ func (c *localCommit) doneChan() <-chan struct{} {
 	return c.done
 }
 
-// lifetime is the reference-counted context of a write's calls. It has the request's deadline, but may outlive the
-// request.
+// lifetime is the reference-counted context of a write's calls to replicas. It has the request's deadline,
+// but may outlive the request.
 type lifetime struct {
 	ctx   context.Context // points to own
 	own   deadline.Context

@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// assignLocally gives a write its dot in this node's record, and fetches external values that the record lacks. When it
-// returns, the record is on its way to the other replicas while the local commit may still be running. A write
-// therefore takes only as long as the slowest of its w replicas.
+// assignLocally gives a write its dot in this node's record, and fetches large values that the record lacks.
+// When it returns, the record is on its way to the other replicas while the local commit may still be
+// running. A write therefore takes only as long as the slowest of its w replicas.
 func (wr *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	fetched := newBlobs(&in)
 	for {
@@ -42,7 +42,7 @@ func newBlobs(in *Request) []kv.Blob {
 	if in.Tombstone || len(in.Value) <= kv.InlineLimit || len(in.Ops) > 0 {
 		return nil
 	}
-	return []kv.Blob{{Data: in.Value}} // its dot is not known yet
+	return []kv.Blob{{Data: in.Value}} // the value's dot is not known yet
 }
 
 // stage is the progress of a write in the local store.
@@ -77,9 +77,10 @@ func (wr *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, fe
 	return rep, rep.AwaitDot()
 }
 
-// prepareBroadcast sets up the first broadcast.
+// prepareBroadcast sets up the first broadcast of the write to its replicas.
 func (rep *Replication) prepareBroadcast(pl quorum.Plan) {
-	if rep.Request.LogRound == nil || rep.Request.LogRound.HasSteps() { // applies and trims are not the writes of clients
+	// sample only client writes, not rounds that only apply or trim the log
+	if rep.Request.LogRound == nil || rep.Request.LogRound.HasSteps() {
 		rep.first.inbox.stopwatch = rep.startStopwatch(pl, rep.Request.Key, rep.Request.W)
 	}
 	rep.beginBroadcast(&rep.first, pl)
@@ -116,7 +117,8 @@ func (rep *Replication) SetSlots(pl quorum.Plan) (size int) {
 	return size
 }
 
-// decideChanges computes the changed records and starts sending them. It is called in the store's serial order.
+// decideChanges computes the changed records and starts sending them. It is called in the store's serial
+// order.
 func (rep *Replication) decideChanges(at message.Held) ([]message.Made, error) {
 	if rep.Context.Err() != nil || !rep.advanceStage(stageWaiting, stageDeciding) {
 		return nil, errWithdrawn
@@ -193,11 +195,12 @@ func (rep *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it keeps waiting until enough
-// replicas have replied or one has failed, for a limited time. If the store has not begun the write by then, AwaitDot
-// withdraws it and returns [ErrSlowDisk]. A home does so only if its store hangs.
+// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it keeps waiting
+// until enough replicas have replied or one has failed, for a limited time. If the store has not begun the
+// write by then, AwaitDot withdraws the write and returns [ErrSlowDisk]. At a key's home, it withdraws the
+// write early only if the store hangs.
 func (rep *Replication) AwaitDot() error {
-	delay := fanout.RescueDelay(rep.Context) / 2 // end before the sender tries another node
+	delay := fanout.RescueDelay(rep.Context) / 2 // give up before the forwarding node tries another replica
 	if rep.Request.Home != nil {
 		if delay = fanout.HomeDelay(rep.Context); rep.IsDiskHung() && rep.tryWithdraw() {
 			return ErrSlowDisk
@@ -206,7 +209,7 @@ func (rep *Replication) AwaitDot() error {
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
 	var closing <-chan struct{}
-	if rep.Request.LogRound != nil { // no client waits for a round, so Close must not either
+	if rep.Request.LogRound != nil { // no client waits for a round of the log, so Close must not wait for it either
 		closing = rep.Lifetime.Done()
 	}
 	for {
@@ -231,7 +234,8 @@ func (rep *Replication) AwaitDot() error {
 	}
 }
 
-// awaitBusyStore is AwaitDot for a write that is late at its home. It waits until the deadline, unless the store hangs.
+// awaitBusyStore continues AwaitDot at a key's home whose store is late. It waits until the deadline, unless
+// the store hangs.
 func (rep *Replication) awaitBusyStore() error {
 	if assigned, err := rep.hasDot(); assigned || err != nil {
 		return err

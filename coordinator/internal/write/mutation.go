@@ -6,37 +6,38 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Edit is a request to change the value or the items of a key atomically.
+// Mutation is a request to change the value or the collection items of a key atomically.
 type Edit struct {
 	message.Options
 	Key     kv.Key
 	Ops     []message.Op // 1 to MaxOps operations, each on a different item
 	WriteID kv.WriteID
-	First   bool // see [message.Put]
+	First   bool // no earlier attempt under WriteID can have been applied: see [message.Put]
 	Premise message.Premise
 }
 
-// Edited is the result of a successful [Edit].
+// MutationResult is the result of a successful [Mutation].
 type Edited struct {
-	Ops     []message.OpDone // in the order of the request
+	Ops     []message.OpDone // results of the operations, in the order of the request
 	Acked   []string
 	WriteID kv.WriteID
 	// Token and ETag identify an exclusive write of the key's value. They let the client delete that value and no later
 	// one.
 	Token vclock.Token
 	ETag  uint64
-	// Ends is the key's expiry time, before the removal of its last item may have cleared it.
+	// Expiry is the key's expiry time, before the removal of its last item may have cleared it.
 	Ends int64
-	// Kinds lists the kinds of data that the key held before an edit with a precondition. Kind 0 is the key's value.
+	// Kinds lists the kinds of data that the key held before a mutation with a precondition. Kind 0 is the key's value.
 	Kinds []kv.ItemKind
 }
 
-// ToPut returns the write that carries the edit.
+// ToPut returns the write that carries the mutation.
 func (m Edit) ToPut() message.Put {
 	return message.Put{Options: m.Options, Key: m.Key, Ops: m.Ops, WriteID: m.WriteID, First: m.First, Premise: m.Premise}
 }
 
-// Validate refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
+// Validate refuses a mutation that is invalid, or too large to be sent to a replica and stored in one
+// transaction.
 func (m Edit) Validate() error {
 	if len(m.Ops) == 0 || len(m.Ops) > message.MaxOps {
 		return message.BadRequest("a request has 1 to %d operations, this one has %d: send several requests", message.MaxOps, len(m.Ops))
@@ -57,14 +58,14 @@ func (m Edit) Validate() error {
 	return nil
 }
 
-// ValidateOps refuses an edit that is invalid, whatever its size.
+// ValidateOps refuses a mutation that is invalid, whatever its size.
 func (m Edit) ValidateOps() error {
 	if m.Sloppy {
 		return message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
 	}
 	type name struct {
 		message.Item
-		expiry bool // the expiry is separate from the value
+		expiry bool // a request may change both the key's expiry and its value
 	}
 	seen := make(map[name]bool, len(m.Ops))
 	for _, op := range m.Ops {

@@ -11,22 +11,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// mutator applies operations to the records of a key, at the replica that assigns the dots. It applies no operation
-// twice, whatever earlier attempts have done. It does no I/O.
+// mutator applies the operations of a mutation to the records of a key, at the replica that assigns the dots.
+// It applies no operation twice, whatever earlier attempts have done. It does no I/O.
 type mutator struct {
 	*Request
 
 	author kv.Author
 }
 
-// mutatedRecord is one record after an edit.
+// mutatedRecord is one record after a mutation.
 type mutatedRecord struct {
 	record   kv.Record
-	repeated bool       // an earlier attempt had already done this
-	earlier  vclock.Dot // the exclusive value of that attempt, which may still have a rival
+	repeated bool       // an earlier attempt of the write has already made this change
+	earlier  vclock.Dot // dot of the exclusive value that an earlier attempt wrote, which may still have a rival
 }
 
-// newDot returns the dot that the edit has added to a record with the given clock, or the zero dot.
+// newDot returns the dot that the mutation has added to a record with the given clock, or the zero dot.
 func (m *mutatedRecord) newDot(before vclock.Clock) (dot vclock.Dot) {
 	for _, v := range m.record.Live {
 		if !before.Covers(v.Dot) && !kv.IsNameTail(v) {
@@ -78,7 +78,8 @@ func (m *mutator) applyOps(held []kv.Record) ([]mutatedRecord, []message.OpDone,
 	return next, done, nil
 }
 
-// honorReceipts applies the receipts among the records to their counters, as a replica does when it stores a receipt.
+// honorReceipts applies the increment receipts among the records to their counters, so that an increment
+// which was applied twice counts once. A replica does the same when it stores a receipt.
 func honorReceipts(keys []kv.Key, records []mutatedRecord) {
 	for i, key := range keys {
 		counter, _, ok := key.Received()
@@ -116,12 +117,14 @@ func (m *mutator) applyOp(op *message.Op, at *mutatedRecord) (done message.OpDon
 	return done, err
 }
 
-// claimEarlierValue lets this attempt compete with the exclusive value that an earlier attempt has written. A stored
-// value is not yet a lock: the earlier attempt may have met a rival, and may still withdraw the value.
+// claimEarlierValue lets a retry of an exclusive write compete for the value that an earlier attempt has
+// written. The stored value does not prove success: the earlier attempt may have met a concurrent writer, and
+// may still withdraw the value.
 func (m *mutator) claimEarlierValue(op *message.Op, live kv.Record, at *mutatedRecord) error {
 	i := slices.IndexFunc(live.Live, func(v kv.Version) bool { return v.Value.WriteID == m.WriteID })
 	switch {
-	case i < 0 && op.Verb == message.VerbResend && op.Item.Kind != kv.ItemReceipt: // the program wrote no value here, or it was replaced
+	// the procedure wrote no value here, or the value was replaced
+	case i < 0 && op.Verb == message.VerbResend && op.Item.Kind != kv.ItemReceipt:
 		return nil
 	case i < 0:
 		return &kv.Error{
@@ -151,7 +154,8 @@ func (m *mutator) isRepeat(op *message.Op, r, live kv.Record) (bool, error) {
 	}
 }
 
-// addOnce applies an increment that has a write id, unless its receipt shows that an earlier attempt did.
+// addOnce applies an increment that has a write id, unless the receipt stored under that id shows that an
+// earlier attempt has applied it.
 func (m *mutator) addOnce(op *message.Op, at, receipt *mutatedRecord) (done message.OpDone, err error) {
 	if len(receipt.record.Increments()) > 0 {
 		r := m.author.Lives(op.Item, at.record.Honour(receipt.record))
@@ -171,7 +175,7 @@ func (m *mutator) addOnce(op *message.Op, at, receipt *mutatedRecord) (done mess
 	return done, err
 }
 
-// applyAll applies the operations of a write that changes one key, or several keys of a group.
+// applyAll applies the operations of a write that changes one key, or several keys of a group atomically.
 func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []message.OpDone, err error) {
 	if m.GroupChanges == nil {
 		return m.applyOps(held)
@@ -200,7 +204,8 @@ func (m *mutator) applyAll(held []kv.Record) (next []mutatedRecord, done []messa
 	return next, nil, nil
 }
 
-// applyChange applies the change of one key. places are the indexes of its records in held and next.
+// applyChange applies the operations on one key of a multi-key write. indexes are the positions of that key's
+// records in held and next.
 func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRecord, indexes []int) error {
 	req := *m.Request
 	req.Key, req.Ops, req.GroupChanges = change.Key, change.Ops, nil
@@ -219,10 +224,10 @@ func (m *mutator) applyChange(change Change, held []kv.Record, next []mutatedRec
 	return err
 }
 
-// isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the program has read.
+// isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the procedure has read.
 func (m *mutator) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(m.author.Stamp)
-	if own.End() != m.Seen.Ends || m.Home != nil { // the home has locked the key
+	if own.End() != m.Seen.Ends || m.Home != nil { // the home has locked the key, so only the expiry can have changed
 		return own.End() == m.Seen.Ends
 	}
 	cutoff, item := held[0].Over(m.author.Stamp), 1
@@ -292,7 +297,7 @@ func (rep *Replication) makeMutation(at message.Held) error {
 	return nil
 }
 
-// listChanges returns the records that the edit has changed. It includes those that an earlier attempt changed, because
+// listChanges returns the records that the mutation has changed. It includes those that an earlier attempt changed, because
 // they may not have reached enough replicas.
 func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord) ([]message.Made, error) {
 	var all []message.Made
@@ -326,8 +331,8 @@ func (rep *Replication) listChanges(held, base []kv.Record, next []mutatedRecord
 	return all, nil
 }
 
-// findValue returns the bytes of an external value. If told is set, the value came from another replica's record and was
-// fetched. Otherwise it is the write's own.
+// findValue returns the bytes of a large value that is stored outside its record. If fromPeer is set, the
+// value came from another replica's record and was fetched. Otherwise it belongs to this write.
 func (rep *Replication) findValue(v kv.Version, fromPeer bool) ([]byte, bool) {
 	if fromPeer {
 		i := slices.IndexFunc(rep.blobs, func(b kv.Blob) bool { return b.Dot == v.Dot })

@@ -23,27 +23,27 @@ import (
 // it to the replicas. The request's goroutine counts their acknowledgements.
 type Replication struct {
 	*Writer
-	*Broadcast // the current one
+	*Broadcast // the broadcast under the current view
 	Assignment // set once the write has its dot
 
-	Context      context.Context //nolint:containedctx // of the one request
+	Context      context.Context //nolint:containedctx // a Replication lives for one request
 	Request      Request
-	blobs        []kv.Blob // the external values that are at hand
+	blobs        []kv.Blob // large values that the write brings or has fetched
 	Slots        []kv.Slot // the records that the write may change
 	slotBuffer   [1]kv.Slot
-	changeBuffer [1]message.Made // backs Changes for a write that is not an edit
+	changeBuffer [1]message.Made // backs Changes for a write that is not a mutation
 
 	mu          sync.Mutex
 	stage       stage
-	wakeOnStage bool          // every change of stage must wake the request's goroutine
+	wakeOnStage bool          // the request's goroutine waits for the next change of stage
 	Waited      time.Duration // the time spent waiting for the dot, which counts toward the wait for the replicas
 
-	Logged bool // the write was a step of its group's log, and is over
+	Logged bool // the write went through its group's log, and is complete
 
 	commit    localCommit
 	lifetime  lifetime
-	hasRival  atomic.Bool // a replica has reported a rival of an exclusive value
-	rivalWins atomic.Bool // that rival has an earlier stamp
+	hasRival  atomic.Bool // a replica has reported a concurrent sibling of an exclusive value
+	rivalWins atomic.Bool // a concurrent exclusive value has an earlier timestamp, so this write loses
 	first     Broadcast
 	reported  reportedOwners
 }
@@ -54,7 +54,7 @@ type Broadcast struct {
 	inbox     inbox
 	tally     *quorum.Tally
 	fallbacks []kv.NodeID
-	open      int // outstanding results, including that of the local commit
+	open      int // number of outstanding results, including that of the local commit
 }
 
 // beginBroadcast makes r the write's current broadcast.
@@ -84,7 +84,7 @@ func (r *reportedOwners) add(owner kv.NodeID) bool {
 // startSends starts sending the changed records to the replicas. It is called in the store's serial order.
 func (rep *Replication) startSends() {
 	deadline, _ := rep.Context.Deadline()
-	rep.lifetime.begin(rep.Lifetime, deadline) // the remaining replicas need the write even after the reply
+	rep.lifetime.begin(rep.Lifetime, deadline) // the remaining replicas need the write even after the client has its reply
 	rep.inbox.stopwatch.noteSent(rep.Plan, rep.Request.fallbackFor)
 	rep.sendAll()
 }
@@ -189,10 +189,10 @@ func (rep *Replication) listTargets(pl quorum.Plan) []kv.NodeID {
 // awaitQuorum returns once w is reached, or cannot be reached any more. In the second case it still waits briefly for
 // the other replicas, so that the error says which of them have the write.
 func (rep *Replication) awaitQuorum(ctx context.Context) error {
-	if reached, err := rep.countAll(); reached || err != nil { // nearly always
+	if reached, err := rep.countAll(); reached || err != nil { // w is nearly always reached already
 		return err
 	}
-	var ctxDone <-chan struct{} // see [fanout.Pool.WithTimeout]
+	var ctxDone <-chan struct{} // set only after the timer has fired, which saves an allocation: see [fanout.Pool.WithTimeout]
 	delay := fanout.ReplicaDelay(ctx)
 	timer := rep.AcquireTimer(delay - rep.Waited)
 	defer rep.ReleaseTimer(timer)
@@ -219,8 +219,8 @@ func (rep *Replication) awaitQuorum(ctx context.Context) error {
 	}
 }
 
-// handleSilence reacts to a timer (silence) or to the deadline (over). It fails the write at the deadline, or if w
-// cannot be reached anyway. Otherwise it tries fallback nodes for the silent replicas.
+// handleSilence handles replies that are overdue, or a deadline that has expired. It fails the write at the
+// deadline, or if w cannot be reached anyway. Otherwise it tries fallback nodes for the silent replicas.
 func (rep *Replication) handleSilence(ctx context.Context, overdue, expired bool) error {
 	switch {
 	case expired:
@@ -315,8 +315,8 @@ func (rep *Replication) countFailure(owner kv.NodeID, reason error) {
 	rep.sendToFallback(owner)
 }
 
-// sendToFallback sends the record to the next fallback node for owner, if the request is sloppy and owner counts toward
-// w.
+// sendToFallback sends the record to the next fallback node for the replica owner, if the request is sloppy
+// and that replica counts toward w.
 func (rep *Replication) sendToFallback(owner kv.NodeID) {
 	if !rep.tally.Counts(owner) {
 		return
@@ -366,7 +366,7 @@ func (rep *Replication) endSend() {
 	rep.EndWork()
 }
 
-// reportMissed reports in the background that owner lacks the write.
+// reportMissed reports in the background that the replica owner lacks the write, for hinted handoff.
 func (rep *Replication) reportMissed(owner kv.NodeID) {
 	pl := rep.Plan
 	rep.Spawn(func() { rep.reportAfterCommit(pl, owner) })
@@ -381,8 +381,8 @@ func (rep *Replication) reportAllMissed() {
 	}
 }
 
-// reportAfterCommit reports once that owner lacks the write. It first waits for the local commit, so that a repair
-// which reads the record afterwards finds the write.
+// reportAfterCommit reports once that the replica owner lacks the write. It first waits for the local commit,
+// so that a repair which reads the record afterwards finds the write.
 func (rep *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	select {
 	case <-rep.commit.doneChan():
@@ -405,8 +405,8 @@ func (rep *Replication) shortfallError(code kv.Code, why string) error {
 	return e
 }
 
-// RunMutation is [Replication.Run] for an edit, which may have changed nothing. Even then it fails if the local commit
-// does, because the reply may depend on other writes in that commit.
+// RunMutation is [Replication.Run] for a mutation, which may have changed nothing. Even then it fails if the
+// local commit does, because the reply may depend on other writes in that commit.
 func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
 	if len(rep.Changes) == 0 {
 		if _, err := rep.commit.result(); err != nil {
@@ -421,14 +421,14 @@ func (rep *Replication) RunMutation(ctx context.Context, pl quorum.Plan) (messag
 	return done, err
 }
 
-// BuildUnchangedReply is the reply to an edit that has changed nothing.
+// BuildUnchangedReply returns the reply to a mutation that has changed nothing.
 func (rep *Replication) BuildUnchangedReply() message.PutDone {
 	return message.PutDone{
 		WriteID: cmp.Or(rep.Request.WriteID, rep.Request.ReplyID), Ops: rep.ops, Ends: rep.expiry, Kinds: rep.Request.kindsForReply(),
 	}
 }
 
-// addOtherRecords adds the edit's other records, and their external values, to req.
+// addOtherRecords adds the mutation's other records, and their external values, to req.
 func (rep *Replication) addOtherRecords(req *message.StoreRequest) {
 	for i := range rep.Changes[1:] {
 		req.Blobs = append(slices.Clip(req.Blobs), rep.Changes[1+i].Blobs...)
@@ -443,14 +443,15 @@ func (rep *Replication) retrySend(broadcast *Broadcast, to, owner kv.NodeID, err
 	err = rep.retryStore(rep.lifetime.ctx, broadcast.Plan, to, rep.buildStoreRequest(broadcast.Plan, to, owner), err)
 	err = rep.noteRival(err)
 	broadcast.inbox.addResult(sendResult{to: to, owner: owner, err: err})
-	// With a newer view, the whole broadcast is repeated instead.
+	// If the replica knows a newer view, it needs no hint, because the whole broadcast is repeated.
 	if err != nil && to == owner && message.NewerView(broadcast.Plan, err) == nil {
 		rep.reportAfterCommit(broadcast.Plan, owner)
 	}
 }
 
-// retryStore sends a replica what it lacked when it failed with err. If the replica knows a later round of garbage
-// collection, the records are read again after that round and then sent.
+// retryStore repeats a store that has failed with err, and adds the view or the large values that the replica
+// lacked. If the replica knows a later round of tombstone garbage collection, the records are read again
+// after that round and then sent.
 func (rep *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := rep.Changes
 	for tries := 1; ; tries++ {

@@ -18,11 +18,11 @@ type Writer struct{ *read.Reader }
 // Request is a write at the node that is to give it its dot.
 type Request struct {
 	message.Put
-	MaxN        int       // the largest n of the bucket, which the record remembers
+	MaxN        int       // the bucket's largest replication factor, which the record remembers
 	fallbackFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
-	// PreRead is the result of reading other replicas first, or nil.
+	// PreRead is the result of reading other replicas before the write, or nil.
 	PreRead *read.Result
-	// ReadAll says that Known covers all n replicas.
+	// ReadAll says that PreRead covers all n replicas.
 	ReadAll bool
 	// Fresh says that no earlier attempt can have run.
 	Fresh bool
@@ -32,22 +32,23 @@ type Request struct {
 	ClockOffset time.Duration
 
 	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
-	lost      *lostAttempt      // what VerbAbandon and VerbWithdraw act on
+	lost      *lostAttempt      // the lost exclusive write on which VerbAbandon and VerbWithdraw act
 
-	// Home is nil in a bucket without homes. The rest of this group applies only if it is set.
+	// Home is the replica that orders the key's writes, or nil in a bucket without homes. The fields from
+	// here to BatchSince apply only if it is set.
 	Home            Home
-	ReplyID         kv.WriteID    // the id under which the reply is stored
-	Replies         []kv.Answer   // replies to store instead: those of programs, or a refusal
+	ReplyID         kv.WriteID    // id under which the reply is stored for retries
+	Replies         []kv.Answer   // replies to store instead of the write's own: those of procedures, or a refusal
 	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
-	IsCopy          bool          // the write is not a step: it copies records under their versions
+	IsCopy          bool          // the write copies existing records, and keeps their versions
 	viaLog          bool          // the write must go through the group's log, although it changes only the log record
-	ReceiptsChecked bool          // the home has found no receipt of an attempt without a home
-	LogRound        Round         // the write is this round of a group's log
+	ReceiptsChecked bool          // the home has checked that no attempt was applied before the bucket had homes
+	LogRound        Round         // if not nil, the write carries this replication round of a group's log
 	GroupChanges    []Change      // changes of several keys of the group that Key represents
-	Since           kv.WriteID    // see [message.Trip]
-	BatchSince      []kv.WriteID  // Since for each program of a batch
+	Since           kv.WriteID    // the sender's requests with earlier ids have ended, so their stored replies may be dropped
+	BatchSince      []kv.WriteID  // the value of Since for each procedure of a batch
 
-	// policy, siblings and widths are properties of the bucket.
+	// policy, maxSiblings and factors are properties of the bucket.
 	policy      bucket.Policy
 	maxSiblings int // the limit on siblings; 0 if the bucket sets none
 	factors     bucket.Widths
@@ -61,16 +62,17 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 }
 
-// Change is a program's change of one key. A program may change several keys atomically if they form a group: see
+// Change is a procedure's change of one key. A procedure may change several keys atomically if they form a group: see
 // [kv.Key.Group].
 type Change struct {
 	Key  kv.Key
 	Ops  []message.Op
-	Ends int64 // the key's expiry time as the program read it
+	Ends int64 // the key's expiry time as the procedure read it
 }
 
-// RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the key's own
-// record, the items of the operations, the receipts of increments, and the items that a program has only read.
+// RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the
+// key's own record, the items of the operations, the receipts that deduplicate increments, and the items that
+// a procedure has only read.
 func (in *Request) RecordKeys() []kv.Key {
 	if in.LogRound != nil {
 		return in.LogRound.RecordKeys()
@@ -132,7 +134,7 @@ func (in *Request) OnlyRemoves() bool {
 	return !slices.ContainsFunc(in.Ops, func(o message.Op) bool { return o.Verb == message.VerbSet || o.Verb == message.VerbAdd })
 }
 
-// ItemsToRead returns the query for the items that an edit must read before it is applied.
+// ItemsToRead returns the query for the items that a mutation must read before it is applied.
 func (in *Request) ItemsToRead() *message.Under {
 	keys := in.RecordKeys()[1:]
 	u := &message.Under{Items: make([]message.Item, len(keys))}
@@ -144,7 +146,7 @@ func (in *Request) ItemsToRead() *message.Under {
 
 // findExternal returns the bytes of an external value that the write brings.
 func (in *Request) findExternal(v kv.Version) ([]byte, bool) {
-	if in.externals == nil { // one pass, since a step may bring thousands of values
+	if in.externals == nil { // index all values once, since a write may bring thousands
 		in.externals = make(map[uint64][]byte)
 		for i := range in.Ops {
 			if value := in.Ops[i].Value; len(value) > kv.InlineLimit {

@@ -14,10 +14,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Route has a replica of the key coordinate a write in a bucket without homes. p must be validated, and ctx must have a deadline.
+// Route finds a replica of the key to coordinate a write, in a bucket without homes, and returns its reply. p
+// must be validated, and ctx must have a deadline.
 func (wr *Writer) Route(ctx context.Context, p message.Put, factors bucket.Widths) (done message.PutDone, err error) {
 	r := &router{Writer: wr, put: p, newID: p.First}
-	need := p.W.Number() // 0 for a word such as quorum, until there is a plan
+	need := p.W.Number() // 0 for a named value such as quorum, until there is a plan
 	err = wr.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
@@ -69,14 +70,14 @@ type attempt = fanout.Outcome[candidate, message.PutDone]
 // dots count as one write. If this node is a replica, it tries itself first, with no concurrent attempt.
 type router struct {
 	*Writer
-	put        message.Put // its write id is the same in all attempts
+	put        message.Put // the write, whose id is the same in all attempts
 	newID      bool
 	candidates []candidate
 	calls      *fanout.Calls[candidate, message.PutDone]
 	tried      int
 	refused    []kv.Failure
 	first      *kv.Error // the first refusal that was a kv.Error
-	sameCode   bool      // every candidate so far was unreachable, or refused with the code of first
+	sameCode   bool      // every candidate so far was unreachable, or refused with the same code as first
 	inDoubt    bool      // an attempt may have been applied, or may be yet
 }
 
@@ -112,7 +113,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 // tryAll tries each candidate once.
 func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
-	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // it is the first candidate, and sends to all other owners itself
+	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // this node is the first candidate, and sends the write to the other replicas itself
 		done, err := r.coordinateHere(ctx, pl)
 		if err == nil {
 			return done, nil

@@ -22,7 +22,7 @@ type stopwatch struct {
 	mu      sync.Mutex
 	write   whatif.Write
 	stamped time.Time
-	open    []kv.NodeID // owners that have not answered; empty until the write is sent
+	open    []kv.NodeID // replicas that have not replied; empty until the write is sent
 }
 
 // startStopwatch returns a stopwatch for one write in [whatif.Every], and nil for the others.
@@ -34,8 +34,8 @@ func (wr *Writer) startStopwatch(pl quorum.Plan, key kv.Key, w quorum.Count) *st
 	return &stopwatch{writer: wr, bucket: key.Bucket, owners: pl.Groups[0], begun: time.Now(), write: write}
 }
 
-// noteSent notes that the write has its stamp and goes to the owners. An owner that was taken down, or
-// for which this node stands in, will not answer.
+// noteSent records that the write has its timestamp and is being sent to the replicas. A replica that the
+// operator has marked as down, or for which this node is the fallback, is recorded as failed.
 func (sw *stopwatch) noteSent(pl quorum.Plan, fallbackFor kv.NodeID) {
 	if sw == nil {
 		return
@@ -53,7 +53,8 @@ func (sw *stopwatch) noteSent(pl quorum.Plan, fallbackFor kv.NodeID) {
 	}
 }
 
-// noteResult records one replica's result. After the last one, it adds the write to the ledger.
+// noteResult records one replica's result. After the last result, it adds the write to the sampling
+// statistics.
 func (sw *stopwatch) noteResult(r sendResult) {
 	if sw == nil {
 		return
@@ -73,7 +74,7 @@ func (sw *stopwatch) noteResult(r sendResult) {
 	}
 }
 
-// noteRefused counts a write that was not sent because too few owners can be reached.
+// noteRefused counts a write that was not sent because too few replicas are reachable.
 func (sw *stopwatch) noteRefused(pl quorum.Plan) {
 	if sw == nil {
 		return
