@@ -390,7 +390,7 @@ func TestEditsThatMakeNoSense(t *testing.T) {
 			"512 KiB":              {Ops: []Op{set(field("a"), strings.Repeat("x", MaxEditBytes)), set(field("b"), "x")}},
 			"sloppy":               {Ops: []Op{set(item("a"), "")}, Options: Options{Sloppy: true}},
 			"at least 1 byte":      {Ops: []Op{set(item(""), "")}},
-			"let the key end":      {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},
+			"expiry on the key":    {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},
 			"no number":            {Ops: []Op{set(Item{Kind: kv.ItemZSet, Name: "a"}, "much")}},
 			"written by":           {Ops: []Op{set(Item{Kind: kv.ItemReceipt, Name: "a"}, "")}},
 		} {

@@ -101,7 +101,7 @@ func TestMonotonicWider(t *testing.T) {
 		wide := monotonic(One)
 		wide.N = 3
 		begun := time.Now()
-		w.told(owners[0].getError(wide), kv.CodeStale, "", "kept by 2", "needs 3", "n=2")
+		w.told(owners[0].getError(wide), kv.CodeStale, "", "only 2 replicas", "needs 3", "n=2")
 		if took := time.Since(begun); took > time.Second {
 			t.Errorf("said so after %v", took)
 		}

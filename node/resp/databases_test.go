@@ -57,7 +57,7 @@ func TestDatabaseOptions(t *testing.T) {
 }
 
 func TestBucketsWithoutHomes(t *testing.T) {
-	const needsQuorum = "w=1: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all"
+	const needsQuorum = "w=1: a bucket with homes must store each write on a majority of all replicas: use w=quorum or all"
 	const needsN = "redis-n=5 applies only to the Redis port: first run starling bucket set redis-0 --n 5"
 	oneWrites := Settings{R: coordinator.All, W: coordinator.One}
 	for name, c := range map[string]struct {

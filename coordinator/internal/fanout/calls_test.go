@@ -34,17 +34,17 @@ func TestCallResendsView(t *testing.T) {
 		calls int
 		newer bool
 	}{
-		{"well", nil, nil, 1, false},
-		{"behind", message.MarkNotRun(&message.StaleViewError{View: behind}), nil, 2, false},
-		{"behind and stays so", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: behind}, 2, false},
-		{"ahead", message.MarkNotRun(&message.StaleViewError{View: ahead}), nil, 1, true},
-		{"behind, then ahead", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: ahead}, 2, true},
+		{"success", nil, nil, 1, false},
+		{"older view", message.MarkNotRun(&message.StaleViewError{View: behind}), nil, 2, false},
+		{"older view twice", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: behind}, 2, false},
+		{"newer view", message.MarkNotRun(&message.StaleViewError{View: ahead}), nil, 1, true},
+		{"older view, then newer view", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: ahead}, 2, true},
 		{"another error", errConnLost, nil, 1, false},
 	} {
 		calls := 0
 		_, err := Call(p, func(f message.Fence) (struct{}, error) {
 			if calls++; f.Digest != mine.Digest() || (len(f.Full) > 0) != (calls == 2) {
-				t.Errorf("%s: call %d under %+v", tt.name, calls, f)
+				t.Errorf("%s: call %d has the wrong fence %+v", tt.name, calls, f)
 			}
 			if calls == 1 {
 				return struct{}{}, tt.first
@@ -52,10 +52,10 @@ func TestCallResendsView(t *testing.T) {
 			return struct{}{}, tt.then
 		})
 		if calls != tt.calls || (message.NewerView(p, err) != nil) != tt.newer {
-			t.Errorf("%s: %d calls, %v", tt.name, calls, err)
+			t.Errorf("%s: wrong number of calls (%d) or wrong error (%v)", tt.name, calls, err)
 		}
 		if want := tt.then; calls == 2 && !errors.Is(err, want) {
-			t.Errorf("%s: %v, want %v", tt.name, err, want)
+			t.Errorf("%s: got error %v, want %v", tt.name, err, want)
 		}
 	}
 }

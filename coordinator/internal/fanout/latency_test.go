@@ -21,7 +21,7 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 		name    string
 		draw    func() time.Duration
 		samples int
-	}{{"from nothing", fast, 2000}, {"slower", slow, 2000}, {"fast again", fast, 6000}} {
+	}{{"new node", fast, 2000}, {"slower", slow, 2000}, {"fast again", fast, 6000}} {
 		sample := make([]time.Duration, 10_000)
 		for i := range sample {
 			sample[i] = tt.draw()
@@ -38,7 +38,7 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 			sum += l.estimateOf(1).p98
 		}
 		if mean := sum / many; math.Abs(math.Log(mean/p98)) > math.Log(1.3) {
-			t.Errorf("%s: the estimate is %v, the percentile %v", tt.name, time.Duration(mean), time.Duration(p98))
+			t.Errorf("%s: the estimate is %v, want about %v", tt.name, time.Duration(mean), time.Duration(p98))
 		}
 	}
 }
@@ -46,17 +46,17 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 func TestEstimateIsBounded(t *testing.T) {
 	l := newLatencies()
 	if got := l.HedgeDelay(1); got != initialEstimate {
-		t.Errorf("of a stranger: %v", got)
+		t.Errorf("the hedge delay of an unknown node is %v, want the initial estimate", got)
 	}
 	for range 100_000 {
 		l.Observe(1, 0, true)
 		l.Observe(2, time.Hour, true)
 	}
 	if fast, slow := l.HedgeDelay(1), l.HedgeDelay(2); fast != HedgeFloor || slow != HedgeCap {
-		t.Errorf("%v and %v", fast, slow)
+		t.Errorf("the hedge delays are %v and %v, want HedgeFloor and HedgeCap", fast, slow)
 	}
 	if p := l.estimateOf(2).p98; p > float64(maxEstimate) {
-		t.Errorf("the estimate ran away to %v", time.Duration(p))
+		t.Errorf("the estimate is %v, above the maximum", time.Duration(p))
 	}
 }
 
@@ -66,7 +66,7 @@ func TestEstimateOfCancelledCalls(t *testing.T) {
 	before := l.estimateOf(1).p98
 	l.Observe(1, time.Microsecond, false)
 	if l.estimateOf(1).p98 != before {
-		t.Error("an early cancellation counted as a fast answer")
+		t.Error("an early cancellation counted as a fast reply")
 	}
 	l.Observe(1, time.Second, false)
 	if l.estimateOf(1).p98 <= before {
@@ -105,7 +105,7 @@ func TestSlowNodeIsTriedAgain(t *testing.T) {
 		l.Observe(ids[0], time.Millisecond, true)
 		l.chooseNodes(ids, 1, func(kv.NodeID) int { return 0 })
 		if passed++; passed > 10_000 {
-			t.Fatal("never tried again")
+			t.Fatal("the slow node was never tried again")
 		}
 	}
 }
@@ -151,18 +151,18 @@ func TestUnhealthyNodesAreOnlyProbed(t *testing.T) {
 			return healthy(id)
 		}
 		if asked, _ := simulateReads(l, 200, oneFaulty); asked > 30 {
-			t.Errorf("%s: %d of the first 200 reads asked it", name, asked)
+			t.Errorf("%s: %d of the first 200 reads called the node", name, asked)
 		}
 		asked, probes := simulateReads(l, 50_000, oneFaulty)
 		if asked > 0 || probes < 50_000/ProbeEvery-1 || probes > 50_000/ProbeEvery+1 {
-			t.Errorf("%s: %d of 50,000 reads asked it, %d probes", name, asked, probes)
+			t.Errorf("%s: %d of 50,000 reads called the node, %d probes", name, asked, probes)
 		}
 		simulateReads(l, (Probation+1)*ProbeEvery, healthy)
 		if got := l.snapshot()[1]; got > 4*time.Millisecond {
-			t.Errorf("%s: after its recovery it is believed to take %v", name, got)
+			t.Errorf("%s: after its recovery the node's estimate is still %v", name, got)
 		}
 		if asked, probes := simulateReads(l, 10_000, healthy); asked < 1000 || probes > 0 {
-			t.Errorf("%s: after its recovery %d of 10,000 reads asked it, %d probes", name, asked, probes)
+			t.Errorf("%s: after its recovery %d of 10,000 reads called the node, %d probes", name, asked, probes)
 		}
 	}
 }
@@ -176,7 +176,7 @@ func TestLossyNodesAreAvoided(t *testing.T) {
 		return time.Millisecond, id != 1 || random.IntN(10) > 0
 	})
 	if asked > 10_000 { // one in ten of these is late, which is one read in 500
-		t.Errorf("%d of 500,000 reads asked it", asked)
+		t.Errorf("%d of 500,000 reads called the node", asked)
 	}
 }
 
@@ -195,14 +195,14 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		reads           int
 		atLeast, atMost int // bounds on the number of reads that leave the zone
 	}{
-		{"as fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
+		{"equally fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
 		{"suddenly a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 50 * ProbeEvery},
 		{"always a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 20},
 		{"silent", time.Second, time.Millisecond, true, 2000, 1960, 2000},
-		{"well again", time.Millisecond, time.Millisecond, false, 20_000, 1000, 4000},
+		{"healthy again", time.Millisecond, time.Millisecond, false, 20_000, 1000, 4000},
 		{"much slower", 10 * time.Millisecond, time.Millisecond, false, 20_000, 18_000, 20_000},
 		{"fast again", time.Millisecond, time.Millisecond, false, 20_000, 0, 4000},
-		{"and stays so", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
+		{"still fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
 	} {
 		left := 0
 		observe := func(id kv.NodeID) {
@@ -241,7 +241,7 @@ func TestSilenceCountsDespiteHighEstimate(t *testing.T) {
 		l.Observe(1, HedgeCap, false)
 	}
 	if b := l.snapshot(); b[1] <= b[2] {
-		t.Errorf("%v: the silent node is believed to be the faster", b)
+		t.Errorf("estimates %v: the silent node 1 is not ranked as the slower one", b)
 	}
 }
 
@@ -254,7 +254,7 @@ func TestDeadNodesAreNotProbed(t *testing.T) {
 	class := func(id kv.NodeID) int { return map[kv.NodeID]int{1: classDead, 2: classNear}[id] }
 	for range 10 * ProbeEvery {
 		if id := l.chooseNodes([]kv.NodeID{1, 2}, 1, class); id != 0 {
-			t.Fatal("it was probed")
+			t.Fatal("the dead node was probed")
 		}
 	}
 }
@@ -266,7 +266,7 @@ func TestBudget(t *testing.T) {
 		spent++
 	}
 	if spent != BudgetBurst {
-		t.Errorf("%d at once, want %d", spent, BudgetBurst)
+		t.Errorf("a new budget allows %d hedges, want %d", spent, BudgetBurst)
 	}
 	const calls = 100_000
 	spent = 0
@@ -277,13 +277,13 @@ func TestBudget(t *testing.T) {
 		}
 	}
 	if share := float64(spent) / calls; share*CallsPerHedge > 1 || share*CallsPerHedge < 0.99 {
-		t.Errorf("a share of %v", share)
+		t.Errorf("%v of the calls were hedged, want 1/CallsPerHedge", share)
 	}
 	b.Earn(1 << 30)
 	for spent = 0; b.Spend(1); {
 		spent++
 	}
 	if spent != BudgetBurst {
-		t.Errorf("%d saved up, want %d", spent, BudgetBurst)
+		t.Errorf("a full budget allows %d hedges, want %d", spent, BudgetBurst)
 	}
 }

@@ -17,7 +17,7 @@ func TestStarvedMonitorWaitsLonger(t *testing.T) {
 			waited += c.tick
 		}
 		if waited < c.least || waited > c.capacity {
-			t.Errorf("with ticks of %v the node is given up after %v, want %v to %v", c.tick, waited, c.least, c.capacity)
+			t.Errorf("with ticks of %v the node is declared failed after %v, want %v to %v", c.tick, waited, c.least, c.capacity)
 		}
 	}
 }

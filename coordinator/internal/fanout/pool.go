@@ -253,21 +253,21 @@ func (p *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quor
 	}
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the nodes do not yet agree on the cluster's layouts: try again in a moment",
+		Message: "the nodes do not agree on the cluster layout yet: try again in a moment",
 	}
 }
 
 // ErrShuttingDown is the error for a request that arrives after Close.
 var ErrShuttingDown = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "this node is shutting down: ask another",
+	Message: "this node is shutting down: send the request to another node",
 }
 
 // LearnView merges the view of a replica that has refused a request because it knows newer layouts.
 func (p *Pool) LearnView(stale *message.StaleViewError) error {
 	p.Counters.restarts.Add(1)
 	if err := p.Cluster.Learn(stale.View); err != nil {
-		return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "learn a peer's layouts: " + err.Error()}
+		return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "cannot store a peer's cluster layout: " + err.Error()}
 	}
 	return nil
 }
@@ -320,10 +320,10 @@ func (noRepairs) Behind(kv.Key, int) {}
 var (
 	ErrQueueFull = &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "too many requests wait for their turn at the key: spread the load over several keys",
+		Message: "too many requests are queued for this key: spread the load over several keys",
 	}
 	ErrQueueTimeout = &kv.Error{
-		Code: kv.CodeTimeout, Outcome: kv.NotApplied, Message: "the turn of the request did not come in time: nothing was written",
+		Code: kv.CodeTimeout, Outcome: kv.NotApplied, Message: "the request timed out in the queue for its key: nothing was written",
 	}
 )
 

@@ -42,7 +42,7 @@ func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	case p.N < 0 || p.N > kv.MaxN:
 		return false, message.BadRequest("n=%d: use 1 to %d replicas", p.N, kv.MaxN)
 	case p.TTL != 0 && (p.TTL < message.MinTTL || p.TTL > message.MaxTTL):
-		return false, message.BadRequest("ttl=%v: a time to live is %v to 10 years", p.TTL, message.MinTTL)
+		return false, message.BadRequest("ttl=%v: the TTL must be between %v and 10 years", p.TTL, message.MinTTL)
 	case p.MaxValue < 0 || p.MaxValue > message.ObjectBytes:
 		return false, message.BadRequest("max_value=%d: use 1 to %d bytes", p.MaxValue, message.ObjectBytes)
 	case p.MaxSiblings < 0 || p.MaxSiblings > message.SiblingsMax:
@@ -57,7 +57,7 @@ func (d Defaults) CheckHome(p bucket.Properties) error {
 	n := cmp.Or(p.N, d.N)
 	w, err := parseBucketCount("w", p.W, n, d.W)
 	if err == nil && (w.ByZone() || !w.Overlaps(w, n)) {
-		err = message.BadRequest("w=%v: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all", w)
+		err = message.BadRequest("w=%v: a bucket with homes must store each write on a majority of all replicas: use w=quorum or all", w)
 	}
 	return err
 }
@@ -85,8 +85,8 @@ func (p *Pool) resolveCount(requested quorum.Count, bucketCount string, fallback
 		if requested, err = quorum.ParseCount(bucketCount); err != nil {
 			return requested, &kv.Error{
 				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-				Message: fmt.Sprintf("the bucket's requests ask for %s replicas, which this node's release does not know: "+
-					"upgrade the node, or choose r and w in the request", bucketCount),
+				Message: fmt.Sprintf("the bucket sets r or w to %s, which this node's release does not support: "+
+					"upgrade the node, or set r and w in the request", bucketCount),
 			}
 		}
 	}

@@ -32,7 +32,7 @@ func TestCheckBucket(t *testing.T) {
 	} {
 		strict, err := defaults.CheckBucket(c.Properties)
 		if strict != c.strict || (err == nil) != (c.wrong == "") || err != nil && !strings.Contains(err.Error(), c.wrong) {
-			t.Errorf("%+v: strict %v, %v", c.Properties, strict, err)
+			t.Errorf("CheckBucket(%+v) = %v, %v", c.Properties, strict, err)
 		}
 	}
 }

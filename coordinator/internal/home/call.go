@@ -179,7 +179,8 @@ func (c *homeCall[T]) exhaustedError(ctx context.Context) error {
 	}
 	return &kv.Error{
 		Code: message.ShortfallCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "no owner of the key could do it: " + quorum.Describe(c.lastErr) + "; `starling status` shows which nodes are down",
+		Message: "no replica of the key could execute the request: " + quorum.Describe(c.lastErr) +
+			"; `starling status` shows which nodes are down",
 	}
 }
 
@@ -285,7 +286,7 @@ func (c *homeCall[T]) markInDoubt(err error) error {
 	}
 	unknown := *kvErr
 	unknown.Outcome = kv.Unknown
-	unknown.Message += "; an owner that did not answer may have done it: read the key"
+	unknown.Message += "; a replica that did not reply may have executed the request: read the key"
 	return &unknown
 }
 

@@ -37,10 +37,10 @@ func TestFindFinalReply(t *testing.T) {
 			attempts[i].state = state
 		}
 		if got := findFinalReply(attempts, true); got != test.home {
-			t.Errorf("%v of homes: %d", test.attempts, got)
+			t.Errorf("attempts %v with homes: got %d, want %d", test.attempts, got, test.home)
 		}
 		if got := findFinalReply(attempts, false); got != test.owner {
-			t.Errorf("%v: %d", test.attempts, got)
+			t.Errorf("attempts %v without homes: got %d, want %d", test.attempts, got, test.owner)
 		}
 	}
 }

@@ -32,7 +32,7 @@ const maxRuns = 50
 // and that replica runs the procedures on a key one at a time. The error is a [kv.Error].
 func (sq *Sequencer) Run(ctx context.Context, p message.Program) (reply []byte, err error) {
 	if p.Sloppy {
-		return nil, message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
+		return nil, message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}
 	b, err := sq.BucketOf(p.Key)
 	if err != nil {
@@ -138,7 +138,7 @@ func (sq *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, e
 func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req message.RunRequest) (reply []byte, err error) {
 	p := req.Program
 	if sq.runner == nil {
-		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node runs no programs"}
+		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node does not run scripts or other procedures"}
 	}
 	b, err := sq.BucketOf(p.Key)
 	if err != nil {
@@ -158,7 +158,7 @@ func (sq *Sequencer) runProcedure(ctx context.Context, pl quorum.Plan, req messa
 		}
 		return &kv.Error{
 			Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-			Message: "other writes change the key all the time, nothing was written: let scripts alone change it, or no scripts",
+			Message: "concurrent writes kept changing the key, nothing was written: do not mix scripts and plain writes on a busy key",
 		}
 	})
 	return reply, err
@@ -388,5 +388,5 @@ func (hr *homeRequest) findStoredReply(q *queuedProcedure, own kv.Record) bool {
 
 var errReplyLost = &kv.Error{
 	Code: kv.CodeTimeout, Outcome: kv.Unknown,
-	Message: "it was done, but the node that did it is lost, and the answer was too long to be kept by others: read the key",
+	Message: "the request was executed, but its node is unreachable and the reply was too long to be replicated: read the key",
 }

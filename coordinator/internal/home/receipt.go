@@ -65,7 +65,7 @@ func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byt
 	if rd.Close() != nil {
 		return nil, &kv.Error{
 			Code: kv.CodeTimeout, Outcome: kv.Unknown,
-			Message: "the program has run, but the owner that ran it is lost, and its answer was too long to be kept: read the key",
+			Message: "the request was executed, but its node is unreachable and the reply was too long to be replicated: read the key",
 		}
 	}
 	if last, ok := receipt.Record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
@@ -84,7 +84,7 @@ func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byt
 	if err != nil {
 		return nil, &kv.Error{
 			Code: kv.CodeTimeout, Outcome: kv.Unknown,
-			Message: "the program has run, and too few owners are known to have its changes: " + quorum.Describe(err),
+			Message: "the request was executed, but too few replicas are known to have its changes: " + quorum.Describe(err),
 		}
 	}
 	return reply, nil

@@ -43,7 +43,7 @@ const rivalsPrefix = "several nodes take themselves for the home of the key"
 
 var errRivals = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: rivalsPrefix + ": the network between them may be cut in part; try again",
+	Message: rivalsPrefix + ": there may be a partial network partition; try again",
 }
 
 // maxTerms bounds how often one request may make this node the home again. Two nodes that both act as the

@@ -193,7 +193,7 @@ func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
 	case !slices.ContainsFunc(ops, func(op message.Op) bool { return op.Item.Kind > kv.ItemReceipt }):
 		return nil
 	case t.home == nil:
-		return message.BadRequest("lists and streams need keys with homes: starling bucket set %s --home", t.Key.Bucket)
+		return message.BadRequest("lists and streams need a bucket with homes: run starling bucket set %s --home", t.Key.Bucket)
 	case t.Rows == nil:
 		return nil
 	}
@@ -278,9 +278,9 @@ func (t *Turn) classifyError(err error) error {
 	if _, isKV := errors.AsType[*kv.Error](err); isKV {
 		return message.WithOutcome(err, kv.NotApplied)
 	}
-	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the program failed, nothing was written: " + err.Error()}
+	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the script or command failed, nothing was written: " + err.Error()}
 	if errors.Is(err, context.DeadlineExceeded) {
-		e.Code, e.Message = kv.CodeTimeout, "the program did not end in time, nothing was written"
+		e.Code, e.Message = kv.CodeTimeout, "the script or command timed out, nothing was written"
 	}
 	return e
 }
@@ -445,7 +445,7 @@ func (t *Turn) Edit(ctx context.Context, ops []message.Op, readSet message.Seen)
 	}
 	return &kv.Error{
 		Code: kv.CodeTimeout, Outcome: kv.Unknown,
-		Message: "the owners stored the change later than they keep other programs off the key: read it to see what holds",
+		Message: "the lease on the key ended before the replicas had stored the change: read the key to check the result",
 	}
 }
 

@@ -283,7 +283,7 @@ func (hr *homeRequest) awaitLocalCommit(rep *write.Replication, stepBytes int) e
 
 var errOwnDisk = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "the home of the key cannot store it on its own disk: ask another node",
+	Message: "the key's home replica cannot write to its disk: send the request to another node",
 }
 
 // CheckPrecondition returns an error if the precondition of a mutation does not hold for the key with the

@@ -174,7 +174,7 @@ func (m *Manager) acquireLease(ctx context.Context, key kv.Key) (*Lease, error) 
 		if m.Sleep(ctx, pause/2+time.Duration(m.Random()%uint64(pause))) != nil {
 			return nil, &kv.Error{
 				Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: message.LeaseTime,
-				Message: "another node runs programs on the key, and did not end in time: nothing was written",
+				Message: "timed out waiting for a script or command on another node to release the key: nothing was written",
 			}
 		}
 	}
@@ -238,7 +238,7 @@ func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 	}
 	e := pl.ShortfallError(message.ShortfallCode(ctx), t)
 	e.Outcome, e.W, e.Acked = kv.NotApplied, t.Need(), nil
-	e.Message = "too few owners of the key can be reached, nothing was written: " + pl.DescribeTally(t)
+	e.Message = "too few replicas of the key are reachable, nothing was written: " + pl.DescribeTally(t)
 	return e
 }
 
@@ -266,6 +266,6 @@ func (m *Manager) releaseLease(l *Lease) {
 func OutdatedError(pl quorum.Plan, id kv.NodeID) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-		Message: "node " + pl.NodeName(id) + " runs a release that knows no scripts: upgrade it first",
+		Message: "node " + pl.NodeName(id) + " runs a release that does not support scripts: upgrade it first",
 	}
 }

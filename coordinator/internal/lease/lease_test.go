@@ -20,12 +20,12 @@ func TestAbandonedLeaseIsReleased(t *testing.T) {
 	q.waiting++ // simulate a second procedure that waits for the key
 	held := &Lease{key: cart, requested: time.Now()}
 	if unused := l.unlockKey(q, cart, held); unused != nil {
-		t.Error("the lease is given back though somebody waits for it")
+		t.Error("the lease was released although a procedure waits for it")
 	}
 	if unused := l.leaveQueue(q, cart); unused != held {
-		t.Error("the lease is lost")
+		t.Error("the lease was not returned for release")
 	}
 	if len(l.queues) != 0 {
-		t.Error("the queue stays")
+		t.Error("the empty queue was not removed")
 	}
 }

@@ -33,7 +33,7 @@ func TestCoverage(t *testing.T) {
 		for state == quorum.Pending {
 			ask := c.nextNodes()
 			if len(ask) == 0 {
-				t.Fatalf("seed %d: nobody is asked", seed)
+				t.Fatalf("seed %d: the coverage is pending, but calls no node", seed)
 			}
 			for _, id := range ask {
 				var err error
@@ -52,10 +52,10 @@ func TestCoverage(t *testing.T) {
 			}
 		}
 		if (state == quorum.Reached) != possible {
-			t.Errorf("seed %d: %v, possible %v", seed, state, possible)
+			t.Errorf("seed %d: the state is %v, but enough healthy replicas exist: %v", seed, state, possible)
 		}
 		if need == quorum.One && len(bad) == 0 && asked == 7 {
-			t.Errorf("seed %d: all nodes were asked for one answer", seed)
+			t.Errorf("seed %d: all nodes were called although r=1", seed)
 		}
 	}
 }

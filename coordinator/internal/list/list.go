@@ -78,7 +78,7 @@ func (ls *Lister) List(ctx context.Context, l List) (Listed, error) {
 		return Listed{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
 	}
 	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
-		return Listed{}, message.WithoutOutcome(message.BadRequest("no key has more than %d bytes: shorten prefix and after", kv.MaxKeyBytes))
+		return Listed{}, message.WithoutOutcome(message.BadRequest("prefix or after is too long: use at most %d bytes", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
 	ctx, cancel := ls.WithTimeout(ctx, l.Timeout)
@@ -232,7 +232,7 @@ func (ls *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucke
 func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	e := p.ShortfallError(message.ShortfallCode(ctx), t)
 	e.R = t.Need()
-	e.Message = fmt.Sprintf("too few owners of a part of the keys answered: %s", p.DescribeTally(t))
+	e.Message = fmt.Sprintf("too few replicas of one partition replied: %s", p.DescribeTally(t))
 	for _, id := range t.Owners() {
 		v, _ := t.VoteOf(id)
 		if kvErr, ok := errors.AsType[*kv.Error](v.Reason); ok && kvErr.Code == kv.CodeNotReady {

@@ -68,11 +68,11 @@ func TestMergeLists(t *testing.T) {
 			var names []MergedName
 			names, more = Merge(lists, func(kv.NodeID, string) bool { return true })
 			if more && len(names) == 0 {
-				t.Fatalf("seed %d: an empty page behind %q, of %+v", seed, after, lists)
+				t.Fatalf("seed %d: the page after %q is empty; lists: %+v", seed, after, lists)
 			}
 			for _, m := range names {
 				if m.Name <= after || m.Agreed && m.Digest != b.newest[m.Name] {
-					t.Fatalf("seed %d: behind %q: %+v of %+v", seed, after, m, lists)
+					t.Fatalf("seed %d: after %q, %+v is out of order or stale; lists: %+v", seed, after, m, lists)
 				}
 				after, got[m.Name] = m.Name, true
 			}

@@ -87,7 +87,7 @@ func (rd *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key,
 func undeliveredError(found Result, v kv.Version, code kv.Code, tally *quorum.Tally) error {
 	e := found.Plan.ShortfallError(code, tally)
 	e.R = found.Tally.Need()
-	e.Message = fmt.Sprintf("no owner could deliver the value of %d bytes: %s", v.Value.Length, quorum.FormatFailures(e.Failed))
+	e.Message = fmt.Sprintf("could not fetch the value of %d bytes from any replica: %s", v.Value.Length, quorum.FormatFailures(e.Failed))
 	return e
 }
 
@@ -104,7 +104,7 @@ func (rd *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vc
 	return kv.Blob{Dot: d, Data: data}, err
 }
 
-func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no owner told of %v", d) }
+func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no replica reported the version %v", d) }
 
 // listSources returns the nodes that may have the bytes of v: those that replied with v, starting with this node, and
 // then the replicas that did not reply.

@@ -224,14 +224,14 @@ func (g Get) reserveMemory(values []kv.Version) error {
 func staleError(found Result) error {
 	e := found.Plan.ShortfallError(kv.CodeStale, found.Tally)
 	e.R = found.Tally.Need()
-	e.Message = "the owners that answered are older than the context of the request: wait, or ask without the context"
+	e.Message = "the replicas that replied lack writes that the request's context covers: try again, or read without the context"
 	return e
 }
 
 // getAtHome reads a key at its home, the replica that orders its writes.
 func (rd *Reader) getAtHome(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
 	if !b.Homed {
-		return got, message.BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
+		return got, message.BadRequest("exact=true requires a bucket with homes, and bucket %s has none: run starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
 	g.Floor = nil // the home has every acknowledged write

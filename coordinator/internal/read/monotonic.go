@@ -57,7 +57,7 @@ func checkEnoughReplicas(found Result, c quorum.Count) error {
 	}
 	return &kv.Error{
 		Code: kv.CodeStale, N: found.Plan.N, R: keepers.Need(),
-		Message: fmt.Sprintf("the key is kept by %d nodes, and monotonic=true with this n and r needs %d that hold it: ask with n=%d",
+		Message: fmt.Sprintf("the key has only %d replicas, but monotonic=true with this n and r needs %d: read with n=%d",
 			kept, keepers.Need(), kept),
 	}
 }
@@ -79,12 +79,12 @@ func (rd *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to k
 func tooFewHoldersError(found Result, held *quorum.Tally) error {
 	e := found.Plan.ShortfallError(kv.CodeStale, held)
 	e.R = held.Need()
-	e.Message = fmt.Sprintf("too few owners hold what was found: %s%s", found.Plan.DescribeTally(held), monotonicRemedy)
+	e.Message = fmt.Sprintf("too few replicas have stored the value that was read: %s%s", found.Plan.DescribeTally(held), monotonicRemedy)
 	return e
 }
 
-const monotonicRemedy = "; monotonic=true needs the fewest owners with r=quorum: use that, wait until more can be reached, " +
-	"or ask without it"
+const monotonicRemedy = "; monotonic=true needs the fewest replicas with r=quorum: use that, wait until more replicas are reachable, " +
+	"or read without monotonic=true"
 
 // explainError adds to the error of a monotonic read why it needed so many replicas.
 func (g Get) explainError(err error) error {

@@ -118,7 +118,7 @@ func (rd *Reader) Look(ctx context.Context, q Look) (Looked, error) {
 // replication factors under which the query must reach its quorum.
 func (rd *Reader) PrepareLook(ctx context.Context, q *Look) (bucket.Widths, error) {
 	if q.Sloppy || len(q.Items) > message.MaxOps || len(q.Ranges) > message.MaxRanges {
-		return 0, message.BadRequest("ask for at most %d items, and not with sloppy=true", message.MaxOps)
+		return 0, message.BadRequest("invalid item query: request at most %d items, and do not use sloppy=true", message.MaxOps)
 	}
 	b, err := rd.BucketOf(q.Key)
 	if q.N != 0 { // an explicit n counts only the first n replicas
@@ -327,7 +327,7 @@ func (pr *presenter) presentItems(names []message.Item) ([]Shown, error) {
 		if limit := pr.query.maxBytes(); pr.bytes > limit {
 			return nil, &kv.Error{
 				Code:    kv.CodeTooLarge,
-				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", limit),
+				Message: fmt.Sprintf("the values exceed %d bytes in total: request fewer items at a time", limit),
 			}
 		}
 	}

@@ -149,7 +149,7 @@ func (r *quorumRead) handleReply(a Reply) error {
 	return nil
 }
 
-var errOldReapNumber = errors.New("it has not learnt of the last round of reaping")
+var errOldReapNumber = errors.New("it has not learned of the latest tombstone garbage collection")
 
 // handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is absent. So
 // while no reply has a record, it does not count, and the next fallback node is called.

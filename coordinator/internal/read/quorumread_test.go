@@ -22,7 +22,7 @@ var errConnRefused = errors.New("connection refused")
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-var update = flag.Bool("update", false, "write what the scripts in testdata print now")
+var update = flag.Bool("update", false, "rewrite the expected output of the scripts in testdata")
 
 // drawCount returns a generator of values for r: a number up to n, quorum, or all.
 func drawCount(n int) *rapid.Generator[quorum.Count] {
@@ -123,7 +123,7 @@ func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 		case "sloppy":
 			q.Sloppy = true
 		default:
-			t.Fatalf("%q is not known", field)
+			t.Fatalf("unknown word in the script: %q", field)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -151,7 +151,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 		id := list[f[0][0]-'a']
 		i := slices.IndexFunc(r.calls, func(a fetchCall) bool { return a.node == id })
 		if i < 0 {
-			t.Fatalf("%s was not asked", f[0])
+			t.Fatalf("node %s was not called", f[0])
 		}
 		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: message.FetchReply{Standing: true}}
 		held, ok := scriptRecords()[f[1]]
@@ -161,7 +161,7 @@ func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 		case ok:
 			a.Record, a.Standing = held, len(f) == 2 // further words on the line ("catching up") mean that the node is not in sync
 		default:
-			t.Fatalf("%q is not known", f)
+			t.Fatalf("unknown word in the script: %q", f)
 		}
 		if err := r.handleReply(a); err != nil {
 			t.Fatal(err)
@@ -213,7 +213,7 @@ func TestReadTerminates(t *testing.T) {
 			t.Fatal(err)
 		}
 		q := Request{
-			Key: key, Need: drawCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "each"),
+			Key: key, Need: drawCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "await all"),
 			Hedge: rapid.SampledFrom([]message.Hedge{message.HedgeAuto, message.HedgeOff, message.HedgeAll}).Draw(t, "hedge"),
 			Floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
 		}
@@ -222,7 +222,7 @@ func TestReadTerminates(t *testing.T) {
 		state := r.progress()
 		for replied := 0; state == quorum.Pending; state = r.progress() {
 			if replied == len(r.calls) {
-				t.Fatalf("after %d answers the read waits for nobody", replied)
+				t.Fatalf("after %d replies the read is pending, but has no outstanding call", replied)
 			}
 			switch rapid.IntRange(0, 9).Draw(t, "event") {
 			case 0:
@@ -234,7 +234,7 @@ func TestReadTerminates(t *testing.T) {
 			}
 			a := r.calls[replied]
 			replied++
-			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "standing") > 0}}
+			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "in sync") > 0}}
 			if rapid.IntRange(0, 3).Draw(t, "fails") == 0 {
 				got.Err = errConnRefused
 			} else {
@@ -249,14 +249,14 @@ func TestReadTerminates(t *testing.T) {
 			asked[i] = a.node
 		}
 		if !coordtest.Distinct(asked) {
-			t.Fatalf("%v: a node was asked twice", asked)
+			t.Fatalf("%v: a node was called twice", asked)
 		}
 		if (state == quorum.Reached) != (r.Tally.Progress() == quorum.Reached) {
-			t.Fatalf("the read ends as %v, and the count is reached: %v", state, r.Tally.Progress() == quorum.Reached)
+			t.Fatalf("the read ended in state %v, which contradicts its tally (reached: %v)", state, r.Tally.Progress() == quorum.Reached)
 		}
 		for _, a := range r.Replies {
 			if v, _ := r.Tally.VoteOf(a.Owner); v.Yes && !r.Merged.Covers(a.Record) {
-				t.Fatalf("the merge lacks what %v holds", a.From)
+				t.Fatalf("the merge does not cover the record of %v", a.From)
 			}
 		}
 	})

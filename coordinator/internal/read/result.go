@@ -102,7 +102,7 @@ func (res *Result) shortfallError(code kv.Code) error {
 	}
 	e := res.Plan.ShortfallError(code, res.Tally)
 	e.R = res.Tally.Need()
-	e.Message = fmt.Sprintf("too few owners answered: %s", res.Plan.DescribeTally(res.Tally))
+	e.Message = fmt.Sprintf("too few replicas replied: %s", res.Plan.DescribeTally(res.Tally))
 	return e
 }
 

@@ -43,7 +43,7 @@ func (in *Request) checkInSync(old message.Held) error {
 func catchingUpError() error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the node has lost part of its disk and is still catching up: it decides no overwrites and no conditions",
+		Message: "the node has lost data and is still catching up, so it cannot coordinate overwrites or conditional writes: try again",
 	}
 }
 
@@ -56,7 +56,7 @@ func catchingUpError() error {
 // If no replica that holds such a write replies, the clock covers it all the same. A late attempt then shows
 // as a sibling until one of those replicas is reached, and nothing is lost. Refusing the write would let one
 // silent node block it, and a token that listed the ids would grow with every write of the key.
-var errUnseen = errors.New("the context has seen more than this replica")
+var errUnseen = errors.New("the context covers writes that this replica lacks")
 
 // assignWrite applies a put or delete to the key's local record, and gives it a dot. It is called inside the
 // store's read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless
@@ -162,13 +162,13 @@ func (in *Request) checkCondition(values []kv.Version) error {
 	var failed string
 	switch {
 	case c.IfMatchAny && len(values) == 0:
-		failed = "If-Match: * asks for a value, and the key has none"
+		failed = "If-Match: * requires a value, but the key has none"
 	case c.IfMatch != nil && (len(values) == 0 || !slices.Contains(c.IfMatch, tag)):
-		failed = "the key holds something else than If-Match names"
+		failed = "the key's current ETag is not listed in If-Match"
 	case c.IfAbsent && len(values) > 0:
-		failed = "the key holds a value, and If-None-Match: * asks for none"
+		failed = "If-None-Match: * requires that the key has no value, but it has one"
 	case c.IfNoneMatch != nil && len(values) > 0 && slices.Contains(c.IfNoneMatch, tag):
-		failed = "the key holds what If-None-Match excludes"
+		failed = "the key's current ETag is listed in If-None-Match"
 	default:
 		return nil
 	}
@@ -186,7 +186,7 @@ func repeatAssignment(in *Request, base kv.Record, dot vclock.Dot, now time.Time
 	if at >= 0 && !isSameWrite(in, base.Live[at].Value) {
 		return Assignment{}, &kv.Error{
 			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
-			Message: "the write id already named another value of this key: use a new id for a new write",
+			Message: "the write id was already used for another value of this key: use a new id for a new write",
 		}
 	}
 	base.NMax = max(base.NMax, uint8(in.MaxN))
@@ -207,13 +207,13 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	case age > message.WriteIDWindow:
 		return &kv.Error{
 			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the write id was issued more than %v ago, so this attempt cannot be told from a new write: "+
+			Message: fmt.Sprintf("the write id was issued more than %v ago, so a retry cannot be distinguished from a new write: "+
 				"read the key to see whether an earlier attempt was applied, then write under a new id", message.WriteIDWindow),
 		}
 	case age < -message.WriteIDWindow:
 		return &kv.Error{
 			Code: kv.CodeWriteIDExpired, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the write id was issued %v in the future: set the clock of the client, then write under a new id",
+			Message: fmt.Sprintf("the write id was issued %v in the future: correct the client's clock, then write under a new id",
 				(-age).Round(time.Second)),
 		}
 	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.DroppedAnswer(id):
@@ -221,7 +221,7 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 		// write again.
 		return &kv.Error{
 			Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-			Message: fmt.Sprintf("more than %d writes with ids issued later have reached the key, so this attempt cannot be told "+
+			Message: fmt.Sprintf("more than %d writes with newer ids have reached the key, so a retry cannot be distinguished "+
 				"from a new write: read the key to see whether an earlier attempt was applied, then write under a new id", kv.MaxIDs),
 		}
 	}
@@ -240,7 +240,7 @@ func checkKeyLimits(key kv.Key, old, next kv.Record, maxSiblings int) error {
 	if next.Bytes() > max(message.ObjectBytes, old.Bytes()) {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-			Message: fmt.Sprintf("the siblings of %v would exceed %d bytes together: read it and write the merged value "+
+			Message: fmt.Sprintf("the siblings of %v would exceed %d bytes in total: read it and write the merged value "+
 				"with the context of that read", key, message.ObjectBytes),
 		}
 	}

@@ -84,7 +84,7 @@ func TestAssignSiblingLimit(t *testing.T) {
 	var e *kv.Error
 	if !errors.As(err, &e) || e.Code != kv.CodeTooManySiblings || e.Outcome != kv.NotApplied ||
 		!strings.Contains(e.Message, "b/k has 100 siblings") {
-		t.Errorf("sibling %d: %v", message.SiblingsMax+1, err)
+		t.Errorf("sibling %d: got %v, want too_many_siblings", message.SiblingsMax+1, err)
 	}
 	// A write that replaces a sibling is accepted even above the limit, which a record can exceed because
 	// repairs ignore it.
@@ -98,7 +98,7 @@ func TestAssignSiblingLimit(t *testing.T) {
 	in = putOf("in place of all")
 	in.Token.Seen = d.record.Clock
 	if d.mustAssign(t, in); len(d.record.Live) != 1 {
-		t.Errorf("%d siblings are left", len(d.record.Live))
+		t.Errorf("%d siblings are left, want 1", len(d.record.Live))
 	}
 }
 
@@ -110,7 +110,7 @@ func TestAssignObjectBytes(t *testing.T) {
 	_, err := d.assign(putOf("x"), baseTime)
 	var e *kv.Error
 	if !errors.As(err, &e) || e.Code != kv.CodeTooLarge || e.Outcome != kv.NotApplied {
-		t.Errorf("over the limit: %v", err)
+		t.Errorf("a write above the size limit: got %v, want too_large", err)
 	}
 	in := putOf("x")
 	in.Token.Seen = d.record.Clock
@@ -124,23 +124,23 @@ func TestAssignSibling(t *testing.T) {
 	got := a.record.Live[0].Value
 	if got.Kind != kv.KindValue || got.N != 5 || a.record.NMax != 5 || got.Stamp.Time() != baseTime || got.External || got.Length != 1 ||
 		got.Checksum != kv.Checksum(in.Value) || got.WriteID != in.WriteID || got.ContentType != "a/b" || len(got.Meta) != 1 {
-		t.Errorf("%+v", got)
+		t.Errorf("the sibling does not match the request: %+v", got)
 	}
 	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit+1)}, Fresh: true}
 	a = d.mustAssign(t, in)
 	if v := a.record.Live[1].Value; !v.External || v.Inline != nil || v.Stamp <= got.Stamp {
-		t.Errorf("large: %+v", v)
+		t.Errorf("a large value must be external, with a later timestamp: %+v", v)
 	}
 	in = Request{Put: message.Put{Value: make([]byte, kv.InlineLimit)}, Fresh: true}
 	if v := d.mustAssign(t, in).record.Live[2].Value; v.External {
-		t.Errorf("just small enough: %+v", v)
+		t.Errorf("a value at the limit must be inline: %+v", v)
 	}
 	v := d.mustAssign(t, Request{Put: message.Put{Tombstone: true}, Fresh: true}).record.Live[3].Value
 	if v.Kind != kv.KindTombstone || v.External || v.Length != 0 {
-		t.Errorf("tombstone: %+v", v)
+		t.Errorf("wrong tombstone: %+v", v)
 	}
 	if a.record.NMax != 5 {
-		t.Errorf("n_max fell to %d", a.record.NMax)
+		t.Errorf("NMax = %d, want it to stay 5", a.record.NMax)
 	}
 }
 
@@ -157,7 +157,7 @@ func TestTokenAfterWrite(t *testing.T) {
 	}{
 		{"a value", putOf("old"), baseTime, false},
 		{"a tombstone", Request{Put: message.Put{Tombstone: true}, Fresh: true}, baseTime, true},
-		{"a value before its time", soon, baseTime.Add(time.Minute - time.Millisecond), false},
+		{"a value that is about to expire", soon, baseTime.Add(time.Minute - time.Millisecond), false},
 		{"a value that has expired", soon, baseTime.Add(time.Minute), true},
 	} {
 		var d testReplica
@@ -168,7 +168,7 @@ func TestTokenAfterWrite(t *testing.T) {
 		}
 		seen := second.token.Seen
 		if got := seen.Covers(first.dot) && seen.Covers(second.dot); got != c.covers || !got && len(seen) > 0 {
-			t.Errorf("beside %s: seen is %v", c.name, seen)
+			t.Errorf("after %s: the token has the wrong clock %v", c.name, seen)
 		}
 		next := putOf("next")
 		next.Token = second.token
@@ -176,7 +176,7 @@ func TestTokenAfterWrite(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := d.values(c.at); (len(got) == 1) != c.covers {
-			t.Errorf("beside %s: a write and the next of its chain leave %v", c.name, got)
+			t.Errorf("after %s: a second write with the first one's token leaves the values %v", c.name, got)
 		}
 	}
 }
@@ -193,17 +193,17 @@ func TestAssignmentBlobs(t *testing.T) {
 	old := first.record
 	blobs, err := second.neededBlobs(old, newBlobs(new(large('b'))))
 	if err != nil || len(blobs) != 1 || blobs[0].Dot != second.dot || blobs[0].Data[0] != 'b' {
-		t.Errorf("its own: %v, %v", blobs, err)
+		t.Errorf("with only the write's own value missing: got %v, %v", blobs, err)
 	}
 	_, err = second.neededBlobs(kv.Record{}, newBlobs(new(large('b'))))
 	var missing *message.MissingBlobsError
 	if !errors.As(err, &missing) || !slices.Equal(missing.Dots, []vclock.Dot{first.dot}) {
-		t.Errorf("another's: %v", err)
+		t.Errorf("with another write's value missing: got %v, want MissingBlobsError", err)
 	}
 	fetched := append(newBlobs(new(large('b'))), kv.Blob{Dot: first.dot, Data: large('a').Value})
 	if blobs, err = second.neededBlobs(kv.Record{}, fetched); err != nil || len(blobs) != 2 || blobs[0].Data[0] != 'a' ||
 		blobs[1].Data[0] != 'b' {
-		t.Errorf("both: %v, %v", blobs, err)
+		t.Errorf("with both values given: got %v, %v", blobs, err)
 	}
 }
 
@@ -221,15 +221,15 @@ func TestAssignIDs(t *testing.T) {
 	}{
 		{"new", (*testReplica).unusedID, 0, false, "v", "", "", []string{"v"}},
 		{"at the end of the window", (*testReplica).unusedID, message.WriteIDWindow, false, "v", "", "", []string{"v"}},
-		{"after it", (*testReplica).unusedID, message.WriteIDWindow + time.Millisecond, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
-		{"of the near future", (*testReplica).unusedID, -minute, false, "v", "", "", []string{"v"}},
-		{"of the future", (*testReplica).unusedID, -3 * minute, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
+		{"too old", (*testReplica).unusedID, message.WriteIDWindow + time.Millisecond, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
+		{"issued slightly in the future", (*testReplica).unusedID, -minute, false, "v", "", "", []string{"v"}},
+		{"issued far in the future", (*testReplica).unusedID, -3 * minute, false, "v", kv.CodeWriteIDExpired, kv.NotApplied, nil},
 		{"repeated", (*testReplica).usedID, minute, false, "first", "", "", []string{"first"}},
 		{"repeated after the window, still known", (*testReplica).usedID, 3 * minute, false, "first", "", "", []string{"first"}},
 		{"repeated with another value", (*testReplica).usedID, minute, false, "other", kv.CodeWriteIDReused, kv.NotApplied, []string{"first"}},
 		{"repeated after it was replaced", (*testReplica).replacedID, minute, false, "first", "", "", []string{"second"}},
-		{"pushed out by later ones", (*testReplica).forgottenID, 0, false, "first", kv.CodeWriteIDExpired, kv.Unknown, []string{"last"}},
-		{"older than what is remembered, and new", (*testReplica).oldUnusedID, 0, true, "v", "", "", []string{"last", "v"}},
+		{"forgotten after many later writes", (*testReplica).forgottenID, 0, false, "first", kv.CodeWriteIDExpired, kv.Unknown, []string{"last"}},
+		{"first attempt, older than all remembered ids", (*testReplica).oldUnusedID, 0, true, "v", "", "", []string{"last", "v"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			var d testReplica
@@ -239,7 +239,7 @@ func TestAssignIDs(t *testing.T) {
 			_, err := d.assign(in, baseTime.Add(tt.at))
 			var e *kv.Error
 			if tt.code == "" && err != nil || tt.code != "" && (!errors.As(err, &e) || e.Code != tt.code || e.Outcome != tt.outcome) {
-				t.Errorf("%v, want %q and %q", err, tt.code, tt.outcome)
+				t.Errorf("got %v, want code %q and outcome %q", err, tt.code, tt.outcome)
 			}
 			if got := d.values(baseTime.Add(tt.at)); !slices.Equal(got, tt.after) {
 				t.Errorf("values %q, want %q", got, tt.after)
@@ -341,13 +341,13 @@ func TestAssignConditions(t *testing.T) {
 	}{
 		{"none", message.Condition{}, true, true, true},
 		{"if-match", message.Condition{IfMatch: []uint64{7, tag(held)}}, false, true, false},
-		{"if-match of another", message.Condition{IfMatch: []uint64{7}}, false, false, false},
-		{"if-match of nothing", message.Condition{IfMatch: []uint64{}}, false, false, false},
-		{"if-match of the tag of no values", message.Condition{IfMatch: []uint64{tag(empty)}}, false, false, false},
+		{"if-match, other tag", message.Condition{IfMatch: []uint64{7}}, false, false, false},
+		{"if-match, empty list", message.Condition{IfMatch: []uint64{}}, false, false, false},
+		{"if-match, tag of an empty key", message.Condition{IfMatch: []uint64{tag(empty)}}, false, false, false},
 		{"if-match any", message.Condition{IfMatchAny: true}, false, true, false},
 		{"if-none-match", message.Condition{IfNoneMatch: []uint64{tag(held)}}, true, false, true},
-		{"if-none-match of another", message.Condition{IfNoneMatch: []uint64{7}}, true, true, true},
-		{"if-none-match of nothing", message.Condition{IfNoneMatch: []uint64{}}, true, true, true},
+		{"if-none-match, other tag", message.Condition{IfNoneMatch: []uint64{7}}, true, true, true},
+		{"if-none-match, empty list", message.Condition{IfNoneMatch: []uint64{}}, true, true, true},
 		{"if absent", message.Condition{IfAbsent: true}, true, false, true},
 		{"both", message.Condition{IfMatch: []uint64{tag(held)}, IfNoneMatch: []uint64{tag(held)}}, false, false, false},
 	} {
@@ -366,7 +366,7 @@ func TestAssignConditions(t *testing.T) {
 				_, err := d.assign(in, baseTime)
 				var e *kv.Error
 				if met := err == nil; met != s.want || !met && (!errors.As(err, &e) || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied) {
-					t.Errorf("%s on %q: %v", tt.name, s.d.values(baseTime), err)
+					t.Errorf("%s on the values %q: wrong result %v", tt.name, s.d.values(baseTime), err)
 				}
 			}
 		}
@@ -379,7 +379,7 @@ func TestAssignConditions(t *testing.T) {
 			_, err := d.assign(in, baseTime)
 			var e *kv.Error
 			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.ReadAll {
-				t.Errorf("%s: complete %v: %v", tt.name, in.ReadAll, err)
+				t.Errorf("%s with ReadAll=%v: wrong outcome: %v", tt.name, in.ReadAll, err)
 			}
 		}
 	}
@@ -450,12 +450,12 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 					continue
 				}
 				if !next.writes[v] && !superseded[v] {
-					t.Fatalf("%q replaced %q, which its client was not shown", name, v)
+					t.Fatalf("%q replaced %q, which its client had not seen", name, v)
 				}
 				superseded[v] = true
 			}
 			if a.repeated && !slices.Equal(before, d.values(baseTime)) {
-				t.Fatalf("attempt %q again: %q became %q", name, before, d.values(baseTime))
+				t.Fatalf("the retry of %q changed the values from %q to %q", name, before, d.values(baseTime))
 			}
 		}
 		t.Repeat(map[string]func(*rapid.T){
@@ -489,7 +489,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				in.Token, in.Condition = s.Token, message.Condition{}
 				write(anyReplica(), in, s)
 			},
-			"hear": func(*rapid.T) {
+			"merge": func(*rapid.T) {
 				d := anyReplica()
 				d.record = d.record.Merge(anyReplica().record)
 			},
@@ -498,7 +498,7 @@ func TestAssignReplacesOnlySeenValues(t *testing.T) {
 				seen := map[string]bool{}
 				for _, v := range all.values(baseTime) {
 					if seen[v] || superseded[v] {
-						t.Fatalf("%q shows twice, or was replaced (%v) and came back", v, superseded[v])
+						t.Fatalf("%q appears twice, or reappeared after it was replaced (replaced: %v)", v, superseded[v])
 					}
 					seen[v] = true
 				}

@@ -43,7 +43,7 @@ func (wr *Writer) Replicate(ctx context.Context, pl quorum.Plan, rep *Replicatio
 	}
 	if len(rep.record.Live) >= message.SiblingsWarn {
 		wr.Counters.ManySiblings.Add(1)
-		wr.Log.Warn("a key has many siblings; its writers should read before they write",
+		wr.Log.Warn("a key has many siblings; clients should read it and send the context with their writes",
 			zap.Stringer("key", rep.Request.Key), zap.Int("siblings", len(rep.record.Live)))
 	}
 	return rep.Run(ctx)
@@ -129,7 +129,7 @@ func (wr *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Reques
 	}
 	return nil, &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the owners are forgetting deleted keys at this very moment: try again",
+		Message: "tombstone garbage collection on the replicas interrupted the write: try again",
 	}
 }
 
@@ -146,7 +146,7 @@ func (wr *Writer) checkPreconditions(ctx context.Context, in *Request, preRead *
 	return nil
 }
 
-var errIncompleteRead = errors.New("not all were heard")
+var errIncompleteRead = errors.New("not all replicas replied")
 
 // searchAllNodes extends preRead if it lacks writes that the client's token covers. It also reads the nodes
 // beyond the first n, and the records that fallback nodes keep, because the key may have been written with a
@@ -229,8 +229,8 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 		e.Message = fmt.Sprintf("w=%v cannot be reached, nothing was written: %s; w=quorum counts all zones together", w, pl.DescribeTally(t))
 		return e
 	}
-	e.Message = fmt.Sprintf("w=%d owners cannot be reached, nothing was written: missing %s; start those nodes, or, in a bucket "+
-		"without homes, lower w or let other nodes stand in with sloppy=true", e.W, quorum.FormatFailures(e.Failed))
+	e.Message = fmt.Sprintf("fewer than w=%d replicas are reachable, nothing was written: missing %s; start those nodes, or, in a bucket "+
+		"without homes, lower w or allow fallback nodes with sloppy=true", e.W, quorum.FormatFailures(e.Failed))
 	return e
 }
 

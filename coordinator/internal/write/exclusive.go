@@ -24,7 +24,7 @@ import (
 //
 // A write with an id may have several attempts in flight. Before an attempt withdraws the value, it makes
 // sure that no other attempt has won or can still win: see [kv.Author.Claim].
-var errRivalValue = errors.New("another value was written at the same moment")
+var errRivalValue = errors.New("another value was written concurrently")
 
 const (
 	rivalPause   = 5 * time.Millisecond   // first wait for concurrent exclusive writers to withdraw their values

@@ -14,7 +14,7 @@ import (
 
 // ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on
 // data that the request does not write.
-var ErrNeedsLock = errors.New("the request must be alone with its key")
+var ErrNeedsLock = errors.New("the request needs an exclusive lock on its key")
 
 // Home is the replica that orders the writes of a key in a linearizable bucket, as one write sees it. The
 // methods that take a record are called in the store's serial order, and must not block.
@@ -82,7 +82,7 @@ var errNeedsLog = errors.New("the log record has pending writes")
 
 // ErrKindsUnknown says that the item counts are not available, so the items must be read to know which kinds a key
 // holds.
-var ErrKindsUnknown = errors.New("the numbers of items are not known")
+var ErrKindsUnknown = errors.New("the item counts are not available")
 
 // isStep reports whether the write is a new change that a home orders, as opposed to a copy of existing
 // records or a replication round of the group's log.
@@ -117,7 +117,7 @@ var RefusalReply = []byte("refused")
 // ErrRefusedBefore is the error for a retry of a mutation whose stored reply is [RefusalReply].
 var ErrRefusedBefore = &kv.Error{
 	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
-	Message: "an earlier attempt was refused, for the key was not as the request asks: send it as a new one",
+	Message: "the condition did not hold for an earlier attempt of this request: send it again under a new write id",
 }
 
 // hasEnded reports whether the request of a stored reply can no longer be retried. A node that was killed never reports

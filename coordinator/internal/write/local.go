@@ -58,10 +58,10 @@ const (
 // ErrSlowDisk is the error for a write that was withdrawn because the local store did not reach it in time.
 var ErrSlowDisk = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "the disk of the node does not keep up: try again in a moment",
+	Message: "the node's disk is overloaded: try again in a moment",
 }
 
-var errWithdrawn = errors.New("withdrawn before a dot was given")
+var errWithdrawn = errors.New("the write was withdrawn before the store applied it")
 
 // AssignOnce applies a write in one read-modify-write of the local store, which also sends the record to the other
 // replicas. If the store does not reach the write in time, the write is withdrawn, and has certainly done nothing.

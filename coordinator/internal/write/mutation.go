@@ -40,7 +40,8 @@ func (m Edit) ToPut() message.Put {
 // transaction.
 func (m Edit) Validate() error {
 	if len(m.Ops) == 0 || len(m.Ops) > message.MaxOps {
-		return message.BadRequest("a request has 1 to %d operations, this one has %d: send several requests", message.MaxOps, len(m.Ops))
+		return message.BadRequest("a request must have 1 to %d operations, but this one has %d: send several requests",
+			message.MaxOps, len(m.Ops))
 	}
 	if err := m.ValidateOps(); err != nil {
 		return err
@@ -52,7 +53,7 @@ func (m Edit) Validate() error {
 	if size > message.MaxEditBytes && len(m.Ops) > 1 {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",
+			Message: "names and values exceed 512 KiB in total: send several requests, or keep large values under keys of their own",
 		}
 	}
 	return nil
@@ -61,7 +62,7 @@ func (m Edit) Validate() error {
 // ValidateOps refuses a mutation that is invalid, whatever its size.
 func (m Edit) ValidateOps() error {
 	if m.Sloppy {
-		return message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
+		return message.BadRequest("sloppy=true is supported only for plain values: remove it from this request")
 	}
 	type name struct {
 		message.Item
@@ -89,18 +90,18 @@ func checkOp(op message.Op, key kv.Key) error {
 	own := op.Item.Kind == 0
 	switch {
 	case op.Item.Kind == kv.ItemReceipt:
-		return message.BadRequest("receipts are written by the cluster itself")
+		return message.BadRequest("receipts are internal records, and cannot be written by clients")
 	case op.Verb < message.VerbSet || op.Verb > message.VerbSettle:
-		return message.BadRequest("operation %d is not known", op.Verb)
+		return message.BadRequest("unknown operation %d", op.Verb)
 	case !own && op.Verb >= message.VerbExpire, !own && op.Ends != 0:
-		return message.BadRequest("items do not end by themselves: let the key end")
+		return message.BadRequest("an item cannot have its own expiry: set the expiry on the key")
 	case (op.NameTail != "") != (op.Item.HasLongName() && op.Verb != message.VerbRemove):
-		return message.BadRequest("the operation does not match its item: only a write of a long name brings the tail of that name")
+		return message.BadRequest("invalid operation: the tail of a name must be sent if and only if an item with a long name is written")
 	case op.Verb == message.VerbAdd && op.Amount.Check() != nil:
 		return message.BadRequest("%v", op.Amount.Check())
 	case op.Item.Kind == kv.ItemZSet && op.Verb == message.VerbSet:
 		if _, err := kv.ParseNumber(string(op.Value)); err != nil {
-			return message.BadRequest("the score %q: %v", op.Value, err)
+			return message.BadRequest("invalid score %q: %v", op.Value, err)
 		}
 	}
 	return message.Put{Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}.Validate()

@@ -129,7 +129,7 @@ func (m *mutator) claimEarlierValue(op *message.Op, live kv.Record, at *mutatedR
 	case i < 0:
 		return &kv.Error{
 			Code: kv.CodePrecondition, Outcome: kv.Unknown,
-			Message: "an earlier attempt wrote the exclusive value, and the value is gone: try again under a new write id",
+			Message: "an earlier attempt wrote the exclusive value, which has since been removed: try again under a new write id",
 		}
 	}
 	at.earlier = live.Live[i].Dot

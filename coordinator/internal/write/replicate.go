@@ -114,7 +114,7 @@ func (rep *Replication) Run(ctx context.Context) (message.PutDone, error) {
 		}
 	}
 	rep.reportAllMissed()
-	return message.PutDone{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster's layouts")
+	return message.PutDone{}, rep.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster layout")
 }
 
 // restartUnder sends the write again, under the newer view that a replica has returned.
@@ -261,7 +261,7 @@ func (rep *Replication) CountSuccesses() bool {
 	return true
 }
 
-const tooFewStored = "too few owners stored the write"
+const tooFewStored = "too few replicas stored the write"
 
 // replaceSilent sends the record to a fallback node for each replica that has not replied.
 func (rep *Replication) replaceSilent() {
@@ -479,7 +479,7 @@ func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number ui
 		return nil, 0, err
 	}
 	if err := rep.Local.Raise(ctx, uint16(pl.Partition), number); err != nil {
-		return nil, 0, fmt.Errorf("learn of a round of reaping: %w", err)
+		return nil, 0, fmt.Errorf("record a round of tombstone garbage collection: %w", err)
 	}
 	reap = math.MaxUint64
 	for _, m := range rep.Changes {
@@ -496,7 +496,7 @@ func (rep *Replication) readAgain(ctx context.Context, pl quorum.Plan, number ui
 	return again, reap, nil
 }
 
-var errWriteLost = errors.New("the write is no longer found where it was given its dot")
+var errWriteLost = errors.New("the write is no longer found on the node that coordinated it")
 
 // awaitCommit waits for this node's own commit.
 func (rep *Replication) awaitCommit(ctx context.Context) error {
@@ -517,7 +517,7 @@ func (rep *Replication) loadExternal(ctx context.Context, pl quorum.Plan, record
 	}
 	at := slices.IndexFunc(records, func(m message.Made) bool { return m.Record.Holds(d) })
 	if at < 0 {
-		return nil, fmt.Errorf("no value is known under %v", d)
+		return nil, fmt.Errorf("no record holds the version %v", d)
 	}
 	record := records[at].Record
 	i := slices.IndexFunc(record.Live, func(v kv.Version) bool { return v.Dot == d })

@@ -251,10 +251,10 @@ func (r *router) exhaustedError(ctx context.Context, pl quorum.Plan) error {
 	}
 	e := &kv.Error{
 		Code: message.ShortfallCode(ctx), Outcome: kv.NotApplied, N: r.put.N, W: pl.RepliesNeeded(r.put.W), Failed: failed,
-		RetryAfter: time.Second, Message: "no owner of the key took the write: " + quorum.FormatFailures(failed),
+		RetryAfter: time.Second, Message: "no replica of the key accepted the write: " + quorum.FormatFailures(failed),
 	}
 	if !r.put.Sloppy && len(pl.Fallbacks()) > 0 {
-		e.Message += "; sloppy=true lets other nodes stand in"
+		e.Message += "; sloppy=true allows fallback nodes"
 	}
 	return e
 }
