@@ -92,8 +92,9 @@ const (
 	lingerTime = 2 * time.Millisecond
 )
 
-// scaleTimeout lengthens the timeout of a call that is part of a large step. If one such call fails, the next home starts
-// the whole step again, so a timeout that is too short for slow nodes would block the group for as long as they are slow.
+// scaleTimeout lengthens the timeout of a call that is part of a large atomic change of stepBytes bytes. If
+// one such call fails, the next home starts the whole change again, so a timeout that is too short for slow
+// nodes would block the group for as long as they are slow.
 func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
 	return max(timeout, min(timeout*time.Duration(1+stepBytes/largeStepBytes), message.MaxTimeout))
 }
@@ -187,7 +188,8 @@ func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
 	return steps, false
 }
 
-// awaitStep reports whether a step arrives soon. It does not wait if that would delay a reply or a queued step.
+// awaitStep waits briefly for another change to be queued, and reports whether one was. It does not wait if
+// that would delay a reply or a change that is already queued.
 func (l *groupLog) awaitStep() bool {
 	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
 		return false

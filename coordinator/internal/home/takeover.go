@@ -125,8 +125,8 @@ func (hr *homeRequest) readPending(ctx context.Context, log kv.Record) ([]kv.Pen
 	return writes, nil
 }
 
-// pendingValue returns the external value of a sibling of a pending write. It returns nil if the sibling has
-// none, or if the value was applied with an earlier write.
+// pendingValue returns the bytes of v, a sibling in a pending write, if they are stored outside its record.
+// It returns nil if the value is inline, or was applied with an earlier write.
 func (hr *homeRequest) pendingValue(ctx context.Context, log kv.Record, pending kv.Due, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return nil, nil

@@ -163,7 +163,8 @@ func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
 	return log == key || h.isCaughtUp(t, log)
 }
 
-// isCaughtUp reports whether this node remembers that it has caught up with a key in a term.
+// isCaughtUp reports whether this node remembers that it has merged a key from a quorum during the term t, or
+// knows that it need not.
 func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
 	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) {
 		return true

@@ -27,7 +27,7 @@ type Result struct {
 	Plan    quorum.Plan
 	Tally   *quorum.Tally
 	Merged  kv.Record
-	Replies []Reply        // in order of arrival
+	Replies []Reply        // replies in order of arrival, including failures
 	minReap uint64         // round of tombstone garbage collection (reap number) that replicas had to learn before they replied
 	maxReap uint64         // latest garbage collection round reported by a replica that is in sync
 	Items   []message.Item // the items that were requested by name

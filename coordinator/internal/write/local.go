@@ -279,8 +279,8 @@ func (rep *Replication) hasDot() (bool, error) {
 	return false, nil
 }
 
-// neededBlobs returns the external values that the new record refers to and old does not. The write's own value gets
-// its new dot.
+// neededBlobs returns the large values, stored outside the record, that the new record refers to and old does
+// not. The write's own value gets its new dot.
 func (a Assignment) neededBlobs(old kv.Record, fetched []kv.Blob) ([]kv.Blob, error) {
 	var out []kv.Blob
 	var missing []vclock.Dot

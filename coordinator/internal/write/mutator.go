@@ -344,8 +344,8 @@ func (rep *Replication) findValue(v kv.Version, fromPeer bool) ([]byte, bool) {
 	return rep.Request.findExternal(v)
 }
 
-// mergePreRead merges the replies in f, which may be nil, into the local records. It fails if a reply was read before the
-// garbage collection round with the number reap.
+// mergePreRead merges the replies in f, which may be nil, into the local records. It fails if a reply that
+// adds data was read before the round of tombstone garbage collection with the number reap.
 func mergePreRead(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil

@@ -144,7 +144,7 @@ func (in *Request) ItemsToRead() *message.Under {
 	return u
 }
 
-// findExternal returns the bytes of an external value that the write brings.
+// findExternal returns the bytes of v if it is a large value that one of the write's operations carries.
 func (in *Request) findExternal(v kv.Version) ([]byte, bool) {
 	if in.externals == nil { // index all values once, since a write may bring thousands
 		in.externals = make(map[uint64][]byte)
