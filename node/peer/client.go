@@ -116,7 +116,6 @@ type Client struct {
 	member    func(kv.NodeID) bool
 	running   sync.WaitGroup // fetches of this node's own that wait
 	exchanged exchangedViews
-	outdated  sync.Map // of nodes of the previous release: when they refused to compare a record
 }
 
 var _ message.Replicas = (*Client)(nil)
@@ -178,10 +177,6 @@ func (c *Client) Fetch(
 	c.fetchThere(ctx, to, req, done)
 }
 
-// asOutdated is how long a node that cannot compare a record with a digest is sent
-// no digests.
-const asOutdated = time.Minute
-
 func (c *Client) fetchThere(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
@@ -190,32 +185,11 @@ func (c *Client) fetchThere(
 		send(ctx, c, to, methodFetchFor, message.FetchByHome{FetchRequest: req}, receive)
 		return
 	}
-	if req.Known == 0 || c.isOutdated(to) {
+	if req.Known == 0 {
 		send(ctx, c, to, methodFetch, req, receive)
 		return
 	}
-	send(ctx, c, to, methodUnless, message.FetchUnless{FetchRequest: req}, func(b []byte, err error) {
-		if err != nil && errors.Is(outdated(err), ErrOutdated) {
-			c.outdated.Store(to, time.Now())
-			send(ctx, c, to, methodFetch, req, receive)
-			return
-		}
-		receive(b, err)
-	})
-}
-
-// isOutdated reports whether a node has refused a digest a short while ago.
-func (c *Client) isOutdated(id kv.NodeID) bool {
-	at, ok := c.outdated.Load(id)
-	if !ok {
-		return false
-	}
-	noted, _ := at.(time.Time)
-	if time.Since(noted) < asOutdated {
-		return true
-	}
-	c.outdated.Delete(id)
-	return false
+	send(ctx, c, to, methodUnless, message.FetchUnless{FetchRequest: req}, receive)
 }
 
 // fetchHere reads this node's own record at once, unless that waits.

@@ -21,7 +21,7 @@ const maxNewsAside = 4096
 func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	b, err := c.call(ctx, to, methodNews, req)
 	if err != nil {
-		return watch.NewsReply{}, outdated(err)
+		return watch.NewsReply{}, err
 	}
 	return watch.DecodeNewsReply(b)
 }
@@ -30,7 +30,7 @@ func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) 
 func (c *Client) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	b, err := c.call(ctx, to, methodScan, req)
 	if err != nil {
-		return watch.ScanReply{}, outdated(err)
+		return watch.ScanReply{}, err
 	}
 	return watch.DecodeScanReply(b)
 }

@@ -111,50 +111,6 @@ func (s *stub) Learn(v ring.View) error {
 	return s.learn
 }
 
-// previous answers as a node of the previous release.
-type previous struct{ *Server }
-
-func (p previous) Handle(ctx context.Context, req *transport.Request) {
-	if req.Method == methodUnless {
-		req.Refuse("method 23 " + unknownMethod)
-		return
-	}
-	p.Server.Handle(ctx, req)
-}
-
-// A node of the previous release cannot compare records: it is asked for the record, and for
-// a while no more to compare.
-func TestFetchOfThePreviousRelease(t *testing.T) {
-	meet(t, func(p *pair) {
-		old := p.net.Join(3, previous{p.server})
-		defer func() {
-			if err := old.Close(); err != nil {
-				t.Error(err)
-			}
-		}()
-		req := message.FetchRequest{Key: key, Known: 7}
-		for range 2 {
-			got := make(chan error, 1)
-			p.client.Fetch(p.ctx, 3, req, func(r message.FetchReply, err error) {
-				if !r.Standing {
-					err = errors.Join(err, errors.New("no answer"))
-				}
-				got <- err
-			})
-			if err := <-got; err != nil {
-				t.Error(err)
-			}
-		}
-		if notes := p.there.notes(); len(notes) != 2 || !p.client.isOutdated(3) {
-			t.Errorf("asked for %v", notes)
-		}
-		time.Sleep(asOutdated)
-		if p.client.isOutdated(3) {
-			t.Error("a node that may have been upgraded is not asked again")
-		}
-	})
-}
-
 // pair is two nodes, the first with a client of both.
 type pair struct {
 	client *Client

@@ -28,10 +28,15 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseReque
 // outdated returns the error of a call, told apart if the other node's release does not
 // know of it.
 func outdated(err error) error {
-	if err != nil && strings.Contains(err.Error(), unknownMethod) {
-		return message.MarkNotRun(ErrOutdated)
+	if isUnknownMethod(err) {
+		return message.MarkNotRun(message.ErrOutdated)
 	}
 	return err
+}
+
+// isUnknownMethod reports whether a call failed because the peer's release does not have the method.
+func isUnknownMethod(err error) bool {
+	return err != nil && strings.Contains(err.Error(), unknownMethod)
 }
 
 func (s *Server) lease(req *transport.Request) {

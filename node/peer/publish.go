@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"slices"
-	"strings"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -45,7 +44,7 @@ func decodePublication(b []byte) (Publication, error) {
 func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (receivers int, err error) {
 	b, err := c.call(ctx, to, methodPublish, p)
 	if err != nil {
-		return 0, outdated(err)
+		return 0, err
 	}
 	rd := wire.NewReader(b)
 	return int(rd.Uvarint()), closeMessage(rd, "answer to a message to clients")
@@ -99,7 +98,7 @@ func decodeBatches(body []byte) (all Batches, err error) {
 // PublishBatches has a node deliver batches to its clients. A node of release 0.3 is sent the messages one by one.
 func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
 	_, err := c.call(ctx, to, methodPublishBatches, all)
-	if err == nil || !strings.Contains(err.Error(), unknownMethod) {
+	if !isUnknownMethod(err) {
 		return err
 	}
 	for _, b := range all {
@@ -125,8 +124,7 @@ func (s *Server) publishBatches(req *transport.Request) {
 // Audience asks the hub of a node. The error matches [ErrOutdated] if the node's release counts no
 // listeners for others.
 func (c *Client) Audience(ctx context.Context, to kv.NodeID, question []byte) (answer []byte, err error) {
-	answer, err = c.call(ctx, to, methodAudience, plain(question))
-	return answer, outdated(err)
+	return c.call(ctx, to, methodAudience, plain(question))
 }
 
 // plain is a message whose bytes another package has encoded.

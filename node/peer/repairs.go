@@ -5,7 +5,6 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
@@ -82,10 +81,6 @@ type Layouts interface {
 // answers with what the other lacks.
 type Told[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
 
-// ErrOutdated is matched by the error of a call that the other node's release does not
-// know.
-var ErrOutdated = message.ErrOutdated
-
 // The words about tables that merge.
 var (
 	decodeBuckets = tablesync.Decoder(bucket.Decode)
@@ -117,7 +112,7 @@ var methodsOf = map[kv.Schema]transport.Method{
 // already, which it does once all members were found able to.
 func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (able, taken bool, err error) {
 	is, err := ask(ctx, c, to, methodsOf[schema], nothing{}, decodeYes)
-	if err != nil && strings.Contains(err.Error(), unknownMethod) {
+	if isUnknownMethod(err) {
 		return false, false, nil
 	}
 	return err == nil, bool(is), err
@@ -142,11 +137,7 @@ func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16)
 	for i, p := range partitions {
 		of[i].Partition = p
 	}
-	told, err := ask(ctx, c, from, methodHome, of, decodeNumbers)
-	if err = outdated(err); errors.Is(err, ErrOutdated) {
-		return nil, nil // it never had any
-	}
-	return told, err
+	return ask(ctx, c, from, methodHome, of, decodeNumbers)
 }
 
 // RaiseHome makes a node refuse homes of a partition below a number. A node of release 0.3 ignores it.
@@ -189,8 +180,7 @@ func (c *Client) Late(ctx context.Context, to kv.NodeID) (time.Duration, error) 
 // Clocks asks a node what its clocks show. The error matches [ErrOutdated] if its release does
 // not tell.
 func (c *Client) Clocks(ctx context.Context, to kv.NodeID) (Clocks, error) {
-	got, err := ask(ctx, c, to, methodClocks, nothing{}, decodeClocks)
-	return got, outdated(err)
+	return ask(ctx, c, to, methodClocks, nothing{}, decodeClocks)
 }
 
 // Confirm asks a member, which may not be this node, to confirm a round of

@@ -42,7 +42,7 @@ func decodeScriptRequest(b []byte) (ScriptRequest, error) {
 // each SHA a 1 if the node knows it, else a 0.
 func (c *Client) Script(ctx context.Context, to kv.NodeID, req ScriptRequest) (answer string, err error) {
 	b, err := c.call(ctx, to, methodScript, req)
-	return string(b), outdated(err)
+	return string(b), err
 }
 
 func (s *Server) script(req *transport.Request) {

@@ -68,7 +68,7 @@ func (s *Server) callClient(req *transport.Request) {
 func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, err error) {
 	b, err := c.call(ctx, to, methodVisit, v)
 	if err != nil {
-		return false, outdated(err)
+		return false, err
 	}
 	rd := wire.NewReader(b)
 	return rd.Bool(), closeMessage(rd, "answer about waiting clients")
