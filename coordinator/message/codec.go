@@ -196,11 +196,11 @@ func readAnyDot(rd *wire.Reader) vclock.Dot {
 }
 
 func appendHead(dst []byte, f Fence, key kv.Key) []byte {
-	return kv.AppendKey(appendFence(dst, f), key)
+	return kv.AppendKey(AppendFence(dst, f), key)
 }
 
 func readHead(rd *wire.Reader) (Fence, kv.Key) {
-	f := readFence(rd)
+	f := ReadFence(rd)
 	return f, kv.ReadKey(rd)
 }
 
@@ -336,12 +336,14 @@ func closeMessage(rd *wire.Reader, what string) error {
 	return nil
 }
 
-func appendFence(dst []byte, f Fence) []byte {
+// AppendFence appends the message version and f, with which every fenced request begins.
+func AppendFence(dst []byte, f Fence) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.Digest)
 	return wire.AppendBytes(dst, f.Full)
 }
 
-func readFence(rd *wire.Reader) Fence {
+// ReadFence reads what [AppendFence] writes.
+func ReadFence(rd *wire.Reader) Fence {
 	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
 		rd.Fail(fmt.Errorf("message version %d is not known", v))
 	}

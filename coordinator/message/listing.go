@@ -79,7 +79,7 @@ const (
 
 // Append appends the encoding of r.
 func (r ListRequest) Append(dst []byte) []byte {
-	dst = appendFence(dst, r.Fence)
+	dst = AppendFence(dst, r.Fence)
 	for _, s := range []string{r.Bucket, r.Prefix, r.After} {
 		dst = wire.AppendString(dst, s)
 	}
@@ -91,7 +91,7 @@ func (r ListRequest) Append(dst []byte) []byte {
 // added.
 func DecodeListRequest(b []byte) (ListRequest, error) {
 	rd := wire.NewReader(b)
-	r := ListRequest{Fence: readFence(rd)}
+	r := ListRequest{Fence: ReadFence(rd)}
 	r.Bucket, r.Prefix, r.After = rd.String(kv.MaxBucketBytes), rd.String(kv.MaxKeyBytes), rd.String(kv.MaxKeyBytes)
 	r.N, r.Limit, r.At, r.Latest = readN(rd), rd.Count(0, MaxList), kv.HLC(rd.Uvarint()), rd.Bool()
 	return r, closeExtensible(rd, "list request")

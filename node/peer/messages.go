@@ -11,22 +11,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// messageVersion is the first byte of the requests of this package; the
-// handshake agrees on what versions a connection carries, so that another one
-// here is damage.
-const messageVersion = 1
-
 // Bounds of decoded messages; transport bounds the whole.
 const (
-	maxFenceBytes = 16 << 20
-	maxKeys       = 4 << 10 // in one request
-	maxLeaves     = 256     // of a partition, each once
-	maxParcels    = 1 << 20
-	leastKey      = 4 // bytes of the smallest key
-	leastNumber   = 3 // bytes of the smallest reap number
-	leastParcel   = 6 // bytes of the smallest parcel
-	maxPause      = 10 * time.Minute
-	maxRecord     = 1 << 28
+	maxKeys     = 4 << 10 // in one request
+	maxLeaves   = 256     // of a partition, each once
+	maxParcels  = 1 << 20
+	leastKey    = 4 // bytes of the smallest key
+	leastNumber = 3 // bytes of the smallest reap number
+	leastParcel = 6 // bytes of the smallest parcel
+	maxPause    = 10 * time.Minute
+	maxRecord   = 1 << 28
 )
 
 // PullRequest asks a node for whole records: those of keys, or all of some leaves
@@ -67,7 +61,7 @@ type PullReply struct {
 
 // Append appends the encoding of r.
 func (r PullRequest) Append(dst []byte) []byte {
-	dst = appendFence(dst, r.Fence)
+	dst = message.AppendFence(dst, r.Fence)
 	dst = numbers(r.Reap).Append(dst)
 	dst = appendKeys(dst, r.Keys)
 	if len(r.Keys) > 0 {
@@ -86,7 +80,7 @@ func (r PullRequest) Append(dst []byte) []byte {
 // else.
 func DecodePullRequest(b []byte) (PullRequest, error) {
 	rd := wire.NewReader(b)
-	r := PullRequest{Fence: readFence(rd)}
+	r := PullRequest{Fence: message.ReadFence(rd)}
 	r.Reap = readNumbers(rd, maxKeys)
 	if r.Keys = readKeys(rd); len(r.Keys) > 0 {
 		r.StandIn = rd.Bool()
@@ -243,7 +237,7 @@ type NudgeReply struct {
 
 // Append appends the encoding of r.
 func (r NudgeRequest) Append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint64(appendFence(dst, r.Fence), uint64(r.From))
+	dst = binary.BigEndian.AppendUint64(message.AppendFence(dst, r.Fence), uint64(r.From))
 	return wire.AppendBool(appendKeys(dst, r.Keys), r.StandIn)
 }
 
@@ -251,7 +245,7 @@ func (r NudgeRequest) Append(dst []byte) []byte {
 // else.
 func DecodeNudgeRequest(b []byte) (NudgeRequest, error) {
 	rd := wire.NewReader(b)
-	r := NudgeRequest{Fence: readFence(rd), From: kv.NodeID(rd.Uint64()), Keys: readKeys(rd), StandIn: rd.Bool()}
+	r := NudgeRequest{Fence: message.ReadFence(rd), From: kv.NodeID(rd.Uint64()), Keys: readKeys(rd), StandIn: rd.Bool()}
 	if len(r.Keys) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
@@ -281,18 +275,6 @@ func DecodeNudgeReply(b []byte) (NudgeReply, error) {
 	r.Room = rd.Count(0, maxKeys)
 	r.Pause = time.Duration(rd.Count(0, int(maxPause.Milliseconds()))) * time.Millisecond
 	return r, closeMessage(rd, "answer to a nudge")
-}
-
-func appendFence(dst []byte, f message.Fence) []byte {
-	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.Digest)
-	return wire.AppendBytes(dst, f.Full)
-}
-
-func readFence(rd *wire.Reader) message.Fence {
-	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
-		rd.Fail(fmt.Errorf("message version %d is not known", v))
-	}
-	return message.Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
 }
 
 func appendKeys(dst []byte, keys []kv.Key) []byte {

@@ -180,7 +180,7 @@ func TestMessagesRefused(t *testing.T) {
 		t.Errorf("a nudge for nothing: %+v", got)
 	}
 	whole := samples["pull-keys"].Append(nil)
-	if got, err := DecodePullRequest(append([]byte{messageVersion + 1}, whole[1:]...)); err == nil {
+	if got, err := DecodePullRequest(append([]byte{whole[0] + 1}, whole[1:]...)); err == nil {
 		t.Errorf("another version: %+v", got)
 	}
 }
