@@ -21,7 +21,7 @@ import (
 
 func secretOf(b byte) []byte { return bytes.Repeat([]byte{b}, secret.Least) }
 
-// own returns the source of certificates of a node, whose clock and secrets a test moves.
+// newIssuer returns an Issuer whose clock and secrets the test can change.
 func own(now *time.Time, secrets *secret.Set) *certificate.Own {
 	return &certificate.Own{
 		Secrets: func() secret.Set { return *secrets },
@@ -60,7 +60,7 @@ func TestOwnCertificateIsRenewed(t *testing.T) {
 	if !get(t, source).Equal(first) {
 		t.Error("renewed too early")
 	}
-	for range 12 { // a year
+	for range 12 { // about one year
 		now = now.Add(30 * 24 * time.Hour)
 		roots, err := secrets.Roots()
 		if err != nil {
@@ -91,7 +91,7 @@ func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 	}
 }
 
-// pair writes the certificate and the key that a source gives.
+// writeKeyPair writes an issuer's certificate and key to PEM files, and returns the certificate.
 func pair(t *testing.T, from *certificate.Own, certFile, keyFile string) *x509.Certificate {
 	t.Helper()
 	c, err := from.Get(nil)
@@ -178,7 +178,8 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// While the mount hangs on which the files lie, handshakes go on by what was read before.
+// While a read of the files hangs, as on a dead network mount, handshakes use the previously loaded
+// certificate.
 func TestHungFiles(t *testing.T) {
 	certFile, keyFile := filepath.Join(t.TempDir(), "cert.pem"), filepath.Join(t.TempDir(), "key.pem")
 	now := time.Now()
@@ -190,7 +191,7 @@ func TestHungFiles(t *testing.T) {
 	if err := os.Remove(certFile); err != nil {
 		t.Fatal(err)
 	}
-	if err := syscall.Mkfifo(certFile, 0o600); err != nil { // nobody answers who reads it
+	if err := syscall.Mkfifo(certFile, 0o600); err != nil { // reading a FIFO without a writer blocks
 		t.Skip(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -202,7 +203,7 @@ func TestHungFiles(t *testing.T) {
 		}
 		files.State()
 	}
-	writer, err := os.OpenFile(certFile, os.O_WRONLY, 0) // waits for the reader
+	writer, err := os.OpenFile(certFile, os.O_WRONLY, 0) // blocks until Refresh has opened the FIFO
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,16 +12,16 @@ import (
 )
 
 const (
-	// look is how often the files are looked at.
+	// pollInterval is how often the files are checked for changes.
 	look = time.Second
-	// firstRead bounds the read at the start, and silent is when operators are told that the
-	// files do not answer.
+	// firstReadTimeout limits the first read of the files. hungAfter is how long a later read may hang before
+	// State reports it.
 	firstRead, silent = 30 * time.Second, 10 * time.Second
 )
 
-// Files are the certificate and the key of an operator. They are read again when they
-// change; while what they hold is no pair, the last one that was stays in use. They are
-// safe for concurrent use.
+// Files serves a certificate and key from files that the operator provides. It reloads the files when they
+// change. While they do not hold a valid key pair, the last valid pair stays in use. Files is safe for
+// concurrent use.
 type Files struct {
 	certificate, key string
 	now              func() time.Time
@@ -29,20 +29,20 @@ type Files struct {
 	content *filewatch.Files[content]
 }
 
-// content is what the files held when they were read last.
+// content is the result of the last read of the files.
 type content struct {
 	last   *tls.Certificate
-	read   [2]version // when last was, or broken
-	broken error      // what was read since
+	read   [2]version // versions of the certificate file and the key file at that read
+	broken error      // error from that read; nil if it produced a valid key pair
 }
 
-// version tells two contents of a file apart.
+// version detects changes to a file by its modification time and size.
 type version struct {
 	changed time.Time
 	size    int64
 }
 
-// ReadFiles reads a certificate with what signed it, and its key, both as PEM.
+// ReadFiles loads a certificate chain and its private key from two PEM files.
 func ReadFiles(ctx context.Context, certificate, key string, now func() time.Time) (*Files, error) {
 	f := &Files{certificate: certificate, key: key, now: now}
 	f.content = filewatch.New(content{}, f.refresh)
@@ -52,24 +52,24 @@ func ReadFiles(ctx context.Context, certificate, key string, now func() time.Tim
 	return f, errors.Join(f.Refresh(ctx), f.content.Last().broken)
 }
 
-// Run looks again and again whether the files have changed, until ctx ends.
+// Run reloads the files whenever they change, until ctx is done.
 func (f *Files) Run(ctx context.Context) { f.content.Run(ctx, look) }
 
-// Refresh looks once, as Run does.
+// Refresh checks the files once, and reloads them if they have changed.
 func (f *Files) Refresh(ctx context.Context) error { return f.content.Read(ctx) }
 
-// Get returns the certificate of the moment, as [tls.Config] asks for it.
+// Get returns the current certificate. It has the signature of [tls.Config.GetCertificate].
 func (f *Files) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	return f.content.Last().last, nil
 }
 
-// refresh reads the files if they have changed.
+// reloadIfChanged reads the files again if they have changed or were invalid, and otherwise returns c.
 func (f *Files) refresh(c content) content {
 	present := [2]version{versionOf(f.certificate), versionOf(f.key)}
 	if c.broken == nil && c.last != nil && present == c.read {
 		return c
 	}
-	// What is broken is read every time: two files are not replaced in one step.
+	// An invalid pair is read again on every poll, because the two files are not replaced atomically.
 	pair, err := tls.LoadX509KeyPair(f.certificate, f.key)
 	if err != nil {
 		return content{last: c.last, read: present, broken: fmt.Errorf("%s and %s are no certificate and its key: %w", f.certificate, f.key, err)}
@@ -77,7 +77,7 @@ func (f *Files) refresh(c content) content {
 	return content{last: &pair, read: present}
 }
 
-// versionOf is zero for a file that is not there.
+// versionOf returns the version of a file, or the zero version if the file is inaccessible.
 func versionOf(path string) version {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -86,11 +86,11 @@ func versionOf(path string) version {
 	return version{changed: info.ModTime(), size: info.Size()}
 }
 
-// expiresSoon is when operators are told that a certificate ends.
+// expiresSoon is how long before a certificate's expiry State starts to warn.
 const expiresSoon = 7 * 24 * time.Hour
 
-// State says what is in use, and whether that is good: the files can be read, none is
-// broken, and the certificate does not expire within a week.
+// State describes the certificate in use. good is true if the files are readable and valid, and the
+// certificate does not expire within a week.
 func (f *Files) State() (what string, good bool) {
 	c := f.content.Last()
 	end := c.last.Leaf.NotAfter

@@ -8,16 +8,16 @@ import (
 	"strings"
 )
 
-// Names are what a certificate is valid for.
+// Names lists the node name, host names and IP addresses for which a certificate is issued.
 type Names struct {
 	Node      string
 	Hosts     []string
 	Addresses []netip.Addr
 }
 
-// NamesOf returns the names of a node that is reached at hosts, each a name or an IP
-// address, from elsewhere and from its own machine. One that listens everywhere is reached
-// at every address of the machine.
+// NamesOf returns the certificate names for a node that is reached at hosts, which are host names or IP
+// addresses. It adds the loopback addresses and the machine's host name. An empty or unspecified host stands
+// for all addresses of the machine.
 func NamesOf(node string, hosts ...string) Names {
 	n := Names{Node: node}
 	n.add("localhost")
@@ -53,7 +53,7 @@ func (n *Names) add(host string) {
 func (n *Names) addInterfaces() {
 	all, err := net.InterfaceAddrs()
 	if err != nil {
-		return // the machine does not tell: what was named stays
+		return // without the interface list, keep only the explicit names
 	}
 	for _, a := range all {
 		if prefix, err := netip.ParsePrefix(a.String()); err == nil && !prefix.Addr().IsUnspecified() {
@@ -62,7 +62,7 @@ func (n *Names) addInterfaces() {
 	}
 }
 
-// isHostName reports whether a certificate can hold the name.
+// isHostName reports whether host contains only characters that a certificate's DNS name may have.
 func isHostName(host string) bool {
 	return !strings.ContainsFunc(host, func(r rune) bool {
 		return (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') && (r < '0' || r > '9') && r != '-' && r != '.' && r != '_'

@@ -1,5 +1,7 @@
-// Package certificate gives a node what it shows to clients who come by HTTPS: one that the
-// cluster's own authority signs, or the operator's files.
+// Package certificate provides the TLS certificate that a node presents to its clients. [Issuer] issues one
+// from the cluster's built-in CA, and [Files] loads one that the operator supplies.
+//
+// Both replace the certificate while the node runs. A TLS handshake never waits for the file system.
 package certificate
 
 import (
@@ -18,29 +20,30 @@ import (
 )
 
 const (
-	// lifetime is how long a certificate is valid, and renewAfter how old it is when
-	// another one takes its place.
+	// lifetime is how long an issued certificate is valid, and renewAfter is the age at which it is replaced.
 	lifetime   = 90 * 24 * time.Hour
 	renewAfter = 30 * 24 * time.Hour
-	// skew is how far the clocks of clients may be behind.
+	// skew is how far a client's clock may lag. Certificates are backdated by this amount.
 	skew = 24 * time.Hour
 )
 
-// Own makes certificates by the secret of the cluster. It is safe for concurrent use.
+// Issuer issues the node's certificate from the CA that is derived from the cluster secret. It is safe for
+// concurrent use.
 type Own struct {
-	// Secrets returns those of the moment: the first one signs.
+	// Secrets returns the current cluster secrets. The CA of the first one signs the certificate.
 	Secrets func() secret.Set
-	// Names returns the name of the node, and where it is reached.
+	// Names returns the node's name and the hosts at which clients reach it.
 	Names func() Names
 	Now   func() time.Time
 
 	mu    sync.Mutex
 	last  *tls.Certificate
-	by    []byte // the secret that signed it
+	by    []byte // the secret whose CA signed the cached certificate
 	since time.Time
 }
 
-// Get returns the certificate of the moment, as [tls.Config] asks for it.
+// Get returns the current certificate, and issues a new one if it is due for renewal or the secret has
+// changed. It has the signature of [tls.Config.GetCertificate].
 func (o *Own) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	now, by := o.Now(), o.Secrets()[0]
 	o.mu.Lock()
@@ -77,14 +80,14 @@ func (o *Own) sign(by []byte, now time.Time) (*tls.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
-	leaf, err := x509.ParseCertificate(signed) // else each handshake does that
+	leaf, err := x509.ParseCertificate(signed) // parse once here instead of in every TLS handshake
 	if err != nil {
 		return nil, err
 	}
 	return &tls.Certificate{Certificate: [][]byte{signed}, PrivateKey: key, Leaf: leaf}, nil
 }
 
-// State says what is in use, and whether that is good.
+// State describes the certificate in use. good is always true, because the certificate renews itself.
 func (o *Own) State() (what string, good bool) {
 	return "signed by the cluster's authority " + secret.Fingerprint(o.Secrets()[0]), true
 }

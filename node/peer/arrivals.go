@@ -7,23 +7,23 @@ import (
 )
 
 const (
-	// lostAfter is how long anybody waits for a view that is on its way.
+	// viewWaitTimeout limits how long a request waits for a view that another message is carrying.
 	lostAfter = 100 * time.Millisecond
-	// keptArrivals is of how many views it is remembered that they came.
+	// maxArrivals is the number of recently received views that are remembered.
 	keptArrivals = 8
-	// apart is the pause before each waiter is notified. If all waiters went on at the same
-	// moment, their order would be left to chance, and a simulation could not be repeated.
+	// waiterStagger is the delay between the callbacks of two waiters. If all waiters resumed at the same
+	// instant, their order would be random and a simulation could not be replayed.
 	apart = time.Microsecond
 )
 
-// arrivals lets those wait who know the digest of a view that comes with another
-// message. T is what came of a view. The zero arrivals is ready, and safe for
-// concurrent use.
+// viewWaiters lets requests that know only the digest of a view wait until another message delivers that
+// view. T is the result that the waiters receive. The zero value is ready to use, and is safe for concurrent
+// use.
 type arrivals[T any] struct {
 	mu      sync.Mutex
-	came    []arrival[T] // each digest once, the newest last
-	waiting []waiter[T]  // by when they began
-	timed   bool         // expire is to be called
+	came    []arrival[T] // recently received views, one entry per digest, newest last
+	waiting []waiter[T]  // blocked requests, oldest first
+	timed   bool         // a timer for expireWaiters is pending
 }
 
 type arrival[T any] struct {
@@ -31,14 +31,15 @@ type arrival[T any] struct {
 	what   T
 }
 
-// waiter is called once, holding no lock. Without ok the view did not come.
+// waiter is a request that waits for a view. Its callback runs once, with no lock held; ok is false if the
+// view did not arrive in time.
 type waiter[T any] struct {
 	digest uint64
 	begun  time.Time
 	call   func(what T, ok bool)
 }
 
-// put notes what came of a view, and tells those who wait for it.
+// put records the result of receiving a view and notifies the requests that wait for that view.
 func (a *arrivals[T]) put(digest uint64, what T) {
 	a.mu.Lock()
 	a.came = slices.DeleteFunc(a.came, func(c arrival[T]) bool { return c.digest == digest })
@@ -51,14 +52,14 @@ func (a *arrivals[T]) put(digest uint64, what T) {
 	tell(told, what, true)
 }
 
-// tell calls those who waited, one after the other.
+// notifyWaiters runs the callbacks of the waiters in order, each on its own timer.
 func tell[T any](waited []waiter[T], what T, ok bool) {
 	for i, w := range waited {
 		time.AfterFunc(time.Duration(i+1)*apart, func() { w.call(what, ok) })
 	}
 }
 
-// take removes and returns the waiters for which is returns true. The caller holds the lock.
+// removeWaiters removes and returns the waiters that match. The caller must hold a.mu.
 func (a *arrivals[T]) take(is func(waiter[T]) bool) (taken []waiter[T]) {
 	var left []waiter[T]
 	for _, w := range a.waiting {
@@ -72,8 +73,8 @@ func (a *arrivals[T]) take(is func(waiter[T]) bool) (taken []waiter[T]) {
 	return taken
 }
 
-// await has call called once the view is there, or is taken for lost: before it
-// returns, or later on another goroutine.
+// await runs call once the view has arrived or the wait has timed out. call runs either before await returns,
+// or later on another goroutine.
 func (a *arrivals[T]) await(digest uint64, call func(what T, ok bool)) {
 	a.mu.Lock()
 	if i := slices.IndexFunc(a.came, func(c arrival[T]) bool { return c.digest == digest }); i >= 0 {
@@ -90,7 +91,7 @@ func (a *arrivals[T]) await(digest uint64, call func(what T, ok bool)) {
 	a.mu.Unlock()
 }
 
-// expire tells those who have waited long enough that nothing came.
+// expireWaiters fails the waiters whose timeout has passed, and sets a timer for the remaining ones.
 func (a *arrivals[T]) expire() {
 	a.mu.Lock()
 	end := time.Now().Add(-lostAfter)

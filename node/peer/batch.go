@@ -24,7 +24,8 @@ func (c *Client) FetchAll(
 	send(ctx, c, to, methodFetchAll, reqs, decoding(c, message.DecodeFetchReplies, done))
 }
 
-// fetchAllNow is fetchAll, unless it returns waits: then something is to be waited for.
+// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns waits and no
+// replies.
 func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
 	all = make([]message.FetchReply, len(reqs))
 	for i, req := range reqs {

@@ -1,13 +1,16 @@
-// Package peer is the protocol between nodes: the calls that a coordinator
-// makes of replicas, and those by which nodes repair one another, carried over a
-// transport, and their answers.
+// Package peer implements the protocol between nodes: the requests that a coordinator sends to replicas, and
+// the requests by which nodes repair each other. [Client] sends them over a transport, and [Server] serves
+// them.
 //
-// Data move in one way only: a node pulls whole records from another and merges
-// them itself, at its own pace. Who notices that a node is behind nudges it.
+// Repairs move data in one way only: a node pulls whole records from another node and merges them itself, at
+// its own pace. A node that finds another replica stale sends it a repair request, which names the keys to
+// pull.
 //
-// Every request and reply is one of the messages of the package that makes the
-// call, or of this one. A reply begins with a byte that says whether it is an
-// answer or a refusal.
+// Requests for records carry a fence, which is the digest of the sender's view of the cluster layout. A
+// replica with a different view rejects the request, and the two nodes then exchange their views.
+//
+// The message types are defined here or in the package that makes the call. The first byte of every reply
+// says whether a result or an error follows.
 package peer
 
 import (
@@ -24,8 +27,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Methods name requests on the wire. Number 21 stays unused: the previous release asks for several keys by it, and
-// asks for each key when that is refused.
+// The method numbers identify requests on the wire. Number 21 must stay unused: an older release uses it to
+// fetch several keys, and fetches them one by one if the method is rejected.
 const (
 	methodFetch   transport.Method = 1
 	methodStore   transport.Method = 2
@@ -51,7 +54,7 @@ const (
 	methodKept     transport.Method = 22
 	methodUnless   transport.Method = 23
 	methodClocks   transport.Method = 24
-	methodFetchFor transport.Method = 25 // a home
+	methodFetchFor transport.Method = 25 // a fetch on behalf of a key's home node
 	methodStoreFor transport.Method = 26
 	methodHomes    transport.Method = 27
 	methodHome     transport.Method = 28
@@ -75,23 +78,23 @@ const (
 	methodLarge          transport.Method = 47
 )
 
-// maxPooled is the largest request buffer that is kept for the next request.
+// maxPooled is the capacity of the largest buffer that is returned to a pool for reuse.
 const maxPooled = 64 << 10
 
-// The first byte of a reply.
+// The first byte of a reply says what follows it.
 const (
 	replyAnswer  = 0
 	replyRefusal = 1
-	replyStale   = 2 // a refusal for another view, whose digest follows
+	replyStale   = 2 // the replica has a different view; the digest of that view follows
 )
 
 var errEmptyReply = errors.New("a peer answered with an empty reply")
 
-// Replica is what a node does of its own records.
+// Replica serves requests from this node's own records.
 type Replica interface {
 	Fetch(req message.FetchRequest) (message.FetchReply, error)
-	// FetchNow is Fetch, unless it returns waits: then Fetch would wait, or read
-	// much, and FetchNow has done nothing.
+	// FetchNow is the non-blocking form of Fetch. If Fetch would block or read a lot of data, FetchNow does
+	// nothing and returns waits.
 	FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error)
 	Value(req message.ValueRequest) ([]byte, error)
 	Store(req message.StoreRequest, done func(error))
@@ -99,42 +102,42 @@ type Replica interface {
 	Lease(req message.LeaseRequest) error
 }
 
-// Client reaches the replicas of a cluster for a coordinator: others over the
-// transport, this node's own directly. It is safe for concurrent use.
+// Client sends requests to the replicas of a cluster. It reaches other nodes over the transport and calls the
+// local replica directly. It is safe for concurrent use.
 type Client struct {
 	self      kv.NodeID
 	local     Replica
 	merger    Merger
 	views     Views
 	transport transport.Transport
-	buffers   sync.Pool // of *[]byte, for requests
+	buffers   sync.Pool // request buffers, of type *[]byte
 	forwards  atomic.Uint64
-	nudges    chan struct{} // those under way that make this node pull
-	nudged    atomic.Int64  // when the last of several keys ended, in nanoseconds of Unix time
-	asked     atomic.Int64  // when a coordinator last asked for something, about, in the same
+	nudges    chan struct{} // semaphore that limits the repair requests being served
+	nudged    atomic.Int64  // when the last repair of more than one key ended, in Unix nanoseconds
+	asked     atomic.Int64  // approximate time of the coordinator's last request, in Unix nanoseconds
 	pressed   func() bool
 	member    func(kv.NodeID) bool
-	running   sync.WaitGroup // fetches of this node's own that wait
+	running   sync.WaitGroup // local fetches that block and therefore run in goroutines
 	exchanged exchangedViews
 }
 
 var _ message.Replicas = (*Client)(nil)
 
-// Config says what a [Client] works with. All fields are needed, save Pressed.
+// Config holds the dependencies of a [Client]. All fields except StoreBusy are required.
 type Config struct {
 	Self      kv.NodeID
 	Local     Replica
 	Merger    Merger
 	Views     Views
 	Transport transport.Transport
-	// Member reports whether a node is a member, or is proposed as one.
+	// Member reports whether a node is a member of the cluster or has been proposed as one.
 	Member func(kv.NodeID) bool
-	// Pressed reports whether the node is so busy with requests that others
-	// should leave it alone for a moment after each nudge. Nil: never.
+	// StoreBusy reports whether the node is so busy with client requests that peers should pause after each
+	// repair request. If it is nil, the node is never considered busy.
 	Pressed func() bool
 }
 
-// NewClient returns the client of a node.
+// NewClient returns a client for the node cfg.Self.
 func NewClient(cfg Config) *Client {
 	c := &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
@@ -144,15 +147,16 @@ func NewClient(cfg Config) *Client {
 	return c
 }
 
-// Wait returns once nothing goes on that the calls of a coordinator began, which
-// must be closed before.
+// Wait blocks until the goroutines started for the coordinator's requests have finished. The coordinator must
+// be closed first.
 func (c *Client) Wait() { c.running.Wait() }
 
-// LastAsked returns when the coordinator of this node last had something to do for
-// clients, give or take [askedEvery]. It is zero Unix time if that was not since the start.
+// LastRequest returns when this node's coordinator last made a request for a client, accurate to
+// [lastRequestPrecision]. It returns the Unix epoch if there has been no request since the node started.
 func (c *Client) LastAsked() time.Time { return time.Unix(0, c.asked.Load()) }
 
-// askedEvery keeps requests from writing to the same memory all the time.
+// lastRequestPrecision limits how often the time of the last request is updated, so that concurrent requests
+// do not all write to the same memory.
 const askedEvery = 100 * time.Millisecond
 
 func (c *Client) noteAsked() {
@@ -192,7 +196,7 @@ func (c *Client) fetchThere(
 	send(ctx, c, to, methodUnless, message.FetchUnless{FetchRequest: req}, receive)
 }
 
-// fetchHere reads this node's own record at once, unless that waits.
+// fetchLocal reads this node's own record. It starts a goroutine only if the read would block.
 func (c *Client) fetchHere(req message.FetchRequest, done func(message.FetchReply, error)) {
 	got, waits, err := c.local.FetchNow(req)
 	if !waits {
@@ -265,13 +269,13 @@ func (c *Client) Reachable(ctx context.Context, to kv.NodeID) error {
 // Connected implements [message.Replicas].
 func (c *Client) Connected(id kv.NodeID) bool { return id == c.self || c.transport.Connected(id) }
 
-// encodable is a request or a reply.
+// encodable is a request or reply that can append its wire encoding to a buffer.
 type encodable interface {
 	Append(dst []byte) []byte
 }
 
-// ask sends one message of a repair and decodes the answer. That the transport
-// declines it is told as that the node is busy, which it is.
+// callDecoded sends one request, waits for the reply and decodes it. If the transport rejects the request as
+// busy or because its queue is full, callDecoded reports that the node is overloaded.
 func ask[Reply any](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg encodable, decode func([]byte) (Reply, error),
 ) (reply Reply, err error) {
@@ -285,7 +289,7 @@ func ask[Reply any](
 	return decode(b)
 }
 
-// call sends one message and returns the answer without its first byte.
+// call sends one request, waits for the reply and returns it without its status byte.
 func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg encodable) ([]byte, error) {
 	buf := c.buffer()
 	*buf = msg.Append(*buf)
@@ -297,7 +301,7 @@ func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg
 	return b, nil
 }
 
-// send sends one message and does not wait for the answer.
+// sendAsync sends one request without waiting. done receives the raw reply.
 func send[M encodable](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg M, done func(reply []byte, err error),
 ) {
@@ -307,9 +311,9 @@ func send[M encodable](
 	c.recycle(buf)
 }
 
-// buffer returns an empty buffer for a request.
+// getBuffer returns an empty request buffer from the pool.
 func (c *Client) buffer() *[]byte {
-	buf, _ := c.buffers.Get().(*[]byte) // the pool makes nothing else
+	buf, _ := c.buffers.Get().(*[]byte) // the pool holds no other type
 	*buf = (*buf)[:0]
 	return buf
 }
@@ -320,7 +324,8 @@ func (c *Client) recycle(buf *[]byte) {
 	}
 }
 
-// opened takes a reply apart: what follows its first byte, or the refusal.
+// unwrapReply returns the body of a reply without its status byte, or the error that the reply carries. It
+// marks transport errors that prove that the request did not run.
 func opened(b []byte, err error) ([]byte, error) {
 	switch {
 	case err != nil && isOverload(err):
@@ -339,8 +344,8 @@ func opened(b []byte, err error) ([]byte, error) {
 	return b[1:], nil
 }
 
-// isOverload reports whether a call did not run because too many are under way. A node declines calls for other reasons
-// too, such as a shutdown, and only the text tells them apart.
+// isOverload reports whether a call did not run because too many calls are in progress. A node also rejects
+// calls for other reasons, such as a shutdown, and only the error text tells these cases apart.
 func isOverload(err error) bool {
 	return transport.NotRun(err) &&
 		(errors.Is(err, transport.ErrQueueFull) || errors.Is(err, transport.ErrBusy) && strings.Contains(err.Error(), tooManyRequests))

@@ -7,27 +7,28 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// windowBits is how many calls of one sender may overtake one another: far more
-// than a transport lets a node have in flight.
+// windowBits is how far the calls of one sender may be reordered. It is far more than the number of calls
+// that a transport lets a node have in flight.
 const windowBits = 1 << 15
 
-// window tells calls from their duplicates by the numbers that their sender gave
-// them, in the manner of an anti-replay window (RFC 4303, section 3.4.3): it
-// knows which of the last windowBits numbers came, and takes none before those.
+// replayWindow detects duplicate calls by the sequence numbers that their sender assigned, like the
+// anti-replay window of IPsec (RFC 4303, section 3.4.3). It remembers which of the last windowBits numbers
+// have arrived, and rejects all older numbers.
 //
-// Invariant: bit n % windowBits is that of number n for last-windowBits < n <= last.
+// Invariant: bit n % windowBits belongs to number n for last-windowBits < n <= last.
 type window struct {
 	last uint64
 	came [windowBits / 64]uint64
 }
 
-// take reports whether number n comes for the first time.
+// accept records number n and reports whether it is new. It returns false for a number that is too old to
+// tell.
 func (w *window) take(n uint64) bool {
 	if n+windowBits <= w.last {
 		return false
 	}
 	for ; w.last < n; w.last++ {
-		if n-w.last > windowBits { // all that is known leaves
+		if n-w.last > windowBits { // n is so far ahead that every remembered number leaves the window
 			*w = window{last: n - windowBits}
 		}
 		w.clear(w.last + 1)
@@ -40,8 +41,8 @@ func (w *window) take(n uint64) bool {
 
 func (w *window) clear(n uint64) { w.came[n/64%(windowBits/64)] &^= uint64(1) << (n % 64) }
 
-// duplicates recognises them for all senders. A process of a node is a sender of its
-// own, as its numbers begin anew. It is safe for concurrent use.
+// duplicateFilter keeps a replay window for each sending node. A node that restarts gets a new window,
+// because its sequence numbers start again. It is safe for concurrent use.
 type duplicates struct {
 	mu      sync.Mutex
 	senders map[kv.NodeID]*sender
@@ -52,8 +53,8 @@ type sender struct {
 	window window
 }
 
-// first reports whether the call is no duplicate. What a process sent that is gone
-// went with its connections, so one process a node is remembered.
+// accept records a call and reports whether it is new rather than a duplicate. One process per node is enough
+// to remember, because the calls of a process that has exited are lost with its connections.
 func (d *duplicates) first(from transport.Peer, number uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -34,8 +34,7 @@ func TestWindow(t *testing.T) {
 	}
 }
 
-// A window never takes a number twice, and takes every first that is not older
-// than it remembers.
+// A replay window never accepts a number twice, and accepts every new number that is still within its range.
 func TestWindowAgainstASet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var w window

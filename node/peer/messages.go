@@ -11,51 +11,51 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of decoded messages; transport bounds the whole.
+// Limits for the fields of decoded messages. The transport limits the size of a whole message.
 const (
-	maxKeys     = 4 << 10 // in one request
-	maxLeaves   = 256     // of a partition, each once
+	maxKeys     = 4 << 10 // keys in one request
+	maxLeaves   = 256     // Merkle tree leaves of one partition
 	maxParcels  = 1 << 20
-	leastKey    = 4 // bytes of the smallest key
-	leastNumber = 3 // bytes of the smallest reap number
-	leastParcel = 6 // bytes of the smallest parcel
+	leastKey    = 4 // size of the smallest encoded key
+	leastNumber = 3 // size of the smallest encoded PartitionNumber
+	leastParcel = 6 // size of the smallest encoded record with its key
 	maxPause    = 10 * time.Minute
 	maxRecord   = 1 << 28
 )
 
-// PullRequest asks a node for whole records: those of keys, or all of some leaves
-// of a partition that the asking node owns.
+// PullRequest asks a node for whole records. It names either a list of keys, or Merkle tree leaves of a
+// partition; in the second case the reply has the records of those leaves that the requester owns.
 type PullRequest struct {
 	Fence message.Fence
-	// Reap are numbers that the source must know before it reads, by rising
-	// partition: under lower ones the records would be refused.
+	// Reap lists reap numbers (tombstone garbage collection rounds) that the source must adopt before it
+	// reads, in ascending partition order. The requester would reject records read under lower numbers.
 	Reap []ReapNumber
 
-	Keys    []kv.Key // at most 4096
-	StandIn bool     // with what the source keeps for other owners
+	Keys    []kv.Key // at most 4096 keys
+	StandIn bool     // include the records that the source keeps as a fallback node
 
-	// Without keys:
+	// The remaining fields are used only if Keys is empty.
 	Partition uint16
-	Leaves    []uint8 // rising, at least one
-	After     kv.Key  // of the first leaf, that a page ended with; zero: from its beginning
+	Leaves    []uint8 // leaf numbers in ascending order, at least one
+	After     kv.Key  // resume after this key of the first leaf; zero for the first page
 }
 
-// ReapNumber is the reap number of a partition.
+// PartitionNumber pairs a partition with its reap number (the last round of tombstone garbage collection) or
+// with its home epoch.
 type ReapNumber struct {
 	Partition uint16
 	Number    uint64
 }
 
-// PullReply is a page of about 1 MiB of what was asked for.
+// PullReply is one page, about 1 MiB, of the requested records.
 type PullReply struct {
 	Parcels []kv.Parcel
-	// Taken is how many of the keys the source got to. Those of them without a
-	// parcel it cannot read.
+	// Taken is the number of requested keys that this page covers. If a covered key has no entry in Parcels,
+	// the source cannot read it.
 	Taken int
-	// More says that there is more of the leaves, behind the last parcel.
+	// More reports that the requested leaves have more records after this page.
 	More bool
-	// Damaged says that there are records in the leaves that the source cannot
-	// read.
+	// Damaged reports that the requested leaves contain records that the source cannot read.
 	Damaged bool
 }
 
@@ -76,8 +76,7 @@ func (r PullRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodePullRequest reads what [PullRequest.Append] writes and refuses anything
-// else.
+// DecodePullRequest decodes the output of [PullRequest.Append] and rejects any other input.
 func DecodePullRequest(b []byte) (PullRequest, error) {
 	rd := wire.NewReader(b)
 	r := PullRequest{Fence: message.ReadFence(rd)}
@@ -102,7 +101,7 @@ func DecodePullRequest(b []byte) (PullRequest, error) {
 	return r, closeMessage(rd, "pull request")
 }
 
-// numbers are reap numbers by rising partition.
+// partitionNumbers is a list of reap numbers or home epochs in ascending partition order.
 type numbers []ReapNumber
 
 // Append appends the encoding of n.
@@ -130,7 +129,7 @@ func readNumbers(rd *wire.Reader, most int) numbers {
 	return list
 }
 
-// maxPartitions is how many partitions there can be.
+// maxPartitions is the largest possible number of partitions.
 const maxPartitions = 1 << 16
 
 func decodeNumbers(b []byte) ([]ReapNumber, error) {
@@ -139,7 +138,7 @@ func decodeNumbers(b []byte) ([]ReapNumber, error) {
 	return n, closeMessage(rd, "reap numbers")
 }
 
-// nothing is the request of those who ask for all.
+// emptyRequest is the body of a request that has no parameters.
 type nothing struct{}
 
 // Append appends the encoding, which is empty.
@@ -150,8 +149,8 @@ func decodeNothing(b []byte) (nothing, error) {
 	return nothing{}, closeMessage(rd, "request without a body")
 }
 
-// lateness is the answer of a node on how late its timers are, a varint of nanoseconds. Later versions add their
-// fields at the end, where this one does not look.
+// lagReply carries a node's scheduler lag (how late its timers fire) as a varint of nanoseconds. The decoder
+// ignores trailing bytes, so later versions can append fields.
 type lateness time.Duration
 
 // Append appends the encoding of l.
@@ -163,7 +162,8 @@ func decodeLateness(b []byte) (lateness, error) {
 	return l, rd.Err()
 }
 
-// yes is the answer to a question, one byte. What a later version adds comes behind it.
+// boolReply is a reply that consists of one boolean. The decoder ignores trailing bytes, so later versions
+// can append fields.
 type yes bool
 
 // Append appends the encoding of y.
@@ -175,11 +175,11 @@ func decodeYes(b []byte) (yes, error) {
 	return y, rd.Err()
 }
 
-// Clocks are what the clocks of a node show.
+// Clocks holds a reading of a node's wall clock and hybrid logical clock.
 type Clocks struct {
 	Machine time.Time
 	Hybrid  kv.HLC
-	Run     bool // see [kv.Clock.Runs]
+	Run     bool // the hybrid clock has synchronized with other nodes since the node started
 }
 
 // Append appends the encoding of c.
@@ -188,7 +188,8 @@ func (c Clocks) Append(dst []byte) []byte {
 	return wire.AppendBool(binary.BigEndian.AppendUint64(dst, uint64(c.Hybrid)), c.Run)
 }
 
-// decodeClocks reads what [Clocks.Append] writes. What a later version adds comes behind it.
+// decodeClocks decodes the output of [Clocks.Append]. It ignores trailing bytes, so later versions can append
+// fields.
 func decodeClocks(b []byte) (Clocks, error) {
 	rd := wire.NewReader(b)
 	c := Clocks{Machine: time.Unix(0, int64(rd.Uint64())), Hybrid: kv.HLC(rd.Uint64()), Run: rd.Bool()}
@@ -207,8 +208,8 @@ func (r PullReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodePullReply reads what [PullReply.Append] writes and refuses anything else.
-// The records share b's storage.
+// DecodePullReply decodes the output of [PullReply.Append] and rejects any other input. The returned records
+// alias b.
 func DecodePullReply(b []byte) (PullReply, error) {
 	rd := wire.NewReader(b)
 	r := PullReply{Taken: rd.Count(0, maxKeys), More: rd.Bool(), Damaged: rd.Bool()}
@@ -220,19 +221,19 @@ func DecodePullReply(b []byte) (PullReply, error) {
 	return r, closeMessage(rd, "pull reply")
 }
 
-// NudgeRequest asks a node to pull keys.
+// RepairRequest asks a stale replica to pull the given keys from another node.
 type NudgeRequest struct {
 	Fence   message.Fence
-	From    kv.NodeID // to pull from; zero: from the node that asks
-	Keys    []kv.Key  // 1 to 4096
+	From    kv.NodeID // node to pull from; zero means the sender of the request
+	Keys    []kv.Key  // between 1 and 4096 keys
 	StandIn bool
 }
 
-// NudgeReply says what a node made of a nudge.
+// RepairReply is the result of a [RepairRequest]. It also tells the sender how fast to continue.
 type NudgeReply struct {
-	Held  []bool        // by key: the node holds it now, durably
-	Room  int           // how many keys it would take next
-	Pause time.Duration // and when, in whole milliseconds, if that is none
+	Held  []bool        // for each key, whether the node now stores it durably
+	Room  int           // number of keys that the node would accept in the next request
+	Pause time.Duration // how long to wait if Capacity is zero; sent in whole milliseconds
 }
 
 // Append appends the encoding of r.
@@ -241,8 +242,7 @@ func (r NudgeRequest) Append(dst []byte) []byte {
 	return wire.AppendBool(appendKeys(dst, r.Keys), r.StandIn)
 }
 
-// DecodeNudgeRequest reads what [NudgeRequest.Append] writes and refuses anything
-// else.
+// DecodeRepairRequest decodes the output of [RepairRequest.Append] and rejects any other input.
 func DecodeNudgeRequest(b []byte) (NudgeRequest, error) {
 	rd := wire.NewReader(b)
 	r := NudgeRequest{Fence: message.ReadFence(rd), From: kv.NodeID(rd.Uint64()), Keys: readKeys(rd), StandIn: rd.Bool()}
@@ -262,8 +262,7 @@ func (r NudgeReply) Append(dst []byte) []byte {
 	return binary.AppendUvarint(dst, uint64(r.Pause.Milliseconds()))
 }
 
-// DecodeNudgeReply reads what [NudgeReply.Append] writes and refuses anything
-// else.
+// DecodeRepairReply decodes the output of [RepairReply.Append] and rejects any other input.
 func DecodeNudgeReply(b []byte) (NudgeReply, error) {
 	rd := wire.NewReader(b)
 	var r NudgeReply

@@ -20,7 +20,7 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files of this version")
 
-// decoders are the decoders of all messages of this package, by name.
+// decoders maps the name of each sample message to its decoder.
 var decoders = map[string]func([]byte) (encodable, error){
 	"pull-keys":   func(b []byte) (encodable, error) { return DecodePullRequest(b) },
 	"pull-leaves": func(b []byte) (encodable, error) { return DecodePullRequest(b) },
@@ -30,7 +30,7 @@ var decoders = map[string]func([]byte) (encodable, error){
 	"lateness":    func(b []byte) (encodable, error) { return decodeLateness(b) },
 }
 
-// samples are messages whose encodings are pinned, by name.
+// samples holds the messages whose encodings are pinned in testdata, by file name.
 var samples = map[string]encodable{
 	"pull-keys": PullRequest{
 		Fence: message.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, StandIn: true,
@@ -49,8 +49,7 @@ var samples = map[string]encodable{
 	"lateness":    lateness(1500 * time.Microsecond),
 }
 
-// TestGolden pins the bytes of version 1, which travel between nodes of
-// different builds.
+// TestGolden pins the encoding of message version 1, which nodes of different releases exchange.
 func TestGolden(t *testing.T) {
 	for name, m := range samples {
 		file := filepath.Join("testdata", name+".v1.hex")
@@ -76,7 +75,7 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// The generators make messages in the form in which they are decoded.
+// The following generators produce messages in decoded form, so that a round trip yields an equal value.
 
 func anyFence(t *rapid.T) message.Fence {
 	return message.Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
@@ -161,7 +160,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 	}
 }
 
-// What a peer sends that makes no sense is refused.
+// The decoders reject requests that are well-formed but invalid.
 func TestMessagesRefused(t *testing.T) {
 	for name, m := range map[string]encodable{
 		"nothing asked for":   PullRequest{},
@@ -185,8 +184,8 @@ func TestMessagesRefused(t *testing.T) {
 	}
 }
 
-// fuzz checks that a decoder survives anything, and that what it takes has one
-// encoding.
+// fuzzDecoder checks that a decoder never panics, and that every input it accepts is the canonical encoding
+// of the result.
 func fuzz(f *testing.F, name string) {
 	f.Helper()
 	f.Add(samples[name].Append(nil))

@@ -8,16 +8,16 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// News knows what has changed on this node.
+// ChangeSource reports the changes to this node's records, for clients that watch a bucket.
 type News interface {
 	News(ctx context.Context, req watch.NewsRequest) (watch.NewsReply, error)
 	Scan(ctx context.Context, req watch.ScanRequest) (watch.ScanReply, error)
 }
 
-// maxNewsAside bounds the questions for news that wait.
+// maxChangePolls limits the number of long-polling requests for changes that may wait at this node.
 const maxNewsAside = 4096
 
-// News asks a node what has changed there.
+// News asks a node which keys of a watched bucket have changed there.
 func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	b, err := c.call(ctx, to, methodNews, req)
 	if err != nil {
@@ -26,7 +26,7 @@ func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) 
 	return watch.DecodeNewsReply(b)
 }
 
-// Scan has a node look through its records for what has changed.
+// Scan asks a node to scan its records for changes after a given sequence number.
 func (c *Client) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	b, err := c.call(ctx, to, methodScan, req)
 	if err != nil {

@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Nudge asks the node to, which may be this one, to pull keys from the node from,
-// zero standing for this one, as [Client.Pull] does. held says of each key whether it holds now, on its
-// disk, all that the source does; room is how many keys it would take next, none
-// until pause is over.
+// RequestRepair asks node to, which may be this node, to pull keys from node from, as [Client.Pull] does. A
+// zero from means this node. At most 4096 keys are allowed.
 //
-// That it is busy is a [*kv.Error] of [kv.CodeOverloaded] with a pause. At most
-// 4096 keys are taken.
+// held reports for each key whether the target now durably stores everything that the source has. capacity is
+// the number of keys that the target would accept next; if it is zero, the caller should wait for pause.
+//
+// If the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (
 	held []bool, room int, pause time.Duration, err error,
 ) {
@@ -46,8 +46,8 @@ func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, s
 	return reply.Held, reply.Room, reply.Pause, nil
 }
 
-// Nudged pulls the keys that another node names. It is refused while the node
-// pulls for others as much as it takes at once, and while it takes nothing.
+// ServeRepair pulls the keys named in another node's repair request. It rejects the request if too many
+// repairs are already running, or if the local store accepts no records.
 func (c *Client) Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest) (NudgeReply, error) {
 	select {
 	case c.nudges <- struct{}{}:
@@ -86,18 +86,18 @@ func (c *Client) Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest)
 	return reply, nil
 }
 
-// LastNudged returns when this node last pulled several keys because another node
-// asked it to, and so perhaps more are to come: what a read finds to differ is one.
-// It is zero Unix time if that was not since the start.
+// LastRepair returns when this node last served a repair request for more than one key, which suggests that
+// more requests will follow. Single keys do not count, because read repair sends those. It returns the Unix
+// epoch if there has been no such request since the node started.
 func (c *Client) LastNudged() time.Time { return time.Unix(0, c.nudged.Load()) }
 
-// errBusy is the refusal of a node that would be asked again.
+// errBusy returns the error of a node that is briefly overloaded. The caller should retry soon.
 func errBusy(why string) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: nudgePause, Message: "the node is busy: " + why}
 }
 
-// errFull is the refusal of a node that takes no records: its queue or its disk
-// is full, or it is not registered. That lasts.
+// errFull returns the error of a node that accepts no records because its queue or disk is full, or because
+// it has not registered with the cluster yet. These conditions last longer, so the retry delay is longer.
 func errFull() error {
 	return &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: fullPause, Message: "the node takes no more records at the moment",

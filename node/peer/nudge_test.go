@@ -14,7 +14,7 @@ func TestNudge(t *testing.T) {
 	keys := names("a", "unreadable")
 	for _, tt := range []struct {
 		name     string
-		to, from int // from -1: the caller
+		to, from int // node indexes; a source of -1 means the caller
 		source   int
 	}{
 		{"from the caller", 1, -1, 0},
@@ -38,7 +38,7 @@ func TestNudge(t *testing.T) {
 	}
 }
 
-// A node that owns a key takes what it keeps for another as its own.
+// A node can pull from itself to adopt the fallback records that it keeps for another replica.
 func TestNudgeOfItself(t *testing.T) {
 	gather(t, func(c *trio) {
 		me, keys := c.shelves[0], names("a")
@@ -90,8 +90,8 @@ func TestNudgesThatAreRefused(t *testing.T) {
 	}
 }
 
-// A node pulls for a few at once. The next is told that it is busy, before
-// anything is done.
+// A node serves a limited number of repair requests concurrently, and rejects the next one as busy before
+// doing any work.
 func TestNudgesAreBounded(t *testing.T) {
 	gather(t, func(c *trio) {
 		c.shelves[0].wait = make(chan bool)
@@ -123,7 +123,7 @@ func TestNudgesAreBounded(t *testing.T) {
 	})
 }
 
-// A nudge under another view is made under one that both know.
+// If the two nodes have different views, they exchange them and the repair request is retried.
 func TestNudgeAgreesOnTheView(t *testing.T) {
 	old := viewOf(t, 3, nil)
 	next := viewOf(t, 2, old.Active()[0])

@@ -10,8 +10,6 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// This file hands requests to the owner that is to carry them out.
-
 // Forward implements [message.Owners].
 func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
 	c.noteAsked()
@@ -22,7 +20,8 @@ func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardR
 	send(ctx, c, to, methodForward, number(c, req), decoding(c, message.DecodePutDone, done))
 }
 
-// forwardBringing is apart so that the ordinary request is not copied to the heap.
+// forwardWithView forwards a write whose fence carries a full view. It is a separate function so that
+// ordinary requests do not escape to the heap.
 func (c *Client) forwardBringing(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
 	bringing(c, to, req.Fence, func(f message.Fence, done func(message.PutDone, error)) {
 		req.Fence = f
@@ -58,7 +57,8 @@ func decodeProgress(b []byte) (uint64, error) {
 	return n, closeMessage(rd, "progress of a home")
 }
 
-// decoding returns the callback that opens a reply for done.
+// decodeCallback returns a transport callback that unwraps and decodes a reply, and passes the result to
+// done.
 func decoding[R any](c *Client, decode func([]byte) (R, error), done func(R, error)) func([]byte, error) {
 	return func(b []byte, err error) {
 		if b, err = opened(b, err); err != nil {
@@ -72,7 +72,7 @@ func decoding[R any](c *Client, decode func([]byte) (R, error), done func(R, err
 	}
 }
 
-// numbered is a message by whose number its receiver knows duplicates of the call.
+// sequencedMessage is a message with a sequence number, which lets the receiver detect duplicate deliveries.
 type numbered[M encodable] struct {
 	body   M
 	number uint64

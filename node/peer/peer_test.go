@@ -24,12 +24,12 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// stub is what a node does when asked: it notes the request and answers err.
+// stub implements the server's handlers. It records each request and returns err.
 type stub struct {
 	err   error
-	wait  chan bool // if set, whatever may wait does, for it to be closed
+	wait  chan bool // if set, blocking handlers wait until this channel is closed
 	learn error
-	slow  bool // fetches wait
+	slow  bool // makes fetches block on wait
 	table bucket.Table
 
 	mu    sync.Mutex
@@ -111,7 +111,7 @@ func (s *stub) Learn(v ring.View) error {
 	return s.learn
 }
 
-// pair is two nodes, the first with a client of both.
+// pair is a cluster of two nodes. Node 1 has a client that reaches both.
 type pair struct {
 	client *Client
 	here   *stub
@@ -142,7 +142,7 @@ func meet(t *testing.T, fn func(p *pair)) {
 	})
 }
 
-// fetch and store make a call and wait for it.
+// fetch sends a fetch request and waits for the reply.
 
 func (p *pair) fetch(to kv.NodeID, req message.FetchRequest) (reply message.FetchReply, err error) {
 	done := make(chan struct{})
@@ -160,7 +160,7 @@ func (p *pair) store(to kv.NodeID, req message.StoreRequest) error {
 	return <-done
 }
 
-// calls makes one call of every kind and returns their errors.
+// callAll makes one call of each kind and returns their errors by name.
 func (p *pair) calls(to kv.NodeID, f message.Fence) map[string]error {
 	put := message.Put{Key: key}
 	put.N = 3
@@ -203,7 +203,7 @@ func TestCalls(t *testing.T) {
 	})
 }
 
-// Every refusal arrives as what it was.
+// Each kind of error keeps its type and fields when it crosses the transport.
 func TestRefusals(t *testing.T) {
 	for name, tt := range map[string]struct {
 		err    error
@@ -236,7 +236,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// A call that certainly did nothing says so; one whose answer is lost does not.
+// A call to a node that is down is reported as not run. A call whose reply is lost is not.
 func TestCallsThatFail(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.net.SetDown(2, true)
@@ -251,7 +251,7 @@ func TestCallsThatFail(t *testing.T) {
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
 		for call, err := range p.calls(2, message.Fence{}) {
-			// The first call uses up the time; what comes later is not even sent.
+			// The first call uses up the deadline, so the later calls are never sent.
 			if err == nil || call == "fetch" && message.NotRun(err) {
 				t.Errorf("%s whose answer is lost: %v", call, err)
 			}
@@ -259,8 +259,8 @@ func TestCallsThatFail(t *testing.T) {
 	})
 }
 
-// A view that comes along is learnt before the request is served, and before others that need
-// it; one that cannot be learnt keeps them from being served.
+// The server merges an attached view once, before it serves any request that needs the view. If the merge
+// fails, none of those requests is served.
 func TestViewsComeAlong(t *testing.T) {
 	l, err := ring.Compute(ring.ClusterID{7}, 1, []ring.Member{{ID: 1, Name: "a", Address: "a:1", Weight: 1}}, 1, nil)
 	if err != nil {
@@ -298,7 +298,7 @@ func TestViewsComeAlong(t *testing.T) {
 	meet(t, func(p *pair) { refused(p, message.Fence{Full: []byte("no view")}) })
 }
 
-// What cannot be understood was not begun.
+// Malformed requests and unknown methods are rejected as not applied.
 func TestForeignRequests(t *testing.T) {
 	meet(t, func(p *pair) {
 		for m := methodFetch; m <= methodForward; m++ {
@@ -337,7 +337,7 @@ func TestEmptyReply(t *testing.T) {
 	})
 }
 
-// A fetch that waits holds up nothing behind it.
+// A blocked fetch does not delay later requests on the same connection.
 func TestSlowFetch(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.there.wait, p.there.slow = make(chan bool), true
@@ -360,7 +360,7 @@ func TestSlowFetch(t *testing.T) {
 	})
 }
 
-// This node's own fetch that waits does not hold up who asked.
+// A local fetch that blocks does not block its caller.
 func TestSlowFetchHere(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.here.wait, p.here.slow = make(chan bool), true
@@ -382,7 +382,7 @@ func TestSlowFetchHere(t *testing.T) {
 	})
 }
 
-// What waits is bounded; beyond that requests are refused, and are told so.
+// The server limits the number of blocking requests, and rejects further ones as not run.
 func TestServerIsBounded(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.there.wait = make(chan bool)
@@ -402,7 +402,7 @@ func TestServerIsBounded(t *testing.T) {
 		if err := ask(); !message.NotRun(err) {
 			t.Errorf("request %d: %v", maxAside+1, err)
 		}
-		// What does not wait is served all the same.
+		// A non-blocking request is still served.
 		if _, err := p.fetch(2, message.FetchRequest{Key: key}); err != nil {
 			t.Error(err)
 		}

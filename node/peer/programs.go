@@ -25,8 +25,8 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseReque
 	return outdated(err)
 }
 
-// outdated returns the error of a call, told apart if the other node's release does not
-// know of it.
+// markOutdated replaces err with [message.ErrOutdated] if the peer's release does not have the method. It
+// returns other errors unchanged.
 func outdated(err error) error {
 	if isUnknownMethod(err) {
 		return message.MarkNotRun(message.ErrOutdated)

@@ -10,20 +10,20 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Hub knows which clients of a node listen to which channels.
+// Hub tracks the pub/sub subscriptions of this node's Redis clients.
 type Hub interface {
-	// Deliver gives a message to the clients that listen to its channel and may read the bucket,
-	// and returns how many they are. It does not wait for them.
+	// Deliver queues a message for the clients that subscribe to the channel and may read the bucket, and
+	// returns their number. It does not wait for the clients.
 	Deliver(bucket string, channel, encodable []byte) (receivers int)
-	// DeliverOnce delivers the messages of a [Batch], unless it has done so before.
+	// DeliverOnce delivers the messages of a [Batch], unless a batch with this id was already delivered.
 	DeliverOnce(id uint64, bucket string, parts [][]byte)
-	// Audience counts clients that listen. Question and answer are the hub's own.
+	// Audience counts this node's subscribers. The hub defines the encoding of the query and of the result.
 	Audience(question []byte) (answer []byte)
 }
 
-// Publication is a message to the clients of all nodes.
+// Publication is a pub/sub message for the subscribers on all nodes.
 type Publication struct {
-	Bucket           string // of the database on which it is sent
+	Bucket           string // bucket of the Redis database in which the message was published
 	Channel, Message []byte
 }
 
@@ -32,7 +32,7 @@ func (p Publication) Append(dst []byte) []byte {
 	return wire.AppendBytes(wire.AppendBytes(wire.AppendString(dst, p.Bucket), p.Channel), p.Message)
 }
 
-const maxPublication = 16 << 20 // bytes of each part
+const maxPublication = 16 << 20 // size limit in bytes, for the channel and for the message
 
 func decodePublication(b []byte) (Publication, error) {
 	rd := wire.NewReader(b)
@@ -40,7 +40,8 @@ func decodePublication(b []byte) (Publication, error) {
 	return p, closeMessage(rd, "message to clients")
 }
 
-// Publish has a node deliver a message to its clients, and returns how many got it.
+// Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
+// message.
 func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (receivers int, err error) {
 	b, err := c.call(ctx, to, methodPublish, p)
 	if err != nil {
@@ -59,14 +60,14 @@ func (s *Server) publish(req *transport.Request) {
 	s.answer(req, binary.AppendUvarint(nil, uint64(receivers)), err)
 }
 
-// Batch is the messages of one script.
+// Batch holds the pub/sub messages that one script has published.
 type Batch struct {
 	ID     uint64
 	Bucket string
-	Parts  [][]byte // each channel, followed by its message
+	Parts  [][]byte // alternating channels and messages
 }
 
-// Batches are delivered in order.
+// Batches is a list of batches that must be delivered in order.
 type Batches []Batch
 
 // Append appends the encoding of all.
@@ -83,7 +84,7 @@ func (all Batches) Append(dst []byte) []byte {
 }
 
 func decodeBatches(body []byte) (all Batches, err error) {
-	const leastBatch, leastMessage = 10, 2 // bytes
+	const leastBatch, leastMessage = 10, 2 // smallest encoded sizes, in bytes
 	rd := wire.NewReader(body)
 	for range rd.Count(leastBatch, len(body)) {
 		b := Batch{ID: rd.Uint64(), Bucket: rd.String(kv.MaxBucketBytes)}
@@ -95,7 +96,8 @@ func decodeBatches(body []byte) (all Batches, err error) {
 	return all, closeMessage(rd, "messages of scripts")
 }
 
-// PublishBatches has a node deliver batches to its clients. A node of release 0.3 is sent the messages one by one.
+// PublishBatches asks a node to deliver batches of pub/sub messages to its clients. A node of release 0.3
+// lacks this method, so it is sent the messages one by one.
 func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
 	_, err := c.call(ctx, to, methodPublishBatches, all)
 	if !isUnknownMethod(err) {
@@ -121,16 +123,15 @@ func (s *Server) publishBatches(req *transport.Request) {
 	s.answer(req, nil, err)
 }
 
-// Audience asks the hub of a node. The error matches [ErrOutdated] if the node's release counts no
-// listeners for others.
+// Audience asks a node to count its pub/sub subscribers. See [Hub].
 func (c *Client) Audience(ctx context.Context, to kv.NodeID, question []byte) (answer []byte, err error) {
 	return c.call(ctx, to, methodAudience, plain(question))
 }
 
-// plain is a message whose bytes another package has encoded.
+// rawMessage is a message that is already encoded.
 type plain []byte
 
-// Append implements [message].
+// Append appends the bytes of p.
 func (p plain) Append(dst []byte) []byte { return append(dst, p...) }
 
 func (s *Server) audience(req *transport.Request) {

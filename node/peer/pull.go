@@ -14,55 +14,56 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Merger merges into this node's own records what it pulls.
+// Merger merges pulled records into this node's store.
 type Merger interface {
-	// MergeParcels merges what another node told under the view with the digest
-	// fence, and says what became of each parcel.
+	// MergeParcels merges records that another node read under the view whose digest is fence. It returns one
+	// error, or nil, for each record.
 	MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
 		values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)) []error
-	// Sync returns once what was merged is on the disk.
+	// Sync returns once all merged records are on disk.
 	Sync(ctx context.Context) error
-	// Parcels returns a page of what the node holds of keys, as of [Source].
+	// Parcels returns one page of this node's records for keys, like the method of [Source].
 	Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error)
-	// MendValue stores an external value in place of what the disk has of it, and
-	// returns once it is durable.
+	// RepairValue overwrites the stored copy of a large value (one stored outside its record), and returns
+	// once the new copy is durable.
 	MendValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error
-	// Room is how many keys the node would take at the moment.
+	// Capacity returns the number of keys that the node would accept for repair right now.
 	Room() int
 }
 
-// Views are the layouts that this node knows.
+// Views gives access to this node's view, which is the set of cluster layouts that it knows.
 type Views interface {
 	View() ring.View
-	// Learn merges a view of a peer into this node's, durably, before it returns.
+	// Learn merges a peer's view into this node's view, and returns once the result is durable.
 	Learn(v ring.View) error
 }
 
-// Bounds of what this node pulls.
+// Limits for pulling records from other nodes.
 const (
-	pullRounds   = 3 // tries of a key, for what changes meanwhile
+	pullRounds   = 3 // attempts per key, in case the key changes during the pull
 	pullKeys     = 1 << 10
 	nudgesAtOnce = 4
-	viewRounds   = 3 // tries to agree on the view
-	// nudgePause is what a node asks for that takes nothing more at the moment.
+	viewRounds   = 3 // attempts to agree with the peer on a view
+	// busyPause is the retry delay that a briefly overloaded node asks for.
 	nudgePause = 100 * time.Millisecond
-	// fullPause is what it asks for that takes nothing for some time.
+	// fullPause is the retry delay that a node asks for when it will accept no records for some time.
 	fullPause = 500 * time.Millisecond
 )
 
 var errOwnPull = errors.New("a node does not pull from itself")
 
-// Pull merges what the node from holds of keys into what this node holds, for
-// standIn with what it keeps for other owners. held says of each key whether
-// this node holds all of that now, on its disk. It does not if the source cannot
-// read the key, or if the source is not registered and its reap number is behind;
-// or if this node does not own the key. After an error the rest was not tried.
+// Pull fetches the records of keys from another node and merges them into the local store. If fallback is
+// set, it includes the records that the source keeps as a fallback node for other replicas.
 //
-// A node pulls from itself only as a stand-in: it takes what it keeps for others
-// as its own.
+// held reports for each key whether this node now durably stores everything that the source has. It is false
+// if the source cannot read the key, if the source is unregistered and its reap number (tombstone garbage
+// collection round) is too low, or if this node does not own the key. After an error, the remaining keys have
+// not been tried.
 //
-// That a node is busy, this one or the source, is a [*kv.Error] of
-// [kv.CodeOverloaded] with a pause.
+// A node may pull from itself only with fallback set. It then adopts the records that it kept for other
+// replicas.
+//
+// If this node or the source is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
 func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, standIn bool) (held []bool, err error) {
 	if from == c.self && !standIn {
 		return make([]bool, len(keys)), errOwnPull
@@ -72,7 +73,7 @@ func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, standI
 	return held, p.sync(ctx, held, err)
 }
 
-// keys pulls keys, in rounds.
+// pullKeys pulls the given keys, and retries failed keys for up to pullRounds rounds.
 func (p *pull) keys(ctx context.Context, keys []kv.Key) (held []bool, err error) {
 	held = make([]bool, len(keys))
 	left := make([]int, len(keys))
@@ -87,18 +88,19 @@ func (p *pull) keys(ctx context.Context, keys []kv.Key) (held []bool, err error)
 	return held, err
 }
 
-// pull is one call of Pull or PullLeaves.
+// pull holds the state of one call to Pull or PullLeaves.
 type pull struct {
 	*Client
 
 	from    kv.NodeID
 	standIn bool
-	numbers []ReapNumber // that the source is to learn, by partition
-	bytes   atomic.Int64 // of records and values that came
-	merged  bool         // there is something to sync
+	numbers []ReapNumber // reap numbers that the source must adopt, sorted by partition
+	bytes   atomic.Int64 // total size of the records and values received
+	merged  bool         // a record has been merged, so the store needs a sync
 }
 
-// sync makes what was merged durable: what was not does not count as held.
+// syncMerged makes the merged records durable. If the sync fails, it clears held, because no key counts as
+// stored.
 func (p *pull) sync(ctx context.Context, held []bool, err error) error {
 	if !p.merged {
 		return err
@@ -110,9 +112,8 @@ func (p *pull) sync(ctx context.Context, held []bool, err error) error {
 	return cmp.Or(err, syncErr)
 }
 
-// round pulls the keys whose places are in left, page by page, and returns the
-// places of those that another round may get. It stops at an error that concerns
-// more than one key.
+// runRound pulls the keys whose indexes are in left, page by page, and returns the indexes of the keys that
+// are worth retrying. It stops at the first error that is not specific to one key.
 func (p *pull) round(ctx context.Context, keys []kv.Key, left []int, held []bool) (again []int, err error) {
 	for len(left) > 0 {
 		req := PullRequest{Reap: p.numbers, StandIn: p.standIn}
@@ -129,7 +130,7 @@ func (p *pull) round(ctx context.Context, keys []kv.Key, left []int, held []bool
 		parcels := reply.Parcels
 		for _, i := range left[:reply.Taken] {
 			if len(parcels) == 0 || parcels[0].Key != keys[i] {
-				continue // the source cannot read it
+				continue // the source cannot read this key
 			}
 			held[i] = errs[0] == nil
 			if p.mayYet(errs[0]) {
@@ -145,7 +146,7 @@ func (p *pull) round(ctx context.Context, keys []kv.Key, left []int, held []bool
 	return again, nil
 }
 
-// page asks for a page and merges it.
+// pullPage fetches one page of records and merges it.
 func (p *pull) page(ctx context.Context, req PullRequest) (reply PullReply, errs []error, err error) {
 	reply, digest, err := p.ask(ctx, req)
 	if err != nil {
@@ -154,7 +155,8 @@ func (p *pull) page(ctx context.Context, req PullRequest) (reply PullReply, errs
 	return reply, p.merge(ctx, digest, reply.Parcels), nil
 }
 
-// ask gets a page, and the digest of the view under which it was read.
+// fetchPage fetches one page of records. It also returns the digest of the view under which the page was
+// read.
 func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, digest uint64, err error) {
 	err = p.agreed(func(f message.Fence) (err error) {
 		req.Fence, digest = f, f.Digest
@@ -171,8 +173,8 @@ func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, diges
 	return reply, digest, err
 }
 
-// merge merges parcels, and notes what the source must learn before they can be
-// taken.
+// mergeParcels merges the received records. If a record is rejected because the source's reap number is too
+// low, it notes the number to send with the next request.
 func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
@@ -193,7 +195,7 @@ func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []
 	return errs
 }
 
-// learn notes a reap number that the source is to learn.
+// requireReapNumber notes that the source must adopt the given reap number for the key's partition.
 func (p *pull) learn(key kv.Key, number uint64) {
 	v := p.views.View()
 	if v.Newest() == nil {
@@ -207,18 +209,18 @@ func (p *pull) learn(key kv.Key, number uint64) {
 	p.numbers[i].Number = max(p.numbers[i].Number, number)
 }
 
-// mayYet reports whether the key may be held after another try: its values were
-// replaced while they were fetched, a view or a reap number was learnt meanwhile,
-// or the damaged record turned out to be one.
+// isRetryable reports whether pulling a key again may succeed. That is the case if its values were replaced
+// while they were being fetched, if a view or reap number changed meanwhile, or if the first attempt
+// discovered that the local record is damaged.
 func (p *pull) mayYet(err error) bool {
 	return err != nil && !errors.Is(err, message.ErrNotOwner) && wholeError(err) == nil
 }
 
-// wholeCodes are those of a node that takes no record at the moment.
+// fatalCodes are the error codes of a node that currently accepts no records at all.
 var wholeCodes = []kv.Code{kv.CodeOverloaded, kv.CodeDiskFull, kv.CodeNotReady}
 
-// wholeError returns err if it concerns more than one key: this node takes
-// nothing at the moment, or the time is over.
+// fatalError returns err if it ends the whole pull, because this node accepts no records or the context is
+// done. It returns nil for an error that concerns only one key.
 func wholeError(err error) error {
 	if e, ok := errors.AsType[*kv.Error](err); ok && slices.Contains(wholeCodes, e.Code) {
 		return err
@@ -229,12 +231,12 @@ func wholeError(err error) error {
 	return nil
 }
 
-// PullLeaves merges all records of some leaves that the node from holds and this
-// node owns, leaves rising. Without an error this node holds all of them on its
-// disk. records and bytes are what came, values included. While a page is merged,
-// the next one is on its way.
+// PullLeaves fetches from another node all records in the given Merkle tree leaves that this node owns, and
+// merges them. leaves must be in ascending order. If err is nil, all these records are on this node's disk.
+// records and bytes count the received data, including large values. The next page is fetched while the
+// current one is merged.
 //
-// That a node is busy is an error as of [Client.Pull].
+// A busy node causes the same error as in [Client.Pull].
 func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error) {
 	if from == c.self {
 		return 0, 0, errOwnPull
@@ -250,16 +252,16 @@ func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint1
 	return p.records, int(p.bytes.Load()), p.sync(ctx, nil, err)
 }
 
-// leafPull is one call of PullLeaves.
+// leafPull holds the state of one call to PullLeaves.
 type leafPull struct {
 	pull
 
-	pages   chan page // with room for the one under way
+	pages   chan page // buffered, so that the fetch in flight never blocks
 	open    int
 	records int
 }
 
-// page is an answer, or why there is none.
+// page is the result of one pull request: a reply or an error.
 type page struct {
 	req    PullRequest
 	reply  PullReply
@@ -267,7 +269,7 @@ type page struct {
 	err    error
 }
 
-// begin asks for a page aside.
+// startFetch requests a page in a new goroutine.
 func (p *leafPull) begin(ctx context.Context, req PullRequest) {
 	p.open++
 	go func() {
@@ -304,7 +306,7 @@ func (p *leafPull) run(ctx context.Context) error {
 	return nil
 }
 
-// next asks for what follows a page.
+// nextRequest returns the request for the page that follows g.
 func (g page) next() (PullRequest, error) {
 	if len(g.reply.Parcels) == 0 {
 		return PullRequest{}, errors.New("an empty page, and more to come")
@@ -319,7 +321,7 @@ func (g page) next() (PullRequest, error) {
 	return next, nil
 }
 
-// take merges a page. What cannot be taken as it came is pulled anew, by key.
+// mergePage merges one page. Records that fail to merge are pulled again by key.
 func (p *leafPull) take(ctx context.Context, got page) error {
 	var again []kv.Key
 	for i, err := range p.merge(ctx, got.digest, got.reply.Parcels) {
@@ -343,8 +345,8 @@ func (p *leafPull) take(ctx context.Context, got page) error {
 	return err
 }
 
-// PullValue fetches an external value that the node from holds, and stores it in
-// place of what this node's disk has of it.
+// PullValue fetches a large value (one stored outside its record) from another node, and overwrites the local
+// copy with it.
 func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error {
 	if from == c.self {
 		return errOwnPull
@@ -362,8 +364,8 @@ func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv
 	return c.merger.MendValue(ctx, key, v, data)
 }
 
-// agreed makes a call under the view of the moment, until both sides know the
-// same layouts.
+// withAgreedView calls call with the fence of the current view. If the peer has a different view, the nodes
+// exchange views and the call is retried, for at most viewRounds attempts.
 func (c *Client) agreed(call func(message.Fence) error) (err error) {
 	full := false
 	for range viewRounds {

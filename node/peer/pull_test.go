@@ -58,9 +58,8 @@ func TestPullOfPages(t *testing.T) {
 	})
 }
 
-// Whoever knows a higher reap number refuses what was read under a lower one. A
-// source that is behind learns the number and reads again, if it may; a puller
-// that is behind takes what comes.
+// A node rejects records that were read under a lower reap number than its own. A source with a lower number
+// adopts the higher one, if it may, and reads again. A puller with a lower number accepts the records.
 func TestPullAndReapNumbers(t *testing.T) {
 	keys := names("a", "b")
 	for _, tt := range []struct {
@@ -68,7 +67,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 		here, there uint64
 		stubborn    bool
 		held        bool
-		after       uint64 // the number of the source
+		after       uint64 // reap number of the source after the pull
 		asked       []string
 	}{
 		{"equal", 5, 5, false, true, 5, []string{"keys"}},
@@ -91,7 +90,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 	}
 }
 
-// Before anything is told, both sides know the same layouts.
+// The two nodes agree on a view before any record is transferred.
 func TestPullAgreesOnTheView(t *testing.T) {
 	old := viewOf(t, 3, nil)
 	next := viewOf(t, 2, old.Active()[0])
@@ -119,8 +118,8 @@ func TestPullAgreesOnTheView(t *testing.T) {
 	}
 }
 
-// What is wrong with one key is tried again and concerns no other; what is wrong
-// with the node ends the pull, and what was merged is synced and stays.
+// An error for one key is retried and does not affect other keys. An error of the whole node ends the pull,
+// but the records merged so far are synced.
 func TestPullThatFails(t *testing.T) {
 	keys := names("a", "b", "c")
 	odd := errors.New("changed meanwhile")
@@ -174,7 +173,7 @@ func TestPullThatFails(t *testing.T) {
 	}
 }
 
-// A source serves a few at once, and tells the others to come back.
+// A source serves a limited number of pulls concurrently, and rejects further ones as busy.
 func TestSourceIsBounded(t *testing.T) {
 	gather(t, func(c *trio) {
 		there := c.shelves[1]
@@ -203,7 +202,7 @@ func TestSourceIsBounded(t *testing.T) {
 	})
 }
 
-// leafKeys are so many keys, and the leaves that they are of.
+// leafKeys returns n keys and the sorted Merkle tree leaves that contain them.
 func leafKeys(n int) (keys []kv.Key, leaves []uint8) {
 	for i := range n {
 		k := kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)}
@@ -238,15 +237,15 @@ func TestPullLeaves(t *testing.T) {
 	}
 }
 
-// All records of the leaves are held in the end, or there is an error; what
-// belongs to other owners only is no part of it.
+// PullLeaves either stores all records of the leaves or returns an error. Records that this node does not own
+// are skipped.
 func TestPullLeavesThatFails(t *testing.T) {
 	keys, leaves := leafKeys(10)
 	odd := errors.New("changed meanwhile")
 	for _, tt := range []struct {
 		name string
 		plan func(c *trio)
-		here int // records
+		here int // expected number of local records; -1 means any
 		ok   bool
 	}{
 		{"once", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{odd, odd} }, 10, true},

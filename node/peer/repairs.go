@@ -19,43 +19,45 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Bounds of what is served of the repairs at once.
+// Limits on the number of requests that are served concurrently.
 const (
 	pullsAtOnce = 8
-	looksAtOnce = 16 // of all else
-	listsAtOnce = 16 // of clients
+	looksAtOnce = 16 // repair and maintenance requests other than pulls
+	listsAtOnce = 16 // key listings on behalf of clients
 )
 
-// Source serves this node's records to those who pull them.
+// Source serves this node's records to the nodes that pull them.
 type Source interface {
-	// Raise makes to the partition's reap number, durably, if it is lower.
+	// Raise durably raises a partition's reap number (its last round of tombstone garbage collection) to at
+	// least to.
 	Raise(ctx context.Context, partition uint16, to uint64) error
-	// Numbers returns the reap numbers of partitions that are not zero.
+	// Numbers returns the nonzero reap numbers, by partition.
 	Numbers() map[uint16]uint64
-	// HomeNumber returns the number of the latest home of a partition that the node has heard of.
+	// HomeNumber returns the highest home epoch that this node knows for a partition.
 	HomeNumber(partition uint16) uint64
-	// HeedHomes raises those numbers, by partition, and returns once all accepted writes are stored.
+	// RaiseHomeEpochs raises the home epochs of the given partitions, and returns once all accepted writes
+	// are stored.
 	HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error
-	// Parcels returns what the node holds of keys, a page of it, and how many of
-	// the keys it got to; those without a parcel it cannot read.
+	// Parcels returns one page of this node's records for keys, and the number of keys that the page covers.
+	// A covered key without a record in the page is unreadable.
 	Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error)
-	// LeafParcels returns a page of the records of leaves that the node to owns,
-	// and whether there are more, and damaged ones.
+	// LeafParcels returns one page of the records in the given Merkle tree leaves, limited to the keys that
+	// node to owns. It also reports whether more records follow, and whether any were damaged.
 	LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 		parcels []kv.Parcel, more, damaged bool, err error)
 }
 
-// Nudges makes this node pull what others name; the [Client] does.
+// Repairer serves repair requests by pulling the named keys. [Client] implements it.
 type Nudges interface {
 	Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest) (NudgeReply, error)
 }
 
-// Announcements remembers what other nodes announce of their starts.
+// Announcements records the announcements that other nodes send when they start.
 type Announcements interface {
 	Announced(a recovery.Announcement) (recovery.Known, error)
 }
 
-// Exchanges compares what this node holds with what another does.
+// AntiEntropy serves the requests by which another replica compares its Merkle trees with this node's.
 type Exchanges interface {
 	Compare(from kv.NodeID, req antientropy.CompareRequest) (antientropy.CompareReply, error)
 	Children(from kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error)
@@ -64,52 +66,53 @@ type Exchanges interface {
 	Kept(from kv.NodeID, req antientropy.KeptRequest) (antientropy.KeptReply, error)
 }
 
-// ReapRounds takes part in rounds of reaping.
+// ReapRounds serves the two phases of a round of tombstone garbage collection.
 type ReapRounds interface {
 	Confirm(ctx context.Context, req reap.Request) (reap.Reply, error)
 	Apply(ctx context.Context, req reap.Request) (reap.Reply, error)
 }
 
-// Layouts hears what other nodes know of layouts and their changes.
+// Layouts exchanges cluster layouts and rebalancing status with other nodes.
 type Layouts interface {
-	// Told learns what another node says, durably, and answers with the node's own
-	// status and what the other lacks.
+	// Exchange durably merges the layouts that another node sent. It replies with this node's status and with
+	// the layouts that the sender lacks.
 	Told(ctx context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error)
 }
 
-// Told hears what other nodes know of a table that merges: it learns that, durably, and
-// answers with what the other lacks.
+// TableHandler durably merges another node's copy of a replicated table, such as the bucket table, and
+// replies with the entries that the sender lacks.
 type Told[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
 
-// The words about tables that merge.
+// Decoders for the messages that synchronize the bucket table and the access table.
 var (
 	decodeBuckets = tablesync.Decoder(bucket.Decode)
 	decodeAccess  = tablesync.Decoder(access.Decode)
 )
 
-// TellBuckets tells a node of the properties of buckets.
+// SyncBuckets exchanges the table of bucket properties with a node.
 func (c *Client) TellBuckets(ctx context.Context, to kv.NodeID, w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
 	return ask(ctx, c, to, methodBuckets, w, decodeBuckets)
 }
 
-// TellAccess tells a node who has access.
+// SyncAccess exchanges the table of access tokens with a node.
 func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w tablesync.Word[access.Table]) (tablesync.Word[access.Table], error) {
 	return ask(ctx, c, to, methodAccess, w, decodeAccess)
 }
 
-// Tell tells a node of layouts and their changes, and asks how far it is.
+// Tell sends a node the cluster layouts and their pending changes, and returns that node's rebalancing
+// status.
 func (c *Client) Tell(ctx context.Context, to kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
 	return ask(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
-// methodsOf are the questions whether a node can store what a schema stands for.
+// schemaMethods maps each storage schema to the method that asks a node whether it supports that schema.
 var methodsOf = map[kv.Schema]transport.Method{
 	kv.SchemaItems: methodItems, kv.SchemaHomes: methodHomes, kv.SchemaLists: methodLists, kv.SchemaTimes: methodTimes,
 	kv.SchemaLarge: methodLarge,
 }
 
-// Takes asks a node whether it can store what a schema stands for, and whether it does so
-// already, which it does once all members were found able to.
+// QuerySchema asks a node whether its release supports a storage schema, and whether the node has enabled it.
+// A node enables a schema once all members are known to support it.
 func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (able, taken bool, err error) {
 	is, err := ask(ctx, c, to, methodsOf[schema], nothing{}, decodeYes)
 	if isUnknownMethod(err) {
@@ -118,20 +121,19 @@ func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (abl
 	return err == nil, bool(is), err
 }
 
-// Announce tells a member of a start of this node.
+// Announce notifies a member that this node has started.
 func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announcement) (recovery.Known, error) {
 	return ask(ctx, c, to, methodAnnounce, a, recovery.DecodeKnown)
 }
 
-// Numbers asks a node for its reap numbers, by rising partition; those that are
-// zero are left out. A node whose own were lost must know them before it takes
-// records: those that were read before a round of reaping may still be on their
-// way.
+// ReapNumbers returns a node's nonzero reap numbers (tombstone garbage collection rounds), in ascending
+// partition order. A node that has lost its own numbers must learn them before it accepts records, because
+// records that were read before a round may still be in flight.
 func (c *Client) Numbers(ctx context.Context, from kv.NodeID) ([]ReapNumber, error) {
 	return ask(ctx, c, from, methodNumbers, nothing{}, decodeNumbers)
 }
 
-// Homes returns the numbers of the latest homes of partitions that a node has heard of.
+// HomeEpochs returns the highest home epoch that a node knows for each of the partitions.
 func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16) ([]ReapNumber, error) {
 	of := make(numbers, len(partitions))
 	for i, p := range partitions {
@@ -140,66 +142,66 @@ func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16)
 	return ask(ctx, c, from, methodHome, of, decodeNumbers)
 }
 
-// RaiseHome makes a node refuse homes of a partition below a number. A node of release 0.3 ignores it.
+// RaiseHomeEpoch makes a node reject the home nodes of a partition whose epoch is below to. A node of release
+// 0.3 ignores the request.
 func (c *Client) RaiseHome(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
 	_, err := ask(ctx, c, at, methodHome, numbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err
 }
 
-// Compare asks a node which trees differ.
+// Compare asks a node which of its Merkle trees differ from this node's.
 func (c *Client) Compare(ctx context.Context, to kv.NodeID, req antientropy.CompareRequest) (antientropy.CompareReply, error) {
 	return ask(ctx, c, to, methodCompare, req, antientropy.DecodeCompareReply)
 }
 
-// Children asks a node for the leaves beneath inner nodes.
+// Children asks a node for the leaf hashes beneath some inner nodes of a Merkle tree.
 func (c *Client) Children(ctx context.Context, to kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error) {
 	return ask(ctx, c, to, methodChildren, req, antientropy.DecodeChildrenReply)
 }
 
-// Slices asks a node for the sums of the slices of a leaf.
+// Slices asks a node for the hashes of the slices (subranges) of one Merkle tree leaf.
 func (c *Client) Slices(ctx context.Context, to kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
 	return ask(ctx, c, to, methodSlices, req, antientropy.DecodeSlicesReply)
 }
 
-// Keys asks a node which keys of leaves differ.
+// Keys asks a node which keys in some Merkle tree leaves differ from this node's.
 func (c *Client) Keys(ctx context.Context, to kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error) {
 	return ask(ctx, c, to, methodKeys, req, antientropy.DecodeKeysReply)
 }
 
-// Kept asks a node which records it keeps as a stand-in.
+// ListFallback asks a node which records it keeps as a fallback node for other replicas.
 func (c *Client) Kept(ctx context.Context, to kv.NodeID, req antientropy.KeptRequest) (antientropy.KeptReply, error) {
 	return ask(ctx, c, to, methodKept, req, antientropy.DecodeKeptReply)
 }
 
-// Late asks a node how late its timers are, 0 while it has no clients.
+// SchedulerLag asks a node how late its timers fire. A node without clients reports 0.
 func (c *Client) Late(ctx context.Context, to kv.NodeID) (time.Duration, error) {
 	late, err := ask(ctx, c, to, methodLate, nothing{}, decodeLateness)
 	return time.Duration(late), err
 }
 
-// Clocks asks a node what its clocks show. The error matches [ErrOutdated] if its release does
-// not tell.
+// Clocks asks a node for a reading of its clocks.
 func (c *Client) Clocks(ctx context.Context, to kv.NodeID) (Clocks, error) {
 	return ask(ctx, c, to, methodClocks, nothing{}, decodeClocks)
 }
 
-// Confirm asks a member, which may not be this node, to confirm a round of
-// reaping.
+// Confirm asks a member to confirm a round of tombstone garbage collection. The member must not be this node.
 func (c *Client) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	return ask(ctx, c, to, methodConfirm, req, reap.DecodeReply)
 }
 
-// Apply asks a member, which may not be this node, to reap what was confirmed.
+// Apply asks a member to remove the tombstones of a confirmed garbage collection round. The member must not
+// be this node.
 func (c *Client) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	return ask(ctx, c, to, methodApply, req, reap.DecodeReply)
 }
 
-// handler serves one method of the repairs.
+// handler serves the requests of one method.
 type handler func(ctx context.Context, req *transport.Request)
 
-// repairs are the methods of the repairs that this node serves. All of them may
-// wait for the disk, and are served aside; how many at once is bounded for what
-// is costly.
+// buildHandlers returns the handlers for the repair and maintenance methods that this node serves. All of
+// them may wait for the disk, so they run on worker goroutines. The expensive ones have their own concurrency
+// limit.
 func (s *Server) repairs() map[transport.Method]handler {
 	m := make(map[transport.Method]handler)
 	m[methodNames] = serving(s, s.lists, message.DecodeListRequest, s.names)
@@ -254,8 +256,8 @@ func (s *Server) repairs() map[transport.Method]handler {
 	return m
 }
 
-// serving returns the handler that decodes a request and runs do aside, unless
-// as many as limit has room for are under way.
+// newHandler returns a handler that decodes a request and runs do on a worker goroutine. If the semaphore
+// limit is not nil and is full, the handler rejects the request as busy.
 func serving[Req any, Reply encodable](
 	s *Server, limit chan struct{}, decode func([]byte) (Req, error), do func(context.Context, kv.NodeID, Req) (Reply, error),
 ) handler {
@@ -293,7 +295,7 @@ func withoutSender[Req, Reply any](do func(context.Context, Req) (Reply, error))
 	return func(ctx context.Context, _ kv.NodeID, m Req) (Reply, error) { return do(ctx, m) }
 }
 
-// taught makes the view of a fence known to this node, if there is one.
+// learnAttachedView merges the full view that a fence carries, if any, into this node's view.
 func (s *Server) taught(from kv.NodeID, f message.Fence) error {
 	if len(f.Full) == 0 {
 		return nil
@@ -309,7 +311,8 @@ func (s *Server) pull(ctx context.Context, from kv.NodeID, m PullRequest) (r Pul
 		return PullReply{}, err
 	}
 	for _, n := range m.Reap {
-		// What cannot be raised is served all the same, and refused by its number.
+		// If the reap number cannot be raised, serve the records anyway. The requester will reject them by
+		// their number.
 		if err := s.Source.Raise(ctx, n.Partition, n.Number); err != nil && ctx.Err() != nil {
 			return PullReply{}, err
 		}
@@ -362,7 +365,8 @@ func (s *Server) nudge(ctx context.Context, from kv.NodeID, m NudgeRequest) (Nud
 
 var errOtherName = errors.New("a node announces another: two processes use one data directory, or one name")
 
-// takeAnnouncement adds to an announcement what the connection says of its sender.
+// handleAnnouncement serves a start announcement. It takes the generation of the sender's data directory from
+// the connection's handshake.
 func (s *Server) takeAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)
@@ -372,7 +376,7 @@ func (s *Server) takeAnnouncement(ctx context.Context, req *transport.Request) {
 	serving(s, nil, decode, s.announce)(ctx, req)
 }
 
-// announce takes a node's word only for itself.
+// announce accepts a start announcement only from the node that it describes.
 func (s *Server) announce(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.Known, error) {
 	if m.From != from {
 		return recovery.Known{}, notApplied(errOtherName)

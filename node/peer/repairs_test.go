@@ -60,7 +60,8 @@ func (s *stub) toldBuckets(w tablesync.Word[bucket.Table]) (tablesync.Word[bucke
 	return tablesync.Answer(s.table, w), s.err
 }
 
-// repair makes one call of every other repair and returns their errors.
+// callRepairMethods calls the announcement, anti-entropy and reap methods once each, and returns their errors
+// by name.
 func (c *trio) repair() map[string]error {
 	client, to := c.clients[0], node(1)
 	history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
@@ -81,7 +82,8 @@ func (c *trio) repair() map[string]error {
 	return errs
 }
 
-// The calls of the other repairs arrive, with who makes them, and are answered.
+// Announcement, anti-entropy and reap requests reach their handlers with the sender's id, and their replies
+// and errors come back.
 func TestRepairs(t *testing.T) {
 	gather(t, func(c *trio) {
 		for name, err := range c.repair() {
@@ -111,7 +113,7 @@ func TestLate(t *testing.T) {
 	})
 }
 
-// A node learns what another tells of buckets, and tells what that one lacks.
+// A node replies to a bucket table exchange with the entries that the sender lacks.
 func TestBuckets(t *testing.T) {
 	known, err := bucket.Table{}.Put("carts", bucket.Change{}, 1, time.UnixMilli(1))
 	if err != nil {
@@ -125,7 +127,7 @@ func TestBuckets(t *testing.T) {
 	})
 }
 
-// A node speaks for itself only.
+// A node may announce only its own start.
 func TestAnnouncementOfAnother(t *testing.T) {
 	gather(t, func(c *trio) {
 		history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
@@ -136,9 +138,9 @@ func TestAnnouncementOfAnother(t *testing.T) {
 	})
 }
 
-// What is not served, and what is not understood, is refused.
+// The server rejects repair requests that it has no handler for, and those that it cannot decode.
 func TestForeignRepairs(t *testing.T) {
-	meet(t, func(p *pair) { // which serves none of them
+	meet(t, func(p *pair) { // this server has no repair handlers
 		for m := methodPull; m <= methodApply; m++ {
 			if _, err := p.raw.Call(p.ctx, 2, m, []byte{9, 9}); !transport.NotRun(err) {
 				t.Errorf("method %d: %v", m, err)
@@ -161,7 +163,7 @@ func TestForeignRepairs(t *testing.T) {
 	})
 }
 
-// A view that cannot be learnt keeps what it came with from being served.
+// A pull or repair request fails if its view cannot be merged.
 func TestViewsThatCannotBeLearnt(t *testing.T) {
 	gather(t, func(c *trio) {
 		fence := message.Fence{Full: []byte("no view")}
@@ -182,7 +184,7 @@ func TestViewsThatCannotBeLearnt(t *testing.T) {
 	})
 }
 
-// deaf are views that nothing can be added to.
+// readOnlyViews is a Views whose Learn method always fails.
 type deaf struct{ *shelf }
 
 var errDeaf = errors.New("no space left on device")

@@ -10,18 +10,19 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// ScriptVerb is what a node is asked about scripts. It travels: values are never reused.
+// ScriptVerb selects the operation of a [ScriptRequest]. The values are sent on the wire and must never be
+// reused.
 type ScriptVerb uint8
 
-// The verbs.
+// The operations on a node's cache of Lua scripts.
 const (
-	ScriptFind  ScriptVerb = 1 // the source of which Text is the SHA; empty if it is not known
-	ScriptLoad  ScriptVerb = 2 // Text is a source to keep
-	ScriptFlush ScriptVerb = 3 // forget all
-	ScriptKnown ScriptVerb = 4 // which of the SHAs in Text, one behind the other, are known
+	ScriptFind  ScriptVerb = 1 // return the source for the SHA in Text, or nothing if it is unknown
+	ScriptLoad  ScriptVerb = 2 // compile and cache the source in Text
+	ScriptFlush ScriptVerb = 3 // remove all cached scripts
+	ScriptKnown ScriptVerb = 4 // report which of the concatenated SHAs in Text are cached
 )
 
-// ScriptRequest asks a node about its scripts.
+// ScriptRequest queries or changes a node's cache of Lua scripts.
 type ScriptRequest struct {
 	Verb ScriptVerb
 	Text string
@@ -38,8 +39,8 @@ func decodeScriptRequest(b []byte) (ScriptRequest, error) {
 	return r, closeMessage(rd, "request about scripts")
 }
 
-// Script asks a node about its scripts, and returns the source if one was to be found, or for
-// each SHA a 1 if the node knows it, else a 0.
+// Script sends a request to a node's script cache. For [ScriptFind] it returns the source. For [ScriptKnown]
+// it returns one character per SHA: '1' if the script is cached, otherwise '0'.
 func (c *Client) Script(ctx context.Context, to kv.NodeID, req ScriptRequest) (answer string, err error) {
 	b, err := c.call(ctx, to, methodScript, req)
 	return string(b), err
@@ -74,7 +75,7 @@ func (s *Server) script(req *transport.Request) {
 	s.answer(req, answer, nil)
 }
 
-// loadScript compiles a script, which takes a while.
+// loadScript compiles and caches a script. Compiling is slow, so it must not run on the read loop.
 func (s *Server) loadScript(req *transport.Request, source string) {
 	_, err := s.Scripts.Load(source)
 	if err != nil {

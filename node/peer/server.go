@@ -18,15 +18,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// maxAside bounds the requests that are served beside the read loops, and maxPrograms the
-// programs among them, which wait for one another and have places of their own. Each node
-// sends few at once that concern one key.
+// maxWorkers limits the requests that are served on worker goroutines instead of a connection's read loop.
+// maxProcedures is a separate limit for procedures (such as Lua scripts), because they wait for one another.
+// Each node sends only a few procedures for the same key at a time.
 const (
 	maxAside    = 1024
 	maxPrograms = 1024
 )
 
-// Coordinator takes the writes and programs that other nodes hand to this one.
+// Coordinator executes the writes, linearizable reads and procedures that other nodes forward to this node.
 type Coordinator interface {
 	Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error)
 	ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool
@@ -35,34 +35,33 @@ type Coordinator interface {
 	Progress() uint64
 }
 
-// Server answers what other nodes ask of this one. Most fetches, and stores, are
-// short and answered on the read loop of their connection, the store's answer
-// from its commit; whatever waits is served aside, in a bounded number of
-// goroutines.
+// Server serves the requests of other nodes. Stores and most fetches are quick, so they run on the
+// connection's read loop; the reply to a store is sent from its commit. Requests that may block run on a
+// bounded number of worker goroutines.
 type Server struct {
 	Handlers
 
 	forwards duplicates
-	mending  map[transport.Method]handler // never changes
+	mending  map[transport.Method]handler // handlers of repair and maintenance methods; read-only after NewServer
 	shown    shownViews
-	brought  arrivals[error] // views: what learning them came to
+	brought  arrivals[error] // results of merging the views that peers have sent
 
 	aside     chan struct{}
-	running   chan struct{} // programs
-	listening chan struct{} // for news
+	running   chan struct{} // semaphore for procedures
+	listening chan struct{} // semaphore for requests that wait for changes
 	pulls     chan struct{}
 	looks     chan struct{}
 	lists     chan struct{}
 	crew      *workerpool.Crew
 }
 
-// Handlers are what a node does for others. What repairs ask of a nil one is
-// refused.
+// Handlers holds the components that serve requests from other nodes. A repair request for a nil component is
+// rejected.
 type Handlers struct {
 	Replica     Replica
 	Coordinator Coordinator
-	// Learn makes the views that requests bring known to this node, durably,
-	// before it returns.
+	// Learn merges a view that arrived with a request into this node's view, and returns once the result is
+	// durable.
 	Learn func(ring.View) error
 
 	Source        Source
@@ -73,23 +72,23 @@ type Handlers struct {
 	Layouts       Layouts
 	Buckets       Told[bucket.Table]
 	Access        Told[access.Table]
-	// Scripts are those of Redis clients that this node knows.
+	// Scripts is this node's cache of the Lua scripts of Redis clients.
 	Scripts *lua.Cache
-	// Hub delivers messages to the clients of this node. Nil: it has none.
+	// Hub delivers pub/sub messages to this node's clients. It is nil if the node has no such clients.
 	Hub Hub
-	// Waits has clients that wait. Nil: nobody does.
+	// Waits tracks the clients of blocking Redis commands. It is nil if the node has no such clients.
 	Waits Waits
-	// News tells who watches what changes here. Nil: nobody is told.
+	// Changes reports this node's changes to watchers. If it is nil, no changes are reported.
 	News News
-	// Takes reports whether this node takes what a schema stands for.
+	// HasSchema reports whether this node has enabled a storage schema.
 	Takes func(kv.Schema) bool
-	// Clocks returns what the clocks of this node show.
+	// Clocks returns a reading of this node's clocks.
 	Clocks func() Clocks
-	// Late returns how late timers of this node are, 0 while it has no clients.
+	// SchedulerLag returns how late this node's timers fire, or 0 while the node has no clients.
 	Late func() time.Duration
 }
 
-// NewServer returns a server.
+// NewServer returns a server that dispatches requests to h.
 func NewServer(h Handlers) *Server {
 	s := &Server{
 		Handlers: h, aside: make(chan struct{}, maxAside), running: make(chan struct{}, maxPrograms),
@@ -101,15 +100,16 @@ func NewServer(h Handlers) *Server {
 	return s
 }
 
-// unknownMethod ends the refusal of a request that is younger than the node. Callers
-// go by it.
+// unknownMethod ends the error text for a method that this release does not have. Other nodes match this
+// text, so it must not change.
 const unknownMethod = "is not known to this version"
 
-// tooManyRequests begins the refusal of a request for which the server or its transport has no room. Callers go by it.
+// tooManyRequests begins the error text for a request that exceeds a concurrency limit of the server or its
+// transport. Other nodes match this text, so it must not change.
 const tooManyRequests = "too many requests"
 
-// Wait returns once nothing is served any more; the transport must be closed
-// before, so that nothing new comes.
+// Wait blocks until all worker goroutines have finished. The transport must be closed first, so that no new
+// requests arrive.
 func (s *Server) Wait() { s.crew.Close() }
 
 // Handle implements [transport.Handler].
@@ -184,8 +184,8 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	}
 }
 
-// atOnce reports whether a request that does not wait needs nothing of serve:
-// the most frequent ones go without its functions, which would be allocated.
+// canServeInline reports whether a request decoded without error and carries no view to merge. The most
+// frequent requests then bypass [Server.dispatch], whose closures would allocate.
 func atOnce(f message.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
 
 func (s *Server) fetch(req *transport.Request, m message.FetchRequest, err error) {
@@ -216,7 +216,8 @@ func (s *Server) store(req *transport.Request, m message.StoreRequest) {
 	s.Replica.Store(m, func(err error) { s.answer(req, nil, err) })
 }
 
-// serve runs do, aside if it waits or if there is a view to be learnt first.
+// dispatch runs do, or replies with err if the request failed to decode. do runs on a worker goroutine if it
+// may block or if the fence carries a view that must be merged first.
 func (s *Server) serve(req *transport.Request, f message.Fence, err error, waits bool, do func()) {
 	switch {
 	case err != nil:
@@ -236,14 +237,15 @@ func (s *Server) serve(req *transport.Request, f message.Fence, err error, waits
 	}
 }
 
-// notApplied is the refusal of a request that was not begun.
+// errNotApplied wraps err to tell the caller that the request was not started.
 func notApplied(err error) error {
 	return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: err.Error()}
 }
 
 func (s *Server) besides(req *transport.Request, do func()) { s.among(s.aside, req, do) }
 
-// among runs do if one of the places is free.
+// runLimited runs do on a worker goroutine if the semaphore has a free slot, and otherwise rejects the
+// request.
 func (s *Server) among(places chan struct{}, req *transport.Request, do func()) {
 	select {
 	case places <- struct{}{}:
@@ -273,9 +275,9 @@ func (s *Server) fetchWaiting(req *transport.Request, m message.FetchRequest) {
 	})
 }
 
-// takeOnce takes what was handed on, once: to give a write a dot again after its first
-// attempt was reported as not applied would make that a lie. Everything else that nodes ask
-// may come as often as it likes.
+// handleOnce passes a forwarded request to handle, unless it is a duplicate. A duplicate of a write could be
+// applied after the first delivery was reported as not applied, which would make that report false. All other
+// requests are idempotent.
 func (s *Server) takeOnce(req *transport.Request, take func(body []byte)) {
 	rd := wire.NewReader(req.Body)
 	number, body := rd.Uvarint(), rd.Rest()
@@ -286,16 +288,17 @@ func (s *Server) takeOnce(req *transport.Request, take func(body []byte)) {
 	take(body)
 }
 
-// replies are buffers for answers, which the transport copies.
+// replyBuffers pools the buffers in which replies are encoded. The transport copies each reply, so a buffer
+// can be reused immediately.
 var replies = sync.Pool{New: func() any { return new([]byte) }}
 
-// reply answers with a message, or with the refusal err.
+// replyMessage replies to req with m, or with err if that is not nil.
 func reply[M encodable](s *Server, req *transport.Request, m M, err error) {
 	if err != nil {
 		s.refuse(req, err)
 		return
 	}
-	buf, _ := replies.Get().(*[]byte) // the pool makes nothing else
+	buf, _ := replies.Get().(*[]byte) // the pool holds no other type
 	*buf = m.Append(append((*buf)[:0], replyAnswer))
 	req.Reply(*buf)
 	if cap(*buf) <= maxPooled {

@@ -19,24 +19,24 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// shelf is a node's records, as far as pulling goes: they are text, a later one
-// replaces an earlier one, and all keys are of one partition.
+// fakeStore is a minimal record store for testing pulls. Records are strings, a merge overwrites the old
+// record, and all keys belong to one partition.
 type shelf struct {
 	mu         sync.Mutex
 	view       ring.View
 	records    map[kv.Key]string
 	reap       uint64
-	stubborn   bool // does not raise its number
+	stubborn   bool // makes Raise fail
 	unreadable map[kv.Key]bool
-	pageLen    int // parcels on a page
+	pageLen    int // maximum number of records per page
 	endless    bool
 	room       int
-	answers    map[kv.Key][]error // of MergeParcels, before it merges
+	answers    map[kv.Key][]error // results that MergeParcels returns for a key before it really merges the key
 	syncErr    error
-	wait       chan bool // if set, Parcels waits for it to be closed
+	wait       chan bool // if set, Parcels waits until this channel is closed
 
-	asked  []string // what was asked of it, in order
-	merged int      // since the last Sync
+	asked  []string // names of the calls received, in order
+	merged int      // number of records merged since the last Sync
 }
 
 func newShelf(v ring.View) *shelf {
@@ -137,7 +137,7 @@ func (s *shelf) LeafParcels(fence uint64, _ kv.NodeID, _ uint16, leaves []uint8,
 	return parcels, s.endless, damaged, nil
 }
 
-// sorted lists the keys by leaf.
+// sortedKeys returns the keys ordered by leaf and then by name.
 func (s *shelf) sorted() []kv.Key {
 	keys := make([]kv.Key, 0, len(s.records))
 	for k := range s.records {
@@ -203,8 +203,7 @@ func (s *shelf) Room() int {
 	return s.room
 }
 
-// trio is three nodes of one cluster, each with a client and what it keeps. The
-// first is the one that pulls.
+// trio is a cluster of three nodes, each with a client and a store. In most tests the first node pulls.
 type trio struct {
 	t       *testing.T
 	clients [3]*Client
@@ -214,10 +213,11 @@ type trio struct {
 	ctx     context.Context //nolint:containedctx // of all calls of a test
 }
 
-// node is the id of the i-th node.
+// nodeID returns the id of the node with index i.
 func node(i int) kv.NodeID { return kv.NodeID(i + 1) }
 
-// viewOf is the view of a cluster of size nodes.
+// viewOf returns the view of a cluster with size nodes. If prev is not nil, the view holds prev and its
+// successor.
 func viewOf(tb testing.TB, size int, prev *ring.Layout) ring.View {
 	tb.Helper()
 	members := make([]ring.Member, size)
@@ -278,7 +278,7 @@ func gather(t *testing.T, fn func(c *trio)) {
 	})
 }
 
-// names returns keys with these names.
+// keysNamed returns keys with the given names in bucket "b".
 func names(list ...string) []kv.Key {
 	keys := make([]kv.Key, 0, len(list))
 	for _, name := range list {
@@ -287,7 +287,7 @@ func names(list ...string) []kv.Key {
 	return keys
 }
 
-// overloaded reports whether err says that a node is busy, and when not.
+// isOverloadedError reports whether err says that a node is busy and includes a retry delay.
 func overloaded(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeOverloaded && e.Outcome == kv.NotApplied && e.RetryAfter > 0

@@ -16,23 +16,25 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// A view may be large, and when a layout changes many requests are refused at once. So
-// a view travels once between two nodes, each way; whatever else needs it names it by
-// its digest and waits for it to come:
+// A view (the set of cluster layouts that a node knows) can be large, and a layout change makes many requests
+// fail at the same time. Two nodes therefore send each other a view only once in each direction. Other
+// messages name the view by its digest and wait for it to arrive:
 //
-//   - A node refuses with the whole view once, and then with [replyStale]. Who has not
-//     got the view after a moment calls again with its own, and is shown it anew.
-//   - A request that is to bring a view while another one does has [viewComes] in its
-//     place. If that is of no use, the request is sent again with the view.
+//   - A server includes its full view in the first rejection, and sends only the digest ([replyStale])
+//     afterwards. If the client does not receive the view in time, it retries with its own full view, which
+//     makes the server send its view again.
+//   - While one request carries the client's view, other requests carry the placeholder [viewInFlight]. A
+//     request that is still rejected is resent with the full view.
 
-// viewComes stands in a fence for a view that another request brings.
+// viewInFlight replaces the full view in a fence while another request is carrying that view.
 const viewComes = "\x00"
 
-// broughtFor is how long a view counts as on its way, or there.
+// sentViewTTL is how long after sending a view the client assumes that the peer has it or is about to receive
+// it.
 const broughtFor = time.Second
 
-// namedViewError is a refusal as by [message.StaleViewError], with a view that came
-// another way.
+// staleDigestError is like [message.StaleViewError], but holds only the digest of the replica's view. The
+// view itself arrives in another reply.
 type namedViewError struct{ digest uint64 }
 
 func (e *namedViewError) Error() string {
@@ -45,8 +47,8 @@ func decodeNamedView(b []byte) error {
 	return cmp.Or(closeMessage(rd, "refusal"), error(named))
 }
 
-// exchangedViews is what a client knows of the views that others have, and which it
-// brought them. It is safe for concurrent use.
+// viewExchange records the views that a client has received from its peers and sent to them. It is safe for
+// concurrent use.
 type exchangedViews struct {
 	theirs arrivals[ring.View]
 
@@ -54,13 +56,14 @@ type exchangedViews struct {
 	brought map[kv.NodeID]broughtView
 }
 
-// broughtView is the last view that a node was brought.
+// sentView records the last view that the client sent to a node.
 type broughtView struct {
 	digest uint64
 	at     time.Time
 }
 
-// refused hands on why a node refused a request, once the view is known that it names.
+// resolveError passes a request's error to done. If the error names a view only by its digest, resolveError
+// first waits for that view and converts the error to a [message.StaleViewError].
 func (x *exchangedViews) refused(err error, done func(error)) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.theirs.put(stale.View.Digest(), stale.View)
@@ -70,14 +73,14 @@ func (x *exchangedViews) refused(err error, done func(error)) {
 		done(err)
 		return
 	}
-	// A view that did not come seems to be one that knows nothing: so the node is brought
-	// this one's, and shows its own again.
+	// If the view does not arrive, v is empty. The caller then sends its own full view, which makes the peer
+	// send its view again.
 	x.theirs.await(named.digest, func(v ring.View, _ bool) {
 		done(message.MarkNotRun(&message.StaleViewError{View: v}))
 	})
 }
 
-// refusedNow is refused for who waits.
+// resolveErrorSync is the blocking form of resolveError.
 func (x *exchangedViews) refusedNow(err error) error {
 	told := make(chan error, 1)
 	x.refused(err, func(err error) { told <- err })
@@ -95,8 +98,8 @@ func (x *exchangedViews) note(of kv.NodeID, change func(*broughtView)) {
 	x.brought[of] = b
 }
 
-// comes reports whether another request brings a node the view of the fence, or did so a
-// moment ago. If not, this one is noted to do so.
+// checkInFlight reports whether another request is carrying the view to a node, or did so recently. If not,
+// it records that the caller's request will carry the view.
 func (x *exchangedViews) comes(to kv.NodeID, digest uint64) (comes bool) {
 	now := time.Now()
 	x.note(to, func(b *broughtView) {
@@ -107,7 +110,9 @@ func (x *exchangedViews) comes(to kv.NodeID, digest uint64) (comes bool) {
 	return comes
 }
 
-// bringing makes a call. If its fence has a whole view, the call leaves that out while another call brings it.
+// sendViewOnce makes a call with fence f. If f has a full view that another call is already carrying to the
+// same node, it sends a placeholder instead, and resends the full view only if the node still rejects the
+// call.
 func bringing[R any](
 	c *Client, to kv.NodeID, f message.Fence, call func(message.Fence, func(R, error)), done func(R, error),
 ) {
@@ -117,7 +122,7 @@ func bringing[R any](
 	}
 	if !c.exchanged.comes(to, f.Digest) {
 		call(f, func(got R, err error) {
-			if err != nil { // it may not have come
+			if err != nil { // the view may not have arrived
 				c.exchanged.note(to, func(b *broughtView) { b.at = time.Time{} })
 			}
 			done(got, err)
@@ -133,7 +138,7 @@ func bringing[R any](
 	})
 }
 
-// bringingNow is [bringing] for a call that is waited for.
+// sendViewOnceSync is the blocking form of [sendViewOnce].
 func bringingNow[R any](c *Client, to kv.NodeID, f message.Fence, call func(message.Fence) (R, error)) (got R, err error) {
 	bringing(c, to, f,
 		func(f message.Fence, done func(R, error)) { done(call(f)) },
@@ -157,8 +162,8 @@ func (c *Client) storeBringing(ctx context.Context, to kv.NodeID, req message.St
 	}, func(_ struct{}, err error) { done(err) })
 }
 
-// shownViews remembers which view each node was shown last. It is safe for concurrent
-// use.
+// repliedViews records the last full view that the server sent to each node in a reply. It is safe for
+// concurrent use.
 type shownViews struct {
 	mu sync.Mutex
 	to map[kv.NodeID]shownView
@@ -166,7 +171,8 @@ type shownViews struct {
 
 type shownView struct{ process, digest uint64 }
 
-// first reports whether a node is to be shown a view, and notes that it was.
+// markSent records that a view is being sent to a peer. It returns false if that process has already been
+// sent this view.
 func (s *shownViews) first(to transport.Peer, digest uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -181,14 +187,15 @@ func (s *shownViews) first(to transport.Peer, digest uint64) bool {
 	return true
 }
 
-// forget has a node be shown the view again.
+// forget makes the next rejection to a node include the full view again.
 func (s *shownViews) forget(id kv.NodeID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.to, id)
 }
 
-// refuse tells a node why its request was not carried out.
+// replyError replies to req with err. For a stale view error it sends only the digest if the peer has already
+// been sent the view.
 func (s *Server) refuse(req *transport.Request, err error) {
 	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.shown.first(req.From, stale.View.Digest()) {
 		req.Reply(binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest()))
@@ -197,15 +204,15 @@ func (s *Server) refuse(req *transport.Request, err error) {
 	req.Reply(message.AppendError([]byte{replyRefusal}, err))
 }
 
-// teach merges a view that came along because ours was seen to be different, or waits for
-// it to come.
+// learnView merges the full view that a peer attached to its request after a view mismatch. If the fence has
+// only the placeholder, learnView waits for the request that carries the view.
 func (s *Server) teach(from kv.NodeID, f message.Fence) error {
 	if string(f.Full) == viewComes {
 		learnt := make(chan error, 1)
 		s.brought.await(f.Digest, func(err error, _ bool) { learnt <- err })
 		return <-learnt
 	}
-	s.shown.forget(from) // it may have lost what it was shown
+	s.shown.forget(from) // the peer may have missed the reply with this node's view
 	v, err := ring.DecodeView(f.Full)
 	if err != nil {
 		err = fmt.Errorf("view of a peer: %w", err)

@@ -17,7 +17,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fenced is a replica that does nothing under another view than its own.
+// fencedReplica is a replica that only checks the fence: it rejects requests whose view digest differs from
+// its own.
 type fenced struct {
 	stub
 
@@ -48,14 +49,15 @@ func (f *fenced) Names(req message.ListRequest) (message.ListReply, error) {
 	return message.ListReply{}, f.judge(req.Fence.Digest)
 }
 
-// slowly carries calls whose large bodies take a while, and counts all bytes.
+// slowTransport delays each request and reply in proportion to its size, and counts the bytes in each
+// direction.
 type slowly struct {
 	transport.Transport
 
-	lose   atomic.Bool // the next large answer
+	lose   atomic.Bool // drop the next large reply
 	there  atomic.Int64
 	back   atomic.Int64
-	factor time.Duration // for each byte
+	factor time.Duration // delay per byte
 }
 
 func (s *slowly) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
@@ -76,7 +78,7 @@ func (s *slowly) Go(ctx context.Context, to kv.NodeID, m transport.Method, body 
 	go func() { done(s.Call(ctx, to, m, body)) }()
 }
 
-// meeting is a node that calls another one, each with layouts of its own.
+// viewPair is a caller and a server that start with different views.
 type meeting struct {
 	client        *Client
 	net           *slowly
@@ -107,7 +109,7 @@ func meetUnder(t *testing.T, caller, other ring.View, process uint64, fn func(ct
 	})
 }
 
-// burst makes many calls of all kinds at once, and returns how many failed.
+// callConcurrently makes 60 concurrent calls of several kinds, and returns the number that failed.
 func (m *meeting) burst(ctx context.Context) (failed int64) {
 	calls := []func(message.Fence) error{
 		func(f message.Fence) error {
@@ -138,16 +140,16 @@ func (m *meeting) burst(ctx context.Context) (failed int64) {
 	return failures.Load()
 }
 
-// A view goes to a peer once, however many requests are refused for it, and no request
-// waits longer than if each brought it.
+// A view is sent to a peer only once, however many requests are rejected because of it. No request takes
+// longer than if it had carried the view itself.
 func TestViewTravelsOnce(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	young := viewOf(t, 99, old.Newest())
 	size := int64(len(young.Append(nil)))
-	const small = 60 * 2 * 64 // bytes of all else
+	const small = 60 * 2 * 64 // allowance in bytes for everything except views
 	for name, tt := range map[string]struct {
 		caller, other ring.View
-		there, back   int64 // views, at most
+		there, back   int64 // maximum number of full views sent and received
 	}{
 		"the caller knows more": {young, old, 1, 1},
 		"the caller knows less": {old, young, 0, 1},
@@ -169,7 +171,7 @@ func TestViewTravelsOnce(t *testing.T) {
 	}
 }
 
-// A view that is lost on the way is shown, or brought, again.
+// If the reply that carries a view is lost, the view is sent again and the other requests succeed.
 func TestLostView(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	young := viewOf(t, 99, old.Newest())

@@ -9,20 +9,23 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Waits has the clients of Redis that wait until something is stored: those of this node, and those
-// of all nodes that wait at this one. Its methods return at once.
+// Waits tracks the clients of blocking Redis commands: the clients of this node, and the clients of any node
+// that are queued at this node. Its methods must not block.
 type Waits interface {
-	// Called has a client of this node look again, and calls done once it has.
+	// Wake makes a blocked client of this node retry its command, and calls done after the retry.
 	Called(ticket uint64, done func())
-	// Visited notes which clients of another node wait here no more, and reports whether a visit of
-	// that node still lasts: see [Visit].
+	// Heartbeat removes the given tickets of another node's clients from this node's queues. It reports
+	// whether the session with that node is still valid; see [Heartbeat].
 	Visited(from kv.NodeID, visit kv.HLC, gone []uint64) bool
 }
 
-// Visit says of clients of a node that they wait at another one.
+// Heartbeat is the message by which a node confirms that its blocked clients are still queued at another
+// node.
 type Visit struct {
-	Number kv.HLC   // of the visit, which ends when the other node forgets the clients; 0: nothing is asked
-	Gone   []uint64 // tickets of clients that wait no more
+	// Number identifies the session, which ends when the receiver forgets the clients. Zero requests no
+	// check.
+	Number kv.HLC
+	Gone   []uint64 // tickets of the clients that have stopped waiting
 }
 
 // Append appends the encoding of v.
@@ -34,7 +37,7 @@ func (v Visit) Append(dst []byte) []byte {
 	return dst
 }
 
-const maxGone = 1 << 20 // tickets in one message
+const maxGone = 1 << 20 // limit on the tickets in one heartbeat
 
 func decodeVisit(b []byte) (Visit, error) {
 	rd := wire.NewReader(b)
@@ -45,8 +48,8 @@ func decodeVisit(b []byte) (Visit, error) {
 	return v, closeMessage(rd, "message about waiting clients")
 }
 
-// CallClient has a client of another node look again. done is called once it has, or with the reason
-// why that is not known.
+// WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
+// retry, or with an error if the outcome is unknown.
 func (c *Client) CallClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
 	send(ctx, c, to, methodCallClient, plain(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
 		_, err = opened(b, err)
@@ -64,7 +67,8 @@ func (s *Server) callClient(req *transport.Request) {
 	s.Waits.Called(ticket, func() { s.answer(req, nil, nil) })
 }
 
-// Visit tells a node which clients wait there no more, and reports whether it knows the others.
+// SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still
+// knows the remaining clients.
 func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, err error) {
 	b, err := c.call(ctx, to, methodVisit, v)
 	if err != nil {

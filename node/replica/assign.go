@@ -9,10 +9,12 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// errNumberPending: the reap number of the partition is not on the disk yet.
+// errNumberPending reports that the partition's reap number (its tombstone garbage collection round) is not
+// on disk yet.
 var errNumberPending = errors.New("a reap round is being confirmed")
 
-// Assign runs a decision of the coordinator in one step of the store's serial order.
+// Assign runs the coordinator's read-modify-write function, req.Decide, atomically in the store's commit
+// order. This is where a write is assigned its dot (its version id).
 func (r *Replica) Assign(req message.AssignRequest) error {
 	if _, err := r.admitted(req.Fence); err != nil {
 		return err
@@ -27,16 +29,16 @@ func (r *Replica) Assign(req message.AssignRequest) error {
 	return told(a.submit())
 }
 
-// assignCall is one decision on its way into the store.
+// assignCall holds the state of one call to Assign while it waits in the store's queue.
 type assignCall struct {
 	*Replica
 
 	req  message.AssignRequest
 	sync bool
 
-	// Of the store's one committing goroutine:
+	// Only the store's commit goroutine uses the following fields.
 	held    []kv.Record
-	room    [1]kv.Record // of held: most writes are of one record
+	room    [1]kv.Record // backing array of held, since most writes touch one record
 	decided bool
 }
 
@@ -84,8 +86,8 @@ func (a *assignCall) run(tx *storage.Tx) error {
 	return err
 }
 
-// doubtsOtherKey reports whether the disk may have lost a record of a key other than the first. The keys of a group lie
-// in different leaves.
+// otherKeyIsSuspect reports whether the disk may have lost a record of any key in the request except the
+// first. The keys of one group can lie in different Merkle tree leaves.
 func (a *assignCall) doubtsOtherKey() bool {
 	slots := a.req.Slots
 	for i := 1; i < len(slots); i++ {
@@ -96,9 +98,9 @@ func (a *assignCall) doubtsOtherKey() bool {
 	return false
 }
 
-// done answers. The records went out while they were being committed, under a reap number
-// that must not be lost with them: if the number itself is being committed, the step goes to
-// the end of the queue, behind it.
+// finish reports the result of the commit to the coordinator. Records are sent to other replicas while they
+// are being committed, so the reap number that they carry must already be durable. If that number is still
+// being committed, finish resubmits the step, which puts it behind the number in the queue.
 func (a *assignCall) done(err error) {
 	if errors.Is(err, errNumberPending) {
 		if err = a.submit(); err == nil {
@@ -115,7 +117,7 @@ func (a *assignCall) done(err error) {
 	a.req.Done(told(err))
 }
 
-// session is that in which dots are given: the store's, and another one after each
-// dot that was given and not stored, for whatever reason. Other replicas may have
-// such a dot, so it must not be given to another value.
+// currentSession returns the session in which dots (version ids) are assigned. It is the store's session,
+// advanced after every write that got a dot but was not stored. Other replicas may hold such a dot, so it
+// must never be assigned to another value.
 func (r *Replica) session(store uint64) uint64 { return store + r.voided.Load() }

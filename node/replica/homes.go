@@ -12,28 +12,29 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// An owner heeds the home with the highest number that it has heard of: it refuses all others.
-// It has that number on its disk before it answers, or a former home could go on after the owner
-// has started again.
+// In a linearizable bucket, one replica of each key, its home, orders the key's writes. A replica accepts
+// requests only from the home with the highest epoch that it knows. It stores that epoch on disk before it
+// replies; otherwise a deposed home could continue after the replica restarts.
 
-// Homed tells which buckets have homes. Its methods are safe for concurrent use.
+// HomeBuckets tracks which buckets have homes, that is, are linearizable. Its methods are safe for concurrent
+// use.
 type Homed interface {
-	// Homed reports whether the keys of a bucket have homes, at once.
+	// HasHomes reports whether the keys of a bucket have homes. It does not block.
 	Homed(bucket string) bool
-	// NoteHomed makes it so, durably: a home has asked before the properties of the bucket came.
+	// EnableHomes durably records that a bucket has homes. It is called when a request from a home arrives
+	// before the bucket's new properties do.
 	NoteHomed(bucket string) error
 }
 
-// HomeNumber returns the number of the latest home of a partition that the node has heard of. It
-// is a higher one after a commit of this node as the home has failed: others may have stored what
-// this node then lacks, so it must learn its keys again.
+// HomeNumber returns the highest home epoch that this node knows for a partition. The epoch also rises when a
+// commit fails while this node is the home: other replicas may have stored that write, so this node must
+// catch up on its keys again.
 func (r *Replica) HomeNumber(partition uint16) uint64 { return r.homes.get(partition).known }
 
-// HomeNumbers returns the numbers of the latest homes, by partition, for a node that has lost
-// its own.
+// HomeEpochs returns the highest known home epoch of each partition, for a node that has lost its own epochs.
 func (r *Replica) HomeNumbers() map[uint16]uint64 { return r.homes.all() }
 
-// RaiseHome has the node heed homes from a number on, durably.
+// RaiseHomeEpoch durably makes this node reject the homes of a partition whose epoch is below to.
 func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
 	if r.homes.stored(partition) >= to {
 		return nil
@@ -44,11 +45,11 @@ func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) er
 // Stalled implements [message.Local].
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
-// errNoHome refuses what did not go through the home of the key.
+// errNoHome rejects a write that bypassed the key's home node.
 var errNoHome = message.MarkNotRun(errors.New("the bucket has homes, and the request comes from none"))
 
-// heeds returns the refusal of a request that does not come from the latest home. number is 0 if
-// the request comes from none.
+// checkHomeEpoch returns an error unless a request comes from the latest home of the key, or the key needs no
+// home. epoch is 0 for a request that does not come from a home.
 func (r *Replica) heeds(slot kv.Slot, number uint64) error {
 	if number == 0 {
 		if r.homed != nil && slot.Target == 0 && r.homed.Homed(slot.Key.Bucket) {
@@ -62,12 +63,14 @@ func (r *Replica) heeds(slot kv.Slot, number uint64) error {
 	return nil
 }
 
-// promised reports whether the node heeds a home, and none before it.
+// hasPromised reports whether this node has durably promised to reject both homes below the given epoch and
+// writes without a home.
 func (r *Replica) promised(slot kv.Slot, number uint64) bool {
 	return number == 0 || r.homes.stored(slot.Partition) >= number && r.isFenced(slot.Key.Bucket)
 }
 
-// isFenced reports whether this node refuses writes without a home in a bucket, and has stored all that it accepted before.
+// isFenced reports whether this node rejects writes without a home in a bucket, and has stored all such
+// writes that it accepted earlier.
 func (r *Replica) isFenced(bucket string) bool {
 	_, fenced := r.fencedBuckets.Load(bucket)
 	return fenced || r.homed == nil
@@ -88,7 +91,7 @@ func (r *Replica) fenceBucket(bucket string) error {
 	return nil
 }
 
-// drain returns once reads see every write that the store has accepted so far.
+// drainQueue returns once reads see every write that the store has accepted so far.
 func (r *Replica) drain() error {
 	done := make(chan error, 1)
 	step := storage.Step{Frees: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
@@ -98,10 +101,11 @@ func (r *Replica) drain() error {
 	return told(<-done)
 }
 
-// HeedHomes raises the home numbers of partitions to at least the given ones.
+// RaiseHomeEpochs raises the home epochs of partitions to at least the given values.
 //
-// A replica that lost its disk calls it before it copies from this node. That replica may have acknowledged a write which this
-// node, as the home, has sent but not yet stored. HeedHomes waits for such writes, so that the copy includes them.
+// A replica that lost its disk calls it before copying from this node. That replica may have acknowledged a
+// write which this node, as the home, has sent but not yet stored. RaiseHomeEpochs waits for such writes, so
+// that the copy includes them.
 func (r *Replica) HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error {
 	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
 		if err := r.RaiseHome(ctx, partition, atLeast[partition]); err != nil {
@@ -111,7 +115,8 @@ func (r *Replica) HeedHomes(ctx context.Context, atLeast map[uint16]uint64) erro
 	return r.drain()
 }
 
-// promise has the node heed a home from now on. A read for a home relies on the promise.
+// promiseEpoch durably promises to reject homes below the given epoch from now on. A read by a home relies on
+// this promise.
 func (r *Replica) promise(slot kv.Slot, number uint64) error {
 	if r.promised(slot, number) {
 		return nil
@@ -128,8 +133,9 @@ func (r *Replica) promise(slot kv.Slot, number uint64) error {
 	return r.heeds(slot, number)
 }
 
-// beforeHome submits what a home has stored once its number is on the disk. A node that is still
-// catching up may have forgotten a later home, and stores for none.
+// submitForHome calls submit for a write from a home once that home's epoch is on disk. A node that is still
+// catching up may have forgotten a higher epoch, so it rejects the writes of all homes. Epoch 0 means a write
+// without a home, which is submitted immediately.
 func (r *Replica) beforeHome(slot kv.Slot, number uint64, submit func() error, done func(error)) error {
 	if number == 0 {
 		return told(submit())
@@ -140,8 +146,8 @@ func (r *Replica) beforeHome(slot kv.Slot, number uint64, submit func() error, d
 	return told(r.afterNumber(slot, number, submit, done))
 }
 
-// afterNumber submits a record that a home has written once the node heeds that home. Otherwise an
-// earlier one could store beside the record, which outranks all that it writes.
+// submitAfterEpoch calls submit once the epoch of the home that wrote a record is on disk. Otherwise an older
+// home could still store writes, which that record would always supersede.
 func (r *Replica) afterNumber(slot kv.Slot, number uint64, submit func() error, done func(error)) error {
 	if r.homes.stored(slot.Partition) >= number {
 		return submit()

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// homedTable is what a node knows of the buckets with homes.
+// fakeHomeBuckets is a HomeBuckets in which either all buckets have homes or none has.
 type homedTable struct {
 	all   bool
 	noted int
@@ -25,7 +25,7 @@ func (h *homedTable) NoteHomed(string) error {
 	return nil
 }
 
-// laterHome is the number that a refusal names, zero if err is none.
+// rejectedEpoch returns the epoch in a StaleHomeError, or zero for any other error.
 func laterHome(err error) uint64 {
 	if stale, ok := errors.AsType[*message.StaleHomeError](err); ok {
 		return stale.Number
@@ -33,7 +33,7 @@ func laterHome(err error) uint64 {
 	return 0
 }
 
-// visits are what a home asks of an owner.
+// homeRequests returns a read and a write that a home node sends to a replica, by name.
 func visits(rec kv.Record) map[string]func(r *rig, home uint64) error {
 	return map[string]func(r *rig, home uint64) error{
 		"read": func(r *rig, home uint64) error {
@@ -44,8 +44,8 @@ func visits(rec kv.Record) map[string]func(r *rig, home uint64) error {
 	}
 }
 
-// An owner refuses earlier homes than it has heard of, also after its disk has lost what was not
-// synced: whoever was answered rests on that.
+// A replica rejects homes with a lower epoch than the highest it has seen, even after a crash that loses
+// unsynced data. The home that got its reply relies on this.
 func TestOwnersHeedTheLatestHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	for name, visit := range visits(rec) {
@@ -68,7 +68,8 @@ func TestOwnersHeedTheLatestHome(t *testing.T) {
 	}
 }
 
-// An owner learns from a home that the bucket has homes, and stores nothing beside them.
+// A request from a home teaches a replica that the bucket has homes. The replica then rejects writes that
+// bypass the home.
 func TestWritesBesideAHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r, table := newRig(t, storage.Options{}), &homedTable{}
@@ -98,7 +99,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t, storage.Options{})
 			r.homed = &homedTable{}
-			if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil { // for another bucket of the partition
+			// as if a home of another bucket in the partition had raised it
+			if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
 			proceed, errs := make(chan struct{}), make(chan error, 2)
@@ -121,7 +123,8 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	}
 }
 
-// A node whose disk was emptied may have forgotten a later home: it stores for none.
+// A node that is catching up after losing its disk may have forgotten a higher epoch, so it rejects the
+// writes of all homes.
 func TestNewcomersStoreForNoHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r := newRig(t, storage.Options{})
@@ -134,8 +137,8 @@ func TestNewcomersStoreForNoHome(t *testing.T) {
 	}
 }
 
-// After a commit that has failed, others may hold what this node lacks: its number as the home is
-// worth nothing then.
+// After a failed commit, other replicas may hold a write that the home lacks, so the home's epoch becomes
+// invalid.
 func TestFailedCommitEndsTheHome(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
@@ -159,7 +162,8 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 	}
 }
 
-// Records that repairs bring name the home that wrote them: from then on earlier homes are refused.
+// A repaired record carries the epoch of the home that wrote it. After merging it, the replica rejects older
+// homes.
 func TestRecordsTellOfTheirHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r := newRig(t, storage.Options{})

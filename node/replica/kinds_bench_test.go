@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// BenchmarkKinds measures what each command on a key without items pays for knowing that, where there
-// are lists and where there are none.
+// BenchmarkKinds measures the cost of finding out that a key has no collection items, which every command on
+// such a key pays. It runs with and without the storage schema for lists.
 func BenchmarkKinds(b *testing.B) {
 	for _, schema := range []kv.Schema{kv.SchemaHomes, kv.SchemaLists} {
 		b.Run(fmt.Sprintf("schema=%d", schema), func(b *testing.B) {

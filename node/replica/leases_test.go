@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// A node that has restarted does not know which leases it has granted.
+// A restarted node does not know which leases it granted, so at first it grants none.
 func TestLeasesAfterARestart(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	ask := func(holder uint64) error {

@@ -17,11 +17,10 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// listStep is how many names are looked up between two looks at the clock of others:
-// requests get the processor.
+// listBatch is the number of keys that a listing reads before it yields the processor to other requests.
 const listStep = 64
 
-// Names returns keys of a bucket that this node owns, with what it holds of each.
+// Names lists the keys of a bucket that this node owns, with a summary of each key's local state.
 func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
@@ -30,7 +29,9 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	if !r.standing.Registered() {
 		return reply, errNotRegistered()
 	}
-	behind := r.behind(v, req.N) // before and after: what was merged or lost meanwhile was not there to be listed
+	// Check the sync state before and after listing: the listing misses records that are merged or lost while
+	// it runs.
+	behind := r.behind(v, req.N)
 	for after := req.After; len(reply.Names) < req.Limit; {
 		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listStep, req.Limit-len(reply.Names)))
 		if err != nil {
@@ -57,7 +58,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 	return reply, nil
 }
 
-// listError tells a client that the index is not complete.
+// listError converts the store's error about an incomplete key index into a retryable error for the client.
 func listError(err error) error {
 	making, ok := errors.AsType[*storage.IndexError](err)
 	if !ok {
@@ -68,8 +69,8 @@ func listError(err error) error {
 	}
 }
 
-// behind lists the partitions, of those that this node owns, for which what it holds
-// does not count.
+// stalePartitions returns the partitions that this node owns but cannot vouch for, because it is catching up
+// or may have lost records. Its replies for those partitions do not count toward a quorum.
 func (r *Replica) behind(v ring.View, n int) (all []uint16) {
 	for i := range v.Partitions() {
 		p := ring.Partition(i)
@@ -92,11 +93,12 @@ func (r *Replica) doubted(partition uint16) bool {
 	return false
 }
 
-// state is what this node tells of a key. ok is false if it holds nothing of it.
+// describeKey returns the summary of one key for a listing. ok is false if this node stores nothing under the
+// key.
 func (r *Replica) state(l *storage.Listed, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.leafAgrees(l.Slot) {
-		r.standing.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the answer does not count for the partition
+		r.standing.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
 		return s, true
 	}
 	since := l.Record.Over(req.At)
@@ -127,7 +129,7 @@ func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
 		}
 	}
 	if n == 0 && (req.Latest || !r.Plain()) && r.Shows(since) {
-		n = 1 // of a number that nobody has set, only what was added
+		n = 1 // a counter that was incremented but never set
 	}
 	return n
 }

@@ -68,7 +68,7 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// A node lists what it owns, among as many owners as the request names.
+// A node lists only the keys for which it is among the first n replicas, where n comes from the request.
 func TestNamesOfOwners(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -91,8 +91,7 @@ func TestNamesOfOwners(t *testing.T) {
 	}
 }
 
-// A record that cannot be read, or that its disk hides, makes its leaf doubted, and the
-// answer does not count for the partition.
+// A corrupt or missing record marks its leaf as suspect, and the listing reports the partition as stale.
 func TestNamesOfDamage(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		r := newRig(t, storage.Options{})

@@ -14,27 +14,25 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Bounds of what one merge of parcels keeps under way.
+// Concurrency limits for one call to MergeParcels.
 const (
-	mergesAtOnce  = 1024 // updates in the store's queue
-	fetchesAtOnce = 4    // records whose external values are being fetched
+	mergesAtOnce  = 1024 // merges waiting in the store's queue
+	fetchesAtOnce = 4    // records whose large values are being fetched
 )
 
-// Values fetches an external value of a record that came in a parcel.
+// ValueFetcher fetches a large value, which is stored outside its record, from the node that sent the record.
 type Values = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error)
 
-// MergeParcels merges what another node told under the view with the digest
-// fence, each parcel in the store's serial order, and returns what became of
-// each: nil if this node now holds all of it, or if there was nothing to hold.
-// values fetches what the records hold outside and this node lacks. What was
-// merged is sure to be on the disk after [Replica.Sync].
+// MergeParcels merges encoded records that another node read under the view whose digest is fence. Each
+// record is merged in the store's commit order. The result has one entry per record, which is nil if this
+// node now holds the whole record or the record was empty. values fetches the large values that this node
+// lacks. The merged records are durable only after [Replica.Sync].
 //
-// A damaged record gives way to its parcel if its leaf is doubted; otherwise the
-// error is [storage.ErrCorrupt], and the leaf is doubted from then on.
+// A damaged local record is overwritten only if its Merkle tree leaf is already marked suspect. Otherwise the
+// error is [storage.ErrCorrupt], and the leaf becomes suspect.
 //
-// A parcel whose reap number is lower than this node's is refused with a
-// [message.StaleReapError], one of a key that this node neither owns nor
-// holds with [message.ErrNotOwner].
+// A record with a lower reap number than this node's is rejected with a [message.StaleReapError]. A record of
+// a key that this node neither owns nor holds is rejected with [message.ErrNotOwner].
 func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values Values) []error {
 	m := &mergeCall{r: r, fence: fence, parcels: parcels, results: make(chan mergeResult, len(parcels)), errs: make([]error, len(parcels))}
 	v, err := r.admitted(fence)
@@ -50,25 +48,25 @@ func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.P
 	return m.errs
 }
 
-// mergeCall is one call of MergeParcels.
+// mergeCall holds the state of one call to MergeParcels.
 type mergeCall struct {
 	r       *Replica
 	fence   uint64
 	view    ring.View
 	parcels []kv.Parcel
-	errs    []error // of each parcel
+	errs    []error // result for each record
 
-	open    int // updates under way
+	open    int // number of merges submitted but not finished
 	results chan mergeResult
 }
 
-// mergeResult is what became of one parcel.
+// mergeResult is the outcome of merging the record at one index.
 type mergeResult struct {
 	at  int
 	err error
 }
 
-// mergeAll merges what needs nothing fetched.
+// mergeAll tries to merge every record without fetching large values.
 func (m *mergeCall) mergeAll(ctx context.Context) {
 	for i, p := range m.parcels {
 		if len(p.Record) == 0 {
@@ -80,8 +78,8 @@ func (m *mergeCall) mergeAll(ctx context.Context) {
 	m.awaitUntil(ctx, 0)
 }
 
-// submit merges one parcel. While the store is busy with others of them, it
-// waits for those.
+// submitMerge submits the merge of record i. If the store's queue is full, it waits for one of this call's
+// earlier merges and tries again.
 func (m *mergeCall) submit(ctx context.Context, i int) error {
 	for ctx.Err() == nil {
 		err := m.r.mergeParcel(m.view, m.fence, m.parcels[i], nil, func(err error) { m.results <- mergeResult{i, err} })
@@ -97,10 +95,11 @@ func (m *mergeCall) submit(ctx context.Context, i int) error {
 	return ctx.Err()
 }
 
-// errOutcomeOpen is what is known of an update until its result comes.
+// errMergePending is the provisional result of a submitted merge. It remains if the context ends before the
+// commit.
 var errOutcomeOpen = errors.New("the record was not merged in time")
 
-// awaitUntil takes results until at most open updates are under way, or ctx ends.
+// awaitResults collects results until at most limit merges are pending, or until ctx is done.
 func (m *mergeCall) awaitUntil(ctx context.Context, open int) {
 	for m.open > open {
 		select {
@@ -113,7 +112,8 @@ func (m *mergeCall) awaitUntil(ctx context.Context, open int) {
 	}
 }
 
-// fetchAll merges what lacked external values, some at a time.
+// retryWithValues fetches the missing large values of the records that were rejected for lack of them, and
+// merges those records again.
 func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
 	var group errgroup.Group
 	group.SetLimit(fetchesAtOnce)
@@ -125,7 +125,7 @@ func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
 			})
 		}
 	}
-	_ = group.Wait() // each has its own error
+	_ = group.Wait() // errors are recorded per record in m.errs
 }
 
 func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values Values) error {
@@ -156,7 +156,7 @@ func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *message.Mis
 	}
 }
 
-// mergeParcel submits the merge of one parcel.
+// mergeParcel decodes one record and submits its merge to the store.
 func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv.Blob, done func(error)) error {
 	incoming, err := kv.DecodeRecord(p.Record)
 	if err != nil {
@@ -174,7 +174,7 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 				return err
 			}
 			read := tx.Get
-			if doubted { // what is damaged gives way only once it is known that the leaf lost it
+			if doubted { // overwrite a damaged record only after its leaf has been marked suspect
 				read = tx.GetMended
 			}
 			old, err := read(slot)
@@ -202,7 +202,7 @@ func blobBytes(blobs []kv.Blob) int {
 	return n
 }
 
-// Sync returns once all that was merged before is on the disk.
+// Sync returns once all previously merged records are on disk.
 func (r *Replica) Sync(ctx context.Context) error {
 	done := make(chan error, 1)
 	nothing := func(*storage.Tx) error { return nil }
@@ -217,15 +217,18 @@ func (r *Replica) Sync(ctx context.Context) error {
 	}
 }
 
-// What a node grants to those who would have it pull. It falls to nothing as
-// the queue of its store fills.
+// These constants define how many keys a node offers to repair per request. The offer falls to zero as the
+// store's queue fills.
 const (
-	roomKeys  = 384 // of an idle node: some milliseconds of its store, for which writes wait
-	roomQueue = 4   // updates that wait, for each key less
+	// maxRepairKeys is the offer of an idle node. It occupies the store, and delays writes, for a few
+	// milliseconds.
+	roomKeys = 384
+	// queuedPerRepairKey is the number of queued updates that lower the offer by one key.
+	roomQueue = 4
 )
 
-// Room is how many keys this node would take at once, as idle as it is now. It
-// takes none before it is registered, or while its disk is full or failed.
+// Capacity returns the number of keys that this node would accept in one repair request at its current load.
+// It returns 0 before the node has registered with the cluster, and while its disk is full or has failed.
 func (r *Replica) Room() int {
 	st := r.store.Stats()
 	if st.State != storage.StateOK || !r.standing.Registered() {

@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// mergeOf merges records of key, as they come from a node that knows blobs.
+// mergeRecords merges records of the test key as if they came from a node that has the given large values.
 func (r *rig) mergeOf(blobs []kv.Blob, records ...kv.Record) []error {
 	parcels := make([]kv.Parcel, len(records))
 	for i, rec := range records {
@@ -60,7 +60,7 @@ func TestMergeParcels(t *testing.T) {
 	}
 }
 
-// What was merged is on the disk after Sync.
+// Merged records survive a crash only after Sync.
 func TestSync(t *testing.T) {
 	a, _ := written(kv.Record{}, 1, "a", 3)
 	for _, synced := range []bool{false, true} {
@@ -81,8 +81,7 @@ func TestSync(t *testing.T) {
 	}
 }
 
-// A node takes what it owns, and more of what it holds; the view may change on
-// the way to the serial order.
+// A node merges the records of keys that it owns or already holds. It checks the view again at commit time.
 func TestMergeOfAStranger(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
@@ -112,8 +111,8 @@ func TestMergeOfAStranger(t *testing.T) {
 	}
 }
 
-// Values that are missing are fetched, and only those; a record whose values
-// cannot be had is not taken, and holds up no other.
+// A merge fetches only the large values that are missing. A record whose value cannot be fetched is rejected
+// without affecting the other records.
 func TestMergeFetchesValues(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
@@ -125,7 +124,7 @@ func TestMergeFetchesValues(t *testing.T) {
 	if errs[0] != nil || !errors.Is(errs[1], errGone) || errs[2] != nil {
 		t.Fatal(errs)
 	}
-	if err := errors.Join(r.mergeOf([]kv.Blob{blobB}, b)...); err != nil { // that of a is held
+	if err := errors.Join(r.mergeOf([]kv.Blob{blobB}, b)...); err != nil { // the value of a is already stored
 		t.Fatal(err)
 	}
 	other, _ := written(kv.Record{}, 5, big+"d", 3)
@@ -144,7 +143,7 @@ func TestMergeFetchesValues(t *testing.T) {
 	}
 }
 
-// Not more than a few values are fetched at once.
+// A merge fetches a limited number of values concurrently.
 func TestFetchesAreBounded(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
@@ -172,8 +171,8 @@ func TestFetchesAreBounded(t *testing.T) {
 	}
 }
 
-// A damaged record gives way once its leaf is known to be damaged, which the
-// first attempt finds out. Until the leaf is trusted again it does not count.
+// The first merge into a damaged record marks its leaf as suspect, and the second replaces the record.
+// Replies do not count toward a quorum while the leaf is suspect.
 func TestDamagedRecordIsReplaced(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -196,8 +195,8 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 	}
 }
 
-// While the store is busy, a merge waits for its own updates, and gives up if it
-// has none.
+// If the store's queue is full, a merge waits for its own earlier updates. It fails if it has none in the
+// queue.
 func TestMergeIntoABusyStore(t *testing.T) {
 	records := make([]kv.Record, 40)
 	for i := range records {
@@ -223,7 +222,7 @@ func TestMergeIntoABusyStore(t *testing.T) {
 	release()
 }
 
-// A merge ends with its context, whatever the store does.
+// A merge returns when its context is done, even if the store is blocked.
 func TestMergeEndsInTime(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -277,8 +276,8 @@ func TestUnsynced(t *testing.T) {
 	}
 }
 
-// A step of reaping sees and changes records and the number at once, and the
-// number holds from there on.
+// A garbage collection step changes records and the reap number atomically. The new number applies to all
+// later writes.
 func TestStep(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -318,8 +317,7 @@ func TestStep(t *testing.T) {
 	}
 }
 
-// Whatever comes in parcels, in whatever order and however often, the node holds
-// the merge of it.
+// The replica holds the merge of all records that it received, regardless of their order and of duplicates.
 func TestMergeParcelsIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newRig(t, storage.Options{})

@@ -13,12 +13,12 @@ import (
 )
 
 const (
-	newsAtOnce   = 1024 // records in the answer of a scan, about
+	newsAtOnce   = 1024 // approximate limit on the changes in one scan reply
 	leavesAtOnce = 16
-	scanAtOnce   = 20 * time.Millisecond // that one takes, about
+	scanAtOnce   = 20 * time.Millisecond // approximate limit on the duration of one scan request
 )
 
-// News says what has changed here in a bucket.
+// News returns the recent changes to a bucket on this node. If there are none, it waits for up to req.Wait.
 func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.NewsReply, err error) {
 	if err := r.watched(); err != nil {
 		return reply, err
@@ -33,7 +33,8 @@ func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.
 	return reply, told(err)
 }
 
-// watched refuses requests before the node takes part, and has the store note when records change.
+// enableWatch makes the store record when each record changes. It fails if the node has not registered with
+// the cluster yet.
 func (r *Replica) watched() error {
 	if !r.standing.Registered() {
 		return errNotRegistered()
@@ -60,14 +61,15 @@ func (r *Replica) ListRecords(bucket, after string, limit int, fn func(name stri
 	return more, err
 }
 
-// Touch implements [watch.Store]. It stores each record again, which gives it a new moment. So a watcher that is not
-// connected finds the record in its next scan. The writes are not synced: after a crash the records are touched again.
+// Touch implements [watch.Store]. It stores each record again, which gives the record a new sequence number,
+// so that a disconnected watcher finds it in the next scan. The writes are not synced, because the records
+// are touched again after a crash.
 func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	done := make(chan error, len(keys))
 	for _, key := range keys {
 		slot := r.slotOf(key)
 		err := r.store.SubmitStep(storage.Step{
-			Frees: true, // it takes no more space
+			Frees: true, // rewriting a record needs no extra space
 			Run: func(tx *storage.Tx) error {
 				record, err := tx.Get(slot)
 				if err == nil && !record.Absent() {
@@ -84,7 +86,7 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	for range keys {
 		select {
 		case err := <-done:
-			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // the other replicas report a record that is damaged here
+			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // if the local record is damaged, the other replicas report the key
 				return told(err)
 			}
 		case <-ctx.Done():
@@ -94,7 +96,8 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 	return nil
 }
 
-// Scan looks through records for what has changed here.
+// Scan searches this node's records for changes after req.Since. It returns after a bounded amount of work,
+// with the leaf at which to continue.
 func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.ScanReply, err error) {
 	if err := r.watched(); err != nil {
 		return reply, err
@@ -123,7 +126,8 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 	return reply, nil
 }
 
-// listNews returns all keys of a bucket by its index if they are few: it may be small in a large store.
+// listSmallBucket reports all keys of a bucket as changes, using the key index. This avoids scanning a large
+// store for a small bucket. ok is false if the bucket has too many keys or cannot be listed completely.
 func (r *Replica) listNews(req watch.ScanRequest) (news []kv.News, ok bool) {
 	keys, more, err := r.store.List(req.Bucket, req.Prefix, "", newsAtOnce)
 	if err != nil || more {
@@ -140,7 +144,8 @@ func (r *Replica) listNews(req watch.ScanRequest) (news []kv.News, ok bool) {
 	return news, true
 }
 
-// scanSome looks through a few of the leaves of one partition, and returns the next one.
+// scanLeaves scans a few changed Merkle tree leaves of one partition, and returns the leaf at which to
+// continue.
 func (r *Replica) scanSome(req watch.ScanRequest, next watch.Leaf, take func(kv.News) error) (watch.Leaf, error) {
 	partition, first := next.Place()
 	leaves := r.store.Changed(partition, first, req.Since)

@@ -15,38 +15,40 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// The facts that keep numbers of partitions: the partition follows as four hexadecimal
-// digits.
+// Prefixes of the metadata keys that store the reap number and the home epoch of each partition. The
+// partition follows as four hexadecimal digits.
 const (
 	factReap = "reap/"
 	factHome = "home/"
 )
 
-// A reap number is the last round of reaping that the node knows of a partition.
-// Whatever was read elsewhere under a lower one may hold what was removed since.
+// partitionNumber is the reap number or the home epoch of one partition. The reap number is the last round of
+// tombstone garbage collection that the node knows. A record that was read elsewhere under a lower number may
+// contain data that has since been removed.
 //
-// Invariant: stored <= known, and they are equal while none is pending. A number is known from the moment at which the
-// store's serial order has it, so that nothing that follows there is merged
-// under an older one. It is stored once it is on the disk: what leaves the node
-// carries that one, for a number that is lost in a crash would be given to
-// another round.
+// A number becomes known when the store's commit order reaches it, so that no later step merges under an
+// older number. It becomes stored when it is on disk. Outgoing records carry the stored number, because a
+// number that is lost in a crash could be reused for another round.
+//
+// Invariant: stored <= known, and they are equal while no change is pending.
 type number struct {
 	known, stored uint64
-	pending       int // changes between the serial order and the disk
+	pending       int // number of changes that are applied but not yet committed
 }
 
-// numbers are those of one sort, of all partitions. It is safe for concurrent use.
+// numberTable holds either the reap numbers or the home epochs of all partitions. It is safe for concurrent
+// use.
 type numbers struct {
 	store *storage.Store
-	fact  string // begins the names of the facts
+	fact  string // prefix of the table's metadata keys
 
 	mu sync.RWMutex
-	of map[uint16]number // those that are not zero
+	of map[uint16]number // nonzero numbers, by partition
 }
 
 func (n *numbers) name(partition uint16) string { return fmt.Sprintf("%s%04x", n.fact, partition) }
 
-// load reads what the store keeps.
+// load reads the table from the store's metadata.
 func (n *numbers) load(store *storage.Store, fact string) error {
 	n.store, n.fact, n.of = store, fact, make(map[uint16]number)
 	err := store.ScanMeta(fact, func(name string, value []byte) error {
@@ -70,17 +72,17 @@ func (n *numbers) get(partition uint16) number {
 	return n.of[partition]
 }
 
-// stored is the number under which records leave the node. Read it before the
-// record.
+// getStored returns the durable number of a partition, which outgoing records carry. Call it before reading
+// the record.
 func (n *numbers) stored(partition uint16) uint64 { return n.get(partition).stored }
 
-// latest returns the known number, and whether it is stored.
+// getKnown returns the known number of a partition, and whether that number is on disk.
 func (n *numbers) latest(partition uint16) (uint64, bool) {
 	at := n.get(partition)
 	return at.known, at.known == at.stored
 }
 
-// check refuses what was read under a lower number than the known one.
+// checkReap rejects data that was read under a lower reap number than the known one.
 func (n *numbers) check(partition uint16, reap uint64) error {
 	if at := n.get(partition); reap < at.known {
 		return &message.StaleReapError{Number: at.known}
@@ -88,7 +90,8 @@ func (n *numbers) check(partition uint16, reap uint64) error {
 	return nil
 }
 
-// learn makes a number known. It is called in the store's serial order.
+// beginRaise raises the known number of a partition. It must be called in the store's commit order, and be
+// followed by finishRaise.
 func (n *numbers) learn(partition uint16, to uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -98,7 +101,8 @@ func (n *numbers) learn(partition uint16, to uint64) {
 	n.of[partition] = at
 }
 
-// void makes the present number worth nothing. It is called in the store's serial order.
+// invalidate increments the known number without storing it, so that the current home epoch is rejected from
+// now on. It must be called in the store's commit order.
 func (n *numbers) void(partition uint16) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -107,7 +111,7 @@ func (n *numbers) void(partition uint16) {
 	n.of[partition] = at
 }
 
-// committed ends what learn began: the commit of the number returned err.
+// finishRaise completes a change started by beginRaise. err is the result of its commit.
 func (n *numbers) committed(partition uint16, to uint64, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -121,19 +125,17 @@ func (n *numbers) committed(partition uint16, to uint64, err error) {
 	n.of[partition] = at
 }
 
-// Number returns the reap number that the node knows of a partition; within a
-// step of the store's serial order, the one that holds there. It may not be on
-// the disk yet: what leaves the node carries that of [Replica.Read] and of
-// parcels.
+// Number returns the reap number (tombstone garbage collection round) that this node knows for a partition.
+// Inside a store step, it returns the number that applies to that step. The number may not be on disk yet, so
+// outgoing records must carry the one from [Replica.Read] or [Replica.Parcels].
 func (r *Replica) Number(partition uint16) uint64 { return r.numbers.get(partition).known }
 
-// Sent returns the reap number under which records of a partition leave the node now. Ask
-// before they are read.
+// StoredReapNumber returns the durable reap number of a partition, which outgoing records must carry. Call it
+// before reading the records.
 func (r *Replica) Sent(partition uint16) uint64 { return r.numbers.stored(partition) }
 
-// Numbers returns the reap numbers that are known, by partition; those of the
-// others are zero. They are for a node that lost its own, and need not be on this
-// disk: it only refuses more by them.
+// Numbers returns the known nonzero reap numbers by partition, for a node that has lost its own. They need
+// not be on disk yet, because a higher number only makes that node reject more.
 func (r *Replica) Numbers() map[uint16]uint64 { return r.numbers.all() }
 
 func (n *numbers) all() map[uint16]uint64 {
@@ -146,19 +148,18 @@ func (n *numbers) all() map[uint16]uint64 {
 	return all
 }
 
-// Read returns what a slot holds, and the reap number of its partition as it was
-// before.
+// Read returns the record in a slot, and the partition's durable reap number from just before the read.
 func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 	reap := r.numbers.stored(slot.Partition)
 	rec, err := r.get(slot)
 	return rec, reap, told(err)
 }
 
-// Raise makes to the partition's reap number if it is lower, and returns once
-// that is on the disk. A node may do so whenever it meets a higher number: no
-// round is complete without its own confirmation, which it refuses from then on
-// for that round. Only a node that does not know whether its disk is an old one
-// may have confirmed what it has forgotten; it is refused.
+// Raise raises a partition's reap number to at least to, and returns once the number is on disk.
+//
+// A node may adopt any higher number that it sees: no garbage collection round completes without its
+// confirmation, which it then refuses for that round. The exception is an unregistered node, whose disk may
+// have been rolled back so that it has forgotten a confirmation. On such a node Raise fails.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
 	if r.numbers.stored(partition) >= to {
 		return nil
@@ -169,9 +170,9 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 	return r.Recover(ctx, partition, to)
 }
 
-// Recover makes to the partition's reap number, durably, if it is lower, before
-// the node takes anything, when it is known that its disk was not set back: one
-// that was must not pass for one that confirmed.
+// RecoverReapNumber durably raises a partition's reap number before the node accepts any writes. Call it only
+// if the disk is known not to have been rolled back, because a rolled-back disk must not appear to have
+// confirmed a garbage collection round.
 func (r *Replica) Recover(ctx context.Context, partition uint16, to uint64) error {
 	return r.numbers.raiseNow(ctx, partition, to)
 }
@@ -189,8 +190,8 @@ func (n *numbers) raiseNow(ctx context.Context, partition uint16, to uint64) err
 	}
 }
 
-// heed raises the number for somebody who reads. Where it cannot, the answer says
-// so by its number. It waits for no more than one commit.
+// tryRaise raises a number on behalf of a reader, and waits for at most one commit. It ignores failures,
+// because the reply carries the actual number.
 func (r *Replica) heed(n *numbers, partition uint16, to uint64) {
 	if n.stored(partition) >= to || !r.standing.Registered() {
 		return
@@ -202,7 +203,7 @@ func (r *Replica) heed(n *numbers, partition uint16, to uint64) {
 }
 
 func (n *numbers) raise(partition uint16, to uint64, done func(error)) error {
-	learnt := false // touched by the store's one committing goroutine
+	learnt := false // used only by the store's commit goroutine
 	apply := func(old []byte) ([]byte, error) {
 		at, err := decodeNumber(old)
 		if err != nil || at >= to {
@@ -220,7 +221,7 @@ func (n *numbers) raise(partition uint16, to uint64, done func(error)) error {
 	})
 }
 
-// decodeNumber reads the fact of a number. There is none before the first round.
+// decodeNumber decodes a number from the store's metadata. A missing value means zero.
 func decodeNumber(fact []byte) (uint64, error) {
 	if fact == nil {
 		return 0, nil

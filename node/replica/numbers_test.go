@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// partition is that of key.
+// partition returns the partition of the test key.
 func (r *rig) partition() uint16 { return r.slot(key).Partition }
 
 func (r *rig) raiseTo(to uint64) {
@@ -23,7 +23,7 @@ func (r *rig) raiseTo(to uint64) {
 	}
 }
 
-// staleNumber is the number that a refusal names, zero if err is none.
+// staleNumber returns the reap number in a StaleReapError, or zero for any other error.
 func staleNumber(err error) uint64 {
 	if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
 		return stale.Number
@@ -55,8 +55,8 @@ func TestNumbersAreDurable(t *testing.T) {
 	}
 }
 
-// Who reads may name the number that must be known before; a node that is not
-// registered does not learn it, and the answer shows that.
+// A fetch can require a minimum reap number, which the replica adopts first. An unregistered replica does not
+// adopt it, and replies with its lower number.
 func TestFetchHeedsTheNumber(t *testing.T) {
 	for _, unregistered := range []bool{false, true} {
 		r := newRig(t, storage.Options{})
@@ -92,8 +92,8 @@ func TestDamagedNumber(t *testing.T) {
 	}
 }
 
-// What was read under a lower number is refused, whichever way it comes, and
-// nothing is done; under an equal or higher one it is taken.
+// Writes, fallback writes and repairs that carry a lower reap number are rejected and store nothing. An equal
+// or higher number is accepted.
 func TestStaleNumbersAreRefused(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	for name, take := range map[string]func(r *rig, reap uint64) error{
@@ -126,8 +126,8 @@ func TestStaleNumbersAreRefused(t *testing.T) {
 	}
 }
 
-// blocked makes the store wait within an update, until the returned function is
-// called; what is submitted meanwhile goes into one round after it.
+// blockStore blocks the store's commit goroutine until release is called. Updates submitted meanwhile are
+// committed together in the next round.
 func (r *rig) blocked() (release func()) {
 	begun, end := make(chan bool), make(chan bool)
 	ended := make(chan error, 1)
@@ -147,9 +147,9 @@ func (r *rig) blocked() (release func()) {
 	}
 }
 
-// A number holds from its place in the serial order, and leaves the node once it
-// is on the disk: within one round, a record that comes behind it is refused, and
-// a dot is given under it in the next.
+// A reap number applies from its position in the commit order, but is sent to other nodes only once it is on
+// disk. So an older record later in the same commit round is rejected, and Assign is deferred to the next
+// round.
 func TestNumbersInOneRound(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -191,7 +191,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	}
 }
 
-// A number that could not be stored is not kept in memory either.
+// If the commit of a reap number fails, the number in memory is rolled back.
 func TestNumberThatIsNotStored(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	r.raiseTo(3)
@@ -206,8 +206,8 @@ func TestNumberThatIsNotStored(t *testing.T) {
 	r.raiseTo(4)
 }
 
-// Whatever order changes are learnt and settled in, the known number is never
-// under the stored one, and equal once nothing is pending.
+// For any interleaving of raises and commits, the known number is never below the stored one, and they are
+// equal when nothing is pending.
 func TestNumbersSettle(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := numbers{of: make(map[uint16]number)}

@@ -9,20 +9,19 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// pageBytes is how much of keys and records goes into one answer, one record
-// more at most.
+// pageBytes limits the size of the keys and records in one reply. A page may exceed it by one record.
 const pageBytes = 1 << 20
 
-// yieldEvery is after how many records of an answer requests get the processor, which
-// would else wait for it each time that they change hands.
+// yieldEvery is the number of records that a pull reads before it yields the processor. Without yielding,
+// client requests would wait behind the pull at every goroutine handoff.
 const yieldEvery = 32
 
-// Parcels returns what this node holds of keys, for standIn merged with what it
-// keeps for other owners, in their order and about 1 MiB at a time: taken says
-// how many of the keys it got to. A key of those that is missing among the
-// parcels cannot be read. fence is the digest of the view of the one who asks.
+// Parcels returns this node's encoded records for keys, in the order of the keys and about 1 MiB at a time.
+// taken is the number of keys that the page covers; a covered key that is missing from parcels is unreadable.
+// If fallback is set, each record is merged with the copies that this node keeps for other replicas. fence is
+// the digest of the requester's view.
 //
-// It serves whatever the node's standing is.
+// Parcels also works while this node is unregistered or catching up.
 func (r *Replica) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error) {
 	v, err := r.fenced(fence)
 	if err != nil {
@@ -50,16 +49,15 @@ func (r *Replica) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []
 	return parcels, taken, nil
 }
 
-// parcelSize is about how many bytes a parcel takes on its way.
+// parcelSize returns the approximate wire size of an encoded record.
 func parcelSize(p kv.Parcel) int { return p.Key.Size() + len(p.Record) + 16 }
 
 var errPageFull = errors.New("the page is full")
 
-// LeafParcels returns the records of leaves of a partition that the node to owns,
-// in the order of the leaves given and about 1 MiB at a time: more says that the
-// page ended before the leaves did. It goes on behind the key after, of the first
-// leaf, if that is set. Records that cannot be read are left out, which damaged
-// says.
+// LeafParcels returns the encoded records in some Merkle tree leaves of a partition, limited to the keys that
+// node to owns. It follows the order of leaves and returns about 1 MiB at a time; more reports that records
+// remain. If after is set, the first leaf is read from after that key. Unreadable records are skipped, which
+// damaged reports.
 func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 	parcels []kv.Parcel, more, damaged bool, err error,
 ) {
@@ -104,8 +102,8 @@ func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leav
 	return parcels, false, damaged, nil
 }
 
-// adjoining returns how many of the first leaves one scan reads without meeting
-// records of others: between them there are none.
+// countAdjacentLeaves returns how many leaves at the start of the list one range scan can read without
+// meeting records of other leaves.
 func (r *Replica) adjoining(partition uint16, leaves []uint8) int {
 	n := 1
 	for ; n < len(leaves); n++ {
@@ -118,7 +116,7 @@ func (r *Replica) adjoining(partition uint16, leaves []uint8) int {
 	return n
 }
 
-// doubtDamaged makes those of the leaves doubted that hold damaged records.
+// markDamagedLeaves scans the given leaves and marks each one that contains a damaged record as suspect.
 func (r *Replica) doubtDamaged(partition uint16, leaves []uint8) {
 	for _, leaf := range leaves {
 		err := r.store.ScanLeaf(partition, leaf, func(kv.Key, kv.Record, uint64) error { return nil })

@@ -17,8 +17,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fill stores a record of three replicas with one value of size bytes under each of count keys of
-// the partition of key, and returns the keys by leaf, in the order of the store.
+// fill stores count records in the partition of the test key, each with n=3 and one value of size bytes. It
+// returns their keys in the store's scan order.
 func (r *rig) fill(count, size int) []kv.Key {
 	r.tb.Helper()
 	keys := make([]kv.Key, 0, count)
@@ -44,7 +44,7 @@ func byLeaf(a, b kv.Key) int {
 	return compareStored(a, b)
 }
 
-// compareStored orders keys of a leaf as the store scans them.
+// compareStored orders the keys of one leaf in the store's scan order.
 func compareStored(a, b kv.Key) int {
 	return cmp.Or(cmp.Compare(len(a.Bucket), len(b.Bucket)), strings.Compare(a.Bucket, b.Bucket), strings.Compare(a.Name, b.Name))
 }
@@ -90,7 +90,7 @@ func TestParcels(t *testing.T) {
 			t.Errorf("stand-in %v: %v", standIn, got)
 		}
 	}
-	// It serves before it is registered, but only under its own view.
+	// An unregistered replica still serves records, but only under its own view.
 	r.ledger.set(func() { r.ledger.unregistered = true })
 	if _, _, err := r.Parcels(r.view.Digest(), []kv.Key{key}, false); err != nil {
 		t.Error(err)
@@ -109,7 +109,7 @@ func TestParcels(t *testing.T) {
 
 func TestPagesOfKeys(t *testing.T) {
 	r := newRig(t, storage.Options{})
-	keys := r.fill(700, 4000) // 2.8 MB
+	keys := r.fill(700, 4000) // 2.8 MB in total
 	var sizes []int
 	for left := keys; len(left) > 0; {
 		got, taken, err := r.Parcels(r.view.Digest(), left, false)
@@ -152,8 +152,8 @@ func TestPagesOfLeaves(t *testing.T) {
 	}
 }
 
-// Of leaves that are read together, those are told that were asked for, and
-// those are doubted that hold damage, also where the page ends after it.
+// When one scan covers several leaves, only the requested leaves are returned, and only the leaves with
+// damaged records become suspect.
 func TestRunsOfLeaves(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	keys := r.fill(60, 100)
@@ -175,7 +175,7 @@ func TestRunsOfLeaves(t *testing.T) {
 	}
 }
 
-// Who asks for leaves gets what it owns of them.
+// LeafParcels returns only the records that the requesting node owns.
 func TestLeavesForAnOwner(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	owners := r.view.Active()[0].Owners(0)
@@ -192,8 +192,8 @@ func TestLeavesForAnOwner(t *testing.T) {
 	}
 }
 
-// rot does to the stored record of a key what a bad disk does: the engine finds
-// it no more, or it is not what was written.
+// corruptRecord simulates a bad disk. It deletes the stored record of a key if hidden is set, and otherwise
+// flips one of its bits.
 func (r *rig) rot(key kv.Key, hidden bool) {
 	r.tb.Helper()
 	var batch engine.Batch
@@ -217,8 +217,7 @@ func (r *rig) rot(key kv.Key, hidden bool) {
 	}
 }
 
-// What this node cannot read it does not show as absent, neither to readers nor
-// to those who pull; and it knows from then on.
+// A damaged record is never reported as absent, either to a read or to a pull, and its leaf becomes suspect.
 func TestDamagedRecords(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		t.Run(fmt.Sprintf("hidden %v", hidden), func(t *testing.T) {
@@ -250,7 +249,7 @@ func TestDamagedRecords(t *testing.T) {
 	}
 }
 
-// beside returns another key of the same leaf.
+// keyInSameLeaf returns a different key in the same partition and Merkle tree leaf.
 func (r *rig) beside(key kv.Key) kv.Key {
 	other := kv.Key{Bucket: "b"}
 	for i := 0; other.Name == "" || r.slot(other).Partition != r.slot(key).Partition || other.Leaf() != key.Leaf(); i++ {
@@ -259,8 +258,8 @@ func (r *rig) beside(key kv.Key) kv.Key {
 	return other
 }
 
-// Another key of the leaf that is not there counts as absent as long as it is known that
-// it never was there. After a start it is not.
+// A missing key in a damaged leaf counts as absent while the store knows that the key never existed. A
+// restart loses that knowledge.
 func TestAbsentBesideDamage(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)

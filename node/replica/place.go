@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// fenced returns the view of the moment, or a refusal if the request was made
-// under another.
+// checkFence returns the current view of the cluster layout, or an error if the request was made under a view
+// with a different digest.
 func (r *Replica) fenced(digest uint64) (ring.View, error) {
 	v := r.view()
 	if v.Digest() != digest {
@@ -18,8 +18,8 @@ func (r *Replica) fenced(digest uint64) (ring.View, error) {
 	return v, nil
 }
 
-// admitted is fenced for what changes records: a node of which the cluster does
-// not know yet that it started takes nothing, for its disk may be an old one.
+// admitWrite is checkFence for requests that change records. It also rejects them until the node has
+// registered its start with the cluster, because its disk may have been rolled back.
 func (r *Replica) admitted(digest uint64) (ring.View, error) {
 	if !r.standing.Registered() {
 		return ring.View{}, errNotRegistered()
@@ -34,14 +34,14 @@ func errNotRegistered() error {
 	}
 }
 
-// owns reports whether a node is among the first n owners of a key in any active
-// layout.
+// ownsKey reports whether a node is among the first n replicas of a key in any active layout.
 func owns(v ring.View, key kv.Key, n uint8, id kv.NodeID) bool {
 	return v.Owns(id, v.Partition(key.Hash()), int(n))
 }
 
-// slots are where the node may hold something of the key: its own record and,
-// for a stand-in, what it keeps for others, be they owners still or not.
+// slotsOf returns the storage slots in which this node may hold a key. The first is its own record. If
+// fallback is set, the slots that it keeps for other nodes follow, even for nodes that have ceased to own the
+// key.
 func (r *Replica) slots(v ring.View, key kv.Key, standIn bool) []kv.Slot {
 	list := []kv.Slot{slotOf(v, key, 0)}
 	if !standIn {

@@ -10,17 +10,16 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// Quarantined is a replica's disk as quarantine works with it. It implements
-// [quarantine.Records].
+// QuarantineStore gives package quarantine access to the replica's store. It implements [quarantine.Records].
 type Quarantined struct{ *Replica }
 
 var _ quarantine.Records = Quarantined{}
 
-// stepBytes is about how many bytes of records and values are put away in one
-// step.
+// stepBytes is the approximate limit on the records and values that one store transaction moves into or out
+// of quarantine.
 const stepBytes = 1 << 20
 
-// Held implements [quarantine.Records].
+// ScanActive implements [quarantine.Records].
 func (q Quarantined) Held(fn func(kv.Slot) error) error { return q.store.ScanSlots(fn) }
 
 // Get implements [quarantine.Records].
@@ -45,9 +44,9 @@ func (q Quarantined) ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error)
 	return q.store.ScanQuarantineAfter(after.Partition, after.Key, fn)
 }
 
-// PutAway implements [quarantine.Records].
+// MoveToQuarantine implements [quarantine.Records].
 func (q Quarantined) PutAway(ctx context.Context, slots []kv.Slot) error {
-	most := len(slots) // in one step
+	most := len(slots) // limit on the slots per transaction
 	for len(slots) > 0 {
 		n, err := q.putAway(ctx, slots[:min(most, len(slots))])
 		damaged, isDamaged := errors.AsType[*damagedError](err)
@@ -65,7 +64,7 @@ func (q Quarantined) PutAway(ctx context.Context, slots []kv.Slot) error {
 	return nil
 }
 
-// damagedError names a slot whose record or values cannot be read.
+// damagedError identifies a slot whose record or values are unreadable.
 type damagedError struct {
 	slot  kv.Slot
 	cause error
@@ -73,7 +72,7 @@ type damagedError struct {
 
 func (e *damagedError) Error() string { return e.cause.Error() }
 
-// blame names the slot in an error if that says that it is damaged.
+// wrapDamaged wraps a corruption error in a [damagedError] for the slot. It returns other errors unchanged.
 func blame(slot kv.Slot, err error) error {
 	if errors.Is(err, storage.ErrCorrupt) {
 		return &damagedError{slot, err}
@@ -81,15 +80,15 @@ func blame(slot kv.Slot, err error) error {
 	return err
 }
 
-// putAway moves as many of the slots as go into one step, at least one. If the
-// first one is damaged, it moves none, and the error is a [damagedError].
+// moveBatch moves as many slots into quarantine as fit into one transaction, at least one, and returns their
+// number. If the first slot is damaged, it moves none and returns a [damagedError].
 func (q Quarantined) putAway(ctx context.Context, slots []kv.Slot) (int, error) {
-	var moved int // of the step, which may still run once ctx has ended
+	var moved int // written by the transaction, which may still run after ctx is done
 	err := q.synced(ctx, func(tx *storage.Tx) error {
 		for size := 0; moved < len(slots) && size < stepBytes; moved++ {
 			bytes, err := q.move(tx, slots[moved])
 			if err != nil && moved > 0 {
-				return nil // it will be the first of the next step
+				return nil // the failed slot comes first in the next batch
 			}
 			if err != nil {
 				return err
@@ -104,7 +103,7 @@ func (q Quarantined) putAway(ctx context.Context, slots []kv.Slot) (int, error) 
 	return moved, nil
 }
 
-// move moves one record, with its external values, and returns its size.
+// moveRecord moves one record and its large values into quarantine, and returns their size.
 func (q Quarantined) move(tx *storage.Tx, slot kv.Slot) (size int, err error) {
 	old, err := tx.Get(slot)
 	if err != nil || old.Absent() {
@@ -124,7 +123,8 @@ func (q Quarantined) move(tx *storage.Tx, slot kv.Slot) (size int, err error) {
 	return size, nil
 }
 
-// blobs reads the external values of r that there does not hold.
+// readMissingValues reads the large values of r that dest lacks. size is the total size of r and those
+// values.
 func (q Quarantined) blobs(slot kv.Slot, r, there kv.Record) (blobs []kv.Blob, size int, err error) {
 	size = len(kv.AppendRecord(nil, r))
 	for _, v := range r.Live {
@@ -141,8 +141,8 @@ func (q Quarantined) blobs(slot kv.Slot, r, there kv.Record) (blobs []kv.Blob, s
 	return blobs, size, nil
 }
 
-// remove takes out a record that is damaged. The other owners have the node's own;
-// of one in quarantine nothing is left to judge.
+// removeDamaged deletes a damaged record. If it was an active record, the other replicas still have it. If it
+// was in quarantine, nothing readable is left to review.
 func (q Quarantined) remove(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{
@@ -157,7 +157,7 @@ func (q Quarantined) Decide(
 	ctx context.Context, partition uint16, keys []kv.Key, judge func(i int, old, present kv.Record, number uint64) quarantine.Verdict,
 ) ([]quarantine.Verdict, error) {
 	verdicts := make([]quarantine.Verdict, 0, len(keys))
-	most := len(keys) // in one step
+	most := len(keys) // limit on the keys per transaction
 	for len(verdicts) < len(keys) {
 		var step []quarantine.Verdict
 		err := q.synced(ctx, func(tx *storage.Tx) error {
@@ -186,8 +186,8 @@ func (q Quarantined) Decide(
 	return verdicts, nil
 }
 
-// decide carries out what judge decides on one record, and returns how many bytes that
-// moves. After an error it has changed nothing.
+// applyVerdict asks decide what to do with one quarantined record, does it, and returns the number of bytes
+// moved. If it returns an error, it has changed nothing.
 func (q Quarantined) decide(
 	tx *storage.Tx, partition uint16, key kv.Key, judge func(old, present kv.Record, number uint64) quarantine.Verdict,
 ) (verdict quarantine.Verdict, size int, err error) {
@@ -229,7 +229,7 @@ func (q Quarantined) Discard(ctx context.Context, away kv.Slot, digest uint64) e
 	})
 }
 
-// synced runs fn in one step of the store, synced.
+// runSynced runs fn in one store transaction and waits until the transaction is on disk.
 func (q Quarantined) synced(ctx context.Context, fn func(*storage.Tx) error) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.SubmitStep(storage.Step{Sync: true, Run: fn, Done: done})

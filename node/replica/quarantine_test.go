@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// openQuarantined returns a replica over a store on a disk in memory.
+// openQuarantineStore returns a QuarantineStore on an in-memory disk.
 func openQuarantined(t *testing.T) (Quarantined, *memory.Disk) {
 	t.Helper()
 	disk, random := memory.New(), rand.New(rand.NewPCG(1, 2))
@@ -50,8 +50,7 @@ func quarantined(slot kv.Slot) kv.Slot {
 	return kv.Slot{Target: kv.Quarantine, Partition: slot.Partition, Key: slot.Key}
 }
 
-// What goes away in one step is bounded by what the engine takes in one
-// transaction, however large records and keys are.
+// Each move into quarantine fits into one engine transaction, however large the records and keys are.
 func TestPutAwayTheLargestRecords(t *testing.T) {
 	s, _ := openQuarantined(t)
 	value := bytes.Repeat([]byte("x"), kv.InlineLimit)
@@ -72,7 +71,7 @@ func TestPutAwayTheLargestRecords(t *testing.T) {
 	}
 }
 
-// A record in quarantine that is damaged must not take the node's own along.
+// A damaged record in quarantine must not cause the loss of the active record of the same key.
 func TestPutAwayBesideDamage(t *testing.T) {
 	s, disk := openQuarantined(t)
 	slot := kv.Slot{Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}}

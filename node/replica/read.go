@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Fetch returns what this node holds of a key. For a stand-in this includes
-// what it keeps for other owners.
+// Fetch returns this node's record of a key. If the request addresses this node as a fallback node, the
+// result includes the copies that it keeps for other replicas.
 func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	reply, waits, err := r.FetchNow(req)
 	if !waits {
@@ -25,8 +25,8 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if err := r.promise(own, req.Home); err != nil {
 		return message.FetchReply{}, err
 	}
-	// The look at the record comes after the one at the leaf: what was mended
-	// between them is found.
+	// Check the Merkle tree leaf before reading the record, so that a record repaired between the two steps
+	// is found.
 	agrees := req.Under != nil || r.leafAgrees(own)
 	reply, err = r.look(v, own, req, false)
 	if err == nil && req.Under != nil && r.lacks(v, own, req, &reply) {
@@ -37,9 +37,9 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	return reply, err
 }
 
-// FetchNow is [Replica.Fetch] where that takes no more than a look at the record.
-// Otherwise it returns waits: a reap number is to be learnt first, or the record
-// is not found, and its leaf must be read to know what that means.
+// FetchNow is the non-blocking form of [Replica.Fetch]. It returns waits if a reap number or home epoch must
+// be stored first, if the request needs a scan, or if the record is missing and its leaf must be read to rule
+// out data loss.
 func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
@@ -59,12 +59,12 @@ func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, 
 	return reply, errors.Is(err, errReadsMuch) || counts && r.lacks(v, own, req, &reply), err
 }
 
-// look reads the record, and says whether it counts if it is there. At once it reads
-// nothing that takes long.
+// readKey reads a key and sets whether the reply counts toward a quorum, provided that the record was found.
+// If noWait is set, it fails with errWouldBlock instead of doing a slow read.
 func (r *Replica) look(v ring.View, own kv.Slot, req message.FetchRequest, atOnce bool) (reply message.FetchReply, err error) {
-	// The number comes before the record: what is read later holds nothing that
-	// was reaped under it. The standing must be good before and after: what was
-	// merged or lost meanwhile was not there to be read.
+	// Read the reap number before the record, so that the record contains nothing that was garbage-collected
+	// under that number. The node must be in sync both before and after the read, because the read misses
+	// data that is merged or lost meanwhile.
 	reply.Reap = r.numbers.stored(own.Partition)
 	stands := r.stands(v, own)
 	var log kv.Record
@@ -103,8 +103,8 @@ func (r *Replica) look(v ring.View, own kv.Slot, req message.FetchRequest, atOnc
 	return reply, nil
 }
 
-// held is what this node holds of a key, for a stand-in merged with what it
-// keeps for other owners.
+// readMerged returns this node's record of a key. If fallback is set, it merges in the copies kept for other
+// replicas.
 func (r *Replica) held(v ring.View, key kv.Key, standIn bool) (kv.Record, error) {
 	var merged kv.Record
 	for i, slot := range r.slots(v, key, standIn) {
@@ -127,7 +127,7 @@ func (r *Replica) get(slot kv.Slot) (kv.Record, error) {
 	return rec, err
 }
 
-// stored counts a record that is acknowledged.
+// noteCommit counts a successful write. If the write failed on a damaged record, it marks the leaf suspect.
 func (r *Replica) stored(slot kv.Slot, err error) {
 	if err == nil {
 		r.acked.Add(1)
@@ -135,26 +135,26 @@ func (r *Replica) stored(slot kv.Slot, err error) {
 	r.notice(slot, err)
 }
 
-// notice makes the leaf of a damaged record doubted, so that it is repaired from
-// the other owners.
+// noteCorruption marks the Merkle tree leaf of a damaged record as suspect, so that it is repaired from the
+// other replicas.
 func (r *Replica) notice(slot kv.Slot, err error) {
 	if slot.Target == 0 && errors.Is(err, storage.ErrCorrupt) {
 		r.standing.Doubt(slot.Partition, slot.Key.Leaf())
 	}
 }
 
-// stands reports whether an answer of this node counts. It must have merged from
-// all owners, however few a request asks: what was written to more, and
-// acknowledged by them, is read by few. In a leaf that is doubted no record does:
-// one that took the place of a damaged one may lack what only that one held.
+// isInSync reports whether this node's reply for a slot counts toward a quorum. The node must have merged
+// from all replicas of the partition, however few the request reads, because a record may have been written
+// with a larger n. No record in a suspect leaf counts, because the replacement for a damaged record may lack
+// data that only the damaged one held.
 func (r *Replica) stands(v ring.View, slot kv.Slot) bool {
 	return r.standing.Registered() && r.standing.Standing(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
 		!r.standing.Doubted(slot.Partition, slot.Key.Leaf())
 }
 
-// leafAgrees reports whether the leaf of a key holds what its trees say: only
-// then it counts that a key is not found in it, for a damaged block of the disk
-// hides its records.
+// verifyLeaf reports whether the records in a key's leaf match the Merkle tree, and marks the leaf suspect if
+// they differ. A missing key counts as absent only if they match, because a damaged disk block hides its
+// records.
 func (r *Replica) leafAgrees(slot kv.Slot) bool {
 	err := r.store.CheckLeaf(slot.Partition, slot.Key.Leaf())
 	if errors.Is(err, storage.ErrLeaf) {
@@ -163,8 +163,8 @@ func (r *Replica) leafAgrees(slot kv.Slot) bool {
 	return err == nil
 }
 
-// Holds returns the record that this node keeps in the slot of the key and, by
-// owner, what it keeps for others, without a fence: for inspection.
+// Inspect returns this node's own record of a key, and the copies that it keeps for other replicas, by node.
+// It checks no fence and is meant for diagnostics.
 func (r *Replica) Holds(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) {
 	v := r.view()
 	own, err := r.store.Get(slotOf(v, key, 0))
@@ -184,7 +184,8 @@ func (r *Replica) Holds(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) 
 	return own, hints, nil
 }
 
-// ValueOf returns the bytes of a sibling that this node holds, for inspection.
+// ValueOf returns the bytes of a sibling that this node stores. It checks no fence and is meant for
+// diagnostics.
 func (r *Replica) ValueOf(key kv.Key, target kv.NodeID, s kv.Version) ([]byte, error) {
 	if !s.Value.External {
 		return s.Value.Inline, nil

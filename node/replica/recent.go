@@ -7,23 +7,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of [recent]: 2 MiB, and 8 MiB of names at most. An owner that has missed more writes than that makes a
-// new home read all items.
+// Limits for [lastItems], which amount to 2 MiB of entries and at most 8 MiB of names. If a replica has
+// missed more writes than this, a new home must read all items.
 const (
 	mostRecent    = 1 << 16
 	longestRecent = 128
 )
 
-// recent names the items that homes have written last. Owners of a large collection nearly always differ in these
-// alone, so a new home need not read all items while clients wait. It is safe for concurrent use.
+// lastItems remembers the collection items that home nodes wrote most recently. The replicas of a large
+// collection nearly always differ only in these items, so a new home need not read the whole collection while
+// clients wait. It is safe for concurrent use.
 type recent struct {
 	mu    sync.Mutex
-	items []recentItem // a ring
+	items []recentItem // ring buffer
 	next  int
 }
 
 type recentItem struct {
-	key  uint64 // the hash
+	key  uint64 // hash of the key that the item belongs to
 	item kv.Item
 }
 
@@ -40,7 +41,7 @@ func (r *recent) note(key kv.Key, record *kv.Record) {
 	r.items[r.next], r.next = one, (r.next+1)%mostRecent
 }
 
-// page names the items of a range, the latest first.
+// listPage returns the names of the key's recently written items of one kind, newest first.
 func (r *recent) page(key kv.Key, of message.Range) (page message.Page) {
 	hash, named := key.Hash(), make(map[string]bool)
 	r.mu.Lock()

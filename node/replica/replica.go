@@ -1,10 +1,16 @@
-// Package replica is what one node does as a replica: it fetches, merges and
-// assigns records in its own store, under the fence of the layouts it knows.
+// Package replica serves reads and writes from one node's own store. It fetches records, merges the records
+// of other replicas, and runs the coordinator's read-modify-write steps.
 //
-// A request made under another view than the replica's is refused before and,
-// for writes, again inside the store's serial order: learning a layout goes
-// through the same order, so that nothing is stored under an old view after
-// the new one was acknowledged.
+// It maintains these invariants:
+//
+//   - A request must carry the digest of the replica's current view of the cluster layout (its fence). Writes
+//     are checked again in the store's commit order. New layouts are stored in the same order, so nothing is
+//     written under an old view after the new one was acknowledged.
+//   - A record that was read before a round of tombstone garbage collection (reaping) is rejected after that
+//     round, so deleted data cannot return.
+//   - In a linearizable bucket, only the key's home node with the highest known epoch may write.
+//   - The replica accepts no writes until the cluster has registered its start. Its replies count toward a
+//     quorum only while it is in sync and the key's Merkle tree leaf is not suspected of data loss.
 package replica
 
 import (
@@ -35,7 +41,7 @@ type Replica struct {
 	clock    *kv.Clock
 	log      *zap.Logger
 
-	numbers numbers // of reaping
+	numbers numbers // last tombstone garbage collection round of each partition
 	homes   numbers
 	homed   Homed
 	recent  recent
@@ -44,57 +50,56 @@ type Replica struct {
 	reused  atomic.Uint64
 	voided  atomic.Uint64
 
-	fencedBuckets sync.Map // by name: see [Replica.isFenced]
+	fencedBuckets sync.Map // set of bucket names; see [Replica.isFenced]
 
-	storeCalls sync.Pool // for the next requests: each owner stores every write of its keys
+	storeCalls sync.Pool // pool of *storeCall, since every write causes one on each replica
 }
 
-// Standing is what a node knows of its own good standing. Its methods are safe
-// for concurrent use and return at once.
+// SyncTracker tracks whether this node's data is complete enough to count toward quorums. Its methods are
+// safe for concurrent use, and only BeforeUnsynced may block.
 type Standing interface {
-	// Registered reports whether the cluster knows of this start of the node:
-	// until then it takes nothing, and its answers do not count.
+	// Registered reports whether the cluster has recorded this start of the node. Until then the node accepts
+	// no writes, and its replies do not count toward quorums.
 	Registered() bool
-	// Standing reports whether the node has merged all that the owners of a
-	// partition hold. They include the node itself.
+	// InSync reports whether this node has merged everything that the given replicas of a partition hold.
+	// owners includes this node.
 	Standing(partition uint16, owners []kv.NodeID) bool
-	// Doubted reports whether the disk has lost records of a leaf, or parts of
-	// them, that were not merged from all other owners since.
+	// IsSuspect reports whether the disk has lost data in a Merkle tree leaf, and the leaf has not yet been
+	// merged from all other replicas.
 	Doubted(partition uint16, leaf uint8) bool
-	// Doubts returns how many leaves are doubted.
+	// SuspectCount returns the number of suspect leaves.
 	Doubts() int
-	// Doubt makes a leaf doubted, before anything is repaired.
+	// MarkSuspect marks a leaf as having lost data. It must be called before anything in the leaf is
+	// repaired.
 	Doubt(partition uint16, leaf uint8)
-	// BeforeUnsynced has returned nil before a write is acknowledged that is not
-	// synced. It waits for the disk, once in the life of a process.
+	// BeforeUnsynced must return nil before a write is acknowledged without a sync. It waits for the disk
+	// only once per process.
 	BeforeUnsynced() error
 }
 
-// Config says what a [Replica] works with. All fields are needed.
+// Config holds the dependencies of a [Replica]. All fields except HomeBuckets are required.
 type Config struct {
 	Self  kv.NodeID
 	Store *storage.Store
-	// View returns the layouts that the node knows at the moment.
+	// View returns the cluster layouts that the node currently knows.
 	View func() ring.View
-	// Ahead returns the view by which records move between nodes: newcomers take
-	// their share under a layout that is only proposed.
+	// PendingView returns the view that repairs use. It includes the proposed layout, so that joining nodes
+	// can copy their data before that layout is active.
 	Ahead func() ring.View
-	// Sync says whether writes that do not choose are synced before they are
-	// acknowledged.
+	// Sync makes writes with the default durability reach the disk before they are acknowledged.
 	Sync     bool
 	Standing Standing
-	// Suspect has the records of a leaf checked soon, and the values that they
-	// keep outside: one could not be read. It returns at once.
+	// ScheduleCheck schedules a check of the records and large values in a Merkle tree leaf, after one of its
+	// values was unreadable. It must not block.
 	Suspect func(partition uint16, leaf uint8)
-	// Homed tells which buckets have homes. Nil: none has.
+	// HomeBuckets tracks which buckets have homes. If it is nil, no bucket has them.
 	Homed Homed
-	// Clock is the node's hybrid clock.
+	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
 }
 
-// New returns the replica of one node, with the reap numbers that its store
-// keeps.
+// New returns a replica for c.Store, and loads the reap numbers and home epochs from that store.
 func New(c Config) (*Replica, error) {
 	r := &Replica{
 		self: c.Self, store: c.Store, view: c.View, ahead: c.Ahead, sync: c.Sync, standing: c.Standing, suspect: c.Suspect,
@@ -109,7 +114,7 @@ func New(c Config) (*Replica, error) {
 	return r, nil
 }
 
-// Lease grants the lease of a key that this node owns, or takes it back.
+// Lease grants or releases the lease on a key that this node owns.
 func (r *Replica) Lease(req message.LeaseRequest) error {
 	if _, err := r.fenced(req.Fence.Digest); err != nil && !req.Ends {
 		return err
@@ -117,16 +122,15 @@ func (r *Replica) Lease(req message.LeaseRequest) error {
 	return r.leases.Answer(req, time.Now())
 }
 
-// ReusedDots counts the alarms that another copy of this node has written with
-// its actors since the start.
+// ReusedDots returns how often, since this node started, it has received a write that carries one of its own
+// actor ids but that it never made. Such a write means that a copy of its data directory is running.
 func (r *Replica) ReusedDots() uint64 { return r.reused.Load() }
 
-// Acknowledged counts the records that were stored since the start, and said to
-// be.
+// Acknowledged returns the number of writes that this node has stored and acknowledged since it started.
 func (r *Replica) Acknowledged() uint64 { return r.acked.Load() }
 
-// synced reports whether a write is acknowledged only once it is synced. If not,
-// the node has noted for its next start that such writes may be lost.
+// needsSync reports whether a write must reach the disk before it is acknowledged. If not, it first records
+// for the node's next start that unsynced writes may have been lost.
 func (r *Replica) synced(d message.Durability) (bool, error) {
 	if d == message.DurabilitySync || d == message.DurabilityDefault && r.sync {
 		return true, nil
@@ -134,8 +138,8 @@ func (r *Replica) synced(d message.Durability) (bool, error) {
 	return false, told(r.standing.BeforeUnsynced())
 }
 
-// told turns an error of the store into what a client may be told. Refusals at
-// the door promise that nothing was applied.
+// clientError converts a store error into an error for clients. The errors for a full queue or disk promise
+// that nothing was applied.
 func told(err error) error {
 	refuse := func(code kv.Code, remedy string) error {
 		return &kv.Error{Code: code, Outcome: kv.NotApplied, Message: fmt.Sprintf("%v: %s", err, remedy), RetryAfter: time.Second}

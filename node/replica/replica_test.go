@@ -27,7 +27,7 @@ const self = kv.NodeID(1)
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// rig is a replica over a store in memory.
+// testReplica is a replica on an in-memory store, with hooks for tests.
 type rig struct {
 	*Replica
 	tb     testing.TB
@@ -35,9 +35,9 @@ type rig struct {
 	engine engine.Engine
 	view   ring.View
 	ledger *ledger
-	// suspects are the partitions and leaves that were to be checked.
+	// suspects lists the partition and leaf of every check that the replica has scheduled.
 	suspects [][2]int
-	// asked is told of each look at the view, the first being 1, and may change it.
+	// onViewRead, if set, is called on each read of the view, counting from 1. It may replace the view.
 	asked func(nth int)
 	looks int
 }
@@ -79,7 +79,7 @@ func (r *rig) current() ring.View {
 	return r.view
 }
 
-// viewOf is the view of a cluster of so many members, in its version.
+// viewOf returns a view with one layout of the given size and version.
 func viewOf(tb testing.TB, size int, version uint64) ring.View {
 	tb.Helper()
 	v, err := ring.View{}.With(layoutOf(tb, size, version, nil))
@@ -103,7 +103,7 @@ func layoutOf(tb testing.TB, size int, version uint64, prev *ring.Layout) *ring.
 	return l
 }
 
-// keyOwned returns a key of which this node is the nth owner, from 0.
+// keyOwned returns a key for which this node is the nth replica, counting from 0.
 func (r *rig) keyOwned(nth int) kv.Key {
 	l := r.view.Active()[0]
 	for i := range 1000 {
@@ -140,14 +140,14 @@ func (r *rig) fetch(standIn bool) kv.Record {
 	return got.Record
 }
 
-// heldOne is what a decision about one slot is given.
+// slotState is the input of a Decide function for a single slot.
 type heldOne struct {
 	message.Held
 
 	Record kv.Record
 }
 
-// deciding is a decision about one slot.
+// decideOne adapts a function on one record to the Decide function of an AssignRequest.
 func deciding(
 	slot kv.Slot, decide func(heldOne) (kv.Record, []kv.Blob, error),
 ) func(message.Held) ([]message.Made, error) {
@@ -160,7 +160,7 @@ func deciding(
 	}
 }
 
-// assign makes one update with decide and returns what Assign and its done say.
+// assign runs decide on the test key, and returns the error from Assign or from the commit.
 func (r *rig) assign(decide func(old heldOne) (kv.Record, []kv.Blob, error)) error {
 	done := make(chan error, 2)
 	err := r.Assign(message.AssignRequest{
@@ -172,7 +172,8 @@ func (r *rig) assign(decide func(old heldOne) (kv.Record, []kv.Blob, error)) err
 	return <-done
 }
 
-// written is base after a write of s by actor, beside what is there.
+// withValue returns base with s added as a concurrent sibling written by actor. It also returns s as a large
+// value.
 func written(base kv.Record, actor vclock.Actor, s string, n uint8) (kv.Record, kv.Blob) {
 	v := kv.Sibling{Kind: kv.KindValue, N: n, Length: uint64(len(s)), Checksum: kv.Checksum([]byte(s)), Inline: []byte(s)}
 	if len(s) > kv.InlineLimit {
@@ -220,8 +221,8 @@ func TestStoreMerges(t *testing.T) {
 	}
 }
 
-// Whatever arrives in whatever order, a replica holds the merge of it, and keeps
-// its own actor.
+// A replica holds the merge of all writes, in whatever order they arrive, and never reports its own dots as
+// reused.
 func TestStoreIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newRig(t, storage.Options{})
@@ -230,11 +231,11 @@ func TestStoreIsTheMerge(t *testing.T) {
 		for range rapid.IntRange(1, 12).Draw(rt, "steps") {
 			rec := rapid.SampledFrom(sent).Draw(rt, "of")
 			switch rapid.IntRange(0, 2).Draw(rt, "step") {
-			case 0: // somebody writes
+			case 0: // another node writes
 				actor := vclock.Actor(rapid.Uint64Range(1, 4).Draw(rt, "actor"))
 				next, _ := written(want.Merge(rec), actor, "v", uint8(rapid.IntRange(3, 5).Draw(rt, "n")))
 				sent = append(sent, next)
-			case 1: // it arrives
+			case 1: // a write arrives at this replica
 				if err := r.put(message.StoreRequest{}, rec); err != nil && rec.NMax > 0 {
 					rt.Fatal(err)
 				}
@@ -280,7 +281,7 @@ func TestStoreAsksForValues(t *testing.T) {
 	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, a); err != nil {
 		t.Fatal(err)
 	}
-	// It is held now, and not asked for again.
+	// The value is stored now, so a later record need not include it.
 	b, _ := written(a, 2, "small", 3)
 	if err := r.put(message.StoreRequest{}, b); err != nil {
 		t.Error(err)
@@ -296,7 +297,7 @@ func TestStoreAsksForValues(t *testing.T) {
 	if got, err := r.ValueOf(key, 0, b.Live[1]); err != nil || string(got) != "small" {
 		t.Errorf("%q, %v", got, err)
 	}
-	// Nor for what the record has seen replaced.
+	// A value that has been replaced is not requested either.
 	c, _ := a.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, a.Clock, 1, func() vclock.Actor { return 3 }, time.Time{})
 	if err := r.put(message.StoreRequest{}, c); err != nil {
 		t.Error(err)
@@ -309,8 +310,8 @@ func TestStoreAsksForValues(t *testing.T) {
 	}
 }
 
-// A node holds what it owns, and hints for owners: the rest nobody would look
-// for.
+// A node stores only the keys that it owns, and fallback copies for real owners. No read would find any other
+// record.
 func TestStoreOfAStranger(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
@@ -371,12 +372,12 @@ func TestHints(t *testing.T) {
 	}
 }
 
-// A request under another view is refused: at the door, and again in the order
-// of the store, between which the view may have changed.
+// A request with a different view is rejected on arrival. A write is checked again at commit time, because
+// the view may change in between.
 func TestFence(t *testing.T) {
 	old, next := viewOf(t, 3, 1), viewOf(t, 3, 2)
 	rec, blob := written(kv.Record{}, 1, "v", 3)
-	for _, learnt := range []int{1, 2} { // at which look at the view it is new
+	for _, learnt := range []int{1, 2} { // the view changes at this read of it
 		r := newRig(t, storage.Options{})
 		fence := message.Fence{Digest: old.Digest()}
 		calls := map[string]func() error{
@@ -453,8 +454,8 @@ func TestAssign(t *testing.T) {
 	}
 }
 
-// A dot that was given may have been sent, whether its commit succeeded or not.
-// It must not be given again.
+// An assigned dot may have been sent to other replicas even if its commit failed, so it must not be assigned
+// again.
 func TestDotsAreNotGivenTwice(t *testing.T) {
 	for name, fail := range map[string]struct {
 		blobs []kv.Blob
@@ -491,8 +492,8 @@ func TestDotsAreNotGivenTwice(t *testing.T) {
 	}
 }
 
-// That others know of events which this node alone could have made, and did not,
-// means that its disk runs twice.
+// If a peer sends a write with this node's actor id that this node never made, a copy of its disk must be
+// running. The replica reports that and drops the actor.
 func TestReusedDots(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	var mine kv.Mine
@@ -545,8 +546,7 @@ func TestDurability(t *testing.T) {
 	}
 }
 
-// TestDeletesOnAFullDisk: a delete frees space in the end, from this node's clients or from another
-// node.
+// A nearly full disk still accepts deletes, both local and replicated, because they eventually free space.
 func TestDeletesOnAFullDisk(t *testing.T) {
 	free := uint64(1 << 30)
 	r := newRig(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20, SpaceBytes: 1})
@@ -600,7 +600,7 @@ func TestRefusalsOfTheStore(t *testing.T) {
 	refused(full.put(message.StoreRequest{}, rec), kv.CodeDiskFull)
 	refused(full.assign(nil), kv.CodeDiskFull)
 
-	// The queue is bounded in bytes as well as in updates.
+	// The store's queue is limited in bytes as well as in the number of updates.
 	busy := newRig(t, storage.Options{QueueBytes: 1000})
 	begun, release := make(chan bool), make(chan bool)
 	go func() {

@@ -12,15 +12,14 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// ledger is what a node knows of its standing: all is well, until a test says
-// otherwise.
+// fakeTracker is a SyncTracker that reports a registered, in-sync node until a test changes it.
 type ledger struct {
 	mu           sync.Mutex
 	unregistered bool
 	behind       bool
-	unsynced     int         // calls of BeforeUnsynced
-	refusal      error       // and their answer
-	asked        []kv.NodeID // the owners that Standing was last asked for
+	unsynced     int         // number of calls to BeforeUnsynced
+	refusal      error       // error that BeforeUnsynced returns
+	asked        []kv.NodeID // owners argument of the last sync state query
 	doubts       map[leafOf]bool
 }
 
@@ -73,17 +72,17 @@ func (l *ledger) BeforeUnsynced() error {
 	return l.refusal
 }
 
-// slot is the node's own slot of key.
+// slot returns the slot of this node's own record of key.
 func (r *rig) slot(key kv.Key) kv.Slot { return slotOf(r.view, key, 0) }
 
-// notReady reports whether err is the refusal of a node that is not registered.
+// isNotReady reports whether err is the error of an unregistered node.
 func notReady(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeNotReady && e.Outcome == kv.NotApplied && e.RetryAfter > 0
 }
 
-// A node of which the cluster does not know that it started takes nothing and
-// its answers do not count; what it has it shows.
+// An unregistered node accepts no writes. It still serves reads, but its replies do not count toward a
+// quorum.
 func TestUnregistered(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
@@ -141,8 +140,8 @@ func TestStandingOfAFetch(t *testing.T) {
 	}
 }
 
-// Standing is asked for all owners, of all layouts: a record may have been
-// written wider than the request reads.
+// The sync state is checked against all owners in all active layouts, because a record may have been written
+// with a larger n than the read uses.
 func TestStandingIsOfAllOwners(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	r.view = viewOf(t, 6, 1)
@@ -170,14 +169,14 @@ func TestStandingIsOfAllOwners(t *testing.T) {
 	}
 }
 
-// A fetch waits only where it has to.
+// FetchNow asks the caller to wait only if a blocking fetch is necessary.
 func TestFetchNow(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.open(storage.Options{}) // it has forgotten which keys were never there
+	r.open(storage.Options{}) // after a restart the store does not know which keys never existed
 	beside := r.beside(key)
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {

@@ -13,10 +13,10 @@ import (
 
 var _ reap.Store = (*Replica)(nil)
 
-// Step implements [reap.Store]: rounds of reaping read and change several
-// records and the reap number in one step of the store's serial order.
+// Step implements [reap.Store]. It lets a round of tombstone garbage collection change several records and
+// the reap number in one store transaction.
 func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) error {
-	s := step{replica: r} // touched by the store's one committing goroutine, until done
+	s := step{replica: r} // only the store's commit goroutine uses s until Done is called
 	done := make(chan error, 1)
 	err := r.store.SubmitStep(storage.Step{
 		Sync: sync, Frees: true,
@@ -45,7 +45,7 @@ func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) e
 	}
 }
 
-// step is one step under way. It implements [reap.Tx].
+// reapTx is the transaction that [Replica.Step] passes to its callback. It implements [reap.Tx].
 type step struct {
 	*storage.Tx
 
@@ -58,13 +58,13 @@ type raise struct {
 	number    uint64
 }
 
-// Put replaces a record with a smaller version of it, so no values are needed. Watchers get no event: clients already
-// could not see what is removed.
+// Put replaces a record with a smaller version of itself, so it needs no large values. Watchers get no event,
+// because the removed data was already invisible to clients.
 func (s *step) Put(slot kv.Slot, rec kv.Record) {
 	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: true})
 }
 
-// Session returns that in which dots are given at this moment.
+// Session returns the session in which dots (version ids) are currently assigned.
 func (s *step) Session() uint64 { return s.replica.session(s.Tx.Session()) }
 
 // Number returns the reap number of a partition.
@@ -76,8 +76,8 @@ func (s *step) Number(partition uint16) (uint64, error) {
 	return decodeNumber(fact)
 }
 
-// Raise sets the reap number of a partition to a higher one. It is known at once,
-// so that whoever asks for it later is told.
+// Raise sets the reap number of a partition to a higher value. The number takes effect immediately, before
+// the commit, so that all later requests see it.
 func (s *step) Raise(partition uint16, to uint64) {
 	s.SetFact(s.replica.numbers.name(partition), binary.AppendUvarint(nil, to))
 	s.replica.numbers.learn(partition, to)

@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Store merges records into what this node holds, or keeps them as hints where the
-// request names a target. done is called once, with nil when the merge is committed as
-// durably as asked.
+// Store merges the records of a write into this node's store. If the request names a target node, the records
+// are kept as fallback copies for that node. done is called once, with nil after the merge is committed with
+// the requested durability.
 func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s, ok := r.storeCalls.Get().(*storeCall)
 	if !ok {
@@ -32,27 +32,27 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	}
 }
 
-// storeCall is a [message.StoreRequest] on its way into the store.
+// storeCall holds the state of one [message.StoreRequest] while it waits in the store's queue.
 type storeCall struct {
 	*Replica
 
 	req    message.StoreRequest
 	answer func(error)
 	parts  []part
-	room   [1]part // of parts: most requests are of one record
+	room   [1]part // backing array of parts, since most requests have one record
 	beside *message.BesideError
 
-	runs func(*storage.Tx) error // run
-	ends func(error)             // done
+	runs func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
+	ends func(error)             // the finish method, bound once to avoid an allocation per request
 }
 
-// recycle gives the call back, once the store is done with it.
+// recycle returns s to the pool. The store must have finished with it.
 func (s *storeCall) recycle() {
 	*s = storeCall{Replica: s.Replica, runs: s.runs, ends: s.ends}
 	s.storeCalls.Put(s)
 }
 
-// part is one of the records that are stored together.
+// incomingRecord is one of the records that a request stores atomically.
 type part struct {
 	slot     kv.Slot
 	incoming kv.Record
@@ -69,7 +69,7 @@ func (s *storeCall) step() (step storage.Step, err error) {
 		return step, err
 	}
 	if !owns(v, s.req.Key, incoming.NMax, cmp.Or(s.req.Target, s.self)) {
-		return step, message.ErrNotOwner // nobody would serve the record, or repair it
+		return step, message.ErrNotOwner // no read or repair would ever find the record here
 	}
 	sync, err := s.synced(s.req.Durability)
 	if err != nil {
@@ -116,8 +116,8 @@ func (s *storeCall) done(err error) {
 	answer(told(err))
 }
 
-// findBeside notes if another value is shown beside one that
-// should stand alone, or has taken its place.
+// checkExclusive records a conflict in s.conflict if the value of an exclusive (create-only) write has a
+// concurrent sibling or has been replaced.
 func (s *storeCall) findBeside(tx *storage.Tx) error {
 	if s.req.Together == nil || len(s.req.Together.Alone) == 0 {
 		return nil
@@ -131,7 +131,7 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 	over := key.Over(s.clock.Now())
 	beside, all := &message.BesideError{First: true}, true
 	for _, d := range s.req.Together.Alone {
-		alone, first := false, false // if nobody holds it
+		alone, first := false, false // the result if no record holds the dot
 		for _, p := range s.parts {
 			rec, err := tx.Get(p.slot)
 			if err != nil {
@@ -149,8 +149,8 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeIn merges one record within a step. The receipt of an increment also marks, in the same step, which attempt
-// counts in its counter.
+// mergeInTx merges one record within a transaction. If the record is the receipt of an increment, mergeInTx
+// also updates the counter in the same transaction, to mark which attempt of that increment counts.
 func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {
@@ -178,7 +178,8 @@ func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
 	return nil
 }
 
-// merge is the change that incoming, which came encoded, makes to old.
+// computeChange returns the change that merges incoming into old. encoded is the encoding of incoming, which
+// is reused if incoming supersedes old.
 func (r *Replica) merge(
 	key kv.Key, old, incoming kv.Record, encoded []byte, blobs []kv.Blob, session uint64,
 ) (storage.Change, error) {
@@ -192,7 +193,7 @@ func (r *Replica) merge(
 		return storage.Change{Record: old, Same: true}, nil
 	}
 	c := storage.Change{Blobs: blobs}
-	if incoming.Covers(old) { // nearly always: it is stored as it came
+	if incoming.Covers(old) { // the common case: store the record as it arrived
 		c.Record, c.Encoded = incoming, encoded
 		c.Record.Mine = old.Mine
 	} else {

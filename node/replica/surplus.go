@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// errViewChanged ends what was decided under another view.
+// errViewChanged rejects a removal that was decided under a different view of the cluster layout.
 var errViewChanged = errors.New("the layouts have changed since")
 
-// GiveUp removes those of the records that still have the digests given, and returns
-// how many those were. It removes nothing from the moment on at which the node goes by
-// another view ahead than the one with that digest: it may own the records again.
+// GiveUp removes records that this node has ceased to own, and returns the number removed. It skips a record
+// whose digest has changed. Once the digest of the pending view differs from view, it removes nothing more,
+// because the node may own the records again.
 func (r *Replica) GiveUp(ctx context.Context, view uint64, records []cleanup.Record) (removed int, err error) {
 	results := make(chan giveUpResult, len(records))
 	sent := 0
@@ -44,7 +44,7 @@ type giveUpResult struct {
 }
 
 func (r *Replica) giveUp(view uint64, rec cleanup.Record, results chan<- giveUpResult) error {
-	var removed bool // of the committing goroutine
+	var removed bool // used only by the store's commit goroutine
 	return r.store.Submit(storage.Update{
 		Slot: kv.Slot{Partition: rec.Partition, Key: rec.Key}, Frees: true,
 		Apply: func(old kv.Record, _ uint64) (storage.Change, error) {

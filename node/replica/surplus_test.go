@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// What is given up goes, out of the trees too, unless it has changed.
+// GiveUp removes records from the store and from the Merkle trees, except for records that have changed.
 func TestGiveUp(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	records := make([]cleanup.Record, 3)

@@ -11,17 +11,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Bounds of what is read at once on the read loop of a connection.
+// maxInlineItems is the largest number of items that a fetch may read on a connection's read loop.
 const itemsAtOnce = 16
 
-// removedInFirstPage is after how many removed items the first page of a collection may end.
+// removedInFirstPage is the number of removed items after which the first page of a collection may end early.
 const removedInFirstPage = 16
 
-// errReadsMuch: what was asked for is to be read aside.
+// errWouldBlock reports that a read is too slow for a connection's read loop and must run on a worker
+// goroutine.
 var errReadsMuch = errors.New("more than a look at what is in memory")
 
-// under reads what stands under a key beside its own record; at once only if that takes no
-// scan.
+// queryItems reads the collection items of a key that u selects. If noWait is set, it fails with
+// errWouldBlock when the query needs a scan.
 func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, atOnce bool) (*message.Found, error) {
 	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
 		return nil, errReadsMuch
@@ -58,14 +59,14 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, a
 			found.Leaves[i] = leaf.Node()
 		}
 	}
-	if r.clock.Runs() { // else others might follow a wrong clock
+	if r.clock.Runs() { // other nodes must not follow a clock that is not synchronized yet
 		found.Clock = r.clock.Now()
 	}
 	return found, nil
 }
 
-// counts returns how many items of some kinds there are. While the index is made, or what it says is
-// damaged, that is not known, and the items are read.
+// countItems returns the number of a key's items of each kind. A count is marked unknown while the index is
+// being built or is damaged; the coordinator then reads the items instead.
 func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
 	counts := make([]message.ItemCount, len(kinds))
 	some, err := r.store.KindsOf(own, kinds)
@@ -78,16 +79,15 @@ func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
 	return counts
 }
 
-// page answers a range.
+// readRange returns one page of items for a range query.
 func (r *Replica) page(own kv.Slot, at message.Range, u *message.Under, atOnce bool) (message.Page, error) {
-	if u.Recent { // 2 MiB of memory are searched, which the read loop can afford
+	if u.Recent { // this searches 2 MiB of memory, which is fast enough for the read loop
 		return r.recent.page(own.Key, at), nil
 	}
 	return r.firstPage(own, at, u.ByHome, atOnce)
 }
 
-// firstPage reads the beginning of a range: as many records as are asked for, or about as
-// much as fits into an answer.
+// readFirstPage reads items from the start of a range, up to the requested limit or about pageBytes.
 func (r *Replica) firstPage(own kv.Slot, at message.Range, upToDate, atOnce bool) (page message.Page, err error) {
 	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
 		return message.Page{Alike: true}, nil
@@ -113,11 +113,12 @@ func (r *Replica) firstPage(own kv.Slot, at message.Range, upToDate, atOnce bool
 	return r.scanPage(own, at, since, upToDate)
 }
 
-// scanPage reads the beginning of a range from the store. Items stamped before since count as removed.
+// scanPage reads the start of a range from the store. Items stamped before since count as removed.
 func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate bool) (page message.Page, err error) {
 	size, removed := 0, 0
 	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
-		// The first page ends early among removed items, so that the reader can turn to a node that may skip them.
+		// End the first page early if most of its items are removed, so that the reader can switch to a node
+		// that may skip them.
 		amongRemoved := at.From == "" && removed >= removedInFirstPage && 2*removed > len(page.Names) &&
 			r.store.HasManyRemoved(own, at.Kind, since)
 		switch {
@@ -163,7 +164,7 @@ func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDat
 	return nil
 }
 
-// scores counts or lists members by their scores.
+// queryScores counts or lists the members of a sorted set by score.
 func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *message.Found) (err error) {
 	if q.Limit > 0 {
 		found.Places, found.MorePlaces, err = r.places(own, q, exact)
@@ -172,14 +173,13 @@ func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *message.Fo
 	rec, err := r.get(own)
 	if err == nil {
 		found.Within, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()), exact)
-		found.Counted = err == nil // else the members are read
+		found.Counted = err == nil // if counting fails, the coordinator reads the members instead
 	}
 	r.notice(own, err)
 	return nil
 }
 
-// places lists members by their scores: as many as are asked for, or about as much as fits
-// into an answer.
+// listByScore lists the members of a sorted set by score, up to the requested limit or about pageBytes.
 func (r *Replica) places(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place, more bool, err error) {
 	rec, err := r.get(own)
 	if err == nil {
@@ -211,7 +211,7 @@ func (r *Replica) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	return items.Sum
 }
 
-// allKinds are those that clients know.
+// allKinds lists the collection types that are visible to clients.
 var allKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
 // Kinds implements [message.Local].
@@ -236,7 +236,7 @@ func (r *Replica) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bo
 	return kinds, true
 }
 
-// pageOf is the page of a collection that is known as a whole.
+// pageOf returns one page of a small collection whose items are all in memory.
 func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 	for _, item := range all[at.Begin(len(all)):] {
 		switch {
@@ -253,8 +253,8 @@ func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 
 var errPageEnd = errors.New("the page ends here")
 
-// lacks reports whether something was looked for and not found that the node may have had:
-// then the leaf must be compared with its trees, to know whether the disk has lost it.
+// mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
+// The caller must then verify the Merkle tree leaf to find out whether the disk lost it.
 func (r *Replica) lacks(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
 	if !reply.Holds() && r.store.MayHold(own) {
 		return true

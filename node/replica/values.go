@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Value returns one external value. One that the disk has lost, or of which it
-// returns something else, is fetched anew soon: see [Config.Suspect].
+// Value returns one large value, which is stored outside its record. If the value is missing or damaged on
+// disk, Value schedules a repair; see [Config.ScheduleCheck].
 func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
@@ -28,9 +28,8 @@ func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
 	return nil, told(err)
 }
 
-// noticeValue makes a leaf suspect if the record that is there refers to a value
-// that cannot be read: others may be asked for one that this node never had, or
-// that was replaced.
+// noteValueError schedules a check of the leaf if the stored record refers to the unreadable value. Other
+// failures are normal, because a peer may request a value that this node never had or has replaced.
 func (r *Replica) noticeValue(slot kv.Slot, dot vclock.Dot, err error) {
 	if slot.Target != 0 || !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNotFound) {
 		return
@@ -40,9 +39,8 @@ func (r *Replica) noticeValue(slot kv.Slot, dot vclock.Dot, err error) {
 	}
 }
 
-// MendValue stores the external value that v states in place of what the disk
-// has of it, and returns once it is durable. There is nothing to do if the
-// record does not hold v any more.
+// RepairValue overwrites the stored copy of the large value of v with data, and returns once it is durable.
+// It does nothing if v is not in the record anymore.
 func (r *Replica) MendValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error {
 	done := make(chan error, 1)
 	err := r.store.Submit(storage.Update{

@@ -12,8 +12,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A value that the disk lost is noticed by who reads it, and is as it was once
-// another node's copy is stored.
+// Reading a damaged large value schedules a check, and storing another node's copy restores the value.
 func TestLostValue(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	big := bytes.Repeat([]byte("big"), kv.InlineLimit)
@@ -47,7 +46,7 @@ func TestLostValue(t *testing.T) {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
 
-	// One that was replaced meanwhile is of no use.
+	// Repairing a value that has since been replaced has no effect.
 	next, _ := rec.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, rec.Clock, 1, func() vclock.Actor { return 3 }, time.Time{})
 	if err := r.put(message.StoreRequest{}, next); err != nil {
 		t.Fatal(err)

@@ -15,21 +15,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// maxHandshakes bounds the accepted connections that have proven nothing yet. Beyond them
-// those of strangers end.
+// maxHandshakes limits the accepted connections that have not authenticated yet. Beyond the limit,
+// connections from unknown addresses are closed to make room.
 const maxHandshakes = 256
 
-// acceptPause goes before an accept is tried again that failed, for want of a file descriptor say.
+// acceptPause is the delay before a failed Accept is retried, for example when the process is out of file
+// descriptors.
 const acceptPause = 50 * time.Millisecond
 
-// linkKey names a link on its accepter's side.
+// linkKey identifies an accepted link, so that its two connections can be paired.
 type linkKey struct {
 	node  kv.NodeID
 	start uint64
 	link  uint64
 }
 
-// accept takes connections until the listener is closed.
+// acceptLoop accepts connections until the transport is closed.
 func (t *TCP) accept() {
 	for {
 		raw, err := t.opts.Listener.Accept()
@@ -45,7 +46,7 @@ func (t *TCP) accept() {
 	}
 }
 
-// admit starts the handshake of an accepted connection.
+// startHandshake adds an accepted connection to the pre-auth pool and runs its handshake in a new goroutine.
 func (t *TCP) admit(raw net.Conn) {
 	guest := t.lobby.Enter(raw)
 	t.running.Go(func() {
@@ -54,7 +55,8 @@ func (t *TCP) admit(raw net.Conn) {
 	})
 }
 
-// welcome shakes hands with a dialler and gives the lane to its link.
+// acceptConn runs the handshake on an accepted connection, and then attaches the connection to its link or
+// hands it over as a stream.
 func (t *TCP) welcome(raw net.Conn, guest *preauth.Guest) {
 	var s socket
 	var remote Hello
@@ -69,7 +71,7 @@ func (t *TCP) welcome(raw net.Conn, guest *preauth.Guest) {
 	if err != nil {
 		level := levelOf(err)
 		refused, _ := errors.AsType[*HandshakeError](err)
-		toldThere := refused != nil && refused.Reason == ReasonWrongNode // by the dialler, whose address is out of date
+		toldThere := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs this itself, since its address is out of date
 		if gaveWay := errors.Is(err, net.ErrClosed); gaveWay || toldThere || level > zap.DebugLevel && !t.complaints.Allow() {
 			level = zap.DebugLevel
 		}
@@ -88,7 +90,8 @@ func (t *TCP) welcome(raw net.Conn, guest *preauth.Guest) {
 	}
 }
 
-// admits refuses a node that has proven the secret, on either end of a connection.
+// admitPeer decides whether to talk to a node that has proven the cluster secret. It runs on both ends of a
+// connection.
 func (t *TCP) admits(other Hello) error {
 	if t.opts.Admit != nil {
 		if err := t.opts.Admit(other); err != nil {
@@ -102,10 +105,9 @@ func (t *TCP) admits(other Hello) error {
 	return t.sole(other.Peer())
 }
 
-// sole refuses a process while another one of the same node is connected: a
-// node is one process to all that others count. A process that ended took its
-// connections with it; of a host that vanished they end after DeadAfter. The caller
-// holds mu.
+// checkSingleProcess rejects a peer while another process with the same node id is connected, so that quorums
+// never count two processes as one node. The connections of a process end when it exits, or after DeadAfter
+// if its host vanishes. The caller must hold t.mu.
 func (t *TCP) sole(p Peer) error {
 	for k := range t.links {
 		if q := k.remote; q.ID == p.ID && q.Process != p.Process && k.ctx.Err() == nil {
@@ -115,7 +117,8 @@ func (t *TCP) sole(p Peer) error {
 	return nil
 }
 
-// enter gives an accepted lane to its link, which its first lane makes.
+// attachAccepted attaches an accepted connection to its link, and creates the link if this is its first
+// connection. It reports whether the link took the connection.
 func (t *TCP) enter(remote Hello, id laneID, s socket) bool {
 	key := linkKey{node: remote.Node, start: remote.Start, link: id.link}
 	t.mu.Lock()
@@ -133,7 +136,7 @@ func (t *TCP) enter(remote Hello, id laneID, s socket) bool {
 	return k.attach(int(id.lane), s)
 }
 
-// serveLink stays with an accepted link to its end.
+// serveLink waits until an accepted link has ended, and then unregisters it.
 func (t *TCP) serveLink(key linkKey, k *link) {
 	cause := k.own()
 	t.mu.Lock()
@@ -142,8 +145,8 @@ func (t *TCP) serveLink(key linkKey, k *link) {
 	t.ended(k, cause)
 }
 
-// inTime runs a handshake within its time, and ends it if the transport closes.
-// If it fails, the connection is closed and the refusal counted.
+// runHandshake calls handshake under the handshake timeout, and aborts it if the transport closes. On failure
+// it closes the connection and counts the rejection.
 func (t *TCP) inTime(raw net.Conn, handshake func() error) error {
 	abort := func() { _ = raw.Close() }
 	release := context.AfterFunc(t.ctx, abort)

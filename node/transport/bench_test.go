@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// BenchmarkCall makes calls of 116 bytes over loopback, client and server in
-// one process; an op is one call there and back.
+// BenchmarkCall makes 116-byte calls over loopback, with client and server in one process. One operation is
+// one round trip.
 func BenchmarkCall(b *testing.B) {
 	for _, callers := range []int{1, 4, 64} {
 		b.Run(fmt.Sprintf("callers=%d", callers), func(b *testing.B) {
@@ -56,8 +56,8 @@ func benchmarkCalls(b *testing.B, callers, size int, contextEach bool) {
 	b.ReportMetric(float64(cpuTime(b)-before)/float64(b.N), "cpu-ns/op")
 }
 
-// cpuTime returns what this process has used of the processors, which says more
-// than the rate on a machine that does other work too.
+// cpuTime returns the processor time that this process has used. On a busy machine it is more meaningful than
+// the call rate.
 func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage

@@ -100,7 +100,7 @@ func TestServingIsBounded(t *testing.T) {
 	}
 }
 
-// A caller that does not take its replies loses them, and is told.
+// If a caller does not read its replies, the server drops them and sends refusals instead.
 func TestRepliesThatFindTheQueueFullAreDropped(t *testing.T) {
 	c := newCluster(t)
 	const size, calls = 60_000, 1000

@@ -11,17 +11,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// call is a request that has no answer yet. The goroutine that takes a call out of its table, and no other, ends the call.
+// call is an outgoing request that has no reply yet. Only the goroutine that removes a call from its table
+// may complete the call.
 type call struct {
 	ctx      context.Context //nolint:containedctx // of the call, looked at by the sweeper
 	deadline time.Time
 	done     func(reply []byte, err error)
 	lane     *lane
-	end      atomic.Uint64 // see outbox.add; 0 while that is not known
+	end      atomic.Uint64 // stream offset of the request's end, from outbox.add; 0 until known
 }
 
-// calls are the calls in flight on a link, by request id. Ids are never used
-// twice on a link, so that a late answer finds nothing.
+// callTable holds the calls in flight on a link, by request id. A link never reuses an id, so a late reply
+// matches no call.
 type calls struct {
 	mu    sync.Mutex
 	open  map[uint64]*call
@@ -29,7 +30,8 @@ type calls struct {
 	ended bool
 }
 
-// add registers c if fewer than limit calls are in flight.
+// add registers c and returns its request id. It fails if limit calls are already in flight or the table is
+// closed.
 func (t *calls) add(c *call, limit int) (id uint64, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -44,7 +46,7 @@ func (t *calls) add(c *call, limit int) (id uint64, err error) {
 	return t.last, nil
 }
 
-// take removes a call and returns it, nil if it is not in flight.
+// remove removes and returns a call. It returns nil if the call is not in flight.
 func (t *calls) take(id uint64) *call {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -53,7 +55,7 @@ func (t *calls) take(id uint64) *call {
 	return c
 }
 
-// end lets no more calls in and returns those that have no answer.
+// close makes the table reject new calls, and returns the calls that are still in flight.
 func (t *calls) end() map[uint64]*call {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -62,8 +64,8 @@ func (t *calls) end() map[uint64]*call {
 	return lost
 }
 
-// send queues a request and returns: done is called once, unless there is an error. The error wraps errEnded if the
-// link was gone before the request was queued.
+// sendRequest queues a request without waiting. done is called exactly once, unless sendRequest returns an
+// error. The error wraps errLinkEnded if the link ended before the request was queued.
 func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error)) (id uint64, err error) {
 	c := &call{ctx: ctx, deadline: deadline, done: done, lane: k.laneFor(len(body), nil)}
 	if id, err = k.calls.add(c, k.limits.MaxCalls); err != nil {
@@ -73,13 +75,13 @@ func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []by
 	switch {
 	case err == nil:
 		c.end.Store(end)
-	case k.calls.take(id) != nil: // otherwise done has been told the end of the link
+	case k.calls.take(id) != nil: // otherwise the link has ended and already called done
 		return 0, notRun(k.remote.ID, k.notQueued(err))
 	}
 	return id, nil
 }
 
-// call sends a request and waits for the answer, or for the end of ctx.
+// call sends a request and waits until the reply arrives or ctx is done.
 func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
 	answered := make(chan error, 1)
 	id, err := k.send(ctx, deadline, m, body, func(b []byte, err error) {
@@ -92,7 +94,7 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
-		if c := k.calls.take(id); c != nil { // otherwise the answer has come meanwhile, and counts
+		if c := k.calls.take(id); c != nil { // otherwise the call has just completed, and that result wins
 			k.abandon(id, c, ctx.Err())
 		}
 		err = <-answered
@@ -100,7 +102,8 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	return reply, err
 }
 
-// abandon ends a call whose caller has gone, and tells the accepter. The accepter sees a deadline for itself.
+// abandonCall fails a call whose context is done. After a cancellation it notifies the peer; the peer detects
+// a passed deadline by itself.
 func (k *link) abandon(id uint64, c *call, why error) {
 	if errors.Is(why, context.Canceled) {
 		_ = c.lane.out.addShort(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
@@ -108,7 +111,7 @@ func (k *link) abandon(id uint64, c *call, why error) {
 	c.done(nil, mayHaveRun(k.remote.ID, why))
 }
 
-// notQueued explains why a request was not queued.
+// queueError converts an outbox error into the error for the caller.
 func (k *link) notQueued(err error) error {
 	if errors.Is(err, errOutboxClosed) {
 		return errEnded
@@ -116,14 +119,14 @@ func (k *link) notQueued(err error) error {
 	return err
 }
 
-// lose ends a call whose link has ended. A request whose last byte did not leave cannot have run: its checksum was
-// missing.
+// failLostCall fails a call whose link has ended. If the last byte of the request was never written, the peer
+// cannot have run it, because the frame's checksum was incomplete.
 func (k *link) lose(c *call) {
 	lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
 	c.done(nil, &CallError{Peer: k.remote.ID, MayHaveRun: c.end.Load() <= c.lane.out.sent, Err: lost})
 }
 
-// onAnswer takes the frames that an accepter sends.
+// handleReplyFrame handles a frame that the dialing side of a link receives.
 func onAnswer(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
@@ -143,8 +146,8 @@ func onAnswer(l *lane, f frame) error {
 	}
 }
 
-// CheckCall applies the rules that hold for every call on every [Transport], and returns the
-// deadline of ctx.
+// CheckCall checks the preconditions of a call that every [Transport] must enforce, and returns the deadline
+// of ctx.
 func CheckCall(ctx context.Context, to kv.NodeID, body []byte, maxBody int) (time.Time, error) {
 	deadline, ok := ctx.Deadline()
 	switch {

@@ -12,17 +12,17 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// shared is the secret of the cluster, random elsewhere.
+// clusterSecret is the secret that all test nodes share. Real clusters use a random one.
 var shared = []byte("a secret of the cluster, random elsewhere")
 
 func knowing(secrets ...[]byte) func() secret.Set {
 	return func() secret.Set { return secrets }
 }
 
-// cluster starts TCP transports on loopback that know each other's addresses.
+// cluster starts TCP transports on loopback and lets them resolve each other's addresses.
 type cluster struct {
 	tb   testing.TB
-	opts transport.Options // copied into each node that starts
+	opts transport.Options // base options for every node
 
 	mu     sync.Mutex
 	addrs  map[kv.NodeID]string
@@ -56,7 +56,7 @@ func (c *cluster) join(id kv.NodeID, h transport.Handler) transport.Transport {
 	return c.start(id, h, "127.0.0.1:0", nil)
 }
 
-// start starts a node that listens on addr; change may change its options.
+// start starts a node that listens on addr. If change is not nil, it can modify the node's options.
 func (c *cluster) start(id kv.NodeID, h transport.Handler, addr string, change func(*transport.Options)) *transport.TCP {
 	c.tb.Helper()
 	listener, err := net.Listen("tcp", addr)
@@ -86,7 +86,7 @@ func (c *cluster) hello(id kv.NodeID) transport.Hello {
 
 var echoing = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
 
-// within returns a context for one step of a test.
+// timeoutContext returns a context that ends after d, or when the test ends.
 func within(tb testing.TB, d time.Duration) context.Context {
 	tb.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), d)

@@ -17,7 +17,8 @@ func TestNetworkConforms(t *testing.T) {
 	transporttest.Run(t, inProcess)
 }
 
-// In a bubble time is virtual, and a wait that is no wait on a channel shows.
+// Inside a synctest bubble time is virtual, so this test hangs if the network waits on anything but a
+// channel.
 func TestNetworkConformsInVirtualTime(t *testing.T) {
 	for _, c := range transporttest.Cases() {
 		t.Run(c.Name, func(t *testing.T) {
@@ -34,7 +35,7 @@ func inProcess(t *testing.T) transporttest.Join {
 	}
 }
 
-// closing closes a transport when the test ends.
+// closeOnCleanup closes a transport when the test ends, and returns the transport.
 func closing[T transport.Transport](tb testing.TB, tr T) T {
 	tb.Helper()
 	tb.Cleanup(func() {

@@ -17,12 +17,11 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// fragile is a connection that breaks, without a word to either side, once so
-// many bytes went in one direction.
+// fragileConn is a connection that closes abruptly after a set number of bytes in either direction.
 type fragile struct {
 	net.Conn
 
-	reads, writes atomic.Int64 // left
+	reads, writes atomic.Int64 // bytes remaining until the connection breaks
 }
 
 var errBroken = errors.New("broken on purpose")
@@ -46,7 +45,7 @@ func (c *fragile) Write(b []byte) (int, error) {
 	return n, errBroken
 }
 
-// seed returns the seed of a random test, from the environment to replay one.
+// testSeed returns the seed for a randomized test. Set TRANSPORT_TEST_SEED to replay a run.
 func seed(t *testing.T) uint64 {
 	t.Helper()
 	s, err := strconv.ParseUint(os.Getenv("TRANSPORT_TEST_SEED"), 10, 64)
@@ -57,9 +56,8 @@ func seed(t *testing.T) uint64 {
 	return s
 }
 
-// The claims that a coordinator builds on, while connections break at random: a
-// call that succeeded ran once and brought its own reply; one said not to have
-// run did not, and never does later; none runs twice.
+// This test breaks connections at random and checks the guarantees that a coordinator relies on. A successful
+// call ran once and got its own reply. A call reported as not run never runs, even later. No call runs twice.
 func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 	const callers, calls = 16, 200
 	random := rand.New(rand.NewPCG(seed(t), 1))
@@ -97,7 +95,7 @@ func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 	}
 	all.Wait()
 	a.Close()
-	b.Close() // from here on nothing runs any more
+	b.Close() // no handler runs after this point
 	counts := make(map[string]int)
 	for i, errs := range outcomes {
 		for n, err := range errs {
@@ -130,7 +128,7 @@ func judgeOutcome(err error) string {
 	}
 }
 
-// traced returns a body that names its call; some are large.
+// tracedBody returns a request body that identifies its call. Every twentieth body is large.
 func traced(caller, n int) string {
 	size := 100
 	if n%20 == 0 {

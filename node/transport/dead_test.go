@@ -11,12 +11,13 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// impatient gives dead links up quickly.
+// withShortTimeouts makes a transport detect dead links quickly.
 func impatient(o *transport.Options) {
 	o.PingEvery, o.DeadAfter = 10*time.Millisecond, 50*time.Millisecond
 }
 
-// A peer that vanished without a word, as in a partition or a power cut.
+// A call fails if its peer vanishes without closing the connection, as in a network partition or power
+// failure.
 func TestADeadLinkIsNoticed(t *testing.T) {
 	c := newCluster(t)
 	lanes := rawNode(t, c)
@@ -29,8 +30,8 @@ func TestADeadLinkIsNoticed(t *testing.T) {
 	(<-lanes).Close()
 }
 
-// Calls that nobody waits for do not gather while a node answers no handshake, and
-// go through again once it does.
+// Asynchronous calls fail fast instead of piling up while a node does not respond to handshakes. They succeed
+// again once it responds.
 func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
 	c := newCluster(t)
 	stopped, err := net.Listen("tcp", "127.0.0.1:0")
@@ -49,7 +50,7 @@ func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
 	if err := call(); !transport.NotRun(err) || !errors.Is(err, transport.ErrHandshake) {
 		t.Fatalf("the first call: %v", err)
 	}
-	const calls = 1000 // which are nothing, unless they wait
+	const calls = 1000 // these finish quickly unless they wait for a handshake
 	begun := time.Now()
 	for range calls {
 		if err := call(); !transport.NotRun(err) || !errors.Is(err, transport.ErrHandshake) {
@@ -66,8 +67,8 @@ func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
 	eventually(t, func() bool { return call() == nil })
 }
 
-// A peer that is alive but takes no more bytes: what the kernel still took may
-// run, what it never took did not.
+// A link ends if the peer is alive but has stopped reading. Requests that the kernel accepted may have run,
+// and the others are reported as not run.
 func TestAStalledPeerIsGivenUp(t *testing.T) {
 	c := newCluster(t)
 	lanes := rawNode(t, c)
@@ -75,7 +76,7 @@ func TestAStalledPeerIsGivenUp(t *testing.T) {
 		o.PingEvery, o.DeadAfter = 100*time.Millisecond, time.Second
 		o.MaxQueued = 256 << 20
 	})
-	const calls, size = 40, 1 << 20 // more than kernels buffer
+	const calls, size = 40, 1 << 20 // more data than the kernel's socket buffers hold
 	errs := make(chan error, calls)
 	for range calls {
 		go func() {
@@ -120,7 +121,7 @@ func pingUntil(stop <-chan struct{}, nc net.Conn) {
 	}
 }
 
-// An idle link between two living nodes stays.
+// Pings keep an idle link between two healthy nodes open.
 func TestPingsKeepAnIdleLink(t *testing.T) {
 	c := newCluster(t)
 	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
@@ -132,7 +133,7 @@ func TestPingsKeepAnIdleLink(t *testing.T) {
 	if err := a.Reachable(within(t, patience), 2); err != nil {
 		t.Fatal(err)
 	}
-	const pings = 100 // each way, on either lane: a second
+	const pings = 100 // per direction and lane, which takes one second
 	eventually(t, func() bool { return b.Stats().BytesIn > 2*pings*transport.FrameExtra })
 	if dials := a.Stats().Dials; dials != 2 || a.Stats().Connections != 2 {
 		t.Errorf("%d dials, %d connections", dials, a.Stats().Connections)

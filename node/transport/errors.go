@@ -7,43 +7,44 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Reasons for which a call has no reply; a [*CallError] wraps one of them, or
-// the error of the caller's context.
+// These errors explain why a call has no reply. A [*CallError] wraps one of them, or the error of the
+// caller's context.
 var (
-	// ErrRefused: nobody listens at the node's address; its process is not there.
+	// ErrRefused means that no process listens at the node's address.
 	ErrRefused = errors.New("connection refused")
-	// ErrUnreachable: no connection could be made, and it is not known why.
+	// ErrUnreachable means that no connection could be made, for an unknown reason.
 	ErrUnreachable = errors.New("unreachable")
-	// ErrHandshake: a node answered, but one of the two sides declined the other;
-	// a [*HandshakeError] says which and why.
+	// ErrHandshake means that a node responded, but one side rejected the other. A [*HandshakeError] says
+	// which side and why.
 	ErrHandshake = errors.New("handshake refused")
-	// ErrUnknownPeer: no address is known for the node.
+	// ErrUnknownPeer means that no address is known for the node.
 	ErrUnknownPeer = errors.New("unknown node")
-	// ErrQueueFull: too many calls or bytes to this node are waiting already.
+	// ErrQueueFull means that too many calls or bytes are already queued for the node.
 	ErrQueueFull = errors.New("queue to node full")
-	// ErrBusy: the node declined the call without running it.
+	// ErrBusy means that the node rejected the call without running it.
 	ErrBusy = errors.New("node busy")
-	// ErrTooLarge: the body or the reply is over the limit.
+	// ErrTooLarge means that the request or the reply exceeds the size limit.
 	ErrTooLarge = errors.New("body over the limit")
-	// ErrReplyDropped: the call ran, but its reply found the queue back full.
+	// ErrReplyDropped means that the call ran, but the node dropped the reply because its send queue was
+	// full.
 	ErrReplyDropped = errors.New("reply dropped, queue from node full")
-	// ErrLost: the connection ended before the reply came.
+	// ErrLost means that the connection ended before the reply arrived.
 	ErrLost = errors.New("connection lost")
-	// ErrClosed: this transport is closed.
+	// ErrClosed means that the local transport is closed.
 	ErrClosed = errors.New("transport closed")
-	// ErrGone, matched by an error of [Options.Admit], says that a node never comes
-	// back under its id. Only then is that node told so by [ReasonGone].
-	// The error may be a [*RemovedError].
+	// ErrGone means that a node's id is permanently retired. If an error from [Options.Admit] matches
+	// ErrGone, and only then, the node is rejected with [ReasonGone]. The error may be a [*RemovedError].
 	ErrGone = errors.New("the node's id is gone for good")
-	// ErrNoDeadline: the caller's context has no deadline.
+	// ErrNoDeadline means that the caller's context has no deadline.
 	ErrNoDeadline = errors.New("context without a deadline: give the call one")
 )
 
-// RemovedError says that a node is gone because half of the members or fewer took it out.
-// It is told by whom, and may have reason to go on. It matches [ErrGone].
+// RemovedError reports that a node was removed by at most half of the members. The node is told which members
+// removed it, because it may be on the larger side of a partition and have the right to continue.
+// RemovedError matches [ErrGone].
 type RemovedError struct{ By []kv.NodeID }
 
-// Error says by how many members.
+// Error reports how many members removed the node.
 func (e *RemovedError) Error() string {
 	return fmt.Sprintf("%v: %d members removed it, half of all or fewer", ErrGone, len(e.By))
 }
@@ -51,16 +52,16 @@ func (e *RemovedError) Error() string {
 // Unwrap returns [ErrGone].
 func (*RemovedError) Unwrap() error { return ErrGone }
 
-// CallError says why a call has no reply and whether it can have run.
+// CallError explains why a call has no reply, and whether the peer may have run it.
 type CallError struct {
 	Peer kv.NodeID
-	// MayHaveRun is false only if the handler provably never saw the request and
-	// never will.
+	// MayHaveRun is false only if it is certain that the peer's handler has not seen the request and never
+	// will.
 	MayHaveRun bool
 	Err        error
 }
 
-// Error names the node, what is known of the call, and the reason.
+// Error returns the node, whether the call may have run, and the cause.
 func (e *CallError) Error() string {
 	known := "not run"
 	if e.MayHaveRun {
@@ -69,11 +70,11 @@ func (e *CallError) Error() string {
 	return fmt.Sprintf("call to node %v %s: %v", e.Peer, known, e.Err)
 }
 
-// Unwrap returns the reason.
+// Unwrap returns the cause.
 func (e *CallError) Unwrap() error { return e.Err }
 
-// NotRun reports whether err proves that the call was not run and never will
-// be. False means that it may have run.
+// NotRun reports whether err proves that the call has not run and never will. If it returns false, the call
+// may have run.
 func NotRun(err error) bool {
 	call, ok := errors.AsType[*CallError](err)
 	return ok && !call.MayHaveRun
@@ -85,25 +86,25 @@ func mayHaveRun(to kv.NodeID, err error) error {
 	return &CallError{Peer: to, MayHaveRun: true, Err: err}
 }
 
-// refusal is why a request has no reply although its answer came. It travels as
-// one byte, followed by a text for people.
+// refusalCode says why a peer sent a refusal frame instead of a reply. On the wire it is one byte, followed
+// by a human-readable text.
 type refusal uint8
 
 const (
-	refusedBusy    refusal = 1 // not run
-	refusedDropped refusal = 2 // run; the queue back to the caller is full
-	refusedTooBig  refusal = 3 // run; the reply is over the limit
+	refusedBusy    refusal = 1 // the request was not run
+	refusedDropped refusal = 2 // the request ran, but the queue to the caller is full
+	refusedTooBig  refusal = 3 // the request ran, but the reply exceeds the size limit
 )
 
-// maxRefusalText bounds the text of a refusal, in bytes.
+// maxRefusalText limits the text of a refusal, in bytes.
 const maxRefusalText = 256
 
 func appendRefusal(dst []byte, r refusal, text string) []byte {
 	return append(append(dst, byte(r)), text[:min(len(text), maxRefusalText)]...)
 }
 
-// refused turns what appendRefusal wrote into the caller's error. A refusal that
-// this version does not know may have run.
+// decodeRefusal converts the output of appendRefusal into the caller's error. An unknown refusal code means
+// that the call may have run.
 func refused(to kv.NodeID, body []byte) error {
 	if len(body) == 0 {
 		return mayHaveRun(to, ErrBusy)

@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What tests on raw sockets speak, from outside the package.
+// This file exports the wire protocol to the external tests that use raw sockets.
 
-// RawFrame is a frame as a raw socket sees it.
+// RawFrame is a frame with exported fields.
 type RawFrame struct {
 	Kind   uint8
 	Method Method
@@ -20,7 +20,7 @@ type RawFrame struct {
 	Body   []byte
 }
 
-// Kinds of frames.
+// The frame kinds, as values for RawFrame.Kind.
 const (
 	RawRequest = uint8(kindRequest)
 	RawReply   = uint8(kindReply)
@@ -29,7 +29,7 @@ const (
 	RawPing    = uint8(kindPing)
 )
 
-// FrameExtra is the size of a frame beyond its body.
+// FrameOverhead is the size of a frame without its body.
 const FrameExtra = frameExtra
 
 // Encode returns the frame's bytes.
@@ -37,7 +37,7 @@ func (f RawFrame) Encode() []byte {
 	return appendFrame(nil, header{kind: frameKind(f.Kind), method: f.Method, id: f.ID, budget: f.Budget}, f.Body)
 }
 
-// RawFrames returns a function that reads the next frame that is no ping.
+// RawFrames returns a function that reads the next frame, skipping pings.
 func RawFrames(from io.Reader) func() (RawFrame, error) {
 	r := newFrameReader(from, DefaultMaxBody)
 	return func() (RawFrame, error) {
@@ -50,14 +50,14 @@ func RawFrames(from io.Reader) func() (RawFrame, error) {
 	}
 }
 
-// RawDial shakes hands as the dialler of a lane, without TLS.
+// RawDial runs the dialer's side of the handshake for one lane, without TLS.
 func RawDial(nc net.Conn, self Hello, secret []byte, want kv.NodeID, link uint64, lane uint8) error {
 	_, err := rawHandshaker(self, secret).dial(nc, want, laneID{link: link, lane: lane}, nil)
 	return err
 }
 
-// RawDialTLS shakes hands as a dialler of this release does, on TLS. wrap is given what goes
-// through it.
+// RawDialTLS runs the dialer's side of the handshake over TLS. wrap can intercept the plaintext of the TLS
+// connection.
 func RawDialTLS(nc net.Conn, self Hello, secret []byte, want kv.NodeID, wrap func(net.Conn) net.Conn) error {
 	cfg, err := throwaway()
 	if err != nil {
@@ -77,7 +77,7 @@ func RawDialTLS(nc net.Conn, self Hello, secret []byte, want kv.NodeID, wrap fun
 	return err
 }
 
-// RawAccept shakes hands as the accepter of a lane, without TLS, and returns which.
+// RawAccept runs the acceptor's side of the handshake without TLS, and returns the requested lane.
 func RawAccept(nc net.Conn, self Hello, secret []byte) (lane uint8, err error) {
 	_, id, err := rawHandshaker(self, secret).accept(nc, nil)
 	return id.lane, err
@@ -90,16 +90,16 @@ func rawHandshaker(self Hello, known []byte) *handshaker {
 	}
 }
 
-// RawHello returns the first message of a dialler who speaks certain versions.
+// RawHello returns the first message of a dialer that supports the given range of protocol versions.
 func RawHello(self Hello, want kv.NodeID, oldest, newest uint16) []byte {
 	return appendMessage(nil, messageHello, hello{Hello: self, want: want, oldest: oldest, newest: newest}.encode())
 }
 
-// RawRefusal reads the answer to RawHello, which should be a refusal.
+// RawRefusal reads the response to RawHello and returns the refusal that it is expected to be.
 func RawRefusal(from io.Reader) error {
 	_, err := readMessage(from, messageHello)
 	return err
 }
 
-// Throwaway returns how a process of its own would speak TLS.
+// NewTLSConfig returns the TLS configuration that a new process would use.
 var Throwaway = throwaway

@@ -11,20 +11,20 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A frame, all numbers big end first:
+// A frame has the following fields. Sizes are in bytes, and integers are big-endian.
 //
-//	length  4  of everything after it
+//	length  4  size of the rest of the frame
 //	kind    1
-//	method  1  of a request, else 0
-//	id      8  pairs a request with its answer and its cancellation; 0 for a ping
-//	budget  4  of a request: microseconds until its caller gives up
+//	method  1  0 unless the frame is a request
+//	id      8  pairs a request with its reply and its cancellation; 0 for a ping
+//	budget  4  in a request, microseconds until the caller's deadline
 //	body
-//	sum     8  xxhash-64 of all before it
+//	sum     8  xxhash-64 of all preceding bytes
 const (
 	lengthSize = 4
 	headerSize = lengthSize + 1 + 1 + 8 + 4
 	sumSize    = 8
-	frameExtra = headerSize + sumSize // a frame's size beyond its body
+	frameExtra = headerSize + sumSize // size of a frame without its body
 )
 
 type frameKind uint8
@@ -32,21 +32,20 @@ type frameKind uint8
 const (
 	kindRequest frameKind = 1
 	kindReply   frameKind = 2
-	kindRefuse  frameKind = 3 // an answer that is no reply: see refusal
-	kindCancel  frameKind = 4 // the caller of a request has gone
-	kindPing    frameKind = 5 // nothing to say; the sender is there
+	kindRefuse  frameKind = 3 // an error instead of a reply; see refusalCode
+	kindCancel  frameKind = 4 // the caller has canceled the request
+	kindPing    frameKind = 5 // keepalive on an idle connection
 )
 
-// Errors of a damaged stream. Nothing after such a frame can be trusted, so the
-// connection ends with it.
+// These errors indicate a corrupt stream. Nothing after a corrupt frame can be trusted, so the connection is
+// closed.
 var (
 	errFrameLength = errors.New("frame length out of bounds")
 	errFrameSum    = errors.New("frame checksum wrong")
 	errFrameKind   = errors.New("frame out of place")
 )
 
-// damaged reports whether err says that the bytes of a stream were wrong, not
-// that it ended.
+// isCorruptFrame reports whether err means that a stream contained invalid bytes, as opposed to having ended.
 func damaged(err error) bool {
 	return errors.Is(err, errFrameLength) || errors.Is(err, errFrameSum) || errors.Is(err, errFrameKind)
 }
@@ -61,10 +60,10 @@ type header struct {
 type frame struct {
 	header
 	body  []byte
-	owned bool // body is not part of a buffer that will be used again
+	owned bool // body has its own memory instead of aliasing the read buffer
 }
 
-// take returns the body for good, copied if it has to be.
+// takeBody returns a body that the caller may keep. It copies the body if it aliases the read buffer.
 func (f *frame) take() []byte {
 	if f.owned {
 		return f.body
@@ -72,7 +71,8 @@ func (f *frame) take() []byte {
 	return append([]byte(nil), f.body...)
 }
 
-// budgetOf returns d in the unit of a frame. More than 71 minutes become that.
+// budgetOf converts d to the microseconds of a frame's budget field, clamped to between 0 and about 71
+// minutes.
 func budgetOf(d time.Duration) uint32 {
 	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
 }
@@ -90,8 +90,7 @@ func appendFrame(dst []byte, h header, body []byte) []byte {
 	return binary.BigEndian.AppendUint64(dst, xxhash.Sum64(dst[start:]))
 }
 
-// frameSize returns the size of the frame that b starts with, 0 if b is too
-// short to tell.
+// frameSize returns the size of the frame at the start of b, or 0 if b does not yet contain the length field.
 func frameSize(b []byte, maxBody int) (int, error) {
 	if len(b) < lengthSize {
 		return 0, nil
@@ -103,7 +102,7 @@ func frameSize(b []byte, maxBody int) (int, error) {
 	return int(size), nil
 }
 
-// openFrame reads the one frame that b is. The body is part of b.
+// decodeFrame verifies and decodes b, which must be exactly one frame. The body aliases b.
 func openFrame(b []byte) (frame, error) {
 	sum := len(b) - sumSize
 	if xxhash.Sum64(b[:sum]) != binary.BigEndian.Uint64(b[sum:]) {
@@ -121,28 +120,25 @@ func openFrame(b []byte) (frame, error) {
 	return f, nil
 }
 
-// readBuffer holds the frames of one read; it is the memory that an idle
-// connection costs.
+// readBuffer is the size of a connection's read buffer, which is the memory that an idle connection costs.
 const readBuffer = 32 << 10
 
-// frameReader cuts a stream into frames.
+// frameReader splits a byte stream into frames.
 type frameReader struct {
 	from    io.Reader
 	maxBody int
-	// arrived is when the frames in the buffer came: one look at the clock serves
-	// all of them.
+	// arrived is when the buffered frames were read. They share one timestamp to save clock reads.
 	arrived time.Time
 
 	buf        []byte
-	start, end int // what is read and not yet taken
+	start, end int // bounds of the unconsumed bytes in buf
 }
 
 func newFrameReader(from io.Reader, maxBody int) *frameReader {
 	return &frameReader{from: from, maxBody: maxBody, buf: make([]byte, readBuffer)}
 }
 
-// next returns the next frame. Its body is valid until the next call, unless it
-// is owned.
+// next returns the next frame. Unless the frame is marked owned, its body is valid only until the next call.
 func (r *frameReader) next() (frame, error) {
 	for {
 		size, err := frameSize(r.buf[r.start:r.end], r.maxBody)
@@ -161,7 +157,7 @@ func (r *frameReader) next() (frame, error) {
 	}
 }
 
-// fill reads once, behind what is left.
+// fillBuffer moves the unconsumed bytes to the front of the buffer and reads once into the space after them.
 func (r *frameReader) fill() error {
 	r.end = copy(r.buf, r.buf[r.start:r.end])
 	r.start = 0
@@ -169,12 +165,12 @@ func (r *frameReader) fill() error {
 	r.end += n
 	r.arrived = time.Now()
 	if n > 0 {
-		return nil // an error will come again
+		return nil // the next Read will report any error again
 	}
 	return err
 }
 
-// large reads a frame that does not fit the buffer into memory of its own.
+// readLargeFrame reads a frame that exceeds the read buffer into newly allocated memory.
 func (r *frameReader) large(size int) (frame, error) {
 	whole := make([]byte, size)
 	n := copy(whole, r.buf[r.start:r.end])

@@ -12,7 +12,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// aFrame draws a frame, some of them larger than a read buffer.
+// drawFrame draws a random frame, which is sometimes larger than the read buffer.
 func aFrame(t *rapid.T) frame {
 	size := rapid.OneOf(rapid.IntRange(0, 200), rapid.IntRange(readBuffer-50, readBuffer+50)).Draw(t, "size")
 	return frame{
@@ -50,9 +50,8 @@ func TestFramesSurviveAnyCutting(t *testing.T) {
 	})
 }
 
-// A changed bit must never bring a frame to life, wherever it is. One in the
-// length may leave the reader waiting for bytes that never come; the stream's
-// end stands for the peer that is given up.
+// A frame with one flipped bit, at any position, is never delivered. A flip in the length may make the reader
+// wait for more bytes; here the end of the stream takes the place of the liveness timeout.
 func TestAFlippedBitDeliversNothing(t *testing.T) {
 	for _, size := range []int{0, 116, readBuffer} {
 		whole := appendFrame(nil, header{kind: kindRequest, method: 1, id: 7, budget: 1000}, make([]byte, size))
@@ -101,8 +100,8 @@ func TestBudgetIsClamped(t *testing.T) {
 	}
 }
 
-// FuzzFrames feeds the reader anything: it must not panic, and what it takes for
-// a frame must be one, byte for byte.
+// FuzzFrames checks that the frame reader never panics, and that every frame it returns matches the input
+// byte for byte.
 func FuzzFrames(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(appendFrame(nil, header{kind: kindPing}, nil))

@@ -15,16 +15,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The handshake, before any frame:
+// messageKind identifies a message of the handshake, which precedes all frames:
 //
-//	dialler                      accepter
-//	hello            ->
-//	                 <-          hello, proof over both hellos
-//	proof            ->
-//	                 <-          welcome
+//	dialer       acceptor
+//	hello    ->
+//	         <-  hello, proof over both hellos
+//	proof    ->
+//	         <-  welcome
 //
-// Either side may send a refusal in place of its turn. Each message is a kind
-// byte, a length of two bytes and so many bytes.
+// Either side may send a refusal instead of its next message. Each message consists of a kind byte, a
+// two-byte length and a body of that length.
 type messageKind uint8
 
 const (
@@ -34,7 +34,7 @@ const (
 	messageRefuse  messageKind = 4
 )
 
-// maxMessage bounds a message, in bytes, and maxRefusal a refusal.
+// maxMessage limits the size of a handshake message in bytes. Refusals have the larger limit maxRefusal.
 const (
 	maxMessage = 1024
 	maxRefusal = 16 << 10
@@ -45,8 +45,8 @@ func appendMessage(dst []byte, k messageKind, b []byte) []byte {
 	return append(dst, b...)
 }
 
-// readMessage reads exactly one message, so that what follows the handshake
-// stays in the connection. A refusal becomes the error that it carries.
+// readMessage reads exactly one handshake message, so that any frames after it stay in the connection. If the
+// message is a refusal, readMessage returns it as an error.
 func readMessage(r io.Reader, want messageKind) ([]byte, error) {
 	var head [3]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -66,8 +66,8 @@ func readMessage(r io.Reader, want messageKind) ([]byte, error) {
 	return body, nil
 }
 
-// appendHandshakeRefusal appends the reason, with [ReasonRemoved] the count of the
-// members that removed the node and their ids, and the text.
+// appendHandshakeRefusal appends a refusal message, which holds the reason and then the text. For
+// [ReasonRemoved], the count and ids of the members that removed the node come in between.
 func appendHandshakeRefusal(dst []byte, e *HandshakeError) []byte {
 	body := []byte{byte(e.Reason)}
 	if e.Reason == ReasonRemoved {
@@ -90,7 +90,7 @@ func readRefusal(body []byte) error {
 		for i := range e.By {
 			e.By[i] = kv.NodeID(r.Uint64())
 		}
-		if r.Err() != nil || len(e.By) == 0 { // it must not pass for a removal by most members
+		if r.Err() != nil || len(e.By) == 0 { // an empty list must not be mistaken for a removal by a majority
 			return &HandshakeError{Reason: ReasonMalformed, Text: "a removal by nobody", Remote: true}
 		}
 	}
@@ -99,31 +99,32 @@ func readRefusal(body []byte) error {
 	return e
 }
 
-// handshaker makes the handshakes of one node. The caller bounds their time by
-// the connection's deadline.
+// handshaker runs the handshakes of one node. The caller limits their duration by setting the connection's
+// deadline.
 type handshaker struct {
 	local func() Hello
-	admit func(Hello) error // returns a [*HandshakeError]
+	admit func(Hello) error // rejects a peer by returning a [*HandshakeError]
 
-	secrets func() secret.Set // the first is used, all are accepted
-	newest  uint16            // protocol
+	secrets func() secret.Set // cluster secrets; the first is preferred, and all are accepted
+	newest  uint16            // newest protocol version to offer
 }
 
-// laneID says which connection of which link a dialler asks for.
+// laneID identifies the link, and the lane (connection) within it, that a dialer is opening.
 type laneID struct {
 	link uint64
 	lane uint8
 }
 
-// dial is the dialler's side. It returns who answered. The binding names the TLS
-// connection that it is on, nil for none.
+// dial runs the dialer's side of the handshake and returns the peer's hello. binding identifies the TLS
+// session, and is nil without TLS.
 func (s *handshaker) dial(nc net.Conn, want kv.NodeID, id laneID, binding []byte) (Hello, error) {
 	other, err := s.dialSteps(nc, want, id, binding)
 	s.decline(nc, err)
 	return other, explain(err)
 }
 
-// accept is the accepter's side. It returns who dialled, and for which lane.
+// accept runs the acceptor's side of the handshake. It returns the dialer's hello and the lane that the
+// dialer is opening.
 func (s *handshaker) accept(nc net.Conn, binding []byte) (Hello, laneID, error) {
 	other, err := s.acceptSteps(nc, binding)
 	s.decline(nc, err)
@@ -165,8 +166,9 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 	return other.Hello, err
 }
 
-// mayDiffer reports whether the other node may have refused this one first, and with
-// more right: it is heard before it is refused.
+// isMinorityRemoval reports whether the peer is being rejected because at most half of the members removed
+// it. The peer's side may have removed this node with more votes, so the dialer waits for the peer's verdict
+// before it rejects the peer.
 func mayDiffer(refusal error) bool {
 	e, ok := errors.AsType[*HandshakeError](refusal)
 	return ok && e.Reason == ReasonRemoved
@@ -206,11 +208,11 @@ func (s *handshaker) hello(keys []proofKey, want kv.NodeID, id laneID) hello {
 		Hello: s.local(), oldest: oldestProtocol, newest: s.newest,
 		want: want, link: id.link, lane: id.lane, known: nameAll(keys),
 	}
-	_, _ = rand.Read(h.nonce[:]) // ends the process rather than return an error
+	_, _ = rand.Read(h.nonce[:]) // rand.Read crashes the process instead of returning an error
 	return h
 }
 
-// readHello returns the other side's hello, and its bytes for the proofs.
+// readHello reads the peer's hello. It also returns the raw bytes, which the proofs cover.
 func readHello(nc net.Conn, self hello) (hello, []byte, error) {
 	b, err := readMessage(nc, messageHello)
 	if err != nil {
@@ -228,8 +230,8 @@ func readHello(nc net.Conn, self hello) (hello, []byte, error) {
 	return hello{}, nil, refuse(ReasonMalformed, "%v", err)
 }
 
-// check reads the other side's proof, which only one who knows a secret can have made for
-// this connection, and returns the key of that secret.
+// verifyProof reads the peer's proof and returns the key that it matches. Only a node that knows a cluster
+// secret can compute a valid proof for this connection.
 func (*handshaker) check(nc net.Conn, keys []proofKey, want func(proofKey) []byte) (proofKey, error) {
 	got, err := readMessage(nc, messageProof)
 	if err != nil {
@@ -243,14 +245,15 @@ func (*handshaker) check(nc net.Conn, keys []proofKey, want func(proofKey) []byt
 	return proofKey{}, refuse(ReasonSecret, "wrong proof: give all nodes of a cluster the same secret")
 }
 
-// decline tells the other side of a refusal of ours, as far as it will listen.
+// sendRefusal tells the peer why this node rejected the handshake. It ignores write errors.
 func (*handshaker) decline(nc net.Conn, err error) {
 	if ours, ok := errors.AsType[*HandshakeError](err); ok && !ours.Remote {
 		_, _ = nc.Write(appendHandshakeRefusal(nil, ours))
 	}
 }
 
-// explain gives a handshake that ran out of time its reason.
+// wrapTimeout converts a deadline error into a [HandshakeError] with [ReasonTimeout]. It returns other errors
+// unchanged.
 func explain(err error) error {
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return refuse(ReasonTimeout, "no handshake in time: %v", err)

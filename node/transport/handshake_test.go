@@ -18,14 +18,14 @@ import (
 
 const patience = 20 * time.Second
 
-// Every mismatch is refused by name, and both sides learn the name.
+// Each kind of mismatch fails the handshake with its own reason, and both sides count that reason.
 func TestHandshakeRefusals(t *testing.T) {
 	no := func(transport.Hello) error { return errors.New("not in the layout") }
 	gone := func(transport.Hello) error { return fmt.Errorf("it left: %w", transport.ErrGone) }
 	for _, test := range []struct {
 		name   string
 		want   transport.Reason
-		remote bool // the accepter is who finds out
+		remote bool // the acceptor is the side that rejects the handshake
 		dial   func(*transport.Options)
 		accept func(*transport.Options)
 	}{
@@ -63,7 +63,7 @@ func TestHandshakeRefusals(t *testing.T) {
 	}
 }
 
-// Whoever is admitted no longer loses the connections that stand, at the next review.
+// RecheckPeers closes the connections of a node that Admit has begun to reject, and keeps all others.
 func TestReviewEndsConnections(t *testing.T) {
 	c := newCluster(t)
 	var gone atomic.Bool
@@ -98,8 +98,8 @@ func TestReviewEndsConnections(t *testing.T) {
 	}
 }
 
-// A node talks to one process of another node at a time, whoever dialled; another
-// one comes to its turn as soon as that one has ended, at any address.
+// A node talks to only one process of another node at a time, whichever side dialed. A second process, at any
+// address, can connect once the first has exited.
 func TestOneProcessOfANode(t *testing.T) {
 	process := func(n uint64) func(*transport.Options) {
 		return local(func(h *transport.Hello) { h.Process = n })
@@ -110,7 +110,7 @@ func TestOneProcessOfANode(t *testing.T) {
 	if _, err := first.Call(within(t, patience), 2, 1, nil); err != nil {
 		t.Fatal(err)
 	}
-	second := c.start(1, echoing, "127.0.0.1:0", process(12)) // where 1 is reached from now on
+	second := c.start(1, echoing, "127.0.0.1:0", process(12)) // node 1 now resolves to the address of this process
 	turnedAway := func(err error, remote bool) {
 		t.Helper()
 		refused, ok := errors.AsType[*transport.HandshakeError](err)
@@ -137,7 +137,7 @@ func TestOneProcessOfANode(t *testing.T) {
 	}
 }
 
-// local changes what a node says of itself.
+// withHello returns an option that modifies the node's hello.
 func local(change func(*transport.Hello)) func(*transport.Options) {
 	return func(o *transport.Options) {
 		h := o.Local()
@@ -146,7 +146,7 @@ func local(change func(*transport.Hello)) func(*transport.Options) {
 	}
 }
 
-// eventually waits for what another goroutine is about to do.
+// eventually polls done until it returns true, and fails the test on timeout.
 func eventually(t *testing.T, done func() bool) {
 	t.Helper()
 	ctx := within(t, patience)
@@ -178,7 +178,7 @@ func TestOtherVersionsAreToldWhoMustUpgrade(t *testing.T) {
 	}
 }
 
-// The identity of a node may change while it runs: it joins a cluster.
+// A node's hello can change while it runs, for example when it joins a cluster.
 func TestLocalIsAskedForEachHandshake(t *testing.T) {
 	c := newCluster(t)
 	var mu sync.Mutex
@@ -236,7 +236,7 @@ func write(t *testing.T, nc net.Conn, b []byte) {
 	}
 }
 
-// closed waits until the other side has closed the connection.
+// awaitClosed waits until the peer has closed the connection.
 func closed(t *testing.T, nc net.Conn) {
 	t.Helper()
 	var timeout net.Error
@@ -245,7 +245,7 @@ func closed(t *testing.T, nc net.Conn) {
 	}
 }
 
-// taping keeps what is written to a connection.
+// recordingConn records the bytes written to a connection.
 type taping struct {
 	net.Conn
 
@@ -273,7 +273,7 @@ func TestAReplayedHandshakeIsRefused(t *testing.T) {
 	}
 }
 
-// A node that sends back what it is sent knows nothing of the secret.
+// A server that echoes the dialer's messages cannot complete the handshake.
 func TestAReflectedHandshakeIsRefused(t *testing.T) {
 	c := newCluster(t)
 	a := c.start(1, echoing, "127.0.0.1:0", nil)
@@ -312,7 +312,7 @@ func TestASlowHandshakeIsClosed(t *testing.T) {
 	}
 }
 
-// Whoever begins handshakes and does not go on with them keeps no node out.
+// Connections that never finish their handshake do not lock out real nodes.
 func TestUnfinishedHandshakesAreBounded(t *testing.T) {
 	c := newCluster(t)
 	b := c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) { o.HandshakeTimeout = time.Hour })
@@ -346,7 +346,8 @@ func TestGarbageInPlaceOfAHandshake(t *testing.T) {
 	}
 }
 
-// A dialler whose context ends waits no longer; the attempt goes on for others.
+// A caller stops waiting when its context is canceled, but the connection attempt continues for other
+// callers.
 func TestAnAttemptOutlivesItsCaller(t *testing.T) {
 	c := newCluster(t)
 	dialling, dial := make(chan struct{}, 2), make(chan struct{})

@@ -13,9 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The protocol versions that this build speaks. Two nodes use the newest that both speak.
-// Nodes that are set to speak without TLS say that they speak no newer one than 2. Release
-// 0.1 spoke version 1.
+// The range of protocol versions that this build supports. Two nodes use the newest version that both
+// support. A node with TLS disabled advertises no version above 2. Release 0.1 used version 1.
 const (
 	oldestProtocol uint16 = 2
 	newestProtocol uint16 = 3
@@ -23,57 +22,54 @@ const (
 	protocolTLS uint16 = 3
 )
 
-// maxName bounds the name in a hello, in bytes.
+// maxName limits the node name in a hello, in bytes.
 const maxName = 255
 
-// Hello is what a node says of itself when a connection is made.
+// Hello is the identity that a node presents in the handshake.
 type Hello struct {
-	// Cluster names the cluster that the node is of. Zero: none yet; such a node
-	// has nobody to talk to.
+	// Cluster is the id of the node's cluster. It is zero if the node has not joined a cluster yet; all
+	// handshakes with such a node fail.
 	Cluster [16]byte
 	Node    kv.NodeID
-	Name    string // the operator's name; cut at 255 bytes
+	Name    string // name chosen by the operator, truncated to 255 bytes
 	Start   uint64
-	View    uint64 // digest of the layouts that the node knows
-	// Process tells the processes of a node apart, which a copied data directory
-	// does not.
+	View    uint64 // digest of the cluster layouts that the node knows
+	// Process distinguishes the processes of one node, even if they run on copies of the same data directory.
 	Process uint64
-	// Tenure orders the data directories that a node has had: see
-	// [standing.Tenure].
+	// Generation orders the data directories that a node has had; see package recovery.
 	Tenure uint64
 }
 
-// Peer returns who sends the requests of a connection that began with h.
+// Peer returns the sender identity for the requests on a connection that began with h.
 func (h Hello) Peer() Peer {
 	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Tenure: h.Tenure}
 }
 
-// hello returns what is kept of the hello that a connection began with.
+// toHello returns the fields of the original hello that a Peer retains.
 func (p Peer) hello() Hello {
 	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Tenure: p.Tenure}
 }
 
-// hello is a Hello as it travels.
+// wireHello is a [Hello] together with the fields that only the handshake needs.
 type hello struct {
 	Hello
-	oldest, newest uint16    // protocol versions
-	want           kv.NodeID // who the sender believes it talks to
-	link           uint64    // joins the lanes of one link
+	oldest, newest uint16    // range of supported protocol versions
+	want           kv.NodeID // id of the node that the sender expects at the other end
+	link           uint64    // random id shared by the connections of one link
 	lane           uint8
-	nonce          [32]byte // fresh, so that no proof serves twice
+	nonce          [32]byte // random for each handshake, so that a proof cannot be replayed
 	known          known
 }
 
-// known are the names of the first secrets that a node knows, 0 for none.
+// secretIDs identifies the first four cluster secrets that a node knows. Unused entries are 0.
 type known [4]uint32
 
 var helloMagic = [4]byte{'S', 'T', 'R', 'L'}
 
 var errMagic = errors.New("not a Starling node")
 
-// encode writes the hello. Later versions append fields: a decoder ignores what
-// follows those that it knows, and versions come first, so that any version
-// can say which side is too old.
+// encode returns the wire form of the hello. The decoder ignores trailing bytes, so later versions can append
+// fields. The protocol versions come first, so that any release can tell which side needs an upgrade.
 func (h hello) encode() []byte {
 	dst := helloMagic[:4:4]
 	dst = binary.BigEndian.AppendUint16(dst, h.oldest)
@@ -96,8 +92,8 @@ func (h hello) encode() []byte {
 	return dst
 }
 
-// decodeHello reads what encode wrote. If it fails behind the versions, it
-// returns them with the error.
+// decodeHello decodes the output of encode. If decoding fails after the protocol versions, it returns the
+// versions along with the error.
 func decodeHello(b []byte) (hello, error) {
 	var h hello
 	r := wire.NewReader(b)
@@ -129,7 +125,7 @@ func decodeHello(b []byte) (hello, error) {
 	return h, nil
 }
 
-// fixed reads bytes of which there must be len(dst).
+// readFixed reads a byte string into dst, and fails r unless its length is exactly len(dst).
 func fixed(r *wire.Reader, dst []byte) {
 	b := r.Bytes(len(dst))
 	if r.Err() == nil && len(b) != len(dst) {
@@ -138,34 +134,35 @@ func fixed(r *wire.Reader, dst []byte) {
 	copy(dst, b)
 }
 
-// Reason says why a handshake was refused.
+// Reason says why a handshake was rejected.
 type Reason uint8
 
-// The reasons of a [*HandshakeError]. They travel: values are never reused.
+// The reasons for a [*HandshakeError]. The values are sent on the wire and must never be reused.
 const (
-	ReasonMalformed   Reason = 1 // what came is no handshake of ours
-	ReasonVersion     Reason = 2 // no protocol version in common
-	ReasonNoCluster   Reason = 3 // one side has joined no cluster yet
-	ReasonCluster     Reason = 4 // the two are of different clusters
-	ReasonOwnID       Reason = 5 // both have one node id
-	ReasonWrongNode   Reason = 6 // another node than the one that was dialled
-	ReasonSecret      Reason = 7 // the cluster secrets differ
-	ReasonNotAdmitted Reason = 8 // the layout does not admit the node
-	ReasonTimeout     Reason = 9 // too slow; never travels
+	ReasonMalformed   Reason = 1 // the peer did not send a valid Starling handshake
+	ReasonVersion     Reason = 2 // the nodes have no protocol version in common
+	ReasonNoCluster   Reason = 3 // one side has not joined a cluster yet
+	ReasonCluster     Reason = 4 // the nodes belong to different clusters
+	ReasonOwnID       Reason = 5 // both sides have the same node id
+	ReasonWrongNode   Reason = 6 // a different node listens at the dialed address
+	ReasonSecret      Reason = 7 // the nodes have no cluster secret in common
+	ReasonNotAdmitted Reason = 8 // the cluster layout does not admit the node
+	ReasonTimeout     Reason = 9 // the handshake timed out; detected locally
 
-	ReasonOtherProcess Reason = 10 // another process of the node is connected
-	ReasonGone         Reason = 11 // the node's id is gone for good
-	ReasonRemoved      Reason = 12 // likewise, says a side of the cluster that was the smaller one
-	ReasonPlain        Reason = 13 // both speak TLS, and the dialler began without
+	ReasonOtherProcess Reason = 10 // another process with the same node id is connected
+	ReasonGone         Reason = 11 // the node's id is permanently retired
+	ReasonRemoved      Reason = 12 // the node was removed by at most half of the members
+	ReasonPlain        Reason = 13 // both sides support TLS, but the dialer did not use it
 )
 
-// reasonNames are in the order of the reasons; 0 is a reason of a later version.
+// reasonNames holds the metric label of each Reason. Index 0 stands for reasons that this version does not
+// know.
 var reasonNames = [...]string{
 	"other", "malformed", "version", "no_cluster", "cluster", "own_id", "wrong_node", "secret", "not_admitted", "timeout",
 	"other_process", "gone", "removed", "plain",
 }
 
-// String returns the reason as the label of a metric.
+// String returns the metric label for r.
 func (r Reason) String() string {
 	if int(r) >= len(reasonNames) {
 		return reasonNames[0]
@@ -173,20 +170,19 @@ func (r Reason) String() string {
 	return reasonNames[r]
 }
 
-// HandshakeError says why two nodes did not come to talk. It matches
-// [ErrHandshake].
+// HandshakeError explains why a handshake was rejected. It matches [ErrHandshake].
 type HandshakeError struct {
 	Reason Reason
-	Text   string // for people: names both sides and the remedy
-	Remote bool   // the other side refused, in its words
-	Proven bool   // and it had proven the secret before
-	// By are the members that removed the node, for [ReasonRemoved].
+	Text   string // human-readable explanation that names both nodes and the remedy
+	Remote bool   // the peer rejected the handshake, and Text comes from the peer
+	Proven bool   // the peer proved the cluster secret before it rejected the handshake
+	// By lists the members that removed the node. It is set only for [ReasonRemoved].
 	By []kv.NodeID
 }
 
-// Error names the reason, who refused, and the text.
+// Error returns the reason, the side that rejected the handshake, and the text.
 func (e *HandshakeError) Error() string {
-	if e.Remote { // quoted: it came from outside
+	if e.Remote { // quote the text, because it is untrusted
 		return fmt.Sprintf("%v by the other node (%v): %q", ErrHandshake, e.Reason, e.Text)
 	}
 	return fmt.Sprintf("%v (%v): %s", ErrHandshake, e.Reason, e.Text)
@@ -195,7 +191,7 @@ func (e *HandshakeError) Error() string {
 // Unwrap returns [ErrHandshake].
 func (*HandshakeError) Unwrap() error { return ErrHandshake }
 
-// Refusal returns the refusal for an error of [Options.Admit].
+// Refusal converts an error from [Options.Admit] into the handshake error that the peer receives.
 func Refusal(err error) *HandshakeError {
 	e := &HandshakeError{Reason: ReasonNotAdmitted, Text: err.Error()}
 	if removed, ok := errors.AsType[*RemovedError](err); ok {
@@ -210,8 +206,8 @@ func refuse(r Reason, format string, args ...any) error {
 	return &HandshakeError{Reason: r, Text: fmt.Sprintf(format, args...)}
 }
 
-// judgeVersion is judge for a hello of which nothing but the versions may be
-// readable.
+// checkVersion returns an error if the two nodes have no protocol version in common. It uses only the version
+// fields of other, so it also works for a hello that failed to decode.
 func judgeVersion(self, other hello) error {
 	const text = "node %v speaks protocol %d to %d, its peer %d to %d: upgrade %s"
 	switch {
@@ -224,8 +220,8 @@ func judgeVersion(self, other hello) error {
 	return nil
 }
 
-// judge decides whether two nodes fit, from what each says of itself, and from whether
-// they speak TLS; nothing is proven yet. Both sides judge by it.
+// checkHellos returns an error if two nodes must not talk, based on their hellos and on whether the
+// connection uses TLS. Both sides run it, before any proof is verified.
 func judge(self, other hello, secured bool) error {
 	if err := judgeVersion(self, other); err != nil {
 		return err
@@ -252,7 +248,7 @@ func judge(self, other hello, secured bool) error {
 	return nil
 }
 
-// role keeps a proof of one side from being sent back as one of the other.
+// role is included in a proof, so that an attacker cannot reflect one side's proof back as the other side's.
 type role string
 
 const (
@@ -260,9 +256,9 @@ const (
 	roleAccepter role = "accepter"
 )
 
-// proofKey is what proofs are made with of one secret.
+// proofKey is the HMAC key for handshake proofs, derived from one cluster secret.
 type proofKey struct {
-	name uint32 // tells the secrets of a cluster apart, and nothing of them
+	name uint32 // identifies the secret without revealing anything about it
 	key  []byte
 }
 
@@ -275,7 +271,7 @@ func proofKeys(secrets secret.Set) []proofKey {
 	return keys
 }
 
-// nameAll returns the names of the first keys.
+// idsOf returns the ids of the first four keys.
 func nameAll(keys []proofKey) (names known) {
 	for i := range min(len(keys), len(names)) {
 		names[i] = keys[i].name
@@ -283,8 +279,8 @@ func nameAll(keys []proofKey) (names known) {
 	return names
 }
 
-// common returns the first key that the other side knows too, or, if that does not say, the
-// first of all.
+// pickCommonKey returns the first key that the peer also knows. If the peer lists none of them, it returns
+// the first key.
 func common(keys []proofKey, other known) proofKey {
 	for _, k := range keys {
 		if slices.Contains(other[:], k.name) {
@@ -294,8 +290,8 @@ func common(keys []proofKey, other known) proofKey {
 	return keys[0]
 }
 
-// prove binds the key to both hellos, nonces included, to the prover's role, and to the TLS
-// connection, if it is one.
+// computeProof returns an HMAC over the prover's role, both hellos with their nonces, and the TLS channel
+// binding if there is one.
 func (k proofKey) prove(r role, dialler, accepter, binding []byte) []byte {
 	mac := hmac.New(sha256.New, k.key)
 	said := wire.AppendBytes(wire.AppendBytes(wire.AppendString(nil, string(r)), dialler), accepter)

@@ -59,8 +59,8 @@ func TestHelloFitsAMessage(t *testing.T) {
 	}
 }
 
-// FuzzHello feeds the decoder anything: no panic, and what it accepts is what
-// was encoded, up to fields of later versions.
+// FuzzHello checks that the decoder never panics, and that every accepted hello encodes to a prefix of the
+// input.
 func FuzzHello(f *testing.F) {
 	f.Add([]byte("STRL"))
 	f.Add(hello{newest: 1, Hello: Hello{Node: 1, Name: "a"}}.encode())
@@ -72,7 +72,8 @@ func FuzzHello(f *testing.F) {
 	})
 }
 
-// FuzzHandshakeMessage feeds the reader of handshake messages anything.
+// FuzzHandshakeMessage checks that readMessage never panics, and that every accepted message matches the
+// input.
 func FuzzHandshakeMessage(f *testing.F) {
 	f.Add(appendMessage(nil, messageHello, []byte("hello")))
 	f.Add(appendHandshakeRefusal(nil, &HandshakeError{Reason: ReasonCluster, Text: "no"}))
@@ -90,7 +91,7 @@ func TestJudge(t *testing.T) {
 	for _, test := range []struct {
 		name   string
 		change func(self, other *hello)
-		want   Reason // 0: they fit
+		want   Reason // expected reason; 0 means that the hellos are compatible
 		text   string
 	}{
 		{"they fit", func(_, _ *hello) {}, 0, ""},

@@ -11,14 +11,14 @@ import (
 	"time"
 )
 
-// The lanes of a link. Bodies over bulkBody take the second one, so that a
-// large value never stands in the way of small calls.
+// A link has two lanes (TCP connections). Bodies larger than bulkBody use the bulk lane, so that a large
+// value never delays small calls.
 const (
 	laneSmall = 0
 	laneBulk  = 1
 	laneCount = 2
 
-	bulkBody = 64 << 10 // bytes
+	bulkBody = 64 << 10 // in bytes
 )
 
 var (
@@ -27,23 +27,23 @@ var (
 	errEnded   = fmt.Errorf("%w: link has ended", ErrLost)
 )
 
-// link is the connections that one node dialled to another; requests go from
-// the dialler to the accepter. Its lanes live and die together, so that an
-// answer may come on another lane than its request went.
+// link is the set of connections, called lanes, that one node has dialed to another. Requests flow only from
+// the dialer to the acceptor. If one lane fails, the whole link ends, so a reply may safely use a different
+// lane than its request.
 type link struct {
 	remote  Peer
 	limits  *Options
 	count   *counters
-	receive func(*lane, frame) error // on the read loop of the lane
-	calls   calls                    // of the dialler
+	receive func(*lane, frame) error // handles each frame, on the read loop of its lane
+	calls   calls                    // calls in flight; used only on the dialing side
 
-	ctx  context.Context // ends with the link
+	ctx  context.Context // canceled when the link ends
 	fail context.CancelCauseFunc
 
 	lanes   [laneCount]atomic.Pointer[lane]
-	mu      sync.Mutex // orders attach and close
+	mu      sync.Mutex // serializes attachLane with the shutdown of the link
 	closed  bool
-	running sync.WaitGroup // read loops and flushers
+	running sync.WaitGroup // read and write goroutines of the lanes
 }
 
 func newLink(remote Peer, limits *Options, count *counters, receive func(*lane, frame) error) *link {
@@ -53,19 +53,19 @@ func newLink(remote Peer, limits *Options, count *counters, receive func(*lane, 
 	return k
 }
 
-// socket is a connection as frames see it, and what it is at the bottom.
+// socket pairs the connection that carries frames with the raw TCP connection beneath it.
 type socket struct {
-	net.Conn // TLS, if it is used
+	net.Conn // the TLS connection, or the raw one if TLS is off
 
 	raw net.Conn
 }
 
-// abort frees whoever reads or writes. It does not block, as the farewell of
-// TLS might.
-func (s socket) abort() { _ = s.raw.Close() } // nobody is left to be told of an error
+// abort closes the raw connection, which unblocks its readers and writers. Unlike closing a TLS connection,
+// it never blocks.
+func (s socket) abort() { _ = s.raw.Close() } // there is no caller to report an error to
 
-// attach gives the link one of its lanes. It returns false, and does not take
-// the socket, if the link has ended or has that lane.
+// attachLane adds s to the link as lane i and starts its goroutines. If the link has ended or already has
+// that lane, it returns false and the caller keeps the socket.
 func (k *link) attach(i int, s socket) bool {
 	l := &lane{link: k, socket: s, out: newOutbox(k.limits.MaxQueued), flushed: make(chan struct{})}
 	l.requests.open = make(map[uint64]*Request)
@@ -86,9 +86,8 @@ func (k *link) attach(i int, s socket) bool {
 	return true
 }
 
-// own waits until the link has failed, ends its lanes, waits for their
-// goroutines and fails the calls in flight. By then it is known for each of
-// them whether it left.
+// awaitEnd waits until the link fails, stops its lanes, and then fails the calls in flight. It does so last,
+// because only then is it known which requests were written completely. It returns the cause of the failure.
 func (k *link) own() error {
 	<-k.ctx.Done()
 	k.mu.Lock()
@@ -112,10 +111,10 @@ func (k *link) own() error {
 	return cause
 }
 
-// finish lets what is queued leave until the deadline, then ends the link.
+// flushAndClose writes the queued frames, for as long as the deadline allows, and then ends the link.
 func (k *link) finish(deadline time.Time) {
 	for l := range k.attached {
-		_ = l.socket.SetWriteDeadline(deadline) // a socket that cannot is closed below all the same
+		_ = l.socket.SetWriteDeadline(deadline) // if this fails, the socket is still closed below
 		l.out.finish()
 	}
 	for l := range k.attached {
@@ -124,7 +123,7 @@ func (k *link) finish(deadline time.Time) {
 	k.fail(ErrClosed)
 }
 
-// tick looks after the lanes; see [lane.tick].
+// checkLiveness runs [lane.checkLiveness] on each lane, and ends the link if a lane is dead.
 func (k *link) tick() {
 	for l := range k.attached {
 		if err := l.tick(k.limits.silentTicks()); err != nil {
@@ -133,7 +132,7 @@ func (k *link) tick() {
 	}
 }
 
-// host returns the IP address of the other end.
+// remoteHost returns the IP address of the peer.
 func (k *link) host() string {
 	for l := range k.attached {
 		if host, _, err := net.SplitHostPort(l.socket.RemoteAddr().String()); err == nil {
@@ -143,7 +142,7 @@ func (k *link) host() string {
 	return "unknown"
 }
 
-// attached yields the lanes that there are, in order.
+// attachedLanes iterates over the lanes that are connected, in order.
 func (k *link) attached(yield func(*lane) bool) {
 	for i := range k.lanes {
 		if l := k.lanes[i].Load(); l != nil && !yield(l) {
@@ -152,8 +151,7 @@ func (k *link) attached(yield func(*lane) bool) {
 	}
 }
 
-// laneFor returns the lane for a body of so many bytes; otherwise where that
-// one is missing.
+// laneFor returns the lane for a body of the given size, or fallback if that lane is not attached.
 func (k *link) laneFor(size int, otherwise *lane) *lane {
 	i := laneSmall
 	if size > bulkBody {
@@ -165,25 +163,24 @@ func (k *link) laneFor(size int, otherwise *lane) *lane {
 	return otherwise
 }
 
-// lane is one connection of a link.
+// lane is one TCP connection of a link.
 type lane struct {
 	link     *link
 	socket   socket
 	out      *outbox
 	frames   *frameReader
-	requests openRequests  // of the accepter
-	flushed  chan struct{} // closed when out is flushed for good
+	requests openRequests  // requests being served; used only on the accepting side
+	flushed  chan struct{} // closed when the write goroutine has returned
 
-	heard atomic.Bool // bytes came since the last tick
+	heard atomic.Bool // bytes have arrived since the last liveness check
 
-	// tick's alone:
-	silent, stalled int    // ticks without a byte; in one and the same write
-	writes          uint64 // at the last tick
+	// Only checkLiveness uses the following fields.
+	silent, stalled int    // consecutive ticks without input, and stuck in one write
+	writes          uint64 // the outbox's write counter at the last tick
 }
 
-// end makes the goroutines of the lane return. If it was the other side that
-// closed the link, answers may still be on their way on this lane, and have a
-// moment to arrive.
+// stop makes the lane's goroutines return. If the peer closed the link, replies may still be in flight on
+// this lane, so stop gives them closeFlush to arrive.
 func (l *lane) end(closedByPeer bool) {
 	l.out.close()
 	if !closedByPeer || l.socket.SetDeadline(time.Now().Add(closeFlush)) != nil {
@@ -191,7 +188,7 @@ func (l *lane) end(closedByPeer bool) {
 	}
 }
 
-// read delivers frames until the stream ends or makes no sense.
+// readLoop delivers frames until the stream ends or turns out to be corrupt.
 func (l *lane) read() error {
 	for {
 		f, err := l.frames.next()
@@ -204,7 +201,7 @@ func (l *lane) read() error {
 	}
 }
 
-// Read reads from the connection and takes note of it.
+// Read reads from the connection, counts the bytes and records that the peer is alive.
 func (l *lane) Read(b []byte) (int, error) {
 	n, err := l.socket.Read(b)
 	if n > 0 {
@@ -214,18 +211,19 @@ func (l *lane) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write writes to the connection and takes note of it.
+// Write writes to the connection and counts the bytes.
 func (l *lane) Write(b []byte) (int, error) {
 	n, err := l.socket.Write(b)
 	l.link.count.bytesOut.Add(uint64(n))
 	return n, err
 }
 
-// tick is called at every ping interval. It says something if nothing was said
-// since the last tick, and returns an error after limit ticks in which the
-// other side said nothing, or took nothing. Both sides do so; hence no ping
-// needs an answer. It counts ticks and does not look at the clock: a process
-// that was stopped itself finds its peers' bytes before it blames them.
+// checkLiveness runs once per ping interval. It queues a ping if nothing was written since the last tick. It
+// returns an error after more than limit ticks in which the peer sent nothing, or in which one write made no
+// progress. Both sides send pings, so a ping needs no reply.
+//
+// It counts ticks instead of reading the clock, so that a process that was suspended reads its peers'
+// buffered bytes before it declares them dead.
 func (l *lane) tick(limit int) error {
 	writes, writing, idle := l.out.progress()
 	still := writes == l.writes
@@ -238,12 +236,12 @@ func (l *lane) tick(limit int) error {
 	case l.stalled > limit:
 		return errStalled
 	case still && idle:
-		_ = l.out.addShort(header{kind: kindPing}, nil) // a closed outbox needs none
+		_ = l.out.addShort(header{kind: kindPing}, nil) // a closed outbox needs no ping
 	}
 	return nil
 }
 
-// next counts how often in a row something held.
+// countStreak returns count+1 if the condition still holds, and otherwise 0.
 func next(count int, held bool) int {
 	if held {
 		return count + 1

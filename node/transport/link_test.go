@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// ticks runs a lane's ticks; before each, step does what the connection did.
+// runTicks runs up to n liveness checks on a lane, and returns the tick at which one failed. step simulates
+// the connection's activity before each tick.
 func ticks(l *lane, n, limit int, step func(tick int)) (ended int, err error) {
 	for i := range n {
 		step(i)
@@ -32,7 +33,7 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	ended, err := ticks(l, 100, 5, func(i int) {
 		l.heard.Store(true)
-		if i < 21 { // writes begin and end; the last one stays under way
+		if i < 21 { // alternately start and end a write; the last write never ends
 			l.out.account(0)
 		}
 	})
@@ -41,7 +42,7 @@ func TestTickEndsAStalledLane(t *testing.T) {
 	}
 }
 
-// A ping is due where nothing else was said, and only one at a time.
+// A lane queues a ping only after a tick without writes, and never queues two.
 func TestTickPingsAnIdleLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
 	queued := func() int { return l.out.held / frameExtra }
@@ -50,7 +51,7 @@ func TestTickPingsAnIdleLane(t *testing.T) {
 		t.Errorf("%d pings queued, error %v", queued(), err)
 	}
 	l.out.account(0)
-	l.out.account(frameExtra) // the ping went
+	l.out.account(frameExtra) // the ping has been written
 	if _, err := ticks(l, 1, 100, func(int) {}); err != nil || queued() != 0 {
 		t.Errorf("%d pings queued right after a write, error %v", queued(), err)
 	}

@@ -12,13 +12,13 @@ import (
 	"github.com/starling-kv/starling/node/transport/transporttest"
 )
 
-// pair is a network of two nodes; the second leaves its requests to the test.
+// pair is an in-process network of two nodes. The second node passes its requests to the test.
 type pair struct {
 	*transporttest.Network
 
 	a, b     transport.Transport
 	requests chan *transport.Request
-	ended    chan error // of each request, how its context ended
+	ended    chan error // receives the context error of each request when its context ends
 }
 
 const alice, bob kv.NodeID = 1, 2
@@ -169,7 +169,7 @@ func TestNetworkInboxIsBounded(t *testing.T) {
 			}()
 		}
 		synctest.Wait()
-		if len(errs) != calls-8192-1 { // one is with the handler
+		if len(errs) != calls-8192-1 { // the handler holds one more request
 			t.Errorf("%d calls were refused", len(errs))
 		}
 		close(release)

@@ -16,69 +16,63 @@ import (
 // DefaultMaxBody is the default of [Options.MaxBody].
 const DefaultMaxBody = 32 << 20
 
-// Options say how a [TCP] transport talks. All fields without a stated default
-// must be set.
+// Options configures a [TCP] transport. Fields without a stated default are required.
 type Options struct {
-	// Listener accepts the other nodes' connections. The transport closes it.
+	// Listener accepts connections from other nodes. The transport closes it.
 	Listener net.Listener
 	Handler  Handler
-	// Secrets returns those of the cluster, anew for each handshake: it must not block.
+	// Secrets returns the current cluster secrets. It is called for each handshake and must not block.
 	Secrets func() secret.Set
-	// Local returns what this node says of itself, anew for each handshake: the
-	// cluster is joined, and the view learnt, while the node runs.
+	// Local returns this node's identity. It is called for each handshake, because a running node can join a
+	// cluster and learn new layouts.
 	Local func() Hello
-	// Resolve returns the address at which a node listens, and false if none is
-	// known.
+	// Resolve returns the address at which a node listens, or false if the address is unknown.
 	Resolve func(kv.NodeID) (addr string, ok bool)
-	// Stream takes a connection that another node opened for something else than
-	// calls: see [TCP.DialStream]. It must not block, and returns false if it has no
-	// use for the connection. Default: there is none.
+	// Stream takes over a connection that another node opened with [TCP.DialStream]. It must not block, and
+	// returns false to reject the connection. By default all streams are rejected.
 	Stream func(net.Conn) bool
-	// Admit refuses a node by an error, which that node is shown. It sees only
-	// nodes that have proven the secret, on either end of a connection, and must
-	// not block. [TCP.Review] asks it again, without the cluster and the view.
-	// Default: everyone who knows the secret.
+	// Admit rejects a node by returning an error, whose text is sent to that node. It is called on both ends
+	// of a connection, only for nodes that have proven the cluster secret, and must not block.
+	// [TCP.RecheckPeers] calls it again, without the Cluster and View fields. By default every node that
+	// knows the secret is admitted.
 	Admit func(Hello) error
-	// Rand returns uniform numbers in [0, 1), for the jitter of redials. It is
-	// called by one goroutine at a time.
+	// Rand returns uniform random numbers in [0, 1), which jitter the redial delays. It is never called
+	// concurrently.
 	Rand func() float64
 
-	// Dial makes a connection. Default: net.Dialer.
+	// Dial opens a connection. The default uses a net.Dialer.
 	Dial func(ctx context.Context, network, addr string) (net.Conn, error)
-	// Log default: none.
+	// Log is the logger. By default nothing is logged.
 	Log *zap.Logger
 
-	// MaxBody bounds the body of a call or a reply, in bytes. Default 32 MiB.
+	// MaxBody limits the body of a request or reply, in bytes. The default is 32 MiB.
 	MaxBody int
-	// MaxCalls bounds the calls in flight to one node. Default 8192.
+	// MaxCalls limits the calls in flight to one node. The default is 8192.
 	MaxCalls int
-	// MaxServing bounds the requests of one connection that are being served;
-	// those beyond are refused as busy. Default 8192.
+	// MaxServing limits the requests being served for one connection. Further requests are rejected as busy.
+	// The default is 8192.
 	MaxServing int
-	// MaxQueued bounds the bytes of one connection that wait to be written, and
-	// likewise those of the requests being served. Default 64 MiB, or room for
-	// one frame of MaxBody if that is more.
+	// MaxQueued limits, for each connection, the bytes waiting to be written, and separately the bytes of the
+	// requests being served. The default is 64 MiB. It is raised if one frame of MaxBody would not fit.
 	MaxQueued int
 
-	// PingEvery is the time without a frame after which a ping is sent, 1 s by
-	// default, and DeadAfter the time without a byte after which a connection is
-	// given up, 5 s by default. A connection that takes no byte is given up as
-	// late.
+	// PingEvery is how long a connection may be idle before a ping is sent; the default is 1 s. DeadAfter is
+	// how long a connection may receive nothing, or make no progress in a write, before it is closed; the
+	// default is 5 s.
 	PingEvery, DeadAfter time.Duration
-	// DialTimeout bounds a connection attempt, HandshakeTimeout the handshake
-	// after it. Default 2 s each.
+	// DialTimeout limits a connection attempt, and HandshakeTimeout limits the handshake that follows. The
+	// default for each is 2 s.
 	DialTimeout, HandshakeTimeout time.Duration
-	// RedialMin and RedialMax bound the time between two attempts to reach a node,
-	// which doubles from one to the other, jittered. Default 50 ms and 2 s. While
-	// a node answers attempts, if only to refuse them, it is not more than 500 ms.
+	// RedialMin and RedialMax bound the jittered exponential backoff between attempts to connect to a node.
+	// The defaults are 50 ms and 2 s. While the node's host responds, even if only to refuse the connection,
+	// the delay is at most 500 ms.
 	RedialMin, RedialMax time.Duration
 
-	// Plain makes the node talk to other nodes without TLS. It is for measurements, and for
-	// proxies that read frames.
+	// Plain disables TLS between nodes. It is meant for benchmarks and for proxies that read frames.
 	Plain bool
 }
 
-// complete sets the defaults, or says what is missing.
+// applyDefaults fills in the defaults, or returns an error if a required option is missing or invalid.
 func (o *Options) complete() error {
 	switch {
 	case o.Listener == nil, o.Handler == nil, o.Secrets == nil, o.Local == nil, o.Resolve == nil, o.Rand == nil:
@@ -114,7 +108,7 @@ func preset[T int | time.Duration](field *T, value T) {
 	}
 }
 
-// silentTicks returns DeadAfter in ping intervals, rounded up.
+// silentTicks returns DeadAfter as a number of ping intervals, rounded up.
 func (o *Options) silentTicks() int {
 	return int((o.DeadAfter + o.PingEvery - 1) / o.PingEvery)
 }

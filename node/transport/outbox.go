@@ -8,35 +8,34 @@ import (
 )
 
 const (
-	// keptBuffer bounds what an outbox keeps for the next frames, in bytes.
+	// maxSpareBuffer is the capacity of the largest buffer that an outbox keeps for reuse.
 	keptBuffer = 256 << 10
-	// writeChunk bounds one write, so that a slow peer shows progress between
-	// writes where a stalled one shows none.
+	// writeChunk limits the size of one write, so that a slow peer, unlike a stalled one, shows progress
+	// between writes.
 	writeChunk = 256 << 10
 )
 
 var errOutboxClosed = errors.New("outbox closed")
 
-// outbox is what waits to be written to one connection. Frames are appended to
-// one buffer, and one goroutine, in flush, writes what has gathered: tens of
-// frames go out in one system call under load.
+// outbox queues the frames for one connection. Senders append frames to a shared buffer, and one goroutine,
+// running flush, writes whatever has accumulated. Under load, one system call writes tens of frames.
 type outbox struct {
-	limit int // most bytes to hold, beyond which frames are refused
+	limit int // maximum bytes queued; further frames are rejected
 
 	mu     sync.Mutex
-	filled sync.Cond // pending is not empty, or state has changed
+	filled sync.Cond // signaled when a frame is queued or the state changes
 	state  outboxState
-	// pending are frames not yet taken, in order. Small ones share a buffer, which
-	// is the last one if shared is true.
+	// pending holds the frames that flush has not picked up yet, in order. Consecutive small frames share a
+	// buffer. If shared is true, the last buffer accepts more small frames.
 	pending [][]byte
 	shared  bool
-	spare   []byte // a buffer that was written, for the next small frames
-	held    int    // bytes accepted and not yet written
-	put     uint64 // bytes ever accepted
-	writes  uint64 // writes begun and ended: odd while one is under way
+	spare   []byte // empty buffer to reuse for the next small frames
+	held    int    // bytes queued but not yet written
+	put     uint64 // total bytes ever queued
+	writes  uint64 // incremented before and after each write, so odd during a write
 
-	// sent counts the bytes that the connection took. It is flush's alone while
-	// flush runs.
+	// sent is the total number of bytes written to the connection. While flush runs, no other goroutine may
+	// access it.
 	sent uint64
 }
 
@@ -44,8 +43,8 @@ type outboxState uint8
 
 const (
 	outboxOpen      outboxState = iota
-	outboxFinishing             // takes no more frames, writes what it has
-	outboxClosed                // writes nothing any more
+	outboxFinishing             // rejects new frames, but writes the queued ones
+	outboxClosed                // writes nothing more
 )
 
 func newOutbox(limit int) *outbox {
@@ -54,15 +53,14 @@ func newOutbox(limit int) *outbox {
 	return o
 }
 
-// add queues a frame and returns the number of bytes ever queued up to its end:
-// the frame has left in full once sent is no less. It never blocks: at the
-// limit it returns [ErrQueueFull].
+// add queues a frame and returns the stream offset of its end. The frame has been written completely once
+// sent reaches that offset. add never blocks; at the limit it returns [ErrQueueFull].
 func (o *outbox) add(h header, body []byte) (end uint64, err error) {
 	return o.queue(h, body, o.limit)
 }
 
-// addShort queues a frame of few bytes that the limit does not hold up; the
-// number of such frames is bounded by what they answer.
+// addControl queues a small control frame (a ping, refusal or cancellation), which may exceed the normal
+// limit. The number of such frames is bounded by the requests that cause them.
 func (o *outbox) addShort(h header, body []byte) error {
 	_, err := o.queue(h, body, 2*o.limit)
 	return err
@@ -70,7 +68,7 @@ func (o *outbox) addShort(h header, body []byte) error {
 
 func (o *outbox) queue(h header, body []byte, limit int) (uint64, error) {
 	var whole []byte
-	if len(body) > bulkBody { // copied before others are made to wait
+	if len(body) > bulkBody { // copy a large body before taking the lock
 		whole = appendFrame(make([]byte, 0, len(body)+frameExtra), h, body)
 	}
 	o.mu.Lock()
@@ -94,7 +92,7 @@ func (o *outbox) queue(h header, body []byte, limit int) (uint64, error) {
 	return o.put, nil
 }
 
-// buffer returns the place for the next small frame.
+// sharedBuffer returns the buffer to which the next small frame is appended.
 func (o *outbox) buffer() *[]byte {
 	if !o.shared {
 		o.pending = append(o.pending, o.spare)
@@ -103,8 +101,7 @@ func (o *outbox) buffer() *[]byte {
 	return &o.pending[len(o.pending)-1]
 }
 
-// flush writes frames until the outbox is closed, or finished and empty, or a
-// write fails.
+// flush writes frames until the outbox is closed, or is finishing and empty, or until a write fails.
 func (o *outbox) flush(to io.Writer) error {
 	var batch [][]byte
 	for {
@@ -121,9 +118,9 @@ func (o *outbox) flush(to io.Writer) error {
 	}
 }
 
-// take waits for frames and returns all there are; done is for reuse. Between
-// waking up and taking, it lets every goroutine that is ready to run add its
-// frame: under load that gathers tens of them, and it costs nothing when idle.
+// takeBatch waits for frames and returns all that are queued. It reuses done, the previous batch. After
+// waking up it yields once, so that every runnable goroutine can add its frame. Under load this collects tens
+// of frames, and when idle it costs nothing.
 func (o *outbox) take(done [][]byte) ([][]byte, bool) {
 	o.mu.Lock()
 	for len(o.pending) == 0 && o.state == outboxOpen {
@@ -141,7 +138,7 @@ func (o *outbox) take(done [][]byte) ([][]byte, bool) {
 	return batch, true
 }
 
-// write writes b in chunks and keeps the accounts.
+// writeChunks writes b in chunks and updates the counters.
 func (o *outbox) write(to io.Writer, b []byte) error {
 	for len(b) > 0 {
 		o.account(0)
@@ -156,7 +153,7 @@ func (o *outbox) write(to io.Writer, b []byte) error {
 	return nil
 }
 
-// account marks the begin or the end of a write of which n bytes went.
+// noteWrite records the start of a write, with n = 0, or the end of a write of n bytes.
 func (o *outbox) account(n int) {
 	o.mu.Lock()
 	o.writes++
@@ -164,8 +161,7 @@ func (o *outbox) account(n int) {
 	o.mu.Unlock()
 }
 
-// recycle keeps one written buffer for the next small frames and forgets the
-// others.
+// recycleBatch keeps one written buffer for the next small frames and releases the others.
 func (o *outbox) recycle(batch [][]byte) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -177,18 +173,18 @@ func (o *outbox) recycle(batch [][]byte) {
 	}
 }
 
-// progress returns a number that changes with every write, whether a write is
-// under way, and whether anything waits.
+// writeProgress returns a counter that changes with every write, whether a write is in progress, and whether
+// the outbox is empty.
 func (o *outbox) progress() (writes uint64, writing, idle bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.writes, o.writes%2 == 1, o.held == 0
 }
 
-// finish lets flush write what is queued and return.
+// closeAfterFlush makes flush write the queued frames and then return.
 func (o *outbox) finish() { o.enter(outboxFinishing) }
 
-// close makes flush return after the write that is under way.
+// close makes flush return without picking up any more frames.
 func (o *outbox) close() { o.enter(outboxClosed) }
 
 func (o *outbox) enter(s outboxState) {

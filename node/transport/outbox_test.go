@@ -8,12 +8,12 @@ import (
 	"testing"
 )
 
-// recorder is a connection that takes bytes, up to a number of them.
+// recorder is a writer that records its input, and fails after a limit.
 type recorder struct {
 	mu     sync.Mutex
 	got    []byte
 	writes int
-	most   int // 0: any number
+	most   int // bytes to accept before failing; 0 means no limit
 }
 
 var errCut = errors.New("cut")
@@ -63,13 +63,14 @@ func TestOutboxKeepsOrderAndGathers(t *testing.T) {
 			t.Fatalf("frame %d: %+v of %d bytes, error %v", i, f.header, len(f.body), err)
 		}
 	}
-	// Each run of small frames goes in one write, a large frame in chunks.
+	// Each run of small frames takes one write, and a large frame takes one write per chunk.
 	if want := 1 + 1 + 1 + 5 + 1; to.writes != want {
 		t.Errorf("%d writes, want %d", to.writes, want)
 	}
 }
 
-// Which frames left is what decides between "not run" and "may have run".
+// The outbox knows exactly which frames were written completely. This decides between "not run" and "may have
+// run".
 func TestOutboxKnowsWhatLeft(t *testing.T) {
 	for most := 1; most < 3*(frameExtra+10); most++ {
 		o := newOutbox(1 << 20)

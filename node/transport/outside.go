@@ -7,21 +7,22 @@ import (
 	"time"
 )
 
-// NewRequest returns a request for a [Transport] of another package, such as
-// that of a simulation, to hand to a [Handler] by [Request.Serve]. Its context
-// ends with parent, at the deadline and with the answer. answer is called once
-// at most, by the first Reply or Refuse, on the goroutine that answers: with a
-// body that it may keep, or with [ErrBusy] or [ErrTooLarge].
+// NewRequest creates a request for a [Transport] implemented in another package, such as the simulation's.
+// Pass the request to a [Handler] with [Request.Serve]. Its context ends with parent, at the deadline, or
+// when the request is answered.
+//
+// The first Reply or Refuse calls answer on the same goroutine, either with a body that answer may keep, or
+// with [ErrBusy] or [ErrTooLarge]. answer is called at most once.
 func NewRequest(parent context.Context, deadline time.Time, from Peer, m Method, body []byte, answer func([]byte, error)) *Request {
 	req := newRequest(parent, deadline, from, m, body)
 	req.via = answerFunc(answer)
 	return req
 }
 
-// Serve hands the request to h.
+// Serve passes the request to h.
 func (r *Request) Serve(h Handler) { h.Handle(&r.ctx, r) }
 
-// answerFunc carries answers to where no frames are known.
+// responderFunc is a responder that calls a function instead of writing a frame.
 type answerFunc func([]byte, error)
 
 func (f answerFunc) reply(_ *Request, body []byte) {

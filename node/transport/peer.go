@@ -18,29 +18,29 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// peer is a node to which calls were made. Connections are made when they are
-// wanted, by one attempt at a time that all who want one wait for.
+// peer holds the connection state for a node that this node has called. Links are dialed on demand. Only one
+// attempt runs at a time, and all callers wait for it.
 type peer struct {
 	t    *TCP
 	id   kv.NodeID
-	link atomic.Pointer[link] // the last one made; it may have ended
+	link atomic.Pointer[link] // most recent link, which may have ended
 
 	mu      sync.Mutex
-	attempt *attempt // under way
+	attempt *attempt // connection attempt in progress, or nil
 	redial  redial
-	made    string // the address to which the last link was made
+	made    string // address to which the most recent link was dialed
 
-	plain atomic.Bool // it is set to speak without TLS
+	plain atomic.Bool // the peer has TLS disabled
 }
 
-// attempt is one try to make a link. Its results are there once done is closed.
+// dialAttempt is one attempt to establish a link. link and err are valid once done is closed.
 type attempt struct {
 	done chan struct{}
 	link *link
 	err  error
 }
 
-// standing returns the link if it is up.
+// liveLink returns the peer's link, or nil if there is none or it has ended.
 func (p *peer) standing() *link {
 	if k := p.link.Load(); k != nil && k.ctx.Err() == nil {
 		return k
@@ -48,8 +48,8 @@ func (p *peer) standing() *link {
 	return nil
 }
 
-// connect returns a link, made anew if none is up, unless veto has something
-// against an attempt. Errors prove that nothing has run.
+// connect returns the live link, or dials a new one unless veto returns an error. Any error from connect
+// proves that the call has not run.
 func (p *peer) connect(ctx context.Context, veto func(redial, time.Time, string) error) (*link, error) {
 	if k := p.standing(); k != nil {
 		return k, nil
@@ -69,7 +69,7 @@ func (p *peer) connect(ctx context.Context, veto func(redial, time.Time, string)
 	return a.link, nil
 }
 
-// join returns the attempt under way, or starts one.
+// joinAttempt returns the connection attempt in progress, or starts a new one.
 func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error) {
 	addr, ok := p.t.opts.Resolve(p.id)
 	if !ok {
@@ -81,7 +81,7 @@ func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error
 		return p.attempt, nil
 	}
 	a := &attempt{done: make(chan struct{})}
-	if k := p.standing(); k != nil { // made since the caller looked
+	if k := p.standing(); k != nil { // another attempt has succeeded since the caller checked
 		a.link = k
 		close(a.done)
 		return a, nil
@@ -96,7 +96,7 @@ func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error
 	return a, nil
 }
 
-// run makes the attempt and, if it succeeds, stays with the link to its end.
+// runAttempt dials a link. If that succeeds, it waits until the link ends and then unregisters it.
 func (p *peer) run(a *attempt, addr string) {
 	k, err := p.dialLink(addr)
 	p.finishAttempt(a, addr, k, err)
@@ -113,8 +113,8 @@ func (p *peer) run(a *attempt, addr string) {
 	p.t.ended(k, cause)
 }
 
-// silent returns why no call should wait for a link: at the last attempt, nobody
-// answered. It has the next attempt made when that is due.
+// failIfSilent returns an error if the node did not respond to the last connection attempt, so that a call
+// fails fast instead of waiting for the next one. It also starts the next attempt if that is due.
 func (p *peer) silent() error {
 	addr, ok := p.t.opts.Resolve(p.id)
 	if !ok {
@@ -146,15 +146,15 @@ func (p *peer) finishAttempt(a *attempt, addr string, k *link, err error) {
 	close(a.done)
 }
 
-// seen is called when the node has connected to this one. It is there again: the
-// next call need not wait until an attempt is due.
+// resetBackoff lets the next call dial immediately. It is called when the peer has connected to this node,
+// which shows that it is up again.
 func (p *peer) seen() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.redial.wait = 0
 }
 
-// report logs a failed attempt, once for a row of failures of one kind.
+// logDialError logs a failed connection attempt. Repeats of the same error are logged at debug level.
 func (p *peer) report(addr string, err error) {
 	level := levelOf(err)
 	if p.redial.err != nil && p.redial.err.Error() == err.Error() {
@@ -163,10 +163,9 @@ func (p *peer) report(addr string, err error) {
 	p.t.log.Log(level, "cannot connect", zap.Stringer("node", p.id), zap.String("addr", addr), zap.Error(err))
 }
 
-// levelOf is the level at which a connection that did not come about is logged. A
-// node that is in no cluster yet is about to be, and one whose process is not there
-// is being started again, or was stopped. Gossip corrects an address where another node
-// listens now, such as the one that replaces a member.
+// logLevelFor returns the log level for a failed connection. Some failures are routine: a node without a
+// cluster is about to join one, and a refused connection means that the node is restarting or was stopped. If
+// a different node listens at the address, such as a member's replacement, gossip will correct the address.
 func levelOf(err error) zapcore.Level {
 	refused, ok := errors.AsType[*HandshakeError](err)
 	switch {
@@ -178,11 +177,11 @@ func levelOf(err error) zapcore.Level {
 	return zap.WarnLevel
 }
 
-// dialLink connects all lanes of a new link, or none.
+// dialLink connects all lanes of a new link. If one lane fails, it closes the others.
 func (p *peer) dialLink(addr string) (*link, error) {
 	t := p.t
 	var random [8]byte
-	_, _ = rand.Read(random[:]) // ends the process rather than return an error
+	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
 	id := laneID{link: binary.BigEndian.Uint64(random[:])}
 	var lanes [laneCount]socket
 	var remote Hello
@@ -213,8 +212,8 @@ func closeAll(lanes []socket) {
 	}
 }
 
-// dialLane connects and shakes hands. A node that speaks another way than the last time
-// is called once more.
+// dialLane opens one connection and runs the handshake. If the peer's TLS setting differs from the remembered
+// one, it dials again with the other setting.
 func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
 	s, remote, err := p.t.dial(p.id, addr, id, plain)

@@ -8,26 +8,25 @@ import (
 )
 
 const (
-	// refusalMemory is how long Reachable trusts a refused connection.
+	// refusalMemory is how long Reachable reuses the result of a refused connection instead of dialing again.
 	refusalMemory = 100 * time.Millisecond
-	// answeredMax bounds the time between attempts while the other side answers
-	// them: they cost next to nothing, and the node is about to come back.
+	// maxRefusedBackoff caps the redial delay while the peer's host responds. Such attempts are cheap, and
+	// the node is likely to be back soon.
 	answeredMax = 500 * time.Millisecond
 )
 
-// redial decides when a node may be dialled again. It is a value; the zero
-// redial has nothing against an attempt.
+// backoff decides when a node may be dialed again. It is used by value, and the zero value allows an attempt.
 type redial struct {
-	failures int // in a row
+	failures int // number of consecutive failed attempts
 	err      error
-	addr     string // where the last attempt failed
+	addr     string // address of the last failed attempt
 	failed   time.Time
-	wait     time.Duration // from failed on
+	wait     time.Duration // delay between the last failure and the next attempt
 }
 
-// after returns the state after an attempt on addr that failed. The wait
-// doubles from least to most; jitter in [0, 1) spreads it over its upper half,
-// so that nodes do not redial in step.
+// afterFailure returns the state after a failed attempt to dial addr. The delay doubles with each failure,
+// from minWait up to maxWait. jitter, in [0, 1), picks a point in the upper half of the delay, so that nodes
+// do not redial in lockstep.
 func (r redial) after(now time.Time, addr string, err error, jitter float64, least, most time.Duration) redial {
 	if answered(err) {
 		most = min(most, answeredMax)
@@ -41,8 +40,8 @@ func (r redial) after(now time.Time, addr string, err error, jitter float64, lea
 	return redial{failures: r.failures + 1, err: err, addr: addr, failed: now, wait: wait}
 }
 
-// veto returns the last error while it stands in for another attempt on addr,
-// nil if one may be made.
+// checkDelay returns the last error while the backoff delay for addr is running, and nil if a new attempt is
+// allowed.
 func (r redial) veto(now time.Time, addr string) error {
 	if r.err == nil || r.addr != addr || now.Sub(r.failed) >= r.wait {
 		return nil
@@ -50,8 +49,8 @@ func (r redial) veto(now time.Time, addr string) error {
 	return r.err
 }
 
-// fresh is veto for whoever asks whether the node is there at this moment: only
-// a refused connection, and that briefly, needs no second look.
+// checkRefused replaces checkDelay for callers that need a current answer. It returns the last error only if
+// addr refused a connection within refusalMemory.
 func (r redial) fresh(now time.Time, addr string) error {
 	if !errors.Is(r.err, ErrRefused) || r.addr != addr || now.Sub(r.failed) >= refusalMemory {
 		return nil
@@ -59,8 +58,8 @@ func (r redial) fresh(now time.Time, addr string) error {
 	return r.err
 }
 
-// silent returns the last error if nobody answered at addr: the next attempt takes
-// long to tell.
+// checkSilent returns the last error if the host at addr did not respond at all. In that case the next
+// attempt will probably also take until its timeout.
 func (r redial) silent(addr string) error {
 	if r.err == nil || r.addr != addr || answered(r.err) {
 		return nil
@@ -68,14 +67,14 @@ func (r redial) silent(addr string) error {
 	return r.err
 }
 
-// fellSilent is the state after a link to addr has ended because nothing was heard
-// any more. The next attempt may be made at once.
+// backoffAfterSilence returns the state after a link to addr has ended because the peer stopped responding.
+// It allows a new attempt immediately.
 func fellSilent(now time.Time, addr string, cause error) redial {
 	return redial{err: fmt.Errorf("%w: %w", ErrUnreachable, cause), addr: addr, failed: now}
 }
 
-// answered reports whether an attempt failed because somebody said so, not
-// because nobody answered.
+// peerResponded reports whether a connection attempt was actively rejected, as opposed to getting no
+// response.
 func answered(err error) bool {
 	if refused, ok := errors.AsType[*HandshakeError](err); ok {
 		return refused.Reason != ReasonTimeout

@@ -15,14 +15,14 @@ const (
 	most  = 2 * time.Second
 )
 
-// now is as good as any.
+// now is an arbitrary fixed time.
 var now = time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 
 func TestRedialDoublesUpToItsBound(t *testing.T) {
 	for _, test := range []struct {
 		name string
 		err  error
-		want []int64 // milliseconds, at the largest jitter
+		want []int64 // delays in milliseconds, at the largest jitter
 	}{
 		{"nobody answers", ErrUnreachable, []int64{50, 100, 200, 400, 800, 1600, 2000, 2000}},
 		{"refused", ErrRefused, []int64{50, 100, 200, 400, 500, 500}},
@@ -40,7 +40,8 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 	}
 }
 
-// Nobody waits for a node that did not answer; an attempt is made all the same.
+// checkSilent reports an error only if the same address did not respond. A link that went silent does not
+// delay the next attempt.
 func TestRedialSilent(t *testing.T) {
 	var r redial
 	if r.silent("addr") != nil {

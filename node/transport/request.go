@@ -8,16 +8,15 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Request is one call as its handler sees it. Reply and Refuse may be called
-// from any goroutine, at any time; the first answer counts and every later one
-// is ignored, as is one that comes after the caller has gone.
+// Request is an incoming call. Reply and Refuse may be called from any goroutine at any time. Only the first
+// of these calls has an effect, and none has after the caller has given up.
 type Request struct {
 	From   Peer
 	Method Method
-	Body   []byte // owned by the handler
+	Body   []byte // the handler may keep and modify it
 
 	id       uint64
-	size     int // of the body as it came
+	size     int // original length of Body
 	via      answerer
 	answered atomic.Bool
 	ctx      deadline.Context
@@ -30,29 +29,28 @@ func newRequest(parent context.Context, until time.Time, from Peer, m Method, bo
 	}
 }
 
-// answerer carries the one answer of a request back to its caller. It must not
-// keep body.
+// responder delivers the single reply or refusal of a request to its caller. It must not retain body.
 type answerer interface {
 	reply(req *Request, body []byte)
 	refuse(req *Request, r refusal, text string)
 }
 
-// Reply answers the request. body is copied before Reply returns.
+// Reply sends body to the caller. body is copied before Reply returns.
 func (r *Request) Reply(body []byte) {
 	if r.answer() {
 		r.via.reply(r, body)
 	}
 }
 
-// Refuse declines the request: the caller gets [ErrBusy], which promises that
-// nothing was run.
+// Refuse rejects the request. The caller gets [ErrBusy], which promises that the request was not run.
 func (r *Request) Refuse(reason string) {
 	if r.answer() {
 		r.via.refuse(r, refusedBusy, reason)
 	}
 }
 
-// answer reports whether the answer is the first, and ends the context if so.
+// markAnswered reports whether this is the first response to the request, and if so ends the request's
+// context.
 func (r *Request) answer() bool {
 	first := !r.answered.Swap(true)
 	if first {

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// noting counts the answers that a request gives.
+// countingResponder counts the replies and refusals of a request.
 type noting struct{ replies, refusals int }
 
 func (n *noting) reply(*Request, []byte)           { n.replies++ }
@@ -30,7 +30,7 @@ func TestOnlyTheFirstAnswerCounts(t *testing.T) {
 	}
 }
 
-// Whatever handles a request learns from its context that it is over.
+// A request's context ends on a reply, a refusal, a lost connection or the deadline.
 func TestRequestContextEnds(t *testing.T) {
 	for name, end := range map[string]func(req *Request, lose context.CancelFunc){
 		"reply":      func(req *Request, _ context.CancelFunc) { req.Reply(nil) },

@@ -16,22 +16,23 @@ import (
 	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
-// Nodes speak TLS 1.3. Each process makes a key for itself, for which nobody vouches: the
-// proofs of the handshake beneath cover what TLS exports of the connection, and who stands
-// between two nodes has two connections, which export different things. So there is no
-// certificate that expires.
+// Nodes use TLS 1.3 with a self-signed key that each process generates for itself. The certificates prove
+// nothing, so their expiry does not matter. Authentication comes from the handshake inside TLS, whose proofs
+// cover keying material exported from the TLS session. A man in the middle has two sessions with different
+// keying material, so the proofs fail.
 //
-// A node may be set to speak without, for measurements. The first byte tells which it is, since
-// that of TLS is no [messageKind]; a node that could do better and does not is refused, by the
-// version in its proven hello.
+// TLS can be disabled for benchmarks. The acceptor tells the two cases apart by the first byte, because the
+// first byte of TLS is not a valid [messageKind]. If both hellos advertise TLS and the connection does not
+// use it, the handshake fails, which prevents downgrade attacks.
 
-// bindingLabel names what a connection exports for proofs (RFC 8446, section 7.5).
+// bindingLabel is the TLS exporter label for the keying material that the proofs cover (RFC 8446, section
+// 7.5).
 const bindingLabel = "EXPORTER-starling-node-transport"
 
-// errPlain says that the other side does not seem to speak TLS.
+// errPeerWithoutTLS reports that the peer does not appear to use TLS.
 var errPlain = errors.New("no TLS there")
 
-// throwaway returns how this process speaks TLS.
+// newTLSConfig returns a TLS configuration with a new self-signed certificate.
 func throwaway() (*tls.Config, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -46,13 +47,14 @@ func throwaway() (*tls.Config, error) {
 		MinVersion:             tls.VersionTLS13,
 		Certificates:           []tls.Certificate{{Certificate: [][]byte{signed}, PrivateKey: key}},
 		InsecureSkipVerify:     true, //nolint:gosec // the proofs tell who it is
-		SessionTicketsDisabled: true, // connections last
-		// One record for what is written at once, not one for each packet.
+		SessionTicketsDisabled: true, // connections are long-lived, so resumption gains nothing
+		// Use one TLS record per write instead of one per packet.
 		DynamicRecordSizingDisabled: true,
 	}, nil
 }
 
-// open makes the TLS handshake of a dialler, unless plain is set.
+// clientTLS runs the client side of the TLS handshake, unless plain is set. It returns the socket and its
+// channel binding.
 func (t *TCP) open(raw net.Conn, plain bool) (s socket, binding []byte, err error) {
 	s = socket{Conn: raw, raw: raw}
 	if plain {
@@ -65,7 +67,8 @@ func (t *TCP) open(raw net.Conn, plain bool) (s socket, binding []byte, err erro
 	return bound(secured, raw)
 }
 
-// greet makes the TLS handshake of an accepter, if the dialler begins one.
+// serverTLS runs the server side of the TLS handshake if the dialer starts one. It returns the socket and its
+// channel binding.
 func (t *TCP) greet(raw net.Conn) (s socket, binding []byte, err error) {
 	first := make([]byte, 1)
 	s = socket{Conn: &begunConn{raw, first}, raw: raw}
@@ -82,14 +85,16 @@ func (t *TCP) greet(raw net.Conn) (s socket, binding []byte, err error) {
 	return bound(secured, raw)
 }
 
-// bound returns a connection, and what proofs on it must cover.
+// bindTLS returns the socket for a TLS connection, and the exported keying material that the proofs must
+// cover.
 func bound(secured *tls.Conn, raw net.Conn) (socket, []byte, error) {
 	state := secured.ConnectionState()
 	binding, err := state.ExportKeyingMaterial(bindingLabel, nil, 32)
 	return socket{Conn: secured, raw: raw}, binding, err
 }
 
-// judgeTLS says what a failed TLS handshake means.
+// classifyTLSError converts the error of a TLS handshake into errPeerWithoutTLS or a [HandshakeError], unless
+// the connection was closed locally.
 func judgeTLS(err error) error {
 	_, other := errors.AsType[tls.RecordHeaderError](err)
 	switch {
@@ -102,8 +107,8 @@ func judgeTLS(err error) error {
 	return refuse(ReasonMalformed, "TLS: %v", err)
 }
 
-// speaksOtherwise reports whether an attempt failed because the other side speaks TLS, or
-// does not, unlike expected.
+// isTLSMismatch reports whether a dial failed because the peer's TLS setting is the opposite of the one that
+// was tried.
 func speaksOtherwise(err error, plain bool) bool {
 	if refused, ok := errors.AsType[*HandshakeError](err); ok && plain {
 		return refused.Reason == ReasonPlain
@@ -111,7 +116,7 @@ func speaksOtherwise(err error, plain bool) bool {
 	return !plain && errors.Is(err, errPlain)
 }
 
-// begunConn is a connection of which the first bytes have been read.
+// peekedConn is a connection whose first bytes have already been read. Read returns those bytes first.
 type begunConn struct {
 	net.Conn
 

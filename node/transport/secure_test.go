@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// between has node 1 reach node 2 by way of a man in the middle, who is given each
-// connection and one to node 2.
+// startProxy starts node 2 behind a man in the middle. relay gets each incoming connection, and a new
+// connection to node 2.
 func between(t *testing.T, c *cluster, relay func(from, to net.Conn)) *transport.TCP {
 	t.Helper()
 	b := c.start(2, echoing, "127.0.0.1:0", nil)
@@ -49,7 +49,7 @@ func between(t *testing.T, c *cluster, relay func(from, to net.Conn)) *transport
 	return b
 }
 
-// pass copies both ways until either side closes.
+// pipeConns copies bytes in both directions until either side closes.
 func pass(from, to net.Conn) {
 	var back sync.WaitGroup
 	back.Go(func() {
@@ -68,7 +68,7 @@ func refusedFor(t *testing.T, err error, want transport.Reason) {
 	}
 }
 
-// Who decrypts what two nodes say, and passes their proofs on, is found out.
+// The handshake fails if a man in the middle terminates TLS and forwards the proofs.
 func TestAManInTheMiddleIsFoundOut(t *testing.T) {
 	c := newCluster(t)
 	own := anyCertificate(t)
@@ -79,7 +79,7 @@ func TestAManInTheMiddleIsFoundOut(t *testing.T) {
 	refusedFor(t, a.Reachable(within(t, patience), 2), transport.ReasonSecret)
 }
 
-// What a node has said on one connection proves nothing on another, encrypted or not.
+// A handshake recorded inside one TLS connection is rejected when it is replayed on another.
 func TestAReplayedProofIsRefused(t *testing.T) {
 	c := newCluster(t)
 	c.setAddr(1, "nowhere")
@@ -103,7 +103,7 @@ func TestAReplayedProofIsRefused(t *testing.T) {
 	refusedFor(t, transport.RawDialTLS(dialRaw(t, b), c.hello(1), foreign, 2, tape), transport.ReasonSecret)
 }
 
-// Who lets no TLS through does not get two nodes to speak without.
+// An attacker who blocks TLS cannot make two nodes fall back to plaintext.
 func TestNoDowngrade(t *testing.T) {
 	c := newCluster(t)
 	b := between(t, c, func(from, to net.Conn) {
@@ -120,7 +120,7 @@ func TestNoDowngrade(t *testing.T) {
 	eventually(t, func() bool { return b.Stats().HandshakesRefused[transport.ReasonPlain] > 0 })
 }
 
-// Nothing of what nodes say can be read on the way, unless one is set to speak without TLS.
+// An eavesdropper cannot read request bodies, unless one of the nodes has TLS disabled.
 func TestOnlyNodesReadWhatIsSent(t *testing.T) {
 	for name, change := range map[string]func(*transport.Options){
 		"both speak TLS":     nil,
@@ -151,7 +151,7 @@ func TestOnlyNodesReadWhatIsSent(t *testing.T) {
 	}
 }
 
-// A node that speaks another way after a restart is found out, whoever connects.
+// Calls succeed in both directions after a node restarts with a different TLS setting.
 func TestTLSWhileOthersRun(t *testing.T) {
 	c := newCluster(t)
 	plain := func(o *transport.Options) { o.Plain = true }
@@ -175,12 +175,12 @@ func TestTLSWhileOthersRun(t *testing.T) {
 	}
 }
 
-// While the secret is replaced, any two nodes that know one in common go on.
+// During a secret rotation, any two nodes that have one secret in common can connect.
 func TestSecretsInCommon(t *testing.T) {
 	old, next := []byte("a secret of last year"), []byte("and that of this year")
 	for name, test := range map[string]struct {
 		dialler, accepter [][]byte
-		want              transport.Reason // 0: they talk
+		want              transport.Reason // expected reason; 0 means that the handshake succeeds
 	}{
 		"the accepter knows the next":   {[][]byte{old}, [][]byte{old, next}, 0},
 		"the accepter uses it":          {[][]byte{old}, [][]byte{next, old}, 0},
@@ -205,7 +205,7 @@ func TestSecretsInCommon(t *testing.T) {
 	}
 }
 
-// anyCertificate returns a certificate that nobody has reason to trust.
+// untrustedCertificate returns a new self-signed certificate.
 func anyCertificate(t *testing.T) tls.Certificate {
 	t.Helper()
 	cfg, err := transport.Throwaway()

@@ -6,15 +6,15 @@ import (
 	"sync"
 )
 
-// openRequests are the requests of one connection that have no answer yet.
+// requestTable holds the incoming requests of one connection that have not been answered yet.
 type openRequests struct {
 	mu    sync.Mutex
 	open  map[uint64]*Request
-	bytes int // of their bodies
+	bytes int // total size of the request bodies
 }
 
-// add registers a request, unless the bounds are reached. An id that is being
-// served already makes no sense.
+// add registers a request, or returns full if that would exceed a limit. An id that is already being served
+// is a protocol error.
 func (s *openRequests) add(req *Request, maxOpen, maxBytes int) (full bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -42,7 +42,7 @@ func (s *openRequests) remove(req *Request) {
 	s.bytes -= req.size
 }
 
-// onRequest takes the frames that a dialler sends.
+// handleRequestFrame handles a frame that the accepting side of a link receives.
 func (t *TCP) onRequest(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
@@ -59,8 +59,8 @@ func (t *TCP) onRequest(l *lane, f frame) error {
 	}
 }
 
-// serve hands a request to the handler. Over the bounds, and while the link or
-// the transport ends, it is declined unseen.
+// serveRequest passes a request to the handler. It rejects the request without calling the handler if a limit
+// is reached, or if the link or the transport is closing.
 func (t *TCP) serve(l *lane, f frame) error {
 	req := newRequest(l.link.ctx, l.frames.arrived.Add(f.left()), l.link.remote, f.method, f.take())
 	req.id, req.via = f.id, l
@@ -82,7 +82,7 @@ func (t *TCP) serve(l *lane, f frame) error {
 
 func (t *TCP) ending(k *link) bool { return t.ctx.Err() != nil || k.ctx.Err() != nil }
 
-// reply answers a request of this lane; a large reply takes the bulk lane.
+// reply sends the reply to a request that arrived on this lane. A large reply uses the bulk lane.
 func (l *lane) reply(req *Request, body []byte) {
 	l.requests.remove(req)
 	if len(body) > l.link.limits.MaxBody {
@@ -96,7 +96,7 @@ func (l *lane) reply(req *Request, body []byte) {
 	}
 }
 
-// refuse answers a request of this lane without a reply.
+// refuse rejects a request that arrived on this lane.
 func (l *lane) refuse(req *Request, r refusal, text string) {
 	l.requests.remove(req)
 	l.link.count.busy.Add(1)
@@ -104,5 +104,6 @@ func (l *lane) refuse(req *Request, r refusal, text string) {
 }
 
 func (l *lane) decline(id uint64, r refusal, text string) {
-	_ = l.out.addShort(header{kind: kindRefuse, id: id}, appendRefusal(nil, r, text)) // a caller that is gone needs none
+	// if the link is closed, the caller needs no refusal
+	_ = l.out.addShort(header{kind: kindRefuse, id: id}, appendRefusal(nil, r, text))
 }

@@ -2,18 +2,18 @@ package transport
 
 import "sync/atomic"
 
-// Stats counts what a [TCP] transport did since it started. Connections is what
-// stands now, both those dialled and those accepted.
+// Stats holds the counters of a [TCP] transport since it started. Connections is a gauge of the open
+// connections, both dialed and accepted.
 type Stats struct {
-	Calls             uint64 // made by this node
-	BytesIn, BytesOut uint64 // after the handshakes
-	Refused           uint64 // calls and replies that found a queue of this node full
-	Busy              uint64 // requests that this node declined to run
-	CorruptFrames     uint64 // each ended its link
-	Dials             uint64 // attempts to connect
+	Calls             uint64 // calls made by this node
+	BytesIn, BytesOut uint64 // bytes of frames, excluding handshakes
+	Refused           uint64 // calls and replies dropped because a local queue was full
+	Busy              uint64 // incoming requests that this node rejected without running them
+	CorruptFrames     uint64 // corrupt frames received, each of which ended its link
+	Dials             uint64 // connection attempts
 	Connections       int64
-	// HandshakesRefused counts refusals by either side, reasons of later versions
-	// under 0.
+	// HandshakesRefused counts the handshakes that either side rejected, by reason. Unknown reasons are
+	// counted under 0.
 	HandshakesRefused map[Reason]uint64
 }
 

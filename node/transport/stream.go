@@ -9,13 +9,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// laneStream, in a handshake, asks for no lane of a link but for the connection
-// itself. Nodes that take no streams close the connection.
+// laneStream is the lane number that requests a raw stream instead of a lane of a link. A node that accepts
+// no streams closes the connection.
 const laneStream = 255
 
-// DialStream opens a connection to a node that carries no calls but what the two
-// make of it; the handshake has proven both. The other side takes it by
-// [Options.Stream]. The caller closes it.
+// DialStream opens an authenticated connection to a node, for any protocol other than calls. The peer
+// receives the connection through [Options.Stream]. The caller must close it.
 func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 	p, err := t.peer(to)
 	if err != nil {
@@ -26,7 +25,7 @@ func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 		return nil, notRun(to, ErrUnknownPeer)
 	}
 	var random [8]byte
-	_, _ = rand.Read(random[:]) // ends the process rather than return an error
+	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
 	lane := laneID{link: binary.BigEndian.Uint64(random[:]), lane: laneStream}
 	s, _, err := p.dialLane(addr, lane) //nolint:contextcheck // options bound it
 	if err == nil && ctx.Err() != nil {
@@ -39,7 +38,8 @@ func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 	return s, nil
 }
 
-// stream hands a connection over, and reports whether anybody takes it.
+// offerStream passes a connection that was opened as a stream to [Options.Stream], and reports whether it was
+// accepted.
 func (t *TCP) stream(id laneID, s socket) bool {
 	return id.lane == laneStream && t.opts.Stream != nil && t.opts.Stream(s)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// A stream carries whatever both sides make of it. A node that takes none closes it.
+// A stream carries arbitrary bytes. A node without a stream handler closes the connection.
 func TestStream(t *testing.T) {
 	c := newCluster(t)
 	caller := c.start(1, echoing, "127.0.0.1:0", nil)

@@ -7,10 +7,11 @@ import (
 	"github.com/starling-kv/starling/internal/notify"
 )
 
-// sweepEvery is how often links look for calls whose time is over: one ticker in place of a timer for each call.
+// sweepEvery is how often the transport looks for expired calls. One periodic sweep replaces a timer for each
+// call.
 const sweepEvery = 50 * time.Millisecond
 
-// over returns why a call is to be ended, nil if it is not.
+// contextError returns an error if the call's deadline has passed or its context is done.
 func (c *call) over(now time.Time) error {
 	if !now.Before(c.deadline) {
 		return context.DeadlineExceeded
@@ -18,7 +19,8 @@ func (c *call) over(now time.Time) error {
 	return c.ctx.Err()
 }
 
-// takeOver removes the calls whose time is over, and counts the others.
+// removeExpired removes and returns the calls that have timed out or been canceled. It also returns the
+// number of remaining calls.
 func (t *calls) takeOver(now time.Time) (over map[uint64]*call, open int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -35,7 +37,8 @@ func (t *calls) takeOver(now time.Time) (over map[uint64]*call, open int) {
 	return over, len(t.open)
 }
 
-// sweep ends the calls whose time is over, and returns how many others there are.
+// expireCalls fails the calls that have timed out or been canceled, and returns the number of remaining
+// calls.
 func (k *link) sweep(now time.Time) (open int) {
 	over, open := k.calls.takeOver(now)
 	for id, c := range over {
@@ -44,10 +47,12 @@ func (k *link) sweep(now time.Time) (open int) {
 	return open
 }
 
-// wakeSweeper is called once there is a call that nobody waits for.
+// wakeSweeper starts the periodic sweep. It is called after an asynchronous call is sent, because no
+// goroutine watches that call's context.
 func (t *TCP) wakeSweeper() { notify.Set(t.unswept) }
 
-// sweep looks after the calls of all links until the transport is closed. It rests while there are no calls.
+// sweepLoop expires the calls of all links until the transport is closed. It sleeps while no calls are in
+// flight.
 func (t *TCP) sweep() {
 	for open := 0; ; {
 		if open == 0 {

@@ -21,28 +21,28 @@ import (
 )
 
 const (
-	// closeFlush is how long Close lets answers leave, closeWait how long it waits
-	// for goroutines.
+	// closeFlush is how long Close lets queued replies be written. closeWait is how long Close waits for the
+	// transport's goroutines.
 	closeFlush = 500 * time.Millisecond
 	closeWait  = 5 * time.Second
 )
 
-// TCP is a [Transport] over TCP. Make one with [NewTCP].
+// TCP is a [Transport] over TCP. Create one with [NewTCP].
 type TCP struct {
 	opts  Options
 	log   *zap.Logger
 	count counters
 	hands handshaker
 	tls   *tls.Config
-	port  *tlsport.Port // by the same
-	peers sync.Map      // kv.NodeID -> *peer; nodes are few
+	port  *tlsport.Port // runs the server side of TLS handshakes
+	peers sync.Map      // maps kv.NodeID to *peer; never pruned, since nodes are few
 
-	ctx        context.Context // ends at Close
+	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
-	lobby      *preauth.Lobby // of accepted connections that have proven nothing yet
-	unswept    chan struct{}  // wakes the sweeper
-	complaints *rate.Limiter  // lines for connections that were not accepted: anybody can cause them
+	lobby      *preauth.Lobby // accepted connections that have not authenticated yet
+	unswept    chan struct{}  // wakes sweepLoop
+	complaints *rate.Limiter  // limits the log lines for rejected connections, which anyone can cause
 	randomness sync.Mutex
 
 	mu       sync.Mutex
@@ -51,7 +51,7 @@ type TCP struct {
 	accepted map[linkKey]*link
 }
 
-// NewTCP starts a transport; it serves requests at once.
+// NewTCP starts a transport, which serves requests immediately.
 func NewTCP(opts Options) (*TCP, error) {
 	if err := opts.complete(); err != nil {
 		return nil, err
@@ -82,7 +82,7 @@ func NewTCP(opts Options) (*TCP, error) {
 // Addr returns the address at which the transport listens.
 func (t *TCP) Addr() net.Addr { return t.opts.Listener.Addr() }
 
-// Stats returns the counters.
+// Stats returns a snapshot of the transport's counters.
 func (t *TCP) Stats() Stats { return t.count.stats() }
 
 // Call implements [Transport].
@@ -99,10 +99,9 @@ func (t *TCP) Call(ctx context.Context, to kv.NodeID, m Method, body []byte) ([]
 	return t.callPeer(ctx, p, deadline, m, body)
 }
 
-// Go implements [Transport]. While there is no link, the call waits for one in a
-// goroutine, unless nobody answered when one was last tried: calls to a node that
-// is stopped would gather while each attempt runs out of time, and then go on all
-// at once.
+// Go implements [Transport]. If there is no link, the call waits for one in a goroutine. It fails
+// immediately, however, if the node did not respond to the last connection attempt. Otherwise calls to a
+// suspended node would pile up while each attempt times out, and then all resume together.
 func (t *TCP) Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done func(reply []byte, err error)) {
 	t.count.calls.Add(1)
 	deadline, err := CheckCall(ctx, to, body, t.opts.MaxBody)
@@ -138,7 +137,7 @@ func (t *TCP) Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done 
 }
 
 func (t *TCP) callPeer(ctx context.Context, p *peer, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
-	for range 2 { // a link that ended before it took the request is tried anew
+	for range 2 { // retry once if the link ended before the request was queued
 		var k *link
 		if k, err = p.connect(ctx, redial.veto); err != nil {
 			return nil, err
@@ -151,7 +150,7 @@ func (t *TCP) callPeer(ctx context.Context, p *peer, deadline time.Time, m Metho
 	return reply, err
 }
 
-// refusedCall counts a call that found the queue full.
+// countQueueFull counts a call that failed because the queue was full.
 func (t *TCP) refusedCall(err error) {
 	if errors.Is(err, ErrQueueFull) {
 		t.count.refused.Add(1)
@@ -177,8 +176,8 @@ func (t *TCP) Connected(to kv.NodeID) bool {
 	return ok && p.(*peer).standing() != nil //nolint:errcheck,forcetypeassert // nothing else is stored
 }
 
-// Moved returns where a node is to be reached by now, if the connection to it that stands was made to
-// another address: the next one may not come about.
+// AddressChanged returns a node's current address, and whether the live link to that node was dialed to a
+// different address. If so, the link does not prove that the node is reachable at its new address.
 func (t *TCP) Moved(to kv.NodeID) (addr string, moved bool) {
 	addr, known := t.opts.Resolve(to)
 	stored, ok := t.peers.Load(to)
@@ -191,8 +190,8 @@ func (t *TCP) Moved(to kv.NodeID) (addr string, moved bool) {
 	return addr, p.made != addr && p.standing() != nil
 }
 
-// Calls reports whether a connection stands that the node made to this one. It may be reached by
-// none all the same.
+// HasInbound reports whether a node has an open connection to this node. That does not imply that this node
+// can connect to it.
 func (t *TCP) Calls(from kv.NodeID) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -204,7 +203,7 @@ func (t *TCP) Calls(from kv.NodeID) bool {
 	return false
 }
 
-// peer returns the state kept for a node, made if an address is known for it.
+// getPeer returns the connection state for a node. It creates the state if the node's address is known.
 func (t *TCP) peer(id kv.NodeID) (*peer, error) {
 	if t.ctx.Err() != nil {
 		return nil, notRun(id, ErrClosed)
@@ -219,8 +218,8 @@ func (t *TCP) peer(id kv.NodeID) (*peer, error) {
 	return p.(*peer), nil //nolint:errcheck,forcetypeassert // nothing else is stored
 }
 
-// Review asks [Options.Admit] again about every node that is connected, and ends the
-// connections of those that it refuses now.
+// RecheckPeers calls [Options.Admit] again for every connected node, and closes the links of the nodes that
+// it rejects.
 func (t *TCP) Review() {
 	if t.opts.Admit == nil {
 		return
@@ -232,8 +231,8 @@ func (t *TCP) Review() {
 	}
 }
 
-// Close implements [Transport]. Answers that are queued still leave, for half a
-// second at most. An error means that a handler did not return.
+// Close implements [Transport]. It gives queued replies up to half a second to be written. An error means
+// that a handler has not returned.
 func (t *TCP) Close() error {
 	t.mu.Lock()
 	if !t.closed {
@@ -244,24 +243,25 @@ func (t *TCP) Close() error {
 	return waitAtMost(&t.running, closeWait)
 }
 
-// finish ends all that runs. No link comes after those that it sees.
+// shutdown stops the listener, the background loops and all links. t.closed is already set, so no new link
+// can appear.
 func (t *TCP) finish() {
 	t.cancel()
-	_ = t.opts.Listener.Close() // the accept loop ends either way
+	_ = t.opts.Listener.Close() // the accept loop ends even if Close fails
 	deadline := time.Now().Add(closeFlush)
 	for _, k := range t.standing() {
 		k.finish(deadline)
 	}
 }
 
-// standing returns the links that there are.
+// allLinks returns a snapshot of the registered links.
 func (t *TCP) standing() []*link {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Collect(maps.Keys(t.links))
 }
 
-// waitAtMost waits for goroutines, and returns an error if they take too long.
+// waitAtMost waits for a group of goroutines, and returns an error if they do not finish within the timeout.
 func waitAtMost(running *sync.WaitGroup, most time.Duration) error {
 	done := make(chan struct{})
 	go func() {
@@ -278,8 +278,8 @@ func waitAtMost(running *sync.WaitGroup, most time.Duration) error {
 	}
 }
 
-// start runs f in a goroutine that Close waits for. It returns false if it is
-// too late for that.
+// startGoroutine runs f in a goroutine that Close waits for. If the transport is closed, it returns false
+// without running f.
 func (t *TCP) start(f func()) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -289,7 +289,7 @@ func (t *TCP) start(f func()) bool {
 	return !t.closed
 }
 
-// register lets a link be watched, and ended by Close.
+// registerLink adds a dialed link to the set that is checked for liveness and ended by Close.
 func (t *TCP) register(k *link) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -303,7 +303,7 @@ func (t *TCP) register(k *link) error {
 	return nil
 }
 
-// ended forgets a link.
+// unregisterLink removes a link that has ended, and logs the cause.
 func (t *TCP) ended(k *link, cause error) {
 	t.mu.Lock()
 	delete(t.links, k)
@@ -315,7 +315,7 @@ func (t *TCP) ended(k *link, cause error) {
 	log("connection ended", zap.Stringer("node", k.remote.ID), zap.String("name", k.remote.Name), zap.Error(cause))
 }
 
-// watch ticks all links.
+// livenessLoop checks all links once per ping interval, until the transport is closed.
 func (t *TCP) watch() {
 	ticker := time.NewTicker(t.opts.PingEvery)
 	defer ticker.Stop()
@@ -331,7 +331,7 @@ func (t *TCP) watch() {
 	}
 }
 
-// jitter returns a number in [0, 1).
+// drawJitter returns a random number in [0, 1).
 func (t *TCP) jitter() float64 {
 	t.randomness.Lock()
 	defer t.randomness.Unlock()

@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// counting notes the bodies of the requests that it answers.
+// countingHandler echoes requests and counts how often it has seen each body.
 type counting struct {
 	mu   sync.Mutex
 	seen map[string]int
@@ -42,7 +42,7 @@ func (c *counting) total() int {
 	return n
 }
 
-// dialled returns a raw socket that has shaken hands with b as node 1.
+// dialAuthenticated returns a raw socket that has completed the handshake with b as node 1.
 func dialled(t *testing.T, c *cluster, b *transport.TCP, link uint64, lane uint8) net.Conn {
 	t.Helper()
 	nc := dialRaw(t, b)
@@ -56,8 +56,7 @@ func request(body string) []byte {
 	return transport.RawFrame{Kind: transport.RawRequest, Method: 1, ID: 1, Budget: 1e6, Body: []byte(body)}.Encode()
 }
 
-// Whatever is wrong with a frame, nothing of it is delivered, and its connection
-// ends.
+// A corrupt frame is never delivered to the handler, and it ends its connection.
 func TestDamagedFramesDeliverNothing(t *testing.T) {
 	c := newCluster(t)
 	var handler counting
@@ -78,7 +77,7 @@ func TestDamagedFramesDeliverNothing(t *testing.T) {
 	for i, stream := range streams {
 		nc := dialled(t, c, b, uint64(i), 0)
 		write(t, nc, stream)
-		// A length that became larger has the reader wait for more.
+		// If the flipped bit increased the length, the reader waits for more bytes, so end the stream.
 		if half, ok := nc.(*net.TCPConn); !ok || half.CloseWrite() != nil {
 			t.Fatal("cannot end the stream")
 		}
@@ -114,8 +113,8 @@ func TestARequestIDUsedTwiceEndsTheConnection(t *testing.T) {
 	closed(t, nc)
 }
 
-// A large reply takes the bulk lane of its link, so that it does not stand in
-// the way of small ones; without one it takes the lane that there is.
+// A large reply uses the bulk lane of its link, so that it does not delay small replies. If the link has no
+// bulk lane, it uses the lane of the request.
 func TestLargeRepliesTakeTheBulkLane(t *testing.T) {
 	c := newCluster(t)
 	b := c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
@@ -134,8 +133,8 @@ func TestLargeRepliesTakeTheBulkLane(t *testing.T) {
 	}
 }
 
-// rawNode is node 2 on raw sockets: it shakes hands and leaves the rest to the
-// test.
+// startRawNode simulates node 2 on raw sockets. It completes the handshake of each connection and then passes
+// the connection to the test.
 func rawNode(t *testing.T, c *cluster) <-chan net.Conn {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -152,7 +151,7 @@ func rawNode(t *testing.T, c *cluster) <-chan net.Conn {
 				return
 			}
 			if _, err := transport.RawAccept(nc, c.hello(2), shared); err != nil {
-				nc.Close() // the other side closes while it connects anew
+				nc.Close() // a dialer that starts with TLS fails here and dials again
 				continue
 			}
 			lanes <- nc
@@ -181,7 +180,7 @@ func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 		calls.Go(func() { _, _ = a.Call(ctx, 2, 1, make([]byte, size)) })
 	}
 	for _, size := range []int{64 << 10, 64<<10 + 1} {
-		nc := <-lanes // in the order in which they were dialled
+		nc := <-lanes // lanes arrive in the order in which they were dialed
 		defer nc.Close()
 		if f, err := transport.RawFrames(nc)(); err != nil || len(f.Body) != size {
 			t.Errorf("%d bytes came where %d belong, error %v", len(f.Body), size, err)
@@ -189,8 +188,8 @@ func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 	}
 }
 
-// A node that comes back at its old address is found again within a second,
-// also by callers who kept calling all the while.
+// A node that restarts at the same address is reached within a second, even by callers that kept calling
+// while it was down.
 func TestARestartedPeerIsFoundAgain(t *testing.T) {
 	c := newCluster(t)
 	a := c.start(1, echoing, "127.0.0.1:0", nil)
@@ -222,8 +221,8 @@ func TestARestartedPeerIsFoundAgain(t *testing.T) {
 	}
 }
 
-// Connecting to a node behind a partition takes until a deadline; soon after
-// that it is known, and costs nothing.
+// The first call to a node behind a network partition waits for a timeout. Later calls fail immediately,
+// without dialing.
 func TestAnUnreachablePeer(t *testing.T) {
 	c := newCluster(t)
 	c.setAddr(2, "192.0.2.1:1")
@@ -267,12 +266,12 @@ func TestManyCallersShareOneLink(t *testing.T) {
 	if s := a.Stats(); s.Dials != 2 || s.Connections != 2 || s.Calls != 50 {
 		t.Errorf("stats: %+v", s)
 	}
-	// Bytes are counted once they are written; an answer may be back before.
+	// Bytes are counted after the write returns, which can be later than the arrival of the reply.
 	const sent = 50 * (transport.FrameExtra + 4)
 	eventually(t, func() bool { return a.Stats().BytesOut == sent && b.Stats().BytesIn == sent })
 }
 
-// Answers given before a close still arrive.
+// Replies that were queued before Close still arrive.
 func TestCloseLetsAnswersLeave(t *testing.T) {
 	c := newCluster(t)
 	replied := make(chan struct{})
@@ -298,7 +297,8 @@ func TestCloseLetsAnswersLeave(t *testing.T) {
 	}
 }
 
-// failing is a listener that cannot accept at first, as without descriptors.
+// failingListener is a listener whose first Accept calls fail, as if the process had no file descriptors
+// left.
 type failing struct {
 	net.Listener
 
@@ -339,7 +339,7 @@ func TestOptionsAreChecked(t *testing.T) {
 	}
 }
 
-// A handler's panic ends the process, so that it cannot go on with broken state.
+// A panic in a handler ends the process, so that the node cannot continue with corrupt state.
 func TestAPanicEndsTheProcess(t *testing.T) {
 	if os.Getenv("TRANSPORT_TEST_PANIC") != "" {
 		c := newCluster(t)
@@ -355,8 +355,8 @@ func TestAPanicEndsTheProcess(t *testing.T) {
 	}
 }
 
-// A node that was away and has connected is called at once, although the next attempt
-// to reach it would not be due yet: others may rely on it as soon as it is ready.
+// When a node that was down connects to this one, calls to it skip the redial backoff. Other nodes may depend
+// on it as soon as it is ready.
 func TestANodeThatConnectedIsCalledAtOnce(t *testing.T) {
 	c := newCluster(t)
 	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {

@@ -1,9 +1,12 @@
-// Package transport is how nodes talk: calls of opaque bodies from node to
-// node, each with a deadline, many in flight at once, and errors that say
-// whether the other side can have run the call. It knows nothing of records.
+// Package transport carries remote calls between nodes. Request and reply bodies are opaque bytes, every call
+// has a deadline, and many calls can be in flight concurrently.
 //
-// Processes use [TCP]; DESIGN.md says why it looks as it does. Package transporttest has a
-// network inside one process for tests, and the suite that judges every [Transport].
+// Its main guarantee is that an error says whether the peer may have run the call: if [NotRun] reports true,
+// the handler has not seen the request and never will. All queues are bounded, and a call that exceeds a
+// bound fails immediately instead of blocking.
+//
+// Real nodes use [TCP], which DESIGN.md describes. Package transporttest provides an in-process network for
+// tests, and the conformance suite for every [Transport].
 package transport
 
 import (
@@ -12,65 +15,60 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Method says what a call asks for. The transport carries it and gives it no
-// meaning.
+// Method identifies the kind of a request. The transport delivers it without interpreting it.
 type Method uint8
 
 // Transport calls other nodes. It is safe for concurrent use.
 type Transport interface {
-	// Call sends body to a node and returns its reply. ctx must carry a deadline;
-	// what is left of it travels along as a duration, for clocks differ between
-	// nodes, and a cancelled call is cancelled over there too. body is copied
-	// before Call returns; the reply belongs to the caller and is nil if empty.
+	// Call sends body to a node and returns its reply. ctx must have a deadline. The remaining time is sent
+	// as a duration, because the clocks of nodes differ, and cancellation is propagated to the handler. body
+	// is copied before Call returns. The reply belongs to the caller, and is nil if it is empty.
 	//
-	// Every error is a [*CallError]; [NotRun] tells the ones after which the call
-	// may be repeated elsewhere without a second thought.
+	// Every error is a [*CallError]. If [NotRun] reports true for it, the call can safely be retried on
+	// another node.
 	Call(ctx context.Context, to kv.NodeID, m Method, body []byte) ([]byte, error)
-	// Go is Call for those who do not wait: it returns at once, and done is called
-	// once with what Call would have returned, within 50 ms of the end of ctx at
-	// the latest. done must return at once, as [Handler] must: it is called on the
-	// read loop of the connection that brought the answer, or on any other
-	// goroutine, also before Go returns. It costs no goroutine and no timer.
+	// Go is the asynchronous form of Call. It returns immediately, and calls done exactly once with the
+	// result, at most 50 ms after ctx is done. Like a [Handler], done must not block: it may run on a
+	// connection's read loop or on any other goroutine, even before Go returns. On an established connection,
+	// Go needs no goroutine and no timer.
 	Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done func(reply []byte, err error))
-	// Reachable returns nil if a connection that has passed its handshake stands,
-	// and tries to make one otherwise. A node that refused within the last 100 ms
-	// is answered for from memory. ctx must carry a deadline.
+	// Reachable returns nil if there is an authenticated connection to the node, and tries to establish one
+	// if necessary. If the node refused a connection within the last 100 ms, it returns that error without
+	// dialing. ctx must have a deadline.
 	Reachable(ctx context.Context, to kv.NodeID) error
-	// Connected reports whether such a connection stands, without waiting.
+	// Connected reports whether there is an authenticated connection to the node. It does not block.
 	Connected(to kv.NodeID) bool
-	// Close fails the calls in flight and waits for all that the transport
-	// started. It is idempotent and takes seconds at most.
+	// Close fails the calls in flight and waits for the transport's goroutines. It is idempotent and takes at
+	// most a few seconds.
 	Close() error
 }
 
-// Peer is who sent a request, as proven by the handshake.
+// Peer identifies the sender of a request, as authenticated by the handshake.
 type Peer struct {
 	ID      kv.NodeID
-	Name    string // the operator's name for it
-	Start   uint64 // which start of the node this is, counted by itself
-	Process uint64 // see [Hello]
-	Tenure  uint64 // see [Hello]; as it was when the connection was made
+	Name    string // node name chosen by the operator
+	Start   uint64 // how many times the node has started, by its own count
+	Process uint64 // distinguishes the processes of one node; see [Hello]
+	Tenure  uint64 // generation of the node's data directory at connection time
 }
 
-// Handler answers requests.
+// Handler serves incoming requests.
 //
-// Handle is called on the read loop of the connection that brought the
-// request, so it must not block: what takes long goes elsewhere, and calls
-// [Request.Reply] when it is done. Requests of different connections are
-// handled at the same time. Every request needs an answer in the end, also one
-// whose caller has gone: until then it counts as being served, and their number
-// is bounded.
+// Handle runs on the read loop of the request's connection, so it must not block. Slow work belongs on
+// another goroutine, which calls [Request.Reply] when it is done. Requests from different connections are
+// handled concurrently. Every request must eventually be answered, even if its caller has given up, because
+// until then it counts toward the limit on requests being served.
 //
-// ctx ends when the caller gives up, its deadline passes, the connection is
-// lost, the transport closes, or the request is answered.
+// ctx ends when the caller cancels, the deadline passes, the connection is lost, the transport closes, or the
+// request is answered.
 //
-// A panic of Handle is not recovered: it ends the process, because a node whose
-// state is in doubt must not go on answering.
+// A panic in Handle is not recovered. It ends the process, because a node in an unknown state must not keep
+// serving requests.
 type Handler interface {
 	Handle(ctx context.Context, req *Request)
 }
 
-// HandlerFunc is a function that is a [Handler].
+// HandlerFunc adapts a function to the [Handler] interface.
 type HandlerFunc func(ctx context.Context, req *Request)
 
 // Handle calls f.

@@ -209,7 +209,7 @@ func contextEndsWithAnswer(t trial) {
 	receive(t, call, "the reply")
 }
 
-// connected makes sure that a call to bob does not have to wait for a connection.
+// mustConnect connects to bob, so that the next call does not have to wait for a connection.
 func connected(t trial, from transport.Transport) {
 	t.Helper()
 	if err := from.Reachable(within(t, patience), bob); err != nil {

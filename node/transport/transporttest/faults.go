@@ -9,7 +9,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// wantNotRun checks a call and Reachable, which must fail alike.
+// wantNotRun checks that both Call and Reachable fail quickly with want, and that they are reported as not
+// run.
 func wantNotRun(t trial, from transport.Transport, to kv.NodeID, want error) {
 	t.Helper()
 	ctx := within(t, patience)
@@ -54,7 +55,7 @@ func comesBack(t trial) {
 	}
 }
 
-// eventuallyRefused calls bob until it is known that he has gone.
+// eventuallyRefused calls bob until the call fails with a refused connection.
 func eventuallyRefused(t trial, a transport.Transport) {
 	t.Helper()
 	ctx := within(t, patience)
@@ -197,7 +198,7 @@ func stalledNode(t trial) {
 	release := make(chan struct{})
 	a := t.join(alice, silent)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
-		<-release // what a handler must never do
+		<-release // blocks on purpose, which a real handler must never do
 		req.Reply(nil)
 	}))
 	t.join(carol, echoing)

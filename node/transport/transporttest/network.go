@@ -11,16 +11,13 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// inboxSize bounds the requests that wait for one node's handler, for each
-// sender.
+// inboxSize limits the requests from one sender that wait for a node's handler.
 const inboxSize = 8192
 
-// Network connects nodes inside one process. Nothing
-// on it takes time, unless a handler does. Its nodes share no memory: bodies are
-// copied. It uses no sockets and waits for nothing but channels, so it works
-// within a testing/synctest bubble.
+// Network connects nodes inside one process. Delivery takes no time. Bodies are copied, so the nodes share no
+// memory. It uses no sockets and blocks only on channels, so it works inside a testing/synctest bubble.
 type Network struct {
-	mu    sync.Mutex // never held across a wait
+	mu    sync.Mutex // never held while blocking
 	nodes map[kv.NodeID]*endpoint
 	cut   map[direction]bool
 }
@@ -29,13 +26,13 @@ var errDown = errors.New("node is down")
 
 type direction struct{ from, to kv.NodeID }
 
-// NewNetwork returns a network without nodes and without faults.
+// NewNetwork returns an empty network without faults.
 func NewNetwork() *Network {
 	return &Network{nodes: make(map[kv.NodeID]*endpoint), cut: make(map[direction]bool)}
 }
 
-// Join adds a node, and starts it anew if it was closed: its start is one more
-// than before. The node before must be closed.
+// Join adds a node to the network. If a node with this id has joined before, it must be closed, and the new
+// one counts as its restart.
 func (n *Network) Join(id kv.NodeID, h transport.Handler) transport.Transport {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -47,17 +44,16 @@ func (n *Network) Join(id kv.NodeID, h transport.Handler) transport.Transport {
 	return e
 }
 
-// Cut makes everything that is sent from one node to another vanish from now
-// on, or arrive again. Nobody is told.
+// Cut starts or ends a one-way network partition, which silently drops everything sent from one node to the
+// other.
 func (n *Network) Cut(from, to kv.NodeID, cut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cut[direction{from, to}] = cut
 }
 
-// SetDown takes a node off the network, as the end of its process would: calls
-// in flight from and to it are lost, later ones refused. Or it brings the node
-// back.
+// SetDown takes a node off the network as if its process had exited, or brings it back. Calls in flight from
+// and to the node are lost, and later calls to it are refused.
 func (n *Network) SetDown(id kv.NodeID, down bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -78,23 +74,23 @@ func (n *Network) isCut(from, to kv.NodeID) bool {
 	return n.cut[direction{from, to}]
 }
 
-// endpoint is one node's side of the network.
+// endpoint is one node's transport on a Network.
 type endpoint struct {
 	net     *Network
 	self    transport.Peer
 	handler transport.Handler
 	running sync.WaitGroup
 
-	// guarded by net.mu:
+	// The following fields are guarded by net.mu.
 	closed bool
-	uptime *uptime // nil while down
+	uptime *uptime // nil while the node is down
 }
 
-// uptime is a time during which a node can be reached.
+// uptime is one continuous period during which a node is up.
 type uptime struct {
 	ctx     context.Context
 	end     context.CancelCauseFunc
-	inboxes map[kv.NodeID]chan *transport.Request // by sender; guarded by Network.mu
+	inboxes map[kv.NodeID]chan *transport.Request // queued requests by sender; guarded by Network.mu
 }
 
 func newUptime() *uptime {
@@ -103,17 +99,17 @@ func newUptime() *uptime {
 	return l
 }
 
-// cause returns why the uptime ended.
+// cause returns the reason why the node went down.
 func (l *uptime) cause() error { return context.Cause(l.ctx) }
 
-// exchange is one call on its way there and back.
+// exchange holds the state of one call, from request to reply.
 type exchange struct {
 	net      *Network
 	from, to kv.NodeID
 	here     *uptime
 	there    *uptime
-	cancel   context.CancelFunc // ends the context of the request
-	answer   chan answer        // has room for the one answer
+	cancel   context.CancelFunc // cancels the handler's context
+	answer   chan answer        // buffered, so that replying never blocks
 }
 
 type answer struct {
@@ -159,8 +155,8 @@ func (e *endpoint) Go(ctx context.Context, to kv.NodeID, m transport.Method, bod
 	}
 }
 
-// start runs f in a goroutine that Close waits for. It returns false if it is
-// too late for that.
+// startGoroutine runs f in a goroutine that Close waits for. If the endpoint is closed, it returns false
+// without running f.
 func (e *endpoint) start(f func()) bool {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
@@ -170,7 +166,8 @@ func (e *endpoint) start(f func()) bool {
 	return !e.closed
 }
 
-// send puts a request into the inbox of its receiver, unless it is lost.
+// sendRequest puts a request into the receiver's inbox, or drops it if the network is partitioned in that
+// direction.
 func (e *endpoint) send(x *exchange, request func(context.Context) *transport.Request) error {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
@@ -196,7 +193,7 @@ func (e *endpoint) send(x *exchange, request func(context.Context) *transport.Re
 	}
 }
 
-// route finds the receiver and the uptimes of both ends. It is called with net.mu held.
+// findRoute returns the receiver of x and sets the uptimes of both ends in x. The caller must hold net.mu.
 func (e *endpoint) route(x *exchange) (*endpoint, error) {
 	there := e.net.nodes[x.to]
 	switch {
@@ -213,22 +210,22 @@ func (e *endpoint) route(x *exchange) (*endpoint, error) {
 	return there, nil
 }
 
-// serve is the read loop for one sender.
+// serveInbox passes the requests of one sender to the handler, like a connection's read loop.
 func (e *endpoint) serve(l *uptime, inbox <-chan *transport.Request) {
 	for {
 		select {
 		case <-l.ctx.Done():
 			return
 		case req := <-inbox:
-			if l.ctx.Err() == nil { // whichever case was chosen
+			if l.ctx.Err() == nil { // select picks randomly if the node has also gone down
 				req.Serve(e.handler)
 			}
 		}
 	}
 }
 
-// wait returns the answer, or why there is none. If several are there at once,
-// the first of these counts: the answer, the end of a node, the caller's.
+// awaitReply waits for the result of a call. If several events are ready at the same time, a reply takes
+// precedence over a node going down, and that takes precedence over the end of ctx.
 func (x *exchange) wait(ctx context.Context) (answer, error) {
 	select {
 	case a := <-x.answer:
@@ -254,7 +251,8 @@ func (x *exchange) wait(ctx context.Context) (answer, error) {
 	return answer{}, ctx.Err()
 }
 
-// back delivers the one answer, unless it is lost.
+// deliverReply passes the reply to the caller, unless the replying node is down or the return path is
+// partitioned.
 func (x *exchange) back(body []byte, err error) {
 	x.cancel()
 	if x.there.ctx.Err() == nil && !x.net.isCut(x.to, x.from) {
@@ -274,7 +272,7 @@ func (e *endpoint) Reachable(ctx context.Context, to kv.NodeID) error {
 	case !cut:
 		return nil
 	}
-	select { // nobody answers
+	select { // across a partition, the connection attempt hangs
 	case <-ctx.Done():
 		return failed(to, false, fmt.Errorf("connecting: %w", ctx.Err()))
 	case <-x.here.ctx.Done():
@@ -282,14 +280,14 @@ func (e *endpoint) Reachable(ctx context.Context, to kv.NodeID) error {
 	}
 }
 
-// Connected implements [transport.Transport]. No connection outlasts a cut, which TCP
-// takes a moment to notice.
+// Connected implements [transport.Transport]. It reports a partition immediately, whereas TCP needs a few
+// seconds to notice one.
 func (e *endpoint) Connected(to kv.NodeID) bool {
 	_, cut, err := e.look(to)
 	return err == nil && !cut
 }
 
-// look returns the way to a node, and whether it is cut there or back.
+// probeRoute returns the route to a node, and whether it is partitioned in either direction.
 func (e *endpoint) look(to kv.NodeID) (x *exchange, cut bool, err error) {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()

@@ -1,6 +1,5 @@
-// Package transporttest is the conformance suite of transport.Transport: what
-// every implementation must do, whatever it runs on. [Network] is one for tests of other
-// packages.
+// Package transporttest provides the conformance suite that every implementation of transport.Transport must
+// pass, and [Network], an in-process implementation for the tests of other packages.
 package transporttest
 
 import (
@@ -13,18 +12,18 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Join starts a node on the network under test. A node that was closed may join
-// again. The network closes all its nodes when the test ends.
+// Join starts a node on the network under test. A closed node may join again. The network must close all its
+// nodes when the test ends.
 type Join func(id kv.NodeID, h transport.Handler) transport.Transport
 
-// Case is one demand of the suite.
+// Case is one test of the conformance suite.
 type Case struct {
 	Name   string
 	run    func(trial)
-	behind bool // calls are made with Go
+	behind bool // make calls with Transport.Go instead of Transport.Call
 }
 
-// Run makes the demand of a network on which nobody has joined yet.
+// Run runs the case on a network that no node has joined yet.
 func (c Case) Run(t *testing.T, join Join) {
 	t.Helper()
 	if !c.behind {
@@ -34,11 +33,11 @@ func (c Case) Run(t *testing.T, join Join) {
 	c.run(trial{t, func(id kv.NodeID, h transport.Handler) transport.Transport { return behind{join(id, h)} }})
 }
 
-// behind makes its calls with Go, so that of those the same is asked as of Call.
+// asyncCaller implements Call with Go, so that the same cases test both methods.
 type behind struct{ transport.Transport }
 
 func (b behind) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
-	done := make(chan result, 2) // a second answer must not go unnoticed
+	done := make(chan result, 2) // leave space for a second result, so that it is detected
 	b.Go(ctx, to, m, body, func(reply []byte, err error) { done <- result{reply, err} })
 	r := <-done
 	if len(done) > 0 {
@@ -47,15 +46,15 @@ func (b behind) Call(ctx context.Context, to kv.NodeID, m transport.Method, body
 	return r.reply, r.err
 }
 
-// trial is a run of one case.
+// caseRun holds the state of one run of a Case.
 type trial struct {
 	*testing.T
 
 	join Join
 }
 
-// Cases returns the suite, for those who cannot use subtests: every demand is
-// made of Call, and of Go.
+// Cases returns the whole suite, for callers that cannot use [Run]. Each case appears twice: once for Call
+// and once for Go.
 func Cases() []Case {
 	all := demands()
 	for _, c := range demands() {
@@ -92,7 +91,7 @@ func demands() []Case {
 	}
 }
 
-// Run runs the suite as subtests, each on a network of its own.
+// Run runs each case of the suite as a subtest on a new network.
 func Run(t *testing.T, network func(t *testing.T) Join) {
 	t.Helper()
 	for _, c := range Cases() {
@@ -106,10 +105,11 @@ const (
 	carol kv.NodeID = 0xca401
 )
 
-// patience bounds what must happen at once, on a busy machine.
+// testTimeout limits the wait for events that should happen immediately. It is generous because test machines
+// can be busy.
 const patience = 20 * time.Second
 
-// within returns a context for one step of a test.
+// timeoutContext returns a context that ends after d, or when the test ends.
 func within(t trial, d time.Duration) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), d)
@@ -117,7 +117,7 @@ func within(t trial, d time.Duration) context.Context {
 	return ctx
 }
 
-// receive waits for a value.
+// receive waits for a value from a channel, and fails the test on timeout.
 func receive[T any](t trial, from <-chan T, what string) T {
 	t.Helper()
 	timer := time.NewTimer(patience)
@@ -131,20 +131,21 @@ func receive[T any](t trial, from <-chan T, what string) T {
 	}
 }
 
-// echoing answers a request with its own body.
+// echoHandler replies to each request with the request's body.
 var echoing = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
 
-// silent answers nothing.
+// silentHandler never replies.
 var silent = transport.HandlerFunc(func(context.Context, *transport.Request) {})
 
-// served is a request together with the context of its handler.
+// servedRequest is a request together with its handler's context.
 type served struct {
 	*transport.Request
 
 	ctx context.Context
 }
 
-// collecting hands the requests over and leaves the answers to the test.
+// newCollector returns a handler that sends its requests to the returned channel, so that the test can reply
+// to them.
 func collecting(room int) (transport.Handler, <-chan served) {
 	requests := make(chan served, room)
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
@@ -152,13 +153,13 @@ func collecting(room int) (transport.Handler, <-chan served) {
 	}), requests
 }
 
-// result of a call that runs beside the test.
+// result is the outcome of a call made in another goroutine.
 type result struct {
 	reply []byte
 	err   error
 }
 
-// calling starts a call to bob.
+// startCall calls bob in a new goroutine, and returns a channel for the result.
 func calling(ctx context.Context, from transport.Transport, body string) <-chan result {
 	done := make(chan result, 1)
 	go func() {
