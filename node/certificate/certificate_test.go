@@ -22,7 +22,7 @@ import (
 func secretOf(b byte) []byte { return bytes.Repeat([]byte{b}, secret.Least) }
 
 // newIssuer returns an Issuer whose clock and secrets the test can change.
-func own(now *time.Time, secrets *secret.Set) *certificate.Own {
+func newIssuer(now *time.Time, secrets *secret.Set) *certificate.Own {
 	return &certificate.Own{
 		Secrets: func() secret.Set { return *secrets },
 		Names:   func() certificate.Names { return certificate.NamesOf("n1", "n1.example.org", "192.0.2.1") },
@@ -30,7 +30,7 @@ func own(now *time.Time, secrets *secret.Set) *certificate.Own {
 	}
 }
 
-func get(t *testing.T, from interface {
+func currentLeaf(t *testing.T, from interface {
 	Get(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 },
 ) *x509.Certificate {
@@ -49,15 +49,15 @@ func get(t *testing.T, from interface {
 func TestOwnCertificateIsRenewed(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	secrets := secret.Set{secretOf(1)}
-	source := own(&now, &secrets)
-	first := get(t, source)
+	source := newIssuer(&now, &secrets)
+	first := currentLeaf(t, source)
 	for _, name := range []string{"localhost", "127.0.0.1", "::1", "n1.example.org", "192.0.2.1"} {
 		if err := first.VerifyHostname(name); err != nil {
 			t.Error(err)
 		}
 	}
 	now = now.Add(29 * 24 * time.Hour)
-	if !get(t, source).Equal(first) {
+	if !currentLeaf(t, source).Equal(first) {
 		t.Error("renewed too early")
 	}
 	for range 12 { // about one year
@@ -66,7 +66,7 @@ func TestOwnCertificateIsRenewed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := get(t, source).Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now}); err != nil {
+		if _, err := currentLeaf(t, source).Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now}); err != nil {
 			t.Error(err)
 		}
 	}
@@ -75,10 +75,10 @@ func TestOwnCertificateIsRenewed(t *testing.T) {
 func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	secrets := secret.Set{secretOf(1)}
-	source := own(&now, &secrets)
-	first := get(t, source)
+	source := newIssuer(&now, &secrets)
+	first := currentLeaf(t, source)
 	secrets = secret.Set{secretOf(1), secretOf(2)}
-	if !get(t, source).Equal(first) {
+	if !currentLeaf(t, source).Equal(first) {
 		t.Error("a second secret, which is not yet used, signs")
 	}
 	secrets = secret.Set{secretOf(2), secretOf(1)}
@@ -86,13 +86,13 @@ func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := get(t, source).Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now}); err != nil {
+	if _, err := currentLeaf(t, source).Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now}); err != nil {
 		t.Error("the secret in use does not sign: ", err)
 	}
 }
 
 // writeKeyPair writes an issuer's certificate and key to PEM files, and returns the certificate.
-func pair(t *testing.T, from *certificate.Own, certFile, keyFile string) *x509.Certificate {
+func writeKeyPair(t *testing.T, from *certificate.Own, certFile, keyFile string) *x509.Certificate {
 	t.Helper()
 	c, err := from.Get(nil)
 	if err != nil {
@@ -102,12 +102,12 @@ func pair(t *testing.T, from *certificate.Own, certFile, keyFile string) *x509.C
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Certificate[0]}))
-	write(t, keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
-	return get(t, from)
+	writeFile(t, certFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Certificate[0]}))
+	writeFile(t, keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
+	return currentLeaf(t, from)
 }
 
-func write(t *testing.T, path string, b []byte) {
+func writeFile(t *testing.T, path string, b []byte) {
 	t.Helper()
 	if err := os.WriteFile(path, b, 0o600); err != nil {
 		t.Fatal(err)
@@ -121,12 +121,12 @@ func TestFilesAreReadAgain(t *testing.T) {
 	if _, err := certificate.ReadFiles(t.Context(), certFile, keyFile, clock); err == nil || !strings.Contains(err.Error(), certFile) {
 		t.Errorf("of files that are not there: %v", err)
 	}
-	first := pair(t, own(&now, &secret.Set{secretOf(1)}), certFile, keyFile)
+	first := writeKeyPair(t, newIssuer(&now, &secret.Set{secretOf(1)}), certFile, keyFile)
 	files, err := certificate.ReadFiles(t.Context(), certFile, keyFile, clock)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !get(t, files).Equal(first) {
+	if !currentLeaf(t, files).Equal(first) {
 		t.Fatal("another certificate than in the file")
 	}
 
@@ -134,22 +134,22 @@ func TestFilesAreReadAgain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, keyFile, whole[:len(whole)/2])
+	writeFile(t, keyFile, whole[:len(whole)/2])
 	if err := files.Refresh(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if !get(t, files).Equal(first) {
+	if !currentLeaf(t, files).Equal(first) {
 		t.Error("a broken pair took the place of a good one")
 	}
 	if state, good := files.State(); good || !strings.Contains(state, "stays in use") || !strings.Contains(state, keyFile) {
 		t.Errorf("nobody is told of the broken pair: %s", state)
 	}
 
-	second := pair(t, own(&now, &secret.Set{secretOf(2)}), certFile, keyFile)
+	second := writeKeyPair(t, newIssuer(&now, &secret.Set{secretOf(2)}), certFile, keyFile)
 	if err := files.Refresh(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if !get(t, files).Equal(second) {
+	if !currentLeaf(t, files).Equal(second) {
 		t.Error("the new pair is not in use")
 	}
 	if state, good := files.State(); !good {
@@ -183,7 +183,7 @@ func TestNames(t *testing.T) {
 func TestHungFiles(t *testing.T) {
 	certFile, keyFile := filepath.Join(t.TempDir(), "cert.pem"), filepath.Join(t.TempDir(), "key.pem")
 	now := time.Now()
-	first := pair(t, own(&now, &secret.Set{secretOf(1)}), certFile, keyFile)
+	first := writeKeyPair(t, newIssuer(&now, &secret.Set{secretOf(1)}), certFile, keyFile)
 	files, err := certificate.ReadFiles(t.Context(), certFile, keyFile, time.Now)
 	if err != nil {
 		t.Fatal(err)
@@ -198,7 +198,7 @@ func TestHungFiles(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- files.Refresh(ctx) }()
 	for range 100 {
-		if !get(t, files).Equal(first) {
+		if !currentLeaf(t, files).Equal(first) {
 			t.Fatal("another certificate")
 		}
 		files.State()

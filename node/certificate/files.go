@@ -13,10 +13,10 @@ import (
 
 const (
 	// pollInterval is how often the files are checked for changes.
-	look = time.Second
+	pollInterval = time.Second
 	// firstReadTimeout limits the first read of the files. hungAfter is how long a later read may hang before
 	// State reports it.
-	firstRead, silent = 30 * time.Second, 10 * time.Second
+	firstReadTimeout, hungAfter = 30 * time.Second, 10 * time.Second
 )
 
 // Files serves a certificate and key from files that the operator provides. It reloads the files when they
@@ -31,9 +31,9 @@ type Files struct {
 
 // content is the result of the last read of the files.
 type content struct {
-	last   *tls.Certificate
-	read   [2]version // versions of the certificate file and the key file at that read
-	broken error      // error from that read; nil if it produced a valid key pair
+	last     *tls.Certificate
+	versions [2]version // versions of the certificate file and the key file at that read
+	err      error      // error from that read; nil if it produced a valid key pair
 }
 
 // version detects changes to a file by its modification time and size.
@@ -45,15 +45,15 @@ type version struct {
 // ReadFiles loads a certificate chain and its private key from two PEM files.
 func ReadFiles(ctx context.Context, certificate, key string, now func() time.Time) (*Files, error) {
 	f := &Files{certificate: certificate, key: key, now: now}
-	f.content = filewatch.New(content{}, f.refresh)
-	late := fmt.Errorf("%s or %s was not read within %v: is the mount there on which it lies?", certificate, key, firstRead)
-	ctx, cancel := context.WithTimeoutCause(ctx, firstRead, late)
+	f.content = filewatch.New(content{}, f.reloadIfChanged)
+	late := fmt.Errorf("%s or %s was not read within %v: is the mount there on which it lies?", certificate, key, firstReadTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, firstReadTimeout, late)
 	defer cancel()
-	return f, errors.Join(f.Refresh(ctx), f.content.Last().broken)
+	return f, errors.Join(f.Refresh(ctx), f.content.Last().err)
 }
 
 // Run reloads the files whenever they change, until ctx is done.
-func (f *Files) Run(ctx context.Context) { f.content.Run(ctx, look) }
+func (f *Files) Run(ctx context.Context) { f.content.Run(ctx, pollInterval) }
 
 // Refresh checks the files once, and reloads them if they have changed.
 func (f *Files) Refresh(ctx context.Context) error { return f.content.Read(ctx) }
@@ -64,17 +64,17 @@ func (f *Files) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 }
 
 // reloadIfChanged reads the files again if they have changed or were invalid, and otherwise returns c.
-func (f *Files) refresh(c content) content {
+func (f *Files) reloadIfChanged(c content) content {
 	present := [2]version{versionOf(f.certificate), versionOf(f.key)}
-	if c.broken == nil && c.last != nil && present == c.read {
+	if c.err == nil && c.last != nil && present == c.versions {
 		return c
 	}
 	// An invalid pair is read again on every poll, because the two files are not replaced atomically.
 	pair, err := tls.LoadX509KeyPair(f.certificate, f.key)
 	if err != nil {
-		return content{last: c.last, read: present, broken: fmt.Errorf("%s and %s are no certificate and its key: %w", f.certificate, f.key, err)}
+		return content{last: c.last, versions: present, err: fmt.Errorf("%s and %s are no certificate and its key: %w", f.certificate, f.key, err)}
 	}
-	return content{last: &pair, read: present}
+	return content{last: &pair, versions: present}
 }
 
 // versionOf returns the version of a file, or the zero version if the file is inaccessible.
@@ -91,18 +91,18 @@ const expiresSoon = 7 * 24 * time.Hour
 
 // State describes the certificate in use. good is true if the files are readable and valid, and the
 // certificate does not expire within a week.
-func (f *Files) State() (what string, good bool) {
+func (f *Files) State() (status string, good bool) {
 	c := f.content.Last()
 	end := c.last.Leaf.NotAfter
-	what = "valid until " + end.UTC().Format(time.RFC3339)
+	status = "valid until " + end.UTC().Format(time.RFC3339)
 	if f.now().After(end) {
-		what = "expired on " + end.UTC().Format(time.RFC3339)
+		status = "expired on " + end.UTC().Format(time.RFC3339)
 	}
-	if waited := f.content.Silent(); waited > silent {
-		c.broken = fmt.Errorf("%s or %s has not been read for %v", f.certificate, f.key, waited.Truncate(time.Second))
+	if waited := f.content.Silent(); waited > hungAfter {
+		c.err = fmt.Errorf("%s or %s has not been read for %v", f.certificate, f.key, waited.Truncate(time.Second))
 	}
-	if c.broken != nil {
-		return fmt.Sprintf("%v: the one before stays in use, %s", c.broken, what), false
+	if c.err != nil {
+		return fmt.Sprintf("%v: the one before stays in use, %s", c.err, status), false
 	}
-	return what, end.Sub(f.now()) > expiresSoon
+	return status, end.Sub(f.now()) > expiresSoon
 }

@@ -20,19 +20,19 @@ type Names struct {
 // for all addresses of the machine.
 func NamesOf(node string, hosts ...string) Names {
 	n := Names{Node: node}
-	n.add("localhost")
-	n.add("127.0.0.1")
-	n.add("::1")
+	n.addHost("localhost")
+	n.addHost("127.0.0.1")
+	n.addHost("::1")
 	if host, err := os.Hostname(); err == nil {
-		n.add(host)
+		n.addHost(host)
 	}
 	for _, host := range hosts {
-		n.add(host)
+		n.addHost(host)
 	}
 	return n
 }
 
-func (n *Names) add(host string) {
+func (n *Names) addHost(host string) {
 	host = strings.Trim(host, "[]")
 	ip, err := netip.ParseAddr(host)
 	switch {
@@ -57,7 +57,7 @@ func (n *Names) addInterfaces() {
 	}
 	for _, a := range all {
 		if prefix, err := netip.ParsePrefix(a.String()); err == nil && !prefix.Addr().IsUnspecified() {
-			n.add(prefix.Addr().String())
+			n.addHost(prefix.Addr().String())
 		}
 	}
 }

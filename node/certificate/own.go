@@ -36,31 +36,31 @@ type Own struct {
 	Names func() Names
 	Now   func() time.Time
 
-	mu    sync.Mutex
-	last  *tls.Certificate
-	by    []byte // the secret whose CA signed the cached certificate
-	since time.Time
+	mu       sync.Mutex
+	last     *tls.Certificate
+	signer   []byte // the secret whose CA signed the cached certificate
+	issuedAt time.Time
 }
 
 // Get returns the current certificate, and issues a new one if it is due for renewal or the secret has
 // changed. It has the signature of [tls.Config.GetCertificate].
 func (o *Own) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-	now, by := o.Now(), o.Secrets()[0]
+	now, signer := o.Now(), o.Secrets()[0]
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if age := now.Sub(o.since); o.last != nil && bytes.Equal(o.by, by) && age < renewAfter && age > -skew {
+	if age := now.Sub(o.issuedAt); o.last != nil && bytes.Equal(o.signer, signer) && age < renewAfter && age > -skew {
 		return o.last, nil
 	}
-	made, err := o.sign(by, now)
+	cert, err := o.issueCertificate(signer, now)
 	if err != nil {
 		return nil, fmt.Errorf("make a certificate for this node: %w", err)
 	}
-	o.last, o.by, o.since = made, by, now
-	return made, nil
+	o.last, o.signer, o.issuedAt = cert, signer, now
+	return cert, nil
 }
 
-func (o *Own) sign(by []byte, now time.Time) (*tls.Certificate, error) {
-	authority, err := secret.NewAuthority(by)
+func (o *Own) issueCertificate(signer []byte, now time.Time) (*tls.Certificate, error) {
+	ca, err := secret.NewAuthority(signer)
 	if err != nil {
 		return nil, err
 	}
@@ -73,7 +73,7 @@ func (o *Own) sign(by []byte, now time.Time) (*tls.Certificate, error) {
 		return nil, err
 	}
 	names := o.Names()
-	signed, err := authority.Sign(secret.Leaf{
+	signed, err := ca.Sign(secret.Leaf{
 		Serial: serial, Name: names.Node, Hosts: names.Hosts, Addresses: names.Addresses,
 		From: now.Add(-skew), Until: now.Add(lifetime),
 	}, key.Public())
@@ -88,6 +88,6 @@ func (o *Own) sign(by []byte, now time.Time) (*tls.Certificate, error) {
 }
 
 // State describes the certificate in use. good is always true, because the certificate renews itself.
-func (o *Own) State() (what string, good bool) {
+func (o *Own) State() (status string, good bool) {
 	return "signed by the cluster's authority " + secret.Fingerprint(o.Secrets()[0]), true
 }

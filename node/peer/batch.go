@@ -12,7 +12,7 @@ import (
 func (c *Client) FetchAll(
 	ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error),
 ) {
-	c.noteAsked()
+	c.noteRequest()
 	if to == c.self {
 		if got, waits, err := fetchAllNow(c.local, reqs); !waits {
 			done(got, err)
@@ -21,10 +21,10 @@ func (c *Client) FetchAll(
 		c.running.Go(func() { done(fetchAll(c.local, reqs)) })
 		return
 	}
-	send(ctx, c, to, methodFetchAll, reqs, decoding(c, message.DecodeFetchReplies, done))
+	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 }
 
-// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns waits and no
+// fetchAllNow is the non-blocking form of handleFetchAll. If any fetch would block, it returns waits and no
 // replies.
 func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
 	all = make([]message.FetchReply, len(reqs))
@@ -46,19 +46,19 @@ func fetchAll(r Replica, reqs message.FetchRequests) (all []message.FetchReply, 
 	return all, nil
 }
 
-func (s *Server) fetchAll(req *transport.Request) {
+func (s *Server) handleFetchAll(req *transport.Request) {
 	reqs, err := message.DecodeFetchRequests(req.Body)
 	if err != nil {
-		s.refuse(req, notApplied(err))
+		s.replyError(req, errNotApplied(err))
 		return
 	}
 	got, waits, err := fetchAllNow(s.Replica, reqs)
 	if !waits {
-		reply(s, req, message.FetchReplies(got), err)
+		replyMessage(s, req, message.FetchReplies(got), err)
 		return
 	}
-	s.besides(req, func() {
+	s.runOnWorker(req, func() {
 		got, err := fetchAll(s.Replica, reqs)
-		reply(s, req, message.FetchReplies(got), err)
+		replyMessage(s, req, message.FetchReplies(got), err)
 	})
 }

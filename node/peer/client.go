@@ -35,47 +35,47 @@ const (
 	methodValue   transport.Method = 3
 	methodForward transport.Method = 4
 
-	methodPull     transport.Method = 5
-	methodNudge    transport.Method = 6
-	methodAnnounce transport.Method = 7
-	methodCompare  transport.Method = 8
-	methodChildren transport.Method = 9
-	methodKeys     transport.Method = 10
-	methodConfirm  transport.Method = 11
-	methodApply    transport.Method = 12
-	methodNumbers  transport.Method = 13
-	methodLayouts  transport.Method = 14
-	methodLate     transport.Method = 15
-	methodBuckets  transport.Method = 16
-	methodItems    transport.Method = 17
-	methodSlices   transport.Method = 18
-	methodNames    transport.Method = 19
-	methodAccess   transport.Method = 20
-	methodKept     transport.Method = 22
-	methodUnless   transport.Method = 23
-	methodClocks   transport.Method = 24
-	methodFetchFor transport.Method = 25 // a fetch on behalf of a key's home node
-	methodStoreFor transport.Method = 26
-	methodHomes    transport.Method = 27
-	methodHome     transport.Method = 28
-	methodFetchAll transport.Method = 29
-	methodExact    transport.Method = 35
-	methodLease    transport.Method = 30
-	methodRun      transport.Method = 31
-	methodScript   transport.Method = 32
-	methodPublish  transport.Method = 33
-	methodAudience transport.Method = 34
-	methodLists    transport.Method = 36
+	methodPull        transport.Method = 5
+	methodRepair      transport.Method = 6
+	methodAnnounce    transport.Method = 7
+	methodCompare     transport.Method = 8
+	methodChildren    transport.Method = 9
+	methodKeys        transport.Method = 10
+	methodConfirm     transport.Method = 11
+	methodApply       transport.Method = 12
+	methodReapNumbers transport.Method = 13
+	methodLayouts     transport.Method = 14
+	methodLag         transport.Method = 15
+	methodBuckets     transport.Method = 16
+	methodSchemaItems transport.Method = 17
+	methodSlices      transport.Method = 18
+	methodNames       transport.Method = 19
+	methodAccess      transport.Method = 20
+	methodFallback    transport.Method = 22
+	methodFetchUnless transport.Method = 23
+	methodClocks      transport.Method = 24
+	methodFetchByHome transport.Method = 25 // a fetch on behalf of a key's home node
+	methodStoreByHome transport.Method = 26
+	methodSchemaHomes transport.Method = 27
+	methodHomeEpochs  transport.Method = 28
+	methodFetchAll    transport.Method = 29
+	methodExact       transport.Method = 35
+	methodLease       transport.Method = 30
+	methodRun         transport.Method = 31
+	methodScript      transport.Method = 32
+	methodPublish     transport.Method = 33
+	methodAudience    transport.Method = 34
+	methodSchemaLists transport.Method = 36
 
-	methodCallClient transport.Method = 37
-	methodVisit      transport.Method = 38
-	methodNews       transport.Method = 39
-	methodScan       transport.Method = 40
-	methodTimes      transport.Method = 41
-	methodProgress   transport.Method = 50
+	methodWakeClient  transport.Method = 37
+	methodHeartbeat   transport.Method = 38
+	methodChanges     transport.Method = 39
+	methodScan        transport.Method = 40
+	methodSchemaTimes transport.Method = 41
+	methodProgress    transport.Method = 50
 
 	methodPublishBatches transport.Method = 60
-	methodLarge          transport.Method = 47
+	methodSchemaLarge    transport.Method = 47
 )
 
 // maxPooled is the capacity of the largest buffer that is returned to a pool for reuse.
@@ -83,9 +83,9 @@ const maxPooled = 64 << 10
 
 // The first byte of a reply says what follows it.
 const (
-	replyAnswer  = 0
-	replyRefusal = 1
-	replyStale   = 2 // the replica has a different view; the digest of that view follows
+	replyOK    = 0
+	replyError = 1
+	replyStale = 2 // the replica has a different view; the digest of that view follows
 )
 
 var errEmptyReply = errors.New("a peer answered with an empty reply")
@@ -105,20 +105,20 @@ type Replica interface {
 // Client sends requests to the replicas of a cluster. It reaches other nodes over the transport and calls the
 // local replica directly. It is safe for concurrent use.
 type Client struct {
-	self      kv.NodeID
-	local     Replica
-	merger    Merger
-	views     Views
-	transport transport.Transport
-	buffers   sync.Pool // request buffers, of type *[]byte
-	forwards  atomic.Uint64
-	nudges    chan struct{} // semaphore that limits the repair requests being served
-	nudged    atomic.Int64  // when the last repair of more than one key ended, in Unix nanoseconds
-	asked     atomic.Int64  // approximate time of the coordinator's last request, in Unix nanoseconds
-	pressed   func() bool
-	member    func(kv.NodeID) bool
-	running   sync.WaitGroup // local fetches that block and therefore run in goroutines
-	exchanged exchangedViews
+	self         kv.NodeID
+	local        Replica
+	merger       Merger
+	views        Views
+	transport    transport.Transport
+	buffers      sync.Pool // request buffers, of type *[]byte
+	lastSequence atomic.Uint64
+	repairSlots  chan struct{} // semaphore that limits the repair requests being served
+	lastRepair   atomic.Int64  // when the last repair of more than one key ended, in Unix nanoseconds
+	lastRequest  atomic.Int64  // approximate time of the coordinator's last request, in Unix nanoseconds
+	storeBusy    func() bool
+	isMember     func(kv.NodeID) bool
+	running      sync.WaitGroup // local fetches that block and therefore run in goroutines
+	exchange     viewExchange
 }
 
 var _ message.Replicas = (*Client)(nil)
@@ -141,7 +141,7 @@ type Config struct {
 func NewClient(cfg Config) *Client {
 	c := &Client{
 		self: cfg.Self, local: cfg.Local, merger: cfg.Merger, views: cfg.Views, transport: cfg.Transport,
-		nudges: make(chan struct{}, nudgesAtOnce), pressed: cfg.Pressed, member: cfg.Member,
+		repairSlots: make(chan struct{}, maxRepairs), storeBusy: cfg.Pressed, isMember: cfg.Member,
 	}
 	c.buffers.New = func() any { return new([]byte) }
 	return c
@@ -153,15 +153,15 @@ func (c *Client) Wait() { c.running.Wait() }
 
 // LastRequest returns when this node's coordinator last made a request for a client, accurate to
 // [lastRequestPrecision]. It returns the Unix epoch if there has been no request since the node started.
-func (c *Client) LastAsked() time.Time { return time.Unix(0, c.asked.Load()) }
+func (c *Client) LastAsked() time.Time { return time.Unix(0, c.lastRequest.Load()) }
 
 // lastRequestPrecision limits how often the time of the last request is updated, so that concurrent requests
 // do not all write to the same memory.
-const askedEvery = 100 * time.Millisecond
+const lastRequestPrecision = 100 * time.Millisecond
 
-func (c *Client) noteAsked() {
-	if now := time.Now().UnixNano(); now-c.asked.Load() > int64(askedEvery) {
-		c.asked.Store(now)
+func (c *Client) noteRequest() {
+	if now := time.Now().UnixNano(); now-c.lastRequest.Load() > int64(lastRequestPrecision) {
+		c.lastRequest.Store(now)
 	}
 }
 
@@ -169,35 +169,35 @@ func (c *Client) noteAsked() {
 func (c *Client) Fetch(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
-	c.noteAsked()
+	c.noteRequest()
 	if to == c.self {
-		c.fetchHere(req, done)
+		c.fetchLocal(req, done)
 		return
 	}
 	if len(req.Fence.Full) > 0 {
-		c.fetchBringing(ctx, to, req, done)
+		c.fetchWithView(ctx, to, req, done)
 		return
 	}
-	c.fetchThere(ctx, to, req, done)
+	c.fetchRemote(ctx, to, req, done)
 }
 
-func (c *Client) fetchThere(
+func (c *Client) fetchRemote(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
-	receive := decoding(c, message.DecodeFetchReply, done)
+	receive := decodeCallback(c, message.DecodeFetchReply, done)
 	if req.Home != 0 {
-		send(ctx, c, to, methodFetchFor, message.FetchByHome{FetchRequest: req}, receive)
+		sendAsync(ctx, c, to, methodFetchByHome, message.FetchByHome{FetchRequest: req}, receive)
 		return
 	}
 	if req.Known == 0 {
-		send(ctx, c, to, methodFetch, req, receive)
+		sendAsync(ctx, c, to, methodFetch, req, receive)
 		return
 	}
-	send(ctx, c, to, methodUnless, message.FetchUnless{FetchRequest: req}, receive)
+	sendAsync(ctx, c, to, methodFetchUnless, message.FetchUnless{FetchRequest: req}, receive)
 }
 
 // fetchLocal reads this node's own record. It starts a goroutine only if the read would block.
-func (c *Client) fetchHere(req message.FetchRequest, done func(message.FetchReply, error)) {
+func (c *Client) fetchLocal(req message.FetchRequest, done func(message.FetchReply, error)) {
 	got, waits, err := c.local.FetchNow(req)
 	if !waits {
 		done(got, err)
@@ -208,31 +208,31 @@ func (c *Client) fetchHere(req message.FetchRequest, done func(message.FetchRepl
 
 // Store implements [message.Replicas].
 func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
-	c.noteAsked()
+	c.noteRequest()
 	if to == c.self {
 		c.local.Store(req, done)
 		return
 	}
 	if len(req.Fence.Full) > 0 {
-		c.storeBringing(ctx, to, req, done)
+		c.storeWithView(ctx, to, req, done)
 		return
 	}
-	c.storeThere(ctx, to, req, done)
+	c.storeRemote(ctx, to, req, done)
 }
 
-func (c *Client) storeThere(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
+func (c *Client) storeRemote(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	receive := func(b []byte, err error) {
-		if _, err = opened(b, err); err != nil {
-			c.exchanged.refused(err, done)
+		if _, err = unwrapReply(b, err); err != nil {
+			c.exchange.resolveError(err, done)
 			return
 		}
 		done(nil)
 	}
 	if req.Home != 0 {
-		send(ctx, c, to, methodStoreFor, message.StoreByHome{StoreRequest: req}, receive)
+		sendAsync(ctx, c, to, methodStoreByHome, message.StoreByHome{StoreRequest: req}, receive)
 		return
 	}
-	send(ctx, c, to, methodStore, req, receive)
+	sendAsync(ctx, c, to, methodStore, req, receive)
 }
 
 // Value implements [message.Replicas].
@@ -240,7 +240,7 @@ func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueReque
 	if to == c.self {
 		return c.local.Value(req)
 	}
-	return bringingNow(c, to, req.Fence, func(f message.Fence) ([]byte, error) {
+	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) ([]byte, error) {
 		req.Fence = f
 		return c.call(ctx, to, methodValue, req)
 	})
@@ -248,13 +248,13 @@ func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueReque
 
 // Names implements [message.Replicas].
 func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
-	c.noteAsked()
+	c.noteRequest()
 	if to == c.self {
 		return c.local.Names(req)
 	}
-	return bringingNow(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
+	return sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
 		req.Fence = f
-		return ask(ctx, c, to, methodNames, req, message.DecodeListReply)
+		return callDecoded(ctx, c, to, methodNames, req, message.DecodeListReply)
 	})
 }
 
@@ -276,7 +276,7 @@ type encodable interface {
 
 // callDecoded sends one request, waits for the reply and decodes it. If the transport rejects the request as
 // busy or because its queue is full, callDecoded reports that the node is overloaded.
-func ask[Reply any](
+func callDecoded[Reply any](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg encodable, decode func([]byte) (Reply, error),
 ) (reply Reply, err error) {
 	b, err := c.call(ctx, to, m, msg)
@@ -291,34 +291,34 @@ func ask[Reply any](
 
 // call sends one request, waits for the reply and returns it without its status byte.
 func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg encodable) ([]byte, error) {
-	buf := c.buffer()
+	buf := c.getBuffer()
 	*buf = msg.Append(*buf)
 	b, err := c.transport.Call(ctx, to, m, *buf)
-	c.recycle(buf)
-	if b, err = opened(b, err); err != nil {
-		return nil, c.exchanged.refusedNow(err)
+	c.putBuffer(buf)
+	if b, err = unwrapReply(b, err); err != nil {
+		return nil, c.exchange.resolveErrorSync(err)
 	}
 	return b, nil
 }
 
 // sendAsync sends one request without waiting. done receives the raw reply.
-func send[M encodable](
+func sendAsync[M encodable](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg M, done func(reply []byte, err error),
 ) {
-	buf := c.buffer()
+	buf := c.getBuffer()
 	*buf = msg.Append(*buf)
 	c.transport.Go(ctx, to, m, *buf, done)
-	c.recycle(buf)
+	c.putBuffer(buf)
 }
 
 // getBuffer returns an empty request buffer from the pool.
-func (c *Client) buffer() *[]byte {
+func (c *Client) getBuffer() *[]byte {
 	buf, _ := c.buffers.Get().(*[]byte) // the pool holds no other type
 	*buf = (*buf)[:0]
 	return buf
 }
 
-func (c *Client) recycle(buf *[]byte) {
+func (c *Client) putBuffer(buf *[]byte) {
 	if cap(*buf) <= maxPooled {
 		c.buffers.Put(buf)
 	}
@@ -326,7 +326,7 @@ func (c *Client) recycle(buf *[]byte) {
 
 // unwrapReply returns the body of a reply without its status byte, or the error that the reply carries. It
 // marks transport errors that prove that the request did not run.
-func opened(b []byte, err error) ([]byte, error) {
+func unwrapReply(b []byte, err error) ([]byte, error) {
 	switch {
 	case err != nil && isOverload(err):
 		return nil, message.MarkNotRun(fmt.Errorf("%w: %w", message.ErrOverloaded, err))
@@ -336,10 +336,10 @@ func opened(b []byte, err error) ([]byte, error) {
 		return nil, err
 	case len(b) == 0:
 		return nil, errEmptyReply
-	case b[0] == replyRefusal:
+	case b[0] == replyError:
 		return nil, message.DecodeError(b[1:])
 	case b[0] == replyStale:
-		return nil, decodeNamedView(b[1:])
+		return nil, decodeStaleDigest(b[1:])
 	}
 	return b[1:], nil
 }

@@ -24,9 +24,9 @@ func TestWindow(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			var w window
+			var w replayWindow
 			for i, n := range tt.give {
-				if got := w.take(n); got != tt.want[i] {
+				if got := w.accept(n); got != tt.want[i] {
 					t.Errorf("take(%d), the %dth: %v, want %v", n, i+1, got, tt.want[i])
 				}
 			}
@@ -37,14 +37,14 @@ func TestWindow(t *testing.T) {
 // A replay window never accepts a number twice, and accepts every new number that is still within its range.
 func TestWindowAgainstASet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var w window
+		var w replayWindow
 		taken := make(map[uint64]bool)
 		last := uint64(0)
 		for range rapid.IntRange(1, 60).Draw(t, "calls") {
 			n := uint64(max(1, int64(last)+rapid.Int64Range(-2*windowBits, 2*windowBits).Draw(t, "step")))
 			last = max(last, n)
 			want := !taken[n] && n+windowBits > last
-			if got := w.take(n); got != want {
+			if got := w.accept(n); got != want {
 				t.Fatalf("take(%d) after %d: %v, want %v", n, last, got, want)
 			}
 			taken[n] = true
@@ -52,11 +52,11 @@ func TestWindowAgainstASet(t *testing.T) {
 	})
 }
 
-func TestCopiesKnowSendersApart(t *testing.T) {
-	var c duplicates
+func TestDuplicateFilterPerSender(t *testing.T) {
+	var c duplicateFilter
 	a, b := transport.Peer{ID: 1, Start: 1}, transport.Peer{ID: 2, Start: 1}
-	again := transport.Peer{ID: 1, Start: 2}
-	if !c.first(a, 7) || c.first(a, 7) || !c.first(b, 7) || !c.first(again, 7) || c.first(again, 7) {
+	retry := transport.Peer{ID: 1, Start: 2}
+	if !c.accept(a, 7) || c.accept(a, 7) || !c.accept(b, 7) || !c.accept(retry, 7) || c.accept(retry, 7) {
 		t.Error("a number is taken once of each process of each node")
 	}
 }

@@ -12,11 +12,11 @@ func FuzzSmallMessages(f *testing.F) {
 		wiretest.Message(decodePublication, Publication{Bucket: "b", Channel: []byte("news"), Message: []byte("hello")}),
 		wiretest.Message(decodeBatches, Batches{{ID: 7, Bucket: "b", Parts: [][]byte{[]byte("news"), []byte("hello")}}}),
 		wiretest.Message(decodeScriptRequest, ScriptRequest{Verb: ScriptLoad, Text: "return 1"}),
-		wiretest.Message(decodeVisit, Visit{Number: 300, Gone: []uint64{1, 1 << 40}}),
+		wiretest.Message(decodeHeartbeat, Visit{Number: 300, Gone: []uint64{1, 1 << 40}}),
 		wiretest.Message(decodeClocks, Clocks{Machine: time.Unix(1_700_000_000, 0), Hybrid: 300, Run: true}),
-		wiretest.Message(decodeLateness, lateness(time.Millisecond)),
-		wiretest.Message(decodeYes, yes(true)),
-		wiretest.Of(decodeNumbers, func(n []ReapNumber) []byte { return numbers(n).Append(nil) }, []ReapNumber{{Partition: 1, Number: 300}}),
-		wiretest.Decoder(func(b []byte) (bool, error) { return true, decodeNamedView(b) }),
+		wiretest.Message(decodeLagReply, lagReply(time.Millisecond)),
+		wiretest.Message(decodeBoolReply, boolReply(true)),
+		wiretest.Of(decodeNumbers, func(n []PartitionNumber) []byte { return partitionNumbers(n).Append(nil) }, []PartitionNumber{{Partition: 1, Number: 300}}),
+		wiretest.Decoder(func(b []byte) (bool, error) { return true, decodeStaleDigest(b) }),
 	)
 }

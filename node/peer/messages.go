@@ -13,14 +13,14 @@ import (
 
 // Limits for the fields of decoded messages. The transport limits the size of a whole message.
 const (
-	maxKeys     = 4 << 10 // keys in one request
-	maxLeaves   = 256     // Merkle tree leaves of one partition
-	maxParcels  = 1 << 20
-	leastKey    = 4 // size of the smallest encoded key
-	leastNumber = 3 // size of the smallest encoded PartitionNumber
-	leastParcel = 6 // size of the smallest encoded record with its key
-	maxPause    = 10 * time.Minute
-	maxRecord   = 1 << 28
+	maxKeys        = 4 << 10 // keys in one request
+	maxLeaves      = 256     // Merkle tree leaves of one partition
+	maxParcels     = 1 << 20
+	minKeyBytes    = 4 // size of the smallest encoded key
+	minNumberBytes = 3 // size of the smallest encoded PartitionNumber
+	minParcelBytes = 6 // size of the smallest encoded record with its key
+	maxPause       = 10 * time.Minute
+	maxRecord      = 1 << 28
 )
 
 // PullRequest asks a node for whole records. It names either a list of keys, or Merkle tree leaves of a
@@ -29,10 +29,10 @@ type PullRequest struct {
 	Fence message.Fence
 	// Reap lists reap numbers (tombstone garbage collection rounds) that the source must adopt before it
 	// reads, in ascending partition order. The requester would reject records read under lower numbers.
-	Reap []ReapNumber
+	Reap []PartitionNumber
 
-	Keys    []kv.Key // at most 4096 keys
-	StandIn bool     // include the records that the source keeps as a fallback node
+	Keys     []kv.Key // at most 4096 keys
+	Fallback bool     // include the records that the source keeps as a fallback node
 
 	// The remaining fields are used only if Keys is empty.
 	Partition uint16
@@ -42,7 +42,7 @@ type PullRequest struct {
 
 // PartitionNumber pairs a partition with its reap number (the last round of tombstone garbage collection) or
 // with its home epoch.
-type ReapNumber struct {
+type PartitionNumber struct {
 	Partition uint16
 	Number    uint64
 }
@@ -62,10 +62,10 @@ type PullReply struct {
 // Append appends the encoding of r.
 func (r PullRequest) Append(dst []byte) []byte {
 	dst = message.AppendFence(dst, r.Fence)
-	dst = numbers(r.Reap).Append(dst)
+	dst = partitionNumbers(r.Reap).Append(dst)
 	dst = appendKeys(dst, r.Keys)
 	if len(r.Keys) > 0 {
-		return wire.AppendBool(dst, r.StandIn)
+		return wire.AppendBool(dst, r.Fallback)
 	}
 	dst = binary.BigEndian.AppendUint16(dst, r.Partition)
 	dst = wire.AppendBytes(dst, r.Leaves)
@@ -82,7 +82,7 @@ func DecodePullRequest(b []byte) (PullRequest, error) {
 	r := PullRequest{Fence: message.ReadFence(rd)}
 	r.Reap = readNumbers(rd, maxKeys)
 	if r.Keys = readKeys(rd); len(r.Keys) > 0 {
-		r.StandIn = rd.Bool()
+		r.Fallback = rd.Bool()
 		return r, closeMessage(rd, "pull request")
 	}
 	r.Partition = rd.Uint16()
@@ -102,10 +102,10 @@ func DecodePullRequest(b []byte) (PullRequest, error) {
 }
 
 // partitionNumbers is a list of reap numbers or home epochs in ascending partition order.
-type numbers []ReapNumber
+type partitionNumbers []PartitionNumber
 
 // Append appends the encoding of n.
-func (n numbers) Append(dst []byte) []byte {
+func (n partitionNumbers) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(n)))
 	for _, at := range n {
 		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, at.Partition), at.Number)
@@ -113,14 +113,14 @@ func (n numbers) Append(dst []byte) []byte {
 	return dst
 }
 
-func readNumbers(rd *wire.Reader, most int) numbers {
-	count := rd.Count(leastNumber, most)
+func readNumbers(rd *wire.Reader, limit int) partitionNumbers {
+	count := rd.Count(minNumberBytes, limit)
 	if count == 0 {
 		return nil
 	}
-	list := make(numbers, 0, count)
+	list := make(partitionNumbers, 0, count)
 	for range count {
-		n := ReapNumber{Partition: rd.Uint16(), Number: rd.Uvarint()}
+		n := PartitionNumber{Partition: rd.Uint16(), Number: rd.Uvarint()}
 		if last := len(list) - 1; last >= 0 && n.Partition <= list[last].Partition {
 			rd.Fail(wire.ErrBadValue)
 		}
@@ -132,46 +132,46 @@ func readNumbers(rd *wire.Reader, most int) numbers {
 // maxPartitions is the largest possible number of partitions.
 const maxPartitions = 1 << 16
 
-func decodeNumbers(b []byte) ([]ReapNumber, error) {
+func decodeNumbers(b []byte) ([]PartitionNumber, error) {
 	rd := wire.NewReader(b)
 	n := readNumbers(rd, maxPartitions)
 	return n, closeMessage(rd, "reap numbers")
 }
 
 // emptyRequest is the body of a request that has no parameters.
-type nothing struct{}
+type emptyRequest struct{}
 
 // Append appends the encoding, which is empty.
-func (nothing) Append(dst []byte) []byte { return dst }
+func (emptyRequest) Append(dst []byte) []byte { return dst }
 
-func decodeNothing(b []byte) (nothing, error) {
+func decodeEmptyRequest(b []byte) (emptyRequest, error) {
 	rd := wire.NewReader(b)
-	return nothing{}, closeMessage(rd, "request without a body")
+	return emptyRequest{}, closeMessage(rd, "request without a body")
 }
 
 // lagReply carries a node's scheduler lag (how late its timers fire) as a varint of nanoseconds. The decoder
 // ignores trailing bytes, so later versions can append fields.
-type lateness time.Duration
+type lagReply time.Duration
 
 // Append appends the encoding of l.
-func (l lateness) Append(dst []byte) []byte { return binary.AppendUvarint(dst, uint64(max(l, 0))) }
+func (l lagReply) Append(dst []byte) []byte { return binary.AppendUvarint(dst, uint64(max(l, 0))) }
 
-func decodeLateness(b []byte) (lateness, error) {
+func decodeLagReply(b []byte) (lagReply, error) {
 	rd := wire.NewReader(b)
-	l := lateness(min(rd.Uvarint(), math.MaxInt64))
+	l := lagReply(min(rd.Uvarint(), math.MaxInt64))
 	return l, rd.Err()
 }
 
 // boolReply is a reply that consists of one boolean. The decoder ignores trailing bytes, so later versions
 // can append fields.
-type yes bool
+type boolReply bool
 
 // Append appends the encoding of y.
-func (y yes) Append(dst []byte) []byte { return wire.AppendBool(dst, bool(y)) }
+func (y boolReply) Append(dst []byte) []byte { return wire.AppendBool(dst, bool(y)) }
 
-func decodeYes(b []byte) (yes, error) {
+func decodeBoolReply(b []byte) (boolReply, error) {
 	rd := wire.NewReader(b)
-	y := yes(rd.Bool())
+	y := boolReply(rd.Bool())
 	return y, rd.Err()
 }
 
@@ -213,7 +213,7 @@ func (r PullReply) Append(dst []byte) []byte {
 func DecodePullReply(b []byte) (PullReply, error) {
 	rd := wire.NewReader(b)
 	r := PullReply{Taken: rd.Count(0, maxKeys), More: rd.Bool(), Damaged: rd.Bool()}
-	n := rd.Count(leastParcel, maxParcels)
+	n := rd.Count(minParcelBytes, maxParcels)
 	r.Parcels = make([]kv.Parcel, 0, n)
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		r.Parcels = append(r.Parcels, kv.Parcel{Key: kv.ReadKey(rd), Reap: rd.Uvarint(), Record: rd.Bytes(maxRecord)})
@@ -222,30 +222,30 @@ func DecodePullReply(b []byte) (PullReply, error) {
 }
 
 // RepairRequest asks a stale replica to pull the given keys from another node.
-type NudgeRequest struct {
-	Fence   message.Fence
-	From    kv.NodeID // node to pull from; zero means the sender of the request
-	Keys    []kv.Key  // between 1 and 4096 keys
-	StandIn bool
+type RepairRequest struct {
+	Fence    message.Fence
+	From     kv.NodeID // node to pull from; zero means the sender of the request
+	Keys     []kv.Key  // between 1 and 4096 keys
+	Fallback bool
 }
 
 // RepairReply is the result of a [RepairRequest]. It also tells the sender how fast to continue.
-type NudgeReply struct {
-	Held  []bool        // for each key, whether the node now stores it durably
-	Room  int           // number of keys that the node would accept in the next request
-	Pause time.Duration // how long to wait if Capacity is zero; sent in whole milliseconds
+type RepairReply struct {
+	Held     []bool        // for each key, whether the node now stores it durably
+	Capacity int           // number of keys that the node would accept in the next request
+	Pause    time.Duration // how long to wait if Capacity is zero; sent in whole milliseconds
 }
 
 // Append appends the encoding of r.
-func (r NudgeRequest) Append(dst []byte) []byte {
+func (r RepairRequest) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(message.AppendFence(dst, r.Fence), uint64(r.From))
-	return wire.AppendBool(appendKeys(dst, r.Keys), r.StandIn)
+	return wire.AppendBool(appendKeys(dst, r.Keys), r.Fallback)
 }
 
 // DecodeRepairRequest decodes the output of [RepairRequest.Append] and rejects any other input.
-func DecodeNudgeRequest(b []byte) (NudgeRequest, error) {
+func DecodeRepairRequest(b []byte) (RepairRequest, error) {
 	rd := wire.NewReader(b)
-	r := NudgeRequest{Fence: message.ReadFence(rd), From: kv.NodeID(rd.Uint64()), Keys: readKeys(rd), StandIn: rd.Bool()}
+	r := RepairRequest{Fence: message.ReadFence(rd), From: kv.NodeID(rd.Uint64()), Keys: readKeys(rd), Fallback: rd.Bool()}
 	if len(r.Keys) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
@@ -253,25 +253,25 @@ func DecodeNudgeRequest(b []byte) (NudgeRequest, error) {
 }
 
 // Append appends the encoding of r.
-func (r NudgeReply) Append(dst []byte) []byte {
+func (r RepairReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.Held)))
 	for _, held := range r.Held {
 		dst = wire.AppendBool(dst, held)
 	}
-	dst = binary.AppendUvarint(dst, uint64(r.Room))
+	dst = binary.AppendUvarint(dst, uint64(r.Capacity))
 	return binary.AppendUvarint(dst, uint64(r.Pause.Milliseconds()))
 }
 
 // DecodeRepairReply decodes the output of [RepairReply.Append] and rejects any other input.
-func DecodeNudgeReply(b []byte) (NudgeReply, error) {
+func DecodeRepairReply(b []byte) (RepairReply, error) {
 	rd := wire.NewReader(b)
-	var r NudgeReply
+	var r RepairReply
 	n := rd.Count(1, maxKeys)
 	r.Held = make([]bool, 0, n)
 	for range n {
 		r.Held = append(r.Held, rd.Bool())
 	}
-	r.Room = rd.Count(0, maxKeys)
+	r.Capacity = rd.Count(0, maxKeys)
 	r.Pause = time.Duration(rd.Count(0, int(maxPause.Milliseconds()))) * time.Millisecond
 	return r, closeMessage(rd, "answer to a nudge")
 }
@@ -285,7 +285,7 @@ func appendKeys(dst []byte, keys []kv.Key) []byte {
 }
 
 func readKeys(rd *wire.Reader) []kv.Key {
-	n := rd.Count(leastKey, maxKeys)
+	n := rd.Count(minKeyBytes, maxKeys)
 	keys := make([]kv.Key, 0, n)
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		keys = append(keys, kv.ReadKey(rd))

@@ -25,16 +25,16 @@ var decoders = map[string]func([]byte) (encodable, error){
 	"pull-keys":   func(b []byte) (encodable, error) { return DecodePullRequest(b) },
 	"pull-leaves": func(b []byte) (encodable, error) { return DecodePullRequest(b) },
 	"pull-reply":  func(b []byte) (encodable, error) { return DecodePullReply(b) },
-	"nudge":       func(b []byte) (encodable, error) { return DecodeNudgeRequest(b) },
-	"nudge-reply": func(b []byte) (encodable, error) { return DecodeNudgeReply(b) },
-	"lateness":    func(b []byte) (encodable, error) { return decodeLateness(b) },
+	"nudge":       func(b []byte) (encodable, error) { return DecodeRepairRequest(b) },
+	"nudge-reply": func(b []byte) (encodable, error) { return DecodeRepairReply(b) },
+	"lateness":    func(b []byte) (encodable, error) { return decodeLagReply(b) },
 }
 
 // samples holds the messages whose encodings are pinned in testdata, by file name.
 var samples = map[string]encodable{
 	"pull-keys": PullRequest{
-		Fence: message.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, StandIn: true,
-		Reap: []ReapNumber{{Partition: 1, Number: 300}, {Partition: 1023, Number: 1}},
+		Fence: message.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, Fallback: true,
+		Reap: []PartitionNumber{{Partition: 1, Number: 300}, {Partition: 1023, Number: 1}},
 		Keys: []kv.Key{key, {Bucket: "b", Name: "a\x00key"}},
 	},
 	"pull-leaves": PullRequest{
@@ -44,9 +44,9 @@ var samples = map[string]encodable{
 		Parcels: []kv.Parcel{{Key: key, Reap: 300, Record: []byte("record")}, {Key: key, Record: []byte{}}},
 		Taken:   2, More: true, Damaged: true,
 	},
-	"nudge":       NudgeRequest{Fence: message.Fence{Digest: 1, Full: []byte{}}, From: 0xfeed, Keys: []kv.Key{key}, StandIn: true},
-	"nudge-reply": NudgeReply{Held: []bool{true, false}, Room: 300, Pause: 100 * time.Millisecond},
-	"lateness":    lateness(1500 * time.Microsecond),
+	"nudge":       RepairRequest{Fence: message.Fence{Digest: 1, Full: []byte{}}, From: 0xfeed, Keys: []kv.Key{key}, Fallback: true},
+	"nudge-reply": RepairReply{Held: []bool{true, false}, Capacity: 300, Pause: 100 * time.Millisecond},
+	"lateness":    lagReply(1500 * time.Microsecond),
 }
 
 // TestGolden pins the encoding of message version 1, which nodes of different releases exchange.
@@ -81,27 +81,27 @@ func anyFence(t *rapid.T) message.Fence {
 	return message.Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
 }
 
-func anyKeys(t *rapid.T, least int) []kv.Key {
+func anyKeys(t *rapid.T, minLen int) []kv.Key {
 	return rapid.SliceOfN(rapid.Custom(func(t *rapid.T) kv.Key {
 		return kv.Key{
 			Bucket: rapid.StringMatching(`[A-Za-z0-9_-]{1,9}`).Draw(t, "bucket"),
 			Name:   string(rapid.SliceOfN(rapid.Byte(), 1, 9).Draw(t, "name")),
 		}
-	}), least, 4).Draw(t, "keys")
+	}), minLen, 4).Draw(t, "keys")
 }
 
-func anyNumbers(t *rapid.T) []ReapNumber {
-	var list []ReapNumber //nolint:prealloc // nil is the form of none
+func anyNumbers(t *rapid.T) []PartitionNumber {
+	var list []PartitionNumber //nolint:prealloc // nil is the form of none
 	for _, p := range rapid.SliceOfNDistinct(rapid.Uint16(), 0, 4, rapid.ID[uint16]).Draw(t, "partitions") {
-		list = append(list, ReapNumber{Partition: p, Number: rapid.Uint64().Draw(t, "number")})
+		list = append(list, PartitionNumber{Partition: p, Number: rapid.Uint64().Draw(t, "number")})
 	}
-	slices.SortFunc(list, func(a, b ReapNumber) int { return int(a.Partition) - int(b.Partition) })
+	slices.SortFunc(list, func(a, b PartitionNumber) int { return int(a.Partition) - int(b.Partition) })
 	return list
 }
 
 var anyMessage = map[string]func(*rapid.T) encodable{
 	"pull-keys": func(t *rapid.T) encodable {
-		return PullRequest{Fence: anyFence(t), Reap: anyNumbers(t), Keys: anyKeys(t, 1), StandIn: rapid.Bool().Draw(t, "stand-in")}
+		return PullRequest{Fence: anyFence(t), Reap: anyNumbers(t), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "stand-in")}
 	},
 	"pull-leaves": func(t *rapid.T) encodable {
 		leaves := rapid.SliceOfNDistinct(rapid.Byte(), 1, 9, rapid.ID[byte]).Draw(t, "leaves")
@@ -126,13 +126,13 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 		return r
 	},
 	"nudge": func(t *rapid.T) encodable {
-		return NudgeRequest{
-			Fence: anyFence(t), From: kv.NodeID(rapid.Uint64().Draw(t, "from")), Keys: anyKeys(t, 1), StandIn: rapid.Bool().Draw(t, "stand-in"),
+		return RepairRequest{
+			Fence: anyFence(t), From: kv.NodeID(rapid.Uint64().Draw(t, "from")), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "stand-in"),
 		}
 	},
 	"nudge-reply": func(t *rapid.T) encodable {
-		return NudgeReply{
-			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Room: rapid.IntRange(0, maxKeys).Draw(t, "room"),
+		return RepairReply{
+			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Capacity: rapid.IntRange(0, maxKeys).Draw(t, "room"),
 			Pause: time.Duration(rapid.IntRange(0, 10_000).Draw(t, "pause")) * time.Millisecond,
 		}
 	},
@@ -164,7 +164,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 func TestMessagesRefused(t *testing.T) {
 	for name, m := range map[string]encodable{
 		"nothing asked for":   PullRequest{},
-		"numbers out of turn": PullRequest{Keys: []kv.Key{key}, Reap: []ReapNumber{{Partition: 2}, {Partition: 1}}},
+		"numbers out of turn": PullRequest{Keys: []kv.Key{key}, Reap: []PartitionNumber{{Partition: 2}, {Partition: 1}}},
 		"leaves out of turn":  PullRequest{Leaves: []byte{2, 1}},
 		"a leaf twice":        PullRequest{Leaves: []byte{2, 2}},
 		"too many keys":       PullRequest{Keys: slices.Repeat([]kv.Key{key}, maxKeys+1)},
@@ -175,7 +175,7 @@ func TestMessagesRefused(t *testing.T) {
 			t.Errorf("%s: decodes to %+v", name, got)
 		}
 	}
-	if got, err := DecodeNudgeRequest(NudgeRequest{}.Append(nil)); err == nil {
+	if got, err := DecodeRepairRequest(RepairRequest{}.Append(nil)); err == nil {
 		t.Errorf("a nudge for nothing: %+v", got)
 	}
 	whole := samples["pull-keys"].Append(nil)
@@ -186,7 +186,7 @@ func TestMessagesRefused(t *testing.T) {
 
 // fuzzDecoder checks that a decoder never panics, and that every input it accepts is the canonical encoding
 // of the result.
-func fuzz(f *testing.F, name string) {
+func fuzzDecoder(f *testing.F, name string) {
 	f.Helper()
 	f.Add(samples[name].Append(nil))
 	f.Add([]byte{})
@@ -195,14 +195,14 @@ func fuzz(f *testing.F, name string) {
 		if err != nil {
 			return
 		}
-		if again := m.Append(nil); !bytes.Equal(again, b) {
-			t.Errorf("%+v decodes from\n%x and encodes to\n%x", m, b, again)
+		if retry := m.Append(nil); !bytes.Equal(retry, b) {
+			t.Errorf("%+v decodes from\n%x and encodes to\n%x", m, b, retry)
 		}
 	})
 }
 
-func FuzzPullKeys(f *testing.F)   { fuzz(f, "pull-keys") }
-func FuzzPullLeaves(f *testing.F) { fuzz(f, "pull-leaves") }
-func FuzzPullReply(f *testing.F)  { fuzz(f, "pull-reply") }
-func FuzzNudge(f *testing.F)      { fuzz(f, "nudge") }
-func FuzzNudgeReply(f *testing.F) { fuzz(f, "nudge-reply") }
+func FuzzPullKeys(f *testing.F)   { fuzzDecoder(f, "pull-keys") }
+func FuzzPullLeaves(f *testing.F) { fuzzDecoder(f, "pull-leaves") }
+func FuzzPullReply(f *testing.F)  { fuzzDecoder(f, "pull-reply") }
+func FuzzNudge(f *testing.F)      { fuzzDecoder(f, "nudge") }
+func FuzzNudgeReply(f *testing.F) { fuzzDecoder(f, "nudge-reply") }

@@ -9,17 +9,17 @@ import (
 )
 
 // ChangeSource reports the changes to this node's records, for clients that watch a bucket.
-type News interface {
+type ChangeSource interface {
 	News(ctx context.Context, req watch.NewsRequest) (watch.NewsReply, error)
 	Scan(ctx context.Context, req watch.ScanRequest) (watch.ScanReply, error)
 }
 
 // maxChangePolls limits the number of long-polling requests for changes that may wait at this node.
-const maxNewsAside = 4096
+const maxChangePolls = 4096
 
 // News asks a node which keys of a watched bucket have changed there.
 func (c *Client) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
-	b, err := c.call(ctx, to, methodNews, req)
+	b, err := c.call(ctx, to, methodChanges, req)
 	if err != nil {
 		return watch.NewsReply{}, err
 	}
@@ -35,26 +35,26 @@ func (c *Client) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) 
 	return watch.DecodeScanReply(b)
 }
 
-func (s *Server) news(ctx context.Context, req *transport.Request) {
+func (s *Server) handleChanges(ctx context.Context, req *transport.Request) {
 	m, err := watch.DecodeNewsRequest(req.Body)
 	if err != nil || s.News == nil {
-		s.answer(req, nil, err)
+		s.replyBytes(req, nil, err)
 		return
 	}
-	s.among(s.listening, req, func() {
+	s.runLimited(s.pollSlots, req, func() {
 		r, err := s.News.News(ctx, m)
-		reply(s, req, r, err)
+		replyMessage(s, req, r, err)
 	})
 }
 
-func (s *Server) scan(ctx context.Context, req *transport.Request) {
+func (s *Server) handleScan(ctx context.Context, req *transport.Request) {
 	m, err := watch.DecodeScanRequest(req.Body)
 	if err != nil || s.News == nil {
-		s.answer(req, nil, err)
+		s.replyBytes(req, nil, err)
 		return
 	}
-	s.besides(req, func() {
+	s.runOnWorker(req, func() {
 		r, err := s.News.Scan(ctx, m)
-		reply(s, req, r, err)
+		replyMessage(s, req, r, err)
 	})
 }

@@ -17,22 +17,22 @@ import (
 // the number of keys that the target would accept next; if it is zero, the caller should wait for pause.
 //
 // If the target is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
-func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (
-	held []bool, room int, pause time.Duration, err error,
+func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
+	held []bool, capacity int, pause time.Duration, err error,
 ) {
 	if len(keys) == 0 || len(keys) > maxKeys {
 		return nil, 0, 0, fmt.Errorf("a nudge for %d keys: 1 to %d can be named", len(keys), maxKeys)
 	}
-	req := NudgeRequest{From: from, Keys: keys, StandIn: standIn}
-	var reply NudgeReply
-	err = c.agreed(func(f message.Fence) (err error) {
+	req := RepairRequest{From: from, Keys: keys, Fallback: fallback}
+	var reply RepairReply
+	err = c.withAgreedView(func(f message.Fence) (err error) {
 		req.Fence = f
 		if to == c.self {
-			reply, err = c.Nudged(ctx, c.self, req)
+			reply, err = c.ServeRepair(ctx, c.self, req)
 		} else {
-			reply, err = bringingNow(c, to, f, func(f message.Fence) (NudgeReply, error) {
+			reply, err = sendViewOnceSync(c, to, f, func(f message.Fence) (RepairReply, error) {
 				req.Fence = f
-				return ask(ctx, c, to, methodNudge, req, DecodeNudgeReply)
+				return callDecoded(ctx, c, to, methodRepair, req, DecodeRepairReply)
 			})
 		}
 		return err
@@ -43,45 +43,45 @@ func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, s
 	if err != nil {
 		return nil, 0, 0, err
 	}
-	return reply.Held, reply.Room, reply.Pause, nil
+	return reply.Held, reply.Capacity, reply.Pause, nil
 }
 
 // ServeRepair pulls the keys named in another node's repair request. It rejects the request if too many
 // repairs are already running, or if the local store accepts no records.
-func (c *Client) Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest) (NudgeReply, error) {
+func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRequest) (RepairReply, error) {
 	select {
-	case c.nudges <- struct{}{}:
+	case c.repairSlots <- struct{}{}:
 		defer func() {
 			if len(req.Keys) > 1 {
-				c.nudged.Store(time.Now().UnixNano())
+				c.lastRepair.Store(time.Now().UnixNano())
 			}
-			<-c.nudges
+			<-c.repairSlots
 		}()
 	default:
-		return NudgeReply{}, errBusy("it pulls from others already")
+		return RepairReply{}, errBusy("it pulls from others already")
 	}
 	v := c.views.View()
 	from := cmp.Or(req.From, caller)
 	switch {
 	case v.Digest() != req.Fence.Digest:
-		return NudgeReply{}, &message.StaleViewError{View: v}
-	case from == c.self && !req.StandIn:
-		return NudgeReply{}, notApplied(errOwnPull)
-	case !c.member(from):
-		return NudgeReply{}, notApplied(fmt.Errorf("node %v, from which to pull, is not a member of the cluster", from))
-	case c.merger.Room() == 0:
-		return NudgeReply{}, errFull()
+		return RepairReply{}, &message.StaleViewError{View: v}
+	case from == c.self && !req.Fallback:
+		return RepairReply{}, errNotApplied(errSelfPull)
+	case !c.isMember(from):
+		return RepairReply{}, errNotApplied(fmt.Errorf("node %v, from which to pull, is not a member of the cluster", from))
+	case c.merger.Capacity() == 0:
+		return RepairReply{}, errFull()
 	}
-	held, err := c.Pull(ctx, from, req.Keys, req.StandIn)
+	held, err := c.Pull(ctx, from, req.Keys, req.Fallback)
 	if err != nil {
-		return NudgeReply{}, err
+		return RepairReply{}, err
 	}
-	reply := NudgeReply{Held: held, Room: min(c.merger.Room(), maxKeys)}
-	if c.pressed != nil && c.pressed() {
-		reply.Room = 0
+	reply := RepairReply{Held: held, Capacity: min(c.merger.Capacity(), maxKeys)}
+	if c.storeBusy != nil && c.storeBusy() {
+		reply.Capacity = 0
 	}
-	if reply.Room == 0 {
-		reply.Pause = nudgePause
+	if reply.Capacity == 0 {
+		reply.Pause = busyPause
 	}
 	return reply, nil
 }
@@ -89,11 +89,11 @@ func (c *Client) Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest)
 // LastRepair returns when this node last served a repair request for more than one key, which suggests that
 // more requests will follow. Single keys do not count, because read repair sends those. It returns the Unix
 // epoch if there has been no such request since the node started.
-func (c *Client) LastNudged() time.Time { return time.Unix(0, c.nudged.Load()) }
+func (c *Client) LastNudged() time.Time { return time.Unix(0, c.lastRepair.Load()) }
 
 // errBusy returns the error of a node that is briefly overloaded. The caller should retry soon.
 func errBusy(why string) error {
-	return &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: nudgePause, Message: "the node is busy: " + why}
+	return &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: busyPause, Message: "the node is busy: " + why}
 }
 
 // errFull returns the error of a node that accepts no records because its queue or disk is full, or because

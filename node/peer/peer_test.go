@@ -26,31 +26,31 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 // stub implements the server's handlers. It records each request and returns err.
 type stub struct {
-	err   error
-	wait  chan bool // if set, blocking handlers wait until this channel is closed
-	learn error
-	slow  bool // makes fetches block on wait
-	table bucket.Table
+	err      error
+	wait     chan bool // if set, blocking handlers wait until this channel is closed
+	learnErr error
+	slow     bool // makes fetches block on wait
+	table    bucket.Table
 
 	mu    sync.Mutex
-	asked []string
+	calls []string
 	views []ring.View
 }
 
-func (s *stub) note(what string) {
+func (s *stub) recordCall(what string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.asked = append(s.asked, what)
+	s.calls = append(s.calls, what)
 }
 
-func (s *stub) notes() []string {
+func (s *stub) recordedCalls() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.Clone(s.asked)
+	return slices.Clone(s.calls)
 }
 
 func (s *stub) Fetch(req message.FetchRequest) (message.FetchReply, error) {
-	s.note("fetch " + req.Key.Name)
+	s.recordCall("fetch " + req.Key.Name)
 	if s.slow {
 		<-s.wait
 	}
@@ -72,7 +72,7 @@ func (s *stub) Names(req message.ListRequest) (message.ListReply, error) {
 }
 
 func (s *stub) Value(req message.ValueRequest) ([]byte, error) {
-	s.note("value " + req.Key.Name)
+	s.recordCall("value " + req.Key.Name)
 	if s.wait != nil {
 		<-s.wait
 	}
@@ -80,12 +80,12 @@ func (s *stub) Value(req message.ValueRequest) ([]byte, error) {
 }
 
 func (s *stub) Store(req message.StoreRequest, done func(error)) {
-	s.note("store " + req.Key.Name)
+	s.recordCall("store " + req.Key.Name)
 	done(s.err)
 }
 
 func (s *stub) Forwarded(_ context.Context, req message.ForwardRequest) (message.PutDone, error) {
-	s.note("forward " + req.Put.Key.Name)
+	s.recordCall("forward " + req.Put.Key.Name)
 	return message.PutDone{Dot: vclock.Dot{Actor: 1, Counter: 2}, Siblings: 3}, s.err
 }
 
@@ -100,7 +100,7 @@ func (s *stub) ForwardedNow(context.Context, message.ForwardRequest, func(messag
 }
 
 func (s *stub) Ran(_ context.Context, req message.RunRequest) ([]byte, error) {
-	s.note("run " + req.Program.Key.Name)
+	s.recordCall("run " + req.Program.Key.Name)
 	return req.Program.Body, s.err
 }
 
@@ -108,28 +108,28 @@ func (s *stub) Learn(v ring.View) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.views = append(s.views, v)
-	return s.learn
+	return s.learnErr
 }
 
 // pair is a cluster of two nodes. Node 1 has a client that reaches both.
 type pair struct {
 	client *Client
-	here   *stub
-	there  *stub
+	local  *stub
+	remote *stub
 	server *Server
 	net    *transporttest.Network
 	raw    transport.Transport
 	ctx    context.Context //nolint:containedctx // of all calls of a test
 }
 
-func meet(t *testing.T, fn func(p *pair)) {
+func withPair(t *testing.T, fn func(p *pair)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		p := &pair{here: &stub{}, there: &stub{}, net: transporttest.NewNetwork()}
-		p.server = NewServer(Handlers{Replica: p.there, Coordinator: p.there, Learn: p.there.Learn})
-		p.raw = p.net.Join(1, NewServer(Handlers{Replica: p.here, Coordinator: p.here, Learn: p.here.Learn}))
+		p := &pair{local: &stub{}, remote: &stub{}, net: transporttest.NewNetwork()}
+		p.server = NewServer(Handlers{Replica: p.remote, Coordinator: p.remote, Learn: p.remote.Learn})
+		p.raw = p.net.Join(1, NewServer(Handlers{Replica: p.local, Coordinator: p.local, Learn: p.local.Learn}))
 		there := p.net.Join(2, p.server)
-		p.client = NewClient(Config{Self: 1, Local: p.here, Transport: p.raw})
+		p.client = NewClient(Config{Self: 1, Local: p.local, Transport: p.raw})
 		var cancel context.CancelFunc
 		p.ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		fn(p)
@@ -161,7 +161,7 @@ func (p *pair) store(to kv.NodeID, req message.StoreRequest) error {
 }
 
 // callAll makes one call of each kind and returns their errors by name.
-func (p *pair) calls(to kv.NodeID, f message.Fence) map[string]error {
+func (p *pair) callAll(to kv.NodeID, f message.Fence) map[string]error {
 	put := message.Put{Key: key}
 	put.N = 3
 	_, fetch := p.fetch(to, message.FetchRequest{Fence: f, Key: key})
@@ -177,14 +177,14 @@ func (p *pair) calls(to kv.NodeID, f message.Fence) map[string]error {
 }
 
 func TestCalls(t *testing.T) {
-	meet(t, func(p *pair) {
-		for to, want := range map[kv.NodeID]*stub{1: p.here, 2: p.there} {
-			for name, err := range p.calls(to, message.Fence{Digest: 5}) {
+	withPair(t, func(p *pair) {
+		for to, want := range map[kv.NodeID]*stub{1: p.local, 2: p.remote} {
+			for name, err := range p.callAll(to, message.Fence{Digest: 5}) {
 				if err != nil {
 					t.Errorf("%s at %v: %v", name, to, err)
 				}
 			}
-			asked := want.notes()
+			asked := want.recordedCalls()
 			if !slices.Equal(asked[:3], []string{"fetch k", "value k", "store k"}) || to == 2 && asked[3] != "forward k" {
 				t.Errorf("%v was asked %q", to, asked)
 			}
@@ -204,7 +204,7 @@ func TestCalls(t *testing.T) {
 }
 
 // Each kind of error keeps its type and fields when it crosses the transport.
-func TestRefusals(t *testing.T) {
+func TestErrorsKeepTheirType(t *testing.T) {
 	for name, tt := range map[string]struct {
 		err    error
 		notRun bool
@@ -225,9 +225,9 @@ func TestRefusals(t *testing.T) {
 		}},
 		"other": {errors.New("input/output error"), false, func(err error) bool { return err.Error() == "input/output error" }},
 	} {
-		meet(t, func(p *pair) {
-			p.there.err = tt.err
-			for call, err := range p.calls(2, message.Fence{}) {
+		withPair(t, func(p *pair) {
+			p.remote.err = tt.err
+			for call, err := range p.callAll(2, message.Fence{}) {
 				if err == nil || !tt.same(err) || message.NotRun(err) != tt.notRun {
 					t.Errorf("%s: %s: %v (not run: %v)", name, call, err, message.NotRun(err))
 				}
@@ -238,9 +238,9 @@ func TestRefusals(t *testing.T) {
 
 // A call to a node that is down is reported as not run. A call whose reply is lost is not.
 func TestCallsThatFail(t *testing.T) {
-	meet(t, func(p *pair) {
+	withPair(t, func(p *pair) {
 		p.net.SetDown(2, true)
-		for call, err := range p.calls(2, message.Fence{}) {
+		for call, err := range p.callAll(2, message.Fence{}) {
 			if !message.NotRun(err) {
 				t.Errorf("%s at a node that is down: %v", call, err)
 			}
@@ -250,7 +250,7 @@ func TestCallsThatFail(t *testing.T) {
 		}
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
-		for call, err := range p.calls(2, message.Fence{}) {
+		for call, err := range p.callAll(2, message.Fence{}) {
 			// The first call uses up the deadline, so the later calls are never sent.
 			if err == nil || call == "fetch" && message.NotRun(err) {
 				t.Errorf("%s whose answer is lost: %v", call, err)
@@ -261,7 +261,7 @@ func TestCallsThatFail(t *testing.T) {
 
 // The server merges an attached view once, before it serves any request that needs the view. If the merge
 // fails, none of those requests is served.
-func TestViewsComeAlong(t *testing.T) {
+func TestAttachedViews(t *testing.T) {
 	l, err := ring.Compute(ring.ClusterID{7}, 1, []ring.Member{{ID: 1, Name: "a", Address: "a:1", Weight: 1}}, 1, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -271,39 +271,39 @@ func TestViewsComeAlong(t *testing.T) {
 		t.Fatal(err)
 	}
 	f := message.Fence{Digest: view.Digest(), Full: view.Append(nil)}
-	meet(t, func(p *pair) {
-		for call, err := range p.calls(2, f) {
+	withPair(t, func(p *pair) {
+		for call, err := range p.callAll(2, f) {
 			if err != nil {
 				t.Errorf("%s: %v", call, err)
 			}
 		}
-		if len(p.there.views) != 1 || p.there.views[0].Digest() != view.Digest() {
-			t.Errorf("learnt %d views", len(p.there.views))
+		if len(p.remote.views) != 1 || p.remote.views[0].Digest() != view.Digest() {
+			t.Errorf("learnt %d views", len(p.remote.views))
 		}
 	})
 	refused := func(p *pair, f message.Fence) {
-		for call, err := range p.calls(2, f) {
+		for call, err := range p.callAll(2, f) {
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
 				t.Errorf("%s: %v", call, err)
 			}
 		}
-		if asked := p.there.notes(); len(asked) > 0 {
+		if asked := p.remote.recordedCalls(); len(asked) > 0 {
 			t.Errorf("served %q all the same", asked)
 		}
 	}
-	meet(t, func(p *pair) {
-		p.there.learn = errors.New("no space left on device")
+	withPair(t, func(p *pair) {
+		p.remote.learnErr = errors.New("no space left on device")
 		refused(p, f)
 	})
-	meet(t, func(p *pair) { refused(p, message.Fence{Full: []byte("no view")}) })
+	withPair(t, func(p *pair) { refused(p, message.Fence{Full: []byte("no view")}) })
 }
 
 // Malformed requests and unknown methods are rejected as not applied.
-func TestForeignRequests(t *testing.T) {
-	meet(t, func(p *pair) {
+func TestMalformedRequests(t *testing.T) {
+	withPair(t, func(p *pair) {
 		for m := methodFetch; m <= methodForward; m++ {
 			b, err := p.raw.Call(p.ctx, 2, m, []byte{9, 9})
-			if err != nil || len(b) == 0 || b[0] != replyRefusal {
+			if err != nil || len(b) == 0 || b[0] != replyError {
 				t.Fatalf("method %d: %x, %v", m, b, err)
 			}
 			if e, ok := errors.AsType[*kv.Error](message.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
@@ -313,7 +313,7 @@ func TestForeignRequests(t *testing.T) {
 		if _, err := p.raw.Call(p.ctx, 2, 99, nil); !transport.NotRun(err) {
 			t.Errorf("an unknown method: %v", err)
 		}
-		if asked := p.there.notes(); len(asked) > 0 {
+		if asked := p.remote.recordedCalls(); len(asked) > 0 {
 			t.Errorf("served %q", asked)
 		}
 	})
@@ -339,8 +339,8 @@ func TestEmptyReply(t *testing.T) {
 
 // A blocked fetch does not delay later requests on the same connection.
 func TestSlowFetch(t *testing.T) {
-	meet(t, func(p *pair) {
-		p.there.wait, p.there.slow = make(chan bool), true
+	withPair(t, func(p *pair) {
+		p.remote.wait, p.remote.slow = make(chan bool), true
 		var waiting sync.WaitGroup
 		waiting.Go(func() {
 			got, err := p.fetch(2, message.FetchRequest{Key: key})
@@ -352,18 +352,18 @@ func TestSlowFetch(t *testing.T) {
 		if err := p.store(2, message.StoreRequest{Key: key}); err != nil {
 			t.Error(err)
 		}
-		if asked := p.there.notes(); !slices.Equal(asked, []string{"fetch k", "store k"}) {
+		if asked := p.remote.recordedCalls(); !slices.Equal(asked, []string{"fetch k", "store k"}) {
 			t.Errorf("asked %q", asked)
 		}
-		close(p.there.wait)
+		close(p.remote.wait)
 		waiting.Wait()
 	})
 }
 
 // A local fetch that blocks does not block its caller.
-func TestSlowFetchHere(t *testing.T) {
-	meet(t, func(p *pair) {
-		p.here.wait, p.here.slow = make(chan bool), true
+func TestSlowLocalFetch(t *testing.T) {
+	withPair(t, func(p *pair) {
+		p.local.wait, p.local.slow = make(chan bool), true
 		done := make(chan message.FetchReply, 1)
 		p.client.Fetch(p.ctx, 1, message.FetchRequest{Key: key}, func(got message.FetchReply, err error) {
 			if err != nil {
@@ -375,7 +375,7 @@ func TestSlowFetchHere(t *testing.T) {
 		if len(done) > 0 {
 			t.Error("it did not wait")
 		}
-		close(p.here.wait)
+		close(p.local.wait)
 		if got := <-done; got.Reap != 7 {
 			t.Errorf("%+v", got)
 		}
@@ -384,14 +384,14 @@ func TestSlowFetchHere(t *testing.T) {
 
 // The server limits the number of blocking requests, and rejects further ones as not run.
 func TestServerIsBounded(t *testing.T) {
-	meet(t, func(p *pair) {
-		p.there.wait = make(chan bool)
+	withPair(t, func(p *pair) {
+		p.remote.wait = make(chan bool)
 		ask := func() error {
 			_, err := p.client.Value(p.ctx, 2, message.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
 			return err
 		}
 		var waiting sync.WaitGroup
-		for range maxAside {
+		for range maxWorkers {
 			waiting.Go(func() {
 				if err := ask(); err != nil {
 					t.Error(err)
@@ -400,13 +400,13 @@ func TestServerIsBounded(t *testing.T) {
 		}
 		synctest.Wait()
 		if err := ask(); !message.NotRun(err) {
-			t.Errorf("request %d: %v", maxAside+1, err)
+			t.Errorf("request %d: %v", maxWorkers+1, err)
 		}
 		// A non-blocking request is still served.
 		if _, err := p.fetch(2, message.FetchRequest{Key: key}); err != nil {
 			t.Error(err)
 		}
-		close(p.there.wait)
+		close(p.remote.wait)
 		waiting.Wait()
 		if err := ask(); err != nil {
 			t.Error(err)

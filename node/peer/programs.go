@@ -15,19 +15,19 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseReque
 	if to == c.self {
 		return c.local.Lease(req)
 	}
-	granted, err := bringingNow(c, to, req.Fence, func(f message.Fence) (yes, error) {
+	granted, err := sendViewOnceSync(c, to, req.Fence, func(f message.Fence) (boolReply, error) {
 		req.Fence = f
-		return ask(ctx, c, to, methodLease, req, decodeYes)
+		return callDecoded(ctx, c, to, methodLease, req, decodeBoolReply)
 	})
 	if err == nil && !bool(granted) {
 		return message.ErrLeased
 	}
-	return outdated(err)
+	return markOutdated(err)
 }
 
 // markOutdated replaces err with [message.ErrOutdated] if the peer's release does not have the method. It
 // returns other errors unchanged.
-func outdated(err error) error {
+func markOutdated(err error) error {
 	if isUnknownMethod(err) {
 		return message.MarkNotRun(message.ErrOutdated)
 	}
@@ -39,32 +39,32 @@ func isUnknownMethod(err error) bool {
 	return err != nil && strings.Contains(err.Error(), unknownMethod)
 }
 
-func (s *Server) lease(req *transport.Request) {
+func (s *Server) handleLease(req *transport.Request) {
 	m, err := message.DecodeLeaseRequest(req.Body)
-	s.serve(req, m.Fence, err, false, func() {
+	s.dispatch(req, m.Fence, err, false, func() {
 		err := s.Replica.Lease(m)
 		taken := errors.Is(err, message.ErrLeased)
 		if taken {
 			err = nil
 		}
-		reply(s, req, yes(!taken), err)
+		replyMessage(s, req, boolReply(!taken), err)
 	})
 }
 
-func (s *Server) run(ctx context.Context, req *transport.Request, body []byte) {
+func (s *Server) handleRun(ctx context.Context, req *transport.Request, body []byte) {
 	m, err := message.DecodeRunRequest(body)
 	if err != nil {
-		s.answer(req, nil, notApplied(err))
+		s.replyBytes(req, nil, errNotApplied(err))
 		return
 	}
-	s.among(s.running, req, func() {
+	s.runLimited(s.procedureSlots, req, func() {
 		if len(m.Fence.Full) > 0 {
-			if err := s.teach(req.From.ID, m.Fence); err != nil {
-				s.answer(req, nil, notApplied(err))
+			if err := s.learnView(req.From.ID, m.Fence); err != nil {
+				s.replyBytes(req, nil, errNotApplied(err))
 				return
 			}
 		}
 		answer, err := s.Coordinator.Ran(ctx, m)
-		s.answer(req, answer, err)
+		s.replyBytes(req, answer, err)
 	})
 }

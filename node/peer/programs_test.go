@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-func TestProgramsAreSent(t *testing.T) {
-	meet(t, func(p *pair) {
+func TestRunAndLease(t *testing.T) {
+	withPair(t, func(p *pair) {
 		key := kv.Key{Bucket: "b", Name: "a"}
 		req := message.RunRequest{Program: message.Program{Key: key, Body: []byte("x"), Options: message.Options{N: 3}}}
 		var answer []byte
@@ -28,7 +28,7 @@ func TestProgramsAreSent(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		p.there.err = message.ErrLeased
+		p.remote.err = message.ErrLeased
 		if err := p.client.Lease(p.ctx, 2, message.LeaseRequest{Key: key, ID: 1}); !errors.Is(err, message.ErrLeased) {
 			t.Errorf("a key that another node has the lease of: %v", err)
 		}
@@ -36,7 +36,7 @@ func TestProgramsAreSent(t *testing.T) {
 }
 
 func TestScriptsAreExchanged(t *testing.T) {
-	meet(t, func(p *pair) {
+	withPair(t, func(p *pair) {
 		p.server.Scripts = lua.NewCache()
 		ask := func(verb ScriptVerb, text string) string {
 			source, err := p.client.Script(p.ctx, 2, ScriptRequest{verb, text})

@@ -51,13 +51,13 @@ func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (rece
 	return int(rd.Uvarint()), closeMessage(rd, "answer to a message to clients")
 }
 
-func (s *Server) publish(req *transport.Request) {
+func (s *Server) handlePublish(req *transport.Request) {
 	p, err := decodePublication(req.Body)
 	receivers := 0
 	if err == nil && s.Hub != nil {
 		receivers = s.Hub.Deliver(p.Bucket, p.Channel, p.Message)
 	}
-	s.answer(req, binary.AppendUvarint(nil, uint64(receivers)), err)
+	s.replyBytes(req, binary.AppendUvarint(nil, uint64(receivers)), err)
 }
 
 // Batch holds the pub/sub messages that one script has published.
@@ -84,11 +84,11 @@ func (all Batches) Append(dst []byte) []byte {
 }
 
 func decodeBatches(body []byte) (all Batches, err error) {
-	const leastBatch, leastMessage = 10, 2 // smallest encoded sizes, in bytes
+	const minBatch, minMessage = 10, 2 // smallest encoded sizes, in bytes
 	rd := wire.NewReader(body)
-	for range rd.Count(leastBatch, len(body)) {
+	for range rd.Count(minBatch, len(body)) {
 		b := Batch{ID: rd.Uint64(), Bucket: rd.String(kv.MaxBucketBytes)}
-		for range rd.Count(leastMessage, len(body)) {
+		for range rd.Count(minMessage, len(body)) {
 			b.Parts = append(b.Parts, rd.Bytes(len(body)), rd.Bytes(len(body)))
 		}
 		all = append(all, b)
@@ -113,31 +113,31 @@ func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) 
 	return nil
 }
 
-func (s *Server) publishBatches(req *transport.Request) {
+func (s *Server) handlePublishBatches(req *transport.Request) {
 	all, err := decodeBatches(req.Body)
 	if err == nil && s.Hub != nil {
 		for _, b := range all {
 			s.Hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
 		}
 	}
-	s.answer(req, nil, err)
+	s.replyBytes(req, nil, err)
 }
 
 // Audience asks a node to count its pub/sub subscribers. See [Hub].
 func (c *Client) Audience(ctx context.Context, to kv.NodeID, question []byte) (answer []byte, err error) {
-	return c.call(ctx, to, methodAudience, plain(question))
+	return c.call(ctx, to, methodAudience, rawMessage(question))
 }
 
 // rawMessage is a message that is already encoded.
-type plain []byte
+type rawMessage []byte
 
 // Append appends the bytes of p.
-func (p plain) Append(dst []byte) []byte { return append(dst, p...) }
+func (p rawMessage) Append(dst []byte) []byte { return append(dst, p...) }
 
-func (s *Server) audience(req *transport.Request) {
+func (s *Server) handleAudience(req *transport.Request) {
 	if s.Hub == nil {
 		req.Refuse("this node has no clients that listen")
 		return
 	}
-	s.besides(req, func() { s.answer(req, s.Hub.Audience(req.Body), nil) })
+	s.runOnWorker(req, func() { s.replyBytes(req, s.Hub.Audience(req.Body), nil) })
 }

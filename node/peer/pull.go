@@ -23,12 +23,12 @@ type Merger interface {
 	// Sync returns once all merged records are on disk.
 	Sync(ctx context.Context) error
 	// Parcels returns one page of this node's records for keys, like the method of [Source].
-	Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error)
+	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
 	// RepairValue overwrites the stored copy of a large value (one stored outside its record), and returns
 	// once the new copy is durable.
-	MendValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error
+	RepairValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error
 	// Capacity returns the number of keys that the node would accept for repair right now.
-	Room() int
+	Capacity() int
 }
 
 // Views gives access to this node's view, which is the set of cluster layouts that it knows.
@@ -40,17 +40,17 @@ type Views interface {
 
 // Limits for pulling records from other nodes.
 const (
-	pullRounds   = 3 // attempts per key, in case the key changes during the pull
-	pullKeys     = 1 << 10
-	nudgesAtOnce = 4
-	viewRounds   = 3 // attempts to agree with the peer on a view
+	pullRounds  = 3 // attempts per key, in case the key changes during the pull
+	maxPullKeys = 1 << 10
+	maxRepairs  = 4
+	viewRounds  = 3 // attempts to agree with the peer on a view
 	// busyPause is the retry delay that a briefly overloaded node asks for.
-	nudgePause = 100 * time.Millisecond
+	busyPause = 100 * time.Millisecond
 	// fullPause is the retry delay that a node asks for when it will accept no records for some time.
 	fullPause = 500 * time.Millisecond
 )
 
-var errOwnPull = errors.New("a node does not pull from itself")
+var errSelfPull = errors.New("a node does not pull from itself")
 
 // Pull fetches the records of keys from another node and merges them into the local store. If fallback is
 // set, it includes the records that the source keeps as a fallback node for other replicas.
@@ -64,24 +64,24 @@ var errOwnPull = errors.New("a node does not pull from itself")
 // replicas.
 //
 // If this node or the source is busy, the error is a [*kv.Error] with [kv.CodeOverloaded] and a retry delay.
-func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, standIn bool) (held []bool, err error) {
-	if from == c.self && !standIn {
-		return make([]bool, len(keys)), errOwnPull
+func (c *Client) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error) {
+	if from == c.self && !fallback {
+		return make([]bool, len(keys)), errSelfPull
 	}
-	p := pull{Client: c, from: from, standIn: standIn}
-	held, err = p.keys(ctx, keys)
-	return held, p.sync(ctx, held, err)
+	p := pull{Client: c, from: from, fallback: fallback}
+	held, err = p.pullKeys(ctx, keys)
+	return held, p.syncMerged(ctx, held, err)
 }
 
 // pullKeys pulls the given keys, and retries failed keys for up to pullRounds rounds.
-func (p *pull) keys(ctx context.Context, keys []kv.Key) (held []bool, err error) {
+func (p *pull) pullKeys(ctx context.Context, keys []kv.Key) (held []bool, err error) {
 	held = make([]bool, len(keys))
 	left := make([]int, len(keys))
 	for i := range left {
 		left[i] = i
 	}
 	for range pullRounds {
-		if left, err = p.round(ctx, keys, left, held); err != nil || len(left) == 0 {
+		if left, err = p.runRound(ctx, keys, left, held); err != nil || len(left) == 0 {
 			break
 		}
 	}
@@ -92,16 +92,16 @@ func (p *pull) keys(ctx context.Context, keys []kv.Key) (held []bool, err error)
 type pull struct {
 	*Client
 
-	from    kv.NodeID
-	standIn bool
-	numbers []ReapNumber // reap numbers that the source must adopt, sorted by partition
-	bytes   atomic.Int64 // total size of the records and values received
-	merged  bool         // a record has been merged, so the store needs a sync
+	from     kv.NodeID
+	fallback bool
+	numbers  []PartitionNumber // reap numbers that the source must adopt, sorted by partition
+	bytes    atomic.Int64      // total size of the records and values received
+	merged   bool              // a record has been merged, so the store needs a sync
 }
 
 // syncMerged makes the merged records durable. If the sync fails, it clears held, because no key counts as
 // stored.
-func (p *pull) sync(ctx context.Context, held []bool, err error) error {
+func (p *pull) syncMerged(ctx context.Context, held []bool, err error) error {
 	if !p.merged {
 		return err
 	}
@@ -114,13 +114,13 @@ func (p *pull) sync(ctx context.Context, held []bool, err error) error {
 
 // runRound pulls the keys whose indexes are in left, page by page, and returns the indexes of the keys that
 // are worth retrying. It stops at the first error that is not specific to one key.
-func (p *pull) round(ctx context.Context, keys []kv.Key, left []int, held []bool) (again []int, err error) {
+func (p *pull) runRound(ctx context.Context, keys []kv.Key, left []int, held []bool) (retry []int, err error) {
 	for len(left) > 0 {
-		req := PullRequest{Reap: p.numbers, StandIn: p.standIn}
-		for _, i := range left[:min(len(left), pullKeys)] {
+		req := PullRequest{Reap: p.numbers, Fallback: p.fallback}
+		for _, i := range left[:min(len(left), maxPullKeys)] {
 			req.Keys = append(req.Keys, keys[i])
 		}
-		reply, errs, err := p.page(ctx, req)
+		reply, errs, err := p.pullPage(ctx, req)
 		if err != nil {
 			return nil, err
 		}
@@ -133,40 +133,40 @@ func (p *pull) round(ctx context.Context, keys []kv.Key, left []int, held []bool
 				continue // the source cannot read this key
 			}
 			held[i] = errs[0] == nil
-			if p.mayYet(errs[0]) {
-				again = append(again, i)
+			if p.isRetryable(errs[0]) {
+				retry = append(retry, i)
 			}
-			if err = wholeError(errs[0]); err != nil {
+			if err = fatalError(errs[0]); err != nil {
 				return nil, err
 			}
 			parcels, errs = parcels[1:], errs[1:]
 		}
 		left = left[reply.Taken:]
 	}
-	return again, nil
+	return retry, nil
 }
 
 // pullPage fetches one page of records and merges it.
-func (p *pull) page(ctx context.Context, req PullRequest) (reply PullReply, errs []error, err error) {
-	reply, digest, err := p.ask(ctx, req)
+func (p *pull) pullPage(ctx context.Context, req PullRequest) (reply PullReply, errs []error, err error) {
+	reply, digest, err := p.fetchPage(ctx, req)
 	if err != nil {
 		return PullReply{}, nil, err
 	}
-	return reply, p.merge(ctx, digest, reply.Parcels), nil
+	return reply, p.mergeParcels(ctx, digest, reply.Parcels), nil
 }
 
 // fetchPage fetches one page of records. It also returns the digest of the view under which the page was
 // read.
-func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, digest uint64, err error) {
-	err = p.agreed(func(f message.Fence) (err error) {
+func (p *pull) fetchPage(ctx context.Context, req PullRequest) (reply PullReply, digest uint64, err error) {
+	err = p.withAgreedView(func(f message.Fence) (err error) {
 		req.Fence, digest = f, f.Digest
 		if p.from == p.self {
-			reply.Parcels, reply.Taken, err = p.merger.Parcels(digest, req.Keys, req.StandIn)
+			reply.Parcels, reply.Taken, err = p.merger.Parcels(digest, req.Keys, req.Fallback)
 			return err
 		}
-		reply, err = bringingNow(p.Client, p.from, f, func(f message.Fence) (PullReply, error) {
+		reply, err = sendViewOnceSync(p.Client, p.from, f, func(f message.Fence) (PullReply, error) {
 			req.Fence = f
-			return ask(ctx, p.Client, p.from, methodPull, req, DecodePullReply)
+			return callDecoded(ctx, p.Client, p.from, methodPull, req, DecodePullReply)
 		})
 		return err
 	})
@@ -175,10 +175,10 @@ func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, diges
 
 // mergeParcels merges the received records. If a record is rejected because the source's reap number is too
 // low, it notes the number to send with the next request.
-func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
+func (p *pull) mergeParcels(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		req := message.ValueRequest{
-			Fence: message.Fence{Digest: digest}, Key: key, StandIn: p.standIn,
+			Fence: message.Fence{Digest: digest}, Key: key, StandIn: p.fallback,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		}
 		data, err := p.Value(ctx, p.from, req)
@@ -188,7 +188,7 @@ func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []
 	for i, err := range errs {
 		p.bytes.Add(int64(len(parcels[i].Record)))
 		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
-			p.learn(parcels[i].Key, stale.Number)
+			p.requireReapNumber(parcels[i].Key, stale.Number)
 		}
 		p.merged = p.merged || err == nil && len(parcels[i].Record) > 0
 	}
@@ -196,15 +196,15 @@ func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []
 }
 
 // requireReapNumber notes that the source must adopt the given reap number for the key's partition.
-func (p *pull) learn(key kv.Key, number uint64) {
+func (p *pull) requireReapNumber(key kv.Key, number uint64) {
 	v := p.views.View()
 	if v.Newest() == nil {
 		return
 	}
 	partition := uint16(v.Partition(key.Hash()))
-	i, known := slices.BinarySearchFunc(p.numbers, partition, func(n ReapNumber, to uint16) int { return cmp.Compare(n.Partition, to) })
+	i, known := slices.BinarySearchFunc(p.numbers, partition, func(n PartitionNumber, to uint16) int { return cmp.Compare(n.Partition, to) })
 	if !known {
-		p.numbers = slices.Insert(p.numbers, i, ReapNumber{Partition: partition})
+		p.numbers = slices.Insert(p.numbers, i, PartitionNumber{Partition: partition})
 	}
 	p.numbers[i].Number = max(p.numbers[i].Number, number)
 }
@@ -212,17 +212,17 @@ func (p *pull) learn(key kv.Key, number uint64) {
 // isRetryable reports whether pulling a key again may succeed. That is the case if its values were replaced
 // while they were being fetched, if a view or reap number changed meanwhile, or if the first attempt
 // discovered that the local record is damaged.
-func (p *pull) mayYet(err error) bool {
-	return err != nil && !errors.Is(err, message.ErrNotOwner) && wholeError(err) == nil
+func (p *pull) isRetryable(err error) bool {
+	return err != nil && !errors.Is(err, message.ErrNotOwner) && fatalError(err) == nil
 }
 
 // fatalCodes are the error codes of a node that currently accepts no records at all.
-var wholeCodes = []kv.Code{kv.CodeOverloaded, kv.CodeDiskFull, kv.CodeNotReady}
+var fatalCodes = []kv.Code{kv.CodeOverloaded, kv.CodeDiskFull, kv.CodeNotReady}
 
 // fatalError returns err if it ends the whole pull, because this node accepts no records or the context is
 // done. It returns nil for an error that concerns only one key.
-func wholeError(err error) error {
-	if e, ok := errors.AsType[*kv.Error](err); ok && slices.Contains(wholeCodes, e.Code) {
+func fatalError(err error) error {
+	if e, ok := errors.AsType[*kv.Error](err); ok && slices.Contains(fatalCodes, e.Code) {
 		return err
 	}
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
@@ -239,26 +239,26 @@ func wholeError(err error) error {
 // A busy node causes the same error as in [Client.Pull].
 func (c *Client) PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error) {
 	if from == c.self {
-		return 0, 0, errOwnPull
+		return 0, 0, errSelfPull
 	}
 	p := &leafPull{pull: pull{Client: c, from: from}, pages: make(chan page, 1)}
 	pages, cancel := context.WithCancel(ctx)
-	p.begin(pages, PullRequest{Partition: partition, Leaves: leaves})
+	p.startFetch(pages, PullRequest{Partition: partition, Leaves: leaves})
 	err = p.run(pages)
 	cancel()
-	for ; p.open > 0; p.open-- {
+	for ; p.inFlight > 0; p.inFlight-- {
 		<-p.pages
 	}
-	return p.records, int(p.bytes.Load()), p.sync(ctx, nil, err)
+	return p.records, int(p.bytes.Load()), p.syncMerged(ctx, nil, err)
 }
 
 // leafPull holds the state of one call to PullLeaves.
 type leafPull struct {
 	pull
 
-	pages   chan page // buffered, so that the fetch in flight never blocks
-	open    int
-	records int
+	pages    chan page // buffered, so that the fetch in flight never blocks
+	inFlight int
+	records  int
 }
 
 // page is the result of one pull request: a reply or an error.
@@ -270,33 +270,33 @@ type page struct {
 }
 
 // startFetch requests a page in a new goroutine.
-func (p *leafPull) begin(ctx context.Context, req PullRequest) {
-	p.open++
+func (p *leafPull) startFetch(ctx context.Context, req PullRequest) {
+	p.inFlight++
 	go func() {
 		got := page{req: req}
-		got.reply, got.digest, got.err = p.ask(ctx, req)
+		got.reply, got.digest, got.err = p.fetchPage(ctx, req)
 		p.pages <- got
 	}()
 }
 
 func (p *leafPull) run(ctx context.Context) error {
 	var damaged bool
-	for p.open > 0 {
+	for p.inFlight > 0 {
 		got := <-p.pages
-		p.open--
+		p.inFlight--
 		if got.err != nil {
 			return got.err
 		}
 		if got.reply.More {
-			next, err := got.next()
+			next, err := got.nextRequest()
 			if err != nil {
 				return fmt.Errorf("node %v: %w", p.from, err)
 			}
 			next.Reap = slices.Clone(p.numbers)
-			p.begin(ctx, next)
+			p.startFetch(ctx, next)
 		}
 		damaged = damaged || got.reply.Damaged
-		if err := p.take(ctx, got); err != nil {
+		if err := p.mergePage(ctx, got); err != nil {
 			return err
 		}
 	}
@@ -307,7 +307,7 @@ func (p *leafPull) run(ctx context.Context) error {
 }
 
 // nextRequest returns the request for the page that follows g.
-func (g page) next() (PullRequest, error) {
+func (g page) nextRequest() (PullRequest, error) {
 	if len(g.reply.Parcels) == 0 {
 		return PullRequest{}, errors.New("an empty page, and more to come")
 	}
@@ -322,26 +322,26 @@ func (g page) next() (PullRequest, error) {
 }
 
 // mergePage merges one page. Records that fail to merge are pulled again by key.
-func (p *leafPull) take(ctx context.Context, got page) error {
-	var again []kv.Key
-	for i, err := range p.merge(ctx, got.digest, got.reply.Parcels) {
-		switch whole := wholeError(err); {
-		case whole != nil:
-			return whole
+func (p *leafPull) mergePage(ctx context.Context, got page) error {
+	var retry []kv.Key
+	for i, err := range p.mergeParcels(ctx, got.digest, got.reply.Parcels) {
+		switch fatal := fatalError(err); {
+		case fatal != nil:
+			return fatal
 		case err == nil:
 			p.records++
 		case !errors.Is(err, message.ErrNotOwner):
-			again = append(again, got.reply.Parcels[i].Key)
+			retry = append(retry, got.reply.Parcels[i].Key)
 		}
 	}
-	if len(again) == 0 {
+	if len(retry) == 0 {
 		return nil
 	}
-	held, err := p.keys(ctx, again)
+	held, err := p.pullKeys(ctx, retry)
 	if i := slices.Index(held, false); err == nil && i >= 0 {
-		return fmt.Errorf("node %v told of %v, and this node could not take it", p.from, again[i])
+		return fmt.Errorf("node %v told of %v, and this node could not take it", p.from, retry[i])
 	}
-	p.records += len(again)
+	p.records += len(retry)
 	return err
 }
 
@@ -349,10 +349,10 @@ func (p *leafPull) take(ctx context.Context, got page) error {
 // copy with it.
 func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error {
 	if from == c.self {
-		return errOwnPull
+		return errSelfPull
 	}
 	var data []byte
-	err := c.agreed(func(f message.Fence) (err error) {
+	err := c.withAgreedView(func(f message.Fence) (err error) {
 		data, err = c.Value(ctx, from, message.ValueRequest{
 			Fence: f, Key: key, Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})
@@ -361,12 +361,12 @@ func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv
 	if err != nil {
 		return err
 	}
-	return c.merger.MendValue(ctx, key, v, data)
+	return c.merger.RepairValue(ctx, key, v, data)
 }
 
 // withAgreedView calls call with the fence of the current view. If the peer has a different view, the nodes
 // exchange views and the call is retried, for at most viewRounds attempts.
-func (c *Client) agreed(call func(message.Fence) error) (err error) {
+func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 	full := false
 	for range viewRounds {
 		v := c.views.View()

@@ -21,9 +21,9 @@ import (
 
 // Limits on the number of requests that are served concurrently.
 const (
-	pullsAtOnce = 8
-	looksAtOnce = 16 // repair and maintenance requests other than pulls
-	listsAtOnce = 16 // key listings on behalf of clients
+	maxPulls       = 8
+	maxMaintenance = 16 // repair and maintenance requests other than pulls
+	maxListings    = 16 // key listings on behalf of clients
 )
 
 // Source serves this node's records to the nodes that pull them.
@@ -40,7 +40,7 @@ type Source interface {
 	HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error
 	// Parcels returns one page of this node's records for keys, and the number of keys that the page covers.
 	// A covered key without a record in the page is unreadable.
-	Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error)
+	Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error)
 	// LeafParcels returns one page of the records in the given Merkle tree leaves, limited to the keys that
 	// node to owns. It also reports whether more records follow, and whether any were damaged.
 	LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
@@ -48,8 +48,8 @@ type Source interface {
 }
 
 // Repairer serves repair requests by pulling the named keys. [Client] implements it.
-type Nudges interface {
-	Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest) (NudgeReply, error)
+type Repairer interface {
+	ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRequest) (RepairReply, error)
 }
 
 // Announcements records the announcements that other nodes send when they start.
@@ -58,7 +58,7 @@ type Announcements interface {
 }
 
 // AntiEntropy serves the requests by which another replica compares its Merkle trees with this node's.
-type Exchanges interface {
+type AntiEntropy interface {
 	Compare(from kv.NodeID, req antientropy.CompareRequest) (antientropy.CompareReply, error)
 	Children(from kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error)
 	Keys(from kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error)
@@ -81,7 +81,7 @@ type Layouts interface {
 
 // TableHandler durably merges another node's copy of a replicated table, such as the bucket table, and
 // replies with the entries that the sender lacks.
-type Told[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
+type TableHandler[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
 
 // Decoders for the messages that synchronize the bucket table and the access table.
 var (
@@ -91,109 +91,109 @@ var (
 
 // SyncBuckets exchanges the table of bucket properties with a node.
 func (c *Client) TellBuckets(ctx context.Context, to kv.NodeID, w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
-	return ask(ctx, c, to, methodBuckets, w, decodeBuckets)
+	return callDecoded(ctx, c, to, methodBuckets, w, decodeBuckets)
 }
 
 // SyncAccess exchanges the table of access tokens with a node.
 func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w tablesync.Word[access.Table]) (tablesync.Word[access.Table], error) {
-	return ask(ctx, c, to, methodAccess, w, decodeAccess)
+	return callDecoded(ctx, c, to, methodAccess, w, decodeAccess)
 }
 
 // Tell sends a node the cluster layouts and their pending changes, and returns that node's rebalancing
 // status.
 func (c *Client) Tell(ctx context.Context, to kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
-	return ask(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
+	return callDecoded(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
 // schemaMethods maps each storage schema to the method that asks a node whether it supports that schema.
-var methodsOf = map[kv.Schema]transport.Method{
-	kv.SchemaItems: methodItems, kv.SchemaHomes: methodHomes, kv.SchemaLists: methodLists, kv.SchemaTimes: methodTimes,
-	kv.SchemaLarge: methodLarge,
+var schemaMethods = map[kv.Schema]transport.Method{
+	kv.SchemaItems: methodSchemaItems, kv.SchemaHomes: methodSchemaHomes, kv.SchemaLists: methodSchemaLists, kv.SchemaTimes: methodSchemaTimes,
+	kv.SchemaLarge: methodSchemaLarge,
 }
 
 // QuerySchema asks a node whether its release supports a storage schema, and whether the node has enabled it.
 // A node enables a schema once all members are known to support it.
-func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (able, taken bool, err error) {
-	is, err := ask(ctx, c, to, methodsOf[schema], nothing{}, decodeYes)
+func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (supported, enabled bool, err error) {
+	reply, err := callDecoded(ctx, c, to, schemaMethods[schema], emptyRequest{}, decodeBoolReply)
 	if isUnknownMethod(err) {
 		return false, false, nil
 	}
-	return err == nil, bool(is), err
+	return err == nil, bool(reply), err
 }
 
 // Announce notifies a member that this node has started.
 func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announcement) (recovery.Known, error) {
-	return ask(ctx, c, to, methodAnnounce, a, recovery.DecodeKnown)
+	return callDecoded(ctx, c, to, methodAnnounce, a, recovery.DecodeKnown)
 }
 
 // ReapNumbers returns a node's nonzero reap numbers (tombstone garbage collection rounds), in ascending
 // partition order. A node that has lost its own numbers must learn them before it accepts records, because
 // records that were read before a round may still be in flight.
-func (c *Client) Numbers(ctx context.Context, from kv.NodeID) ([]ReapNumber, error) {
-	return ask(ctx, c, from, methodNumbers, nothing{}, decodeNumbers)
+func (c *Client) Numbers(ctx context.Context, from kv.NodeID) ([]PartitionNumber, error) {
+	return callDecoded(ctx, c, from, methodReapNumbers, emptyRequest{}, decodeNumbers)
 }
 
 // HomeEpochs returns the highest home epoch that a node knows for each of the partitions.
-func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16) ([]ReapNumber, error) {
-	of := make(numbers, len(partitions))
+func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16) ([]PartitionNumber, error) {
+	query := make(partitionNumbers, len(partitions))
 	for i, p := range partitions {
-		of[i].Partition = p
+		query[i].Partition = p
 	}
-	return ask(ctx, c, from, methodHome, of, decodeNumbers)
+	return callDecoded(ctx, c, from, methodHomeEpochs, query, decodeNumbers)
 }
 
 // RaiseHomeEpoch makes a node reject the home nodes of a partition whose epoch is below to. A node of release
 // 0.3 ignores the request.
 func (c *Client) RaiseHome(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
-	_, err := ask(ctx, c, at, methodHome, numbers{{Partition: partition, Number: to}}, decodeNumbers)
+	_, err := callDecoded(ctx, c, at, methodHomeEpochs, partitionNumbers{{Partition: partition, Number: to}}, decodeNumbers)
 	return err
 }
 
 // Compare asks a node which of its Merkle trees differ from this node's.
 func (c *Client) Compare(ctx context.Context, to kv.NodeID, req antientropy.CompareRequest) (antientropy.CompareReply, error) {
-	return ask(ctx, c, to, methodCompare, req, antientropy.DecodeCompareReply)
+	return callDecoded(ctx, c, to, methodCompare, req, antientropy.DecodeCompareReply)
 }
 
 // Children asks a node for the leaf hashes beneath some inner nodes of a Merkle tree.
 func (c *Client) Children(ctx context.Context, to kv.NodeID, req antientropy.ChildrenRequest) (antientropy.ChildrenReply, error) {
-	return ask(ctx, c, to, methodChildren, req, antientropy.DecodeChildrenReply)
+	return callDecoded(ctx, c, to, methodChildren, req, antientropy.DecodeChildrenReply)
 }
 
 // Slices asks a node for the hashes of the slices (subranges) of one Merkle tree leaf.
 func (c *Client) Slices(ctx context.Context, to kv.NodeID, req antientropy.SlicesRequest) (antientropy.SlicesReply, error) {
-	return ask(ctx, c, to, methodSlices, req, antientropy.DecodeSlicesReply)
+	return callDecoded(ctx, c, to, methodSlices, req, antientropy.DecodeSlicesReply)
 }
 
 // Keys asks a node which keys in some Merkle tree leaves differ from this node's.
 func (c *Client) Keys(ctx context.Context, to kv.NodeID, req antientropy.KeysRequest) (antientropy.KeysReply, error) {
-	return ask(ctx, c, to, methodKeys, req, antientropy.DecodeKeysReply)
+	return callDecoded(ctx, c, to, methodKeys, req, antientropy.DecodeKeysReply)
 }
 
 // ListFallback asks a node which records it keeps as a fallback node for other replicas.
 func (c *Client) Kept(ctx context.Context, to kv.NodeID, req antientropy.KeptRequest) (antientropy.KeptReply, error) {
-	return ask(ctx, c, to, methodKept, req, antientropy.DecodeKeptReply)
+	return callDecoded(ctx, c, to, methodFallback, req, antientropy.DecodeKeptReply)
 }
 
 // SchedulerLag asks a node how late its timers fire. A node without clients reports 0.
 func (c *Client) Late(ctx context.Context, to kv.NodeID) (time.Duration, error) {
-	late, err := ask(ctx, c, to, methodLate, nothing{}, decodeLateness)
+	late, err := callDecoded(ctx, c, to, methodLag, emptyRequest{}, decodeLagReply)
 	return time.Duration(late), err
 }
 
 // Clocks asks a node for a reading of its clocks.
 func (c *Client) Clocks(ctx context.Context, to kv.NodeID) (Clocks, error) {
-	return ask(ctx, c, to, methodClocks, nothing{}, decodeClocks)
+	return callDecoded(ctx, c, to, methodClocks, emptyRequest{}, decodeClocks)
 }
 
 // Confirm asks a member to confirm a round of tombstone garbage collection. The member must not be this node.
 func (c *Client) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
-	return ask(ctx, c, to, methodConfirm, req, reap.DecodeReply)
+	return callDecoded(ctx, c, to, methodConfirm, req, reap.DecodeReply)
 }
 
 // Apply asks a member to remove the tombstones of a confirmed garbage collection round. The member must not
 // be this node.
 func (c *Client) Apply(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
-	return ask(ctx, c, to, methodApply, req, reap.DecodeReply)
+	return callDecoded(ctx, c, to, methodApply, req, reap.DecodeReply)
 }
 
 // handler serves the requests of one method.
@@ -202,83 +202,83 @@ type handler func(ctx context.Context, req *transport.Request)
 // buildHandlers returns the handlers for the repair and maintenance methods that this node serves. All of
 // them may wait for the disk, so they run on worker goroutines. The expensive ones have their own concurrency
 // limit.
-func (s *Server) repairs() map[transport.Method]handler {
+func (s *Server) buildHandlers() map[transport.Method]handler {
 	m := make(map[transport.Method]handler)
-	m[methodNames] = serving(s, s.lists, message.DecodeListRequest, s.names)
+	m[methodNames] = newHandler(s, s.listingSlots, message.DecodeListRequest, s.serveNames)
 	if s.Source != nil {
-		m[methodPull] = serving(s, s.pulls, DecodePullRequest, s.pull)
-		m[methodNumbers] = serving(s, s.looks, decodeNothing, s.numbers)
-		m[methodHome] = serving(s, nil, decodeNumbers, s.home)
+		m[methodPull] = newHandler(s, s.pullSlots, DecodePullRequest, s.servePull)
+		m[methodReapNumbers] = newHandler(s, s.maintenanceSlots, decodeEmptyRequest, s.serveReapNumbers)
+		m[methodHomeEpochs] = newHandler(s, nil, decodeNumbers, s.serveHomeEpochs)
 	}
 	if s.Nudges != nil {
-		m[methodNudge] = serving(s, nil, DecodeNudgeRequest, s.nudge)
+		m[methodRepair] = newHandler(s, nil, DecodeRepairRequest, s.serveRepair)
 	}
 	if s.Announcements != nil {
-		m[methodAnnounce] = s.takeAnnouncement
+		m[methodAnnounce] = s.handleAnnouncement
 	}
 	if x := s.Exchanges; x != nil {
-		m[methodCompare] = serving(s, s.looks, antientropy.DecodeCompareRequest, withoutContext(x.Compare))
-		m[methodChildren] = serving(s, s.looks, antientropy.DecodeChildrenRequest, withoutContext(x.Children))
-		m[methodSlices] = serving(s, s.looks, antientropy.DecodeSlicesRequest, withoutContext(x.Slices))
-		m[methodKeys] = serving(s, s.looks, antientropy.DecodeKeysRequest, withoutContext(x.Keys))
-		m[methodKept] = serving(s, s.looks, antientropy.DecodeKeptRequest, withoutContext(x.Kept))
+		m[methodCompare] = newHandler(s, s.maintenanceSlots, antientropy.DecodeCompareRequest, withoutContext(x.Compare))
+		m[methodChildren] = newHandler(s, s.maintenanceSlots, antientropy.DecodeChildrenRequest, withoutContext(x.Children))
+		m[methodSlices] = newHandler(s, s.maintenanceSlots, antientropy.DecodeSlicesRequest, withoutContext(x.Slices))
+		m[methodKeys] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeysRequest, withoutContext(x.Keys))
+		m[methodFallback] = newHandler(s, s.maintenanceSlots, antientropy.DecodeKeptRequest, withoutContext(x.Kept))
 	}
 	if r := s.ReapRounds; r != nil {
-		m[methodConfirm] = serving(s, s.looks, reap.DecodeRequest, withoutSender(r.Confirm))
-		m[methodApply] = serving(s, s.looks, reap.DecodeRequest, withoutSender(r.Apply))
+		m[methodConfirm] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Confirm))
+		m[methodApply] = newHandler(s, s.maintenanceSlots, reap.DecodeRequest, withoutSender(r.Apply))
 	}
 	if s.Late != nil {
-		m[methodLate] = serving(s, nil, decodeNothing, func(context.Context, kv.NodeID, nothing) (lateness, error) {
-			return lateness(s.Late()), nil
+		m[methodLag] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (lagReply, error) {
+			return lagReply(s.Late()), nil
 		})
 	}
 	if s.Clocks != nil {
-		m[methodClocks] = serving(s, nil, decodeNothing, func(context.Context, kv.NodeID, nothing) (Clocks, error) {
+		m[methodClocks] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (Clocks, error) {
 			return s.Clocks(), nil
 		})
 	}
 	if s.Takes != nil {
-		for schema, method := range methodsOf {
-			m[method] = serving(s, nil, decodeNothing, func(context.Context, kv.NodeID, nothing) (yes, error) {
-				return yes(s.Takes(schema)), nil
+		for schema, method := range schemaMethods {
+			m[method] = newHandler(s, nil, decodeEmptyRequest, func(context.Context, kv.NodeID, emptyRequest) (boolReply, error) {
+				return boolReply(s.Takes(schema)), nil
 			})
 		}
 	}
 	if l := s.Layouts; l != nil {
-		m[methodLayouts] = serving(s, s.looks, rebalance.DecodeWord, l.Told)
+		m[methodLayouts] = newHandler(s, s.maintenanceSlots, rebalance.DecodeWord, l.Told)
 	}
 	if s.Buckets != nil {
-		m[methodBuckets] = serving(s, s.looks, decodeBuckets, alone(s.Buckets))
+		m[methodBuckets] = newHandler(s, s.maintenanceSlots, decodeBuckets, withRequestOnly(s.Buckets))
 	}
 	if s.Access != nil {
-		m[methodAccess] = serving(s, s.looks, decodeAccess, alone(s.Access))
+		m[methodAccess] = newHandler(s, s.maintenanceSlots, decodeAccess, withRequestOnly(s.Access))
 	}
 	return m
 }
 
 // newHandler returns a handler that decodes a request and runs do on a worker goroutine. If the semaphore
 // limit is not nil and is full, the handler rejects the request as busy.
-func serving[Req any, Reply encodable](
+func newHandler[Req any, Reply encodable](
 	s *Server, limit chan struct{}, decode func([]byte) (Req, error), do func(context.Context, kv.NodeID, Req) (Reply, error),
 ) handler {
 	return func(ctx context.Context, req *transport.Request) {
 		m, err := decode(req.Body)
 		if err != nil {
-			s.answer(req, nil, notApplied(err))
+			s.replyBytes(req, nil, errNotApplied(err))
 			return
 		}
-		s.besides(req, func() {
+		s.runOnWorker(req, func() {
 			if limit != nil {
 				select {
 				case limit <- struct{}{}:
 					defer func() { <-limit }()
 				default:
-					s.answer(req, nil, errBusy("it serves as many others as it can"))
+					s.replyBytes(req, nil, errBusy("it serves as many others as it can"))
 					return
 				}
 			}
 			got, err := do(ctx, req.From.ID, m)
-			reply(s, req, got, err)
+			replyMessage(s, req, got, err)
 		})
 	}
 }
@@ -287,7 +287,7 @@ func withoutContext[Req, Reply any](do func(kv.NodeID, Req) (Reply, error)) func
 	return func(_ context.Context, from kv.NodeID, m Req) (Reply, error) { return do(from, m) }
 }
 
-func alone[Req, Reply any](do func(Req) (Reply, error)) func(context.Context, kv.NodeID, Req) (Reply, error) {
+func withRequestOnly[Req, Reply any](do func(Req) (Reply, error)) func(context.Context, kv.NodeID, Req) (Reply, error) {
 	return func(_ context.Context, _ kv.NodeID, m Req) (Reply, error) { return do(m) }
 }
 
@@ -296,18 +296,18 @@ func withoutSender[Req, Reply any](do func(context.Context, Req) (Reply, error))
 }
 
 // learnAttachedView merges the full view that a fence carries, if any, into this node's view.
-func (s *Server) taught(from kv.NodeID, f message.Fence) error {
+func (s *Server) learnAttachedView(from kv.NodeID, f message.Fence) error {
 	if len(f.Full) == 0 {
 		return nil
 	}
-	if err := s.teach(from, f); err != nil {
-		return notApplied(err)
+	if err := s.learnView(from, f); err != nil {
+		return errNotApplied(err)
 	}
 	return nil
 }
 
-func (s *Server) pull(ctx context.Context, from kv.NodeID, m PullRequest) (r PullReply, err error) {
-	if err := s.taught(from, m.Fence); err != nil {
+func (s *Server) servePull(ctx context.Context, from kv.NodeID, m PullRequest) (r PullReply, err error) {
+	if err := s.learnAttachedView(from, m.Fence); err != nil {
 		return PullReply{}, err
 	}
 	for _, n := range m.Reap {
@@ -318,68 +318,68 @@ func (s *Server) pull(ctx context.Context, from kv.NodeID, m PullRequest) (r Pul
 		}
 	}
 	if len(m.Keys) > 0 {
-		r.Parcels, r.Taken, err = s.Source.Parcels(m.Fence.Digest, m.Keys, m.StandIn)
+		r.Parcels, r.Taken, err = s.Source.Parcels(m.Fence.Digest, m.Keys, m.Fallback)
 	} else {
 		r.Parcels, r.More, r.Damaged, err = s.Source.LeafParcels(m.Fence.Digest, from, m.Partition, m.Leaves, m.After)
 	}
 	return r, err
 }
 
-func (s *Server) names(_ context.Context, from kv.NodeID, m message.ListRequest) (message.ListReply, error) {
-	if err := s.taught(from, m.Fence); err != nil {
+func (s *Server) serveNames(_ context.Context, from kv.NodeID, m message.ListRequest) (message.ListReply, error) {
+	if err := s.learnAttachedView(from, m.Fence); err != nil {
 		return message.ListReply{}, err
 	}
 	return s.Replica.Names(m)
 }
 
-func (s *Server) numbers(context.Context, kv.NodeID, nothing) (numbers, error) {
+func (s *Server) serveReapNumbers(context.Context, kv.NodeID, emptyRequest) (partitionNumbers, error) {
 	all := s.Source.Numbers()
-	reply := make(numbers, 0, len(all))
+	reply := make(partitionNumbers, 0, len(all))
 	for _, p := range slices.Sorted(maps.Keys(all)) {
-		reply = append(reply, ReapNumber{Partition: p, Number: all[p]})
+		reply = append(reply, PartitionNumber{Partition: p, Number: all[p]})
 	}
 	return reply, nil
 }
 
-func (s *Server) home(ctx context.Context, _ kv.NodeID, of []ReapNumber) (numbers, error) {
-	atLeast := make(map[uint16]uint64, len(of))
-	for _, n := range of {
+func (s *Server) serveHomeEpochs(ctx context.Context, _ kv.NodeID, query []PartitionNumber) (partitionNumbers, error) {
+	atLeast := make(map[uint16]uint64, len(query))
+	for _, n := range query {
 		atLeast[n.Partition] = n.Number
 	}
 	if err := s.Source.HeedHomes(ctx, atLeast); err != nil {
 		return nil, err
 	}
-	reply := numbers(of)
+	reply := partitionNumbers(query)
 	for i := range reply {
 		reply[i].Number = s.Source.HomeNumber(reply[i].Partition)
 	}
 	return reply, nil
 }
 
-func (s *Server) nudge(ctx context.Context, from kv.NodeID, m NudgeRequest) (NudgeReply, error) {
-	if err := s.taught(from, m.Fence); err != nil {
-		return NudgeReply{}, err
+func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairRequest) (RepairReply, error) {
+	if err := s.learnAttachedView(from, m.Fence); err != nil {
+		return RepairReply{}, err
 	}
-	return s.Nudges.Nudged(ctx, from, m)
+	return s.Nudges.ServeRepair(ctx, from, m)
 }
 
-var errOtherName = errors.New("a node announces another: two processes use one data directory, or one name")
+var errWrongAnnouncer = errors.New("a node announces another: two processes use one data directory, or one name")
 
 // handleAnnouncement serves a start announcement. It takes the generation of the sender's data directory from
 // the connection's handshake.
-func (s *Server) takeAnnouncement(ctx context.Context, req *transport.Request) {
+func (s *Server) handleAnnouncement(ctx context.Context, req *transport.Request) {
 	decode := func(b []byte) (recovery.Announcement, error) {
 		a, err := recovery.DecodeAnnouncement(b)
-		a.Tenure = recovery.Tenure(req.From.Tenure)
+		a.Tenure = recovery.Tenure(req.From.Generation)
 		return a, err
 	}
-	serving(s, nil, decode, s.announce)(ctx, req)
+	newHandler(s, nil, decode, s.serveAnnouncement)(ctx, req)
 }
 
-// announce accepts a start announcement only from the node that it describes.
-func (s *Server) announce(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.Known, error) {
+// serveAnnouncement accepts a start announcement only from the node that it describes.
+func (s *Server) serveAnnouncement(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.Known, error) {
 	if m.From != from {
-		return recovery.Known{}, notApplied(errOtherName)
+		return recovery.Known{}, errNotApplied(errWrongAnnouncer)
 	}
 	return s.Announcements.Announced(m)
 }

@@ -19,17 +19,17 @@ import (
 )
 
 func (s *stub) Announced(a recovery.Announcement) (recovery.Known, error) {
-	s.note("announced " + a.From.String())
+	s.recordCall("announced " + a.From.String())
 	return recovery.Known{Stored: true}, s.err
 }
 
 func (s *stub) Compare(from kv.NodeID, _ antientropy.CompareRequest) (antientropy.CompareReply, error) {
-	s.note("compare " + from.String())
+	s.recordCall("compare " + from.String())
 	return antientropy.CompareReply{Starts: 7}, s.err
 }
 
 func (s *stub) Children(from kv.NodeID, _ antientropy.ChildrenRequest) (antientropy.ChildrenReply, error) {
-	s.note("children " + from.String())
+	s.recordCall("children " + from.String())
 	return antientropy.ChildrenReply{Starts: 7}, s.err
 }
 
@@ -42,31 +42,31 @@ func (*stub) Slices(kv.NodeID, antientropy.SlicesRequest) (antientropy.SlicesRep
 }
 
 func (s *stub) Keys(from kv.NodeID, _ antientropy.KeysRequest) (antientropy.KeysReply, error) {
-	s.note("keys " + from.String())
+	s.recordCall("keys " + from.String())
 	return antientropy.KeysReply{Starts: 7}, s.err
 }
 
 func (s *stub) Confirm(_ context.Context, req reap.Request) (reap.Reply, error) {
-	s.note("confirm " + req.Items[0].Key.Name)
+	s.recordCall("confirm " + req.Items[0].Key.Name)
 	return reap.Reply{Number: 7, Done: []bool{true}}, s.err
 }
 
 func (s *stub) Apply(_ context.Context, req reap.Request) (reap.Reply, error) {
-	s.note("apply " + req.Items[0].Key.Name)
+	s.recordCall("apply " + req.Items[0].Key.Name)
 	return reap.Reply{Number: 7, Done: []bool{true}}, s.err
 }
 
-func (s *stub) toldBuckets(w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
+func (s *stub) syncBuckets(w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
 	return tablesync.Answer(s.table, w), s.err
 }
 
 // callRepairMethods calls the announcement, anti-entropy and reap methods once each, and returns their errors
 // by name.
-func (c *trio) repair() map[string]error {
-	client, to := c.clients[0], node(1)
+func (c *trio) callRepairMethods() map[string]error {
+	client, to := c.clients[0], nodeID(1)
 	history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
 	round := reap.Request{Number: 1, Items: []reap.Item{{Key: key}}}
-	known, announce := client.Announce(c.ctx, to, recovery.Announcement{From: node(0), History: history})
+	known, announce := client.Announce(c.ctx, to, recovery.Announcement{From: nodeID(0), History: history})
 	roots, compare := client.Compare(c.ctx, to, antientropy.CompareRequest{})
 	leaves, children := client.Children(c.ctx, to, antientropy.ChildrenRequest{})
 	listed, keys := client.Keys(c.ctx, to, antientropy.KeysRequest{})
@@ -84,20 +84,20 @@ func (c *trio) repair() map[string]error {
 
 // Announcement, anti-entropy and reap requests reach their handlers with the sender's id, and their replies
 // and errors come back.
-func TestRepairs(t *testing.T) {
-	gather(t, func(c *trio) {
-		for name, err := range c.repair() {
+func TestRepairMethods(t *testing.T) {
+	withTrio(t, func(c *trio) {
+		for name, err := range c.callRepairMethods() {
 			if err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
-		me := node(0).String()
+		me := nodeID(0).String()
 		want := []string{"announced " + me, "compare " + me, "children " + me, "keys " + me, "confirm k", "apply k"}
-		if asked := c.stubs[1].notes(); !slices.Equal(asked, want) {
+		if asked := c.stubs[1].recordedCalls(); !slices.Equal(asked, want) {
 			t.Errorf("asked %q", asked)
 		}
 		c.stubs[1].err = errors.New("input/output error")
-		for name, err := range c.repair() {
+		for name, err := range c.callRepairMethods() {
 			if err == nil || err.Error() != "input/output error" {
 				t.Errorf("%s: %v", name, err)
 			}
@@ -105,9 +105,9 @@ func TestRepairs(t *testing.T) {
 	})
 }
 
-func TestLate(t *testing.T) {
-	gather(t, func(c *trio) {
-		if late, err := c.clients[0].Late(c.ctx, node(1)); late != time.Millisecond || err != nil {
+func TestSchedulerLag(t *testing.T) {
+	withTrio(t, func(c *trio) {
+		if late, err := c.clients[0].Late(c.ctx, nodeID(1)); late != time.Millisecond || err != nil {
 			t.Errorf("%v, %v", late, err)
 		}
 	})
@@ -119,41 +119,41 @@ func TestBuckets(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	gather(t, func(c *trio) {
+	withTrio(t, func(c *trio) {
 		c.stubs[1].table = known
-		if got, err := c.clients[0].TellBuckets(c.ctx, node(1), tablesync.Word[bucket.Table]{}); err != nil || got.Table.Digest() != known.Digest() {
+		if got, err := c.clients[0].TellBuckets(c.ctx, nodeID(1), tablesync.Word[bucket.Table]{}); err != nil || got.Table.Digest() != known.Digest() {
 			t.Errorf("%+v, %v", got, err)
 		}
 	})
 }
 
 // A node may announce only its own start.
-func TestAnnouncementOfAnother(t *testing.T) {
-	gather(t, func(c *trio) {
+func TestAnnouncementForAnotherNode(t *testing.T) {
+	withTrio(t, func(c *trio) {
 		history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
-		_, err := c.clients[0].Announce(c.ctx, node(1), recovery.Announcement{From: node(2), History: history})
-		if err == nil || len(c.stubs[1].notes()) > 0 {
+		_, err := c.clients[0].Announce(c.ctx, nodeID(1), recovery.Announcement{From: nodeID(2), History: history})
+		if err == nil || len(c.stubs[1].recordedCalls()) > 0 {
 			t.Errorf("believed it: %v", err)
 		}
 	})
 }
 
 // The server rejects repair requests that it has no handler for, and those that it cannot decode.
-func TestForeignRepairs(t *testing.T) {
-	meet(t, func(p *pair) { // this server has no repair handlers
+func TestMalformedRepairRequests(t *testing.T) {
+	withPair(t, func(p *pair) { // this server has no repair handlers
 		for m := methodPull; m <= methodApply; m++ {
 			if _, err := p.raw.Call(p.ctx, 2, m, []byte{9, 9}); !transport.NotRun(err) {
 				t.Errorf("method %d: %v", m, err)
 			}
 		}
-		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !overloaded(err) || !message.NotRun(err) {
+		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !isOverloadedError(err) || !message.NotRun(err) {
 			t.Errorf("declined by the transport: %v", err)
 		}
 	})
-	gather(t, func(c *trio) {
+	withTrio(t, func(c *trio) {
 		for m := methodPull; m <= methodApply; m++ {
-			b, err := c.clients[0].transport.Call(c.ctx, node(1), m, []byte{9, 9})
-			if err != nil || len(b) == 0 || b[0] != replyRefusal {
+			b, err := c.clients[0].transport.Call(c.ctx, nodeID(1), m, []byte{9, 9})
+			if err != nil || len(b) == 0 || b[0] != replyError {
 				t.Fatalf("method %d: %x, %v", m, b, err)
 			}
 			if e, ok := errors.AsType[*kv.Error](message.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
@@ -164,29 +164,29 @@ func TestForeignRepairs(t *testing.T) {
 }
 
 // A pull or repair request fails if its view cannot be merged.
-func TestViewsThatCannotBeLearnt(t *testing.T) {
-	gather(t, func(c *trio) {
+func TestViewMergeFails(t *testing.T) {
+	withTrio(t, func(c *trio) {
 		fence := message.Fence{Full: []byte("no view")}
 		for name, m := range map[transport.Method]encodable{
-			methodPull:  PullRequest{Fence: fence, Keys: names("a")},
-			methodNudge: NudgeRequest{Fence: fence, Keys: names("a")},
+			methodPull:   PullRequest{Fence: fence, Keys: keysNamed("a")},
+			methodRepair: RepairRequest{Fence: fence, Keys: keysNamed("a")},
 		} {
-			_, err := c.clients[0].call(c.ctx, node(1), name, m)
+			_, err := c.clients[0].call(c.ctx, nodeID(1), name, m)
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
 				t.Errorf("method %d: %v", name, err)
 			}
 		}
-		c.clients[0].views = deaf{c.shelves[0]}
-		c.shelves[1].view = viewOf(t, 2, c.shelves[1].view.Active()[0])
-		if _, err := c.clients[0].Pull(c.ctx, node(1), names("a"), false); !errors.Is(err, errDeaf) {
+		c.clients[0].views = readOnlyViews{c.stores[0]}
+		c.stores[1].view = viewOf(t, 2, c.stores[1].view.Active()[0])
+		if _, err := c.clients[0].Pull(c.ctx, nodeID(1), keysNamed("a"), false); !errors.Is(err, errNoSpace) {
 			t.Errorf("%v", err)
 		}
 	})
 }
 
 // readOnlyViews is a Views whose Learn method always fails.
-type deaf struct{ *shelf }
+type readOnlyViews struct{ *fakeStore }
 
-var errDeaf = errors.New("no space left on device")
+var errNoSpace = errors.New("no space left on device")
 
-func (deaf) Learn(ring.View) error { return errDeaf }
+func (readOnlyViews) Learn(ring.View) error { return errNoSpace }

@@ -46,10 +46,10 @@ func (c *Client) Script(ctx context.Context, to kv.NodeID, req ScriptRequest) (a
 	return string(b), err
 }
 
-func (s *Server) script(req *transport.Request) {
+func (s *Server) handleScript(req *transport.Request) {
 	m, err := decodeScriptRequest(req.Body)
 	if err != nil {
-		s.refuse(req, notApplied(err))
+		s.replyError(req, errNotApplied(err))
 		return
 	}
 	var answer []byte
@@ -67,19 +67,19 @@ func (s *Server) script(req *transport.Request) {
 			answer = append(answer, is)
 		}
 	case ScriptLoad:
-		s.besides(req, func() { s.loadScript(req, m.Text) })
+		s.runOnWorker(req, func() { s.loadScript(req, m.Text) })
 		return
 	case ScriptFlush:
 		s.Scripts.Flush()
 	}
-	s.answer(req, answer, nil)
+	s.replyBytes(req, answer, nil)
 }
 
 // loadScript compiles and caches a script. Compiling is slow, so it must not run on the read loop.
 func (s *Server) loadScript(req *transport.Request, source string) {
 	_, err := s.Scripts.Load(source)
 	if err != nil {
-		err = notApplied(err)
+		err = errNotApplied(err)
 	}
-	s.answer(req, nil, err)
+	s.replyBytes(req, nil, err)
 }

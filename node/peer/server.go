@@ -22,8 +22,8 @@ import (
 // maxProcedures is a separate limit for procedures (such as Lua scripts), because they wait for one another.
 // Each node sends only a few procedures for the same key at a time.
 const (
-	maxAside    = 1024
-	maxPrograms = 1024
+	maxWorkers    = 1024
+	maxProcedures = 1024
 )
 
 // Coordinator executes the writes, linearizable reads and procedures that other nodes forward to this node.
@@ -41,18 +41,18 @@ type Coordinator interface {
 type Server struct {
 	Handlers
 
-	forwards duplicates
-	mending  map[transport.Method]handler // handlers of repair and maintenance methods; read-only after NewServer
-	shown    shownViews
-	brought  arrivals[error] // results of merging the views that peers have sent
+	forwards duplicateFilter
+	methods  map[transport.Method]handler // handlers of repair and maintenance methods; read-only after NewServer
+	replied  repliedViews
+	learned  viewWaiters[error] // results of merging the views that peers have sent
 
-	aside     chan struct{}
-	running   chan struct{} // semaphore for procedures
-	listening chan struct{} // semaphore for requests that wait for changes
-	pulls     chan struct{}
-	looks     chan struct{}
-	lists     chan struct{}
-	crew      *workerpool.Crew
+	workerSlots      chan struct{}
+	procedureSlots   chan struct{} // semaphore for procedures
+	pollSlots        chan struct{} // semaphore for requests that wait for changes
+	pullSlots        chan struct{}
+	maintenanceSlots chan struct{}
+	listingSlots     chan struct{}
+	workers          *workerpool.Crew
 }
 
 // Handlers holds the components that serve requests from other nodes. A repair request for a nil component is
@@ -65,13 +65,13 @@ type Handlers struct {
 	Learn func(ring.View) error
 
 	Source        Source
-	Nudges        Nudges
+	Nudges        Repairer
 	Announcements Announcements
-	Exchanges     Exchanges
+	Exchanges     AntiEntropy
 	ReapRounds    ReapRounds
 	Layouts       Layouts
-	Buckets       Told[bucket.Table]
-	Access        Told[access.Table]
+	Buckets       TableHandler[bucket.Table]
+	Access        TableHandler[access.Table]
 	// Scripts is this node's cache of the Lua scripts of Redis clients.
 	Scripts *lua.Cache
 	// Hub delivers pub/sub messages to this node's clients. It is nil if the node has no such clients.
@@ -79,7 +79,7 @@ type Handlers struct {
 	// Waits tracks the clients of blocking Redis commands. It is nil if the node has no such clients.
 	Waits Waits
 	// Changes reports this node's changes to watchers. If it is nil, no changes are reported.
-	News News
+	News ChangeSource
 	// HasSchema reports whether this node has enabled a storage schema.
 	Takes func(kv.Schema) bool
 	// Clocks returns a reading of this node's clocks.
@@ -91,12 +91,12 @@ type Handlers struct {
 // NewServer returns a server that dispatches requests to h.
 func NewServer(h Handlers) *Server {
 	s := &Server{
-		Handlers: h, aside: make(chan struct{}, maxAside), running: make(chan struct{}, maxPrograms),
-		listening: make(chan struct{}, maxNewsAside),
-		pulls:     make(chan struct{}, pullsAtOnce), looks: make(chan struct{}, looksAtOnce),
-		lists: make(chan struct{}, listsAtOnce), crew: workerpool.New(),
+		Handlers: h, workerSlots: make(chan struct{}, maxWorkers), procedureSlots: make(chan struct{}, maxProcedures),
+		pollSlots: make(chan struct{}, maxChangePolls),
+		pullSlots: make(chan struct{}, maxPulls), maintenanceSlots: make(chan struct{}, maxMaintenance),
+		listingSlots: make(chan struct{}, maxListings), workers: workerpool.New(),
 	}
-	s.mending = s.repairs()
+	s.methods = s.buildHandlers()
 	return s
 }
 
@@ -110,38 +110,38 @@ const tooManyRequests = "too many requests"
 
 // Wait blocks until all worker goroutines have finished. The transport must be closed first, so that no new
 // requests arrive.
-func (s *Server) Wait() { s.crew.Close() }
+func (s *Server) Wait() { s.workers.Close() }
 
 // Handle implements [transport.Handler].
 func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 	switch req.Method {
 	case methodFetch:
 		m, err := message.DecodeFetchRequest(req.Body)
-		s.fetch(req, m, err)
-	case methodUnless:
+		s.handleFetch(req, m, err)
+	case methodFetchUnless:
 		m, err := message.DecodeFetchUnless(req.Body)
-		s.fetch(req, m.FetchRequest, err)
-	case methodFetchFor:
+		s.handleFetch(req, m.FetchRequest, err)
+	case methodFetchByHome:
 		m, err := message.DecodeFetchByHome(req.Body)
-		s.fetch(req, m.FetchRequest, err)
+		s.handleFetch(req, m.FetchRequest, err)
 	case methodFetchAll:
-		s.fetchAll(req)
+		s.handleFetchAll(req)
 	case methodStore:
 		m, err := message.DecodeStoreRequest(req.Body)
-		s.take(req, m, err)
-	case methodStoreFor:
+		s.handleStore(req, m, err)
+	case methodStoreByHome:
 		m, err := message.DecodeStoreByHome(req.Body)
-		s.take(req, m.StoreRequest, err)
+		s.handleStore(req, m.StoreRequest, err)
 	case methodValue:
 		m, err := message.DecodeValueRequest(req.Body)
-		s.serve(req, m.Fence, err, true, func() {
+		s.dispatch(req, m.Fence, err, true, func() {
 			b, err := s.Replica.Value(m)
-			s.answer(req, b, err)
+			s.replyBytes(req, b, err)
 		})
 	case methodForward:
-		s.takeOnce(req, func(body []byte) { s.forward(ctx, req, body) })
+		s.handleOnce(req, func(body []byte) { s.handleForward(ctx, req, body) })
 	case methodRun:
-		s.takeOnce(req, func(body []byte) { s.run(ctx, req, body) })
+		s.handleOnce(req, func(body []byte) { s.handleRun(ctx, req, body) })
 	default:
 		s.handleRare(ctx, req)
 	}
@@ -151,32 +151,32 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	switch req.Method {
 	case methodExact:
 		m, err := message.DecodeExactRequest(req.Body)
-		s.serve(req, m.Fence, err, true, func() {
+		s.dispatch(req, m.Fence, err, true, func() {
 			got, err := s.Coordinator.Exactly(ctx, m)
-			reply(s, req, got, err)
+			replyMessage(s, req, got, err)
 		})
 	case methodProgress:
-		s.answer(req, binary.AppendUvarint(nil, s.Coordinator.Progress()), nil)
+		s.replyBytes(req, binary.AppendUvarint(nil, s.Coordinator.Progress()), nil)
 	case methodLease:
-		s.lease(req)
+		s.handleLease(req)
 	case methodScript:
-		s.script(req)
+		s.handleScript(req)
 	case methodPublishBatches:
-		s.publishBatches(req)
+		s.handlePublishBatches(req)
 	case methodPublish:
-		s.publish(req)
+		s.handlePublish(req)
 	case methodAudience:
-		s.audience(req)
-	case methodCallClient:
-		s.callClient(req)
-	case methodVisit:
-		s.visit(req)
-	case methodNews:
-		s.news(ctx, req)
+		s.handleAudience(req)
+	case methodWakeClient:
+		s.handleWakeClient(req)
+	case methodHeartbeat:
+		s.handleHeartbeat(req)
+	case methodChanges:
+		s.handleChanges(ctx, req)
 	case methodScan:
-		s.scan(ctx, req)
+		s.handleScan(ctx, req)
 	default:
-		if handle, ok := s.mending[req.Method]; ok {
+		if handle, ok := s.methods[req.Method]; ok {
 			handle(ctx, req)
 			return
 		}
@@ -186,75 +186,75 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 
 // canServeInline reports whether a request decoded without error and carries no view to merge. The most
 // frequent requests then bypass [Server.dispatch], whose closures would allocate.
-func atOnce(f message.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
+func canServeInline(f message.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
 
-func (s *Server) fetch(req *transport.Request, m message.FetchRequest, err error) {
-	if atOnce(m.Fence, err) {
+func (s *Server) handleFetch(req *transport.Request, m message.FetchRequest, err error) {
+	if canServeInline(m.Fence, err) {
 		s.fetchNow(req, m)
 		return
 	}
-	s.fetchAside(req, m, err)
+	s.dispatchFetch(req, m, err)
 }
 
-func (s *Server) take(req *transport.Request, m message.StoreRequest, err error) {
-	if atOnce(m.Fence, err) {
-		s.store(req, m)
+func (s *Server) handleStore(req *transport.Request, m message.StoreRequest, err error) {
+	if canServeInline(m.Fence, err) {
+		s.submitStore(req, m)
 		return
 	}
-	s.storeAside(req, m, err)
+	s.dispatchStore(req, m, err)
 }
 
-func (s *Server) fetchAside(req *transport.Request, m message.FetchRequest, err error) {
-	s.serve(req, m.Fence, err, false, func() { s.fetchNow(req, m) })
+func (s *Server) dispatchFetch(req *transport.Request, m message.FetchRequest, err error) {
+	s.dispatch(req, m.Fence, err, false, func() { s.fetchNow(req, m) })
 }
 
-func (s *Server) storeAside(req *transport.Request, m message.StoreRequest, err error) {
-	s.serve(req, m.Fence, err, false, func() { s.store(req, m) })
+func (s *Server) dispatchStore(req *transport.Request, m message.StoreRequest, err error) {
+	s.dispatch(req, m.Fence, err, false, func() { s.submitStore(req, m) })
 }
 
-func (s *Server) store(req *transport.Request, m message.StoreRequest) {
-	s.Replica.Store(m, func(err error) { s.answer(req, nil, err) })
+func (s *Server) submitStore(req *transport.Request, m message.StoreRequest) {
+	s.Replica.Store(m, func(err error) { s.replyBytes(req, nil, err) })
 }
 
 // dispatch runs do, or replies with err if the request failed to decode. do runs on a worker goroutine if it
 // may block or if the fence carries a view that must be merged first.
-func (s *Server) serve(req *transport.Request, f message.Fence, err error, waits bool, do func()) {
+func (s *Server) dispatch(req *transport.Request, f message.Fence, err error, waits bool, do func()) {
 	switch {
 	case err != nil:
-		s.answer(req, nil, notApplied(err))
+		s.replyBytes(req, nil, errNotApplied(err))
 	case len(f.Full) > 0:
-		s.besides(req, func() {
-			if err := s.teach(req.From.ID, f); err != nil {
-				s.answer(req, nil, notApplied(err))
+		s.runOnWorker(req, func() {
+			if err := s.learnView(req.From.ID, f); err != nil {
+				s.replyBytes(req, nil, errNotApplied(err))
 				return
 			}
 			do()
 		})
 	case waits:
-		s.besides(req, do)
+		s.runOnWorker(req, do)
 	default:
 		do()
 	}
 }
 
 // errNotApplied wraps err to tell the caller that the request was not started.
-func notApplied(err error) error {
+func errNotApplied(err error) error {
 	return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: err.Error()}
 }
 
-func (s *Server) besides(req *transport.Request, do func()) { s.among(s.aside, req, do) }
+func (s *Server) runOnWorker(req *transport.Request, do func()) { s.runLimited(s.workerSlots, req, do) }
 
 // runLimited runs do on a worker goroutine if the semaphore has a free slot, and otherwise rejects the
 // request.
-func (s *Server) among(places chan struct{}, req *transport.Request, do func()) {
+func (s *Server) runLimited(slots chan struct{}, req *transport.Request, do func()) {
 	select {
-	case places <- struct{}{}:
+	case slots <- struct{}{}:
 	default:
 		req.Refuse(tooManyRequests + " under way")
 		return
 	}
-	s.crew.Do(func() {
-		defer func() { <-places }()
+	s.workers.Do(func() {
+		defer func() { <-slots }()
 		do()
 	})
 }
@@ -262,54 +262,54 @@ func (s *Server) among(places chan struct{}, req *transport.Request, do func()) 
 func (s *Server) fetchNow(req *transport.Request, m message.FetchRequest) {
 	got, waits, err := s.Replica.FetchNow(m)
 	if waits {
-		s.fetchWaiting(req, m)
+		s.fetchOnWorker(req, m)
 		return
 	}
-	reply(s, req, got, err)
+	replyMessage(s, req, got, err)
 }
 
-func (s *Server) fetchWaiting(req *transport.Request, m message.FetchRequest) {
-	s.besides(req, func() {
+func (s *Server) fetchOnWorker(req *transport.Request, m message.FetchRequest) {
+	s.runOnWorker(req, func() {
 		got, err := s.Replica.Fetch(m)
-		reply(s, req, got, err)
+		replyMessage(s, req, got, err)
 	})
 }
 
 // handleOnce passes a forwarded request to handle, unless it is a duplicate. A duplicate of a write could be
 // applied after the first delivery was reported as not applied, which would make that report false. All other
 // requests are idempotent.
-func (s *Server) takeOnce(req *transport.Request, take func(body []byte)) {
+func (s *Server) handleOnce(req *transport.Request, handle func(body []byte)) {
 	rd := wire.NewReader(req.Body)
 	number, body := rd.Uvarint(), rd.Rest()
-	if rd.Err() == nil && !s.forwards.first(req.From, number) {
+	if rd.Err() == nil && !s.forwards.accept(req.From, number) {
 		req.Refuse("a duplicate of a call that came before, or one that is very late")
 		return
 	}
-	take(body)
+	handle(body)
 }
 
 // replyBuffers pools the buffers in which replies are encoded. The transport copies each reply, so a buffer
 // can be reused immediately.
-var replies = sync.Pool{New: func() any { return new([]byte) }}
+var replyBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // replyMessage replies to req with m, or with err if that is not nil.
-func reply[M encodable](s *Server, req *transport.Request, m M, err error) {
+func replyMessage[M encodable](s *Server, req *transport.Request, m M, err error) {
 	if err != nil {
-		s.refuse(req, err)
+		s.replyError(req, err)
 		return
 	}
-	buf, _ := replies.Get().(*[]byte) // the pool holds no other type
-	*buf = m.Append(append((*buf)[:0], replyAnswer))
+	buf, _ := replyBuffers.Get().(*[]byte) // the pool holds no other type
+	*buf = m.Append(append((*buf)[:0], replyOK))
 	req.Reply(*buf)
 	if cap(*buf) <= maxPooled {
-		replies.Put(buf)
+		replyBuffers.Put(buf)
 	}
 }
 
-func (s *Server) answer(req *transport.Request, body []byte, err error) {
+func (s *Server) replyBytes(req *transport.Request, body []byte, err error) {
 	if err != nil {
-		s.refuse(req, err)
+		s.replyError(req, err)
 		return
 	}
-	req.Reply(append([]byte{replyAnswer}, body...))
+	req.Reply(append([]byte{replyOK}, body...))
 }

@@ -21,83 +21,83 @@ import (
 
 // fakeStore is a minimal record store for testing pulls. Records are strings, a merge overwrites the old
 // record, and all keys belong to one partition.
-type shelf struct {
+type fakeStore struct {
 	mu         sync.Mutex
 	view       ring.View
 	records    map[kv.Key]string
 	reap       uint64
-	stubborn   bool // makes Raise fail
+	failRaise  bool // makes Raise fail
 	unreadable map[kv.Key]bool
 	pageLen    int // maximum number of records per page
 	endless    bool
-	room       int
-	answers    map[kv.Key][]error // results that MergeParcels returns for a key before it really merges the key
+	capacity   int
+	mergeErrs  map[kv.Key][]error // results that MergeParcels returns for a key before it really merges the key
 	syncErr    error
 	wait       chan bool // if set, Parcels waits until this channel is closed
 
-	asked  []string // names of the calls received, in order
+	calls  []string // names of the calls received, in order
 	merged int      // number of records merged since the last Sync
 }
 
-func newShelf(v ring.View) *shelf {
-	return &shelf{
-		view: v, records: make(map[kv.Key]string), unreadable: make(map[kv.Key]bool), pageLen: 100, room: 50,
-		answers: make(map[kv.Key][]error),
+func newFakeStore(v ring.View) *fakeStore {
+	return &fakeStore{
+		view: v, records: make(map[kv.Key]string), unreadable: make(map[kv.Key]bool), pageLen: 100, capacity: 50,
+		mergeErrs: make(map[kv.Key][]error),
 	}
 }
 
-func (s *shelf) note(what string) { s.asked = append(s.asked, what) }
+func (s *fakeStore) recordCall(what string) { s.calls = append(s.calls, what) }
 
-func (s *shelf) HomeNumber(uint16) uint64 { return 0 }
+func (s *fakeStore) HomeNumber(uint16) uint64 { return 0 }
 
-func (s *shelf) HeedHomes(context.Context, map[uint16]uint64) error { return nil }
+func (s *fakeStore) HeedHomes(context.Context, map[uint16]uint64) error { return nil }
 
-func (s *shelf) Numbers() map[uint16]uint64 {
+func (s *fakeStore) Numbers() map[uint16]uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return map[uint16]uint64{0: s.reap}
 }
 
-func (s *shelf) View() ring.View {
+func (s *fakeStore) View() ring.View {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.view
 }
 
-func (s *shelf) Learn(v ring.View) (err error) {
+func (s *fakeStore) Learn(v ring.View) (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note("learn")
+	s.recordCall("learn")
 	s.view, err = s.view.Merge(v)
 	return err
 }
 
-func (s *shelf) fenced(digest uint64) error {
+func (s *fakeStore) checkFence(digest uint64) error {
 	if digest != s.view.Digest() {
 		return &message.StaleViewError{View: s.view}
 	}
 	return nil
 }
 
-func (s *shelf) Raise(_ context.Context, _ uint16, to uint64) error {
+func (s *fakeStore) Raise(_ context.Context, _ uint16, to uint64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note("raise")
-	if s.stubborn {
+	s.recordCall("raise")
+	if s.failRaise {
 		return errors.New("not registered")
 	}
 	s.reap = max(s.reap, to)
 	return nil
 }
 
-func (s *shelf) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error) {
+func (s *fakeStore) Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error) {
 	if s.wait != nil {
 		<-s.wait
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note("keys")
-	if err := s.fenced(fence); err != nil {
+	s.recordCall("keys")
+	if err := s.checkFence(fence); err != nil {
 		return nil, 0, err
 	}
 	for ; taken < len(keys) && taken < s.pageLen; taken++ {
@@ -106,7 +106,7 @@ func (s *shelf) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv
 			continue
 		}
 		p := kv.Parcel{Key: k, Reap: s.reap, Record: []byte(s.records[k])}
-		if standIn {
+		if fallback {
 			p.Record = append(p.Record, " and hints"...)
 		}
 		parcels = append(parcels, p)
@@ -114,16 +114,16 @@ func (s *shelf) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv
 	return parcels, taken, nil
 }
 
-func (s *shelf) LeafParcels(fence uint64, _ kv.NodeID, _ uint16, leaves []uint8, after kv.Key) (
+func (s *fakeStore) LeafParcels(fence uint64, _ kv.NodeID, _ uint16, leaves []uint8, after kv.Key) (
 	parcels []kv.Parcel, more, damaged bool, err error,
 ) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note("leaves")
-	if err := s.fenced(fence); err != nil {
+	s.recordCall("leaves")
+	if err := s.checkFence(fence); err != nil {
 		return nil, false, false, err
 	}
-	for _, k := range s.sorted() {
+	for _, k := range s.sortedKeys() {
 		switch {
 		case !slices.Contains(leaves, k.Leaf()), k.Leaf() == after.Leaf() && k.Name <= after.Name:
 		case s.unreadable[k]:
@@ -138,7 +138,7 @@ func (s *shelf) LeafParcels(fence uint64, _ kv.NodeID, _ uint16, leaves []uint8,
 }
 
 // sortedKeys returns the keys ordered by leaf and then by name.
-func (s *shelf) sorted() []kv.Key {
+func (s *fakeStore) sortedKeys() []kv.Key {
 	keys := make([]kv.Key, 0, len(s.records))
 	for k := range s.records {
 		keys = append(keys, k)
@@ -152,7 +152,7 @@ func (s *shelf) sorted() []kv.Key {
 	return keys
 }
 
-func (s *shelf) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
+func (s *fakeStore) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel,
 	values func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error),
 ) []error {
 	errs := make([]error, len(parcels))
@@ -165,12 +165,12 @@ func (s *shelf) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Par
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for i, p := range parcels {
-		switch planned := s.answers[p.Key]; {
+		switch planned := s.mergeErrs[p.Key]; {
 		case errs[i] != nil:
 		case len(planned) > 0:
-			errs[i], s.answers[p.Key] = planned[0], planned[1:]
-		case s.fenced(fence) != nil:
-			errs[i] = s.fenced(fence)
+			errs[i], s.mergeErrs[p.Key] = planned[0], planned[1:]
+		case s.checkFence(fence) != nil:
+			errs[i] = s.checkFence(fence)
 		case len(p.Record) == 0:
 		case p.Reap < s.reap:
 			errs[i] = &message.StaleReapError{Number: s.reap}
@@ -182,39 +182,39 @@ func (s *shelf) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Par
 	return errs
 }
 
-func (s *shelf) MendValue(_ context.Context, key kv.Key, _ kv.Version, data []byte) error {
+func (s *fakeStore) RepairValue(_ context.Context, key kv.Key, _ kv.Version, data []byte) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.records[key] = string(data)
 	return nil
 }
 
-func (s *shelf) Sync(ctx context.Context) error {
+func (s *fakeStore) Sync(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note("sync")
+	s.recordCall("sync")
 	s.merged = 0
 	return cmp.Or(ctx.Err(), s.syncErr)
 }
 
-func (s *shelf) Room() int {
+func (s *fakeStore) Capacity() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.room
+	return s.capacity
 }
 
 // trio is a cluster of three nodes, each with a client and a store. In most tests the first node pulls.
 type trio struct {
 	t       *testing.T
 	clients [3]*Client
-	shelves [3]*shelf
+	stores  [3]*fakeStore
 	stubs   [3]*stub
 	net     *transporttest.Network
 	ctx     context.Context //nolint:containedctx // of all calls of a test
 }
 
 // nodeID returns the id of the node with index i.
-func node(i int) kv.NodeID { return kv.NodeID(i + 1) }
+func nodeID(i int) kv.NodeID { return kv.NodeID(i + 1) }
 
 // viewOf returns the view of a cluster with size nodes. If prev is not nil, the view holds prev and its
 // successor.
@@ -223,7 +223,7 @@ func viewOf(tb testing.TB, size int, prev *ring.Layout) ring.View {
 	members := make([]ring.Member, size)
 	for i := range members {
 		name := string(rune('a'+i%26)) + strings.Repeat("a", i/26)
-		members[i] = ring.Member{ID: node(i), Name: name, Address: name + ":1", Weight: 1}
+		members[i] = ring.Member{ID: nodeID(i), Name: name, Address: name + ":1", Weight: 1}
 	}
 	version := uint64(1)
 	var v ring.View
@@ -244,26 +244,26 @@ func viewOf(tb testing.TB, size int, prev *ring.Layout) ring.View {
 	return v
 }
 
-func gather(t *testing.T, fn func(c *trio)) {
+func withTrio(t *testing.T, fn func(c *trio)) {
 	t.Helper()
 	view := viewOf(t, 3, nil)
 	synctest.Test(t, func(t *testing.T) {
 		c := &trio{t: t, net: transporttest.NewNetwork()}
 		servers, ends := make([]*Server, 3), make([]transport.Transport, 3)
 		for i := range servers {
-			c.shelves[i], c.stubs[i] = newShelf(view), &stub{}
-			late := &struct{ Nudges }{}
+			c.stores[i], c.stubs[i] = newFakeStore(view), &stub{}
+			late := &struct{ Repairer }{}
 			servers[i] = NewServer(Handlers{
-				Replica: c.stubs[i], Coordinator: c.stubs[i], Learn: c.shelves[i].Learn, Source: c.shelves[i], Nudges: late,
-				Announcements: c.stubs[i], Exchanges: c.stubs[i], ReapRounds: c.stubs[i], Buckets: c.stubs[i].toldBuckets,
+				Replica: c.stubs[i], Coordinator: c.stubs[i], Learn: c.stores[i].Learn, Source: c.stores[i], Nudges: late,
+				Announcements: c.stubs[i], Exchanges: c.stubs[i], ReapRounds: c.stubs[i], Buckets: c.stubs[i].syncBuckets,
 				Late: func() time.Duration { return time.Millisecond },
 			})
-			ends[i] = c.net.Join(node(i), servers[i])
+			ends[i] = c.net.Join(nodeID(i), servers[i])
 			c.clients[i] = NewClient(Config{
-				Self: node(i), Local: c.stubs[i], Merger: c.shelves[i], Views: c.shelves[i], Transport: ends[i],
-				Member: func(id kv.NodeID) bool { _, is := c.shelves[i].View().Member(id); return is },
+				Self: nodeID(i), Local: c.stubs[i], Merger: c.stores[i], Views: c.stores[i], Transport: ends[i],
+				Member: func(id kv.NodeID) bool { _, is := c.stores[i].View().Member(id); return is },
 			})
-			late.Nudges = c.clients[i]
+			late.Repairer = c.clients[i]
 		}
 		var cancel context.CancelFunc
 		c.ctx, cancel = context.WithTimeout(t.Context(), time.Second)
@@ -279,7 +279,7 @@ func gather(t *testing.T, fn func(c *trio)) {
 }
 
 // keysNamed returns keys with the given names in bucket "b".
-func names(list ...string) []kv.Key {
+func keysNamed(list ...string) []kv.Key {
 	keys := make([]kv.Key, 0, len(list))
 	for _, name := range list {
 		keys = append(keys, kv.Key{Bucket: "b", Name: name})
@@ -288,7 +288,7 @@ func names(list ...string) []kv.Key {
 }
 
 // isOverloadedError reports whether err says that a node is busy and includes a retry delay.
-func overloaded(err error) bool {
+func isOverloadedError(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeOverloaded && e.Outcome == kv.NotApplied && e.RetryAfter > 0
 }

@@ -19,52 +19,52 @@ import (
 
 // fencedReplica is a replica that only checks the fence: it rejects requests whose view digest differs from
 // its own.
-type fenced struct {
+type fencedReplica struct {
 	stub
 
-	shelf *shelf
+	store *fakeStore
 }
 
-func (f *fenced) judge(digest uint64) error {
-	f.shelf.mu.Lock()
-	defer f.shelf.mu.Unlock()
-	return f.shelf.fenced(digest)
+func (f *fencedReplica) checkFence(digest uint64) error {
+	f.store.mu.Lock()
+	defer f.store.mu.Unlock()
+	return f.store.checkFence(digest)
 }
 
-func (f *fenced) Store(req message.StoreRequest, done func(error)) {
-	done(f.judge(req.Fence.Digest))
+func (f *fencedReplica) Store(req message.StoreRequest, done func(error)) {
+	done(f.checkFence(req.Fence.Digest))
 }
 
-func (f *fenced) Value(req message.ValueRequest) ([]byte, error) {
-	return nil, f.judge(req.Fence.Digest)
+func (f *fencedReplica) Value(req message.ValueRequest) ([]byte, error) {
+	return nil, f.checkFence(req.Fence.Digest)
 }
 
-func (f *fenced) FetchNow(req message.FetchRequest) (message.FetchReply, bool, error) {
-	return message.FetchReply{}, false, f.judge(req.Fence.Digest)
+func (f *fencedReplica) FetchNow(req message.FetchRequest) (message.FetchReply, bool, error) {
+	return message.FetchReply{}, false, f.checkFence(req.Fence.Digest)
 }
 
-func (*fenced) Lease(message.LeaseRequest) error { return nil }
+func (*fencedReplica) Lease(message.LeaseRequest) error { return nil }
 
-func (f *fenced) Names(req message.ListRequest) (message.ListReply, error) {
-	return message.ListReply{}, f.judge(req.Fence.Digest)
+func (f *fencedReplica) Names(req message.ListRequest) (message.ListReply, error) {
+	return message.ListReply{}, f.checkFence(req.Fence.Digest)
 }
 
 // slowTransport delays each request and reply in proportion to its size, and counts the bytes in each
 // direction.
-type slowly struct {
+type slowTransport struct {
 	transport.Transport
 
-	lose   atomic.Bool // drop the next large reply
-	there  atomic.Int64
-	back   atomic.Int64
-	factor time.Duration // delay per byte
+	lose     atomic.Bool // drop the next large reply
+	sent     atomic.Int64
+	received atomic.Int64
+	factor   time.Duration // delay per byte
 }
 
-func (s *slowly) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
-	s.there.Add(int64(len(body)))
+func (s *slowTransport) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
+	s.sent.Add(int64(len(body)))
 	time.Sleep(time.Duration(len(body)) * s.factor)
 	reply, err := s.Transport.Call(ctx, to, m, body)
-	s.back.Add(int64(len(reply)))
+	s.received.Add(int64(len(reply)))
 	if len(reply) > 1<<10 && s.lose.Swap(false) {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -73,23 +73,23 @@ func (s *slowly) Call(ctx context.Context, to kv.NodeID, m transport.Method, bod
 	return reply, err
 }
 
-func (s *slowly) Go(ctx context.Context, to kv.NodeID, m transport.Method, body []byte, done func([]byte, error)) {
+func (s *slowTransport) Go(ctx context.Context, to kv.NodeID, m transport.Method, body []byte, done func([]byte, error)) {
 	body = append([]byte(nil), body...)
 	go func() { done(s.Call(ctx, to, m, body)) }()
 }
 
 // viewPair is a caller and a server that start with different views.
-type meeting struct {
+type viewPair struct {
 	client        *Client
-	net           *slowly
-	caller, other *shelf
+	net           *slowTransport
+	caller, other *fakeStore
 }
 
-func meetUnder(t *testing.T, caller, other ring.View, process uint64, fn func(ctx context.Context, m *meeting)) {
+func withViewPair(t *testing.T, caller, other ring.View, process uint64, fn func(ctx context.Context, m *viewPair)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		m := &meeting{caller: newShelf(caller), other: newShelf(other)}
-		there := &fenced{shelf: m.other}
+		m := &viewPair{caller: newFakeStore(caller), other: newFakeStore(other)}
+		there := &fencedReplica{store: m.other}
 		server := NewServer(Handlers{Replica: there, Coordinator: there, Learn: m.other.Learn, Source: m.other})
 		wire := transporttest.NewNetwork()
 		a := wire.Join(1, NewServer(Handlers{Replica: &stub{}, Coordinator: &stub{}}))
@@ -97,7 +97,7 @@ func meetUnder(t *testing.T, caller, other ring.View, process uint64, fn func(ct
 			req.From.Process = process
 			server.Handle(ctx, req)
 		}))
-		m.net = &slowly{Transport: a, factor: 100 * time.Nanosecond}
+		m.net = &slowTransport{Transport: a, factor: 100 * time.Nanosecond}
 		m.client = NewClient(Config{Self: 1, Local: &stub{}, Merger: m.caller, Views: m.caller, Transport: m.net})
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
@@ -110,7 +110,7 @@ func meetUnder(t *testing.T, caller, other ring.View, process uint64, fn func(ct
 }
 
 // callConcurrently makes 60 concurrent calls of several kinds, and returns the number that failed.
-func (m *meeting) burst(ctx context.Context) (failed int64) {
+func (m *viewPair) callConcurrently(ctx context.Context) (failed int64) {
 	calls := []func(message.Fence) error{
 		func(f message.Fence) error {
 			done := make(chan error, 1)
@@ -131,7 +131,7 @@ func (m *meeting) burst(ctx context.Context) (failed int64) {
 	var failures atomic.Int64
 	for i := range 60 {
 		running.Go(func() {
-			if m.client.agreed(calls[i%len(calls)]) != nil {
+			if m.client.withAgreedView(calls[i%len(calls)]) != nil {
 				failures.Add(1)
 			}
 		})
@@ -142,29 +142,29 @@ func (m *meeting) burst(ctx context.Context) (failed int64) {
 
 // A view is sent to a peer only once, however many requests are rejected because of it. No request takes
 // longer than if it had carried the view itself.
-func TestViewTravelsOnce(t *testing.T) {
+func TestViewIsSentOnce(t *testing.T) {
 	old := viewOf(t, 100, nil)
-	young := viewOf(t, 99, old.Newest())
-	size := int64(len(young.Append(nil)))
+	newer := viewOf(t, 99, old.Newest())
+	size := int64(len(newer.Append(nil)))
 	const small = 60 * 2 * 64 // allowance in bytes for everything except views
 	for name, tt := range map[string]struct {
 		caller, other ring.View
 		there, back   int64 // maximum number of full views sent and received
 	}{
-		"the caller knows more": {young, old, 1, 1},
-		"the caller knows less": {old, young, 0, 1},
-		"each knows another":    {young.Without(func(h ring.Hash) bool { return h == old.Newest().Hash() }), old, 1, 2},
+		"the caller knows more": {newer, old, 1, 1},
+		"the caller knows less": {old, newer, 0, 1},
+		"each knows another":    {newer.Without(func(h ring.Hash) bool { return h == old.Newest().Hash() }), old, 1, 2},
 	} {
-		meetUnder(t, tt.caller, tt.other, 7, func(ctx context.Context, m *meeting) {
-			begun := time.Now()
-			if failed := m.burst(ctx); failed > 0 {
+		withViewPair(t, tt.caller, tt.other, 7, func(ctx context.Context, m *viewPair) {
+			start := time.Now()
+			if failed := m.callConcurrently(ctx); failed > 0 {
 				t.Errorf("%s: %d requests failed", name, failed)
 			}
-			if took, most := time.Since(begun), time.Duration(3*size)*m.net.factor+time.Millisecond; took > most {
+			if took, most := time.Since(start), time.Duration(3*size)*m.net.factor+time.Millisecond; took > most {
 				t.Errorf("%s: took %v, more than %v", name, took, most)
 			}
-			t.Logf("%s: %d bytes there, %d back", name, m.net.there.Load(), m.net.back.Load())
-			if there, back := m.net.there.Load(), m.net.back.Load(); there > tt.there*size+small || back > tt.back*size+small {
+			t.Logf("%s: %d bytes there, %d back", name, m.net.sent.Load(), m.net.received.Load())
+			if there, back := m.net.sent.Load(), m.net.received.Load(); there > tt.there*size+small || back > tt.back*size+small {
 				t.Errorf("%s: %d bytes there, %d back, with views of %d", name, there, back, size)
 			}
 		})
@@ -174,11 +174,11 @@ func TestViewTravelsOnce(t *testing.T) {
 // If the reply that carries a view is lost, the view is sent again and the other requests succeed.
 func TestLostView(t *testing.T) {
 	old := viewOf(t, 100, nil)
-	young := viewOf(t, 99, old.Newest())
-	for name, views := range map[string][2]ring.View{"shown": {old, young}, "brought": {young, old}} {
-		meetUnder(t, views[0], views[1], 7, func(ctx context.Context, m *meeting) {
+	newer := viewOf(t, 99, old.Newest())
+	for name, views := range map[string][2]ring.View{"shown": {old, newer}, "brought": {newer, old}} {
+		withViewPair(t, views[0], views[1], 7, func(ctx context.Context, m *viewPair) {
 			m.net.lose.Store(true)
-			if failed := m.burst(ctx); failed > 1 {
+			if failed := m.callConcurrently(ctx); failed > 1 {
 				t.Errorf("%s: %d requests failed, and not only the one whose answer was lost", name, failed)
 			}
 		})

@@ -39,7 +39,7 @@ func (v Visit) Append(dst []byte) []byte {
 
 const maxGone = 1 << 20 // limit on the tickets in one heartbeat
 
-func decodeVisit(b []byte) (Visit, error) {
+func decodeHeartbeat(b []byte) (Visit, error) {
 	rd := wire.NewReader(b)
 	v := Visit{Number: kv.HLC(rd.Uvarint())}
 	for range rd.Count(1, maxGone) {
@@ -51,26 +51,26 @@ func decodeVisit(b []byte) (Visit, error) {
 // WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
 // retry, or with an error if the outcome is unknown.
 func (c *Client) CallClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
-	send(ctx, c, to, methodCallClient, plain(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
-		_, err = opened(b, err)
+	sendAsync(ctx, c, to, methodWakeClient, rawMessage(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
+		_, err = unwrapReply(b, err)
 		done(err)
 	})
 }
 
-func (s *Server) callClient(req *transport.Request) {
+func (s *Server) handleWakeClient(req *transport.Request) {
 	rd := wire.NewReader(req.Body)
 	ticket := rd.Uvarint()
 	if err := closeMessage(rd, "call of a client"); err != nil || s.Waits == nil {
-		s.answer(req, nil, err)
+		s.replyBytes(req, nil, err)
 		return
 	}
-	s.Waits.Called(ticket, func() { s.answer(req, nil, nil) })
+	s.Waits.Called(ticket, func() { s.replyBytes(req, nil, nil) })
 }
 
 // SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still
 // knows the remaining clients.
 func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, err error) {
-	b, err := c.call(ctx, to, methodVisit, v)
+	b, err := c.call(ctx, to, methodHeartbeat, v)
 	if err != nil {
 		return false, err
 	}
@@ -78,8 +78,8 @@ func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, 
 	return rd.Bool(), closeMessage(rd, "answer about waiting clients")
 }
 
-func (s *Server) visit(req *transport.Request) {
-	v, err := decodeVisit(req.Body)
+func (s *Server) handleHeartbeat(req *transport.Request) {
+	v, err := decodeHeartbeat(req.Body)
 	known := err == nil && s.Waits != nil && s.Waits.Visited(req.From.ID, v.Number, v.Gone)
-	s.answer(req, wire.AppendBool(nil, known), err)
+	s.replyBytes(req, wire.AppendBool(nil, known), err)
 }

@@ -18,7 +18,7 @@ import (
 
 // HomeBuckets tracks which buckets have homes, that is, are linearizable. Its methods are safe for concurrent
 // use.
-type Homed interface {
+type HomeBuckets interface {
 	// HasHomes reports whether the keys of a bucket have homes. It does not block.
 	Homed(bucket string) bool
 	// EnableHomes durably records that a bucket has homes. It is called when a request from a home arrives
@@ -29,17 +29,17 @@ type Homed interface {
 // HomeNumber returns the highest home epoch that this node knows for a partition. The epoch also rises when a
 // commit fails while this node is the home: other replicas may have stored that write, so this node must
 // catch up on its keys again.
-func (r *Replica) HomeNumber(partition uint16) uint64 { return r.homes.get(partition).known }
+func (r *Replica) HomeNumber(partition uint16) uint64 { return r.homeEpochs.get(partition).known }
 
 // HomeEpochs returns the highest known home epoch of each partition, for a node that has lost its own epochs.
-func (r *Replica) HomeNumbers() map[uint16]uint64 { return r.homes.all() }
+func (r *Replica) HomeEpochs() map[uint16]uint64 { return r.homeEpochs.snapshot() }
 
 // RaiseHomeEpoch durably makes this node reject the homes of a partition whose epoch is below to.
 func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
-	if r.homes.stored(partition) >= to {
+	if r.homeEpochs.getStored(partition) >= to {
 		return nil
 	}
-	return r.homes.raiseNow(ctx, partition, to)
+	return r.homeEpochs.raiseAndWait(ctx, partition, to)
 }
 
 // Stalled implements [message.Local].
@@ -50,14 +50,14 @@ var errNoHome = message.MarkNotRun(errors.New("the bucket has homes, and the req
 
 // checkHomeEpoch returns an error unless a request comes from the latest home of the key, or the key needs no
 // home. epoch is 0 for a request that does not come from a home.
-func (r *Replica) heeds(slot kv.Slot, number uint64) error {
-	if number == 0 {
-		if r.homed != nil && slot.Target == 0 && r.homed.Homed(slot.Key.Bucket) {
+func (r *Replica) checkHomeEpoch(slot kv.Slot, epoch uint64) error {
+	if epoch == 0 {
+		if r.homeBuckets != nil && slot.Target == 0 && r.homeBuckets.Homed(slot.Key.Bucket) {
 			return errNoHome
 		}
 		return nil
 	}
-	if at := r.homes.get(slot.Partition); number < at.known {
+	if at := r.homeEpochs.get(slot.Partition); epoch < at.known {
 		return &message.StaleHomeError{Number: at.known}
 	}
 	return nil
@@ -65,26 +65,26 @@ func (r *Replica) heeds(slot kv.Slot, number uint64) error {
 
 // hasPromised reports whether this node has durably promised to reject both homes below the given epoch and
 // writes without a home.
-func (r *Replica) promised(slot kv.Slot, number uint64) bool {
-	return number == 0 || r.homes.stored(slot.Partition) >= number && r.isFenced(slot.Key.Bucket)
+func (r *Replica) hasPromised(slot kv.Slot, epoch uint64) bool {
+	return epoch == 0 || r.homeEpochs.getStored(slot.Partition) >= epoch && r.isFenced(slot.Key.Bucket)
 }
 
 // isFenced reports whether this node rejects writes without a home in a bucket, and has stored all such
 // writes that it accepted earlier.
 func (r *Replica) isFenced(bucket string) bool {
 	_, fenced := r.fencedBuckets.Load(bucket)
-	return fenced || r.homed == nil
+	return fenced || r.homeBuckets == nil
 }
 
 // fenceBucket makes [Replica.isFenced] true. The home of a bucket that was just switched on must see every write
 // that this node acknowledges without a home, including those that are still in the store's queue.
 func (r *Replica) fenceBucket(bucket string) error {
-	if !r.homed.Homed(bucket) {
-		if err := r.homed.NoteHomed(bucket); err != nil {
+	if !r.homeBuckets.Homed(bucket) {
+		if err := r.homeBuckets.NoteHomed(bucket); err != nil {
 			return err
 		}
 	}
-	if err := r.drain(); err != nil {
+	if err := r.drainQueue(); err != nil {
 		return err
 	}
 	r.fencedBuckets.Store(bucket, true)
@@ -92,13 +92,13 @@ func (r *Replica) fenceBucket(bucket string) error {
 }
 
 // drainQueue returns once reads see every write that the store has accepted so far.
-func (r *Replica) drain() error {
+func (r *Replica) drainQueue() error {
 	done := make(chan error, 1)
 	step := storage.Step{Frees: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
 	if err := r.store.SubmitStep(step); err != nil {
-		return told(err)
+		return clientError(err)
 	}
-	return told(<-done)
+	return clientError(<-done)
 }
 
 // RaiseHomeEpochs raises the home epochs of partitions to at least the given values.
@@ -112,13 +112,13 @@ func (r *Replica) HeedHomes(ctx context.Context, atLeast map[uint16]uint64) erro
 			return err
 		}
 	}
-	return r.drain()
+	return r.drainQueue()
 }
 
 // promiseEpoch durably promises to reject homes below the given epoch from now on. A read by a home relies on
 // this promise.
-func (r *Replica) promise(slot kv.Slot, number uint64) error {
-	if r.promised(slot, number) {
+func (r *Replica) promiseEpoch(slot kv.Slot, epoch uint64) error {
+	if r.hasPromised(slot, epoch) {
 		return nil
 	}
 	if !r.isFenced(slot.Key.Bucket) {
@@ -126,35 +126,35 @@ func (r *Replica) promise(slot kv.Slot, number uint64) error {
 			return err
 		}
 	}
-	r.heed(&r.homes, slot.Partition, number)
-	if r.homes.stored(slot.Partition) < number {
+	r.tryRaise(&r.homeEpochs, slot.Partition, epoch)
+	if r.homeEpochs.getStored(slot.Partition) < epoch {
 		return errNotRegistered()
 	}
-	return r.heeds(slot, number)
+	return r.checkHomeEpoch(slot, epoch)
 }
 
 // submitForHome calls submit for a write from a home once that home's epoch is on disk. A node that is still
 // catching up may have forgotten a higher epoch, so it rejects the writes of all homes. Epoch 0 means a write
 // without a home, which is submitted immediately.
-func (r *Replica) beforeHome(slot kv.Slot, number uint64, submit func() error, done func(error)) error {
-	if number == 0 {
-		return told(submit())
+func (r *Replica) submitForHome(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
+	if epoch == 0 {
+		return clientError(submit())
 	}
-	if !r.stands(r.view(), slot) {
+	if !r.isInSync(r.view(), slot) {
 		return errNotRegistered()
 	}
-	return told(r.afterNumber(slot, number, submit, done))
+	return clientError(r.submitAfterEpoch(slot, epoch, submit, done))
 }
 
 // submitAfterEpoch calls submit once the epoch of the home that wrote a record is on disk. Otherwise an older
 // home could still store writes, which that record would always supersede.
-func (r *Replica) afterNumber(slot kv.Slot, number uint64, submit func() error, done func(error)) error {
-	if r.homes.stored(slot.Partition) >= number {
+func (r *Replica) submitAfterEpoch(slot kv.Slot, epoch uint64, submit func() error, done func(error)) error {
+	if r.homeEpochs.getStored(slot.Partition) >= epoch {
 		return submit()
 	}
-	return r.homes.raise(slot.Partition, number, func(err error) {
+	return r.homeEpochs.submitRaise(slot.Partition, epoch, func(err error) {
 		if err == nil {
-			err = told(submit())
+			err = clientError(submit())
 		}
 		if err != nil {
 			done(err)

@@ -12,21 +12,21 @@ import (
 )
 
 // fakeHomeBuckets is a HomeBuckets in which either all buckets have homes or none has.
-type homedTable struct {
+type fakeHomeBuckets struct {
 	all   bool
 	noted int
 }
 
-func (h *homedTable) Homed(string) bool { return h.all }
+func (h *fakeHomeBuckets) Homed(string) bool { return h.all }
 
-func (h *homedTable) NoteHomed(string) error {
+func (h *fakeHomeBuckets) NoteHomed(string) error {
 	h.all = true
 	h.noted++
 	return nil
 }
 
 // rejectedEpoch returns the epoch in a StaleHomeError, or zero for any other error.
-func laterHome(err error) uint64 {
+func rejectedEpoch(err error) uint64 {
 	if stale, ok := errors.AsType[*message.StaleHomeError](err); ok {
 		return stale.Number
 	}
@@ -34,31 +34,31 @@ func laterHome(err error) uint64 {
 }
 
 // homeRequests returns a read and a write that a home node sends to a replica, by name.
-func visits(rec kv.Record) map[string]func(r *rig, home uint64) error {
-	return map[string]func(r *rig, home uint64) error{
-		"read": func(r *rig, home uint64) error {
+func homeRequests(rec kv.Record) map[string]func(r *testReplica, home uint64) error {
+	return map[string]func(r *testReplica, home uint64) error{
+		"read": func(r *testReplica, home uint64) error {
 			_, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Home: home})
 			return err
 		},
-		"write": func(r *rig, home uint64) error { return r.put(message.StoreRequest{Home: home}, rec) },
+		"write": func(r *testReplica, home uint64) error { return r.put(message.StoreRequest{Home: home}, rec) },
 	}
 }
 
 // A replica rejects homes with a lower epoch than the highest it has seen, even after a crash that loses
 // unsynced data. The home that got its reply relies on this.
-func TestOwnersHeedTheLatestHome(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	for name, visit := range visits(rec) {
-		for later, again := range visits(rec) {
-			r := newRig(t, storage.Options{})
-			r.homed = &homedTable{all: true}
-			if err := visit(r, 7); err != nil {
+func TestOlderHomesAreRejected(t *testing.T) {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	for name, request := range homeRequests(rec) {
+		for later, again := range homeRequests(rec) {
+			r := newTestReplica(t, storage.Options{})
+			r.homeBuckets = &fakeHomeBuckets{all: true}
+			if err := request(r, 7); err != nil {
 				t.Fatalf("%s for home 7: %v", name, err)
 			}
 			r.disk.Crash(memory.LoseAll)
 			r.open(storage.Options{})
-			r.homed = &homedTable{all: true}
-			if err := again(r, 6); laterHome(err) != 7 {
+			r.homeBuckets = &fakeHomeBuckets{all: true}
+			if err := again(r, 6); rejectedEpoch(err) != 7 {
 				t.Errorf("after a %s for home 7 and a crash, a %s for home 6 returns %v", name, later, err)
 			}
 			if err := again(r, 7); err != nil {
@@ -70,17 +70,17 @@ func TestOwnersHeedTheLatestHome(t *testing.T) {
 
 // A request from a home teaches a replica that the bucket has homes. The replica then rejects writes that
 // bypass the home.
-func TestWritesBesideAHome(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	r, table := newRig(t, storage.Options{}), &homedTable{}
-	r.homed = table
+func TestWritesWithoutHomeAreRejected(t *testing.T) {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	r, table := newTestReplica(t, storage.Options{}), &fakeHomeBuckets{}
+	r.homeBuckets = table
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatalf("before there are homes: %v", err)
 	}
-	if err := visits(rec)["read"](r, 7); err != nil || table.noted != 1 {
+	if err := homeRequests(rec)["read"](r, 7); err != nil || table.noted != 1 {
 		t.Fatalf("a read for a home: %v, noted %d times", err, table.noted)
 	}
-	write := func(heldOne) (kv.Record, []kv.Blob, error) { return rec, nil, nil }
+	write := func(slotState) (kv.Record, []kv.Blob, error) { return rec, nil, nil }
 	for name, err := range map[string]error{"store": r.put(message.StoreRequest{}, rec), "assign": r.assign(write)} {
 		if !errors.Is(err, errNoHome) || !message.NotRun(err) {
 			t.Errorf("%s without a number: %v", name, err)
@@ -91,21 +91,21 @@ func TestWritesBesideAHome(t *testing.T) {
 // A write that the store has accepted, but not yet committed, must be visible to the first read of a home in that
 // bucket, and to a replica that copies from this node after it lost its disk.
 func TestReadersWaitForAcceptedWrites(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	for name, prepare := range map[string]func(*testing.T, *rig) error{
-		"a home": func(_ *testing.T, r *rig) error { return visits(rec)["read"](r, 7) },
-		"a copy": func(t *testing.T, r *rig) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	for name, prepare := range map[string]func(*testing.T, *testReplica) error{
+		"a home": func(_ *testing.T, r *testReplica) error { return homeRequests(rec)["read"](r, 7) },
+		"a copy": func(t *testing.T, r *testReplica) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t, storage.Options{})
-			r.homed = &homedTable{}
+			r := newTestReplica(t, storage.Options{})
+			r.homeBuckets = &fakeHomeBuckets{}
 			// as if a home of another bucket in the partition had raised it
 			if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
 				t.Fatal(err)
 			}
 			proceed, errs := make(chan struct{}), make(chan error, 2)
 			go func() {
-				errs <- r.assign(func(heldOne) (kv.Record, []kv.Blob, error) {
+				errs <- r.assign(func(slotState) (kv.Record, []kv.Blob, error) {
 					<-proceed
 					return rec, nil, nil
 				})
@@ -125,11 +125,11 @@ func TestReadersWaitForAcceptedWrites(t *testing.T) {
 
 // A node that is catching up after losing its disk may have forgotten a higher epoch, so it rejects the
 // writes of all homes.
-func TestNewcomersStoreForNoHome(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	r := newRig(t, storage.Options{})
-	r.ledger.set(func() { r.ledger.behind = true })
-	if err := r.put(message.StoreRequest{Home: 7}, rec); !notReady(err) {
+func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
+	r.fake.set(func() { r.fake.behind = true })
+	if err := r.put(message.StoreRequest{Home: 7}, rec); !isNotReady(err) {
 		t.Errorf("a write for a home: %v", err)
 	}
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
@@ -140,16 +140,16 @@ func TestNewcomersStoreForNoHome(t *testing.T) {
 // After a failed commit, other replicas may hold a write that the home lacks, so the home's epoch becomes
 // invalid.
 func TestFailedCommitEndsTheHome(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil {
 		t.Fatal(err)
 	}
 	r.disk.FailCommit(1, errors.New("input/output error"))
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	done := make(chan error, 1)
 	err := r.Assign(message.AssignRequest{
 		Home: 7, Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { done <- err },
-		Decide: deciding(r.slot(key), func(heldOne) (kv.Record, []kv.Blob, error) { return rec, nil, nil }),
+		Decide: decideOne(r.slot(key), func(slotState) (kv.Record, []kv.Blob, error) { return rec, nil, nil }),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -164,15 +164,15 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 
 // A repaired record carries the epoch of the home that wrote it. After merging it, the replica rejects older
 // homes.
-func TestRecordsTellOfTheirHome(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	r := newRig(t, storage.Options{})
+func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
 	parcel := kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec.By(7, 1, kv.Record{}, nil))}
 	if err := r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{parcel}, nil)[0]; err != nil {
 		t.Fatal(err)
 	}
-	for name, visit := range visits(rec.By(6, 1, kv.Record{}, nil)) {
-		if err := visit(r, 6); laterHome(err) != 7 {
+	for name, request := range homeRequests(rec.By(6, 1, kv.Record{}, nil)) {
+		if err := request(r, 6); rejectedEpoch(err) != 7 {
 			t.Errorf("a %s for home 6 beside a record of home 7: %v", name, err)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 func BenchmarkKinds(b *testing.B) {
 	for _, schema := range []kv.Schema{kv.SchemaHomes, kv.SchemaLists} {
 		b.Run(fmt.Sprintf("schema=%d", schema), func(b *testing.B) {
-			r := newRig(b, storage.Options{})
+			r := newTestReplica(b, storage.Options{})
 			if err := r.store.Take(schema); err != nil {
 				b.Fatal(err)
 			}

@@ -10,7 +10,7 @@ import (
 
 // A restarted node does not know which leases it granted, so at first it grants none.
 func TestLeasesAfterARestart(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	ask := func(holder uint64) error {
 		return r.Lease(message.LeaseRequest{Fence: r.fence(), Key: key, ID: holder, Holder: holder})
 	}

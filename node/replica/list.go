@@ -18,24 +18,24 @@ import (
 )
 
 // listBatch is the number of keys that a listing reads before it yields the processor to other requests.
-const listStep = 64
+const listBatch = 64
 
 // Names lists the keys of a bucket that this node owns, with a summary of each key's local state.
 func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err error) {
-	v, err := r.fenced(req.Fence.Digest)
+	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
 		return reply, err
 	}
-	if !r.standing.Registered() {
+	if !r.tracker.Registered() {
 		return reply, errNotRegistered()
 	}
 	// Check the sync state before and after listing: the listing misses records that are merged or lost while
 	// it runs.
-	behind := r.behind(v, req.N)
+	behind := r.stalePartitions(v, req.N)
 	for after := req.After; len(reply.Names) < req.Limit; {
-		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listStep, req.Limit-len(reply.Names)))
+		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listBatch, req.Limit-len(reply.Names)))
 		if err != nil {
-			return message.ListReply{}, told(listError(err))
+			return message.ListReply{}, clientError(listError(err))
 		}
 		for i := range keys {
 			l := &keys[i]
@@ -43,7 +43,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 			if !v.Owns(r.self, ring.Partition(l.Slot.Partition), req.N) {
 				continue
 			}
-			if s, ok := r.state(l, &req); ok {
+			if s, ok := r.describeKey(l, &req); ok {
 				reply.Names = append(reply.Names, s)
 			}
 		}
@@ -52,7 +52,7 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 		}
 		runtime.Gosched()
 	}
-	reply.Behind = slices.Concat(behind, r.behind(v, req.N))
+	reply.Behind = slices.Concat(behind, r.stalePartitions(v, req.N))
 	slices.Sort(reply.Behind)
 	reply.Behind = slices.Compact(reply.Behind)
 	return reply, nil
@@ -60,33 +60,33 @@ func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err e
 
 // listError converts the store's error about an incomplete key index into a retryable error for the client.
 func listError(err error) error {
-	making, ok := errors.AsType[*storage.IndexError](err)
+	indexErr, ok := errors.AsType[*storage.IndexError](err)
 	if !ok {
 		return err
 	}
 	return &kv.Error{
-		Code: kv.CodeNotReady, RetryAfter: 5 * time.Second, Message: fmt.Sprintf("%v: try again later, or ask for a smaller r", making),
+		Code: kv.CodeNotReady, RetryAfter: 5 * time.Second, Message: fmt.Sprintf("%v: try again later, or ask for a smaller r", indexErr),
 	}
 }
 
 // stalePartitions returns the partitions that this node owns but cannot vouch for, because it is catching up
 // or may have lost records. Its replies for those partitions do not count toward a quorum.
-func (r *Replica) behind(v ring.View, n int) (all []uint16) {
+func (r *Replica) stalePartitions(v ring.View, n int) (all []uint16) {
 	for i := range v.Partitions() {
 		p := ring.Partition(i)
-		if v.Owns(r.self, p, n) && (!r.standing.Standing(uint16(i), v.Owners(p, kv.MaxN)) || r.doubted(uint16(i))) {
+		if v.Owns(r.self, p, n) && (!r.tracker.Standing(uint16(i), v.Owners(p, kv.MaxN)) || r.hasSuspectLeaf(uint16(i))) {
 			all = append(all, uint16(i))
 		}
 	}
 	return all
 }
 
-func (r *Replica) doubted(partition uint16) bool {
-	if r.standing.Doubts() == 0 {
+func (r *Replica) hasSuspectLeaf(partition uint16) bool {
+	if r.tracker.Doubts() == 0 {
 		return false
 	}
 	for leaf := range merkle.Leaves {
-		if r.standing.Doubted(partition, uint8(leaf)) {
+		if r.tracker.Doubted(partition, uint8(leaf)) {
 			return true
 		}
 	}
@@ -95,10 +95,10 @@ func (r *Replica) doubted(partition uint16) bool {
 
 // describeKey returns the summary of one key for a listing. ok is false if this node stores nothing under the
 // key.
-func (r *Replica) state(l *storage.Listed, req *message.ListRequest) (s message.NameState, ok bool) {
+func (r *Replica) describeKey(l *storage.Listed, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
-	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.leafAgrees(l.Slot) {
-		r.standing.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
+	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.verifyLeaf(l.Slot) {
+		r.tracker.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the reply then does not count for this partition
 		return s, true
 	}
 	since := l.Record.Over(req.At)

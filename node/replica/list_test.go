@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-func (r *rig) names(n int) (string, message.ListReply) {
+func (r *testReplica) listNames(n int) (string, message.ListReply) {
 	r.tb.Helper()
 	got, err := r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: n, Limit: 100, At: kv.HLC(0).Next(time.Unix(2, 0))})
 	if err != nil {
@@ -33,9 +33,9 @@ func (r *rig) names(n int) (string, message.ListReply) {
 }
 
 func TestNames(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	one, _ := written(kv.Record{}, 1, "v", 3)
-	two, _ := written(one, 2, "w", 3)
+	r := newTestReplica(t, storage.Options{})
+	one, _ := withValue(kv.Record{}, 1, "v", 3)
+	two, _ := withValue(one, 2, "w", 3)
 	at := func(name string) kv.Key { return kv.Key{Bucket: "b", Name: name} }
 	for k, rec := range map[kv.Key]kv.Record{
 		at("one"): one, at("two"): two, at("set").Of(kv.ItemSet, "i"): one, at("both"): one, at("both").Of(kv.ItemHash, "i"): one,
@@ -45,7 +45,7 @@ func TestNames(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	got, reply := r.names(3)
+	got, reply := r.listNames(3)
 	if got != "both:1+hash one:1 set:0+set two:2" || reply.More || len(reply.Behind) > 0 {
 		t.Errorf("%s, %+v", got, reply)
 	}
@@ -53,11 +53,11 @@ func TestNames(t *testing.T) {
 	if err != nil || !page.More || len(page.Names) != 2 || page.Names[1].Name != "set" {
 		t.Errorf("%+v, %v", page, err)
 	}
-	r.ledger.set(func() { r.ledger.behind = true })
-	if _, reply := r.names(3); len(reply.Behind) != r.view.Partitions() {
+	r.fake.set(func() { r.fake.behind = true })
+	if _, reply := r.listNames(3); len(reply.Behind) != r.view.Partitions() {
 		t.Errorf("behind in %v", reply.Behind)
 	}
-	r.ledger.set(func() { r.ledger.unregistered = true })
+	r.fake.set(func() { r.fake.unregistered = true })
 	_, err = r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeNotReady {
 		t.Error(err)
@@ -69,9 +69,9 @@ func TestNames(t *testing.T) {
 }
 
 // A node lists only the keys for which it is among the first n replicas, where n comes from the request.
-func TestNamesOfOwners(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+func TestNamesListsOwnedKeys(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	want := map[int][]string{}
 	for i := range 20 {
 		k := kv.Key{Bucket: "b", Name: string(rune('a' + i))}
@@ -85,24 +85,24 @@ func TestNamesOfOwners(t *testing.T) {
 		}
 	}
 	for n := 1; n <= 3; n++ {
-		if got, _ := r.names(n); !slices.Equal(strings.Fields(got), want[n]) {
+		if got, _ := r.listNames(n); !slices.Equal(strings.Fields(got), want[n]) {
 			t.Errorf("n=%d: %s, want %v", n, got, want[n])
 		}
 	}
 }
 
 // A corrupt or missing record marks its leaf as suspect, and the listing reports the partition as stale.
-func TestNamesOfDamage(t *testing.T) {
+func TestNamesWithDamagedRecord(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
-		r := newRig(t, storage.Options{})
-		rec, _ := written(kv.Record{}, 1, "v", 3)
+		r := newTestReplica(t, storage.Options{})
+		rec, _ := withValue(kv.Record{}, 1, "v", 3)
 		if err := r.put(message.StoreRequest{}, rec); err != nil {
 			t.Fatal(err)
 		}
-		r.rot(key, hidden)
+		r.corruptRecord(key, hidden)
 		for range 2 {
-			_, reply := r.names(3)
-			if p := r.view.Partition(key.Hash()); !slices.Equal(reply.Behind, []uint16{uint16(p)}) || !r.ledger.Doubted(uint16(p), key.Leaf()) {
+			_, reply := r.listNames(3)
+			if p := r.view.Partition(key.Hash()); !slices.Equal(reply.Behind, []uint16{uint16(p)}) || !r.fake.Doubted(uint16(p), key.Leaf()) {
 				t.Errorf("hidden %v: %+v", hidden, reply)
 			}
 		}

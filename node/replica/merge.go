@@ -16,8 +16,8 @@ import (
 
 // Concurrency limits for one call to MergeParcels.
 const (
-	mergesAtOnce  = 1024 // merges waiting in the store's queue
-	fetchesAtOnce = 4    // records whose large values are being fetched
+	maxPendingMerges = 1024 // merges waiting in the store's queue
+	maxValueFetches  = 4    // records whose large values are being fetched
 )
 
 // ValueFetcher fetches a large value, which is stored outside its record, from the node that sent the record.
@@ -35,7 +35,7 @@ type Values = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error
 // a key that this node neither owns nor holds is rejected with [message.ErrNotOwner].
 func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values Values) []error {
 	m := &mergeCall{r: r, fence: fence, parcels: parcels, results: make(chan mergeResult, len(parcels)), errs: make([]error, len(parcels))}
-	v, err := r.admitted(fence)
+	v, err := r.admitWrite(fence)
 	if err != nil {
 		for i := range m.errs {
 			m.errs[i] = err
@@ -44,7 +44,7 @@ func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.P
 	}
 	m.view = v
 	m.mergeAll(ctx)
-	m.fetchAll(ctx, values)
+	m.retryWithValues(ctx, values)
 	return m.errs
 }
 
@@ -56,14 +56,14 @@ type mergeCall struct {
 	parcels []kv.Parcel
 	errs    []error // result for each record
 
-	open    int // number of merges submitted but not finished
+	pending int // number of merges submitted but not finished
 	results chan mergeResult
 }
 
 // mergeResult is the outcome of merging the record at one index.
 type mergeResult struct {
-	at  int
-	err error
+	index int
+	err   error
 }
 
 // mergeAll tries to merge every record without fetching large values.
@@ -72,40 +72,40 @@ func (m *mergeCall) mergeAll(ctx context.Context) {
 		if len(p.Record) == 0 {
 			continue
 		}
-		m.awaitUntil(ctx, mergesAtOnce-1)
-		m.errs[i] = m.submit(ctx, i)
+		m.awaitResults(ctx, maxPendingMerges-1)
+		m.errs[i] = m.submitMerge(ctx, i)
 	}
-	m.awaitUntil(ctx, 0)
+	m.awaitResults(ctx, 0)
 }
 
 // submitMerge submits the merge of record i. If the store's queue is full, it waits for one of this call's
 // earlier merges and tries again.
-func (m *mergeCall) submit(ctx context.Context, i int) error {
+func (m *mergeCall) submitMerge(ctx context.Context, i int) error {
 	for ctx.Err() == nil {
 		err := m.r.mergeParcel(m.view, m.fence, m.parcels[i], nil, func(err error) { m.results <- mergeResult{i, err} })
 		switch {
 		case err == nil:
-			m.open++
-			return errOutcomeOpen
-		case !errors.Is(err, storage.ErrBusy) || m.open == 0:
-			return told(err)
+			m.pending++
+			return errMergePending
+		case !errors.Is(err, storage.ErrBusy) || m.pending == 0:
+			return clientError(err)
 		}
-		m.awaitUntil(ctx, m.open-1)
+		m.awaitResults(ctx, m.pending-1)
 	}
 	return ctx.Err()
 }
 
 // errMergePending is the provisional result of a submitted merge. It remains if the context ends before the
 // commit.
-var errOutcomeOpen = errors.New("the record was not merged in time")
+var errMergePending = errors.New("the record was not merged in time")
 
 // awaitResults collects results until at most limit merges are pending, or until ctx is done.
-func (m *mergeCall) awaitUntil(ctx context.Context, open int) {
-	for m.open > open {
+func (m *mergeCall) awaitResults(ctx context.Context, limit int) {
+	for m.pending > limit {
 		select {
 		case got := <-m.results:
-			m.open--
-			m.errs[got.at] = told(got.err)
+			m.pending--
+			m.errs[got.index] = clientError(got.err)
 		case <-ctx.Done():
 			return
 		}
@@ -114,13 +114,13 @@ func (m *mergeCall) awaitUntil(ctx context.Context, open int) {
 
 // retryWithValues fetches the missing large values of the records that were rejected for lack of them, and
 // merges those records again.
-func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
+func (m *mergeCall) retryWithValues(ctx context.Context, values Values) {
 	var group errgroup.Group
-	group.SetLimit(fetchesAtOnce)
+	group.SetLimit(maxValueFetches)
 	for i, err := range m.errs {
 		if missing, ok := errors.AsType[*message.MissingBlobsError](err); ok {
 			group.Go(func() error {
-				m.errs[i] = m.fetch(ctx, m.parcels[i], missing, values)
+				m.errs[i] = m.fetchAndMerge(ctx, m.parcels[i], missing, values)
 				return nil
 			})
 		}
@@ -128,7 +128,7 @@ func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
 	_ = group.Wait() // errors are recorded per record in m.errs
 }
 
-func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values Values) error {
+func (m *mergeCall) fetchAndMerge(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values Values) error {
 	rec, err := kv.DecodeRecord(p.Record)
 	if err != nil {
 		return err
@@ -146,13 +146,13 @@ func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *message.Mis
 	}
 	done := make(chan error, 1)
 	if err := m.r.mergeParcel(m.view, m.fence, p, blobs, func(err error) { done <- err }); err != nil {
-		return told(err)
+		return clientError(err)
 	}
 	select {
 	case err := <-done:
-		return told(err)
+		return clientError(err)
 	case <-ctx.Done():
-		return errOutcomeOpen
+		return errMergePending
 	}
 }
 
@@ -163,35 +163,35 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 		return fmt.Errorf("record of %v: %w", p.Key, err)
 	}
 	slot := slotOf(v, p.Key, 0)
-	doubted := r.standing.Doubted(slot.Partition, p.Key.Leaf())
+	suspect := r.tracker.Doubted(slot.Partition, p.Key.Leaf())
 	step := storage.Step{
 		Size: parcelSize(p) + blobBytes(blobs), Frees: incoming.Removes() && len(blobs) == 0,
 		Run: func(tx *storage.Tx) error {
-			if _, err := r.fenced(fence); err != nil {
+			if _, err := r.checkFence(fence); err != nil {
 				return err
 			}
-			if err := r.numbers.check(slot.Partition, p.Reap); err != nil {
+			if err := r.reapNumbers.checkReap(slot.Partition, p.Reap); err != nil {
 				return err
 			}
 			read := tx.Get
-			if doubted { // overwrite a damaged record only after its leaf has been marked suspect
+			if suspect { // overwrite a damaged record only after its leaf has been marked suspect
 				read = tx.GetMended
 			}
 			old, err := read(slot)
 			switch {
 			case err != nil:
 				return err
-			case old.Absent() && !owns(r.ahead(), p.Key, incoming.NMax, r.self):
+			case old.Absent() && !ownsKey(r.pendingView(), p.Key, incoming.NMax, r.self):
 				return message.ErrNotOwner
 			}
-			return r.mergeIn(tx, part{slot, incoming, p.Record}, blobs)
+			return r.mergeInTx(tx, incomingRecord{slot, incoming, p.Record}, blobs)
 		},
 		Done: func(err error) {
-			r.stored(slot, err)
+			r.noteCommit(slot, err)
 			done(err)
 		},
 	}
-	return r.afterNumber(slot, incoming.HomeNumber(), func() error { return r.store.SubmitStep(step) }, done)
+	return r.submitAfterEpoch(slot, incoming.HomeNumber(), func() error { return r.store.SubmitStep(step) }, done)
 }
 
 func blobBytes(blobs []kv.Blob) int {
@@ -207,11 +207,11 @@ func (r *Replica) Sync(ctx context.Context) error {
 	done := make(chan error, 1)
 	nothing := func(*storage.Tx) error { return nil }
 	if err := r.store.SubmitStep(storage.Step{Sync: true, Run: nothing, Done: func(err error) { done <- err }}); err != nil {
-		return told(err)
+		return clientError(err)
 	}
 	select {
 	case err := <-done:
-		return told(err)
+		return clientError(err)
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -222,17 +222,17 @@ func (r *Replica) Sync(ctx context.Context) error {
 const (
 	// maxRepairKeys is the offer of an idle node. It occupies the store, and delays writes, for a few
 	// milliseconds.
-	roomKeys = 384
+	maxRepairKeys = 384
 	// queuedPerRepairKey is the number of queued updates that lower the offer by one key.
-	roomQueue = 4
+	queuedPerRepairKey = 4
 )
 
 // Capacity returns the number of keys that this node would accept in one repair request at its current load.
 // It returns 0 before the node has registered with the cluster, and while its disk is full or has failed.
-func (r *Replica) Room() int {
+func (r *Replica) Capacity() int {
 	st := r.store.Stats()
-	if st.State != storage.StateOK || !r.standing.Registered() {
+	if st.State != storage.StateOK || !r.tracker.Registered() {
 		return 0
 	}
-	return max(0, roomKeys-st.QueueLen/roomQueue)
+	return max(0, maxRepairKeys-st.QueueLen/queuedPerRepairKey)
 }

@@ -20,7 +20,7 @@ import (
 )
 
 // mergeRecords merges records of the test key as if they came from a node that has the given large values.
-func (r *rig) mergeOf(blobs []kv.Blob, records ...kv.Record) []error {
+func (r *testReplica) mergeRecords(blobs []kv.Blob, records ...kv.Record) []error {
 	parcels := make([]kv.Parcel, len(records))
 	for i, rec := range records {
 		parcels[i] = kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec)}
@@ -41,13 +41,13 @@ func valuesOf(blobs []kv.Blob) Values {
 }
 
 func TestMergeParcels(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	a, _ := written(kv.Record{}, 1, "a", 3)
-	b, _ := written(kv.Record{}, 2, "b", 3)
-	if err := errors.Join(r.mergeOf(nil, a, b, a)...); err != nil {
+	r := newTestReplica(t, storage.Options{})
+	a, _ := withValue(kv.Record{}, 1, "a", 3)
+	b, _ := withValue(kv.Record{}, 2, "b", 3)
+	if err := errors.Join(r.mergeRecords(nil, a, b, a)...); err != nil {
 		t.Fatal(err)
 	}
-	if got := texts(r.fetch(false)); !slices.Equal(got, []string{"a", "b"}) {
+	if got := inlineValues(r.fetch(false)); !slices.Equal(got, []string{"a", "b"}) {
 		t.Errorf("holds %q", got)
 	}
 	errs := r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key, Record: []byte{9}}, {Key: key}}, nil)
@@ -62,10 +62,10 @@ func TestMergeParcels(t *testing.T) {
 
 // Merged records survive a crash only after Sync.
 func TestSync(t *testing.T) {
-	a, _ := written(kv.Record{}, 1, "a", 3)
+	a, _ := withValue(kv.Record{}, 1, "a", 3)
 	for _, synced := range []bool{false, true} {
-		r := newRig(t, storage.Options{})
-		if err := errors.Join(r.mergeOf(nil, a)...); err != nil {
+		r := newTestReplica(t, storage.Options{})
+		if err := errors.Join(r.mergeRecords(nil, a)...); err != nil {
 			t.Fatal(err)
 		}
 		if synced {
@@ -82,12 +82,12 @@ func TestSync(t *testing.T) {
 }
 
 // A node merges the records of keys that it owns or already holds. It checks the view again at commit time.
-func TestMergeOfAStranger(t *testing.T) {
-	r := newRig(t, storage.Options{})
+func TestMergeOfUnownedKey(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
 	k := r.keyOwned(3)
-	narrow, _ := written(kv.Record{}, 1, "v", 3)
-	wide, _ := written(kv.Record{}, 2, "w", 4)
+	narrow, _ := withValue(kv.Record{}, 1, "v", 3)
+	wide, _ := withValue(kv.Record{}, 2, "w", 4)
 	take := func(rec kv.Record) error {
 		return r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: k, Record: kv.AppendRecord(nil, rec)}}, nil)[0]
 	}
@@ -100,7 +100,7 @@ func TestMergeOfAStranger(t *testing.T) {
 		}
 	}
 	old, next := r.view, viewOf(t, 4, 2)
-	r.looks, r.asked = 0, func(nth int) {
+	r.viewReads, r.onViewRead = 0, func(nth int) {
 		if nth >= 2 {
 			r.view = next
 		}
@@ -114,21 +114,21 @@ func TestMergeOfAStranger(t *testing.T) {
 // A merge fetches only the large values that are missing. A record whose value cannot be fetched is rejected
 // without affecting the other records.
 func TestMergeFetchesValues(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-	a, blobA := written(kv.Record{}, 1, big+"a", 3)
-	b, blobB := written(a, 2, big+"b", 3)
-	c, _ := written(kv.Record{}, 3, big+"c", 3)
-	small, _ := written(kv.Record{}, 4, "small", 3)
-	errs := r.mergeOf([]kv.Blob{blobA}, a, c, small)
+	a, blobA := withValue(kv.Record{}, 1, big+"a", 3)
+	b, blobB := withValue(a, 2, big+"b", 3)
+	c, _ := withValue(kv.Record{}, 3, big+"c", 3)
+	small, _ := withValue(kv.Record{}, 4, "small", 3)
+	errs := r.mergeRecords([]kv.Blob{blobA}, a, c, small)
 	if errs[0] != nil || !errors.Is(errs[1], errGone) || errs[2] != nil {
 		t.Fatal(errs)
 	}
-	if err := errors.Join(r.mergeOf([]kv.Blob{blobB}, b)...); err != nil { // the value of a is already stored
+	if err := errors.Join(r.mergeRecords([]kv.Blob{blobB}, b)...); err != nil { // the value of a is already stored
 		t.Fatal(err)
 	}
-	other, _ := written(kv.Record{}, 5, big+"d", 3)
-	if err := r.mergeOf([]kv.Blob{{Dot: other.Live[0].Dot, Data: []byte("other")}}, other)[0]; !errors.Is(err, storage.ErrBadBlob) {
+	other, _ := withValue(kv.Record{}, 5, big+"d", 3)
+	if err := r.mergeRecords([]kv.Blob{{Dot: other.Live[0].Dot, Data: []byte("other")}}, other)[0]; !errors.Is(err, storage.ErrBadBlob) {
 		t.Errorf("took another value in its place: %v", err)
 	}
 	held := r.fetch(false)
@@ -145,49 +145,49 @@ func TestMergeFetchesValues(t *testing.T) {
 
 // A merge fetches a limited number of values concurrently.
 func TestFetchesAreBounded(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	parcels, blobs := make([]kv.Parcel, 20), make([]kv.Blob, 20)
 	for i := range parcels {
 		var rec kv.Record
-		rec, blobs[i] = written(kv.Record{}, vclock.Actor(i+1), big, 3)
+		rec, blobs[i] = withValue(kv.Record{}, vclock.Actor(i+1), big, 3)
 		parcels[i] = kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec)}
 	}
 	var mu sync.Mutex
-	now, most := 0, 0
+	now, limit := 0, 0
 	count := func(by int) {
 		mu.Lock()
 		defer mu.Unlock()
 		now += by
-		most = max(most, now)
+		limit = max(limit, now)
 	}
 	errs := r.MergeParcels(t.Context(), r.view.Digest(), parcels, func(ctx context.Context, k kv.Key, v kv.Version) ([]byte, error) {
 		count(1)
 		defer count(-1)
 		return valuesOf(blobs)(ctx, k, v)
 	})
-	if err := errors.Join(errs...); err != nil || most > fetchesAtOnce {
-		t.Errorf("%d at once, %v", most, err)
+	if err := errors.Join(errs...); err != nil || limit > maxValueFetches {
+		t.Errorf("%d at once, %v", limit, err)
 	}
 }
 
 // The first merge into a damaged record marks its leaf as suspect, and the second replaces the record.
 // Replies do not count toward a quorum while the leaf is suspect.
 func TestDamagedRecordIsReplaced(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.rot(key, false)
-	if err := r.mergeOf(nil, rec)[0]; !errors.Is(err, storage.ErrCorrupt) {
+	r.corruptRecord(key, false)
+	if err := r.mergeRecords(nil, rec)[0]; !errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("replaced what nobody knew to be damaged: %v", err)
 	}
-	if err := r.mergeOf(nil, rec)[0]; err != nil {
+	if err := r.mergeRecords(nil, rec)[0]; err != nil {
 		t.Fatal(err)
 	}
 	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
-	if err != nil || !slices.Equal(texts(got.Record), []string{"v"}) || got.Standing {
+	if err != nil || !slices.Equal(inlineValues(got.Record), []string{"v"}) || got.Standing {
 		t.Errorf("%+v, %v", got, err)
 	}
 	if err := r.store.CheckLeaf(r.partition(), key.Leaf()); err != nil {
@@ -200,23 +200,23 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 func TestMergeIntoABusyStore(t *testing.T) {
 	records := make([]kv.Record, 40)
 	for i := range records {
-		records[i], _ = written(kv.Record{}, vclock.Actor(i+1), "v", 3)
+		records[i], _ = withValue(kv.Record{}, vclock.Actor(i+1), "v", 3)
 	}
-	r := newRig(t, storage.Options{QueueLen: 4})
-	if err := errors.Join(r.mergeOf(nil, records...)...); err != nil {
+	r := newTestReplica(t, storage.Options{QueueLen: 4})
+	if err := errors.Join(r.mergeRecords(nil, records...)...); err != nil {
 		t.Fatal(err)
 	}
-	release := r.blocked()
+	release := r.blockStore()
 	for range 4 {
-		if err := r.numbers.raise(1, 1, func(error) {}); err != nil {
+		if err := r.reapNumbers.submitRaise(1, 1, func(error) {}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	err := r.mergeOf(nil, records[0])[0]
+	err := r.mergeRecords(nil, records[0])[0]
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.RetryAfter == 0 {
 		t.Errorf("%v", err)
 	}
-	if room := r.Room(); room != roomKeys-1 {
+	if room := r.Capacity(); room != maxRepairKeys-1 {
 		t.Errorf("room for %d keys beside 4 updates", room)
 	}
 	release()
@@ -224,21 +224,21 @@ func TestMergeIntoABusyStore(t *testing.T) {
 
 // A merge returns when its context is done, even if the store is blocked.
 func TestMergeEndsInTime(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	release := r.blocked()
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	release := r.blockStore()
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	errs := r.MergeParcels(ctx, r.view.Digest(), []kv.Parcel{{Key: key, Record: kv.AppendRecord(nil, rec)}}, nil)
-	if err := errors.Join(errs[0], r.Sync(ctx)); !errors.Is(errs[0], errOutcomeOpen) || !errors.Is(err, context.DeadlineExceeded) {
+	if err := errors.Join(errs[0], r.Sync(ctx)); !errors.Is(errs[0], errMergePending) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Error(err)
 	}
 	release()
 }
 
 func TestUnsynced(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	keep := func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	keep := func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }
 	for _, tt := range []struct {
 		sync   bool
 		choice message.Durability
@@ -249,13 +249,13 @@ func TestUnsynced(t *testing.T) {
 		{false, message.DurabilityDefault, true},
 		{false, message.DurabilitySync, false},
 	} {
-		r := newRig(t, storage.Options{})
+		r := newTestReplica(t, storage.Options{})
 		r.sync = tt.sync
 		assign := func() error {
 			done := make(chan error, 1)
 			req := message.AssignRequest{
 				Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Durability: tt.choice,
-				Decide: deciding(r.slot(key), keep), Done: func(err error) { done <- err },
+				Decide: decideOne(r.slot(key), keep), Done: func(err error) { done <- err },
 			}
 			if err := r.Assign(req); err != nil {
 				return err
@@ -263,14 +263,14 @@ func TestUnsynced(t *testing.T) {
 			return <-done
 		}
 		for _, refusal := range []error{nil, errors.New("input/output error")} {
-			r.ledger.set(func() { r.ledger.unsynced, r.ledger.refusal = 0, refusal })
+			r.fake.set(func() { r.fake.unsynced, r.fake.unsyncedErr = 0, refusal })
 			for name, err := range map[string]error{"store": r.put(message.StoreRequest{Durability: tt.choice}, rec), "assign": assign()} {
 				if refused := err != nil; refused != (tt.noted && refusal != nil) || refused && !errors.Is(err, refusal) {
 					t.Errorf("sync %v, asked %v: %s: %v", tt.sync, tt.choice, name, err)
 				}
 			}
-			if noted := r.ledger.unsynced == 2; noted != tt.noted {
-				t.Errorf("sync %v, asked %v: noted %d times", tt.sync, tt.choice, r.ledger.unsynced)
+			if noted := r.fake.unsynced == 2; noted != tt.noted {
+				t.Errorf("sync %v, asked %v: noted %d times", tt.sync, tt.choice, r.fake.unsynced)
 			}
 		}
 	}
@@ -279,8 +279,8 @@ func TestUnsynced(t *testing.T) {
 // A garbage collection step changes records and the reap number atomically. The new number applies to all
 // later writes.
 func TestStep(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
@@ -312,7 +312,7 @@ func TestStep(t *testing.T) {
 		tx.Raise(r.partition(), 6)
 		return refusal
 	})
-	if n, settled := r.numbers.latest(r.partition()); !errors.Is(err, refusal) || n != 5 || !settled {
+	if n, settled := r.reapNumbers.getKnown(r.partition()); !errors.Is(err, refusal) || n != 5 || !settled {
 		t.Errorf("%v, number %d, settled %v", err, n, settled)
 	}
 }
@@ -320,7 +320,7 @@ func TestStep(t *testing.T) {
 // The replica holds the merge of all records that it received, regardless of their order and of duplicates.
 func TestMergeParcelsIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		r := newRig(t, storage.Options{})
+		r := newTestReplica(t, storage.Options{})
 		var want kv.Record
 		var sent []kv.Record //nolint:prealloc // the number is drawn
 		for i := range rapid.IntRange(1, 8).Draw(rt, "writes") {
@@ -328,14 +328,14 @@ func TestMergeParcelsIsTheMerge(t *testing.T) {
 			if len(sent) > 0 && rapid.Bool().Draw(rt, "on top") {
 				base = rapid.SampledFrom(sent).Draw(rt, "of")
 			}
-			rec, _ := written(base, vclock.Actor(i+1), "v", 3)
+			rec, _ := withValue(base, vclock.Actor(i+1), "v", 3)
 			sent = append(sent, rec)
 		}
 		order := rapid.SliceOfN(rapid.SampledFrom(sent), 1, 20).Draw(rt, "order")
 		for _, rec := range order {
 			want = want.Merge(rec)
 		}
-		if err := errors.Join(r.mergeOf(nil, order...)...); err != nil {
+		if err := errors.Join(r.mergeRecords(nil, order...)...); err != nil {
 			rt.Fatal(err)
 		}
 		if got := r.fetch(false); !bytes.Equal(kv.AppendRecord(nil, got), kv.AppendRecord(nil, want)) {

@@ -13,14 +13,14 @@ import (
 )
 
 const (
-	newsAtOnce   = 1024 // approximate limit on the changes in one scan reply
-	leavesAtOnce = 16
-	scanAtOnce   = 20 * time.Millisecond // approximate limit on the duration of one scan request
+	maxScanChanges = 1024 // approximate limit on the changes in one scan reply
+	leavesPerBatch = 16
+	maxScanTime    = 20 * time.Millisecond // approximate limit on the duration of one scan request
 )
 
 // News returns the recent changes to a bucket on this node. If there are none, it waits for up to req.Wait.
 func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.NewsReply, err error) {
-	if err := r.watched(); err != nil {
+	if err := r.enableWatch(); err != nil {
 		return reply, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
@@ -30,16 +30,16 @@ func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.
 	if errors.Is(err, storage.ErrWatched) {
 		return reply, &kv.Error{Code: kv.CodeOverloaded, Message: err.Error(), RetryAfter: time.Minute}
 	}
-	return reply, told(err)
+	return reply, clientError(err)
 }
 
 // enableWatch makes the store record when each record changes. It fails if the node has not registered with
 // the cluster yet.
-func (r *Replica) watched() error {
-	if !r.standing.Registered() {
+func (r *Replica) enableWatch() error {
+	if !r.tracker.Registered() {
 		return errNotRegistered()
 	}
-	return told(r.store.Watched())
+	return clientError(r.store.Watched())
 }
 
 // Now implements [watch.Store].
@@ -80,14 +80,14 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 			Done: func(err error) { done <- err },
 		})
 		if err != nil {
-			return told(err)
+			return clientError(err)
 		}
 	}
 	for range keys {
 		select {
 		case err := <-done:
 			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // if the local record is damaged, the other replicas report the key
-				return told(err)
+				return clientError(err)
 			}
 		case <-ctx.Done():
 			return ctx.Err()
@@ -99,7 +99,7 @@ func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
 // Scan searches this node's records for changes after req.Since. It returns after a bounded amount of work,
 // with the leaf at which to continue.
 func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.ScanReply, err error) {
-	if err := r.watched(); err != nil {
+	if err := r.enableWatch(); err != nil {
 		return reply, err
 	}
 	reply.Next, reply.Until = req.Next, r.store.Moment()
@@ -107,19 +107,19 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 		reply.Memory.Floor, reply.Memory.Forgot = r.store.Memory()
 	}
 	if req.Since == 0 && req.Next == 0 {
-		if news, ok := r.listNews(req); ok {
+		if news, ok := r.listSmallBucket(req); ok {
 			reply.News, reply.Next = news, watch.Leaf(r.view().Partitions()*merkle.Leaves)
 			return reply, nil
 		}
 	}
-	take := func(n kv.News) error {
+	emit := func(n kv.News) error {
 		reply.News = watch.AppendNews(reply.News, n)
 		return ctx.Err()
 	}
 	end := watch.Leaf(r.view().Partitions() * merkle.Leaves)
-	for began := time.Now(); reply.Next < end && len(reply.News) < newsAtOnce && time.Since(began) < scanAtOnce; {
-		if reply.Next, err = r.scanSome(req, reply.Next, take); err != nil {
-			return watch.ScanReply{}, told(err)
+	for began := time.Now(); reply.Next < end && len(reply.News) < maxScanChanges && time.Since(began) < maxScanTime; {
+		if reply.Next, err = r.scanLeaves(req, reply.Next, emit); err != nil {
+			return watch.ScanReply{}, clientError(err)
 		}
 		runtime.Gosched()
 	}
@@ -128,8 +128,8 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 
 // listSmallBucket reports all keys of a bucket as changes, using the key index. This avoids scanning a large
 // store for a small bucket. ok is false if the bucket has too many keys or cannot be listed completely.
-func (r *Replica) listNews(req watch.ScanRequest) (news []kv.News, ok bool) {
-	keys, more, err := r.store.List(req.Bucket, req.Prefix, "", newsAtOnce)
+func (r *Replica) listSmallBucket(req watch.ScanRequest) (news []kv.News, ok bool) {
+	keys, more, err := r.store.List(req.Bucket, req.Prefix, "", maxScanChanges)
 	if err != nil || more {
 		return nil, false
 	}
@@ -146,16 +146,16 @@ func (r *Replica) listNews(req watch.ScanRequest) (news []kv.News, ok bool) {
 
 // scanLeaves scans a few changed Merkle tree leaves of one partition, and returns the leaf at which to
 // continue.
-func (r *Replica) scanSome(req watch.ScanRequest, next watch.Leaf, take func(kv.News) error) (watch.Leaf, error) {
+func (r *Replica) scanLeaves(req watch.ScanRequest, next watch.Leaf, emit func(kv.News) error) (watch.Leaf, error) {
 	partition, first := next.Place()
 	leaves := r.store.Changed(partition, first, req.Since)
-	for _, leaf := range leaves[:min(len(leaves), leavesAtOnce)] {
-		if err := r.store.ScanNews(partition, leaf, req.Bucket, req.Prefix, req.Since, take); err != nil {
+	for _, leaf := range leaves[:min(len(leaves), leavesPerBatch)] {
+		if err := r.store.ScanNews(partition, leaf, req.Bucket, req.Prefix, req.Since, emit); err != nil {
 			return next, err
 		}
 	}
-	if len(leaves) > leavesAtOnce {
-		return next - watch.Leaf(first) + watch.Leaf(leaves[leavesAtOnce]), nil
+	if len(leaves) > leavesPerBatch {
+		return next - watch.Leaf(first) + watch.Leaf(leaves[leavesPerBatch]), nil
 	}
 	return next - watch.Leaf(first) + merkle.Leaves, nil
 }

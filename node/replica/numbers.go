@@ -18,8 +18,8 @@ import (
 // Prefixes of the metadata keys that store the reap number and the home epoch of each partition. The
 // partition follows as four hexadecimal digits.
 const (
-	factReap = "reap/"
-	factHome = "home/"
+	reapPrefix = "reap/"
+	homePrefix = "home/"
 )
 
 // partitionNumber is the reap number or the home epoch of one partition. The reap number is the last round of
@@ -31,33 +31,35 @@ const (
 // number that is lost in a crash could be reused for another round.
 //
 // Invariant: stored <= known, and they are equal while no change is pending.
-type number struct {
+type partitionNumber struct {
 	known, stored uint64
 	pending       int // number of changes that are applied but not yet committed
 }
 
 // numberTable holds either the reap numbers or the home epochs of all partitions. It is safe for concurrent
 // use.
-type numbers struct {
-	store *storage.Store
-	fact  string // prefix of the table's metadata keys
+type numberTable struct {
+	store  *storage.Store
+	prefix string // prefix of the table's metadata keys
 
-	mu sync.RWMutex
-	of map[uint16]number // nonzero numbers, by partition
+	mu          sync.RWMutex
+	byPartition map[uint16]partitionNumber // nonzero numbers, by partition
 }
 
-func (n *numbers) name(partition uint16) string { return fmt.Sprintf("%s%04x", n.fact, partition) }
+func (n *numberTable) metaKey(partition uint16) string {
+	return fmt.Sprintf("%s%04x", n.prefix, partition)
+}
 
 // load reads the table from the store's metadata.
-func (n *numbers) load(store *storage.Store, fact string) error {
-	n.store, n.fact, n.of = store, fact, make(map[uint16]number)
-	err := store.ScanMeta(fact, func(name string, value []byte) error {
-		partition, err := strconv.ParseUint(strings.TrimPrefix(name, fact), 16, 16)
+func (n *numberTable) load(store *storage.Store, prefix string) error {
+	n.store, n.prefix, n.byPartition = store, prefix, make(map[uint16]partitionNumber)
+	err := store.ScanMeta(prefix, func(name string, value []byte) error {
+		partition, err := strconv.ParseUint(strings.TrimPrefix(name, prefix), 16, 16)
 		if err != nil {
 			return fmt.Errorf("fact %q: %w", name, err)
 		}
 		to, err := decodeNumber(value)
-		n.of[uint16(partition)] = number{known: to, stored: to}
+		n.byPartition[uint16(partition)] = partitionNumber{known: to, stored: to}
 		return err
 	})
 	if err != nil {
@@ -66,24 +68,24 @@ func (n *numbers) load(store *storage.Store, fact string) error {
 	return nil
 }
 
-func (n *numbers) get(partition uint16) number {
+func (n *numberTable) get(partition uint16) partitionNumber {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
-	return n.of[partition]
+	return n.byPartition[partition]
 }
 
 // getStored returns the durable number of a partition, which outgoing records carry. Call it before reading
 // the record.
-func (n *numbers) stored(partition uint16) uint64 { return n.get(partition).stored }
+func (n *numberTable) getStored(partition uint16) uint64 { return n.get(partition).stored }
 
 // getKnown returns the known number of a partition, and whether that number is on disk.
-func (n *numbers) latest(partition uint16) (uint64, bool) {
+func (n *numberTable) getKnown(partition uint16) (uint64, bool) {
 	at := n.get(partition)
 	return at.known, at.known == at.stored
 }
 
 // checkReap rejects data that was read under a lower reap number than the known one.
-func (n *numbers) check(partition uint16, reap uint64) error {
+func (n *numberTable) checkReap(partition uint16, reap uint64) error {
 	if at := n.get(partition); reap < at.known {
 		return &message.StaleReapError{Number: at.known}
 	}
@@ -92,57 +94,57 @@ func (n *numbers) check(partition uint16, reap uint64) error {
 
 // beginRaise raises the known number of a partition. It must be called in the store's commit order, and be
 // followed by finishRaise.
-func (n *numbers) learn(partition uint16, to uint64) {
+func (n *numberTable) beginRaise(partition uint16, to uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at := n.of[partition]
+	at := n.byPartition[partition]
 	at.known = max(at.known, to)
 	at.pending++
-	n.of[partition] = at
+	n.byPartition[partition] = at
 }
 
 // invalidate increments the known number without storing it, so that the current home epoch is rejected from
 // now on. It must be called in the store's commit order.
-func (n *numbers) void(partition uint16) {
+func (n *numberTable) invalidate(partition uint16) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at := n.of[partition]
+	at := n.byPartition[partition]
 	at.known++
-	n.of[partition] = at
+	n.byPartition[partition] = at
 }
 
 // finishRaise completes a change started by beginRaise. err is the result of its commit.
-func (n *numbers) committed(partition uint16, to uint64, err error) {
+func (n *numberTable) finishRaise(partition uint16, to uint64, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at := n.of[partition]
+	at := n.byPartition[partition]
 	if err == nil {
 		at.stored = max(at.stored, to)
 	}
 	if at.pending--; at.pending == 0 {
 		at.known = at.stored
 	}
-	n.of[partition] = at
+	n.byPartition[partition] = at
 }
 
 // Number returns the reap number (tombstone garbage collection round) that this node knows for a partition.
 // Inside a store step, it returns the number that applies to that step. The number may not be on disk yet, so
 // outgoing records must carry the one from [Replica.Read] or [Replica.Parcels].
-func (r *Replica) Number(partition uint16) uint64 { return r.numbers.get(partition).known }
+func (r *Replica) Number(partition uint16) uint64 { return r.reapNumbers.get(partition).known }
 
 // StoredReapNumber returns the durable reap number of a partition, which outgoing records must carry. Call it
 // before reading the records.
-func (r *Replica) Sent(partition uint16) uint64 { return r.numbers.stored(partition) }
+func (r *Replica) Sent(partition uint16) uint64 { return r.reapNumbers.getStored(partition) }
 
 // Numbers returns the known nonzero reap numbers by partition, for a node that has lost its own. They need
 // not be on disk yet, because a higher number only makes that node reject more.
-func (r *Replica) Numbers() map[uint16]uint64 { return r.numbers.all() }
+func (r *Replica) Numbers() map[uint16]uint64 { return r.reapNumbers.snapshot() }
 
-func (n *numbers) all() map[uint16]uint64 {
+func (n *numberTable) snapshot() map[uint16]uint64 {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
-	all := make(map[uint16]uint64, len(n.of))
-	for p, at := range n.of {
+	all := make(map[uint16]uint64, len(n.byPartition))
+	for p, at := range n.byPartition {
 		all[p] = at.known
 	}
 	return all
@@ -150,9 +152,9 @@ func (n *numbers) all() map[uint16]uint64 {
 
 // Read returns the record in a slot, and the partition's durable reap number from just before the read.
 func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
-	reap := r.numbers.stored(slot.Partition)
-	rec, err := r.get(slot)
-	return rec, reap, told(err)
+	reap := r.reapNumbers.getStored(slot.Partition)
+	rec, err := r.getRecord(slot)
+	return rec, reap, clientError(err)
 }
 
 // Raise raises a partition's reap number to at least to, and returns once the number is on disk.
@@ -161,10 +163,10 @@ func (r *Replica) Read(slot kv.Slot) (kv.Record, uint64, error) {
 // confirmation, which it then refuses for that round. The exception is an unregistered node, whose disk may
 // have been rolled back so that it has forgotten a confirmation. On such a node Raise fails.
 func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error {
-	if r.numbers.stored(partition) >= to {
+	if r.reapNumbers.getStored(partition) >= to {
 		return nil
 	}
-	if !r.standing.Registered() {
+	if !r.tracker.Registered() {
 		return errNotRegistered()
 	}
 	return r.Recover(ctx, partition, to)
@@ -174,17 +176,17 @@ func (r *Replica) Raise(ctx context.Context, partition uint16, to uint64) error 
 // if the disk is known not to have been rolled back, because a rolled-back disk must not appear to have
 // confirmed a garbage collection round.
 func (r *Replica) Recover(ctx context.Context, partition uint16, to uint64) error {
-	return r.numbers.raiseNow(ctx, partition, to)
+	return r.reapNumbers.raiseAndWait(ctx, partition, to)
 }
 
-func (n *numbers) raiseNow(ctx context.Context, partition uint16, to uint64) error {
+func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uint64) error {
 	done := make(chan error, 1)
-	if err := n.raise(partition, to, func(err error) { done <- err }); err != nil {
-		return told(err)
+	if err := n.submitRaise(partition, to, func(err error) { done <- err }); err != nil {
+		return clientError(err)
 	}
 	select {
 	case err := <-done:
-		return told(err)
+		return clientError(err)
 	case <-ctx.Done():
 		return fmt.Errorf("raise the number of partition %d: %w", partition, ctx.Err())
 	}
@@ -192,41 +194,41 @@ func (n *numbers) raiseNow(ctx context.Context, partition uint16, to uint64) err
 
 // tryRaise raises a number on behalf of a reader, and waits for at most one commit. It ignores failures,
 // because the reply carries the actual number.
-func (r *Replica) heed(n *numbers, partition uint16, to uint64) {
-	if n.stored(partition) >= to || !r.standing.Registered() {
+func (r *Replica) tryRaise(n *numberTable, partition uint16, to uint64) {
+	if n.getStored(partition) >= to || !r.tracker.Registered() {
 		return
 	}
 	done := make(chan struct{})
-	if err := n.raise(partition, to, func(error) { close(done) }); err == nil {
+	if err := n.submitRaise(partition, to, func(error) { close(done) }); err == nil {
 		<-done
 	}
 }
 
-func (n *numbers) raise(partition uint16, to uint64, done func(error)) error {
-	learnt := false // used only by the store's commit goroutine
+func (n *numberTable) submitRaise(partition uint16, to uint64, done func(error)) error {
+	begun := false // used only by the store's commit goroutine
 	apply := func(old []byte) ([]byte, error) {
 		at, err := decodeNumber(old)
 		if err != nil || at >= to {
 			return old, err
 		}
-		n.learn(partition, to)
-		learnt = true
+		n.beginRaise(partition, to)
+		begun = true
 		return binary.AppendUvarint(nil, to), nil
 	}
-	return n.store.SubmitMeta(n.name(partition), apply, true, func(err error) {
-		if learnt {
-			n.committed(partition, to, err)
+	return n.store.SubmitMeta(n.metaKey(partition), apply, true, func(err error) {
+		if begun {
+			n.finishRaise(partition, to, err)
 		}
 		done(err)
 	})
 }
 
 // decodeNumber decodes a number from the store's metadata. A missing value means zero.
-func decodeNumber(fact []byte) (uint64, error) {
-	if fact == nil {
+func decodeNumber(meta []byte) (uint64, error) {
+	if meta == nil {
 		return 0, nil
 	}
-	rd := wire.NewReader(fact)
+	rd := wire.NewReader(meta)
 	to := rd.Uvarint()
 	if err := rd.Close(); err != nil {
 		return 0, errors.Join(errors.New("a stored number of a partition is damaged"), err)

@@ -14,9 +14,9 @@ import (
 )
 
 // partition returns the partition of the test key.
-func (r *rig) partition() uint16 { return r.slot(key).Partition }
+func (r *testReplica) partition() uint16 { return r.slot(key).Partition }
 
-func (r *rig) raiseTo(to uint64) {
+func (r *testReplica) raiseTo(to uint64) {
 	r.tb.Helper()
 	if err := r.Raise(r.tb.Context(), r.partition(), to); err != nil {
 		r.tb.Fatal(err)
@@ -32,7 +32,7 @@ func staleNumber(err error) uint64 {
 }
 
 func TestNumbersAreDurable(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	if n := r.Number(r.partition()); n != 0 {
 		t.Fatalf("begins at %d", n)
 	}
@@ -57,11 +57,11 @@ func TestNumbersAreDurable(t *testing.T) {
 
 // A fetch can require a minimum reap number, which the replica adopts first. An unregistered replica does not
 // adopt it, and replies with its lower number.
-func TestFetchHeedsTheNumber(t *testing.T) {
+func TestFetchAdoptsReapNumber(t *testing.T) {
 	for _, unregistered := range []bool{false, true} {
-		r := newRig(t, storage.Options{})
+		r := newTestReplica(t, storage.Options{})
 		r.raiseTo(3)
-		r.ledger.set(func() { r.ledger.unregistered = unregistered })
+		r.fake.set(func() { r.fake.unregistered = unregistered })
 		for _, tt := range []struct{ asked, want uint64 }{{0, 3}, {2, 3}, {5, 5}} {
 			if unregistered {
 				tt.want = 3
@@ -75,10 +75,10 @@ func TestFetchHeedsTheNumber(t *testing.T) {
 }
 
 func TestDamagedNumber(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	done := make(chan error, 1)
 	damage := func([]byte) ([]byte, error) { return []byte{1, 2}, nil }
-	if err := r.store.SubmitMeta(r.numbers.name(r.partition()), damage, true, func(err error) { done <- err }); err != nil {
+	if err := r.store.SubmitMeta(r.reapNumbers.metaKey(r.partition()), damage, true, func(err error) { done <- err }); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-done; err != nil {
@@ -95,18 +95,18 @@ func TestDamagedNumber(t *testing.T) {
 // Writes, fallback writes and repairs that carry a lower reap number are rejected and store nothing. An equal
 // or higher number is accepted.
 func TestStaleNumbersAreRefused(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	for name, take := range map[string]func(r *rig, reap uint64) error{
-		"store": func(r *rig, reap uint64) error { return r.put(message.StoreRequest{Reap: reap}, rec) },
-		"hint": func(r *rig, reap uint64) error {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	for name, take := range map[string]func(r *testReplica, reap uint64) error{
+		"store": func(r *testReplica, reap uint64) error { return r.put(message.StoreRequest{Reap: reap}, rec) },
+		"hint": func(r *testReplica, reap uint64) error {
 			return r.put(message.StoreRequest{Reap: reap, Target: 2}, rec)
 		},
-		"parcel": func(r *rig, reap uint64) error {
+		"parcel": func(r *testReplica, reap uint64) error {
 			return r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key, Reap: reap, Record: kv.AppendRecord(nil, rec)}}, nil)[0]
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, storage.Options{})
+			r := newTestReplica(t, storage.Options{})
 			r.raiseTo(7)
 			if err := take(r, 6); staleNumber(err) != 7 {
 				t.Errorf("under 6: %v", err)
@@ -128,11 +128,11 @@ func TestStaleNumbersAreRefused(t *testing.T) {
 
 // blockStore blocks the store's commit goroutine until release is called. Updates submitted meanwhile are
 // committed together in the next round.
-func (r *rig) blocked() (release func()) {
+func (r *testReplica) blockStore() (release func()) {
 	begun, end := make(chan bool), make(chan bool)
 	ended := make(chan error, 1)
 	go func() {
-		ended <- r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) {
+		ended <- r.assign(func(old slotState) (kv.Record, []kv.Blob, error) {
 			close(begun)
 			<-end
 			return old.Record, nil, nil
@@ -151,12 +151,12 @@ func (r *rig) blocked() (release func()) {
 // disk. So an older record later in the same commit round is rejected, and Assign is deferred to the next
 // round.
 func TestNumbersInOneRound(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
-	release := r.blocked()
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
+	release := r.blockStore()
 	raised, stored, assigned, looked := make(chan error, 1), make(chan error, 1), make(chan error, 1), make(chan error, 1)
 	var seen []uint64
-	if err := r.numbers.raise(r.partition(), 5, func(err error) { raised <- err }); err != nil {
+	if err := r.reapNumbers.submitRaise(r.partition(), 5, func(err error) { raised <- err }); err != nil {
 		t.Fatal(err)
 	}
 	late := message.StoreRequest{Fence: r.fence(), Key: key, Reap: 4, Record: kv.AppendRecord(nil, rec)}
@@ -171,7 +171,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	}
 	err := r.Assign(message.AssignRequest{
 		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { assigned <- err },
-		Decide: deciding(r.slot(key), func(old heldOne) (kv.Record, []kv.Blob, error) {
+		Decide: decideOne(r.slot(key), func(old slotState) (kv.Record, []kv.Blob, error) {
 			seen = append(seen, old.Reap, r.Number(r.partition()))
 			return old.Record, nil, nil
 		}),
@@ -193,14 +193,14 @@ func TestNumbersInOneRound(t *testing.T) {
 
 // If the commit of a reap number fails, the number in memory is rolled back.
 func TestNumberThatIsNotStored(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	r.raiseTo(3)
 	r.disk.SetCapacity(1)
 	if err := r.Raise(t.Context(), r.partition(), 4); err == nil {
 		t.Fatal("stored on a full disk")
 	}
 	r.disk.SetCapacity(0)
-	if n, settled := r.numbers.latest(r.partition()); n != 3 || !settled {
+	if n, settled := r.reapNumbers.getKnown(r.partition()); n != 3 || !settled {
 		t.Errorf("%d, settled %v", n, settled)
 	}
 	r.raiseTo(4)
@@ -210,13 +210,13 @@ func TestNumberThatIsNotStored(t *testing.T) {
 // equal when nothing is pending.
 func TestNumbersSettle(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		n := numbers{of: make(map[uint16]number)}
+		n := numberTable{byPartition: make(map[uint16]partitionNumber)}
 		var pending []uint64
 		var highest uint64
 		for range rapid.IntRange(1, 20).Draw(t, "steps") {
 			if len(pending) == 0 || rapid.Bool().Draw(t, "learn") {
 				to := n.get(1).known + rapid.Uint64Range(1, 3).Draw(t, "more")
-				n.learn(1, to)
+				n.beginRaise(1, to)
 				pending = append(pending, to)
 			} else {
 				var err error
@@ -225,15 +225,15 @@ func TestNumbersSettle(t *testing.T) {
 				} else {
 					highest = max(highest, pending[0])
 				}
-				n.committed(1, pending[0], err)
+				n.finishRaise(1, pending[0], err)
 				pending = pending[1:]
 			}
-			known, settled := n.latest(1)
-			stored := n.stored(1)
+			known, settled := n.getKnown(1)
+			stored := n.getStored(1)
 			if stored != highest || known < stored || len(pending) == 0 && !settled {
 				t.Fatalf("known %d, stored %d, highest %d, pending %v", known, stored, highest, pending)
 			}
-			if err := n.check(1, known); err != nil || known > 0 && staleNumber(n.check(1, known-1)) != known {
+			if err := n.checkReap(1, known); err != nil || known > 0 && staleNumber(n.checkReap(1, known-1)) != known {
 				t.Fatalf("check under %d: %v", known, err)
 			}
 		}

@@ -22,8 +22,8 @@ const yieldEvery = 32
 // the digest of the requester's view.
 //
 // Parcels also works while this node is unregistered or catching up.
-func (r *Replica) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error) {
-	v, err := r.fenced(fence)
+func (r *Replica) Parcels(fence uint64, keys []kv.Key, fallback bool) (parcels []kv.Parcel, taken int, err error) {
+	v, err := r.checkFence(fence)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -33,13 +33,13 @@ func (r *Replica) Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []
 			runtime.Gosched()
 		}
 		key := keys[taken]
-		p := kv.Parcel{Key: key, Reap: r.numbers.stored(slotOf(v, key, 0).Partition)}
-		rec, err := r.held(v, key, standIn)
+		p := kv.Parcel{Key: key, Reap: r.reapNumbers.getStored(slotOf(v, key, 0).Partition)}
+		rec, err := r.readMerged(v, key, fallback)
 		switch {
 		case errors.Is(err, storage.ErrCorrupt):
 			continue
 		case err != nil:
-			return nil, 0, told(err)
+			return nil, 0, clientError(err)
 		case !rec.Absent():
 			p.Record = kv.AppendRecord(nil, rec)
 		}
@@ -61,20 +61,20 @@ var errPageFull = errors.New("the page is full")
 func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leaves []uint8, after kv.Key) (
 	parcels []kv.Parcel, more, damaged bool, err error,
 ) {
-	if _, err := r.fenced(fence); err != nil {
+	if _, err := r.checkFence(fence); err != nil {
 		return nil, false, false, err
 	}
-	v := r.ahead()
-	reap, size := r.numbers.stored(partition), 0
+	v := r.pendingView()
+	reap, size := r.reapNumbers.getStored(partition), 0
 	var asked [merkle.Leaves]bool
 	for _, leaf := range leaves {
 		asked[leaf] = true
 	}
 	for len(leaves) > 0 {
-		run := leaves[:r.adjoining(partition, leaves)]
+		run := leaves[:r.countAdjacentLeaves(partition, leaves)]
 		err := r.store.ScanLeaves(partition, run[0], run[len(run)-1], after, func(key kv.Key, rec kv.Record, _ uint64) error {
 			switch {
-			case !asked[key.Leaf()], !owns(v, key, rec.NMax, to):
+			case !asked[key.Leaf()], !ownsKey(v, key, rec.NMax, to):
 				return nil
 			case size >= pageBytes:
 				return errPageFull
@@ -88,14 +88,14 @@ func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leav
 			return nil
 		})
 		if errors.Is(err, storage.ErrCorrupt) {
-			r.doubtDamaged(partition, run)
+			r.markDamagedLeaves(partition, run)
 			damaged = true
 		}
 		switch {
 		case errors.Is(err, errPageFull):
 			return parcels, true, damaged, nil
 		case err != nil && !errors.Is(err, storage.ErrCorrupt):
-			return nil, false, false, told(err)
+			return nil, false, false, clientError(err)
 		}
 		leaves, after = leaves[len(run):], kv.Key{}
 	}
@@ -104,7 +104,7 @@ func (r *Replica) LeafParcels(fence uint64, to kv.NodeID, partition uint16, leav
 
 // countAdjacentLeaves returns how many leaves at the start of the list one range scan can read without
 // meeting records of other leaves.
-func (r *Replica) adjoining(partition uint16, leaves []uint8) int {
+func (r *Replica) countAdjacentLeaves(partition uint16, leaves []uint8) int {
 	n := 1
 	for ; n < len(leaves); n++ {
 		for leaf := leaves[n-1] + 1; leaf < leaves[n]; leaf++ {
@@ -117,11 +117,11 @@ func (r *Replica) adjoining(partition uint16, leaves []uint8) int {
 }
 
 // markDamagedLeaves scans the given leaves and marks each one that contains a damaged record as suspect.
-func (r *Replica) doubtDamaged(partition uint16, leaves []uint8) {
+func (r *Replica) markDamagedLeaves(partition uint16, leaves []uint8) {
 	for _, leaf := range leaves {
 		err := r.store.ScanLeaf(partition, leaf, func(kv.Key, kv.Record, uint64) error { return nil })
 		if errors.Is(err, storage.ErrCorrupt) {
-			r.standing.Doubt(partition, leaf)
+			r.tracker.Doubt(partition, leaf)
 		}
 	}
 }

@@ -19,7 +19,7 @@ import (
 
 // fill stores count records in the partition of the test key, each with n=3 and one value of size bytes. It
 // returns their keys in the store's scan order.
-func (r *rig) fill(count, size int) []kv.Key {
+func (r *testReplica) fill(count, size int) []kv.Key {
 	r.tb.Helper()
 	keys := make([]kv.Key, 0, count)
 	for i := 0; len(keys) < count; i++ {
@@ -27,7 +27,7 @@ func (r *rig) fill(count, size int) []kv.Key {
 		if r.slot(k).Partition != r.partition() {
 			continue
 		}
-		rec, _ := written(kv.Record{}, vclock.Actor(i+1), string(bytes.Repeat([]byte{'v'}, size)), 3)
+		rec, _ := withValue(kv.Record{}, vclock.Actor(i+1), string(bytes.Repeat([]byte{'v'}, size)), 3)
 		if err := r.put(message.StoreRequest{Key: k}, rec); err != nil {
 			r.tb.Fatal(err)
 		}
@@ -66,10 +66,10 @@ func keysOf(parcels []kv.Parcel) []kv.Key {
 }
 
 func TestParcels(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	own, _ := written(kv.Record{}, 1, "own", 3)
-	hint, _ := written(kv.Record{}, 2, "for 2", 3)
-	former, _ := written(kv.Record{}, 3, "for 9, which was an owner", 3)
+	r := newTestReplica(t, storage.Options{})
+	own, _ := withValue(kv.Record{}, 1, "own", 3)
+	hint, _ := withValue(kv.Record{}, 2, "for 2", 3)
+	former, _ := withValue(kv.Record{}, 3, "for 9, which was an owner", 3)
 	err := storage.Wait(t.Context(), func(done func(error)) error {
 		return r.store.Submit(storage.Update{
 			Slot: slotOf(r.view, key, 9), Done: done,
@@ -81,17 +81,17 @@ func TestParcels(t *testing.T) {
 	}
 	r.raiseTo(4)
 	absent := kv.Key{Bucket: "b", Name: "absent"}
-	for standIn, want := range map[bool]kv.Record{false: own, true: own.Merge(hint).Merge(former)} {
-		got, taken, err := r.Parcels(r.view.Digest(), []kv.Key{absent, key}, standIn)
+	for fallback, want := range map[bool]kv.Record{false: own, true: own.Merge(hint).Merge(former)} {
+		got, taken, err := r.Parcels(r.view.Digest(), []kv.Key{absent, key}, fallback)
 		if err != nil || taken != 2 || !slices.Equal(keysOf(got), []kv.Key{absent, key}) {
 			t.Fatalf("%v, %d, %v", got, taken, err)
 		}
 		if len(got[0].Record) != 0 || got[0].Reap != 0 || got[1].Reap != 4 || !bytes.Equal(got[1].Record, kv.AppendRecord(nil, want)) {
-			t.Errorf("stand-in %v: %v", standIn, got)
+			t.Errorf("stand-in %v: %v", fallback, got)
 		}
 	}
 	// An unregistered replica still serves records, but only under its own view.
-	r.ledger.set(func() { r.ledger.unregistered = true })
+	r.fake.set(func() { r.fake.unregistered = true })
 	if _, _, err := r.Parcels(r.view.Digest(), []kv.Key{key}, false); err != nil {
 		t.Error(err)
 	}
@@ -108,7 +108,7 @@ func TestParcels(t *testing.T) {
 }
 
 func TestPagesOfKeys(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	keys := r.fill(700, 4000) // 2.8 MB in total
 	var sizes []int
 	for left := keys; len(left) > 0; {
@@ -125,7 +125,7 @@ func TestPagesOfKeys(t *testing.T) {
 }
 
 func TestPagesOfLeaves(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	keys := r.fill(700, 4000)
 	r.raiseTo(9)
 	var got []kv.Key
@@ -154,8 +154,8 @@ func TestPagesOfLeaves(t *testing.T) {
 
 // When one scan covers several leaves, only the requested leaves are returned, and only the leaves with
 // damaged records become suspect.
-func TestRunsOfLeaves(t *testing.T) {
-	r := newRig(t, storage.Options{})
+func TestScanOfSeveralLeaves(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
 	keys := r.fill(60, 100)
 	some := []uint8{keys[0].Leaf(), keys[2].Leaf(), keys[3].Leaf(), keys[9].Leaf()}
 	page, more, damaged, err := r.LeafParcels(r.view.Digest(), 2, r.partition(), slices.Compact(some), kv.Key{})
@@ -163,13 +163,13 @@ func TestRunsOfLeaves(t *testing.T) {
 	if err != nil || more || damaged || !slices.Equal(keysOf(page), want) {
 		t.Errorf("%v, more %v, damaged %v, %v; want %v", keysOf(page), more, damaged, err, want)
 	}
-	r.rot(keys[4], false)
+	r.corruptRecord(keys[4], false)
 	page, _, damaged, err = r.LeafParcels(r.view.Digest(), 2, r.partition(), allLeaves(), kv.Key{})
 	if err != nil || !damaged || len(page) != len(keys)-1 {
 		t.Errorf("%d records of %d, damaged %v, %v", len(page), len(keys), damaged, err)
 	}
 	for leaf := range 256 {
-		if r.ledger.Doubted(r.partition(), uint8(leaf)) != (uint8(leaf) == keys[4].Leaf()) {
+		if r.fake.Doubted(r.partition(), uint8(leaf)) != (uint8(leaf) == keys[4].Leaf()) {
 			t.Errorf("leaf %d is doubted, or the one of %v is not", leaf, keys[4])
 		}
 	}
@@ -177,10 +177,10 @@ func TestRunsOfLeaves(t *testing.T) {
 
 // LeafParcels returns only the records that the requesting node owns.
 func TestLeavesForAnOwner(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	owners := r.view.Active()[0].Owners(0)
 	first := r.keyOwned(0)
-	rec, _ := written(kv.Record{}, 1, "v", 1)
+	rec, _ := withValue(kv.Record{}, 1, "v", 1)
 	if err := r.put(message.StoreRequest{Key: first}, rec); err != nil || len(owners) != 3 {
 		t.Fatal(owners, err)
 	}
@@ -194,7 +194,7 @@ func TestLeavesForAnOwner(t *testing.T) {
 
 // corruptRecord simulates a bad disk. It deletes the stored record of a key if hidden is set, and otherwise
 // flips one of its bits.
-func (r *rig) rot(key kv.Key, hidden bool) {
+func (r *testReplica) corruptRecord(key kv.Key, hidden bool) {
 	r.tb.Helper()
 	var batch engine.Batch
 	err := r.engine.Scan([]byte{'r'}, []byte{'s'}, func(k, v []byte) error {
@@ -221,17 +221,17 @@ func (r *rig) rot(key kv.Key, hidden bool) {
 func TestDamagedRecords(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		t.Run(fmt.Sprintf("hidden %v", hidden), func(t *testing.T) {
-			r := newRig(t, storage.Options{})
-			rec, _ := written(kv.Record{}, 1, "v", 3)
+			r := newTestReplica(t, storage.Options{})
+			rec, _ := withValue(kv.Record{}, 1, "v", 3)
 			if err := r.put(message.StoreRequest{}, rec); err != nil {
 				t.Fatal(err)
 			}
-			r.rot(key, hidden)
+			r.corruptRecord(key, hidden)
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 			if got.Standing || hidden == errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("fetched %+v, %v", got, err)
 			}
-			if !r.ledger.Doubted(r.partition(), key.Leaf()) {
+			if !r.fake.Doubted(r.partition(), key.Leaf()) {
 				t.Error("the leaf is not doubted")
 			}
 			if hidden {
@@ -250,7 +250,7 @@ func TestDamagedRecords(t *testing.T) {
 }
 
 // keyInSameLeaf returns a different key in the same partition and Merkle tree leaf.
-func (r *rig) beside(key kv.Key) kv.Key {
+func (r *testReplica) keyInSameLeaf(key kv.Key) kv.Key {
 	other := kv.Key{Bucket: "b"}
 	for i := 0; other.Name == "" || r.slot(other).Partition != r.slot(key).Partition || other.Leaf() != key.Leaf(); i++ {
 		other.Name = strconv.Itoa(i)
@@ -260,16 +260,16 @@ func (r *rig) beside(key kv.Key) kv.Key {
 
 // A missing key in a damaged leaf counts as absent while the store knows that the key never existed. A
 // restart loses that knowledge.
-func TestAbsentBesideDamage(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+func TestAbsentKeyInDamagedLeaf(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.rot(key, true)
+	r.corruptRecord(key, true)
 	for _, known := range []bool{true, false} {
-		got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: r.beside(key)})
-		if err != nil || got.Standing != known || r.ledger.Doubted(r.partition(), key.Leaf()) == known {
+		got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: r.keyInSameLeaf(key)})
+		if err != nil || got.Standing != known || r.fake.Doubted(r.partition(), key.Leaf()) == known {
 			t.Errorf("known to be absent %v: %+v, %v", known, got, err)
 		}
 		r.open(storage.Options{})

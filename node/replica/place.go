@@ -10,7 +10,7 @@ import (
 
 // checkFence returns the current view of the cluster layout, or an error if the request was made under a view
 // with a different digest.
-func (r *Replica) fenced(digest uint64) (ring.View, error) {
+func (r *Replica) checkFence(digest uint64) (ring.View, error) {
 	v := r.view()
 	if v.Digest() != digest {
 		return v, &message.StaleViewError{View: v}
@@ -20,11 +20,11 @@ func (r *Replica) fenced(digest uint64) (ring.View, error) {
 
 // admitWrite is checkFence for requests that change records. It also rejects them until the node has
 // registered its start with the cluster, because its disk may have been rolled back.
-func (r *Replica) admitted(digest uint64) (ring.View, error) {
-	if !r.standing.Registered() {
+func (r *Replica) admitWrite(digest uint64) (ring.View, error) {
+	if !r.tracker.Registered() {
 		return ring.View{}, errNotRegistered()
 	}
-	return r.fenced(digest)
+	return r.checkFence(digest)
 }
 
 func errNotRegistered() error {
@@ -35,16 +35,16 @@ func errNotRegistered() error {
 }
 
 // ownsKey reports whether a node is among the first n replicas of a key in any active layout.
-func owns(v ring.View, key kv.Key, n uint8, id kv.NodeID) bool {
+func ownsKey(v ring.View, key kv.Key, n uint8, id kv.NodeID) bool {
 	return v.Owns(id, v.Partition(key.Hash()), int(n))
 }
 
 // slotsOf returns the storage slots in which this node may hold a key. The first is its own record. If
 // fallback is set, the slots that it keeps for other nodes follow, even for nodes that have ceased to own the
 // key.
-func (r *Replica) slots(v ring.View, key kv.Key, standIn bool) []kv.Slot {
+func (r *Replica) slotsOf(v ring.View, key kv.Key, fallback bool) []kv.Slot {
 	list := []kv.Slot{slotOf(v, key, 0)}
-	if !standIn {
+	if !fallback {
 		return list
 	}
 	own := list[0]

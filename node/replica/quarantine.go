@@ -46,15 +46,15 @@ func (q Quarantined) ScanAfter(after kv.Slot, fn func(kv.Slot, kv.Record) error)
 
 // MoveToQuarantine implements [quarantine.Records].
 func (q Quarantined) PutAway(ctx context.Context, slots []kv.Slot) error {
-	most := len(slots) // limit on the slots per transaction
+	limit := len(slots) // limit on the slots per transaction
 	for len(slots) > 0 {
-		n, err := q.putAway(ctx, slots[:min(most, len(slots))])
+		n, err := q.moveBatch(ctx, slots[:min(limit, len(slots))])
 		damaged, isDamaged := errors.AsType[*damagedError](err)
 		switch {
 		case isDamaged:
-			err = q.remove(ctx, damaged.slot)
-		case errors.Is(err, storage.ErrTooLarge) && most > 1:
-			most, err = most/2, nil
+			err = q.removeDamaged(ctx, damaged.slot)
+		case errors.Is(err, storage.ErrTooLarge) && limit > 1:
+			limit, err = limit/2, nil
 		}
 		if err != nil {
 			return err
@@ -73,7 +73,7 @@ type damagedError struct {
 func (e *damagedError) Error() string { return e.cause.Error() }
 
 // wrapDamaged wraps a corruption error in a [damagedError] for the slot. It returns other errors unchanged.
-func blame(slot kv.Slot, err error) error {
+func wrapDamaged(slot kv.Slot, err error) error {
 	if errors.Is(err, storage.ErrCorrupt) {
 		return &damagedError{slot, err}
 	}
@@ -82,11 +82,11 @@ func blame(slot kv.Slot, err error) error {
 
 // moveBatch moves as many slots into quarantine as fit into one transaction, at least one, and returns their
 // number. If the first slot is damaged, it moves none and returns a [damagedError].
-func (q Quarantined) putAway(ctx context.Context, slots []kv.Slot) (int, error) {
+func (q Quarantined) moveBatch(ctx context.Context, slots []kv.Slot) (int, error) {
 	var moved int // written by the transaction, which may still run after ctx is done
-	err := q.synced(ctx, func(tx *storage.Tx) error {
+	err := q.runSynced(ctx, func(tx *storage.Tx) error {
 		for size := 0; moved < len(slots) && size < stepBytes; moved++ {
-			bytes, err := q.move(tx, slots[moved])
+			bytes, err := q.moveRecord(tx, slots[moved])
 			if err != nil && moved > 0 {
 				return nil // the failed slot comes first in the next batch
 			}
@@ -104,31 +104,31 @@ func (q Quarantined) putAway(ctx context.Context, slots []kv.Slot) (int, error) 
 }
 
 // moveRecord moves one record and its large values into quarantine, and returns their size.
-func (q Quarantined) move(tx *storage.Tx, slot kv.Slot) (size int, err error) {
+func (q Quarantined) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err error) {
 	old, err := tx.Get(slot)
 	if err != nil || old.Absent() {
-		return 0, blame(slot, err)
+		return 0, wrapDamaged(slot, err)
 	}
-	away := kv.Slot{Target: kv.Quarantine, Partition: slot.Partition, Key: slot.Key}
-	there, err := tx.Get(away)
+	quarantined := kv.Slot{Target: kv.Quarantine, Partition: slot.Partition, Key: slot.Key}
+	there, err := tx.Get(quarantined)
 	if err != nil {
-		return 0, blame(away, err)
+		return 0, wrapDamaged(quarantined, err)
 	}
-	blobs, size, err := q.blobs(slot, old, there)
+	blobs, size, err := q.readMissingValues(slot, old, there)
 	if err != nil {
-		return 0, blame(slot, err)
+		return 0, wrapDamaged(slot, err)
 	}
-	tx.Put(away, storage.Change{Record: there.Merge(old), Blobs: blobs})
+	tx.Put(quarantined, storage.Change{Record: there.Merge(old), Blobs: blobs})
 	tx.Put(slot, storage.Change{Quiet: true})
 	return size, nil
 }
 
 // readMissingValues reads the large values of r that dest lacks. size is the total size of r and those
 // values.
-func (q Quarantined) blobs(slot kv.Slot, r, there kv.Record) (blobs []kv.Blob, size int, err error) {
+func (q Quarantined) readMissingValues(slot kv.Slot, r, dest kv.Record) (blobs []kv.Blob, size int, err error) {
 	size = len(kv.AppendRecord(nil, r))
 	for _, v := range r.Live {
-		if !v.Value.External || there.Holds(v.Dot) {
+		if !v.Value.External || dest.Holds(v.Dot) {
 			continue
 		}
 		data, err := q.store.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
@@ -143,7 +143,7 @@ func (q Quarantined) blobs(slot kv.Slot, r, there kv.Record) (blobs []kv.Blob, s
 
 // removeDamaged deletes a damaged record. If it was an active record, the other replicas still have it. If it
 // was in quarantine, nothing readable is left to review.
-func (q Quarantined) remove(ctx context.Context, slot kv.Slot) error {
+func (q Quarantined) removeDamaged(ctx context.Context, slot kv.Slot) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.Submit(storage.Update{
 			Slot: slot, Sync: true, Mend: true, Done: done,
@@ -154,18 +154,18 @@ func (q Quarantined) remove(ctx context.Context, slot kv.Slot) error {
 
 // Decide implements [quarantine.Records].
 func (q Quarantined) Decide(
-	ctx context.Context, partition uint16, keys []kv.Key, judge func(i int, old, present kv.Record, number uint64) quarantine.Verdict,
+	ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, old, present kv.Record, number uint64) quarantine.Verdict,
 ) ([]quarantine.Verdict, error) {
 	verdicts := make([]quarantine.Verdict, 0, len(keys))
-	most := len(keys) // limit on the keys per transaction
+	limit := len(keys) // limit on the keys per transaction
 	for len(verdicts) < len(keys) {
 		var step []quarantine.Verdict
-		err := q.synced(ctx, func(tx *storage.Tx) error {
+		err := q.runSynced(ctx, func(tx *storage.Tx) error {
 			step = nil
-			for size := 0; len(step) < min(most, len(keys)-len(verdicts)) && size < stepBytes; {
+			for size := 0; len(step) < min(limit, len(keys)-len(verdicts)) && size < stepBytes; {
 				i := len(verdicts) + len(step)
-				verdict, bytes, err := q.decide(tx, partition, keys[i], func(old, present kv.Record, number uint64) quarantine.Verdict {
-					return judge(i, old, present, number)
+				verdict, bytes, err := q.applyVerdict(tx, partition, keys[i], func(old, present kv.Record, number uint64) quarantine.Verdict {
+					return decide(i, old, present, number)
 				})
 				if err != nil && !errors.Is(err, storage.ErrCorrupt) {
 					return err
@@ -175,8 +175,8 @@ func (q Quarantined) Decide(
 			return nil
 		})
 		switch {
-		case errors.Is(err, storage.ErrTooLarge) && most > 1:
-			most /= 2
+		case errors.Is(err, storage.ErrTooLarge) && limit > 1:
+			limit /= 2
 		case err != nil:
 			return verdicts, err
 		default:
@@ -188,11 +188,11 @@ func (q Quarantined) Decide(
 
 // applyVerdict asks decide what to do with one quarantined record, does it, and returns the number of bytes
 // moved. If it returns an error, it has changed nothing.
-func (q Quarantined) decide(
-	tx *storage.Tx, partition uint16, key kv.Key, judge func(old, present kv.Record, number uint64) quarantine.Verdict,
+func (q Quarantined) applyVerdict(
+	tx *storage.Tx, partition uint16, key kv.Key, decide func(old, present kv.Record, number uint64) quarantine.Verdict,
 ) (verdict quarantine.Verdict, size int, err error) {
-	own, away := kv.Slot{Partition: partition, Key: key}, kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
-	old, err := tx.Get(away)
+	own, quarantined := kv.Slot{Partition: partition, Key: key}, kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
+	old, err := tx.Get(quarantined)
 	if err != nil || old.Absent() {
 		return quarantine.Keep, 0, err
 	}
@@ -200,37 +200,37 @@ func (q Quarantined) decide(
 	if err != nil {
 		return quarantine.Keep, 0, err
 	}
-	verdict = judge(old, present, q.Number(partition))
+	verdict = decide(old, present, q.Number(partition))
 	if verdict == quarantine.Restore {
 		var blobs []kv.Blob
-		if blobs, size, err = q.blobs(away, old, present); err != nil {
+		if blobs, size, err = q.readMissingValues(quarantined, old, present); err != nil {
 			return quarantine.Keep, 0, err
 		}
 		tx.Put(own, storage.Change{Record: present.Merge(old), Blobs: blobs})
 	}
 	if verdict != quarantine.Keep {
-		tx.Put(away, storage.Change{})
+		tx.Put(quarantined, storage.Change{})
 	}
 	return verdict, size, nil
 }
 
 // Discard implements [quarantine.Records].
-func (q Quarantined) Discard(ctx context.Context, away kv.Slot, digest uint64) error {
-	return q.synced(ctx, func(tx *storage.Tx) error {
-		old, err := tx.Get(away)
+func (q Quarantined) Discard(ctx context.Context, quarantined kv.Slot, digest uint64) error {
+	return q.runSynced(ctx, func(tx *storage.Tx) error {
+		old, err := tx.Get(quarantined)
 		if err != nil {
 			return err
 		}
-		if kv.Digest(away.Key, kv.AppendRecord(nil, old)) != digest {
+		if kv.Digest(quarantined.Key, kv.AppendRecord(nil, old)) != digest {
 			return quarantine.ErrChanged
 		}
-		tx.Put(away, storage.Change{})
+		tx.Put(quarantined, storage.Change{})
 		return nil
 	})
 }
 
 // runSynced runs fn in one store transaction and waits until the transaction is on disk.
-func (q Quarantined) synced(ctx context.Context, fn func(*storage.Tx) error) error {
+func (q Quarantined) runSynced(ctx context.Context, fn func(*storage.Tx) error) error {
 	return storage.Wait(ctx, func(done func(error)) error {
 		return q.store.SubmitStep(storage.Step{Sync: true, Run: fn, Done: done})
 	})

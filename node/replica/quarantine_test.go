@@ -16,7 +16,7 @@ import (
 )
 
 // openQuarantineStore returns a QuarantineStore on an in-memory disk.
-func openQuarantined(t *testing.T) (Quarantined, *memory.Disk) {
+func openQuarantineStore(t *testing.T) (Quarantined, *memory.Disk) {
 	t.Helper()
 	disk, random := memory.New(), rand.New(rand.NewPCG(1, 2))
 	store, err := storage.Open(disk.Open(), storage.Options{Random: random.Uint64, Now: time.Now})
@@ -46,13 +46,13 @@ func (q Quarantined) put(t *testing.T, slot kv.Slot, value []byte) {
 	}
 }
 
-func quarantined(slot kv.Slot) kv.Slot {
+func quarantineSlot(slot kv.Slot) kv.Slot {
 	return kv.Slot{Target: kv.Quarantine, Partition: slot.Partition, Key: slot.Key}
 }
 
 // Each move into quarantine fits into one engine transaction, however large the records and keys are.
-func TestPutAwayTheLargestRecords(t *testing.T) {
-	s, _ := openQuarantined(t)
+func TestQuarantineLargestRecords(t *testing.T) {
+	s, _ := openQuarantineStore(t)
 	value := bytes.Repeat([]byte("x"), kv.InlineLimit)
 	slots := make([]kv.Slot, 256)
 	for i := range slots {
@@ -64,16 +64,16 @@ func TestPutAwayTheLargestRecords(t *testing.T) {
 	}
 	for _, slot := range slots {
 		own, err1 := s.store.Get(slot)
-		away, err2 := s.store.Get(quarantined(slot))
-		if err := errors.Join(err1, err2); err != nil || !own.Absent() || len(away.Live) != 1 || !bytes.Equal(away.Live[0].Value.Inline, value) {
-			t.Fatalf("%.5s: %v, still there: %t, in quarantine: %d values", slot.Key.Name, err, !own.Absent(), len(away.Live))
+		quarantined, err2 := s.store.Get(quarantineSlot(slot))
+		if err := errors.Join(err1, err2); err != nil || !own.Absent() || len(quarantined.Live) != 1 || !bytes.Equal(quarantined.Live[0].Value.Inline, value) {
+			t.Fatalf("%.5s: %v, still there: %t, in quarantine: %d values", slot.Key.Name, err, !own.Absent(), len(quarantined.Live))
 		}
 	}
 }
 
 // A damaged record in quarantine must not cause the loss of the active record of the same key.
-func TestPutAwayBesideDamage(t *testing.T) {
-	s, disk := openQuarantined(t)
+func TestQuarantineOverDamagedRecord(t *testing.T) {
+	s, disk := openQuarantineStore(t)
 	slot := kv.Slot{Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}}
 	s.put(t, slot, []byte("the first time"))
 	if err := s.PutAway(t.Context(), []kv.Slot{slot}); err != nil {
@@ -83,14 +83,14 @@ func TestPutAwayBesideDamage(t *testing.T) {
 	if !disk.Flip("h", 0, 200) {
 		t.Fatal("nothing is in quarantine")
 	}
-	if _, err := s.store.Get(quarantined(slot)); !errors.Is(err, storage.ErrCorrupt) {
+	if _, err := s.store.Get(quarantineSlot(slot)); !errors.Is(err, storage.ErrCorrupt) {
 		t.Fatalf("the damage is not noticed: %v", err)
 	}
 	if err := s.PutAway(t.Context(), []kv.Slot{slot}); err != nil {
 		t.Fatal(err)
 	}
-	away, err := s.store.Get(quarantined(slot))
-	if err != nil || len(away.Live) != 1 || string(away.Live[0].Value.Inline) != "the second time" {
-		t.Errorf("in quarantine: %v, %v", away.Live, err)
+	quarantined, err := s.store.Get(quarantineSlot(slot))
+	if err != nil || len(quarantined.Live) != 1 || string(quarantined.Live[0].Value.Inline) != "the second time" {
+		t.Errorf("in quarantine: %v, %v", quarantined.Live, err)
 	}
 }

@@ -16,22 +16,22 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if !waits {
 		return reply, err
 	}
-	v, err := r.fenced(req.Fence.Digest)
+	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
 		return message.FetchReply{}, err
 	}
 	own := slotOf(v, req.Key, 0)
-	r.heed(&r.numbers, own.Partition, req.Reap)
-	if err := r.promise(own, req.Home); err != nil {
+	r.tryRaise(&r.reapNumbers, own.Partition, req.Reap)
+	if err := r.promiseEpoch(own, req.Home); err != nil {
 		return message.FetchReply{}, err
 	}
 	// Check the Merkle tree leaf before reading the record, so that a record repaired between the two steps
 	// is found.
-	agrees := req.Under != nil || r.leafAgrees(own)
-	reply, err = r.look(v, own, req, false)
-	if err == nil && req.Under != nil && r.lacks(v, own, req, &reply) {
-		agrees = r.leafAgrees(own)
-		reply, err = r.look(v, own, req, false)
+	agrees := req.Under != nil || r.verifyLeaf(own)
+	reply, err = r.readKey(v, own, req, false)
+	if err == nil && req.Under != nil && r.mayHaveLost(v, own, req, &reply) {
+		agrees = r.verifyLeaf(own)
+		reply, err = r.readKey(v, own, req, false)
 	}
 	reply.Standing = reply.Standing && (agrees || reply.Holds() && req.Under == nil)
 	return reply, err
@@ -41,74 +41,74 @@ func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 // be stored first, if the request needs a scan, or if the record is missing and its leaf must be read to rule
 // out data loss.
 func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
-	v, err := r.fenced(req.Fence.Digest)
+	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
 		return message.FetchReply{}, false, err
 	}
 	own := slotOf(v, req.Key, 0)
-	if (r.numbers.stored(own.Partition) < req.Reap || !r.promised(own, req.Home)) && r.standing.Registered() {
+	if (r.reapNumbers.getStored(own.Partition) < req.Reap || !r.hasPromised(own, req.Home)) && r.tracker.Registered() {
 		return message.FetchReply{}, true, nil
 	}
 	if req.Home != 0 {
-		if err := r.heeds(own, req.Home); err != nil {
+		if err := r.checkHomeEpoch(own, req.Home); err != nil {
 			return message.FetchReply{}, false, err
 		}
 	}
-	reply, err = r.look(v, own, req, true)
+	reply, err = r.readKey(v, own, req, true)
 	counts := err == nil && reply.Standing && !req.StandIn
-	return reply, errors.Is(err, errReadsMuch) || counts && r.lacks(v, own, req, &reply), err
+	return reply, errors.Is(err, errWouldBlock) || counts && r.mayHaveLost(v, own, req, &reply), err
 }
 
 // readKey reads a key and sets whether the reply counts toward a quorum, provided that the record was found.
 // If noWait is set, it fails with errWouldBlock instead of doing a slow read.
-func (r *Replica) look(v ring.View, own kv.Slot, req message.FetchRequest, atOnce bool) (reply message.FetchReply, err error) {
+func (r *Replica) readKey(v ring.View, own kv.Slot, req message.FetchRequest, noWait bool) (reply message.FetchReply, err error) {
 	// Read the reap number before the record, so that the record contains nothing that was garbage-collected
 	// under that number. The node must be in sync both before and after the read, because the read misses
 	// data that is merged or lost meanwhile.
-	reply.Reap = r.numbers.stored(own.Partition)
-	stands := r.stands(v, own)
+	reply.Reap = r.reapNumbers.getStored(own.Partition)
+	inSync := r.isInSync(v, own)
 	var log kv.Record
-	summarize := req.WantsLogSummary() && r.homed != nil && r.homed.Homed(req.Key.Bucket)
+	summarize := req.WantsLogSummary() && r.homeBuckets != nil && r.homeBuckets.Homed(req.Key.Bucket)
 	if summarize {
-		if log, err = r.get(slotOf(v, req.Key.Log(), 0)); err != nil {
-			return message.FetchReply{}, told(err)
+		if log, err = r.getRecord(slotOf(v, req.Key.Log(), 0)); err != nil {
+			return message.FetchReply{}, clientError(err)
 		}
 	}
 	if req.StandIn {
-		reply.Record, err = r.held(v, req.Key, true)
+		reply.Record, err = r.readMerged(v, req.Key, true)
 	} else {
 		reply.Record, reply.Digest, err = r.store.GetUnless(own, req.Known)
 		reply.Same = reply.Digest != 0 && reply.Digest == req.Known
-		r.notice(own, err)
+		r.noteCorruption(own, err)
 	}
 	if err != nil {
-		return message.FetchReply{}, told(err)
+		return message.FetchReply{}, clientError(err)
 	}
 	if req.Under != nil {
-		if reply.Under, err = r.under(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, atOnce); err != nil {
-			return message.FetchReply{}, told(err)
+		if reply.Under, err = r.queryItems(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, noWait); err != nil {
+			return message.FetchReply{}, clientError(err)
 		}
 	}
 	if summarize {
 		slot := slotOf(v, req.Key.Log(), 0)
-		after, err := r.get(slot)
+		after, err := r.getRecord(slot)
 		if err != nil {
-			return message.FetchReply{}, told(err)
+			return message.FetchReply{}, clientError(err)
 		}
 		reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, after))
-		stands = stands && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())
+		inSync = inSync && !r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
 	}
-	reply.Standing = stands && r.stands(v, own)
+	reply.Standing = inSync && r.isInSync(v, own)
 	reply.Record.Mine = kv.Mine{}
 	return reply, nil
 }
 
 // readMerged returns this node's record of a key. If fallback is set, it merges in the copies kept for other
 // replicas.
-func (r *Replica) held(v ring.View, key kv.Key, standIn bool) (kv.Record, error) {
+func (r *Replica) readMerged(v ring.View, key kv.Key, fallback bool) (kv.Record, error) {
 	var merged kv.Record
-	for i, slot := range r.slots(v, key, standIn) {
-		rec, err := r.get(slot)
+	for i, slot := range r.slotsOf(v, key, fallback) {
+		rec, err := r.getRecord(slot)
 		switch {
 		case err != nil:
 			return kv.Record{}, err
@@ -121,25 +121,25 @@ func (r *Replica) held(v ring.View, key kv.Key, standIn bool) (kv.Record, error)
 	return merged, nil
 }
 
-func (r *Replica) get(slot kv.Slot) (kv.Record, error) {
+func (r *Replica) getRecord(slot kv.Slot) (kv.Record, error) {
 	rec, err := r.store.Get(slot)
-	r.notice(slot, err)
+	r.noteCorruption(slot, err)
 	return rec, err
 }
 
 // noteCommit counts a successful write. If the write failed on a damaged record, it marks the leaf suspect.
-func (r *Replica) stored(slot kv.Slot, err error) {
+func (r *Replica) noteCommit(slot kv.Slot, err error) {
 	if err == nil {
 		r.acked.Add(1)
 	}
-	r.notice(slot, err)
+	r.noteCorruption(slot, err)
 }
 
 // noteCorruption marks the Merkle tree leaf of a damaged record as suspect, so that it is repaired from the
 // other replicas.
-func (r *Replica) notice(slot kv.Slot, err error) {
+func (r *Replica) noteCorruption(slot kv.Slot, err error) {
 	if slot.Target == 0 && errors.Is(err, storage.ErrCorrupt) {
-		r.standing.Doubt(slot.Partition, slot.Key.Leaf())
+		r.tracker.Doubt(slot.Partition, slot.Key.Leaf())
 	}
 }
 
@@ -147,18 +147,18 @@ func (r *Replica) notice(slot kv.Slot, err error) {
 // from all replicas of the partition, however few the request reads, because a record may have been written
 // with a larger n. No record in a suspect leaf counts, because the replacement for a damaged record may lack
 // data that only the damaged one held.
-func (r *Replica) stands(v ring.View, slot kv.Slot) bool {
-	return r.standing.Registered() && r.standing.Standing(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
-		!r.standing.Doubted(slot.Partition, slot.Key.Leaf())
+func (r *Replica) isInSync(v ring.View, slot kv.Slot) bool {
+	return r.tracker.Registered() && r.tracker.Standing(slot.Partition, v.Owners(ring.Partition(slot.Partition), kv.MaxN)) &&
+		!r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
 }
 
 // verifyLeaf reports whether the records in a key's leaf match the Merkle tree, and marks the leaf suspect if
 // they differ. A missing key counts as absent only if they match, because a damaged disk block hides its
 // records.
-func (r *Replica) leafAgrees(slot kv.Slot) bool {
+func (r *Replica) verifyLeaf(slot kv.Slot) bool {
 	err := r.store.CheckLeaf(slot.Partition, slot.Key.Leaf())
 	if errors.Is(err, storage.ErrLeaf) {
-		r.standing.Doubt(slot.Partition, slot.Key.Leaf())
+		r.tracker.Doubt(slot.Partition, slot.Key.Leaf())
 	}
 	return err == nil
 }
@@ -172,7 +172,7 @@ func (r *Replica) Holds(key kv.Key) (kv.Record, map[kv.NodeID]kv.Record, error) 
 		return kv.Record{}, nil, err
 	}
 	hints := make(map[kv.NodeID]kv.Record)
-	for _, slot := range r.slots(v, key, true)[1:] {
+	for _, slot := range r.slotsOf(v, key, true)[1:] {
 		rec, err := r.store.Get(slot)
 		if err != nil {
 			return kv.Record{}, nil, err

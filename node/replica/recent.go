@@ -10,45 +10,45 @@ import (
 // Limits for [lastItems], which amount to 2 MiB of entries and at most 8 MiB of names. If a replica has
 // missed more writes than this, a new home must read all items.
 const (
-	mostRecent    = 1 << 16
-	longestRecent = 128
+	maxLastItems    = 1 << 16
+	maxLastItemName = 128
 )
 
 // lastItems remembers the collection items that home nodes wrote most recently. The replicas of a large
 // collection nearly always differ only in these items, so a new home need not read the whole collection while
 // clients wait. It is safe for concurrent use.
-type recent struct {
+type lastItems struct {
 	mu    sync.Mutex
-	items []recentItem // ring buffer
+	items []lastItem // ring buffer
 	next  int
 }
 
-type recentItem struct {
+type lastItem struct {
 	key  uint64 // hash of the key that the item belongs to
 	item kv.Item
 }
 
-func (r *recent) note(key kv.Key, record *kv.Record) {
-	if key.Kind == 0 || record.Home == nil || len(key.Item) > longestRecent {
+func (r *lastItems) noteWrite(key kv.Key, record *kv.Record) {
+	if key.Kind == 0 || record.Home == nil || len(key.Item) > maxLastItemName {
 		return
 	}
-	one := recentItem{key.Hash(), kv.Item{Kind: key.Kind, Name: key.Item}}
+	one := lastItem{key.Hash(), kv.Item{Kind: key.Kind, Name: key.Item}}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.next == len(r.items) {
 		r.items = append(r.items, one)
 	}
-	r.items[r.next], r.next = one, (r.next+1)%mostRecent
+	r.items[r.next], r.next = one, (r.next+1)%maxLastItems
 }
 
 // listPage returns the names of the key's recently written items of one kind, newest first.
-func (r *recent) page(key kv.Key, of message.Range) (page message.Page) {
+func (r *lastItems) listPage(key kv.Key, query message.Range) (page message.Page) {
 	hash, named := key.Hash(), make(map[string]bool)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for back := 1; back <= len(r.items) && len(page.Names) < of.Limit; back++ {
+	for back := 1; back <= len(r.items) && len(page.Names) < query.Limit; back++ {
 		one := &r.items[(r.next-back+len(r.items))%len(r.items)]
-		if one.key == hash && one.item.Kind == of.Kind && !named[one.item.Name] {
+		if one.key == hash && one.item.Kind == query.Kind && !named[one.item.Name] {
 			named[one.item.Name], page.Names = true, append(page.Names, one.item.Name)
 		}
 	}

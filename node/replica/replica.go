@@ -31,24 +31,24 @@ import (
 
 // Replica serves the records of one node. It is safe for concurrent use.
 type Replica struct {
-	self     kv.NodeID
-	store    *storage.Store
-	view     func() ring.View
-	ahead    func() ring.View
-	sync     bool
-	standing Standing
-	suspect  func(partition uint16, leaf uint8)
-	clock    *kv.Clock
-	log      *zap.Logger
+	self          kv.NodeID
+	store         *storage.Store
+	view          func() ring.View
+	pendingView   func() ring.View
+	sync          bool
+	tracker       Standing
+	scheduleCheck func(partition uint16, leaf uint8)
+	clock         *kv.Clock
+	log           *zap.Logger
 
-	numbers numbers // last tombstone garbage collection round of each partition
-	homes   numbers
-	homed   Homed
-	recent  recent
-	leases  message.Leases
-	acked   atomic.Uint64
-	reused  atomic.Uint64
-	voided  atomic.Uint64
+	reapNumbers   numberTable // last tombstone garbage collection round of each partition
+	homeEpochs    numberTable
+	homeBuckets   HomeBuckets
+	lastItems     lastItems
+	leases        message.Leases
+	acked         atomic.Uint64
+	reused        atomic.Uint64
+	abortedWrites atomic.Uint64
 
 	fencedBuckets sync.Map // set of bucket names; see [Replica.isFenced]
 
@@ -93,7 +93,7 @@ type Config struct {
 	// values was unreadable. It must not block.
 	Suspect func(partition uint16, leaf uint8)
 	// HomeBuckets tracks which buckets have homes. If it is nil, no bucket has them.
-	Homed Homed
+	Homed HomeBuckets
 	// Clock is the node's hybrid logical clock.
 	Clock *kv.Clock
 	Log   *zap.Logger
@@ -102,10 +102,10 @@ type Config struct {
 // New returns a replica for c.Store, and loads the reap numbers and home epochs from that store.
 func New(c Config) (*Replica, error) {
 	r := &Replica{
-		self: c.Self, store: c.Store, view: c.View, ahead: c.Ahead, sync: c.Sync, standing: c.Standing, suspect: c.Suspect,
-		homed: c.Homed, clock: c.Clock, log: c.Log,
+		self: c.Self, store: c.Store, view: c.View, pendingView: c.Ahead, sync: c.Sync, tracker: c.Standing, scheduleCheck: c.Suspect,
+		homeBuckets: c.Homed, clock: c.Clock, log: c.Log,
 	}
-	if err := cmp.Or(r.numbers.load(c.Store, factReap), r.homes.load(c.Store, factHome)); err != nil {
+	if err := cmp.Or(r.reapNumbers.load(c.Store, reapPrefix), r.homeEpochs.load(c.Store, homePrefix)); err != nil {
 		return nil, err
 	}
 	if c.Store.Starts() > 1 {
@@ -116,7 +116,7 @@ func New(c Config) (*Replica, error) {
 
 // Lease grants or releases the lease on a key that this node owns.
 func (r *Replica) Lease(req message.LeaseRequest) error {
-	if _, err := r.fenced(req.Fence.Digest); err != nil && !req.Ends {
+	if _, err := r.checkFence(req.Fence.Digest); err != nil && !req.Ends {
 		return err
 	}
 	return r.leases.Answer(req, time.Now())
@@ -131,16 +131,16 @@ func (r *Replica) Acknowledged() uint64 { return r.acked.Load() }
 
 // needsSync reports whether a write must reach the disk before it is acknowledged. If not, it first records
 // for the node's next start that unsynced writes may have been lost.
-func (r *Replica) synced(d message.Durability) (bool, error) {
+func (r *Replica) needsSync(d message.Durability) (bool, error) {
 	if d == message.DurabilitySync || d == message.DurabilityDefault && r.sync {
 		return true, nil
 	}
-	return false, told(r.standing.BeforeUnsynced())
+	return false, clientError(r.tracker.BeforeUnsynced())
 }
 
 // clientError converts a store error into an error for clients. The errors for a full queue or disk promise
 // that nothing was applied.
-func told(err error) error {
+func clientError(err error) error {
 	refuse := func(code kv.Code, remedy string) error {
 		return &kv.Error{Code: code, Outcome: kv.NotApplied, Message: fmt.Sprintf("%v: %s", err, remedy), RetryAfter: time.Second}
 	}

@@ -28,30 +28,30 @@ const self = kv.NodeID(1)
 var key = kv.Key{Bucket: "b", Name: "k"}
 
 // testReplica is a replica on an in-memory store, with hooks for tests.
-type rig struct {
+type testReplica struct {
 	*Replica
 	tb     testing.TB
 	disk   *memory.Disk
 	engine engine.Engine
 	view   ring.View
-	ledger *ledger
+	fake   *fakeTracker
 	// suspects lists the partition and leaf of every check that the replica has scheduled.
 	suspects [][2]int
 	// onViewRead, if set, is called on each read of the view, counting from 1. It may replace the view.
-	asked func(nth int)
-	looks int
+	onViewRead func(nth int)
+	viewReads  int
 }
 
-func newRig(tb testing.TB, options storage.Options) *rig {
+func newTestReplica(tb testing.TB, options storage.Options) *testReplica {
 	tb.Helper()
-	r := &rig{tb: tb, disk: memory.New(), view: viewOf(tb, 3, 1), ledger: newLedger()}
+	r := &testReplica{tb: tb, disk: memory.New(), view: viewOf(tb, 3, 1), fake: newFakeTracker()}
 	r.open(options)
 	return r
 }
 
-func (r *rig) open(o storage.Options) {
+func (r *testReplica) open(o storage.Options) {
 	r.tb.Helper()
-	random := rand.New(rand.NewPCG(1, uint64(r.looks)))
+	random := rand.New(rand.NewPCG(1, uint64(r.viewReads)))
 	clock := time.Unix(1, 0)
 	o.Random, o.Now = random.Uint64, func() time.Time {
 		clock = clock.Add(time.Second)
@@ -64,7 +64,7 @@ func (r *rig) open(o storage.Options) {
 	}
 	r.tb.Cleanup(func() { _ = store.Close() })
 	r.Replica, err = New(Config{
-		Self: self, Store: store, View: r.current, Ahead: func() ring.View { return r.view }, Sync: true, Standing: r.ledger, Log: zap.NewNop(),
+		Self: self, Store: store, View: r.currentView, Ahead: func() ring.View { return r.view }, Sync: true, Standing: r.fake, Log: zap.NewNop(),
 		Suspect: func(partition uint16, leaf uint8) { r.suspects = append(r.suspects, [2]int{int(partition), int(leaf)}) },
 	})
 	if err != nil {
@@ -72,9 +72,9 @@ func (r *rig) open(o storage.Options) {
 	}
 }
 
-func (r *rig) current() ring.View {
-	if r.looks++; r.asked != nil {
-		r.asked(r.looks)
+func (r *testReplica) currentView() ring.View {
+	if r.viewReads++; r.onViewRead != nil {
+		r.onViewRead(r.viewReads)
 	}
 	return r.view
 }
@@ -104,7 +104,7 @@ func layoutOf(tb testing.TB, size int, version uint64, prev *ring.Layout) *ring.
 }
 
 // keyOwned returns a key for which this node is the nth replica, counting from 0.
-func (r *rig) keyOwned(nth int) kv.Key {
+func (r *testReplica) keyOwned(nth int) kv.Key {
 	l := r.view.Active()[0]
 	for i := range 1000 {
 		k := kv.Key{Bucket: "b", Name: string(rune('a' + i))}
@@ -116,9 +116,9 @@ func (r *rig) keyOwned(nth int) kv.Key {
 	return kv.Key{}
 }
 
-func (r *rig) fence() message.Fence { return message.Fence{Digest: r.view.Digest()} }
+func (r *testReplica) fence() message.Fence { return message.Fence{Digest: r.view.Digest()} }
 
-func (r *rig) put(req message.StoreRequest, rec kv.Record) error {
+func (r *testReplica) put(req message.StoreRequest, rec kv.Record) error {
 	if req.Fence.Digest == 0 {
 		req.Fence = r.fence()
 	}
@@ -131,9 +131,9 @@ func (r *rig) put(req message.StoreRequest, rec kv.Record) error {
 	return <-done
 }
 
-func (r *rig) fetch(standIn bool) kv.Record {
+func (r *testReplica) fetch(fallback bool) kv.Record {
 	r.tb.Helper()
-	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, StandIn: standIn})
+	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, StandIn: fallback})
 	if err != nil || !got.Standing {
 		r.tb.Fatal(got, err)
 	}
@@ -141,18 +141,18 @@ func (r *rig) fetch(standIn bool) kv.Record {
 }
 
 // slotState is the input of a Decide function for a single slot.
-type heldOne struct {
+type slotState struct {
 	message.Held
 
 	Record kv.Record
 }
 
 // decideOne adapts a function on one record to the Decide function of an AssignRequest.
-func deciding(
-	slot kv.Slot, decide func(heldOne) (kv.Record, []kv.Blob, error),
+func decideOne(
+	slot kv.Slot, decide func(slotState) (kv.Record, []kv.Blob, error),
 ) func(message.Held) ([]message.Made, error) {
 	return func(at message.Held) ([]message.Made, error) {
-		next, blobs, err := decide(heldOne{at, at.Records[0]})
+		next, blobs, err := decide(slotState{at, at.Records[0]})
 		if err != nil {
 			return nil, err
 		}
@@ -161,10 +161,10 @@ func deciding(
 }
 
 // assign runs decide on the test key, and returns the error from Assign or from the commit.
-func (r *rig) assign(decide func(old heldOne) (kv.Record, []kv.Blob, error)) error {
+func (r *testReplica) assign(decide func(old slotState) (kv.Record, []kv.Blob, error)) error {
 	done := make(chan error, 2)
 	err := r.Assign(message.AssignRequest{
-		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Decide: deciding(r.slot(key), decide), Done: func(err error) { done <- err },
+		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Decide: decideOne(r.slot(key), decide), Done: func(err error) { done <- err },
 	})
 	if err != nil {
 		return err
@@ -174,7 +174,7 @@ func (r *rig) assign(decide func(old heldOne) (kv.Record, []kv.Blob, error)) err
 
 // withValue returns base with s added as a concurrent sibling written by actor. It also returns s as a large
 // value.
-func written(base kv.Record, actor vclock.Actor, s string, n uint8) (kv.Record, kv.Blob) {
+func withValue(base kv.Record, actor vclock.Actor, s string, n uint8) (kv.Record, kv.Blob) {
 	v := kv.Sibling{Kind: kv.KindValue, N: n, Length: uint64(len(s)), Checksum: kv.Checksum([]byte(s)), Inline: []byte(s)}
 	if len(s) > kv.InlineLimit {
 		v.External, v.Inline = true, nil
@@ -185,7 +185,7 @@ func written(base kv.Record, actor vclock.Actor, s string, n uint8) (kv.Record, 
 	return next, kv.Blob{Dot: dot, Data: []byte(s)}
 }
 
-func texts(r kv.Record) []string {
+func inlineValues(r kv.Record) []string {
 	list := make([]string, 0, len(r.Live))
 	for _, v := range r.Live {
 		list = append(list, string(v.Value.Inline))
@@ -195,9 +195,9 @@ func texts(r kv.Record) []string {
 }
 
 func TestStoreMerges(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	a, _ := written(kv.Record{}, 1, "a", 3)
-	b, _ := written(kv.Record{}, 2, "b", 3)
+	r := newTestReplica(t, storage.Options{})
+	a, _ := withValue(kv.Record{}, 1, "a", 3)
+	b, _ := withValue(kv.Record{}, 2, "b", 3)
 	for range 2 {
 		for _, rec := range []kv.Record{a, b} {
 			if err := r.put(message.StoreRequest{}, rec); err != nil {
@@ -205,7 +205,7 @@ func TestStoreMerges(t *testing.T) {
 			}
 		}
 	}
-	if got := texts(r.fetch(false)); !slices.Equal(got, []string{"a", "b"}) {
+	if got := inlineValues(r.fetch(false)); !slices.Equal(got, []string{"a", "b"}) {
 		t.Errorf("holds %q", got)
 	}
 	if rec := r.fetch(false); rec.Mine != (kv.Mine{}) || rec.NMax != 3 {
@@ -225,7 +225,7 @@ func TestStoreMerges(t *testing.T) {
 // reused.
 func TestStoreIsTheMerge(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		r := newRig(t, storage.Options{})
+		r := newTestReplica(t, storage.Options{})
 		sent := []kv.Record{{}}
 		var want kv.Record
 		for range rapid.IntRange(1, 12).Draw(rt, "steps") {
@@ -233,7 +233,7 @@ func TestStoreIsTheMerge(t *testing.T) {
 			switch rapid.IntRange(0, 2).Draw(rt, "step") {
 			case 0: // another node writes
 				actor := vclock.Actor(rapid.Uint64Range(1, 4).Draw(rt, "actor"))
-				next, _ := written(want.Merge(rec), actor, "v", uint8(rapid.IntRange(3, 5).Draw(rt, "n")))
+				next, _ := withValue(want.Merge(rec), actor, "v", uint8(rapid.IntRange(3, 5).Draw(rt, "n")))
 				sent = append(sent, next)
 			case 1: // a write arrives at this replica
 				if err := r.put(message.StoreRequest{}, rec); err != nil && rec.NMax > 0 {
@@ -243,7 +243,7 @@ func TestStoreIsTheMerge(t *testing.T) {
 					want = want.Merge(rec)
 				}
 			case 2: // this replica writes
-				err := r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) {
+				err := r.assign(func(old slotState) (kv.Record, []kv.Blob, error) {
 					mint := func() vclock.Actor { return 9 }
 					next, _ := old.Record.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, old.Record.Clock, old.Session, mint, time.Time{})
 					want = want.Merge(next)
@@ -264,9 +264,9 @@ func TestStoreIsTheMerge(t *testing.T) {
 }
 
 func TestStoreAsksForValues(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-	a, blob := written(kv.Record{}, 1, big, 3)
+	a, blob := withValue(kv.Record{}, 1, big, 3)
 	err := r.put(message.StoreRequest{}, a)
 	var missing *message.MissingBlobsError
 	if !errors.As(err, &missing) || !slices.Equal(missing.Dots, []vclock.Dot{blob.Dot}) {
@@ -282,7 +282,7 @@ func TestStoreAsksForValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The value is stored now, so a later record need not include it.
-	b, _ := written(a, 2, "small", 3)
+	b, _ := withValue(a, 2, "small", 3)
 	if err := r.put(message.StoreRequest{}, b); err != nil {
 		t.Error(err)
 	}
@@ -312,11 +312,11 @@ func TestStoreAsksForValues(t *testing.T) {
 
 // A node stores only the keys that it owns, and fallback copies for real owners. No read would find any other
 // record.
-func TestStoreOfAStranger(t *testing.T) {
-	r := newRig(t, storage.Options{})
+func TestStoreOfUnownedKey(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 4, 1)
 	k := r.keyOwned(3)
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	owner := r.view.Active()[0].Owners(r.view.Active()[0].Partition(k.Hash()))[0]
 	for _, tt := range []struct {
 		name   string
@@ -339,20 +339,20 @@ func TestStoreOfAStranger(t *testing.T) {
 }
 
 func TestHints(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	own, _ := written(kv.Record{}, 1, "own", 3)
-	for2, _ := written(kv.Record{}, 2, "for 2", 3)
+	r := newTestReplica(t, storage.Options{})
+	own, _ := withValue(kv.Record{}, 1, "own", 3)
+	for2, _ := withValue(kv.Record{}, 2, "for 2", 3)
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-	for3, blob := written(for2, 3, big, 3)
+	for3, blob := withValue(for2, 3, big, 3)
 	for target, rec := range map[kv.NodeID]kv.Record{0: own, 2: for2, 3: for3} {
 		if err := r.put(message.StoreRequest{Target: target, Blobs: []kv.Blob{blob}}, rec); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got := texts(r.fetch(false)); !slices.Equal(got, []string{"own"}) {
+	if got := inlineValues(r.fetch(false)); !slices.Equal(got, []string{"own"}) {
 		t.Errorf("as an owner it holds %q", got)
 	}
-	if got := texts(r.fetch(true)); !slices.Equal(got, []string{"", "for 2", "own"}) {
+	if got := inlineValues(r.fetch(true)); !slices.Equal(got, []string{"", "for 2", "own"}) {
 		t.Errorf("as a stand-in it holds %q", got)
 	}
 	req := message.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
@@ -364,7 +364,7 @@ func TestHints(t *testing.T) {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
 	held, hints, err := r.Holds(key)
-	if err != nil || !slices.Equal(texts(held), []string{"own"}) || len(hints) != 2 || len(hints[3].Live) != 2 {
+	if err != nil || !slices.Equal(inlineValues(held), []string{"own"}) || len(hints) != 2 || len(hints[3].Live) != 2 {
 		t.Errorf("%v, %v, %v", held, hints, err)
 	}
 	if got, err := r.ValueOf(key, 3, for3.Live[1]); err != nil || string(got) != big {
@@ -376,14 +376,14 @@ func TestHints(t *testing.T) {
 // the view may change in between.
 func TestFence(t *testing.T) {
 	old, next := viewOf(t, 3, 1), viewOf(t, 3, 2)
-	rec, blob := written(kv.Record{}, 1, "v", 3)
-	for _, learnt := range []int{1, 2} { // the view changes at this read of it
-		r := newRig(t, storage.Options{})
+	rec, blob := withValue(kv.Record{}, 1, "v", 3)
+	for _, changeAt := range []int{1, 2} { // the view changes at this read of it
+		r := newTestReplica(t, storage.Options{})
 		fence := message.Fence{Digest: old.Digest()}
 		calls := map[string]func() error{
 			"store": func() error { return r.put(message.StoreRequest{Fence: fence}, rec) },
 		}
-		if learnt == 1 {
+		if changeAt == 1 {
 			calls["fetch"] = func() error {
 				_, err := r.Fetch(message.FetchRequest{Fence: fence, Key: key})
 				return err
@@ -396,7 +396,7 @@ func TestFence(t *testing.T) {
 				done := make(chan error, 2)
 				err := r.Assign(message.AssignRequest{
 					Slots: []kv.Slot{slotOf(old, key, 0)}, Fence: old.Digest(), Done: func(err error) { done <- err },
-					Decide: deciding(slotOf(old, key, 0), func(heldOne) (kv.Record, []kv.Blob, error) {
+					Decide: decideOne(slotOf(old, key, 0), func(slotState) (kv.Record, []kv.Blob, error) {
 						t.Error("decided under another view")
 						return rec, nil, nil
 					}),
@@ -408,18 +408,18 @@ func TestFence(t *testing.T) {
 			}
 		}
 		for name, call := range calls {
-			r.view, r.looks = old, 0
-			r.asked = func(nth int) {
-				if nth >= learnt {
+			r.view, r.viewReads = old, 0
+			r.onViewRead = func(nth int) {
+				if nth >= changeAt {
 					r.view = next
 				}
 			}
 			var stale *message.StaleViewError
 			if err := call(); !errors.As(err, &stale) || stale.View.Digest() != next.Digest() {
-				t.Errorf("%s, learnt at look %d: %v", name, learnt, err)
+				t.Errorf("%s, learnt at look %d: %v", name, changeAt, err)
 			}
 		}
-		r.asked = nil
+		r.onViewRead = nil
 		if !r.fetch(false).Absent() {
 			t.Error("something was stored under another view")
 		}
@@ -427,9 +427,9 @@ func TestFence(t *testing.T) {
 }
 
 func TestAssign(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	decide := func(s string) func(old heldOne) (kv.Record, []kv.Blob, error) {
-		return func(old heldOne) (kv.Record, []kv.Blob, error) {
+	r := newTestReplica(t, storage.Options{})
+	decide := func(s string) func(old slotState) (kv.Record, []kv.Blob, error) {
+		return func(old slotState) (kv.Record, []kv.Blob, error) {
 			next, _ := old.Record.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Length: 1, Checksum: kv.Checksum([]byte(s)), Inline: []byte(s)},
 				nil, old.Session, func() vclock.Actor { return 7 }, time.Time{})
 			return next, nil, nil
@@ -440,15 +440,15 @@ func TestAssign(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := r.fetch(false); !slices.Equal(texts(got), []string{"a", "b"}) || got.Clock.Counter(7) != 2 {
+	if got := r.fetch(false); !slices.Equal(inlineValues(got), []string{"a", "b"}) || got.Clock.Counter(7) != 2 {
 		t.Errorf("holds %+v", got)
 	}
 	refusal := errors.New("no")
-	err := r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, refusal })
+	err := r.assign(func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, refusal })
 	if !errors.Is(err, refusal) {
 		t.Errorf("a refusal: %v", err)
 	}
-	err = r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil })
+	err = r.assign(func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil })
 	if err != nil {
 		t.Errorf("nothing to change: %v", err)
 	}
@@ -456,7 +456,7 @@ func TestAssign(t *testing.T) {
 
 // An assigned dot may have been sent to other replicas even if its commit failed, so it must not be assigned
 // again.
-func TestDotsAreNotGivenTwice(t *testing.T) {
+func TestDotsAreNotAssignedTwice(t *testing.T) {
 	for name, fail := range map[string]struct {
 		blobs []kv.Blob
 		plan  func(*memory.Disk)
@@ -466,11 +466,11 @@ func TestDotsAreNotGivenTwice(t *testing.T) {
 		"the value is not right": {[]kv.Blob{{Dot: vclock.Dot{Actor: 1, Counter: 1}, Data: []byte("other")}}, func(*memory.Disk) {}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newRig(t, storage.Options{})
+			r := newTestReplica(t, storage.Options{})
 			minted := vclock.Actor(0)
 			var sessions []uint64
 			write := func(blobs []kv.Blob) error {
-				return r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) {
+				return r.assign(func(old slotState) (kv.Record, []kv.Blob, error) {
 					sessions = append(sessions, old.Session)
 					s := kv.Sibling{Kind: kv.KindValue, N: 3, Inline: []byte{}}
 					if blobs != nil {
@@ -495,10 +495,10 @@ func TestDotsAreNotGivenTwice(t *testing.T) {
 // If a peer sends a write with this node's actor id that this node never made, a copy of its disk must be
 // running. The replica reports that and drops the actor.
 func TestReusedDots(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	var mine kv.Mine
 	write := func() {
-		err := r.assign(func(old heldOne) (kv.Record, []kv.Blob, error) {
+		err := r.assign(func(old slotState) (kv.Record, []kv.Blob, error) {
 			next, _ := old.Record.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, nil, old.Session, func() vclock.Actor { return 7 }, time.Time{})
 			mine = next.Mine
 			return next, nil, nil
@@ -508,7 +508,7 @@ func TestReusedDots(t *testing.T) {
 		}
 	}
 	write()
-	twin, _ := written(r.fetch(false), mine.Actor, "from the copy", 3)
+	twin, _ := withValue(r.fetch(false), mine.Actor, "from the copy", 3)
 	if err := r.put(message.StoreRequest{}, twin); err != nil {
 		t.Fatal(err)
 	}
@@ -522,7 +522,7 @@ func TestReusedDots(t *testing.T) {
 }
 
 func TestDurability(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for _, tt := range []struct {
 		sync   bool
 		choice message.Durability
@@ -533,7 +533,7 @@ func TestDurability(t *testing.T) {
 		{false, message.DurabilityDefault, false},
 		{false, message.DurabilitySync, true},
 	} {
-		r := newRig(t, storage.Options{})
+		r := newTestReplica(t, storage.Options{})
 		r.sync = tt.sync
 		if err := r.put(message.StoreRequest{Durability: tt.choice}, rec); err != nil {
 			t.Fatal(err)
@@ -549,8 +549,8 @@ func TestDurability(t *testing.T) {
 // A nearly full disk still accepts deletes, both local and replicated, because they eventually free space.
 func TestDeletesOnAFullDisk(t *testing.T) {
 	free := uint64(1 << 30)
-	r := newRig(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20, SpaceBytes: 1})
-	value, _ := written(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20, SpaceBytes: 1})
+	value, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, value); err != nil {
 		t.Fatal(err)
 	}
@@ -560,7 +560,7 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 	by := kv.Author{N: 3, Stamp: 7, Mint: func() vclock.Actor { return 3 }}
 	ending, _ := value.Expire(time.Now().Add(time.Hour).UnixMilli(), by)
 	ending.Mine = kv.Mine{}
-	more, _ := written(value, 2, "w", 3)
+	more, _ := withValue(value, 2, "w", 3)
 	partly, _ := more.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3, Stamp: 7}, value.Clock, 1, by.Mint, time.Time{})
 	partly.Mine = kv.Mine{}
 	done := make(chan error, 1)
@@ -574,7 +574,7 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 		}
 		err = r.Assign(message.AssignRequest{
 			Slots: []kv.Slot{slotOf(r.view, key, 0)}, Fence: r.view.Digest(), Removes: removes, Done: func(err error) { done <- err },
-			Decide: deciding(slotOf(r.view, key, 0), func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }),
+			Decide: decideOne(slotOf(r.view, key, 0), func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }),
 		})
 		if err == nil {
 			err = <-done
@@ -585,8 +585,8 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 	}
 }
 
-func TestRefusalsOfTheStore(t *testing.T) {
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+func TestFullDiskAndQueue(t *testing.T) {
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	refused := func(err error, code kv.Code) {
 		t.Helper()
 		var e *kv.Error
@@ -595,16 +595,16 @@ func TestRefusalsOfTheStore(t *testing.T) {
 		}
 	}
 	free := uint64(1 << 30)
-	full := newRig(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20})
+	full := newTestReplica(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20})
 	free = 1
 	refused(full.put(message.StoreRequest{}, rec), kv.CodeDiskFull)
 	refused(full.assign(nil), kv.CodeDiskFull)
 
 	// The store's queue is limited in bytes as well as in the number of updates.
-	busy := newRig(t, storage.Options{QueueBytes: 1000})
+	busy := newTestReplica(t, storage.Options{QueueBytes: 1000})
 	begun, release := make(chan bool), make(chan bool)
 	go func() {
-		_ = busy.assign(func(old heldOne) (kv.Record, []kv.Blob, error) {
+		_ = busy.assign(func(old slotState) (kv.Record, []kv.Blob, error) {
 			close(begun)
 			<-release
 			return old.Record, nil, nil

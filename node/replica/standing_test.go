@@ -13,70 +13,70 @@ import (
 )
 
 // fakeTracker is a SyncTracker that reports a registered, in-sync node until a test changes it.
-type ledger struct {
+type fakeTracker struct {
 	mu           sync.Mutex
 	unregistered bool
 	behind       bool
 	unsynced     int         // number of calls to BeforeUnsynced
-	refusal      error       // error that BeforeUnsynced returns
-	asked        []kv.NodeID // owners argument of the last sync state query
-	doubts       map[leafOf]bool
+	unsyncedErr  error       // error that BeforeUnsynced returns
+	lastOwners   []kv.NodeID // owners argument of the last sync state query
+	suspects     map[leafID]bool
 }
 
-type leafOf struct {
+type leafID struct {
 	partition uint16
 	leaf      uint8
 }
 
-func newLedger() *ledger { return &ledger{doubts: make(map[leafOf]bool)} }
+func newFakeTracker() *fakeTracker { return &fakeTracker{suspects: make(map[leafID]bool)} }
 
-func (l *ledger) set(change func()) {
+func (l *fakeTracker) set(change func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	change()
 }
 
-func (l *ledger) Registered() bool {
+func (l *fakeTracker) Registered() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return !l.unregistered
 }
 
-func (l *ledger) Standing(_ uint16, owners []kv.NodeID) bool {
+func (l *fakeTracker) Standing(_ uint16, owners []kv.NodeID) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asked = slices.Clone(owners)
+	l.lastOwners = slices.Clone(owners)
 	return !l.behind
 }
 
-func (l *ledger) Doubted(partition uint16, leaf uint8) bool {
+func (l *fakeTracker) Doubted(partition uint16, leaf uint8) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.doubts[leafOf{partition, leaf}]
+	return l.suspects[leafID{partition, leaf}]
 }
 
-func (l *ledger) Doubts() int {
+func (l *fakeTracker) Doubts() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return len(l.doubts)
+	return len(l.suspects)
 }
 
-func (l *ledger) Doubt(partition uint16, leaf uint8) {
-	l.set(func() { l.doubts[leafOf{partition, leaf}] = true })
+func (l *fakeTracker) Doubt(partition uint16, leaf uint8) {
+	l.set(func() { l.suspects[leafID{partition, leaf}] = true })
 }
 
-func (l *ledger) BeforeUnsynced() error {
+func (l *fakeTracker) BeforeUnsynced() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.unsynced++
-	return l.refusal
+	return l.unsyncedErr
 }
 
 // slot returns the slot of this node's own record of key.
-func (r *rig) slot(key kv.Key) kv.Slot { return slotOf(r.view, key, 0) }
+func (r *testReplica) slot(key kv.Key) kv.Slot { return slotOf(r.view, key, 0) }
 
 // isNotReady reports whether err is the error of an unregistered node.
-func notReady(err error) bool {
+func isNotReady(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeNotReady && e.Outcome == kv.NotApplied && e.RetryAfter > 0
 }
@@ -84,12 +84,12 @@ func notReady(err error) bool {
 // An unregistered node accepts no writes. It still serves reads, but its replies do not count toward a
 // quorum.
 func TestUnregistered(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
-	r.ledger.set(func() { r.ledger.unregistered = true })
+	r.fake.set(func() { r.fake.unregistered = true })
 	for name, err := range map[string]error{
 		"store":  r.put(message.StoreRequest{}, rec),
 		"hint":   r.put(message.StoreRequest{Target: 2}, rec),
@@ -97,7 +97,7 @@ func TestUnregistered(t *testing.T) {
 		"raise":  r.Raise(t.Context(), r.slot(key).Partition, 1),
 		"merge":  r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key}}, nil)[0],
 	} {
-		if !notReady(err) {
+		if !isNotReady(err) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -105,29 +105,29 @@ func TestUnregistered(t *testing.T) {
 	if err != nil || got.Standing || got.Record.Absent() {
 		t.Errorf("fetched %+v, %v", got, err)
 	}
-	if r.Room() != 0 {
-		t.Errorf("has room for %d keys", r.Room())
+	if r.Capacity() != 0 {
+		t.Errorf("has room for %d keys", r.Capacity())
 	}
 }
 
-func TestStandingOfAFetch(t *testing.T) {
+func TestFetchReportsSyncState(t *testing.T) {
 	absent := kv.Key{Bucket: "b", Name: "absent"}
 	for _, tt := range []struct {
 		name   string
 		key    kv.Key
-		change func(r *rig)
+		change func(r *testReplica)
 		stands bool
 	}{
-		{"all is well", key, func(*rig) {}, true},
-		{"nothing is there", absent, func(*rig) {}, true},
-		{"it is catching up", key, func(r *rig) { r.ledger.behind = true }, false},
-		{"the leaf is doubted", key, func(r *rig) { r.ledger.Doubt(r.slot(key).Partition, key.Leaf()) }, false},
-		{"another leaf is", key, func(r *rig) { r.ledger.Doubt(r.slot(key).Partition, key.Leaf()+1) }, true},
-		{"that of another partition is", key, func(r *rig) { r.ledger.Doubt(r.slot(key).Partition+1, key.Leaf()) }, true},
+		{"all is well", key, func(*testReplica) {}, true},
+		{"nothing is there", absent, func(*testReplica) {}, true},
+		{"it is catching up", key, func(r *testReplica) { r.fake.behind = true }, false},
+		{"the leaf is doubted", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()) }, false},
+		{"another leaf is", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()+1) }, true},
+		{"that of another partition is", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition+1, key.Leaf()) }, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			r := newRig(t, storage.Options{})
-			rec, _ := written(kv.Record{}, 1, "v", 3)
+			r := newTestReplica(t, storage.Options{})
+			rec, _ := withValue(kv.Record{}, 1, "v", 3)
 			if err := r.put(message.StoreRequest{}, rec); err != nil {
 				t.Fatal(err)
 			}
@@ -142,8 +142,8 @@ func TestStandingOfAFetch(t *testing.T) {
 
 // The sync state is checked against all owners in all active layouts, because a record may have been written
 // with a larger n than the read uses.
-func TestStandingIsOfAllOwners(t *testing.T) {
-	r := newRig(t, storage.Options{})
+func TestSyncStateCoversAllOwners(t *testing.T) {
+	r := newTestReplica(t, storage.Options{})
 	r.view = viewOf(t, 6, 1)
 	before := r.view.Active()[0]
 	next, err := r.view.With(layoutOf(t, 4, 2, before))
@@ -163,21 +163,21 @@ func TestStandingIsOfAllOwners(t *testing.T) {
 				}
 			}
 		}
-		if !slices.Equal(r.ledger.asked, want) {
-			t.Errorf("%s: asked for %v, want %v", name, r.ledger.asked, want)
+		if !slices.Equal(r.fake.lastOwners, want) {
+			t.Errorf("%s: asked for %v, want %v", name, r.fake.lastOwners, want)
 		}
 	}
 }
 
 // FetchNow asks the caller to wait only if a blocking fetch is necessary.
 func TestFetchNow(t *testing.T) {
-	r := newRig(t, storage.Options{})
-	rec, _ := written(kv.Record{}, 1, "v", 3)
+	r := newTestReplica(t, storage.Options{})
+	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	r.open(storage.Options{}) // after a restart the store does not know which keys never existed
-	beside := r.beside(key)
+	beside := r.keyInSameLeaf(key)
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {
 		name   string
@@ -193,7 +193,7 @@ func TestFetchNow(t *testing.T) {
 		{"which does not count anyway", message.FetchRequest{Key: beside}, true, false},
 		{"nor for a stand-in", message.FetchRequest{Key: beside, StandIn: true}, false, false},
 	} {
-		r.ledger.set(func() { r.ledger.behind = tt.behind })
+		r.fake.set(func() { r.fake.behind = tt.behind })
 		tt.req.Fence = r.fence()
 		got, waits, err := r.FetchNow(tt.req)
 		if err != nil || waits != tt.waits || !waits && got.Standing == tt.behind {
@@ -203,7 +203,7 @@ func TestFetchNow(t *testing.T) {
 			t.Errorf("%s: %+v, %v", tt.name, got, err)
 		}
 	}
-	r.ledger.set(func() { r.ledger.behind = false })
+	r.fake.set(func() { r.fake.behind = false })
 	held, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 	if err != nil || held.Same || held.Digest != kv.Digest(key, kv.AppendRecord(nil, held.Record)) {
 		t.Errorf("%+v, %v", held, err)

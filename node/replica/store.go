@@ -19,12 +19,12 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s, ok := r.storeCalls.Get().(*storeCall)
 	if !ok {
 		s = &storeCall{Replica: r}
-		s.runs, s.ends = s.run, s.done
+		s.runFunc, s.finishFunc = s.run, s.finish
 	}
-	s.req, s.answer = req, done
-	step, err := s.step()
+	s.req, s.reply = req, done
+	step, err := s.buildStep()
 	if err == nil {
-		err = r.beforeHome(s.parts[0].slot, req.Home, func() error { return r.store.SubmitStep(step) }, done)
+		err = r.submitForHome(s.parts[0].slot, req.Home, func() error { return r.store.SubmitStep(step) }, done)
 	}
 	if err != nil {
 		s.recycle()
@@ -36,46 +36,46 @@ func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 type storeCall struct {
 	*Replica
 
-	req    message.StoreRequest
-	answer func(error)
-	parts  []part
-	room   [1]part // backing array of parts, since most requests have one record
-	beside *message.BesideError
+	req      message.StoreRequest
+	reply    func(error)
+	parts    []incomingRecord
+	inline   [1]incomingRecord // backing array of parts, since most requests have one record
+	conflict *message.BesideError
 
-	runs func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
-	ends func(error)             // the finish method, bound once to avoid an allocation per request
+	runFunc    func(*storage.Tx) error // the run method, bound once to avoid an allocation per request
+	finishFunc func(error)             // the finish method, bound once to avoid an allocation per request
 }
 
 // recycle returns s to the pool. The store must have finished with it.
 func (s *storeCall) recycle() {
-	*s = storeCall{Replica: s.Replica, runs: s.runs, ends: s.ends}
+	*s = storeCall{Replica: s.Replica, runFunc: s.runFunc, finishFunc: s.finishFunc}
 	s.storeCalls.Put(s)
 }
 
 // incomingRecord is one of the records that a request stores atomically.
-type part struct {
+type incomingRecord struct {
 	slot     kv.Slot
 	incoming kv.Record
 	encoded  []byte
 }
 
-func (s *storeCall) step() (step storage.Step, err error) {
+func (s *storeCall) buildStep() (step storage.Step, err error) {
 	incoming, err := kv.DecodeRecord(s.req.Record)
 	if err != nil {
 		return step, err
 	}
-	v, err := s.admitted(s.req.Fence.Digest)
+	v, err := s.admitWrite(s.req.Fence.Digest)
 	if err != nil {
 		return step, err
 	}
-	if !owns(v, s.req.Key, incoming.NMax, cmp.Or(s.req.Target, s.self)) {
+	if !ownsKey(v, s.req.Key, incoming.NMax, cmp.Or(s.req.Target, s.self)) {
 		return step, message.ErrNotOwner // no read or repair would ever find the record here
 	}
-	sync, err := s.synced(s.req.Durability)
+	sync, err := s.needsSync(s.req.Durability)
 	if err != nil {
 		return step, err
 	}
-	s.parts = append(s.room[:0], part{slotOf(v, s.req.Key, s.req.Target), incoming, s.req.Record})
+	s.parts = append(s.inline[:0], incomingRecord{slotOf(v, s.req.Key, s.req.Target), incoming, s.req.Record})
 	size, removes := len(s.req.Record)+blobBytes(s.req.Blobs), incoming.Removes() && len(s.req.Blobs) == 0
 	if t := s.req.Together; t != nil {
 		s.clock.Hear(t.Clock)
@@ -84,41 +84,41 @@ func (s *storeCall) step() (step storage.Step, err error) {
 			if err != nil {
 				return step, err
 			}
-			s.parts = append(s.parts, part{slotOf(v, more.Key, s.req.Target), rec, more.Record})
+			s.parts = append(s.parts, incomingRecord{slotOf(v, more.Key, s.req.Target), rec, more.Record})
 			size, removes = size+len(more.Record), removes && rec.Removes()
 		}
 	}
-	return storage.Step{Sync: sync, Size: size, Frees: removes, Run: s.runs, Done: s.ends}, nil
+	return storage.Step{Sync: sync, Size: size, Frees: removes, Run: s.runFunc, Done: s.finishFunc}, nil
 }
 
 func (s *storeCall) run(tx *storage.Tx) error {
-	if _, err := s.fenced(s.req.Fence.Digest); err != nil {
+	if _, err := s.checkFence(s.req.Fence.Digest); err != nil {
 		return err
 	}
-	if err := cmp.Or(s.heeds(s.parts[0].slot, s.req.Home), s.numbers.check(s.parts[0].slot.Partition, s.req.Reap)); err != nil {
+	if err := cmp.Or(s.checkHomeEpoch(s.parts[0].slot, s.req.Home), s.reapNumbers.checkReap(s.parts[0].slot.Partition, s.req.Reap)); err != nil {
 		return err
 	}
 	for _, p := range s.parts {
-		if err := s.mergeIn(tx, p, s.req.Blobs); err != nil {
+		if err := s.mergeInTx(tx, p, s.req.Blobs); err != nil {
 			return err
 		}
 	}
-	return s.findBeside(tx)
+	return s.checkExclusive(tx)
 }
 
-func (s *storeCall) done(err error) {
-	s.stored(s.parts[0].slot, err)
-	if err == nil && s.beside != nil {
-		err = s.beside
+func (s *storeCall) finish(err error) {
+	s.noteCommit(s.parts[0].slot, err)
+	if err == nil && s.conflict != nil {
+		err = s.conflict
 	}
-	answer := s.answer
+	reply := s.reply
 	s.recycle()
-	answer(told(err))
+	reply(clientError(err))
 }
 
 // checkExclusive records a conflict in s.conflict if the value of an exclusive (create-only) write has a
 // concurrent sibling or has been replaced.
-func (s *storeCall) findBeside(tx *storage.Tx) error {
+func (s *storeCall) checkExclusive(tx *storage.Tx) error {
 	if s.req.Together == nil || len(s.req.Together.Alone) == 0 {
 		return nil
 	}
@@ -129,7 +129,7 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 		return err
 	}
 	over := key.Over(s.clock.Now())
-	beside, all := &message.BesideError{First: true}, true
+	conflict, all := &message.BesideError{First: true}, true
 	for _, d := range s.req.Together.Alone {
 		alone, first := false, false // the result if no record holds the dot
 		for _, p := range s.parts {
@@ -141,27 +141,27 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 				alone, first = rec.Alone(d, over)
 			}
 		}
-		all, beside.First = all && alone, beside.First && first
+		all, conflict.First = all && alone, conflict.First && first
 	}
 	if !all {
-		s.beside = beside
+		s.conflict = conflict
 	}
 	return nil
 }
 
 // mergeInTx merges one record within a transaction. If the record is the receipt of an increment, mergeInTx
 // also updates the counter in the same transaction, to mark which attempt of that increment counts.
-func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
+func (r *Replica) mergeInTx(tx *storage.Tx, p incomingRecord, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {
 		return err
 	}
-	c, err := r.merge(p.slot.Key, old, p.incoming, p.encoded, blobs, r.session(tx.Session()))
+	c, err := r.computeChange(p.slot.Key, old, p.incoming, p.encoded, blobs, r.currentSession(tx.Session()))
 	if err != nil {
 		return err
 	}
 	tx.Put(p.slot, c)
-	r.recent.note(p.slot.Key, &c.Record)
+	r.lastItems.noteWrite(p.slot.Key, &c.Record)
 	of, _, ok := p.slot.Key.Received()
 	if !ok {
 		return nil
@@ -180,7 +180,7 @@ func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
 
 // computeChange returns the change that merges incoming into old. encoded is the encoding of incoming, which
 // is reused if incoming supersedes old.
-func (r *Replica) merge(
+func (r *Replica) computeChange(
 	key kv.Key, old, incoming kv.Record, encoded []byte, blobs []kv.Blob, session uint64,
 ) (storage.Change, error) {
 	if old.Reused(incoming, session) {

@@ -19,7 +19,7 @@ func (r *Replica) GiveUp(ctx context.Context, view uint64, records []cleanup.Rec
 	results := make(chan giveUpResult, len(records))
 	sent := 0
 	for _, rec := range records {
-		if err = r.giveUp(view, rec, results); err != nil {
+		if err = r.submitRemoval(view, rec, results); err != nil {
 			break
 		}
 		sent++
@@ -43,12 +43,12 @@ type giveUpResult struct {
 	err     error
 }
 
-func (r *Replica) giveUp(view uint64, rec cleanup.Record, results chan<- giveUpResult) error {
+func (r *Replica) submitRemoval(view uint64, rec cleanup.Record, results chan<- giveUpResult) error {
 	var removed bool // used only by the store's commit goroutine
 	return r.store.Submit(storage.Update{
 		Slot: kv.Slot{Partition: rec.Partition, Key: rec.Key}, Frees: true,
 		Apply: func(old kv.Record, _ uint64) (storage.Change, error) {
-			if r.ahead().Digest() != view {
+			if r.pendingView().Digest() != view {
 				return storage.Change{}, errViewChanged
 			}
 			removed = !old.Absent() && kv.Digest(rec.Key, kv.AppendRecord(nil, old)) == rec.Digest

@@ -12,7 +12,7 @@ import (
 
 // GiveUp removes records from the store and from the Merkle trees, except for records that have changed.
 func TestGiveUp(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	records := make([]cleanup.Record, 3)
 	for i, k := range r.fill(3, 10) {
 		old, err := r.store.Get(r.slot(k))
@@ -21,7 +21,7 @@ func TestGiveUp(t *testing.T) {
 		}
 		records[i] = cleanup.Record{Partition: r.partition(), Key: k, NMax: 3, Digest: kv.Digest(k, kv.AppendRecord(nil, old))}
 	}
-	newer, _ := written(kv.Record{}, 9, "newer", 3)
+	newer, _ := withValue(kv.Record{}, 9, "newer", 3)
 	if err := r.put(message.StoreRequest{Key: records[1].Key}, newer); err != nil {
 		t.Fatal(err)
 	}

@@ -12,25 +12,25 @@ import (
 )
 
 // maxInlineItems is the largest number of items that a fetch may read on a connection's read loop.
-const itemsAtOnce = 16
+const maxInlineItems = 16
 
 // removedInFirstPage is the number of removed items after which the first page of a collection may end early.
 const removedInFirstPage = 16
 
 // errWouldBlock reports that a read is too slow for a connection's read loop and must run on a worker
 // goroutine.
-var errReadsMuch = errors.New("more than a look at what is in memory")
+var errWouldBlock = errors.New("more than a look at what is in memory")
 
 // queryItems reads the collection items of a key that u selects. If noWait is set, it fails with
 // errWouldBlock when the query needs a scan.
-func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, atOnce bool) (*message.Found, error) {
-	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
-		return nil, errReadsMuch
+func (r *Replica) queryItems(v ring.View, key kv.Key, value bool, u *message.Under, noWait bool) (*message.Found, error) {
+	if noWait && (len(u.Items) > maxInlineItems || u.Scores != nil) {
+		return nil, errWouldBlock
 	}
 	r.clock.Hear(u.Clock)
 	found := &message.Found{Items: make([]kv.Record, len(u.Items))}
 	for i, item := range u.Items {
-		rec, err := r.get(slotOf(v, item.Of(key), 0))
+		rec, err := r.getRecord(slotOf(v, item.Of(key), 0))
 		if err != nil {
 			return nil, err
 		}
@@ -38,17 +38,17 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, a
 		found.Items[i] = rec
 	}
 	for _, at := range u.Ranges {
-		page, err := r.page(slotOf(v, key, 0), at, u, atOnce)
+		page, err := r.readRange(slotOf(v, key, 0), at, u, noWait)
 		if err != nil {
 			return nil, err
 		}
 		found.Pages = append(found.Pages, page)
 	}
 	if len(u.Counts) > 0 && u.Counted(value, found) {
-		found.Counts = r.counts(slotOf(v, key, 0), u.Counts)
+		found.Counts = r.countItems(slotOf(v, key, 0), u.Counts)
 	}
 	if u.Scores != nil {
-		if err := r.scores(slotOf(v, key, 0), *u.Scores, u.ByHome, found); err != nil {
+		if err := r.queryScores(slotOf(v, key, 0), *u.Scores, u.ByHome, found); err != nil {
 			return nil, err
 		}
 	}
@@ -67,7 +67,7 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, a
 
 // countItems returns the number of a key's items of each kind. A count is marked unknown while the index is
 // being built or is damaged; the coordinator then reads the items instead.
-func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
+func (r *Replica) countItems(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
 	counts := make([]message.ItemCount, len(kinds))
 	some, err := r.store.KindsOf(own, kinds)
 	for i, kind := range kinds {
@@ -80,25 +80,25 @@ func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
 }
 
 // readRange returns one page of items for a range query.
-func (r *Replica) page(own kv.Slot, at message.Range, u *message.Under, atOnce bool) (message.Page, error) {
+func (r *Replica) readRange(own kv.Slot, at message.Range, u *message.Under, noWait bool) (message.Page, error) {
 	if u.Recent { // this searches 2 MiB of memory, which is fast enough for the read loop
-		return r.recent.page(own.Key, at), nil
+		return r.lastItems.listPage(own.Key, at), nil
 	}
-	return r.firstPage(own, at, u.ByHome, atOnce)
+	return r.readFirstPage(own, at, u.ByHome, noWait)
 }
 
 // readFirstPage reads items from the start of a range, up to the requested limit or about pageBytes.
-func (r *Replica) firstPage(own kv.Slot, at message.Range, upToDate, atOnce bool) (page message.Page, err error) {
+func (r *Replica) readFirstPage(own kv.Slot, at message.Range, upToDate, noWait bool) (page message.Page, err error) {
 	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
 		return message.Page{Alike: true}, nil
 	}
-	if few, ok := r.store.Collection(own, at.Kind, !atOnce); ok {
+	if few, ok := r.store.Collection(own, at.Kind, !noWait); ok {
 		return pageOf(few, at), nil
 	}
-	if atOnce {
-		return page, errReadsMuch
+	if noWait {
+		return page, errWouldBlock
 	}
-	rec, err := r.get(own)
+	rec, err := r.getRecord(own)
 	if err != nil {
 		return page, err
 	}
@@ -138,7 +138,7 @@ func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate
 	if errors.Is(err, errPageEnd) {
 		err = nil
 	}
-	r.notice(own, err)
+	r.noteCorruption(own, err)
 	return page, err
 }
 
@@ -165,27 +165,27 @@ func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDat
 }
 
 // queryScores counts or lists the members of a sorted set by score.
-func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *message.Found) (err error) {
+func (r *Replica) queryScores(own kv.Slot, q kv.Scores, exact bool, found *message.Found) (err error) {
 	if q.Limit > 0 {
-		found.Places, found.MorePlaces, err = r.places(own, q, exact)
+		found.Places, found.MorePlaces, err = r.listByScore(own, q, exact)
 		return err
 	}
-	rec, err := r.get(own)
+	rec, err := r.getRecord(own)
 	if err == nil {
 		found.Within, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()), exact)
 		found.Counted = err == nil // if counting fails, the coordinator reads the members instead
 	}
-	r.notice(own, err)
+	r.noteCorruption(own, err)
 	return nil
 }
 
 // listByScore lists the members of a sorted set by score, up to the requested limit or about pageBytes.
-func (r *Replica) places(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place, more bool, err error) {
-	rec, err := r.get(own)
+func (r *Replica) listByScore(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place, more bool, err error) {
+	rec, err := r.getRecord(own)
 	if err == nil {
 		list, more, err = r.store.Scores(own, q, rec.Over(r.clock.Now()), exact)
 	}
-	r.notice(own, err)
+	r.noteCorruption(own, err)
 	size := 0
 	for i := range list {
 		if size += len(list[i].Name); size >= pageBytes {
@@ -197,9 +197,9 @@ func (r *Replica) places(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place,
 
 // Item implements [message.Local].
 func (r *Replica) Item(slot kv.Slot) (rec kv.Record, sure bool) {
-	rec, err := r.get(slot)
+	rec, err := r.getRecord(slot)
 	rec.Mine = kv.Mine{}
-	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())
+	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.tracker.Doubted(slot.Partition, slot.Key.Leaf())
 }
 
 // Sum implements [message.Local].
@@ -255,7 +255,7 @@ var errPageEnd = errors.New("the page ends here")
 
 // mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
 // The caller must then verify the Merkle tree leaf to find out whether the disk lost it.
-func (r *Replica) lacks(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
+func (r *Replica) mayHaveLost(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
 	if !reply.Holds() && r.store.MayHold(own) {
 		return true
 	}

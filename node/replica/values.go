@@ -14,34 +14,34 @@ import (
 // Value returns one large value, which is stored outside its record. If the value is missing or damaged on
 // disk, Value schedules a repair; see [Config.ScheduleCheck].
 func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
-	v, err := r.fenced(req.Fence.Digest)
+	v, err := r.checkFence(req.Fence.Digest)
 	if err != nil {
 		return nil, err
 	}
-	for _, slot := range r.slots(v, req.Key, req.StandIn) {
+	for _, slot := range r.slotsOf(v, req.Key, req.StandIn) {
 		var b []byte
 		if b, err = r.store.Value(slot, req.Dot, req.Length, req.Checksum); err == nil {
 			return b, nil
 		}
-		r.noticeValue(slot, req.Dot, err)
+		r.noteValueError(slot, req.Dot, err)
 	}
-	return nil, told(err)
+	return nil, clientError(err)
 }
 
 // noteValueError schedules a check of the leaf if the stored record refers to the unreadable value. Other
 // failures are normal, because a peer may request a value that this node never had or has replaced.
-func (r *Replica) noticeValue(slot kv.Slot, dot vclock.Dot, err error) {
+func (r *Replica) noteValueError(slot kv.Slot, dot vclock.Dot, err error) {
 	if slot.Target != 0 || !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNotFound) {
 		return
 	}
 	if rec, err := r.store.OnDisk(slot); err == nil && rec.Holds(dot) {
-		r.suspect(slot.Partition, slot.Key.Leaf())
+		r.scheduleCheck(slot.Partition, slot.Key.Leaf())
 	}
 }
 
 // RepairValue overwrites the stored copy of the large value of v with data, and returns once it is durable.
 // It does nothing if v is not in the record anymore.
-func (r *Replica) MendValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error {
+func (r *Replica) RepairValue(ctx context.Context, key kv.Key, v kv.Version, data []byte) error {
 	done := make(chan error, 1)
 	err := r.store.Submit(storage.Update{
 		Slot: slotOf(r.view(), key, 0), Sync: true, Size: len(data), Done: func(err error) { done <- err },
@@ -51,11 +51,11 @@ func (r *Replica) MendValue(ctx context.Context, key kv.Key, v kv.Version, data 
 		},
 	})
 	if err != nil {
-		return told(err)
+		return clientError(err)
 	}
 	select {
 	case err := <-done:
-		return told(err)
+		return clientError(err)
 	case <-ctx.Done():
 		return ctx.Err()
 	}

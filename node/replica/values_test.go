@@ -14,9 +14,9 @@ import (
 
 // Reading a damaged large value schedules a check, and storing another node's copy restores the value.
 func TestLostValue(t *testing.T) {
-	r := newRig(t, storage.Options{})
+	r := newTestReplica(t, storage.Options{})
 	big := bytes.Repeat([]byte("big"), kv.InlineLimit)
-	rec, blob := written(kv.Record{}, 1, string(big), 3)
+	rec, blob := withValue(kv.Record{}, 1, string(big), 3)
 	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, rec); err != nil {
 		t.Fatal(err)
 	}
@@ -33,13 +33,13 @@ func TestLostValue(t *testing.T) {
 	if want := [2]int{int(r.partition()), int(key.Leaf())}; len(r.suspects) != 1 || r.suspects[0] != want {
 		t.Errorf("suspects %v, want %v", r.suspects, want)
 	}
-	if r.ledger.Doubted(r.partition(), key.Leaf()) {
+	if r.fake.Doubted(r.partition(), key.Leaf()) {
 		t.Error("records are doubted for a value")
 	}
-	if err := r.MendValue(t.Context(), key, rec.Live[0], big[1:]); err == nil {
+	if err := r.RepairValue(t.Context(), key, rec.Live[0], big[1:]); err == nil {
 		t.Error("another value was taken")
 	}
-	if err := r.MendValue(t.Context(), key, rec.Live[0], big); err != nil {
+	if err := r.RepairValue(t.Context(), key, rec.Live[0], big); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := r.Value(req); err != nil || !bytes.Equal(got, big) {
@@ -51,7 +51,7 @@ func TestLostValue(t *testing.T) {
 	if err := r.put(message.StoreRequest{}, next); err != nil {
 		t.Fatal(err)
 	}
-	if err := r.MendValue(t.Context(), key, rec.Live[0], big); err != nil {
+	if err := r.RepairValue(t.Context(), key, rec.Live[0], big); err != nil {
 		t.Error(err)
 	}
 	if got := r.fetch(false); len(got.Live) != 1 || got.Live[0].Value.Kind != kv.KindTombstone {

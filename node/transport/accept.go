@@ -31,7 +31,7 @@ type linkKey struct {
 }
 
 // acceptLoop accepts connections until the transport is closed.
-func (t *TCP) accept() {
+func (t *TCP) acceptLoop() {
 	for {
 		raw, err := t.opts.Listener.Accept()
 		switch {
@@ -41,58 +41,58 @@ func (t *TCP) accept() {
 			t.log.Warn("cannot accept connections", zap.Error(err))
 			_ = deadline.Sleep(t.ctx, acceptPause)
 		default:
-			t.admit(rawconn.Conn(raw))
+			t.startHandshake(rawconn.Conn(raw))
 		}
 	}
 }
 
 // startHandshake adds an accepted connection to the pre-auth pool and runs its handshake in a new goroutine.
-func (t *TCP) admit(raw net.Conn) {
-	guest := t.lobby.Enter(raw)
+func (t *TCP) startHandshake(raw net.Conn) {
+	guest := t.preAuth.Enter(raw)
 	t.running.Go(func() {
 		defer guest.Leave()
-		t.welcome(raw, guest)
+		t.acceptConn(raw, guest)
 	})
 }
 
 // acceptConn runs the handshake on an accepted connection, and then attaches the connection to its link or
 // hands it over as a stream.
-func (t *TCP) welcome(raw net.Conn, guest *preauth.Guest) {
+func (t *TCP) acceptConn(raw net.Conn, guest *preauth.Guest) {
 	var s socket
 	var remote Hello
 	var id laneID
-	err := t.inTime(raw, func() error {
-		opened, binding, err := t.greet(raw)
+	err := t.runHandshake(raw, func() error {
+		opened, binding, err := t.serverTLS(raw)
 		if s = opened; err == nil {
-			remote, id, err = t.hands.accept(s, binding)
+			remote, id, err = t.handshaker.accept(s, binding)
 		}
 		return err
 	})
 	if err != nil {
-		level := levelOf(err)
+		level := logLevelFor(err)
 		refused, _ := errors.AsType[*HandshakeError](err)
-		toldThere := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs this itself, since its address is out of date
-		if gaveWay := errors.Is(err, net.ErrClosed); gaveWay || toldThere || level > zap.DebugLevel && !t.complaints.Allow() {
+		loggedByDialer := refused != nil && refused.Reason == ReasonWrongNode // the dialer logs this itself, since its address is out of date
+		if evicted := errors.Is(err, net.ErrClosed); evicted || loggedByDialer || level > zap.DebugLevel && !t.logLimiter.Allow() {
 			level = zap.DebugLevel
 		}
 		t.log.Log(level, "connection not accepted", zap.Stringer("from", raw.RemoteAddr()), zap.Error(err))
 		return
 	}
 	guest.Belongs()
-	if t.stream(id, s) {
+	if t.offerStream(id, s) {
 		return
 	}
 	if p, ok := t.peers.Load(remote.Node); ok {
-		p.(*peer).seen() //nolint:errcheck,forcetypeassert // nothing else is stored
+		p.(*peer).resetBackoff() //nolint:errcheck,forcetypeassert // nothing else is stored
 	}
-	if id.lane >= laneCount || !t.enter(remote, id, s) {
+	if id.lane >= laneCount || !t.attachAccepted(remote, id, s) {
 		s.abort()
 	}
 }
 
 // admitPeer decides whether to talk to a node that has proven the cluster secret. It runs on both ends of a
 // connection.
-func (t *TCP) admits(other Hello) error {
+func (t *TCP) admitPeer(other Hello) error {
 	if t.opts.Admit != nil {
 		if err := t.opts.Admit(other); err != nil {
 			e := Refusal(err)
@@ -102,16 +102,16 @@ func (t *TCP) admits(other Hello) error {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.sole(other.Peer())
+	return t.checkSingleProcess(other.Peer())
 }
 
 // checkSingleProcess rejects a peer while another process with the same node id is connected, so that quorums
 // never count two processes as one node. The connections of a process end when it exits, or after DeadAfter
 // if its host vanishes. The caller must hold t.mu.
-func (t *TCP) sole(p Peer) error {
+func (t *TCP) checkSingleProcess(p Peer) error {
 	for k := range t.links {
 		if q := k.remote; q.ID == p.ID && q.Process != p.Process && k.ctx.Err() == nil {
-			return refuse(ReasonOtherProcess, "it is connected from %s", k.host())
+			return newHandshakeError(ReasonOtherProcess, "it is connected from %s", k.remoteHost())
 		}
 	}
 	return nil
@@ -119,35 +119,35 @@ func (t *TCP) sole(p Peer) error {
 
 // attachAccepted attaches an accepted connection to its link, and creates the link if this is its first
 // connection. It reports whether the link took the connection.
-func (t *TCP) enter(remote Hello, id laneID, s socket) bool {
+func (t *TCP) attachAccepted(remote Hello, id laneID, s socket) bool {
 	key := linkKey{node: remote.Node, start: remote.Start, link: id.link}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.closed || t.sole(remote.Peer()) != nil {
+	if t.closed || t.checkSingleProcess(remote.Peer()) != nil {
 		return false
 	}
 	k := t.accepted[key]
 	if k == nil {
-		k = newLink(remote.Peer(), &t.opts, &t.count, t.onRequest)
+		k = newLink(remote.Peer(), &t.opts, &t.count, t.handleRequestFrame)
 		t.links[k] = struct{}{}
 		t.accepted[key] = k
 		t.running.Go(func() { t.serveLink(key, k) })
 	}
-	return k.attach(int(id.lane), s)
+	return k.attachLane(int(id.lane), s)
 }
 
 // serveLink waits until an accepted link has ended, and then unregisters it.
 func (t *TCP) serveLink(key linkKey, k *link) {
-	cause := k.own()
+	cause := k.awaitEnd()
 	t.mu.Lock()
 	delete(t.accepted, key)
 	t.mu.Unlock()
-	t.ended(k, cause)
+	t.unregisterLink(k, cause)
 }
 
 // runHandshake calls handshake under the handshake timeout, and aborts it if the transport closes. On failure
 // it closes the connection and counts the rejection.
-func (t *TCP) inTime(raw net.Conn, handshake func() error) error {
+func (t *TCP) runHandshake(raw net.Conn, handshake func() error) error {
 	abort := func() { _ = raw.Close() }
 	release := context.AfterFunc(t.ctx, abort)
 	defer release()
@@ -162,7 +162,7 @@ func (t *TCP) inTime(raw net.Conn, handshake func() error) error {
 		return nil
 	}
 	if refused, ok := errors.AsType[*HandshakeError](err); ok {
-		t.count.refusedHandshake(refused.Reason)
+		t.count.countRefusedHandshake(refused.Reason)
 	}
 	abort()
 	return err

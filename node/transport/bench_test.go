@@ -28,9 +28,9 @@ func BenchmarkCall(b *testing.B) {
 func benchmarkCalls(b *testing.B, callers, size int, contextEach bool) {
 	b.Helper()
 	c := newCluster(b)
-	from := c.start(1, echoing, "127.0.0.1:0", nil)
-	c.start(2, echoing, "127.0.0.1:0", nil)
-	ctx := within(b, time.Hour)
+	from := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	c.start(2, echoHandler, "127.0.0.1:0", nil)
+	ctx := timeoutContext(b, time.Hour)
 	if err := from.Reachable(ctx, 2); err != nil {
 		b.Fatal(err)
 	}

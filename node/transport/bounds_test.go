@@ -13,8 +13,8 @@ func TestCallsInFlightAreBounded(t *testing.T) {
 	c := newCluster(t)
 	requests := make(chan *transport.Request, 10)
 	c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) { requests <- req }), "127.0.0.1:0", nil)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) { o.MaxCalls = 2 })
-	ctx := within(t, patience)
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.MaxCalls = 2 })
+	ctx := timeoutContext(t, testTimeout)
 	done := make(chan error, 2)
 	for range 2 {
 		go func() {
@@ -40,9 +40,9 @@ func TestCallsInFlightAreBounded(t *testing.T) {
 
 func TestQueuedBytesAreBounded(t *testing.T) {
 	c := newCluster(t)
-	lanes := rawNode(t, c)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) { o.MaxBody, o.MaxQueued = 1<<20, 2<<20 })
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	lanes := startRawNode(t, c)
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.MaxBody, o.MaxQueued = 1<<20, 2<<20 })
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	defer cancel()
@@ -70,8 +70,8 @@ func TestServingIsBounded(t *testing.T) {
 		requests := make(chan *transport.Request, 10)
 		handler := transport.HandlerFunc(func(_ context.Context, req *transport.Request) { requests <- req })
 		b := c.start(2, handler, "127.0.0.1:0", bound)
-		a := c.start(1, echoing, "127.0.0.1:0", nil)
-		ctx := within(t, patience)
+		a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+		ctx := timeoutContext(t, testTimeout)
 		done := make(chan error, 3)
 		for range 2 {
 			go func() {
@@ -107,7 +107,7 @@ func TestRepliesThatFindTheQueueFullAreDropped(t *testing.T) {
 	b := c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		req.Reply(make([]byte, size))
 	}), "127.0.0.1:0", func(o *transport.Options) { o.MaxBody, o.MaxQueued = size, 1<<20 })
-	nc := dialled(t, c, b, 1, 0)
+	nc := dialAuthenticated(t, c, b, 1, 0)
 	for id := range calls {
 		write(t, nc, transport.RawFrame{Kind: transport.RawRequest, ID: uint64(id), Budget: 1e9}.Encode())
 	}

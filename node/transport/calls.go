@@ -23,21 +23,21 @@ type call struct {
 
 // callTable holds the calls in flight on a link, by request id. A link never reuses an id, so a late reply
 // matches no call.
-type calls struct {
-	mu    sync.Mutex
-	open  map[uint64]*call
-	last  uint64
-	ended bool
+type callTable struct {
+	mu     sync.Mutex
+	open   map[uint64]*call
+	last   uint64
+	closed bool
 }
 
 // add registers c and returns its request id. It fails if limit calls are already in flight or the table is
 // closed.
-func (t *calls) add(c *call, limit int) (id uint64, err error) {
+func (t *callTable) add(c *call, limit int) (id uint64, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch {
-	case t.ended:
-		return 0, errEnded
+	case t.closed:
+		return 0, errLinkEnded
 	case len(t.open) >= limit:
 		return 0, fmt.Errorf("%w: %d calls in flight", ErrQueueFull, limit)
 	}
@@ -47,7 +47,7 @@ func (t *calls) add(c *call, limit int) (id uint64, err error) {
 }
 
 // remove removes and returns a call. It returns nil if the call is not in flight.
-func (t *calls) take(id uint64) *call {
+func (t *callTable) remove(id uint64) *call {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.open[id]
@@ -56,17 +56,17 @@ func (t *calls) take(id uint64) *call {
 }
 
 // close makes the table reject new calls, and returns the calls that are still in flight.
-func (t *calls) end() map[uint64]*call {
+func (t *callTable) close() map[uint64]*call {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	lost := t.open
-	t.open, t.ended = nil, true
+	t.open, t.closed = nil, true
 	return lost
 }
 
 // sendRequest queues a request without waiting. done is called exactly once, unless sendRequest returns an
 // error. The error wraps errLinkEnded if the link ended before the request was queued.
-func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error)) (id uint64, err error) {
+func (k *link) sendRequest(ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error)) (id uint64, err error) {
 	c := &call{ctx: ctx, deadline: deadline, done: done, lane: k.laneFor(len(body), nil)}
 	if id, err = k.calls.add(c, k.limits.MaxCalls); err != nil {
 		return 0, notRun(k.remote.ID, err)
@@ -75,8 +75,8 @@ func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []by
 	switch {
 	case err == nil:
 		c.end.Store(end)
-	case k.calls.take(id) != nil: // otherwise the link has ended and already called done
-		return 0, notRun(k.remote.ID, k.notQueued(err))
+	case k.calls.remove(id) != nil: // otherwise the link has ended and already called done
+		return 0, notRun(k.remote.ID, k.queueError(err))
 	}
 	return id, nil
 }
@@ -84,7 +84,7 @@ func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []by
 // call sends a request and waits until the reply arrives or ctx is done.
 func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
 	answered := make(chan error, 1)
-	id, err := k.send(ctx, deadline, m, body, func(b []byte, err error) {
+	id, err := k.sendRequest(ctx, deadline, m, body, func(b []byte, err error) {
 		reply = b
 		answered <- err
 	})
@@ -94,8 +94,8 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
-		if c := k.calls.take(id); c != nil { // otherwise the call has just completed, and that result wins
-			k.abandon(id, c, ctx.Err())
+		if c := k.calls.remove(id); c != nil { // otherwise the call has just completed, and that result wins
+			k.abandonCall(id, c, ctx.Err())
 		}
 		err = <-answered
 	}
@@ -104,41 +104,41 @@ func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []by
 
 // abandonCall fails a call whose context is done. After a cancellation it notifies the peer; the peer detects
 // a passed deadline by itself.
-func (k *link) abandon(id uint64, c *call, why error) {
+func (k *link) abandonCall(id uint64, c *call, why error) {
 	if errors.Is(why, context.Canceled) {
-		_ = c.lane.out.addShort(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
+		_ = c.lane.out.addControl(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
 	}
 	c.done(nil, mayHaveRun(k.remote.ID, why))
 }
 
 // queueError converts an outbox error into the error for the caller.
-func (k *link) notQueued(err error) error {
+func (k *link) queueError(err error) error {
 	if errors.Is(err, errOutboxClosed) {
-		return errEnded
+		return errLinkEnded
 	}
 	return err
 }
 
 // failLostCall fails a call whose link has ended. If the last byte of the request was never written, the peer
 // cannot have run it, because the frame's checksum was incomplete.
-func (k *link) lose(c *call) {
+func (k *link) failLostCall(c *call) {
 	lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
 	c.done(nil, &CallError{Peer: k.remote.ID, MayHaveRun: c.end.Load() <= c.lane.out.sent, Err: lost})
 }
 
 // handleReplyFrame handles a frame that the dialing side of a link receives.
-func onAnswer(l *lane, f frame) error {
+func handleReplyFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
 		return nil
 	case kindReply:
-		if c := l.link.calls.take(f.id); c != nil {
-			c.done(f.take(), nil)
+		if c := l.link.calls.remove(f.id); c != nil {
+			c.done(f.takeBody(), nil)
 		}
 		return nil
 	case kindRefuse:
-		if c := l.link.calls.take(f.id); c != nil {
-			c.done(nil, refused(l.link.remote.ID, f.take()))
+		if c := l.link.calls.remove(f.id); c != nil {
+			c.done(nil, decodeRefusal(l.link.remote.ID, f.takeBody()))
 		}
 		return nil
 	default:

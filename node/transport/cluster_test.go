@@ -13,9 +13,9 @@ import (
 )
 
 // clusterSecret is the secret that all test nodes share. Real clusters use a random one.
-var shared = []byte("a secret of the cluster, random elsewhere")
+var clusterSecret = []byte("a secret of the cluster, random elsewhere")
 
-func knowing(secrets ...[]byte) func() secret.Set {
+func secretsOf(secrets ...[]byte) func() secret.Set {
 	return func() secret.Set { return secrets }
 }
 
@@ -32,7 +32,7 @@ type cluster struct {
 func newCluster(tb testing.TB) *cluster {
 	tb.Helper()
 	c := &cluster{tb: tb, addrs: make(map[kv.NodeID]string), starts: make(map[kv.NodeID]uint64)}
-	c.opts.Secrets = knowing(shared)
+	c.opts.Secrets = secretsOf(clusterSecret)
 	c.opts.Resolve = c.resolve
 	c.opts.Rand = func() float64 { return 0.5 }
 	return c
@@ -75,7 +75,7 @@ func (c *cluster) start(id kv.NodeID, h transport.Handler, addr string, change f
 	if err != nil {
 		c.tb.Fatal(err)
 	}
-	return closing(c.tb, tr)
+	return closeOnCleanup(c.tb, tr)
 }
 
 func (c *cluster) hello(id kv.NodeID) transport.Hello {
@@ -84,10 +84,10 @@ func (c *cluster) hello(id kv.NodeID) transport.Hello {
 	return transport.Hello{Cluster: [16]byte{1, 2, 3}, Node: id, Name: "node-" + id.String(), Start: c.starts[id]}
 }
 
-var echoing = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
+var echoHandler = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
 
 // timeoutContext returns a context that ends after d, or when the test ends.
-func within(tb testing.TB, d time.Duration) context.Context {
+func timeoutContext(tb testing.TB, d time.Duration) context.Context {
 	tb.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	tb.Cleanup(cancel)

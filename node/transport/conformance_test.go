@@ -31,12 +31,12 @@ func inProcess(t *testing.T) transporttest.Join {
 	t.Helper()
 	network := transporttest.NewNetwork()
 	return func(id kv.NodeID, h transport.Handler) transport.Transport {
-		return closing(t, network.Join(id, h))
+		return closeOnCleanup(t, network.Join(id, h))
 	}
 }
 
 // closeOnCleanup closes a transport when the test ends, and returns the transport.
-func closing[T transport.Transport](tb testing.TB, tr T) T {
+func closeOnCleanup[T transport.Transport](tb testing.TB, tr T) T {
 	tb.Helper()
 	tb.Cleanup(func() {
 		if err := tr.Close(); err != nil {
@@ -53,7 +53,7 @@ func TestTCPConforms(t *testing.T) {
 	})
 }
 
-func TestTCPConformsWithTheLastRelease(t *testing.T) {
+func TestTCPConformsWithMixedTLS(t *testing.T) {
 	transporttest.Run(t, func(t *testing.T) transporttest.Join {
 		t.Helper()
 		c := newCluster(t)

@@ -18,7 +18,7 @@ import (
 )
 
 // fragileConn is a connection that closes abruptly after a set number of bytes in either direction.
-type fragile struct {
+type fragileConn struct {
 	net.Conn
 
 	reads, writes atomic.Int64 // bytes remaining until the connection breaks
@@ -26,7 +26,7 @@ type fragile struct {
 
 var errBroken = errors.New("broken on purpose")
 
-func (c *fragile) Read(b []byte) (int, error) {
+func (c *fragileConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if c.reads.Add(-int64(n)) < 0 {
 		c.Conn.Close()
@@ -35,7 +35,7 @@ func (c *fragile) Read(b []byte) (int, error) {
 	return n, err
 }
 
-func (c *fragile) Write(b []byte) (int, error) {
+func (c *fragileConn) Write(b []byte) (int, error) {
 	left := c.writes.Add(-int64(len(b)))
 	if left >= 0 {
 		return c.Conn.Write(b)
@@ -46,7 +46,7 @@ func (c *fragile) Write(b []byte) (int, error) {
 }
 
 // testSeed returns the seed for a randomized test. Set TRANSPORT_TEST_SEED to replay a run.
-func seed(t *testing.T) uint64 {
+func testSeed(t *testing.T) uint64 {
 	t.Helper()
 	s, err := strconv.ParseUint(os.Getenv("TRANSPORT_TEST_SEED"), 10, 64)
 	if err != nil {
@@ -60,7 +60,7 @@ func seed(t *testing.T) uint64 {
 // call ran once and got its own reply. A call reported as not run never runs, even later. No call runs twice.
 func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 	const callers, calls = 16, 200
-	random := rand.New(rand.NewPCG(seed(t), 1))
+	random := rand.New(rand.NewPCG(testSeed(t), 1))
 	var mu sync.Mutex
 	draw := func(n int64) int64 {
 		mu.Lock()
@@ -68,16 +68,16 @@ func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 		return random.Int64N(n)
 	}
 	c := newCluster(t)
-	var handler counting
+	var handler countingHandler
 	b := c.start(2, &handler, "127.0.0.1:0", nil)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.RedialMin, o.RedialMax = time.Millisecond, time.Millisecond
 		o.Dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
 			nc, err := new(net.Dialer).DialContext(ctx, network, addr)
 			if err != nil {
 				return nil, err
 			}
-			broken := &fragile{Conn: nc}
+			broken := &fragileConn{Conn: nc}
 			broken.reads.Store(draw(500_000))
 			broken.writes.Store(draw(500_000))
 			return broken, nil
@@ -99,8 +99,8 @@ func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 	counts := make(map[string]int)
 	for i, errs := range outcomes {
 		for n, err := range errs {
-			ran := handler.seen[traced(i, n)]
-			counts[judgeOutcome(err)]++
+			ran := handler.seen[tracedBody(i, n)]
+			counts[classifyOutcome(err)]++
 			switch {
 			case ran > 1:
 				t.Errorf("call %d/%d ran %d times, error %v", i, n, ran, err)
@@ -117,7 +117,7 @@ func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 	}
 }
 
-func judgeOutcome(err error) string {
+func classifyOutcome(err error) string {
 	switch {
 	case err == nil:
 		return "reply"
@@ -129,7 +129,7 @@ func judgeOutcome(err error) string {
 }
 
 // tracedBody returns a request body that identifies its call. Every twentieth body is large.
-func traced(caller, n int) string {
+func tracedBody(caller, n int) string {
 	size := 100
 	if n%20 == 0 {
 		size = 100_000
@@ -139,9 +139,9 @@ func traced(caller, n int) string {
 
 func tracedCall(t *testing.T, a transport.Transport, caller, n int) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
-	body := traced(caller, n)
+	body := tracedBody(caller, n)
 	reply, err := a.Call(ctx, 2, 1, []byte(body))
 	if err == nil && string(reply) != body {
 		t.Errorf("call %d/%d got a reply of %d bytes that is not its own", caller, n, len(reply))

@@ -12,7 +12,7 @@ import (
 )
 
 // withShortTimeouts makes a transport detect dead links quickly.
-func impatient(o *transport.Options) {
+func withShortTimeouts(o *transport.Options) {
 	o.PingEvery, o.DeadAfter = 10*time.Millisecond, 50*time.Millisecond
 }
 
@@ -20,9 +20,9 @@ func impatient(o *transport.Options) {
 // failure.
 func TestADeadLinkIsNoticed(t *testing.T) {
 	c := newCluster(t)
-	lanes := rawNode(t, c)
-	a := c.start(1, echoing, "127.0.0.1:0", impatient)
-	_, err := a.Call(within(t, patience), 2, 1, []byte("anybody?"))
+	lanes := startRawNode(t, c)
+	a := c.start(1, echoHandler, "127.0.0.1:0", withShortTimeouts)
+	_, err := a.Call(timeoutContext(t, testTimeout), 2, 1, []byte("anybody?"))
 	if !errors.Is(err, transport.ErrLost) || transport.NotRun(err) || !strings.Contains(err.Error(), "nothing heard") {
 		t.Errorf("call: %v", err)
 	}
@@ -32,19 +32,19 @@ func TestADeadLinkIsNoticed(t *testing.T) {
 
 // Asynchronous calls fail fast instead of piling up while a node does not respond to handshakes. They succeed
 // again once it responds.
-func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
+func TestCallsToASilentNodeFailFast(t *testing.T) {
 	c := newCluster(t)
 	stopped, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.setAddr(2, stopped.Addr().String())
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.HandshakeTimeout, o.RedialMin, o.RedialMax = 100*time.Millisecond, time.Millisecond, time.Millisecond
 	})
 	call := func() error {
 		done := make(chan error, 1)
-		a.Go(within(t, patience), 2, 1, nil, func(_ []byte, err error) { done <- err })
+		a.Go(timeoutContext(t, testTimeout), 2, 1, nil, func(_ []byte, err error) { done <- err })
 		return <-done
 	}
 	if err := call(); !transport.NotRun(err) || !errors.Is(err, transport.ErrHandshake) {
@@ -63,7 +63,7 @@ func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
 	if err := stopped.Close(); err != nil {
 		t.Fatal(err)
 	}
-	c.start(2, echoing, stopped.Addr().String(), nil)
+	c.start(2, echoHandler, stopped.Addr().String(), nil)
 	eventually(t, func() bool { return call() == nil })
 }
 
@@ -71,8 +71,8 @@ func TestCallsDoNotGatherBeforeASilentNode(t *testing.T) {
 // and the others are reported as not run.
 func TestAStalledPeerIsGivenUp(t *testing.T) {
 	c := newCluster(t)
-	lanes := rawNode(t, c)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	lanes := startRawNode(t, c)
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.PingEvery, o.DeadAfter = 100*time.Millisecond, time.Second
 		o.MaxQueued = 256 << 20
 	})
@@ -80,7 +80,7 @@ func TestAStalledPeerIsGivenUp(t *testing.T) {
 	errs := make(chan error, calls)
 	for range calls {
 		go func() {
-			_, err := a.Call(within(t, patience), 2, 1, make([]byte, size))
+			_, err := a.Call(timeoutContext(t, testTimeout), 2, 1, make([]byte, size))
 			errs <- err
 		}()
 	}
@@ -124,17 +124,17 @@ func pingUntil(stop <-chan struct{}, nc net.Conn) {
 // Pings keep an idle link between two healthy nodes open.
 func TestPingsKeepAnIdleLink(t *testing.T) {
 	c := newCluster(t)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.PingEvery, o.DeadAfter = 10*time.Millisecond, 300*time.Millisecond
 	})
-	b := c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	b := c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.PingEvery, o.DeadAfter = 10*time.Millisecond, 300*time.Millisecond
 	})
-	if err := a.Reachable(within(t, patience), 2); err != nil {
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Fatal(err)
 	}
 	const pings = 100 // per direction and lane, which takes one second
-	eventually(t, func() bool { return b.Stats().BytesIn > 2*pings*transport.FrameExtra })
+	eventually(t, func() bool { return b.Stats().BytesIn > 2*pings*transport.FrameOverhead })
 	if dials := a.Stats().Dials; dials != 2 || a.Stats().Connections != 2 {
 		t.Errorf("%d dials, %d connections", dials, a.Stats().Connections)
 	}

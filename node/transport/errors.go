@@ -88,29 +88,29 @@ func mayHaveRun(to kv.NodeID, err error) error {
 
 // refusalCode says why a peer sent a refusal frame instead of a reply. On the wire it is one byte, followed
 // by a human-readable text.
-type refusal uint8
+type refusalCode uint8
 
 const (
-	refusedBusy    refusal = 1 // the request was not run
-	refusedDropped refusal = 2 // the request ran, but the queue to the caller is full
-	refusedTooBig  refusal = 3 // the request ran, but the reply exceeds the size limit
+	refusedBusy    refusalCode = 1 // the request was not run
+	refusedDropped refusalCode = 2 // the request ran, but the queue to the caller is full
+	refusedTooBig  refusalCode = 3 // the request ran, but the reply exceeds the size limit
 )
 
 // maxRefusalText limits the text of a refusal, in bytes.
 const maxRefusalText = 256
 
-func appendRefusal(dst []byte, r refusal, text string) []byte {
+func appendRefusal(dst []byte, r refusalCode, text string) []byte {
 	return append(append(dst, byte(r)), text[:min(len(text), maxRefusalText)]...)
 }
 
 // decodeRefusal converts the output of appendRefusal into the caller's error. An unknown refusal code means
 // that the call may have run.
-func refused(to kv.NodeID, body []byte) error {
+func decodeRefusal(to kv.NodeID, body []byte) error {
 	if len(body) == 0 {
 		return mayHaveRun(to, ErrBusy)
 	}
 	text := body[1:min(len(body), 1+maxRefusalText)]
-	switch refusal(body[0]) {
+	switch refusalCode(body[0]) {
 	case refusedBusy:
 		return notRun(to, fmt.Errorf("%w: %q", ErrBusy, text))
 	case refusedDropped:

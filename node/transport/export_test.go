@@ -30,7 +30,7 @@ const (
 )
 
 // FrameOverhead is the size of a frame without its body.
-const FrameExtra = frameExtra
+const FrameOverhead = frameOverhead
 
 // Encode returns the frame's bytes.
 func (f RawFrame) Encode() []byte {
@@ -44,7 +44,7 @@ func RawFrames(from io.Reader) func() (RawFrame, error) {
 		for {
 			f, err := r.next()
 			if err != nil || f.kind != kindPing {
-				return RawFrame{uint8(f.kind), f.method, f.id, f.budget, f.take()}, err
+				return RawFrame{uint8(f.kind), f.method, f.id, f.budget, f.takeBody()}, err
 			}
 		}
 	}
@@ -59,7 +59,7 @@ func RawDial(nc net.Conn, self Hello, secret []byte, want kv.NodeID, link uint64
 // RawDialTLS runs the dialer's side of the handshake over TLS. wrap can intercept the plaintext of the TLS
 // connection.
 func RawDialTLS(nc net.Conn, self Hello, secret []byte, want kv.NodeID, wrap func(net.Conn) net.Conn) error {
-	cfg, err := throwaway()
+	cfg, err := newTLSConfig()
 	if err != nil {
 		return err
 	}
@@ -67,7 +67,7 @@ func RawDialTLS(nc net.Conn, self Hello, secret []byte, want kv.NodeID, wrap fun
 	if err := secured.Handshake(); err != nil {
 		return err
 	}
-	_, binding, err := bound(secured, nc)
+	_, binding, err := bindTLS(secured, nc)
 	if err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ func rawHandshaker(self Hello, known []byte) *handshaker {
 
 // RawHello returns the first message of a dialer that supports the given range of protocol versions.
 func RawHello(self Hello, want kv.NodeID, oldest, newest uint16) []byte {
-	return appendMessage(nil, messageHello, hello{Hello: self, want: want, oldest: oldest, newest: newest}.encode())
+	return appendMessage(nil, messageHello, wireHello{Hello: self, want: want, oldest: oldest, newest: newest}.encode())
 }
 
 // RawRefusal reads the response to RawHello and returns the refusal that it is expected to be.
@@ -102,4 +102,4 @@ func RawRefusal(from io.Reader) error {
 }
 
 // NewTLSConfig returns the TLS configuration that a new process would use.
-var Throwaway = throwaway
+var NewTLSConfig = newTLSConfig

@@ -21,10 +21,10 @@ import (
 //	body
 //	sum     8  xxhash-64 of all preceding bytes
 const (
-	lengthSize = 4
-	headerSize = lengthSize + 1 + 1 + 8 + 4
-	sumSize    = 8
-	frameExtra = headerSize + sumSize // size of a frame without its body
+	lengthSize    = 4
+	headerSize    = lengthSize + 1 + 1 + 8 + 4
+	sumSize       = 8
+	frameOverhead = headerSize + sumSize // size of a frame without its body
 )
 
 type frameKind uint8
@@ -46,7 +46,7 @@ var (
 )
 
 // isCorruptFrame reports whether err means that a stream contained invalid bytes, as opposed to having ended.
-func damaged(err error) bool {
+func isCorruptFrame(err error) bool {
 	return errors.Is(err, errFrameLength) || errors.Is(err, errFrameSum) || errors.Is(err, errFrameKind)
 }
 
@@ -64,7 +64,7 @@ type frame struct {
 }
 
 // takeBody returns a body that the caller may keep. It copies the body if it aliases the read buffer.
-func (f *frame) take() []byte {
+func (f *frame) takeBody() []byte {
 	if f.owned {
 		return f.body
 	}
@@ -77,12 +77,12 @@ func budgetOf(d time.Duration) uint32 {
 	return uint32(min(max(d.Microseconds(), 0), math.MaxUint32))
 }
 
-func (h header) left() time.Duration { return time.Duration(h.budget) * time.Microsecond }
+func (h header) timeLeft() time.Duration { return time.Duration(h.budget) * time.Microsecond }
 
-// appendFrame appends a frame of len(body) + frameExtra bytes.
+// appendFrame appends a frame of len(body) + frameOverhead bytes.
 func appendFrame(dst []byte, h header, body []byte) []byte {
 	start := len(dst)
-	dst = binary.BigEndian.AppendUint32(dst, uint32(frameExtra-lengthSize+len(body)))
+	dst = binary.BigEndian.AppendUint32(dst, uint32(frameOverhead-lengthSize+len(body)))
 	dst = append(dst, byte(h.kind), byte(h.method))
 	dst = binary.BigEndian.AppendUint64(dst, h.id)
 	dst = binary.BigEndian.AppendUint32(dst, h.budget)
@@ -96,14 +96,14 @@ func frameSize(b []byte, maxBody int) (int, error) {
 		return 0, nil
 	}
 	size := uint64(binary.BigEndian.Uint32(b)) + lengthSize
-	if size < frameExtra || size > uint64(maxBody)+frameExtra {
-		return 0, fmt.Errorf("%w: %d bytes, at most %d", errFrameLength, size, maxBody+frameExtra)
+	if size < frameOverhead || size > uint64(maxBody)+frameOverhead {
+		return 0, fmt.Errorf("%w: %d bytes, at most %d", errFrameLength, size, maxBody+frameOverhead)
 	}
 	return int(size), nil
 }
 
 // decodeFrame verifies and decodes b, which must be exactly one frame. The body aliases b.
-func openFrame(b []byte) (frame, error) {
+func decodeFrame(b []byte) (frame, error) {
 	sum := len(b) - sumSize
 	if xxhash.Sum64(b[:sum]) != binary.BigEndian.Uint64(b[sum:]) {
 		return frame{}, errFrameSum
@@ -146,19 +146,19 @@ func (r *frameReader) next() (frame, error) {
 		case err != nil:
 			return frame{}, err
 		case size > len(r.buf):
-			return r.large(size)
+			return r.readLargeFrame(size)
 		case size > 0 && size <= r.end-r.start:
 			r.start += size
-			return openFrame(r.buf[r.start-size : r.start])
+			return decodeFrame(r.buf[r.start-size : r.start])
 		}
-		if err := r.fill(); err != nil {
+		if err := r.fillBuffer(); err != nil {
 			return frame{}, err
 		}
 	}
 }
 
 // fillBuffer moves the unconsumed bytes to the front of the buffer and reads once into the space after them.
-func (r *frameReader) fill() error {
+func (r *frameReader) fillBuffer() error {
 	r.end = copy(r.buf, r.buf[r.start:r.end])
 	r.start = 0
 	n, err := r.from.Read(r.buf[r.end:])
@@ -171,7 +171,7 @@ func (r *frameReader) fill() error {
 }
 
 // readLargeFrame reads a frame that exceeds the read buffer into newly allocated memory.
-func (r *frameReader) large(size int) (frame, error) {
+func (r *frameReader) readLargeFrame(size int) (frame, error) {
 	whole := make([]byte, size)
 	n := copy(whole, r.buf[r.start:r.end])
 	r.start, r.end = 0, 0
@@ -179,7 +179,7 @@ func (r *frameReader) large(size int) (frame, error) {
 		return frame{}, err
 	}
 	r.arrived = time.Now()
-	f, err := openFrame(whole)
+	f, err := decodeFrame(whole)
 	f.owned = true
 	return f, err
 }

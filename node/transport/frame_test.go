@@ -13,7 +13,7 @@ import (
 )
 
 // drawFrame draws a random frame, which is sometimes larger than the read buffer.
-func aFrame(t *rapid.T) frame {
+func drawFrame(t *rapid.T) frame {
 	size := rapid.OneOf(rapid.IntRange(0, 200), rapid.IntRange(readBuffer-50, readBuffer+50)).Draw(t, "size")
 	return frame{
 		header: header{
@@ -26,9 +26,9 @@ func aFrame(t *rapid.T) frame {
 	}
 }
 
-func TestFramesSurviveAnyCutting(t *testing.T) {
+func TestFramesSurviveAnySplit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		frames := rapid.SliceOfN(rapid.Custom(aFrame), 1, 20).Draw(t, "frames")
+		frames := rapid.SliceOfN(rapid.Custom(drawFrame), 1, 20).Draw(t, "frames")
 		var stream []byte
 		for _, f := range frames {
 			stream = appendFrame(stream, f.header, f.body)
@@ -40,7 +40,7 @@ func TestFramesSurviveAnyCutting(t *testing.T) {
 		r := newFrameReader(iotest.DataErrReader(from), 2*readBuffer)
 		for i, want := range frames {
 			got, err := r.next()
-			if err != nil || got.header != want.header || !bytes.Equal(got.take(), want.body) {
+			if err != nil || got.header != want.header || !bytes.Equal(got.takeBody(), want.body) {
 				t.Fatalf("frame %d: %+v of %d bytes, error %v", i, got.header, len(got.body), err)
 			}
 		}
@@ -84,7 +84,7 @@ func TestFrameLengthIsBounded(t *testing.T) {
 		{"\xff\xff\xff\xff", false},
 	} {
 		size, err := frameSize([]byte(test.length), maxBody)
-		if (err == nil) != test.ok || (err != nil && !damaged(err)) {
+		if (err == nil) != test.ok || (err != nil && !isCorruptFrame(err)) {
 			t.Errorf("% x: size %d, error %v", test.length, size, err)
 		}
 	}

@@ -54,7 +54,7 @@ func readMessage(r io.Reader, want messageKind) ([]byte, error) {
 	}
 	kind, size := messageKind(head[0]), int(binary.BigEndian.Uint16(head[1:]))
 	if kind != want && kind != messageRefuse || kind != messageRefuse && size > maxMessage || size > maxRefusal {
-		return nil, refuse(ReasonMalformed, "message of kind %d and %d bytes where kind %d belongs", kind, size, want)
+		return nil, newHandshakeError(ReasonMalformed, "message of kind %d and %d bytes where kind %d belongs", kind, size, want)
 	}
 	body := make([]byte, size)
 	if _, err := io.ReadFull(r, body); err != nil {
@@ -119,21 +119,21 @@ type laneID struct {
 // session, and is nil without TLS.
 func (s *handshaker) dial(nc net.Conn, want kv.NodeID, id laneID, binding []byte) (Hello, error) {
 	other, err := s.dialSteps(nc, want, id, binding)
-	s.decline(nc, err)
-	return other, explain(err)
+	s.sendRefusal(nc, err)
+	return other, wrapTimeout(err)
 }
 
 // accept runs the acceptor's side of the handshake. It returns the dialer's hello and the lane that the
 // dialer is opening.
 func (s *handshaker) accept(nc net.Conn, binding []byte) (Hello, laneID, error) {
 	other, err := s.acceptSteps(nc, binding)
-	s.decline(nc, err)
-	return other.Hello, laneID{link: other.link, lane: other.lane}, explain(err)
+	s.sendRefusal(nc, err)
+	return other.Hello, laneID{link: other.link, lane: other.lane}, wrapTimeout(err)
 }
 
 func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding []byte) (Hello, error) {
 	keys := proofKeys(s.secrets())
-	self := s.hello(keys, want, id)
+	self := s.newHello(keys, want, id)
 	mine := self.encode()
 	if _, err := nc.Write(appendMessage(nil, messageHello, mine)); err != nil {
 		return Hello{}, fmt.Errorf("handshake: %w", err)
@@ -142,18 +142,18 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 	if err != nil {
 		return Hello{}, err
 	}
-	if err := judge(self, other, binding != nil); err != nil {
+	if err := checkHellos(self, other, binding != nil); err != nil {
 		return Hello{}, err
 	}
-	key, err := s.check(nc, keys, func(k proofKey) []byte { return k.prove(roleAccepter, mine, theirs, binding) })
+	key, err := s.verifyProof(nc, keys, func(k proofKey) []byte { return k.computeProof(roleAcceptor, mine, theirs, binding) })
 	if err != nil {
 		return Hello{}, err
 	}
 	refusal := s.admit(other.Hello)
-	if refusal != nil && !mayDiffer(refusal) {
+	if refusal != nil && !isMinorityRemoval(refusal) {
 		return Hello{}, refusal
 	}
-	if _, err := nc.Write(appendMessage(nil, messageProof, key.prove(roleDialler, mine, theirs, binding))); err != nil {
+	if _, err := nc.Write(appendMessage(nil, messageProof, key.computeProof(roleDialer, mine, theirs, binding))); err != nil {
 		return Hello{}, fmt.Errorf("handshake: %w", err)
 	}
 	_, err = readMessage(nc, messageWelcome)
@@ -169,70 +169,70 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 // isMinorityRemoval reports whether the peer is being rejected because at most half of the members removed
 // it. The peer's side may have removed this node with more votes, so the dialer waits for the peer's verdict
 // before it rejects the peer.
-func mayDiffer(refusal error) bool {
+func isMinorityRemoval(refusal error) bool {
 	e, ok := errors.AsType[*HandshakeError](refusal)
 	return ok && e.Reason == ReasonRemoved
 }
 
-func (s *handshaker) acceptSteps(nc net.Conn, binding []byte) (hello, error) {
+func (s *handshaker) acceptSteps(nc net.Conn, binding []byte) (wireHello, error) {
 	keys := proofKeys(s.secrets())
-	self := s.hello(keys, 0, laneID{})
+	self := s.newHello(keys, 0, laneID{})
 	other, theirs, err := readHello(nc, self)
 	if err != nil {
-		return hello{}, err
+		return wireHello{}, err
 	}
 	self.want = other.Node
-	if err := judge(self, other, binding != nil); err != nil {
-		return hello{}, err
+	if err := checkHellos(self, other, binding != nil); err != nil {
+		return wireHello{}, err
 	}
 	mine := self.encode()
 	msg := appendMessage(nil, messageHello, mine)
-	msg = appendMessage(msg, messageProof, common(keys, other.known).prove(roleAccepter, theirs, mine, binding))
+	msg = appendMessage(msg, messageProof, pickCommonKey(keys, other.secrets).computeProof(roleAcceptor, theirs, mine, binding))
 	if _, err := nc.Write(msg); err != nil {
-		return hello{}, fmt.Errorf("handshake: %w", err)
+		return wireHello{}, fmt.Errorf("handshake: %w", err)
 	}
-	if _, err := s.check(nc, keys, func(k proofKey) []byte { return k.prove(roleDialler, theirs, mine, binding) }); err != nil {
-		return hello{}, err
+	if _, err := s.verifyProof(nc, keys, func(k proofKey) []byte { return k.computeProof(roleDialer, theirs, mine, binding) }); err != nil {
+		return wireHello{}, err
 	}
 	if err := s.admit(other.Hello); err != nil {
-		return hello{}, err
+		return wireHello{}, err
 	}
 	if _, err := nc.Write(appendMessage(nil, messageWelcome, nil)); err != nil {
-		return hello{}, fmt.Errorf("handshake: %w", err)
+		return wireHello{}, fmt.Errorf("handshake: %w", err)
 	}
 	return other, nil
 }
 
-func (s *handshaker) hello(keys []proofKey, want kv.NodeID, id laneID) hello {
-	h := hello{
+func (s *handshaker) newHello(keys []proofKey, want kv.NodeID, id laneID) wireHello {
+	h := wireHello{
 		Hello: s.local(), oldest: oldestProtocol, newest: s.newest,
-		want: want, link: id.link, lane: id.lane, known: nameAll(keys),
+		want: want, link: id.link, lane: id.lane, secrets: idsOf(keys),
 	}
 	_, _ = rand.Read(h.nonce[:]) // rand.Read crashes the process instead of returning an error
 	return h
 }
 
 // readHello reads the peer's hello. It also returns the raw bytes, which the proofs cover.
-func readHello(nc net.Conn, self hello) (hello, []byte, error) {
+func readHello(nc net.Conn, self wireHello) (wireHello, []byte, error) {
 	b, err := readMessage(nc, messageHello)
 	if err != nil {
-		return hello{}, nil, err
+		return wireHello{}, nil, err
 	}
 	h, err := decodeHello(b)
 	if err == nil {
 		return h, b, nil
 	}
 	if h.newest >= h.oldest && h.newest > 0 {
-		if err := judgeVersion(self, h); err != nil {
-			return hello{}, nil, err
+		if err := checkVersion(self, h); err != nil {
+			return wireHello{}, nil, err
 		}
 	}
-	return hello{}, nil, refuse(ReasonMalformed, "%v", err)
+	return wireHello{}, nil, newHandshakeError(ReasonMalformed, "%v", err)
 }
 
 // verifyProof reads the peer's proof and returns the key that it matches. Only a node that knows a cluster
 // secret can compute a valid proof for this connection.
-func (*handshaker) check(nc net.Conn, keys []proofKey, want func(proofKey) []byte) (proofKey, error) {
+func (*handshaker) verifyProof(nc net.Conn, keys []proofKey, want func(proofKey) []byte) (proofKey, error) {
 	got, err := readMessage(nc, messageProof)
 	if err != nil {
 		return proofKey{}, err
@@ -242,11 +242,11 @@ func (*handshaker) check(nc net.Conn, keys []proofKey, want func(proofKey) []byt
 			return k, nil
 		}
 	}
-	return proofKey{}, refuse(ReasonSecret, "wrong proof: give all nodes of a cluster the same secret")
+	return proofKey{}, newHandshakeError(ReasonSecret, "wrong proof: give all nodes of a cluster the same secret")
 }
 
 // sendRefusal tells the peer why this node rejected the handshake. It ignores write errors.
-func (*handshaker) decline(nc net.Conn, err error) {
+func (*handshaker) sendRefusal(nc net.Conn, err error) {
 	if ours, ok := errors.AsType[*HandshakeError](err); ok && !ours.Remote {
 		_, _ = nc.Write(appendHandshakeRefusal(nil, ours))
 	}
@@ -254,9 +254,9 @@ func (*handshaker) decline(nc net.Conn, err error) {
 
 // wrapTimeout converts a deadline error into a [HandshakeError] with [ReasonTimeout]. It returns other errors
 // unchanged.
-func explain(err error) error {
+func wrapTimeout(err error) error {
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		return refuse(ReasonTimeout, "no handshake in time: %v", err)
+		return newHandshakeError(ReasonTimeout, "no handshake in time: %v", err)
 	}
 	return err
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-const patience = 20 * time.Second
+const testTimeout = 20 * time.Second
 
 // Each kind of mismatch fails the handshake with its own reason, and both sides count that reason.
 func TestHandshakeRefusals(t *testing.T) {
@@ -29,12 +29,12 @@ func TestHandshakeRefusals(t *testing.T) {
 		dial   func(*transport.Options)
 		accept func(*transport.Options)
 	}{
-		{"other cluster", transport.ReasonCluster, true, local(func(h *transport.Hello) { h.Cluster[0] = 9 }), nil},
-		{"dialler without a cluster", transport.ReasonNoCluster, true, local(func(h *transport.Hello) { h.Cluster = [16]byte{} }), nil},
-		{"accepter without a cluster", transport.ReasonNoCluster, true, nil, local(func(h *transport.Hello) { h.Cluster = [16]byte{} })},
-		{"another node answers", transport.ReasonWrongNode, true, nil, local(func(h *transport.Hello) { h.Node = 9 })},
-		{"the same id", transport.ReasonOwnID, true, local(func(h *transport.Hello) { h.Node = 2 }), nil},
-		{"wrong secret", transport.ReasonSecret, false, func(o *transport.Options) { o.Secrets = knowing([]byte("some other secret")) }, nil},
+		{"other cluster", transport.ReasonCluster, true, withHello(func(h *transport.Hello) { h.Cluster[0] = 9 }), nil},
+		{"dialler without a cluster", transport.ReasonNoCluster, true, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} }), nil},
+		{"accepter without a cluster", transport.ReasonNoCluster, true, nil, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} })},
+		{"another node answers", transport.ReasonWrongNode, true, nil, withHello(func(h *transport.Hello) { h.Node = 9 })},
+		{"the same id", transport.ReasonOwnID, true, withHello(func(h *transport.Hello) { h.Node = 2 }), nil},
+		{"wrong secret", transport.ReasonSecret, false, func(o *transport.Options) { o.Secrets = secretsOf([]byte("some other secret")) }, nil},
 		{"dialler not admitted", transport.ReasonNotAdmitted, true, nil, func(o *transport.Options) { o.Admit = no }},
 		{"accepter not admitted", transport.ReasonNotAdmitted, false, func(o *transport.Options) { o.Admit = no }, nil},
 		{"dialler gone", transport.ReasonGone, true, nil, func(o *transport.Options) { o.Admit = gone }},
@@ -42,9 +42,9 @@ func TestHandshakeRefusals(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := newCluster(t)
-			b := c.start(2, echoing, "127.0.0.1:0", test.accept)
-			a := c.start(1, echoing, "127.0.0.1:0", test.dial)
-			_, err := a.Call(within(t, patience), 2, 1, nil)
+			b := c.start(2, echoHandler, "127.0.0.1:0", test.accept)
+			a := c.start(1, echoHandler, "127.0.0.1:0", test.dial)
+			_, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil)
 			var refused *transport.HandshakeError
 			if !errors.As(err, &refused) || !errors.Is(err, transport.ErrHandshake) || !transport.NotRun(err) {
 				t.Fatalf("call: %v", err)
@@ -64,10 +64,10 @@ func TestHandshakeRefusals(t *testing.T) {
 }
 
 // RecheckPeers closes the connections of a node that Admit has begun to reject, and keeps all others.
-func TestReviewEndsConnections(t *testing.T) {
+func TestRecheckPeersEndsConnections(t *testing.T) {
 	c := newCluster(t)
 	var gone atomic.Bool
-	b := c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	b := c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.Admit = func(h transport.Hello) error {
 			if gone.Load() && h.Node == 1 {
 				return transport.ErrGone
@@ -75,8 +75,8 @@ func TestReviewEndsConnections(t *testing.T) {
 			return nil
 		}
 	})
-	a, other := c.start(1, echoing, "127.0.0.1:0", nil), c.start(3, echoing, "127.0.0.1:0", nil)
-	ctx := within(t, patience)
+	a, other := c.start(1, echoHandler, "127.0.0.1:0", nil), c.start(3, echoHandler, "127.0.0.1:0", nil)
+	ctx := timeoutContext(t, testTimeout)
 	for _, node := range []*transport.TCP{a, other} {
 		if _, err := node.Call(ctx, 2, 1, nil); err != nil {
 			t.Fatal(err)
@@ -102,15 +102,15 @@ func TestReviewEndsConnections(t *testing.T) {
 // address, can connect once the first has exited.
 func TestOneProcessOfANode(t *testing.T) {
 	process := func(n uint64) func(*transport.Options) {
-		return local(func(h *transport.Hello) { h.Process = n })
+		return withHello(func(h *transport.Hello) { h.Process = n })
 	}
 	c := newCluster(t)
-	b := c.start(2, echoing, "127.0.0.1:0", process(20))
-	first := c.start(1, echoing, "127.0.0.1:0", process(11))
-	if _, err := first.Call(within(t, patience), 2, 1, nil); err != nil {
+	b := c.start(2, echoHandler, "127.0.0.1:0", process(20))
+	first := c.start(1, echoHandler, "127.0.0.1:0", process(11))
+	if _, err := first.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Fatal(err)
 	}
-	second := c.start(1, echoing, "127.0.0.1:0", process(12)) // node 1 now resolves to the address of this process
+	second := c.start(1, echoHandler, "127.0.0.1:0", process(12)) // node 1 now resolves to the address of this process
 	turnedAway := func(err error, remote bool) {
 		t.Helper()
 		refused, ok := errors.AsType[*transport.HandshakeError](err)
@@ -118,27 +118,27 @@ func TestOneProcessOfANode(t *testing.T) {
 			t.Errorf("with another process connected: %v", err)
 		}
 	}
-	_, err := second.Call(within(t, patience), 2, 1, nil)
+	_, err := second.Call(timeoutContext(t, testTimeout), 2, 1, nil)
 	turnedAway(err, true)
-	_, err = b.Call(within(t, patience), 1, 1, nil)
+	_, err = b.Call(timeoutContext(t, testTimeout), 1, 1, nil)
 	turnedAway(err, false)
-	if _, err := first.Call(within(t, patience), 2, 1, nil); err != nil {
+	if _, err := first.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Errorf("the first one: %v", err)
 	}
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, func() bool {
-		_, err := second.Call(within(t, patience), 2, 1, nil)
+		_, err := second.Call(timeoutContext(t, testTimeout), 2, 1, nil)
 		return err == nil
 	})
-	if _, err := b.Call(within(t, patience), 1, 1, nil); err != nil {
+	if _, err := b.Call(timeoutContext(t, testTimeout), 1, 1, nil); err != nil {
 		t.Errorf("to the one that is left: %v", err)
 	}
 }
 
 // withHello returns an option that modifies the node's hello.
-func local(change func(*transport.Hello)) func(*transport.Options) {
+func withHello(change func(*transport.Hello)) func(*transport.Options) {
 	return func(o *transport.Options) {
 		h := o.Local()
 		change(&h)
@@ -149,7 +149,7 @@ func local(change func(*transport.Hello)) func(*transport.Options) {
 // eventually polls done until it returns true, and fails the test on timeout.
 func eventually(t *testing.T, done func() bool) {
 	t.Helper()
-	ctx := within(t, patience)
+	ctx := timeoutContext(t, testTimeout)
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for !done() {
@@ -163,7 +163,7 @@ func eventually(t *testing.T, done func() bool) {
 
 func TestOtherVersionsAreToldWhoMustUpgrade(t *testing.T) {
 	c := newCluster(t)
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
 	for versions, remedy := range map[[2]uint16]string{
 		{1, 1}: "upgrade the peer, which runs release 0.1, to 0.2 first",
 		{4, 7}: "upgrade " + kv.NodeID(2).String(),
@@ -183,7 +183,7 @@ func TestLocalIsAskedForEachHandshake(t *testing.T) {
 	c := newCluster(t)
 	var mu sync.Mutex
 	self := transport.Hello{Node: 1}
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.Local = func() transport.Hello {
 			mu.Lock()
 			defer mu.Unlock()
@@ -191,7 +191,7 @@ func TestLocalIsAskedForEachHandshake(t *testing.T) {
 		}
 	})
 	var views []uint64
-	c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.Admit = func(h transport.Hello) error {
 			mu.Lock()
 			defer mu.Unlock()
@@ -199,14 +199,14 @@ func TestLocalIsAskedForEachHandshake(t *testing.T) {
 			return nil
 		}
 	})
-	if err := a.Reachable(within(t, patience), 2); !errors.Is(err, transport.ErrHandshake) {
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); !errors.Is(err, transport.ErrHandshake) {
 		t.Errorf("before it joined: %v", err)
 	}
 	mu.Lock()
 	self = c.hello(1)
 	self.View = 77
 	mu.Unlock()
-	if err := a.Reachable(within(t, patience), 2); err != nil {
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Errorf("after it joined: %v", err)
 	}
 	mu.Lock()
@@ -223,7 +223,7 @@ func dialRaw(t *testing.T, to *transport.TCP) net.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { nc.Close() })
-	if err := nc.SetDeadline(time.Now().Add(patience)); err != nil {
+	if err := nc.SetDeadline(time.Now().Add(testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	return nc
@@ -237,7 +237,7 @@ func write(t *testing.T, nc net.Conn, b []byte) {
 }
 
 // awaitClosed waits until the peer has closed the connection.
-func closed(t *testing.T, nc net.Conn) {
+func awaitClosed(t *testing.T, nc net.Conn) {
 	t.Helper()
 	var timeout net.Error
 	if _, err := io.Copy(io.Discard, nc); errors.As(err, &timeout) && timeout.Timeout() {
@@ -246,28 +246,28 @@ func closed(t *testing.T, nc net.Conn) {
 }
 
 // recordingConn records the bytes written to a connection.
-type taping struct {
+type recordingConn struct {
 	net.Conn
 
-	tape []byte
+	written []byte
 }
 
-func (c *taping) Write(b []byte) (int, error) {
-	c.tape = append(c.tape, b...)
+func (c *recordingConn) Write(b []byte) (int, error) {
+	c.written = append(c.written, b...)
 	return c.Conn.Write(b)
 }
 
 func TestAReplayedHandshakeIsRefused(t *testing.T) {
 	c := newCluster(t)
 	c.setAddr(1, "nowhere")
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
-	genuine := &taping{Conn: dialRaw(t, b)}
-	if err := transport.RawDial(genuine, c.hello(1), shared, 2, 1, 0); err != nil {
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
+	genuine := &recordingConn{Conn: dialRaw(t, b)}
+	if err := transport.RawDial(genuine, c.hello(1), clusterSecret, 2, 1, 0); err != nil {
 		t.Fatal(err)
 	}
 	replayed := dialRaw(t, b)
-	write(t, replayed, genuine.tape)
-	closed(t, replayed)
+	write(t, replayed, genuine.written)
+	awaitClosed(t, replayed)
 	if n := b.Stats().HandshakesRefused[transport.ReasonSecret]; n != 1 {
 		t.Errorf("%d handshakes refused for the secret", n)
 	}
@@ -276,7 +276,7 @@ func TestAReplayedHandshakeIsRefused(t *testing.T) {
 // A server that echoes the dialer's messages cannot complete the handshake.
 func TestAReflectedHandshakeIsRefused(t *testing.T) {
 	c := newCluster(t)
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
 	mirror, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -292,7 +292,7 @@ func TestAReflectedHandshakeIsRefused(t *testing.T) {
 			nc.Close()
 		}
 	}()
-	if err := a.Reachable(within(t, patience), 2); !errors.Is(err, transport.ErrHandshake) {
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); !errors.Is(err, transport.ErrHandshake) {
 		t.Errorf("reachable: %v", err)
 	}
 	<-done
@@ -300,12 +300,12 @@ func TestAReflectedHandshakeIsRefused(t *testing.T) {
 
 func TestASlowHandshakeIsClosed(t *testing.T) {
 	c := newCluster(t)
-	b := c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) { o.HandshakeTimeout = 50 * time.Millisecond })
+	b := c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.HandshakeTimeout = 50 * time.Millisecond })
 	hello := transport.RawHello(c.hello(1), 2, 2, 2)
 	for _, sent := range [][]byte{nil, hello[:2], hello[:len(hello)-1], hello} {
 		nc := dialRaw(t, b)
 		write(t, nc, sent)
-		closed(t, nc)
+		awaitClosed(t, nc)
 	}
 	if n := b.Stats().HandshakesRefused[transport.ReasonTimeout]; n != 4 {
 		t.Errorf("%d handshakes refused for their time", n)
@@ -315,19 +315,19 @@ func TestASlowHandshakeIsClosed(t *testing.T) {
 // Connections that never finish their handshake do not lock out real nodes.
 func TestUnfinishedHandshakesAreBounded(t *testing.T) {
 	c := newCluster(t)
-	b := c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) { o.HandshakeTimeout = time.Hour })
+	b := c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.HandshakeTimeout = time.Hour })
 	for range 300 {
 		dialRaw(t, b)
 	}
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	if err := a.Reachable(within(t, patience), 2); err != nil {
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Error(err)
 	}
 }
 
 func TestGarbageInPlaceOfAHandshake(t *testing.T) {
 	c := newCluster(t)
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
 	for _, garbage := range []string{
 		"GET / HTTP/1.1\r\nHost: node\r\n\r\n",
 		"\x01\xff\xff",
@@ -338,7 +338,7 @@ func TestGarbageInPlaceOfAHandshake(t *testing.T) {
 	} {
 		nc := dialRaw(t, b)
 		write(t, nc, []byte(garbage))
-		closed(t, nc)
+		awaitClosed(t, nc)
 	}
 	eventually(t, func() bool { return b.Stats().HandshakesRefused[transport.ReasonMalformed] == 6 })
 	if n := b.Stats().Connections; n != 0 {
@@ -351,15 +351,15 @@ func TestGarbageInPlaceOfAHandshake(t *testing.T) {
 func TestAnAttemptOutlivesItsCaller(t *testing.T) {
 	c := newCluster(t)
 	dialling, dial := make(chan struct{}, 2), make(chan struct{})
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.Dial = func(ctx context.Context, network, addr string) (net.Conn, error) {
 			dialling <- struct{}{}
 			<-dial
 			return new(net.Dialer).DialContext(ctx, network, addr)
 		}
 	})
-	c.start(2, echoing, "127.0.0.1:0", nil)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	c.start(2, echoHandler, "127.0.0.1:0", nil)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	gone := make(chan error, 1)
 	go func() {
 		_, err := a.Call(ctx, 2, 1, nil)
@@ -371,7 +371,7 @@ func TestAnAttemptOutlivesItsCaller(t *testing.T) {
 		t.Errorf("the caller that left: %v", err)
 	}
 	close(dial)
-	if _, err := a.Call(within(t, patience), 2, 1, nil); err != nil {
+	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Errorf("the caller that stayed: %v", err)
 	}
 	if n := a.Stats().Dials; n != 2 {

@@ -42,27 +42,27 @@ type Hello struct {
 
 // Peer returns the sender identity for the requests on a connection that began with h.
 func (h Hello) Peer() Peer {
-	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Tenure: h.Tenure}
+	return Peer{ID: h.Node, Name: h.Name, Start: h.Start, Process: h.Process, Generation: h.Tenure}
 }
 
 // toHello returns the fields of the original hello that a Peer retains.
-func (p Peer) hello() Hello {
-	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Tenure: p.Tenure}
+func (p Peer) toHello() Hello {
+	return Hello{Node: p.ID, Name: p.Name, Start: p.Start, Process: p.Process, Tenure: p.Generation}
 }
 
 // wireHello is a [Hello] together with the fields that only the handshake needs.
-type hello struct {
+type wireHello struct {
 	Hello
 	oldest, newest uint16    // range of supported protocol versions
 	want           kv.NodeID // id of the node that the sender expects at the other end
 	link           uint64    // random id shared by the connections of one link
 	lane           uint8
 	nonce          [32]byte // random for each handshake, so that a proof cannot be replayed
-	known          known
+	secrets        secretIDs
 }
 
 // secretIDs identifies the first four cluster secrets that a node knows. Unused entries are 0.
-type known [4]uint32
+type secretIDs [4]uint32
 
 var helloMagic = [4]byte{'S', 'T', 'R', 'L'}
 
@@ -70,7 +70,7 @@ var errMagic = errors.New("not a Starling node")
 
 // encode returns the wire form of the hello. The decoder ignores trailing bytes, so later versions can append
 // fields. The protocol versions come first, so that any release can tell which side needs an upgrade.
-func (h hello) encode() []byte {
+func (h wireHello) encode() []byte {
 	dst := helloMagic[:4:4]
 	dst = binary.BigEndian.AppendUint16(dst, h.oldest)
 	dst = binary.BigEndian.AppendUint16(dst, h.newest)
@@ -85,7 +85,7 @@ func (h hello) encode() []byte {
 	dst = wire.AppendBytes(dst, h.nonce[:])
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, h.Process), h.Tenure)
 	if h.newest >= protocolTLS {
-		for _, name := range h.known {
+		for _, name := range h.secrets {
 			dst = binary.BigEndian.AppendUint32(dst, name)
 		}
 	}
@@ -94,8 +94,8 @@ func (h hello) encode() []byte {
 
 // decodeHello decodes the output of encode. If decoding fails after the protocol versions, it returns the
 // versions along with the error.
-func decodeHello(b []byte) (hello, error) {
-	var h hello
+func decodeHello(b []byte) (wireHello, error) {
+	var h wireHello
 	r := wire.NewReader(b)
 	if r.Uint32() != binary.BigEndian.Uint32(helloMagic[:]) {
 		return h, errMagic
@@ -104,7 +104,7 @@ func decodeHello(b []byte) (hello, error) {
 	if r.Err() == nil && h.newest < h.oldest {
 		r.Fail(wire.ErrBadValue)
 	}
-	fixed(r, h.Cluster[:])
+	readFixed(r, h.Cluster[:])
 	h.Node = kv.NodeID(r.Uint64())
 	h.Name = r.String(maxName)
 	h.Start = r.Uint64()
@@ -112,21 +112,21 @@ func decodeHello(b []byte) (hello, error) {
 	h.want = kv.NodeID(r.Uint64())
 	h.link = r.Uint64()
 	h.lane = r.Byte()
-	fixed(r, h.nonce[:])
+	readFixed(r, h.nonce[:])
 	h.Process, h.Tenure = r.Uint64(), r.Uint64()
-	for i := range h.known {
+	for i := range h.secrets {
 		if h.newest >= protocolTLS {
-			h.known[i] = r.Uint32()
+			h.secrets[i] = r.Uint32()
 		}
 	}
 	if err := r.Err(); err != nil {
-		return hello{oldest: h.oldest, newest: h.newest}, fmt.Errorf("hello: %w", err)
+		return wireHello{oldest: h.oldest, newest: h.newest}, fmt.Errorf("hello: %w", err)
 	}
 	return h, nil
 }
 
 // readFixed reads a byte string into dst, and fails r unless its length is exactly len(dst).
-func fixed(r *wire.Reader, dst []byte) {
+func readFixed(r *wire.Reader, dst []byte) {
 	b := r.Bytes(len(dst))
 	if r.Err() == nil && len(b) != len(dst) {
 		r.Fail(wire.ErrBadValue)
@@ -202,48 +202,48 @@ func Refusal(err error) *HandshakeError {
 	return e
 }
 
-func refuse(r Reason, format string, args ...any) error {
+func newHandshakeError(r Reason, format string, args ...any) error {
 	return &HandshakeError{Reason: r, Text: fmt.Sprintf(format, args...)}
 }
 
 // checkVersion returns an error if the two nodes have no protocol version in common. It uses only the version
 // fields of other, so it also works for a hello that failed to decode.
-func judgeVersion(self, other hello) error {
+func checkVersion(self, other wireHello) error {
 	const text = "node %v speaks protocol %d to %d, its peer %d to %d: upgrade %s"
 	switch {
 	case other.newest < self.oldest:
-		return refuse(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest,
+		return newHandshakeError(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest,
 			"the peer, which runs release 0.1, to 0.2 first")
 	case self.newest < other.oldest:
-		return refuse(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest, self.Node)
+		return newHandshakeError(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest, self.Node)
 	}
 	return nil
 }
 
 // checkHellos returns an error if two nodes must not talk, based on their hellos and on whether the
 // connection uses TLS. Both sides run it, before any proof is verified.
-func judge(self, other hello, secured bool) error {
-	if err := judgeVersion(self, other); err != nil {
+func checkHellos(self, other wireHello, secured bool) error {
+	if err := checkVersion(self, other); err != nil {
 		return err
 	}
 	if !secured && self.newest >= protocolTLS && other.newest >= protocolTLS {
-		return refuse(ReasonPlain, "nodes %v and %v both speak TLS, and this connection is without", self.Node, other.Node)
+		return newHandshakeError(ReasonPlain, "nodes %v and %v both speak TLS, and this connection is without", self.Node, other.Node)
 	}
 	none := [16]byte{}
 	switch {
 	case self.Cluster == none:
-		return refuse(ReasonNoCluster, "node %v has joined no cluster yet", self.Node)
+		return newHandshakeError(ReasonNoCluster, "node %v has joined no cluster yet", self.Node)
 	case other.Cluster == none:
-		return refuse(ReasonNoCluster, "node %v has joined no cluster yet", other.Node)
+		return newHandshakeError(ReasonNoCluster, "node %v has joined no cluster yet", other.Node)
 	case other.Cluster != self.Cluster:
-		return refuse(ReasonCluster, "node %v is of cluster %x, node %v of cluster %x; clusters never merge",
+		return newHandshakeError(ReasonCluster, "node %v is of cluster %x, node %v of cluster %x; clusters never merge",
 			self.Node, self.Cluster, other.Node, other.Cluster)
 	case other.Node == self.Node:
-		return refuse(ReasonOwnID, "both ends are node %v: an address leads back to its node, or a data directory was copied", self.Node)
+		return newHandshakeError(ReasonOwnID, "both ends are node %v: an address leads back to its node, or a data directory was copied", self.Node)
 	case other.Node != self.want:
-		return refuse(ReasonWrongNode, "dialled node %v, but node %v answered: its address is out of date", self.want, other.Node)
+		return newHandshakeError(ReasonWrongNode, "dialled node %v, but node %v answered: its address is out of date", self.want, other.Node)
 	case other.want != self.Node:
-		return refuse(ReasonWrongNode, "node %v was dialled, but this is node %v: the address is out of date", other.want, self.Node)
+		return newHandshakeError(ReasonWrongNode, "node %v was dialled, but this is node %v: the address is out of date", other.want, self.Node)
 	}
 	return nil
 }
@@ -252,38 +252,38 @@ func judge(self, other hello, secured bool) error {
 type role string
 
 const (
-	roleDialler  role = "dialler"
-	roleAccepter role = "accepter"
+	roleDialer   role = "dialler"
+	roleAcceptor role = "accepter"
 )
 
 // proofKey is the HMAC key for handshake proofs, derived from one cluster secret.
 type proofKey struct {
-	name uint32 // identifies the secret without revealing anything about it
-	key  []byte
+	id  uint32 // identifies the secret without revealing anything about it
+	key []byte
 }
 
 func proofKeys(secrets secret.Set) []proofKey {
 	keys := make([]proofKey, len(secrets))
 	for i, one := range secrets {
-		keys[i].name = binary.BigEndian.Uint32(secret.Key(one, "starling node transport name v1"))
+		keys[i].id = binary.BigEndian.Uint32(secret.Key(one, "starling node transport name v1"))
 		keys[i].key = secret.Key(one, "starling node transport v1")
 	}
 	return keys
 }
 
 // idsOf returns the ids of the first four keys.
-func nameAll(keys []proofKey) (names known) {
-	for i := range min(len(keys), len(names)) {
-		names[i] = keys[i].name
+func idsOf(keys []proofKey) (ids secretIDs) {
+	for i := range min(len(keys), len(ids)) {
+		ids[i] = keys[i].id
 	}
-	return names
+	return ids
 }
 
 // pickCommonKey returns the first key that the peer also knows. If the peer lists none of them, it returns
 // the first key.
-func common(keys []proofKey, other known) proofKey {
+func pickCommonKey(keys []proofKey, other secretIDs) proofKey {
 	for _, k := range keys {
-		if slices.Contains(other[:], k.name) {
+		if slices.Contains(other[:], k.id) {
 			return k
 		}
 	}
@@ -292,12 +292,12 @@ func common(keys []proofKey, other known) proofKey {
 
 // computeProof returns an HMAC over the prover's role, both hellos with their nonces, and the TLS channel
 // binding if there is one.
-func (k proofKey) prove(r role, dialler, accepter, binding []byte) []byte {
+func (k proofKey) computeProof(r role, dialer, acceptor, binding []byte) []byte {
 	mac := hmac.New(sha256.New, k.key)
-	said := wire.AppendBytes(wire.AppendBytes(wire.AppendString(nil, string(r)), dialler), accepter)
+	transcript := wire.AppendBytes(wire.AppendBytes(wire.AppendString(nil, string(r)), dialer), acceptor)
 	if binding != nil {
-		said = wire.AppendBytes(said, binding)
+		transcript = wire.AppendBytes(transcript, binding)
 	}
-	mac.Write(said)
+	mac.Write(transcript)
 	return mac.Sum(nil)
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func aHello(t *rapid.T) hello {
-	var h hello
+func drawHello(t *rapid.T) wireHello {
+	var h wireHello
 	copy(h.Cluster[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "cluster"))
 	copy(h.nonce[:], rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "nonce"))
 	h.Node = kv.NodeID(rapid.Uint64().Draw(t, "node"))
@@ -28,14 +28,14 @@ func aHello(t *rapid.T) hello {
 	h.Process = rapid.Uint64().Draw(t, "process")
 	h.Tenure = rapid.Uint64().Draw(t, "tenure")
 	if h.newest >= protocolTLS {
-		h.known[0], h.known[3] = rapid.Uint32().Draw(t, "first secret"), rapid.Uint32().Draw(t, "last secret")
+		h.secrets[0], h.secrets[3] = rapid.Uint32().Draw(t, "first secret"), rapid.Uint32().Draw(t, "last secret")
 	}
 	return h
 }
 
 func TestHelloRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		want := aHello(t)
+		want := drawHello(t)
 		later := rapid.SliceOf(rapid.Byte()).Draw(t, "fields of a later version")
 		b := want.encode()
 		if got, err := decodeHello(append(b, later...)); err != nil || got != want {
@@ -49,7 +49,7 @@ func TestHelloRoundTrip(t *testing.T) {
 }
 
 func TestHelloFitsAMessage(t *testing.T) {
-	h := hello{Hello: Hello{Name: strings.Repeat("n", 1000)}, newest: 1}
+	h := wireHello{Hello: Hello{Name: strings.Repeat("n", 1000)}, newest: 1}
 	b := h.encode()
 	if len(b) > maxMessage {
 		t.Errorf("%d bytes, at most %d", len(b), maxMessage)
@@ -63,7 +63,7 @@ func TestHelloFitsAMessage(t *testing.T) {
 // input.
 func FuzzHello(f *testing.F) {
 	f.Add([]byte("STRL"))
-	f.Add(hello{newest: 1, Hello: Hello{Node: 1, Name: "a"}}.encode())
+	f.Add(wireHello{newest: 1, Hello: Hello{Node: 1, Name: "a"}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := decodeHello(b)
 		if err == nil && !bytes.HasPrefix(b, h.encode()) {
@@ -86,35 +86,35 @@ func FuzzHandshakeMessage(f *testing.F) {
 	})
 }
 
-func TestJudge(t *testing.T) {
+func TestCheckHellos(t *testing.T) {
 	const a, b = kv.NodeID(0xa), kv.NodeID(0xb)
 	for _, test := range []struct {
 		name   string
-		change func(self, other *hello)
+		change func(self, other *wireHello)
 		want   Reason // expected reason; 0 means that the hellos are compatible
 		text   string
 	}{
-		{"they fit", func(_, _ *hello) {}, 0, ""},
-		{"both could", func(s, o *hello) { s.newest, o.newest = protocolTLS, 9 }, ReasonPlain, "both speak TLS"},
-		{"one could", func(s, _ *hello) { s.newest = protocolTLS }, 0, ""},
-		{"newer, but still speaks ours", func(_, o *hello) { o.newest = 9 }, 0, ""},
-		{"peer too old", func(s, _ *hello) { s.oldest, s.newest = 2, 3 }, ReasonVersion, "which runs release 0.1, to 0.2 first"},
-		{"we are too old", func(_, o *hello) { o.oldest, o.newest = 2, 3 }, ReasonVersion, "upgrade 000000000000000a"},
-		{"we have no cluster", func(s, _ *hello) { s.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000a"},
-		{"peer has no cluster", func(_, o *hello) { o.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000b"},
-		{"neither has one", func(s, o *hello) { s.Cluster, o.Cluster = [16]byte{}, [16]byte{} }, ReasonNoCluster, ""},
-		{"another cluster", func(_, o *hello) { o.Cluster[15] = 9 }, ReasonCluster, "never merge"},
-		{"ourselves", func(_, o *hello) { o.Node = a }, ReasonOwnID, "both ends"},
-		{"another node answers", func(_, o *hello) { o.Node = 0xc }, ReasonWrongNode, "dialled node 000000000000000b"},
-		{"another node was meant", func(_, o *hello) { o.want = 0xc }, ReasonWrongNode, "this is node 000000000000000a"},
+		{"they fit", func(_, _ *wireHello) {}, 0, ""},
+		{"both could", func(s, o *wireHello) { s.newest, o.newest = protocolTLS, 9 }, ReasonPlain, "both speak TLS"},
+		{"one could", func(s, _ *wireHello) { s.newest = protocolTLS }, 0, ""},
+		{"newer, but still speaks ours", func(_, o *wireHello) { o.newest = 9 }, 0, ""},
+		{"peer too old", func(s, _ *wireHello) { s.oldest, s.newest = 2, 3 }, ReasonVersion, "which runs release 0.1, to 0.2 first"},
+		{"we are too old", func(_, o *wireHello) { o.oldest, o.newest = 2, 3 }, ReasonVersion, "upgrade 000000000000000a"},
+		{"we have no cluster", func(s, _ *wireHello) { s.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000a"},
+		{"peer has no cluster", func(_, o *wireHello) { o.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000b"},
+		{"neither has one", func(s, o *wireHello) { s.Cluster, o.Cluster = [16]byte{}, [16]byte{} }, ReasonNoCluster, ""},
+		{"another cluster", func(_, o *wireHello) { o.Cluster[15] = 9 }, ReasonCluster, "never merge"},
+		{"ourselves", func(_, o *wireHello) { o.Node = a }, ReasonOwnID, "both ends"},
+		{"another node answers", func(_, o *wireHello) { o.Node = 0xc }, ReasonWrongNode, "dialled node 000000000000000b"},
+		{"another node was meant", func(_, o *wireHello) { o.want = 0xc }, ReasonWrongNode, "this is node 000000000000000a"},
 	} {
-		self := hello{Hello: Hello{Cluster: [16]byte{1}, Node: a}, oldest: 1, newest: 1, want: b}
-		other := hello{Hello: Hello{Cluster: [16]byte{1}, Node: b}, oldest: 1, newest: 1, want: a}
+		self := wireHello{Hello: Hello{Cluster: [16]byte{1}, Node: a}, oldest: 1, newest: 1, want: b}
+		other := wireHello{Hello: Hello{Cluster: [16]byte{1}, Node: b}, oldest: 1, newest: 1, want: a}
 		test.change(&self, &other)
-		if err := judge(self, other, true); test.want == ReasonPlain && err != nil {
+		if err := checkHellos(self, other, true); test.want == ReasonPlain && err != nil {
 			t.Errorf("%s, and do: %v", test.name, err)
 		}
-		err := judge(self, other, false)
+		err := checkHellos(self, other, false)
 		var got HandshakeError
 		if refused, ok := errors.AsType[*HandshakeError](err); ok {
 			got = *refused
@@ -127,14 +127,14 @@ func TestJudge(t *testing.T) {
 
 func TestProofsAreBoundToEverything(t *testing.T) {
 	key := proofKeys(secret.Set{[]byte("secret")})[0]
-	proof := key.prove(roleDialler, []byte("ab"), []byte("c"), []byte("tls"))
+	proof := key.computeProof(roleDialer, []byte("ab"), []byte("c"), []byte("tls"))
 	for name, other := range map[string][]byte{
-		"role":     key.prove(roleAccepter, []byte("ab"), []byte("c"), []byte("tls")),
-		"order":    key.prove(roleDialler, []byte("c"), []byte("ab"), []byte("tls")),
-		"boundary": key.prove(roleDialler, []byte("a"), []byte("bc"), []byte("tls")),
-		"key":      proofKeys(secret.Set{[]byte("other")})[0].prove(roleDialler, []byte("ab"), []byte("c"), []byte("tls")),
-		"TLS":      key.prove(roleDialler, []byte("ab"), []byte("c"), []byte("other")),
-		"none":     key.prove(roleDialler, []byte("ab"), []byte("c"), nil),
+		"role":     key.computeProof(roleAcceptor, []byte("ab"), []byte("c"), []byte("tls")),
+		"order":    key.computeProof(roleDialer, []byte("c"), []byte("ab"), []byte("tls")),
+		"boundary": key.computeProof(roleDialer, []byte("a"), []byte("bc"), []byte("tls")),
+		"key":      proofKeys(secret.Set{[]byte("other")})[0].computeProof(roleDialer, []byte("ab"), []byte("c"), []byte("tls")),
+		"TLS":      key.computeProof(roleDialer, []byte("ab"), []byte("c"), []byte("other")),
+		"none":     key.computeProof(roleDialer, []byte("ab"), []byte("c"), nil),
 	} {
 		if bytes.Equal(proof, other) {
 			t.Errorf("the proof does not depend on the %s", name)

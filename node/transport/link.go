@@ -22,9 +22,9 @@ const (
 )
 
 var (
-	errSilent  = errors.New("nothing heard for too long")
-	errStalled = errors.New("peer takes no more bytes")
-	errEnded   = fmt.Errorf("%w: link has ended", ErrLost)
+	errSilent    = errors.New("nothing heard for too long")
+	errStalled   = errors.New("peer takes no more bytes")
+	errLinkEnded = fmt.Errorf("%w: link has ended", ErrLost)
 )
 
 // link is the set of connections, called lanes, that one node has dialed to another. Requests flow only from
@@ -35,7 +35,7 @@ type link struct {
 	limits  *Options
 	count   *counters
 	receive func(*lane, frame) error // handles each frame, on the read loop of its lane
-	calls   calls                    // calls in flight; used only on the dialing side
+	calls   callTable                // calls in flight; used only on the dialing side
 
 	ctx  context.Context // canceled when the link ends
 	fail context.CancelCauseFunc
@@ -66,7 +66,7 @@ func (s socket) abort() { _ = s.raw.Close() } // there is no caller to report an
 
 // attachLane adds s to the link as lane i and starts its goroutines. If the link has ended or already has
 // that lane, it returns false and the caller keeps the socket.
-func (k *link) attach(i int, s socket) bool {
+func (k *link) attachLane(i int, s socket) bool {
 	l := &lane{link: k, socket: s, out: newOutbox(k.limits.MaxQueued), flushed: make(chan struct{})}
 	l.requests.open = make(map[uint64]*Request)
 	l.frames = newFrameReader(l, k.limits.MaxBody)
@@ -76,7 +76,7 @@ func (k *link) attach(i int, s socket) bool {
 		return false
 	}
 	k.count.connections.Add(1)
-	k.running.Go(func() { k.fail(l.read()) })
+	k.running.Go(func() { k.fail(l.readLoop()) })
 	k.running.Go(func() {
 		defer close(l.flushed)
 		if err := l.out.flush(l); err != nil {
@@ -88,53 +88,53 @@ func (k *link) attach(i int, s socket) bool {
 
 // awaitEnd waits until the link fails, stops its lanes, and then fails the calls in flight. It does so last,
 // because only then is it known which requests were written completely. It returns the cause of the failure.
-func (k *link) own() error {
+func (k *link) awaitEnd() error {
 	<-k.ctx.Done()
 	k.mu.Lock()
 	k.closed = true
 	k.mu.Unlock()
 	cause := context.Cause(k.ctx)
-	for l := range k.attached {
-		l.end(errors.Is(cause, io.EOF) || errors.Is(cause, io.ErrUnexpectedEOF))
+	for l := range k.attachedLanes {
+		l.stop(errors.Is(cause, io.EOF) || errors.Is(cause, io.ErrUnexpectedEOF))
 	}
 	k.running.Wait()
-	for l := range k.attached {
+	for l := range k.attachedLanes {
 		l.socket.abort()
 		k.count.connections.Add(-1)
 	}
-	for _, c := range k.calls.end() {
-		k.lose(c)
+	for _, c := range k.calls.close() {
+		k.failLostCall(c)
 	}
-	if damaged(cause) {
+	if isCorruptFrame(cause) {
 		k.count.corrupt.Add(1)
 	}
 	return cause
 }
 
 // flushAndClose writes the queued frames, for as long as the deadline allows, and then ends the link.
-func (k *link) finish(deadline time.Time) {
-	for l := range k.attached {
+func (k *link) flushAndClose(deadline time.Time) {
+	for l := range k.attachedLanes {
 		_ = l.socket.SetWriteDeadline(deadline) // if this fails, the socket is still closed below
-		l.out.finish()
+		l.out.closeAfterFlush()
 	}
-	for l := range k.attached {
+	for l := range k.attachedLanes {
 		<-l.flushed
 	}
 	k.fail(ErrClosed)
 }
 
 // checkLiveness runs [lane.checkLiveness] on each lane, and ends the link if a lane is dead.
-func (k *link) tick() {
-	for l := range k.attached {
-		if err := l.tick(k.limits.silentTicks()); err != nil {
+func (k *link) checkLiveness() {
+	for l := range k.attachedLanes {
+		if err := l.checkLiveness(k.limits.silentTicks()); err != nil {
 			k.fail(err)
 		}
 	}
 }
 
 // remoteHost returns the IP address of the peer.
-func (k *link) host() string {
-	for l := range k.attached {
+func (k *link) remoteHost() string {
+	for l := range k.attachedLanes {
 		if host, _, err := net.SplitHostPort(l.socket.RemoteAddr().String()); err == nil {
 			return host
 		}
@@ -143,7 +143,7 @@ func (k *link) host() string {
 }
 
 // attachedLanes iterates over the lanes that are connected, in order.
-func (k *link) attached(yield func(*lane) bool) {
+func (k *link) attachedLanes(yield func(*lane) bool) {
 	for i := range k.lanes {
 		if l := k.lanes[i].Load(); l != nil && !yield(l) {
 			return
@@ -152,7 +152,7 @@ func (k *link) attached(yield func(*lane) bool) {
 }
 
 // laneFor returns the lane for a body of the given size, or fallback if that lane is not attached.
-func (k *link) laneFor(size int, otherwise *lane) *lane {
+func (k *link) laneFor(size int, fallback *lane) *lane {
 	i := laneSmall
 	if size > bulkBody {
 		i = laneBulk
@@ -160,7 +160,7 @@ func (k *link) laneFor(size int, otherwise *lane) *lane {
 	if l := k.lanes[i].Load(); l != nil {
 		return l
 	}
-	return otherwise
+	return fallback
 }
 
 // lane is one TCP connection of a link.
@@ -169,10 +169,10 @@ type lane struct {
 	socket   socket
 	out      *outbox
 	frames   *frameReader
-	requests openRequests  // requests being served; used only on the accepting side
+	requests requestTable  // requests being served; used only on the accepting side
 	flushed  chan struct{} // closed when the write goroutine has returned
 
-	heard atomic.Bool // bytes have arrived since the last liveness check
+	received atomic.Bool // bytes have arrived since the last liveness check
 
 	// Only checkLiveness uses the following fields.
 	silent, stalled int    // consecutive ticks without input, and stuck in one write
@@ -181,7 +181,7 @@ type lane struct {
 
 // stop makes the lane's goroutines return. If the peer closed the link, replies may still be in flight on
 // this lane, so stop gives them closeFlush to arrive.
-func (l *lane) end(closedByPeer bool) {
+func (l *lane) stop(closedByPeer bool) {
 	l.out.close()
 	if !closedByPeer || l.socket.SetDeadline(time.Now().Add(closeFlush)) != nil {
 		l.socket.abort()
@@ -189,7 +189,7 @@ func (l *lane) end(closedByPeer bool) {
 }
 
 // readLoop delivers frames until the stream ends or turns out to be corrupt.
-func (l *lane) read() error {
+func (l *lane) readLoop() error {
 	for {
 		f, err := l.frames.next()
 		if err != nil {
@@ -205,7 +205,7 @@ func (l *lane) read() error {
 func (l *lane) Read(b []byte) (int, error) {
 	n, err := l.socket.Read(b)
 	if n > 0 {
-		l.heard.Store(true)
+		l.received.Store(true)
 		l.link.count.bytesIn.Add(uint64(n))
 	}
 	return n, err
@@ -224,25 +224,25 @@ func (l *lane) Write(b []byte) (int, error) {
 //
 // It counts ticks instead of reading the clock, so that a process that was suspended reads its peers'
 // buffered bytes before it declares them dead.
-func (l *lane) tick(limit int) error {
-	writes, writing, idle := l.out.progress()
+func (l *lane) checkLiveness(limit int) error {
+	writes, writing, idle := l.out.writeProgress()
 	still := writes == l.writes
 	l.writes = writes
-	l.silent = next(l.silent, !l.heard.Swap(false))
-	l.stalled = next(l.stalled, still && writing)
+	l.silent = countStreak(l.silent, !l.received.Swap(false))
+	l.stalled = countStreak(l.stalled, still && writing)
 	switch {
 	case l.silent > limit:
 		return errSilent
 	case l.stalled > limit:
 		return errStalled
 	case still && idle:
-		_ = l.out.addShort(header{kind: kindPing}, nil) // a closed outbox needs no ping
+		_ = l.out.addControl(header{kind: kindPing}, nil) // a closed outbox needs no ping
 	}
 	return nil
 }
 
 // countStreak returns count+1 if the condition still holds, and otherwise 0.
-func next(count int, held bool) int {
+func countStreak(count int, held bool) int {
 	if held {
 		return count + 1
 	}

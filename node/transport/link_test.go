@@ -7,10 +7,10 @@ import (
 
 // runTicks runs up to n liveness checks on a lane, and returns the tick at which one failed. step simulates
 // the connection's activity before each tick.
-func ticks(l *lane, n, limit int, step func(tick int)) (ended int, err error) {
+func runTicks(l *lane, n, limit int, step func(tick int)) (ended int, err error) {
 	for i := range n {
 		step(i)
-		if err := l.tick(limit); err != nil {
+		if err := l.checkLiveness(limit); err != nil {
 			return i, err
 		}
 	}
@@ -19,9 +19,9 @@ func ticks(l *lane, n, limit int, step func(tick int)) (ended int, err error) {
 
 func TestTickEndsASilentLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
-	ended, err := ticks(l, 100, 5, func(i int) {
+	ended, err := runTicks(l, 100, 5, func(i int) {
 		if i < 10 {
-			l.heard.Store(true)
+			l.received.Store(true)
 		}
 	})
 	if !errors.Is(err, errSilent) || ended != 15 {
@@ -31,10 +31,10 @@ func TestTickEndsASilentLane(t *testing.T) {
 
 func TestTickEndsAStalledLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
-	ended, err := ticks(l, 100, 5, func(i int) {
-		l.heard.Store(true)
+	ended, err := runTicks(l, 100, 5, func(i int) {
+		l.received.Store(true)
 		if i < 21 { // alternately start and end a write; the last write never ends
-			l.out.account(0)
+			l.out.noteWrite(0)
 		}
 	})
 	if !errors.Is(err, errStalled) || ended != 26 {
@@ -45,17 +45,17 @@ func TestTickEndsAStalledLane(t *testing.T) {
 // A lane queues a ping only after a tick without writes, and never queues two.
 func TestTickPingsAnIdleLane(t *testing.T) {
 	l := &lane{out: newOutbox(1 << 20)}
-	queued := func() int { return l.out.held / frameExtra }
-	_, err := ticks(l, 10, 100, func(int) {})
+	queued := func() int { return l.out.queuedBytes / frameOverhead }
+	_, err := runTicks(l, 10, 100, func(int) {})
 	if err != nil || queued() != 1 {
 		t.Errorf("%d pings queued, error %v", queued(), err)
 	}
-	l.out.account(0)
-	l.out.account(frameExtra) // the ping has been written
-	if _, err := ticks(l, 1, 100, func(int) {}); err != nil || queued() != 0 {
+	l.out.noteWrite(0)
+	l.out.noteWrite(frameOverhead) // the ping has been written
+	if _, err := runTicks(l, 1, 100, func(int) {}); err != nil || queued() != 0 {
 		t.Errorf("%d pings queued right after a write, error %v", queued(), err)
 	}
-	if _, err := ticks(l, 1, 100, func(int) {}); err != nil || queued() != 1 {
+	if _, err := runTicks(l, 1, 100, func(int) {}); err != nil || queued() != 1 {
 		t.Errorf("%d pings queued a tick later, error %v", queued(), err)
 	}
 }

@@ -30,8 +30,8 @@ func newPair(t *testing.T) *pair {
 		requests: make(chan *transport.Request, 10),
 		ended:    make(chan error, 10),
 	}
-	p.a = closing(t, p.Join(alice, echoing))
-	p.b = closing(t, p.Join(bob, transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
+	p.a = closeOnCleanup(t, p.Join(alice, echoHandler))
+	p.b = closeOnCleanup(t, p.Join(bob, transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		p.requests <- req
 		context.AfterFunc(ctx, func() { p.ended <- ctx.Err() })
 	})))
@@ -55,22 +55,22 @@ func wantLost(t *testing.T, err, want error) {
 	}
 }
 
-func TestNetworkCutOnTheWayThere(t *testing.T) {
+func TestNetworkPartitionDropsRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t)
 		p.Cut(alice, bob, true)
-		wantLost(t, <-p.call(within(t, time.Minute)), context.DeadlineExceeded)
+		wantLost(t, <-p.call(timeoutContext(t, time.Minute)), context.DeadlineExceeded)
 		if len(p.requests) != 0 {
 			t.Error("the request arrived")
 		}
-		if _, err := p.b.Call(within(t, time.Minute), alice, 1, nil); !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := p.b.Call(timeoutContext(t, time.Minute), alice, 1, nil); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("the reply of the other direction arrived: %v", err)
 		}
-		if err := p.a.Reachable(within(t, time.Minute), bob); !errors.Is(err, context.DeadlineExceeded) || !transport.NotRun(err) {
+		if err := p.a.Reachable(timeoutContext(t, time.Minute), bob); !errors.Is(err, context.DeadlineExceeded) || !transport.NotRun(err) {
 			t.Errorf("reachable: %v", err)
 		}
 		p.Cut(alice, bob, false)
-		done := p.call(within(t, time.Minute))
+		done := p.call(timeoutContext(t, time.Minute))
 		(<-p.requests).Reply(nil)
 		if err := <-done; err != nil {
 			t.Errorf("after the cut: %v", err)
@@ -78,17 +78,17 @@ func TestNetworkCutOnTheWayThere(t *testing.T) {
 	})
 }
 
-func TestNetworkCutOnTheWayBack(t *testing.T) {
+func TestNetworkPartitionDropsReplies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t)
 		p.Cut(bob, alice, true)
-		done := p.call(within(t, time.Minute))
+		done := p.call(timeoutContext(t, time.Minute))
 		(<-p.requests).Reply(nil)
 		wantLost(t, <-done, context.DeadlineExceeded)
 	})
 }
 
-func TestNetworkCutHidesACancellation(t *testing.T) {
+func TestNetworkPartitionDropsCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -106,21 +106,21 @@ func TestNetworkCutHidesACancellation(t *testing.T) {
 func TestNetworkNodeDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t)
-		done := p.call(within(t, time.Minute))
+		done := p.call(timeoutContext(t, time.Minute))
 		held := <-p.requests
 		p.SetDown(bob, true)
 		wantLost(t, <-done, transport.ErrLost)
 		if err := <-p.ended; !errors.Is(err, context.Canceled) {
 			t.Errorf("the handler's context ended with %v", err)
 		}
-		if err := <-p.call(within(t, time.Minute)); !errors.Is(err, transport.ErrRefused) || !transport.NotRun(err) {
+		if err := <-p.call(timeoutContext(t, time.Minute)); !errors.Is(err, transport.ErrRefused) || !transport.NotRun(err) {
 			t.Errorf("call to a node that is down: %v", err)
 		}
-		if _, err := p.b.Call(within(t, time.Minute), alice, 1, nil); !errors.Is(err, transport.ErrUnreachable) {
+		if _, err := p.b.Call(timeoutContext(t, time.Minute), alice, 1, nil); !errors.Is(err, transport.ErrUnreachable) {
 			t.Errorf("call from a node that is down: %v", err)
 		}
 		p.SetDown(bob, false)
-		done = p.call(within(t, time.Minute))
+		done = p.call(timeoutContext(t, time.Minute))
 		held.Reply([]byte("from another start"))
 		(<-p.requests).Reply(nil)
 		if err := <-done; err != nil {
@@ -133,7 +133,7 @@ func TestNetworkCountsStarts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t)
 		for want := range uint64(3) {
-			done := p.call(within(t, time.Minute))
+			done := p.call(timeoutContext(t, time.Minute))
 			req := <-p.requests
 			if req.From.Start != want+1 {
 				t.Errorf("start %d, want %d", req.From.Start, want+1)
@@ -145,7 +145,7 @@ func TestNetworkCountsStarts(t *testing.T) {
 			if err := p.a.Close(); err != nil {
 				t.Fatal(err)
 			}
-			p.a = closing(t, p.Join(alice, echoing))
+			p.a = closeOnCleanup(t, p.Join(alice, echoHandler))
 		}
 	})
 }
@@ -154,14 +154,14 @@ func TestNetworkInboxIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network := transporttest.NewNetwork()
 		release := make(chan struct{})
-		from := closing(t, network.Join(alice, echoing))
-		closing(t, network.Join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
+		from := closeOnCleanup(t, network.Join(alice, echoHandler))
+		closeOnCleanup(t, network.Join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 			<-release
 			req.Reply(nil)
 		})))
 		const calls = 8192 + 10
 		errs := make(chan error, calls)
-		ctx := within(t, time.Minute)
+		ctx := timeoutContext(t, time.Minute)
 		for range calls {
 			go func() {
 				_, err := from.Call(ctx, bob, 1, nil)

@@ -73,7 +73,7 @@ type Options struct {
 }
 
 // applyDefaults fills in the defaults, or returns an error if a required option is missing or invalid.
-func (o *Options) complete() error {
+func (o *Options) applyDefaults() error {
 	switch {
 	case o.Listener == nil, o.Handler == nil, o.Secrets == nil, o.Local == nil, o.Resolve == nil, o.Rand == nil:
 		return errors.New("transport options: Listener, Handler, Secrets, Local, Resolve and Rand must be set")
@@ -88,21 +88,21 @@ func (o *Options) complete() error {
 	if o.Dial == nil {
 		o.Dial = new(net.Dialer).DialContext
 	}
-	preset(&o.MaxBody, DefaultMaxBody)
-	preset(&o.MaxCalls, 8192)
-	preset(&o.MaxServing, 8192)
-	preset(&o.MaxQueued, 64<<20)
-	o.MaxQueued = max(o.MaxQueued, o.MaxBody+frameExtra)
-	preset(&o.PingEvery, time.Second)
-	preset(&o.DeadAfter, 5*time.Second)
-	preset(&o.DialTimeout, 2*time.Second)
-	preset(&o.HandshakeTimeout, 2*time.Second)
-	preset(&o.RedialMin, 50*time.Millisecond)
-	preset(&o.RedialMax, 2*time.Second)
+	setDefault(&o.MaxBody, DefaultMaxBody)
+	setDefault(&o.MaxCalls, 8192)
+	setDefault(&o.MaxServing, 8192)
+	setDefault(&o.MaxQueued, 64<<20)
+	o.MaxQueued = max(o.MaxQueued, o.MaxBody+frameOverhead)
+	setDefault(&o.PingEvery, time.Second)
+	setDefault(&o.DeadAfter, 5*time.Second)
+	setDefault(&o.DialTimeout, 2*time.Second)
+	setDefault(&o.HandshakeTimeout, 2*time.Second)
+	setDefault(&o.RedialMin, 50*time.Millisecond)
+	setDefault(&o.RedialMax, 2*time.Second)
 	return nil
 }
 
-func preset[T int | time.Duration](field *T, value T) {
+func setDefault[T int | time.Duration](field *T, value T) {
 	if *field <= 0 {
 		*field = value
 	}

@@ -9,7 +9,7 @@ import (
 
 const (
 	// maxSpareBuffer is the capacity of the largest buffer that an outbox keeps for reuse.
-	keptBuffer = 256 << 10
+	maxSpareBuffer = 256 << 10
 	// writeChunk limits the size of one write, so that a slow peer, unlike a stalled one, shows progress
 	// between writes.
 	writeChunk = 256 << 10
@@ -27,12 +27,12 @@ type outbox struct {
 	state  outboxState
 	// pending holds the frames that flush has not picked up yet, in order. Consecutive small frames share a
 	// buffer. If shared is true, the last buffer accepts more small frames.
-	pending [][]byte
-	shared  bool
-	spare   []byte // empty buffer to reuse for the next small frames
-	held    int    // bytes queued but not yet written
-	put     uint64 // total bytes ever queued
-	writes  uint64 // incremented before and after each write, so odd during a write
+	pending     [][]byte
+	shared      bool
+	spare       []byte // empty buffer to reuse for the next small frames
+	queuedBytes int    // bytes queued but not yet written
+	totalQueued uint64 // total bytes ever queued
+	writes      uint64 // incremented before and after each write, so odd during a write
 
 	// sent is the total number of bytes written to the connection. While flush runs, no other goroutine may
 	// access it.
@@ -56,44 +56,44 @@ func newOutbox(limit int) *outbox {
 // add queues a frame and returns the stream offset of its end. The frame has been written completely once
 // sent reaches that offset. add never blocks; at the limit it returns [ErrQueueFull].
 func (o *outbox) add(h header, body []byte) (end uint64, err error) {
-	return o.queue(h, body, o.limit)
+	return o.enqueueFrame(h, body, o.limit)
 }
 
 // addControl queues a small control frame (a ping, refusal or cancellation), which may exceed the normal
 // limit. The number of such frames is bounded by the requests that cause them.
-func (o *outbox) addShort(h header, body []byte) error {
-	_, err := o.queue(h, body, 2*o.limit)
+func (o *outbox) addControl(h header, body []byte) error {
+	_, err := o.enqueueFrame(h, body, 2*o.limit)
 	return err
 }
 
-func (o *outbox) queue(h header, body []byte, limit int) (uint64, error) {
+func (o *outbox) enqueueFrame(h header, body []byte, limit int) (uint64, error) {
 	var whole []byte
 	if len(body) > bulkBody { // copy a large body before taking the lock
-		whole = appendFrame(make([]byte, 0, len(body)+frameExtra), h, body)
+		whole = appendFrame(make([]byte, 0, len(body)+frameOverhead), h, body)
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	switch {
 	case o.state != outboxOpen:
 		return 0, errOutboxClosed
-	case o.held+len(body)+frameExtra > limit:
+	case o.queuedBytes+len(body)+frameOverhead > limit:
 		return 0, ErrQueueFull
 	}
 	if whole != nil {
 		o.pending = append(o.pending, whole)
 		o.shared = false
 	} else {
-		b := o.buffer()
+		b := o.sharedBuffer()
 		*b = appendFrame(*b, h, body)
 	}
-	o.held += len(body) + frameExtra
-	o.put += uint64(len(body) + frameExtra)
+	o.queuedBytes += len(body) + frameOverhead
+	o.totalQueued += uint64(len(body) + frameOverhead)
 	o.filled.Signal()
-	return o.put, nil
+	return o.totalQueued, nil
 }
 
 // sharedBuffer returns the buffer to which the next small frame is appended.
-func (o *outbox) buffer() *[]byte {
+func (o *outbox) sharedBuffer() *[]byte {
 	if !o.shared {
 		o.pending = append(o.pending, o.spare)
 		o.spare, o.shared = nil, true
@@ -106,22 +106,22 @@ func (o *outbox) flush(to io.Writer) error {
 	var batch [][]byte
 	for {
 		var ok bool
-		if batch, ok = o.take(batch); !ok {
+		if batch, ok = o.takeBatch(batch); !ok {
 			return nil
 		}
 		for _, frames := range batch {
-			if err := o.write(to, frames); err != nil {
+			if err := o.writeChunks(to, frames); err != nil {
 				return err
 			}
 		}
-		o.recycle(batch)
+		o.recycleBatch(batch)
 	}
 }
 
 // takeBatch waits for frames and returns all that are queued. It reuses done, the previous batch. After
 // waking up it yields once, so that every runnable goroutine can add its frame. Under load this collects tens
 // of frames, and when idle it costs nothing.
-func (o *outbox) take(done [][]byte) ([][]byte, bool) {
+func (o *outbox) takeBatch(done [][]byte) ([][]byte, bool) {
 	o.mu.Lock()
 	for len(o.pending) == 0 && o.state == outboxOpen {
 		o.filled.Wait()
@@ -139,11 +139,11 @@ func (o *outbox) take(done [][]byte) ([][]byte, bool) {
 }
 
 // writeChunks writes b in chunks and updates the counters.
-func (o *outbox) write(to io.Writer, b []byte) error {
+func (o *outbox) writeChunks(to io.Writer, b []byte) error {
 	for len(b) > 0 {
-		o.account(0)
+		o.noteWrite(0)
 		n, err := to.Write(b[:min(len(b), writeChunk)])
-		o.account(n)
+		o.noteWrite(n)
 		o.sent += uint64(n)
 		if err != nil {
 			return err
@@ -154,19 +154,19 @@ func (o *outbox) write(to io.Writer, b []byte) error {
 }
 
 // noteWrite records the start of a write, with n = 0, or the end of a write of n bytes.
-func (o *outbox) account(n int) {
+func (o *outbox) noteWrite(n int) {
 	o.mu.Lock()
 	o.writes++
-	o.held -= n
+	o.queuedBytes -= n
 	o.mu.Unlock()
 }
 
 // recycleBatch keeps one written buffer for the next small frames and releases the others.
-func (o *outbox) recycle(batch [][]byte) {
+func (o *outbox) recycleBatch(batch [][]byte) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for i, b := range batch {
-		if cap(b) <= keptBuffer && cap(b) > cap(o.spare) {
+		if cap(b) <= maxSpareBuffer && cap(b) > cap(o.spare) {
 			o.spare = b[:0]
 		}
 		batch[i] = nil
@@ -175,19 +175,19 @@ func (o *outbox) recycle(batch [][]byte) {
 
 // writeProgress returns a counter that changes with every write, whether a write is in progress, and whether
 // the outbox is empty.
-func (o *outbox) progress() (writes uint64, writing, idle bool) {
+func (o *outbox) writeProgress() (writes uint64, writing, idle bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.writes, o.writes%2 == 1, o.held == 0
+	return o.writes, o.writes%2 == 1, o.queuedBytes == 0
 }
 
 // closeAfterFlush makes flush write the queued frames and then return.
-func (o *outbox) finish() { o.enter(outboxFinishing) }
+func (o *outbox) closeAfterFlush() { o.setState(outboxFinishing) }
 
 // close makes flush return without picking up any more frames.
-func (o *outbox) close() { o.enter(outboxClosed) }
+func (o *outbox) close() { o.setState(outboxClosed) }
 
-func (o *outbox) enter(s outboxState) {
+func (o *outbox) setState(s outboxState) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.state = max(o.state, s)

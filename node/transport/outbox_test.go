@@ -13,7 +13,7 @@ type recorder struct {
 	mu     sync.Mutex
 	got    []byte
 	writes int
-	most   int // bytes to accept before failing; 0 means no limit
+	limit  int // bytes to accept before failing; 0 means no limit
 }
 
 var errCut = errors.New("cut")
@@ -23,8 +23,8 @@ func (r *recorder) Write(b []byte) (int, error) {
 	defer r.mu.Unlock()
 	r.writes++
 	n := len(b)
-	if r.most > 0 {
-		n = min(n, r.most-len(r.got))
+	if r.limit > 0 {
+		n = min(n, r.limit-len(r.got))
 	}
 	r.got = append(r.got, b[:n]...)
 	if n < len(b) {
@@ -45,11 +45,11 @@ func addAll(t *testing.T, o *outbox, sizes ...int) (ends []uint64) {
 	return ends
 }
 
-func TestOutboxKeepsOrderAndGathers(t *testing.T) {
+func TestOutboxKeepsOrderAndBatches(t *testing.T) {
 	o := newOutbox(64 << 20)
 	sizes := []int{1, 10, 100, bulkBody + 1, 2, 3, 4 * writeChunk, 0}
 	ends := addAll(t, o, sizes...)
-	o.finish()
+	o.closeAfterFlush()
 	var to recorder
 	if err := o.flush(&to); err != nil {
 		t.Fatal(err)
@@ -71,11 +71,11 @@ func TestOutboxKeepsOrderAndGathers(t *testing.T) {
 
 // The outbox knows exactly which frames were written completely. This decides between "not run" and "may have
 // run".
-func TestOutboxKnowsWhatLeft(t *testing.T) {
-	for most := 1; most < 3*(frameExtra+10); most++ {
+func TestOutboxTracksWrittenFrames(t *testing.T) {
+	for most := 1; most < 3*(frameOverhead+10); most++ {
 		o := newOutbox(1 << 20)
 		ends := addAll(t, o, 10, 10, 10)
-		to := recorder{most: most}
+		to := recorder{limit: most}
 		if err := o.flush(&to); !errors.Is(err, errCut) {
 			t.Fatalf("cut after %d: %v", most, err)
 		}
@@ -95,15 +95,15 @@ func TestOutboxIsBounded(t *testing.T) {
 	if _, err := o.add(header{}, make([]byte, 400)); !errors.Is(err, ErrQueueFull) {
 		t.Errorf("over the limit: %v", err)
 	}
-	if err := o.addShort(header{kind: kindPing}, nil); err != nil {
+	if err := o.addControl(header{kind: kindPing}, nil); err != nil {
 		t.Errorf("a short frame over the limit: %v", err)
 	}
-	o.finish()
+	o.closeAfterFlush()
 	if err := o.flush(io.Discard); err != nil {
 		t.Fatal(err)
 	}
-	if o.held != 0 {
-		t.Errorf("%d bytes held after all were written", o.held)
+	if o.queuedBytes != 0 {
+		t.Errorf("%d bytes held after all were written", o.queuedBytes)
 	}
 	if _, err := o.add(header{}, nil); !errors.Is(err, errOutboxClosed) {
 		t.Errorf("after finish: %v", err)
@@ -114,7 +114,7 @@ func TestOutboxClosedWritesNothing(t *testing.T) {
 	o := newOutbox(1000)
 	addAll(t, o, 1)
 	o.close()
-	o.finish()
+	o.closeAfterFlush()
 	var to recorder
 	if err := o.flush(&to); err != nil || len(to.got) > 0 {
 		t.Errorf("wrote %d bytes, error %v", len(to.got), err)
@@ -127,11 +127,11 @@ func TestOutboxKeepsNoLargeBuffer(t *testing.T) {
 		addAll(t, o, bulkBody)
 	}
 	addAll(t, o, 2*bulkBody)
-	o.finish()
+	o.closeAfterFlush()
 	if err := o.flush(io.Discard); err != nil {
 		t.Fatal(err)
 	}
-	if cap(o.spare) > keptBuffer {
+	if cap(o.spare) > maxSpareBuffer {
 		t.Errorf("keeps %d bytes", cap(o.spare))
 	}
 }

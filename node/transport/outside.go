@@ -15,7 +15,7 @@ import (
 // with [ErrBusy] or [ErrTooLarge]. answer is called at most once.
 func NewRequest(parent context.Context, deadline time.Time, from Peer, m Method, body []byte, answer func([]byte, error)) *Request {
 	req := newRequest(parent, deadline, from, m, body)
-	req.via = answerFunc(answer)
+	req.responder = responderFunc(answer)
 	return req
 }
 
@@ -23,9 +23,9 @@ func NewRequest(parent context.Context, deadline time.Time, from Peer, m Method,
 func (r *Request) Serve(h Handler) { h.Handle(&r.ctx, r) }
 
 // responderFunc is a responder that calls a function instead of writing a frame.
-type answerFunc func([]byte, error)
+type responderFunc func([]byte, error)
 
-func (f answerFunc) reply(_ *Request, body []byte) {
+func (f responderFunc) reply(_ *Request, body []byte) {
 	if len(body) > DefaultMaxBody {
 		f(nil, fmt.Errorf("reply: %w", ErrTooLarge))
 		return
@@ -33,6 +33,6 @@ func (f answerFunc) reply(_ *Request, body []byte) {
 	f(bytes.Clone(body), nil)
 }
 
-func (f answerFunc) refuse(_ *Request, _ refusal, text string) {
+func (f responderFunc) refuse(_ *Request, _ refusalCode, text string) {
 	f(nil, fmt.Errorf("%w: %q", ErrBusy, text))
 }

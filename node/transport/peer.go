@@ -25,23 +25,23 @@ type peer struct {
 	id   kv.NodeID
 	link atomic.Pointer[link] // most recent link, which may have ended
 
-	mu      sync.Mutex
-	attempt *attempt // connection attempt in progress, or nil
-	redial  redial
-	made    string // address to which the most recent link was dialed
+	mu       sync.Mutex
+	attempt  *dialAttempt // connection attempt in progress, or nil
+	backoff  backoff
+	linkAddr string // address to which the most recent link was dialed
 
 	plain atomic.Bool // the peer has TLS disabled
 }
 
 // dialAttempt is one attempt to establish a link. link and err are valid once done is closed.
-type attempt struct {
+type dialAttempt struct {
 	done chan struct{}
 	link *link
 	err  error
 }
 
 // liveLink returns the peer's link, or nil if there is none or it has ended.
-func (p *peer) standing() *link {
+func (p *peer) liveLink() *link {
 	if k := p.link.Load(); k != nil && k.ctx.Err() == nil {
 		return k
 	}
@@ -50,11 +50,11 @@ func (p *peer) standing() *link {
 
 // connect returns the live link, or dials a new one unless veto returns an error. Any error from connect
 // proves that the call has not run.
-func (p *peer) connect(ctx context.Context, veto func(redial, time.Time, string) error) (*link, error) {
-	if k := p.standing(); k != nil {
+func (p *peer) connect(ctx context.Context, veto func(backoff, time.Time, string) error) (*link, error) {
+	if k := p.liveLink(); k != nil {
 		return k, nil
 	}
-	a, err := p.join(veto) //nolint:contextcheck // an attempt serves all who wait for it, so it outlives the one who started it
+	a, err := p.joinAttempt(veto) //nolint:contextcheck // an attempt serves all who wait for it, so it outlives the one who started it
 	if err != nil {
 		return nil, notRun(p.id, err)
 	}
@@ -70,7 +70,7 @@ func (p *peer) connect(ctx context.Context, veto func(redial, time.Time, string)
 }
 
 // joinAttempt returns the connection attempt in progress, or starts a new one.
-func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error) {
+func (p *peer) joinAttempt(veto func(backoff, time.Time, string) error) (*dialAttempt, error) {
 	addr, ok := p.t.opts.Resolve(p.id)
 	if !ok {
 		return nil, ErrUnknownPeer
@@ -80,16 +80,16 @@ func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error
 	if p.attempt != nil {
 		return p.attempt, nil
 	}
-	a := &attempt{done: make(chan struct{})}
-	if k := p.standing(); k != nil { // another attempt has succeeded since the caller checked
+	a := &dialAttempt{done: make(chan struct{})}
+	if k := p.liveLink(); k != nil { // another attempt has succeeded since the caller checked
 		a.link = k
 		close(a.done)
 		return a, nil
 	}
-	if err := veto(p.redial, time.Now(), addr); err != nil {
+	if err := veto(p.backoff, time.Now(), addr); err != nil {
 		return nil, err
 	}
-	if !p.t.start(func() { p.run(a, addr) }) {
+	if !p.t.startGoroutine(func() { p.runAttempt(a, addr) }) {
 		return nil, ErrClosed
 	}
 	p.attempt = a
@@ -97,67 +97,67 @@ func (p *peer) join(veto func(redial, time.Time, string) error) (*attempt, error
 }
 
 // runAttempt dials a link. If that succeeds, it waits until the link ends and then unregisters it.
-func (p *peer) run(a *attempt, addr string) {
+func (p *peer) runAttempt(a *dialAttempt, addr string) {
 	k, err := p.dialLink(addr)
 	p.finishAttempt(a, addr, k, err)
 	if k == nil {
 		return
 	}
 	p.t.log.Info("connected", zap.Stringer("node", p.id), zap.String("name", k.remote.Name), zap.String("addr", addr))
-	cause := k.own()
+	cause := k.awaitEnd()
 	if errors.Is(cause, errSilent) || errors.Is(cause, errStalled) {
 		p.mu.Lock()
-		p.redial = fellSilent(time.Now(), addr, cause)
+		p.backoff = backoffAfterSilence(time.Now(), addr, cause)
 		p.mu.Unlock()
 	}
-	p.t.ended(k, cause)
+	p.t.unregisterLink(k, cause)
 }
 
 // failIfSilent returns an error if the node did not respond to the last connection attempt, so that a call
 // fails fast instead of waiting for the next one. It also starts the next attempt if that is due.
-func (p *peer) silent() error {
+func (p *peer) failIfSilent() error {
 	addr, ok := p.t.opts.Resolve(p.id)
 	if !ok {
 		return nil
 	}
 	p.mu.Lock()
-	why := p.redial.silent(addr)
+	why := p.backoff.checkSilent(addr)
 	p.mu.Unlock()
 	if why == nil {
 		return nil
 	}
-	if _, err := p.join(redial.veto); err != nil {
+	if _, err := p.joinAttempt(backoff.checkDelay); err != nil {
 		why = err
 	}
 	return notRun(p.id, why)
 }
 
-func (p *peer) finishAttempt(a *attempt, addr string, k *link, err error) {
+func (p *peer) finishAttempt(a *dialAttempt, addr string, k *link, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	a.link, a.err, p.attempt = k, err, nil
 	if err == nil {
 		p.link.Store(k)
-		p.redial, p.made = redial{}, addr
+		p.backoff, p.linkAddr = backoff{}, addr
 	} else {
-		p.report(addr, err)
-		p.redial = p.redial.after(time.Now(), addr, err, p.t.jitter(), p.t.opts.RedialMin, p.t.opts.RedialMax)
+		p.logDialError(addr, err)
+		p.backoff = p.backoff.afterFailure(time.Now(), addr, err, p.t.drawJitter(), p.t.opts.RedialMin, p.t.opts.RedialMax)
 	}
 	close(a.done)
 }
 
 // resetBackoff lets the next call dial immediately. It is called when the peer has connected to this node,
 // which shows that it is up again.
-func (p *peer) seen() {
+func (p *peer) resetBackoff() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.redial.wait = 0
+	p.backoff.wait = 0
 }
 
 // logDialError logs a failed connection attempt. Repeats of the same error are logged at debug level.
-func (p *peer) report(addr string, err error) {
-	level := levelOf(err)
-	if p.redial.err != nil && p.redial.err.Error() == err.Error() {
+func (p *peer) logDialError(addr string, err error) {
+	level := logLevelFor(err)
+	if p.backoff.err != nil && p.backoff.err.Error() == err.Error() {
 		level = zap.DebugLevel
 	}
 	p.t.log.Log(level, "cannot connect", zap.Stringer("node", p.id), zap.String("addr", addr), zap.Error(err))
@@ -166,7 +166,7 @@ func (p *peer) report(addr string, err error) {
 // logLevelFor returns the log level for a failed connection. Some failures are routine: a node without a
 // cluster is about to join one, and a refused connection means that the node is restarting or was stopped. If
 // a different node listens at the address, such as a member's replacement, gossip will correct the address.
-func levelOf(err error) zapcore.Level {
+func logLevelFor(err error) zapcore.Level {
 	refused, ok := errors.AsType[*HandshakeError](err)
 	switch {
 	case ok && refused.Reason == ReasonNoCluster:
@@ -193,14 +193,14 @@ func (p *peer) dialLink(addr string) (*link, error) {
 			return nil, err
 		}
 	}
-	k := newLink(remote.Peer(), &t.opts, &t.count, onAnswer)
-	if err := t.register(k); err != nil {
+	k := newLink(remote.Peer(), &t.opts, &t.count, handleReplyFrame)
+	if err := t.registerLink(k); err != nil {
 		closeAll(lanes[:])
 		return nil, err
 	}
 	for i, s := range lanes {
-		if !k.attach(i, s) {
-			k.fail(errEnded)
+		if !k.attachLane(i, s) {
+			k.fail(errLinkEnded)
 		}
 	}
 	return k, nil
@@ -216,10 +216,10 @@ func closeAll(lanes []socket) {
 // one, it dials again with the other setting.
 func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	plain := p.plain.Load() || p.t.opts.Plain
-	s, remote, err := p.t.dial(p.id, addr, id, plain)
-	if speaksOtherwise(err, plain) && !p.t.opts.Plain {
+	s, remote, err := p.t.dialConn(p.id, addr, id, plain)
+	if isTLSMismatch(err, plain) && !p.t.opts.Plain {
 		plain = !plain
-		s, remote, err = p.t.dial(p.id, addr, id, plain)
+		s, remote, err = p.t.dialConn(p.id, addr, id, plain)
 	}
 	if err == nil {
 		p.plain.Store(plain)
@@ -227,7 +227,7 @@ func (p *peer) dialLane(addr string, id laneID) (socket, Hello, error) {
 	return s, remote, err
 }
 
-func (t *TCP) dial(to kv.NodeID, addr string, id laneID, plain bool) (socket, Hello, error) {
+func (t *TCP) dialConn(to kv.NodeID, addr string, id laneID, plain bool) (socket, Hello, error) {
 	t.count.dials.Add(1)
 	ctx, cancel := context.WithTimeout(t.ctx, t.opts.DialTimeout)
 	raw, err := t.opts.Dial(ctx, "tcp", addr)
@@ -241,10 +241,10 @@ func (t *TCP) dial(to kv.NodeID, addr string, id laneID, plain bool) (socket, He
 	raw = rawconn.Conn(raw)
 	var s socket
 	var remote Hello
-	err = t.inTime(raw, func() error {
-		opened, binding, err := t.open(raw, plain)
+	err = t.runHandshake(raw, func() error {
+		opened, binding, err := t.clientTLS(raw, plain)
 		if s = opened; err == nil {
-			remote, err = t.hands.dial(s, to, id, binding)
+			remote, err = t.handshaker.dial(s, to, id, binding)
 		}
 		return err
 	})

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	least = 50 * time.Millisecond
-	most  = 2 * time.Second
+	minDelay = 50 * time.Millisecond
+	maxDelay = 2 * time.Second
 )
 
 // now is an arbitrary fixed time.
@@ -30,9 +30,9 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 		{"declined", &HandshakeError{Reason: ReasonCluster}, []int64{50, 100, 200, 400, 500, 500}},
 		{"no handshake", &HandshakeError{Reason: ReasonTimeout}, []int64{50, 100, 200, 400, 800}},
 	} {
-		var r redial
+		var r backoff
 		for i, want := range test.want {
-			r = r.after(now, "addr", test.err, 0.999999999, least, most)
+			r = r.afterFailure(now, "addr", test.err, 0.999999999, minDelay, maxDelay)
 			if got := r.wait.Round(time.Millisecond).Milliseconds(); got != want {
 				t.Errorf("%s: wait %d is %d ms, want %d", test.name, i, got, want)
 			}
@@ -43,47 +43,47 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 // checkSilent reports an error only if the same address did not respond. A link that went silent does not
 // delay the next attempt.
 func TestRedialSilent(t *testing.T) {
-	var r redial
-	if r.silent("addr") != nil {
+	var r backoff
+	if r.checkSilent("addr") != nil {
 		t.Error("nothing has failed yet")
 	}
 	for err, silent := range map[error]bool{
 		ErrUnreachable: true, &HandshakeError{Reason: ReasonTimeout}: true,
 		ErrRefused: false, &HandshakeError{Reason: ReasonCluster}: false,
 	} {
-		r := r.after(now, "addr", err, 0, least, most)
-		if got := r.silent("addr"); (got != nil) != silent || r.silent("elsewhere") != nil {
+		r := r.afterFailure(now, "addr", err, 0, minDelay, maxDelay)
+		if got := r.checkSilent("addr"); (got != nil) != silent || r.checkSilent("elsewhere") != nil {
 			t.Errorf("%v: %v", err, got)
 		}
 	}
-	r = fellSilent(now, "addr", errSilent)
-	if !errors.Is(r.silent("addr"), errSilent) || r.veto(now, "addr") != nil {
-		t.Errorf("after a link fell silent: %v, veto %v", r.silent("addr"), r.veto(now, "addr"))
+	r = backoffAfterSilence(now, "addr", errSilent)
+	if !errors.Is(r.checkSilent("addr"), errSilent) || r.checkDelay(now, "addr") != nil {
+		t.Errorf("after a link fell silent: %v, veto %v", r.checkSilent("addr"), r.checkDelay(now, "addr"))
 	}
 }
 
-func TestRedialVeto(t *testing.T) {
+func TestRedialDelay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var r redial
-		if r.veto(now, "addr") != nil || r.fresh(now, "addr") != nil {
+		var r backoff
+		if r.checkDelay(now, "addr") != nil || r.checkRefused(now, "addr") != nil {
 			t.Fatal("nothing has failed yet")
 		}
 		cause := rapid.SampledFrom([]error{ErrRefused, ErrUnreachable}).Draw(t, "cause")
 		for range rapid.IntRange(1, 200).Draw(t, "failures") {
-			r = r.after(now, "addr", cause, rapid.Float64Range(0, 0.999).Draw(t, "jitter"), least, most)
+			r = r.afterFailure(now, "addr", cause, rapid.Float64Range(0, 0.999).Draw(t, "jitter"), minDelay, maxDelay)
 		}
-		if r.wait < least/2 || r.wait > most {
+		if r.wait < minDelay/2 || r.wait > maxDelay {
 			t.Fatalf("wait of %v", r.wait)
 		}
 		later := now.Add(time.Duration(rapid.Int64Range(0, int64(3*time.Second)).Draw(t, "later")))
-		if vetoed := errors.Is(r.veto(later, "addr"), cause); vetoed != (later.Sub(now) < r.wait) {
+		if vetoed := errors.Is(r.checkDelay(later, "addr"), cause); vetoed != (later.Sub(now) < r.wait) {
 			t.Fatalf("after %v of %v: veto %v", later.Sub(now), r.wait, vetoed)
 		}
 		brief := errors.Is(cause, ErrRefused) && later.Sub(now) < refusalMemory
-		if fresh := r.fresh(later, "addr") != nil; fresh != brief {
+		if fresh := r.checkRefused(later, "addr") != nil; fresh != brief {
 			t.Fatalf("after %v: fresh %v", later.Sub(now), fresh)
 		}
-		if r.veto(now, "elsewhere") != nil || r.fresh(now, "elsewhere") != nil {
+		if r.checkDelay(now, "elsewhere") != nil || r.checkRefused(now, "elsewhere") != nil {
 			t.Fatal("a failure at one address speaks for another")
 		}
 	})

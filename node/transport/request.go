@@ -15,11 +15,11 @@ type Request struct {
 	Method Method
 	Body   []byte // the handler may keep and modify it
 
-	id       uint64
-	size     int // original length of Body
-	via      answerer
-	answered atomic.Bool
-	ctx      deadline.Context
+	id        uint64
+	size      int // original length of Body
+	responder responder
+	answered  atomic.Bool
+	ctx       deadline.Context
 }
 
 func newRequest(parent context.Context, until time.Time, from Peer, m Method, body []byte) *Request {
@@ -30,28 +30,28 @@ func newRequest(parent context.Context, until time.Time, from Peer, m Method, bo
 }
 
 // responder delivers the single reply or refusal of a request to its caller. It must not retain body.
-type answerer interface {
+type responder interface {
 	reply(req *Request, body []byte)
-	refuse(req *Request, r refusal, text string)
+	refuse(req *Request, r refusalCode, text string)
 }
 
 // Reply sends body to the caller. body is copied before Reply returns.
 func (r *Request) Reply(body []byte) {
-	if r.answer() {
-		r.via.reply(r, body)
+	if r.markAnswered() {
+		r.responder.reply(r, body)
 	}
 }
 
 // Refuse rejects the request. The caller gets [ErrBusy], which promises that the request was not run.
 func (r *Request) Refuse(reason string) {
-	if r.answer() {
-		r.via.refuse(r, refusedBusy, reason)
+	if r.markAnswered() {
+		r.responder.refuse(r, refusedBusy, reason)
 	}
 }
 
 // markAnswered reports whether this is the first response to the request, and if so ends the request's
 // context.
-func (r *Request) answer() bool {
+func (r *Request) markAnswered() bool {
 	first := !r.answered.Swap(true)
 	if first {
 		r.ctx.End()

@@ -8,20 +8,20 @@ import (
 )
 
 // countingResponder counts the replies and refusals of a request.
-type noting struct{ replies, refusals int }
+type countingResponder struct{ replies, refusals int }
 
-func (n *noting) reply(*Request, []byte)           { n.replies++ }
-func (n *noting) refuse(*Request, refusal, string) { n.refusals++ }
+func (n *countingResponder) reply(*Request, []byte)               { n.replies++ }
+func (n *countingResponder) refuse(*Request, refusalCode, string) { n.refusals++ }
 
-func aRequest(parent context.Context, budget time.Duration) (*Request, *noting) {
-	via := new(noting)
+func newTestRequest(parent context.Context, budget time.Duration) (*Request, *countingResponder) {
+	via := new(countingResponder)
 	req := newRequest(parent, time.Now().Add(budget), Peer{}, 1, nil)
-	req.via = via
+	req.responder = via
 	return req, via
 }
 
 func TestOnlyTheFirstAnswerCounts(t *testing.T) {
-	req, via := aRequest(t.Context(), time.Hour)
+	req, via := newTestRequest(t.Context(), time.Hour)
 	req.Refuse("no")
 	req.Reply(nil)
 	req.Refuse("no")
@@ -41,7 +41,7 @@ func TestRequestContextEnds(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			parent, lose := context.WithCancel(t.Context())
 			defer lose()
-			req, _ := aRequest(parent, time.Minute)
+			req, _ := newTestRequest(parent, time.Minute)
 			if err := req.ctx.Err(); err != nil {
 				t.Errorf("%s: over before its end: %v", name, err)
 			}

@@ -30,10 +30,10 @@ import (
 const bindingLabel = "EXPORTER-starling-node-transport"
 
 // errPeerWithoutTLS reports that the peer does not appear to use TLS.
-var errPlain = errors.New("no TLS there")
+var errPeerWithoutTLS = errors.New("no TLS there")
 
 // newTLSConfig returns a TLS configuration with a new self-signed certificate.
-func throwaway() (*tls.Config, error) {
+func newTLSConfig() (*tls.Config, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
@@ -55,39 +55,39 @@ func throwaway() (*tls.Config, error) {
 
 // clientTLS runs the client side of the TLS handshake, unless plain is set. It returns the socket and its
 // channel binding.
-func (t *TCP) open(raw net.Conn, plain bool) (s socket, binding []byte, err error) {
+func (t *TCP) clientTLS(raw net.Conn, plain bool) (s socket, binding []byte, err error) {
 	s = socket{Conn: raw, raw: raw}
 	if plain {
 		return s, nil, nil
 	}
 	secured := tls.Client(raw, t.tls)
 	if err := secured.Handshake(); err != nil { //nolint:noctx // the deadline ends it, or Close
-		return s, nil, judgeTLS(err)
+		return s, nil, classifyTLSError(err)
 	}
-	return bound(secured, raw)
+	return bindTLS(secured, raw)
 }
 
 // serverTLS runs the server side of the TLS handshake if the dialer starts one. It returns the socket and its
 // channel binding.
-func (t *TCP) greet(raw net.Conn) (s socket, binding []byte, err error) {
+func (t *TCP) serverTLS(raw net.Conn) (s socket, binding []byte, err error) {
 	first := make([]byte, 1)
-	s = socket{Conn: &begunConn{raw, first}, raw: raw}
+	s = socket{Conn: &peekedConn{raw, first}, raw: raw}
 	if _, err := io.ReadFull(raw, first); err != nil {
-		return s, nil, explain(fmt.Errorf("handshake: %w", err))
+		return s, nil, wrapTimeout(fmt.Errorf("handshake: %w", err))
 	}
 	if !tlsport.Begins(first) || t.opts.Plain {
 		return s, nil, nil
 	}
 	secured, err := t.port.Handshake(raw, first, t.opts.HandshakeTimeout)
 	if err != nil {
-		return s, nil, judgeTLS(err)
+		return s, nil, classifyTLSError(err)
 	}
-	return bound(secured, raw)
+	return bindTLS(secured, raw)
 }
 
 // bindTLS returns the socket for a TLS connection, and the exported keying material that the proofs must
 // cover.
-func bound(secured *tls.Conn, raw net.Conn) (socket, []byte, error) {
+func bindTLS(secured *tls.Conn, raw net.Conn) (socket, []byte, error) {
 	state := secured.ConnectionState()
 	binding, err := state.ExportKeyingMaterial(bindingLabel, nil, 32)
 	return socket{Conn: secured, raw: raw}, binding, err
@@ -95,40 +95,40 @@ func bound(secured *tls.Conn, raw net.Conn) (socket, []byte, error) {
 
 // classifyTLSError converts the error of a TLS handshake into errPeerWithoutTLS or a [HandshakeError], unless
 // the connection was closed locally.
-func judgeTLS(err error) error {
+func classifyTLSError(err error) error {
 	_, other := errors.AsType[tls.RecordHeaderError](err)
 	switch {
 	case other, errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-		return fmt.Errorf("%w: %w", errPlain, err)
+		return fmt.Errorf("%w: %w", errPeerWithoutTLS, err)
 	}
-	if err := explain(err); errors.Is(err, ErrHandshake) || errors.Is(err, net.ErrClosed) {
+	if err := wrapTimeout(err); errors.Is(err, ErrHandshake) || errors.Is(err, net.ErrClosed) {
 		return err
 	}
-	return refuse(ReasonMalformed, "TLS: %v", err)
+	return newHandshakeError(ReasonMalformed, "TLS: %v", err)
 }
 
 // isTLSMismatch reports whether a dial failed because the peer's TLS setting is the opposite of the one that
 // was tried.
-func speaksOtherwise(err error, plain bool) bool {
+func isTLSMismatch(err error, plain bool) bool {
 	if refused, ok := errors.AsType[*HandshakeError](err); ok && plain {
 		return refused.Reason == ReasonPlain
 	}
-	return !plain && errors.Is(err, errPlain)
+	return !plain && errors.Is(err, errPeerWithoutTLS)
 }
 
 // peekedConn is a connection whose first bytes have already been read. Read returns those bytes first.
-type begunConn struct {
+type peekedConn struct {
 	net.Conn
 
-	early []byte
+	peeked []byte
 }
 
 // Read implements [io.Reader].
-func (c *begunConn) Read(b []byte) (int, error) {
-	if len(c.early) == 0 {
+func (c *peekedConn) Read(b []byte) (int, error) {
+	if len(c.peeked) == 0 {
 		return c.Conn.Read(b)
 	}
-	n := copy(b, c.early)
-	c.early = c.early[n:]
+	n := copy(b, c.peeked)
+	c.peeked = c.peeked[n:]
 	return n, nil
 }

@@ -15,9 +15,9 @@ import (
 
 // startProxy starts node 2 behind a man in the middle. relay gets each incoming connection, and a new
 // connection to node 2.
-func between(t *testing.T, c *cluster, relay func(from, to net.Conn)) *transport.TCP {
+func startProxy(t *testing.T, c *cluster, relay func(from, to net.Conn)) *transport.TCP {
 	t.Helper()
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -50,7 +50,7 @@ func between(t *testing.T, c *cluster, relay func(from, to net.Conn)) *transport
 }
 
 // pipeConns copies bytes in both directions until either side closes.
-func pass(from, to net.Conn) {
+func pipeConns(from, to net.Conn) {
 	var back sync.WaitGroup
 	back.Go(func() {
 		_, _ = io.Copy(from, to)
@@ -61,7 +61,7 @@ func pass(from, to net.Conn) {
 	back.Wait()
 }
 
-func refusedFor(t *testing.T, err error, want transport.Reason) {
+func wantRefusal(t *testing.T, err error, want transport.Reason) {
 	t.Helper()
 	if refused, ok := errors.AsType[*transport.HandshakeError](err); !ok || refused.Reason != want {
 		t.Errorf("%v, want a refusal for %v", err, want)
@@ -69,59 +69,59 @@ func refusedFor(t *testing.T, err error, want transport.Reason) {
 }
 
 // The handshake fails if a man in the middle terminates TLS and forwards the proofs.
-func TestAManInTheMiddleIsFoundOut(t *testing.T) {
+func TestAManInTheMiddleIsDetected(t *testing.T) {
 	c := newCluster(t)
-	own := anyCertificate(t)
-	between(t, c, func(from, to net.Conn) {
-		pass(tls.Server(from, &tls.Config{Certificates: []tls.Certificate{own}}), tls.Client(to, &tls.Config{InsecureSkipVerify: true}))
+	own := untrustedCertificate(t)
+	startProxy(t, c, func(from, to net.Conn) {
+		pipeConns(tls.Server(from, &tls.Config{Certificates: []tls.Certificate{own}}), tls.Client(to, &tls.Config{InsecureSkipVerify: true}))
 	})
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	refusedFor(t, a.Reachable(within(t, patience), 2), transport.ReasonSecret)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	wantRefusal(t, a.Reachable(timeoutContext(t, testTimeout), 2), transport.ReasonSecret)
 }
 
 // A handshake recorded inside one TLS connection is rejected when it is replayed on another.
 func TestAReplayedProofIsRefused(t *testing.T) {
 	c := newCluster(t)
 	c.setAddr(1, "nowhere")
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
-	var genuine *taping
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
+	var genuine *recordingConn
 	tape := func(nc net.Conn) net.Conn {
-		genuine = &taping{Conn: nc}
+		genuine = &recordingConn{Conn: nc}
 		return genuine
 	}
-	if err := transport.RawDialTLS(dialRaw(t, b), c.hello(1), shared, 2, tape); err != nil {
+	if err := transport.RawDialTLS(dialRaw(t, b), c.hello(1), clusterSecret, 2, tape); err != nil {
 		t.Fatal(err)
 	}
-	own := anyCertificate(t)
+	own := untrustedCertificate(t)
 	replayed := tls.Client(dialRaw(t, b), &tls.Config{Certificates: []tls.Certificate{own}, InsecureSkipVerify: true})
-	write(t, replayed, genuine.tape)
-	closed(t, replayed)
+	write(t, replayed, genuine.written)
+	awaitClosed(t, replayed)
 	if n := b.Stats().HandshakesRefused[transport.ReasonSecret]; n != 1 {
 		t.Errorf("%d handshakes refused for the secret", n)
 	}
 	foreign := []byte("the secret of another cluster")
-	refusedFor(t, transport.RawDialTLS(dialRaw(t, b), c.hello(1), foreign, 2, tape), transport.ReasonSecret)
+	wantRefusal(t, transport.RawDialTLS(dialRaw(t, b), c.hello(1), foreign, 2, tape), transport.ReasonSecret)
 }
 
 // An attacker who blocks TLS cannot make two nodes fall back to plaintext.
 func TestNoDowngrade(t *testing.T) {
 	c := newCluster(t)
-	b := between(t, c, func(from, to net.Conn) {
+	b := startProxy(t, c, func(from, to net.Conn) {
 		first := make([]byte, 1)
 		if _, err := io.ReadFull(from, first); err != nil || first[0] == 0x16 {
 			return
 		}
 		if _, err := to.Write(first); err == nil {
-			pass(from, to)
+			pipeConns(from, to)
 		}
 	})
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	refusedFor(t, a.Reachable(within(t, patience), 2), transport.ReasonPlain)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	wantRefusal(t, a.Reachable(timeoutContext(t, testTimeout), 2), transport.ReasonPlain)
 	eventually(t, func() bool { return b.Stats().HandshakesRefused[transport.ReasonPlain] > 0 })
 }
 
 // An eavesdropper cannot read request bodies, unless one of the nodes has TLS disabled.
-func TestOnlyNodesReadWhatIsSent(t *testing.T) {
+func TestTrafficIsEncrypted(t *testing.T) {
 	for name, change := range map[string]func(*transport.Options){
 		"both speak TLS":     nil,
 		"one speaks without": func(o *transport.Options) { o.Plain = true },
@@ -129,14 +129,14 @@ func TestOnlyNodesReadWhatIsSent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)
 			tape := make(chan []byte, 8)
-			between(t, c, func(from, to net.Conn) {
-				taped := &taping{Conn: to}
-				pass(from, taped)
-				tape <- taped.tape
+			startProxy(t, c, func(from, to net.Conn) {
+				taped := &recordingConn{Conn: to}
+				pipeConns(from, taped)
+				tape <- taped.written
 			})
-			a := c.start(1, echoing, "127.0.0.1:0", change)
+			a := c.start(1, echoHandler, "127.0.0.1:0", change)
 			body := strings.Repeat("milk", 100)
-			got, err := a.Call(within(t, patience), 2, 1, []byte(body))
+			got, err := a.Call(timeoutContext(t, testTimeout), 2, 1, []byte(body))
 			if err != nil || string(got) != body {
 				t.Fatalf("%q, %v", got, err)
 			}
@@ -152,25 +152,25 @@ func TestOnlyNodesReadWhatIsSent(t *testing.T) {
 }
 
 // Calls succeed in both directions after a node restarts with a different TLS setting.
-func TestTLSWhileOthersRun(t *testing.T) {
+func TestTLSSettingChangesOnRestart(t *testing.T) {
 	c := newCluster(t)
 	plain := func(o *transport.Options) { o.Plain = true }
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	b := c.start(2, echoing, "127.0.0.1:0", plain)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", plain)
 	for _, change := range []func(*transport.Options){nil, plain, nil} {
-		if _, err := a.Call(within(t, patience), 2, 1, nil); err != nil {
+		if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 			t.Fatal(err)
 		}
 		if err := b.Close(); err != nil {
 			t.Fatal(err)
 		}
-		b = c.start(2, echoing, b.Addr().String(), change)
+		b = c.start(2, echoHandler, b.Addr().String(), change)
 		eventually(t, func() bool { return !a.Connected(2) })
-		if _, err := b.Call(within(t, patience), 1, 1, nil); err != nil {
+		if _, err := b.Call(timeoutContext(t, testTimeout), 1, 1, nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := a.Call(within(t, patience), 2, 1, nil); err != nil {
+	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -179,8 +179,8 @@ func TestTLSWhileOthersRun(t *testing.T) {
 func TestSecretsInCommon(t *testing.T) {
 	old, next := []byte("a secret of last year"), []byte("and that of this year")
 	for name, test := range map[string]struct {
-		dialler, accepter [][]byte
-		want              transport.Reason // expected reason; 0 means that the handshake succeeds
+		dialer, acceptor [][]byte
+		want             transport.Reason // expected reason; 0 means that the handshake succeeds
 	}{
 		"the accepter knows the next":   {[][]byte{old}, [][]byte{old, next}, 0},
 		"the accepter uses it":          {[][]byte{old}, [][]byte{next, old}, 0},
@@ -193,11 +193,11 @@ func TestSecretsInCommon(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)
-			c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) { o.Secrets = knowing(test.accepter...) })
-			a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) { o.Secrets = knowing(test.dialler...) })
-			err := a.Reachable(within(t, patience), 2)
+			c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.Secrets = secretsOf(test.acceptor...) })
+			a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.Secrets = secretsOf(test.dialer...) })
+			err := a.Reachable(timeoutContext(t, testTimeout), 2)
 			if test.want != 0 {
-				refusedFor(t, err, test.want)
+				wantRefusal(t, err, test.want)
 			} else if err != nil {
 				t.Error(err)
 			}
@@ -206,9 +206,9 @@ func TestSecretsInCommon(t *testing.T) {
 }
 
 // untrustedCertificate returns a new self-signed certificate.
-func anyCertificate(t *testing.T) tls.Certificate {
+func untrustedCertificate(t *testing.T) tls.Certificate {
 	t.Helper()
-	cfg, err := transport.Throwaway()
+	cfg, err := transport.NewTLSConfig()
 	if err != nil {
 		t.Fatal(err)
 	}

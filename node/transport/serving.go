@@ -7,7 +7,7 @@ import (
 )
 
 // requestTable holds the incoming requests of one connection that have not been answered yet.
-type openRequests struct {
+type requestTable struct {
 	mu    sync.Mutex
 	open  map[uint64]*Request
 	bytes int // total size of the request bodies
@@ -15,7 +15,7 @@ type openRequests struct {
 
 // add registers a request, or returns full if that would exceed a limit. An id that is already being served
 // is a protocol error.
-func (s *openRequests) add(req *Request, maxOpen, maxBytes int) (full bool, err error) {
+func (s *requestTable) add(req *Request, maxOpen, maxBytes int) (full bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
@@ -29,13 +29,13 @@ func (s *openRequests) add(req *Request, maxOpen, maxBytes int) (full bool, err 
 	return false, nil
 }
 
-func (s *openRequests) get(id uint64) *Request {
+func (s *requestTable) get(id uint64) *Request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.open[id]
 }
 
-func (s *openRequests) remove(req *Request) {
+func (s *requestTable) remove(req *Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.open, req.id)
@@ -43,12 +43,12 @@ func (s *openRequests) remove(req *Request) {
 }
 
 // handleRequestFrame handles a frame that the accepting side of a link receives.
-func (t *TCP) onRequest(l *lane, f frame) error {
+func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
 		return nil
 	case kindRequest:
-		return t.serve(l, f)
+		return t.serveRequest(l, f)
 	case kindCancel:
 		if req := l.requests.get(f.id); req != nil {
 			req.ctx.End()
@@ -61,18 +61,18 @@ func (t *TCP) onRequest(l *lane, f frame) error {
 
 // serveRequest passes a request to the handler. It rejects the request without calling the handler if a limit
 // is reached, or if the link or the transport is closing.
-func (t *TCP) serve(l *lane, f frame) error {
-	req := newRequest(l.link.ctx, l.frames.arrived.Add(f.left()), l.link.remote, f.method, f.take())
-	req.id, req.via = f.id, l
+func (t *TCP) serveRequest(l *lane, f frame) error {
+	req := newRequest(l.link.ctx, l.frames.arrived.Add(f.timeLeft()), l.link.remote, f.method, f.takeBody())
+	req.id, req.responder = f.id, l
 	full, err := l.requests.add(req, t.opts.MaxServing, t.opts.MaxQueued)
 	switch {
 	case err != nil:
 		return err
 	case full:
 		t.count.busy.Add(1)
-		l.decline(f.id, refusedBusy, "too many requests are being served")
+		l.sendRefusal(f.id, refusedBusy, "too many requests are being served")
 		return nil
-	case t.ending(l.link):
+	case t.isClosing(l.link):
 		req.Refuse(ErrClosed.Error())
 		return nil
 	}
@@ -80,30 +80,30 @@ func (t *TCP) serve(l *lane, f frame) error {
 	return nil
 }
 
-func (t *TCP) ending(k *link) bool { return t.ctx.Err() != nil || k.ctx.Err() != nil }
+func (t *TCP) isClosing(k *link) bool { return t.ctx.Err() != nil || k.ctx.Err() != nil }
 
 // reply sends the reply to a request that arrived on this lane. A large reply uses the bulk lane.
 func (l *lane) reply(req *Request, body []byte) {
 	l.requests.remove(req)
 	if len(body) > l.link.limits.MaxBody {
-		l.decline(req.id, refusedTooBig, "")
+		l.sendRefusal(req.id, refusedTooBig, "")
 		return
 	}
 	_, err := l.link.laneFor(len(body), l).out.add(header{kind: kindReply, id: req.id}, body)
 	if errors.Is(err, ErrQueueFull) {
 		l.link.count.refused.Add(1)
-		l.decline(req.id, refusedDropped, "")
+		l.sendRefusal(req.id, refusedDropped, "")
 	}
 }
 
 // refuse rejects a request that arrived on this lane.
-func (l *lane) refuse(req *Request, r refusal, text string) {
+func (l *lane) refuse(req *Request, r refusalCode, text string) {
 	l.requests.remove(req)
 	l.link.count.busy.Add(1)
-	l.decline(req.id, r, text)
+	l.sendRefusal(req.id, r, text)
 }
 
-func (l *lane) decline(id uint64, r refusal, text string) {
+func (l *lane) sendRefusal(id uint64, r refusalCode, text string) {
 	// if the link is closed, the caller needs no refusal
-	_ = l.out.addShort(header{kind: kindRefuse, id: id}, appendRefusal(nil, r, text))
+	_ = l.out.addControl(header{kind: kindRefuse, id: id}, appendRefusal(nil, r, text))
 }

@@ -24,14 +24,14 @@ type counters struct {
 	handshakes  [len(reasonNames)]atomic.Uint64
 }
 
-func (c *counters) refusedHandshake(r Reason) {
+func (c *counters) countRefusedHandshake(r Reason) {
 	if int(r) >= len(c.handshakes) {
 		r = 0
 	}
 	c.handshakes[r].Add(1)
 }
 
-func (c *counters) stats() Stats {
+func (c *counters) snapshot() Stats {
 	s := Stats{
 		Calls:             c.calls.Load(),
 		BytesIn:           c.bytesIn.Load(),

@@ -16,7 +16,7 @@ const laneStream = 255
 // DialStream opens an authenticated connection to a node, for any protocol other than calls. The peer
 // receives the connection through [Options.Stream]. The caller must close it.
 func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
-	p, err := t.peer(to)
+	p, err := t.getPeer(to)
 	if err != nil {
 		return nil, err
 	}
@@ -40,6 +40,6 @@ func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
 
 // offerStream passes a connection that was opened as a stream to [Options.Stream], and reports whether it was
 // accepted.
-func (t *TCP) stream(id laneID, s socket) bool {
+func (t *TCP) offerStream(id laneID, s socket) bool {
 	return id.lane == laneStream && t.opts.Stream != nil && t.opts.Stream(s)
 }

@@ -12,7 +12,7 @@ import (
 const sweepEvery = 50 * time.Millisecond
 
 // contextError returns an error if the call's deadline has passed or its context is done.
-func (c *call) over(now time.Time) error {
+func (c *call) contextError(now time.Time) error {
 	if !now.Before(c.deadline) {
 		return context.DeadlineExceeded
 	}
@@ -21,45 +21,45 @@ func (c *call) over(now time.Time) error {
 
 // removeExpired removes and returns the calls that have timed out or been canceled. It also returns the
 // number of remaining calls.
-func (t *calls) takeOver(now time.Time) (over map[uint64]*call, open int) {
+func (t *callTable) removeExpired(now time.Time) (expired map[uint64]*call, open int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id, c := range t.open {
-		if c.over(now) == nil {
+		if c.contextError(now) == nil {
 			continue
 		}
-		if over == nil {
-			over = make(map[uint64]*call)
+		if expired == nil {
+			expired = make(map[uint64]*call)
 		}
-		over[id] = c
+		expired[id] = c
 		delete(t.open, id)
 	}
-	return over, len(t.open)
+	return expired, len(t.open)
 }
 
 // expireCalls fails the calls that have timed out or been canceled, and returns the number of remaining
 // calls.
-func (k *link) sweep(now time.Time) (open int) {
-	over, open := k.calls.takeOver(now)
-	for id, c := range over {
-		k.abandon(id, c, c.over(now))
+func (k *link) expireCalls(now time.Time) (open int) {
+	expired, open := k.calls.removeExpired(now)
+	for id, c := range expired {
+		k.abandonCall(id, c, c.contextError(now))
 	}
 	return open
 }
 
 // wakeSweeper starts the periodic sweep. It is called after an asynchronous call is sent, because no
 // goroutine watches that call's context.
-func (t *TCP) wakeSweeper() { notify.Set(t.unswept) }
+func (t *TCP) wakeSweeper() { notify.Set(t.sweepWake) }
 
 // sweepLoop expires the calls of all links until the transport is closed. It sleeps while no calls are in
 // flight.
-func (t *TCP) sweep() {
+func (t *TCP) sweepLoop() {
 	for open := 0; ; {
 		if open == 0 {
 			select {
 			case <-t.ctx.Done():
 				return
-			case <-t.unswept:
+			case <-t.sweepWake:
 			}
 		}
 		select {
@@ -67,8 +67,8 @@ func (t *TCP) sweep() {
 			return
 		case now := <-time.After(sweepEvery):
 			open = 0
-			for _, k := range t.standing() {
-				open += k.sweep(now)
+			for _, k := range t.allLinks() {
+				open += k.expireCalls(now)
 			}
 		}
 	}

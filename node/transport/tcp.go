@@ -29,21 +29,21 @@ const (
 
 // TCP is a [Transport] over TCP. Create one with [NewTCP].
 type TCP struct {
-	opts  Options
-	log   *zap.Logger
-	count counters
-	hands handshaker
-	tls   *tls.Config
-	port  *tlsport.Port // runs the server side of TLS handshakes
-	peers sync.Map      // maps kv.NodeID to *peer; never pruned, since nodes are few
+	opts       Options
+	log        *zap.Logger
+	count      counters
+	handshaker handshaker
+	tls        *tls.Config
+	port       *tlsport.Port // runs the server side of TLS handshakes
+	peers      sync.Map      // maps kv.NodeID to *peer; never pruned, since nodes are few
 
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
-	lobby      *preauth.Lobby // accepted connections that have not authenticated yet
-	unswept    chan struct{}  // wakes sweepLoop
-	complaints *rate.Limiter  // limits the log lines for rejected connections, which anyone can cause
-	randomness sync.Mutex
+	preAuth    *preauth.Lobby // accepted connections that have not authenticated yet
+	sweepWake  chan struct{}  // wakes sweepLoop
+	logLimiter *rate.Limiter  // limits the log lines for rejected connections, which anyone can cause
+	randMu     sync.Mutex
 
 	mu       sync.Mutex
 	closed   bool
@@ -53,29 +53,29 @@ type TCP struct {
 
 // NewTCP starts a transport, which serves requests immediately.
 func NewTCP(opts Options) (*TCP, error) {
-	if err := opts.complete(); err != nil {
+	if err := opts.applyDefaults(); err != nil {
 		return nil, err
 	}
-	identity, err := throwaway()
+	identity, err := newTLSConfig()
 	if err != nil {
 		return nil, err
 	}
 	t := &TCP{
 		opts: opts, log: opts.Log, tls: identity, port: tlsport.New(identity),
-		unswept:    make(chan struct{}, 1),
-		complaints: rate.NewLimiter(1, 20),
+		sweepWake:  make(chan struct{}, 1),
+		logLimiter: rate.NewLimiter(1, 20),
 		links:      make(map[*link]struct{}),
 		accepted:   make(map[linkKey]*link),
 	}
-	t.lobby = t.port.Lobby(maxHandshakes)
-	t.hands = handshaker{local: opts.Local, admit: t.admits, secrets: opts.Secrets, newest: newestProtocol}
+	t.preAuth = t.port.Lobby(maxHandshakes)
+	t.handshaker = handshaker{local: opts.Local, admit: t.admitPeer, secrets: opts.Secrets, newest: newestProtocol}
 	if opts.Plain {
-		t.hands.newest = protocolTLS - 1
+		t.handshaker.newest = protocolTLS - 1
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	t.running.Go(t.accept)
-	t.running.Go(t.watch)
-	t.running.Go(t.sweep)
+	t.running.Go(t.acceptLoop)
+	t.running.Go(t.livenessLoop)
+	t.running.Go(t.sweepLoop)
 	return t, nil
 }
 
@@ -83,7 +83,7 @@ func NewTCP(opts Options) (*TCP, error) {
 func (t *TCP) Addr() net.Addr { return t.opts.Listener.Addr() }
 
 // Stats returns a snapshot of the transport's counters.
-func (t *TCP) Stats() Stats { return t.count.stats() }
+func (t *TCP) Stats() Stats { return t.count.snapshot() }
 
 // Call implements [Transport].
 func (t *TCP) Call(ctx context.Context, to kv.NodeID, m Method, body []byte) ([]byte, error) {
@@ -92,7 +92,7 @@ func (t *TCP) Call(ctx context.Context, to kv.NodeID, m Method, body []byte) ([]
 	if err != nil {
 		return nil, err
 	}
-	p, err := t.peer(to)
+	p, err := t.getPeer(to)
 	if err != nil {
 		return nil, err
 	}
@@ -109,29 +109,29 @@ func (t *TCP) Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done 
 		done(nil, err)
 		return
 	}
-	p, err := t.peer(to)
+	p, err := t.getPeer(to)
 	if err != nil {
 		done(nil, err)
 		return
 	}
-	if k := p.standing(); k != nil {
-		_, err := k.send(ctx, deadline, m, body, done)
+	if k := p.liveLink(); k != nil {
+		_, err := k.sendRequest(ctx, deadline, m, body, done)
 		if err == nil {
 			t.wakeSweeper()
 			return
 		}
-		if !errors.Is(err, errEnded) {
-			t.refusedCall(err)
+		if !errors.Is(err, errLinkEnded) {
+			t.countQueueFull(err)
 			done(nil, err)
 			return
 		}
 	}
-	if err := p.silent(); err != nil { //nolint:contextcheck // an attempt outlives the call that starts it
+	if err := p.failIfSilent(); err != nil { //nolint:contextcheck // an attempt outlives the call that starts it
 		done(nil, err)
 		return
 	}
 	body = bytes.Clone(body)
-	if !t.start(func() { done(t.callPeer(ctx, p, deadline, m, body)) }) {
+	if !t.startGoroutine(func() { done(t.callPeer(ctx, p, deadline, m, body)) }) {
 		done(nil, notRun(to, ErrClosed))
 	}
 }
@@ -139,19 +139,19 @@ func (t *TCP) Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done 
 func (t *TCP) callPeer(ctx context.Context, p *peer, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
 	for range 2 { // retry once if the link ended before the request was queued
 		var k *link
-		if k, err = p.connect(ctx, redial.veto); err != nil {
+		if k, err = p.connect(ctx, backoff.checkDelay); err != nil {
 			return nil, err
 		}
-		if reply, err = k.call(ctx, deadline, m, body); !errors.Is(err, errEnded) {
+		if reply, err = k.call(ctx, deadline, m, body); !errors.Is(err, errLinkEnded) {
 			break
 		}
 	}
-	t.refusedCall(err)
+	t.countQueueFull(err)
 	return reply, err
 }
 
 // countQueueFull counts a call that failed because the queue was full.
-func (t *TCP) refusedCall(err error) {
+func (t *TCP) countQueueFull(err error) {
 	if errors.Is(err, ErrQueueFull) {
 		t.count.refused.Add(1)
 	}
@@ -162,18 +162,18 @@ func (t *TCP) Reachable(ctx context.Context, to kv.NodeID) error {
 	if _, err := CheckCall(ctx, to, nil, 0); err != nil {
 		return err
 	}
-	p, err := t.peer(to)
+	p, err := t.getPeer(to)
 	if err != nil {
 		return err
 	}
-	_, err = p.connect(ctx, redial.fresh)
+	_, err = p.connect(ctx, backoff.checkRefused)
 	return err
 }
 
 // Connected implements [Transport].
 func (t *TCP) Connected(to kv.NodeID) bool {
 	p, ok := t.peers.Load(to)
-	return ok && p.(*peer).standing() != nil //nolint:errcheck,forcetypeassert // nothing else is stored
+	return ok && p.(*peer).liveLink() != nil //nolint:errcheck,forcetypeassert // nothing else is stored
 }
 
 // AddressChanged returns a node's current address, and whether the live link to that node was dialed to a
@@ -187,7 +187,7 @@ func (t *TCP) Moved(to kv.NodeID) (addr string, moved bool) {
 	p := stored.(*peer) //nolint:errcheck,forcetypeassert // nothing else is stored
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return addr, p.made != addr && p.standing() != nil
+	return addr, p.linkAddr != addr && p.liveLink() != nil
 }
 
 // HasInbound reports whether a node has an open connection to this node. That does not imply that this node
@@ -204,7 +204,7 @@ func (t *TCP) Calls(from kv.NodeID) bool {
 }
 
 // getPeer returns the connection state for a node. It creates the state if the node's address is known.
-func (t *TCP) peer(id kv.NodeID) (*peer, error) {
+func (t *TCP) getPeer(id kv.NodeID) (*peer, error) {
 	if t.ctx.Err() != nil {
 		return nil, notRun(id, ErrClosed)
 	}
@@ -224,8 +224,8 @@ func (t *TCP) Review() {
 	if t.opts.Admit == nil {
 		return
 	}
-	for _, k := range t.standing() {
-		if err := t.opts.Admit(k.remote.hello()); err != nil {
+	for _, k := range t.allLinks() {
+		if err := t.opts.Admit(k.remote.toHello()); err != nil {
 			k.fail(fmt.Errorf("admitted no longer: %w", err))
 		}
 	}
@@ -237,7 +237,7 @@ func (t *TCP) Close() error {
 	t.mu.Lock()
 	if !t.closed {
 		t.closed = true
-		t.running.Go(t.finish)
+		t.running.Go(t.shutdown)
 	}
 	t.mu.Unlock()
 	return waitAtMost(&t.running, closeWait)
@@ -245,30 +245,30 @@ func (t *TCP) Close() error {
 
 // shutdown stops the listener, the background loops and all links. t.closed is already set, so no new link
 // can appear.
-func (t *TCP) finish() {
+func (t *TCP) shutdown() {
 	t.cancel()
 	_ = t.opts.Listener.Close() // the accept loop ends even if Close fails
 	deadline := time.Now().Add(closeFlush)
-	for _, k := range t.standing() {
-		k.finish(deadline)
+	for _, k := range t.allLinks() {
+		k.flushAndClose(deadline)
 	}
 }
 
 // allLinks returns a snapshot of the registered links.
-func (t *TCP) standing() []*link {
+func (t *TCP) allLinks() []*link {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Collect(maps.Keys(t.links))
 }
 
 // waitAtMost waits for a group of goroutines, and returns an error if they do not finish within the timeout.
-func waitAtMost(running *sync.WaitGroup, most time.Duration) error {
+func waitAtMost(running *sync.WaitGroup, timeout time.Duration) error {
 	done := make(chan struct{})
 	go func() {
 		running.Wait()
 		close(done)
 	}()
-	timer := time.NewTimer(most)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
 	case <-done:
@@ -280,7 +280,7 @@ func waitAtMost(running *sync.WaitGroup, most time.Duration) error {
 
 // startGoroutine runs f in a goroutine that Close waits for. If the transport is closed, it returns false
 // without running f.
-func (t *TCP) start(f func()) bool {
+func (t *TCP) startGoroutine(f func()) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !t.closed {
@@ -290,13 +290,13 @@ func (t *TCP) start(f func()) bool {
 }
 
 // registerLink adds a dialed link to the set that is checked for liveness and ended by Close.
-func (t *TCP) register(k *link) error {
+func (t *TCP) registerLink(k *link) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
 		return ErrClosed
 	}
-	if err := t.sole(k.remote); err != nil {
+	if err := t.checkSingleProcess(k.remote); err != nil {
 		return err
 	}
 	t.links[k] = struct{}{}
@@ -304,19 +304,19 @@ func (t *TCP) register(k *link) error {
 }
 
 // unregisterLink removes a link that has ended, and logs the cause.
-func (t *TCP) ended(k *link, cause error) {
+func (t *TCP) unregisterLink(k *link, cause error) {
 	t.mu.Lock()
 	delete(t.links, k)
 	t.mu.Unlock()
 	log := t.log.Info
-	if damaged(cause) {
+	if isCorruptFrame(cause) {
 		log = t.log.Warn
 	}
 	log("connection ended", zap.Stringer("node", k.remote.ID), zap.String("name", k.remote.Name), zap.Error(cause))
 }
 
 // livenessLoop checks all links once per ping interval, until the transport is closed.
-func (t *TCP) watch() {
+func (t *TCP) livenessLoop() {
 	ticker := time.NewTicker(t.opts.PingEvery)
 	defer ticker.Stop()
 	for {
@@ -325,15 +325,15 @@ func (t *TCP) watch() {
 			return
 		case <-ticker.C:
 		}
-		for _, k := range t.standing() {
-			k.tick()
+		for _, k := range t.allLinks() {
+			k.checkLiveness()
 		}
 	}
 }
 
 // drawJitter returns a random number in [0, 1).
-func (t *TCP) jitter() float64 {
-	t.randomness.Lock()
-	defer t.randomness.Unlock()
+func (t *TCP) drawJitter() float64 {
+	t.randMu.Lock()
+	defer t.randMu.Unlock()
 	return t.opts.Rand()
 }

@@ -17,12 +17,12 @@ import (
 )
 
 // countingHandler echoes requests and counts how often it has seen each body.
-type counting struct {
+type countingHandler struct {
 	mu   sync.Mutex
 	seen map[string]int
 }
 
-func (c *counting) Handle(_ context.Context, req *transport.Request) {
+func (c *countingHandler) Handle(_ context.Context, req *transport.Request) {
 	c.mu.Lock()
 	if c.seen == nil {
 		c.seen = make(map[string]int)
@@ -32,7 +32,7 @@ func (c *counting) Handle(_ context.Context, req *transport.Request) {
 	req.Reply(req.Body)
 }
 
-func (c *counting) total() int {
+func (c *countingHandler) total() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := 0
@@ -43,25 +43,25 @@ func (c *counting) total() int {
 }
 
 // dialAuthenticated returns a raw socket that has completed the handshake with b as node 1.
-func dialled(t *testing.T, c *cluster, b *transport.TCP, link uint64, lane uint8) net.Conn {
+func dialAuthenticated(t *testing.T, c *cluster, b *transport.TCP, link uint64, lane uint8) net.Conn {
 	t.Helper()
 	nc := dialRaw(t, b)
-	if err := transport.RawDial(nc, c.hello(1), shared, 2, link, lane); err != nil {
+	if err := transport.RawDial(nc, c.hello(1), clusterSecret, 2, link, lane); err != nil {
 		t.Fatal(err)
 	}
 	return nc
 }
 
-func request(body string) []byte {
+func requestFrame(body string) []byte {
 	return transport.RawFrame{Kind: transport.RawRequest, Method: 1, ID: 1, Budget: 1e6, Body: []byte(body)}.Encode()
 }
 
 // A corrupt frame is never delivered to the handler, and it ends its connection.
 func TestDamagedFramesDeliverNothing(t *testing.T) {
 	c := newCluster(t)
-	var handler counting
+	var handler countingHandler
 	b := c.start(2, &handler, "127.0.0.1:0", nil)
-	whole := request("damaged")
+	whole := requestFrame("damaged")
 	streams := make([][]byte, 0, 2*len(whole))
 	for i := range whole {
 		flipped := bytes.Clone(whole)
@@ -75,13 +75,13 @@ func TestDamagedFramesDeliverNothing(t *testing.T) {
 		transport.RawFrame{Kind: transport.RawReply, ID: 1}.Encode(),
 	)
 	for i, stream := range streams {
-		nc := dialled(t, c, b, uint64(i), 0)
+		nc := dialAuthenticated(t, c, b, uint64(i), 0)
 		write(t, nc, stream)
 		// If the flipped bit increased the length, the reader waits for more bytes, so end the stream.
 		if half, ok := nc.(*net.TCPConn); !ok || half.CloseWrite() != nil {
 			t.Fatal("cannot end the stream")
 		}
-		closed(t, nc)
+		awaitClosed(t, nc)
 	}
 	if n := handler.total(); n != 0 {
 		t.Errorf("%d requests were delivered", n)
@@ -91,11 +91,11 @@ func TestDamagedFramesDeliverNothing(t *testing.T) {
 
 func TestTruncatedFramesDeliverNothing(t *testing.T) {
 	c := newCluster(t)
-	var handler counting
+	var handler countingHandler
 	b := c.start(2, &handler, "127.0.0.1:0", nil)
-	whole := request("truncated")
+	whole := requestFrame("truncated")
 	for cut := range whole {
-		nc := dialled(t, c, b, uint64(cut), 0)
+		nc := dialAuthenticated(t, c, b, uint64(cut), 0)
 		write(t, nc, whole[:cut])
 		nc.Close()
 	}
@@ -108,9 +108,9 @@ func TestTruncatedFramesDeliverNothing(t *testing.T) {
 func TestARequestIDUsedTwiceEndsTheConnection(t *testing.T) {
 	c := newCluster(t)
 	b := c.start(2, transport.HandlerFunc(func(context.Context, *transport.Request) {}), "127.0.0.1:0", nil)
-	nc := dialled(t, c, b, 1, 0)
-	write(t, nc, append(request("once"), request("twice")...))
-	closed(t, nc)
+	nc := dialAuthenticated(t, c, b, 1, 0)
+	write(t, nc, append(requestFrame("once"), requestFrame("twice")...))
+	awaitClosed(t, nc)
 }
 
 // A large reply uses the bulk lane of its link, so that it does not delay small replies. If the link has no
@@ -120,14 +120,14 @@ func TestLargeRepliesTakeTheBulkLane(t *testing.T) {
 	b := c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		req.Reply(make([]byte, 100_000))
 	}), "127.0.0.1:0", nil)
-	alone := dialled(t, c, b, 1, 0)
-	write(t, alone, request(""))
+	alone := dialAuthenticated(t, c, b, 1, 0)
+	write(t, alone, requestFrame(""))
 	if f, err := transport.RawFrames(alone)(); err != nil || len(f.Body) != 100_000 {
 		t.Fatalf("one lane: %d bytes, error %v", len(f.Body), err)
 	}
-	small, bulk := dialled(t, c, b, 2, 0), dialled(t, c, b, 2, 1)
+	small, bulk := dialAuthenticated(t, c, b, 2, 0), dialAuthenticated(t, c, b, 2, 1)
 	eventually(t, func() bool { return b.Stats().Connections == 3 })
-	write(t, small, request(""))
+	write(t, small, requestFrame(""))
 	if f, err := transport.RawFrames(bulk)(); err != nil || len(f.Body) != 100_000 || f.ID != 1 {
 		t.Fatalf("two lanes: %d bytes, error %v", len(f.Body), err)
 	}
@@ -135,7 +135,7 @@ func TestLargeRepliesTakeTheBulkLane(t *testing.T) {
 
 // startRawNode simulates node 2 on raw sockets. It completes the handshake of each connection and then passes
 // the connection to the test.
-func rawNode(t *testing.T, c *cluster) <-chan net.Conn {
+func startRawNode(t *testing.T, c *cluster) <-chan net.Conn {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -150,7 +150,7 @@ func rawNode(t *testing.T, c *cluster) <-chan net.Conn {
 			if err != nil {
 				return
 			}
-			if _, err := transport.RawAccept(nc, c.hello(2), shared); err != nil {
+			if _, err := transport.RawAccept(nc, c.hello(2), clusterSecret); err != nil {
 				nc.Close() // a dialer that starts with TLS fails here and dials again
 				continue
 			}
@@ -170,9 +170,9 @@ func rawNode(t *testing.T, c *cluster) <-chan net.Conn {
 
 func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 	c := newCluster(t)
-	lanes := rawNode(t, c)
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	lanes := startRawNode(t, c)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	defer cancel()
@@ -192,10 +192,10 @@ func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 // while it was down.
 func TestARestartedPeerIsFoundAgain(t *testing.T) {
 	c := newCluster(t)
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
 	addr := b.Addr().String()
-	ctx := within(t, patience)
+	ctx := timeoutContext(t, testTimeout)
 	if _, err := a.Call(ctx, 2, 1, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -207,7 +207,7 @@ func TestARestartedPeerIsFoundAgain(t *testing.T) {
 			t.Fatal("a closed node answered")
 		}
 	}
-	c.start(2, echoing, addr, nil)
+	c.start(2, echoHandler, addr, nil)
 	back := time.Now()
 	eventually(t, func() bool {
 		_, err := a.Call(ctx, 2, 1, nil)
@@ -226,34 +226,34 @@ func TestARestartedPeerIsFoundAgain(t *testing.T) {
 func TestAnUnreachablePeer(t *testing.T) {
 	c := newCluster(t)
 	c.setAddr(2, "192.0.2.1:1")
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.DialTimeout, o.RedialMin, o.RedialMax = 100*time.Millisecond, time.Hour, time.Hour
 		o.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		}
 	})
-	_, err := a.Call(within(t, 10*time.Millisecond), 2, 1, nil)
+	_, err := a.Call(timeoutContext(t, 10*time.Millisecond), 2, 1, nil)
 	if !errors.Is(err, context.DeadlineExceeded) || !transport.NotRun(err) {
 		t.Errorf("impatient call: %v", err)
 	}
 	for range 2 {
-		if _, err := a.Call(within(t, patience), 2, 1, nil); !errors.Is(err, transport.ErrUnreachable) || !transport.NotRun(err) {
+		if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); !errors.Is(err, transport.ErrUnreachable) || !transport.NotRun(err) {
 			t.Errorf("call: %v", err)
 		}
 	}
 	if dials := a.Stats().Dials; dials != 1 {
 		t.Errorf("%d dials", dials)
 	}
-	if err := a.Reachable(within(t, patience), 2); !errors.Is(err, transport.ErrUnreachable) || a.Stats().Dials != 2 {
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); !errors.Is(err, transport.ErrUnreachable) || a.Stats().Dials != 2 {
 		t.Errorf("reachable: %v, %d dials", err, a.Stats().Dials)
 	}
 }
 
 func TestManyCallersShareOneLink(t *testing.T) {
 	c := newCluster(t)
-	a, b := c.start(1, echoing, "127.0.0.1:0", nil), c.start(2, echoing, "127.0.0.1:0", nil)
-	ctx := within(t, patience)
+	a, b := c.start(1, echoHandler, "127.0.0.1:0", nil), c.start(2, echoHandler, "127.0.0.1:0", nil)
+	ctx := timeoutContext(t, testTimeout)
 	var all sync.WaitGroup
 	for range 50 {
 		all.Go(func() {
@@ -267,22 +267,22 @@ func TestManyCallersShareOneLink(t *testing.T) {
 		t.Errorf("stats: %+v", s)
 	}
 	// Bytes are counted after the write returns, which can be later than the arrival of the reply.
-	const sent = 50 * (transport.FrameExtra + 4)
+	const sent = 50 * (transport.FrameOverhead + 4)
 	eventually(t, func() bool { return a.Stats().BytesOut == sent && b.Stats().BytesIn == sent })
 }
 
 // Replies that were queued before Close still arrive.
-func TestCloseLetsAnswersLeave(t *testing.T) {
+func TestCloseFlushesReplies(t *testing.T) {
 	c := newCluster(t)
 	replied := make(chan struct{})
 	b := c.start(2, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		req.Reply(bytes.Repeat([]byte("x"), 1<<20))
 		close(replied)
 	}), "127.0.0.1:0", nil)
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
 	done := make(chan error, 1)
 	go func() {
-		got, err := a.Call(within(t, patience), 2, 1, nil)
+		got, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil)
 		if err == nil && len(got) != 1<<20 {
 			err = fmt.Errorf("%d bytes", len(got))
 		}
@@ -299,13 +299,13 @@ func TestCloseLetsAnswersLeave(t *testing.T) {
 
 // failingListener is a listener whose first Accept calls fail, as if the process had no file descriptors
 // left.
-type failing struct {
+type failingListener struct {
 	net.Listener
 
 	left int
 }
 
-func (l *failing) Accept() (net.Conn, error) {
+func (l *failingListener) Accept() (net.Conn, error) {
 	if l.left > 0 {
 		l.left--
 		return nil, errors.New("too many open files")
@@ -315,9 +315,9 @@ func (l *failing) Accept() (net.Conn, error) {
 
 func TestAcceptSurvivesErrors(t *testing.T) {
 	c := newCluster(t)
-	c.start(2, echoing, "127.0.0.1:0", func(o *transport.Options) { o.Listener = &failing{o.Listener, 3} })
-	a := c.start(1, echoing, "127.0.0.1:0", nil)
-	if err := a.Reachable(within(t, patience), 2); err != nil {
+	c.start(2, echoHandler, "127.0.0.1:0", func(o *transport.Options) { o.Listener = &failingListener{o.Listener, 3} })
+	a := c.start(1, echoHandler, "127.0.0.1:0", nil)
+	if err := a.Reachable(timeoutContext(t, testTimeout), 2); err != nil {
 		t.Error(err)
 	}
 }
@@ -326,11 +326,11 @@ func TestOptionsAreChecked(t *testing.T) {
 	c := newCluster(t)
 	for name, breakIt := range map[string]func(*transport.Options){
 		"Handler": func(o *transport.Options) { o.Handler = nil },
-		"secret":  func(o *transport.Options) { o.Secrets = knowing() },
-		"name":    local(func(h *transport.Hello) { h.Name = strings.Repeat("n", 256) }),
+		"secret":  func(o *transport.Options) { o.Secrets = secretsOf() },
+		"name":    withHello(func(h *transport.Hello) { h.Name = strings.Repeat("n", 256) }),
 	} {
 		opts := c.opts
-		opts.Listener, opts.Handler = &failing{}, echoing
+		opts.Listener, opts.Handler = &failingListener{}, echoHandler
 		opts.Local = func() transport.Hello { return transport.Hello{} }
 		breakIt(&opts)
 		if tr, err := transport.NewTCP(opts); err == nil || !strings.Contains(err.Error(), name) {
@@ -344,7 +344,7 @@ func TestAPanicEndsTheProcess(t *testing.T) {
 	if os.Getenv("TRANSPORT_TEST_PANIC") != "" {
 		c := newCluster(t)
 		c.start(2, transport.HandlerFunc(func(context.Context, *transport.Request) { panic("handler broke") }), "127.0.0.1:0", nil)
-		_, err := c.start(1, echoing, "127.0.0.1:0", nil).Call(within(t, patience), 2, 1, nil)
+		_, err := c.start(1, echoHandler, "127.0.0.1:0", nil).Call(timeoutContext(t, testTimeout), 2, 1, nil)
 		t.Logf("survived, call: %v", err)
 		return
 	}
@@ -359,23 +359,23 @@ func TestAPanicEndsTheProcess(t *testing.T) {
 // on it as soon as it is ready.
 func TestANodeThatConnectedIsCalledAtOnce(t *testing.T) {
 	c := newCluster(t)
-	a := c.start(1, echoing, "127.0.0.1:0", func(o *transport.Options) {
+	a := c.start(1, echoHandler, "127.0.0.1:0", func(o *transport.Options) {
 		o.RedialMin, o.RedialMax = time.Hour, time.Hour
 		o.Rand = func() float64 { return 1 }
 	})
-	b := c.start(2, echoing, "127.0.0.1:0", nil)
+	b := c.start(2, echoHandler, "127.0.0.1:0", nil)
 	addr := b.Addr().String()
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := a.Call(within(t, patience), 2, 1, nil); !errors.Is(err, transport.ErrRefused) {
+	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); !errors.Is(err, transport.ErrRefused) {
 		t.Fatalf("a call to nobody: %v", err)
 	}
-	b = c.start(2, echoing, addr, nil)
-	if _, err := b.Call(within(t, patience), 1, 1, nil); err != nil {
+	b = c.start(2, echoHandler, addr, nil)
+	if _, err := b.Call(timeoutContext(t, testTimeout), 1, 1, nil); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := a.Call(within(t, patience), 2, 1, nil); err != nil {
+	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
 		t.Errorf("the first call after it connected: %v", err)
 	}
 }

@@ -45,11 +45,11 @@ type Transport interface {
 
 // Peer identifies the sender of a request, as authenticated by the handshake.
 type Peer struct {
-	ID      kv.NodeID
-	Name    string // node name chosen by the operator
-	Start   uint64 // how many times the node has started, by its own count
-	Process uint64 // distinguishes the processes of one node; see [Hello]
-	Tenure  uint64 // generation of the node's data directory at connection time
+	ID         kv.NodeID
+	Name       string // node name chosen by the operator
+	Start      uint64 // how many times the node has started, by its own count
+	Process    uint64 // distinguishes the processes of one node; see [Hello]
+	Generation uint64 // generation of the node's data directory at connection time
 }
 
 // Handler serves incoming requests.

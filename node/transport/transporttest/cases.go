@@ -12,11 +12,11 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-func echo(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testEcho(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	call := calling(within(t, patience), a, "ping")
+	call := startCall(timeoutContext(t, testTimeout), a, "ping")
 	req := receive(t, requests, "the request")
 	if req.From.ID != alice || req.From.Name == "" || req.From.Start == 0 {
 		t.Errorf("from %+v", req.From)
@@ -28,15 +28,15 @@ func echo(t trial) {
 	if got := receive(t, call, "the reply"); got.err != nil || string(got.reply) != "pong" {
 		t.Errorf("reply %q, error %v", got.reply, got.err)
 	}
-	if err := a.Reachable(within(t, patience), bob); err != nil {
+	if err := a.Reachable(timeoutContext(t, testTimeout), bob); err != nil {
 		t.Errorf("reachable: %v", err)
 	}
 }
 
-func manyAtOnce(t trial) {
+func testConcurrentCalls(t caseRun) {
 	const callers, calls = 64, 100
-	a, b := t.join(alice, echoing), t.join(bob, echoing)
-	ctx := within(t, patience)
+	a, b := t.join(alice, echoHandler), t.join(bob, echoHandler)
+	ctx := timeoutContext(t, testTimeout)
 	var all sync.WaitGroup
 	for i := range callers {
 		all.Go(func() {
@@ -57,41 +57,41 @@ func manyAtOnce(t trial) {
 	all.Wait()
 }
 
-func sizes(t trial) {
-	a := t.join(alice, silent)
-	t.join(bob, echoing)
+func testBodySizes(t caseRun) {
+	a := t.join(alice, silentHandler)
+	t.join(bob, echoHandler)
 	for _, size := range []int{0, 1, 64<<10 - 1, 64 << 10, 64<<10 + 1, 1 << 20, transport.DefaultMaxBody} {
 		body := bytes.Repeat([]byte("seventeen letters"), size/17+1)[:size]
-		got, err := a.Call(within(t, patience), bob, 1, body)
+		got, err := a.Call(timeoutContext(t, testTimeout), bob, 1, body)
 		if err != nil || !bytes.Equal(got, body) {
 			t.Errorf("%d bytes: %d came back, error %v", size, len(got), err)
 		}
 	}
 }
 
-func overTheLimit(t trial) {
+func testBodyLimit(t caseRun) {
 	large := make([]byte, transport.DefaultMaxBody+1)
-	a := t.join(alice, silent)
+	a := t.join(alice, silentHandler)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(large) }))
-	_, err := a.Call(within(t, patience), bob, 1, large)
+	_, err := a.Call(timeoutContext(t, testTimeout), bob, 1, large)
 	if !errors.Is(err, transport.ErrTooLarge) || !transport.NotRun(err) {
 		t.Errorf("large request: %v", err)
 	}
-	_, err = a.Call(within(t, patience), bob, 1, nil)
+	_, err = a.Call(timeoutContext(t, testTimeout), bob, 1, nil)
 	if !errors.Is(err, transport.ErrTooLarge) || transport.NotRun(err) {
 		t.Errorf("large reply: %v", err)
 	}
 }
 
-func noSharedMemory(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testNoSharedMemory(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
 	for _, size := range []int{100, 100_000} {
 		sent := bytes.Repeat([]byte{1}, size)
 		done := make(chan result, 1)
 		go func() {
-			reply, err := a.Call(within(t, patience), bob, 1, sent)
+			reply, err := a.Call(timeoutContext(t, testTimeout), bob, 1, sent)
 			done <- result{reply, err}
 		}()
 		req := receive(t, requests, "the request")
@@ -110,9 +110,9 @@ func noSharedMemory(t trial) {
 	}
 }
 
-func needsDeadline(t trial) {
-	a := t.join(alice, silent)
-	t.join(bob, echoing)
+func testDeadlineRequired(t caseRun) {
+	a := t.join(alice, silentHandler)
+	t.join(bob, echoHandler)
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	if _, err := a.Call(ctx, bob, 1, nil); !errors.Is(err, transport.ErrNoDeadline) || !transport.NotRun(err) {
@@ -123,22 +123,22 @@ func needsDeadline(t trial) {
 	}
 }
 
-func contextOver(t trial) {
-	a := t.join(alice, silent)
-	t.join(bob, echoing)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func testContextAlreadyDone(t caseRun) {
+	a := t.join(alice, silentHandler)
+	t.join(bob, echoHandler)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	cancel()
 	if _, err := a.Call(ctx, bob, 1, nil); !errors.Is(err, context.Canceled) || !transport.NotRun(err) {
 		t.Errorf("cancelled before: %v", err)
 	}
 }
 
-func deadlineTravels(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testDeadlinePropagates(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	for _, budget := range []time.Duration{patience, time.Hour} {
-		call := calling(within(t, budget), a, "")
+	for _, budget := range []time.Duration{testTimeout, time.Hour} {
+		call := startCall(timeoutContext(t, budget), a, "")
 		req := receive(t, requests, "the request")
 		deadline, ok := req.ctx.Deadline()
 		if left := time.Until(deadline); !ok || left <= 0 || left > budget {
@@ -152,12 +152,12 @@ func deadlineTravels(t trial) {
 	}
 }
 
-func deadlineEnds(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testDeadlineEndsCall(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	connected(t, a)
-	call := calling(within(t, 200*time.Millisecond), a, "")
+	mustConnect(t, a)
+	call := startCall(timeoutContext(t, 200*time.Millisecond), a, "")
 	req := receive(t, requests, "the request")
 	got := receive(t, call, "the end of the call")
 	if !errors.Is(got.err, context.DeadlineExceeded) || transport.NotRun(got.err) {
@@ -169,14 +169,14 @@ func deadlineEnds(t trial) {
 	}
 }
 
-func cancellation(t trial) {
-	handler, requests := collecting(2)
-	a := t.join(alice, silent)
+func testCancellation(t caseRun) {
+	handler, requests := newCollector(2)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
 	defer cancel()
-	call := calling(ctx, a, "cancelled")
-	other := calling(within(t, patience), a, "kept")
+	call := startCall(ctx, a, "cancelled")
+	other := startCall(timeoutContext(t, testTimeout), a, "kept")
 	first, second := receive(t, requests, "a request"), receive(t, requests, "a request")
 	if string(first.Body) == "kept" {
 		first, second = second, first
@@ -198,11 +198,11 @@ func cancellation(t trial) {
 	}
 }
 
-func contextEndsWithAnswer(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testContextEndsWithReply(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	call := calling(within(t, patience), a, "")
+	call := startCall(timeoutContext(t, testTimeout), a, "")
 	req := receive(t, requests, "the request")
 	req.Reply(nil)
 	receive(t, req.ctx.Done(), "the end of the context")
@@ -210,9 +210,9 @@ func contextEndsWithAnswer(t trial) {
 }
 
 // mustConnect connects to bob, so that the next call does not have to wait for a connection.
-func connected(t trial, from transport.Transport) {
+func mustConnect(t caseRun, from transport.Transport) {
 	t.Helper()
-	if err := from.Reachable(within(t, patience), bob); err != nil {
+	if err := from.Reachable(timeoutContext(t, testTimeout), bob); err != nil {
 		t.Fatalf("not reachable: %v", err)
 	}
 	if !from.Connected(bob) {

@@ -11,9 +11,9 @@ import (
 
 // wantNotRun checks that both Call and Reachable fail quickly with want, and that they are reported as not
 // run.
-func wantNotRun(t trial, from transport.Transport, to kv.NodeID, want error) {
+func wantNotRun(t caseRun, from transport.Transport, to kv.NodeID, want error) {
 	t.Helper()
-	ctx := within(t, patience)
+	ctx := timeoutContext(t, testTimeout)
 	if _, err := from.Call(ctx, to, 1, nil); !errors.Is(err, want) || !transport.NotRun(err) {
 		t.Errorf("call: %v, want it not run: %v", err, want)
 	}
@@ -28,24 +28,24 @@ func wantNotRun(t trial, from transport.Transport, to kv.NodeID, want error) {
 	}
 }
 
-func unknownNode(t trial) {
-	wantNotRun(t, t.join(alice, silent), carol, transport.ErrUnknownPeer)
+func testUnknownNode(t caseRun) {
+	wantNotRun(t, t.join(alice, silentHandler), carol, transport.ErrUnknownPeer)
 }
 
-func refused(t trial) {
-	a := t.join(alice, silent)
-	if err := t.join(bob, silent).Close(); err != nil {
+func testConnectionRefused(t caseRun) {
+	a := t.join(alice, silentHandler)
+	if err := t.join(bob, silentHandler).Close(); err != nil {
 		t.Fatal(err)
 	}
 	wantNotRun(t, a, bob, transport.ErrRefused)
 }
 
-func comesBack(t trial) {
-	a := t.join(alice, silent)
+func testNodeRestarts(t caseRun) {
+	a := t.join(alice, silentHandler)
 	for range 3 {
-		b := t.join(bob, echoing)
-		connected(t, a)
-		if _, err := a.Call(within(t, patience), bob, 1, nil); err != nil {
+		b := t.join(bob, echoHandler)
+		mustConnect(t, a)
+		if _, err := a.Call(timeoutContext(t, testTimeout), bob, 1, nil); err != nil {
 			t.Errorf("call: %v", err)
 		}
 		if err := b.Close(); err != nil {
@@ -56,9 +56,9 @@ func comesBack(t trial) {
 }
 
 // eventuallyRefused calls bob until the call fails with a refused connection.
-func eventuallyRefused(t trial, a transport.Transport) {
+func eventuallyRefused(t caseRun, a transport.Transport) {
 	t.Helper()
-	ctx := within(t, patience)
+	ctx := timeoutContext(t, testTimeout)
 	for {
 		_, err := a.Call(ctx, bob, 1, nil)
 		switch {
@@ -70,11 +70,11 @@ func eventuallyRefused(t trial, a transport.Transport) {
 	}
 }
 
-func diesWithRequest(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testPeerClosesMidCall(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	b := t.join(bob, handler)
-	call := calling(within(t, patience), a, "")
+	call := startCall(timeoutContext(t, testTimeout), a, "")
 	req := receive(t, requests, "the request")
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
@@ -85,11 +85,11 @@ func diesWithRequest(t trial) {
 	receive(t, req.ctx.Done(), "the end of the handler's context")
 }
 
-func callerCloses(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testCallerCloses(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	call := calling(within(t, patience), a, "")
+	call := startCall(timeoutContext(t, testTimeout), a, "")
 	req := receive(t, requests, "the request")
 	for range 2 {
 		if err := a.Close(); err != nil {
@@ -104,41 +104,41 @@ func callerCloses(t trial) {
 	receive(t, req.ctx.Done(), "the end of the handler's context")
 }
 
-func busy(t trial) {
-	a := t.join(alice, silent)
+func testBusyNode(t caseRun) {
+	a := t.join(alice, silentHandler)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		req.Refuse("disk asleep")
 	}))
-	_, err := a.Call(within(t, patience), bob, 1, nil)
+	_, err := a.Call(timeoutContext(t, testTimeout), bob, 1, nil)
 	if !errors.Is(err, transport.ErrBusy) || !transport.NotRun(err) || !strings.Contains(err.Error(), "disk asleep") {
 		t.Errorf("call: %v", err)
 	}
 }
 
-func firstAnswer(t trial) {
-	a := t.join(alice, silent)
+func testFirstReplyWins(t caseRun) {
+	a := t.join(alice, silentHandler)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		req.Reply([]byte("first"))
 		req.Reply([]byte("second"))
 		req.Refuse("third")
 	}))
 	for range 10 {
-		if got, err := a.Call(within(t, patience), bob, 1, nil); err != nil || string(got) != "first" {
+		if got, err := a.Call(timeoutContext(t, testTimeout), bob, 1, nil); err != nil || string(got) != "first" {
 			t.Fatalf("reply %q, error %v", got, err)
 		}
 	}
 }
 
-func lateAnswer(t trial) {
-	handler, requests := collecting(1)
-	a := t.join(alice, silent)
+func testLateReply(t caseRun) {
+	handler, requests := newCollector(1)
+	a := t.join(alice, silentHandler)
 	t.join(bob, handler)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	gone := calling(ctx, a, "")
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
+	gone := startCall(ctx, a, "")
 	late := receive(t, requests, "the request")
 	cancel()
 	receive(t, gone, "the end of the call")
-	next := calling(within(t, patience), a, "")
+	next := startCall(timeoutContext(t, testTimeout), a, "")
 	req := receive(t, requests, "the next request")
 	late.Reply([]byte("late"))
 	req.Reply([]byte("in time"))
@@ -147,11 +147,11 @@ func lateAnswer(t trial) {
 	}
 }
 
-func answerAfterClose(t trial) {
-	handler, requests := collecting(2)
-	a := t.join(alice, silent)
+func testReplyAfterClose(t caseRun) {
+	handler, requests := newCollector(2)
+	a := t.join(alice, silentHandler)
 	b := t.join(bob, handler)
-	one, two := calling(within(t, patience), a, ""), calling(within(t, patience), a, "")
+	one, two := startCall(timeoutContext(t, testTimeout), a, ""), startCall(timeoutContext(t, testTimeout), a, "")
 	first, second := receive(t, requests, "a request"), receive(t, requests, "a request")
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
@@ -165,10 +165,10 @@ func answerAfterClose(t trial) {
 	}
 }
 
-func slowRequests(t trial) {
+func testSlowRequests(t caseRun) {
 	const slow = 1000
 	requests := make(chan *transport.Request, slow)
-	a := t.join(alice, silent)
+	a := t.join(alice, silentHandler)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		if string(req.Body) == "slow" {
 			requests <- req
@@ -176,10 +176,10 @@ func slowRequests(t trial) {
 		}
 		req.Reply(req.Body)
 	}))
-	ctx := within(t, patience)
+	ctx := timeoutContext(t, testTimeout)
 	waiting := make([]<-chan result, slow)
 	for i := range waiting {
-		waiting[i] = calling(ctx, a, "slow")
+		waiting[i] = startCall(ctx, a, "slow")
 	}
 	if _, err := a.Call(ctx, bob, 1, []byte("fast")); err != nil {
 		t.Errorf("fast call: %v", err)
@@ -194,18 +194,18 @@ func slowRequests(t trial) {
 	}
 }
 
-func stalledNode(t trial) {
+func testStalledNode(t caseRun) {
 	release := make(chan struct{})
-	a := t.join(alice, silent)
+	a := t.join(alice, silentHandler)
 	t.join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
 		<-release // blocks on purpose, which a real handler must never do
 		req.Reply(nil)
 	}))
-	t.join(carol, echoing)
-	stalled := calling(within(t, patience), a, "")
-	also := calling(within(t, patience), a, "")
+	t.join(carol, echoHandler)
+	stalled := startCall(timeoutContext(t, testTimeout), a, "")
+	also := startCall(timeoutContext(t, testTimeout), a, "")
 	for range 100 {
-		if _, err := a.Call(within(t, patience), carol, 1, nil); err != nil {
+		if _, err := a.Call(timeoutContext(t, testTimeout), carol, 1, nil); err != nil {
 			t.Fatalf("call to the node that is well: %v", err)
 		}
 	}

@@ -106,18 +106,18 @@ func (l *uptime) cause() error { return context.Cause(l.ctx) }
 type exchange struct {
 	net      *Network
 	from, to kv.NodeID
-	here     *uptime
-	there    *uptime
+	caller   *uptime
+	callee   *uptime
 	cancel   context.CancelFunc // cancels the handler's context
-	answer   chan answer        // buffered, so that replying never blocks
+	response chan response      // buffered, so that replying never blocks
 }
 
-type answer struct {
+type response struct {
 	body []byte
 	err  error
 }
 
-func failed(to kv.NodeID, mayHaveRun bool, err error) error {
+func newCallError(to kv.NodeID, mayHaveRun bool, err error) error {
 	return &transport.CallError{Peer: to, MayHaveRun: mayHaveRun, Err: err}
 }
 
@@ -127,20 +127,20 @@ func (e *endpoint) Call(ctx context.Context, to kv.NodeID, m transport.Method, b
 	if err != nil {
 		return nil, err
 	}
-	x := &exchange{net: e.net, from: e.self.ID, to: to, answer: make(chan answer, 1)}
-	err = e.send(x, func(parent context.Context) *transport.Request { //nolint:contextcheck // it ends with the receiver
+	x := &exchange{net: e.net, from: e.self.ID, to: to, response: make(chan response, 1)}
+	err = e.sendRequest(x, func(parent context.Context) *transport.Request { //nolint:contextcheck // it ends with the receiver
 		parent, x.cancel = context.WithCancel(parent)
-		return transport.NewRequest(parent, deadline, e.self, m, bytes.Clone(body), x.back)
+		return transport.NewRequest(parent, deadline, e.self, m, bytes.Clone(body), x.deliverReply)
 	})
 	if err != nil {
-		return nil, failed(to, false, err)
+		return nil, newCallError(to, false, err)
 	}
-	a, err := x.wait(ctx)
+	a, err := x.awaitReply(ctx)
 	switch {
 	case err != nil:
-		return nil, failed(to, true, err)
+		return nil, newCallError(to, true, err)
 	case a.err != nil:
-		return nil, failed(to, !errors.Is(a.err, transport.ErrBusy), a.err)
+		return nil, newCallError(to, !errors.Is(a.err, transport.ErrBusy), a.err)
 	case len(a.body) == 0:
 		return nil, nil
 	}
@@ -150,14 +150,14 @@ func (e *endpoint) Call(ctx context.Context, to kv.NodeID, m transport.Method, b
 // Go implements [transport.Transport].
 func (e *endpoint) Go(ctx context.Context, to kv.NodeID, m transport.Method, body []byte, done func(reply []byte, err error)) {
 	body = bytes.Clone(body)
-	if !e.start(func() { done(e.Call(ctx, to, m, body)) }) {
-		done(nil, failed(to, false, transport.ErrClosed))
+	if !e.startGoroutine(func() { done(e.Call(ctx, to, m, body)) }) {
+		done(nil, newCallError(to, false, transport.ErrClosed))
 	}
 }
 
 // startGoroutine runs f in a goroutine that Close waits for. If the endpoint is closed, it returns false
 // without running f.
-func (e *endpoint) start(f func()) bool {
+func (e *endpoint) startGoroutine(f func()) bool {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
 	if !e.closed {
@@ -168,22 +168,22 @@ func (e *endpoint) start(f func()) bool {
 
 // sendRequest puts a request into the receiver's inbox, or drops it if the network is partitioned in that
 // direction.
-func (e *endpoint) send(x *exchange, request func(context.Context) *transport.Request) error {
+func (e *endpoint) sendRequest(x *exchange, request func(context.Context) *transport.Request) error {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
-	there, err := e.route(x)
+	receiver, err := e.findRoute(x)
 	if err != nil {
 		return err
 	}
-	req := request(x.there.ctx)
+	req := request(x.callee.ctx)
 	if e.net.cut[direction{x.from, x.to}] {
 		return nil
 	}
-	inbox, ok := x.there.inboxes[x.from]
+	inbox, ok := x.callee.inboxes[x.from]
 	if !ok {
 		inbox = make(chan *transport.Request, inboxSize)
-		x.there.inboxes[x.from] = inbox
-		there.running.Go(func() { there.serve(x.there, inbox) })
+		x.callee.inboxes[x.from] = inbox
+		receiver.running.Go(func() { receiver.serveInbox(x.callee, inbox) })
 	}
 	select {
 	case inbox <- req:
@@ -194,24 +194,24 @@ func (e *endpoint) send(x *exchange, request func(context.Context) *transport.Re
 }
 
 // findRoute returns the receiver of x and sets the uptimes of both ends in x. The caller must hold net.mu.
-func (e *endpoint) route(x *exchange) (*endpoint, error) {
-	there := e.net.nodes[x.to]
+func (e *endpoint) findRoute(x *exchange) (*endpoint, error) {
+	receiver := e.net.nodes[x.to]
 	switch {
 	case e.closed:
 		return nil, transport.ErrClosed
 	case e.uptime == nil:
 		return nil, transport.ErrUnreachable
-	case there == nil:
+	case receiver == nil:
 		return nil, transport.ErrUnknownPeer
-	case there.uptime == nil:
+	case receiver.uptime == nil:
 		return nil, transport.ErrRefused
 	}
-	x.here, x.there = e.uptime, there.uptime
-	return there, nil
+	x.caller, x.callee = e.uptime, receiver.uptime
+	return receiver, nil
 }
 
 // serveInbox passes the requests of one sender to the handler, like a connection's read loop.
-func (e *endpoint) serve(l *uptime, inbox <-chan *transport.Request) {
+func (e *endpoint) serveInbox(l *uptime, inbox <-chan *transport.Request) {
 	for {
 		select {
 		case <-l.ctx.Done():
@@ -226,37 +226,37 @@ func (e *endpoint) serve(l *uptime, inbox <-chan *transport.Request) {
 
 // awaitReply waits for the result of a call. If several events are ready at the same time, a reply takes
 // precedence over a node going down, and that takes precedence over the end of ctx.
-func (x *exchange) wait(ctx context.Context) (answer, error) {
+func (x *exchange) awaitReply(ctx context.Context) (response, error) {
 	select {
-	case a := <-x.answer:
+	case a := <-x.response:
 		return a, nil
-	case <-x.here.ctx.Done():
-	case <-x.there.ctx.Done():
+	case <-x.caller.ctx.Done():
+	case <-x.callee.ctx.Done():
 	case <-ctx.Done():
 	}
 	select {
-	case a := <-x.answer:
+	case a := <-x.response:
 		return a, nil
 	default:
 	}
 	switch {
-	case x.here.ctx.Err() != nil:
-		return answer{}, fmt.Errorf("%w: %w", transport.ErrLost, x.here.cause())
-	case x.there.ctx.Err() != nil:
-		return answer{}, transport.ErrLost
+	case x.caller.ctx.Err() != nil:
+		return response{}, fmt.Errorf("%w: %w", transport.ErrLost, x.caller.cause())
+	case x.callee.ctx.Err() != nil:
+		return response{}, transport.ErrLost
 	}
 	if errors.Is(ctx.Err(), context.Canceled) && !x.net.isCut(x.from, x.to) {
 		x.cancel()
 	}
-	return answer{}, ctx.Err()
+	return response{}, ctx.Err()
 }
 
 // deliverReply passes the reply to the caller, unless the replying node is down or the return path is
 // partitioned.
-func (x *exchange) back(body []byte, err error) {
+func (x *exchange) deliverReply(body []byte, err error) {
 	x.cancel()
-	if x.there.ctx.Err() == nil && !x.net.isCut(x.to, x.from) {
-		x.answer <- answer{body, err}
+	if x.callee.ctx.Err() == nil && !x.net.isCut(x.to, x.from) {
+		x.response <- response{body, err}
 	}
 }
 
@@ -265,34 +265,34 @@ func (e *endpoint) Reachable(ctx context.Context, to kv.NodeID) error {
 	if _, err := transport.CheckCall(ctx, to, nil, 0); err != nil {
 		return err
 	}
-	x, cut, err := e.look(to)
+	x, cut, err := e.probeRoute(to)
 	switch {
 	case err != nil:
-		return failed(to, false, err)
+		return newCallError(to, false, err)
 	case !cut:
 		return nil
 	}
 	select { // across a partition, the connection attempt hangs
 	case <-ctx.Done():
-		return failed(to, false, fmt.Errorf("connecting: %w", ctx.Err()))
-	case <-x.here.ctx.Done():
-		return failed(to, false, x.here.cause())
+		return newCallError(to, false, fmt.Errorf("connecting: %w", ctx.Err()))
+	case <-x.caller.ctx.Done():
+		return newCallError(to, false, x.caller.cause())
 	}
 }
 
 // Connected implements [transport.Transport]. It reports a partition immediately, whereas TCP needs a few
 // seconds to notice one.
 func (e *endpoint) Connected(to kv.NodeID) bool {
-	_, cut, err := e.look(to)
+	_, cut, err := e.probeRoute(to)
 	return err == nil && !cut
 }
 
 // probeRoute returns the route to a node, and whether it is partitioned in either direction.
-func (e *endpoint) look(to kv.NodeID) (x *exchange, cut bool, err error) {
+func (e *endpoint) probeRoute(to kv.NodeID) (x *exchange, cut bool, err error) {
 	e.net.mu.Lock()
 	defer e.net.mu.Unlock()
 	x = &exchange{net: e.net, from: e.self.ID, to: to}
-	_, err = e.route(x)
+	_, err = e.findRoute(x)
 	return x, e.net.cut[direction{x.from, to}] || e.net.cut[direction{to, x.from}], err
 }
 

@@ -18,25 +18,25 @@ type Join func(id kv.NodeID, h transport.Handler) transport.Transport
 
 // Case is one test of the conformance suite.
 type Case struct {
-	Name   string
-	run    func(trial)
-	behind bool // make calls with Transport.Go instead of Transport.Call
+	Name  string
+	run   func(caseRun)
+	async bool // make calls with Transport.Go instead of Transport.Call
 }
 
 // Run runs the case on a network that no node has joined yet.
 func (c Case) Run(t *testing.T, join Join) {
 	t.Helper()
-	if !c.behind {
-		c.run(trial{t, join})
+	if !c.async {
+		c.run(caseRun{t, join})
 		return
 	}
-	c.run(trial{t, func(id kv.NodeID, h transport.Handler) transport.Transport { return behind{join(id, h)} }})
+	c.run(caseRun{t, func(id kv.NodeID, h transport.Handler) transport.Transport { return asyncCaller{join(id, h)} }})
 }
 
 // asyncCaller implements Call with Go, so that the same cases test both methods.
-type behind struct{ transport.Transport }
+type asyncCaller struct{ transport.Transport }
 
-func (b behind) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
+func (b asyncCaller) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
 	done := make(chan result, 2) // leave space for a second result, so that it is detected
 	b.Go(ctx, to, m, body, func(reply []byte, err error) { done <- result{reply, err} })
 	r := <-done
@@ -47,7 +47,7 @@ func (b behind) Call(ctx context.Context, to kv.NodeID, m transport.Method, body
 }
 
 // caseRun holds the state of one run of a Case.
-type trial struct {
+type caseRun struct {
 	*testing.T
 
 	join Join
@@ -56,38 +56,38 @@ type trial struct {
 // Cases returns the whole suite, for callers that cannot use [Run]. Each case appears twice: once for Call
 // and once for Go.
 func Cases() []Case {
-	all := demands()
-	for _, c := range demands() {
-		c.Name, c.behind = c.Name+", of calls that nobody waits for", true
+	all := baseCases()
+	for _, c := range baseCases() {
+		c.Name, c.async = c.Name+", of calls that nobody waits for", true
 		all = append(all, c)
 	}
 	return all
 }
 
-func demands() []Case {
+func baseCases() []Case {
 	return []Case{
-		{Name: "a call brings the reply and who asks", run: echo},
-		{Name: "many calls at once are not mixed up", run: manyAtOnce},
-		{Name: "bodies of every size arrive whole", run: sizes},
-		{Name: "bodies over the limit are refused", run: overTheLimit},
-		{Name: "nodes share no memory", run: noSharedMemory},
-		{Name: "a call needs a deadline", run: needsDeadline},
-		{Name: "a call whose context is over is not run", run: contextOver},
-		{Name: "the deadline travels", run: deadlineTravels},
-		{Name: "a call ends at its deadline", run: deadlineEnds},
-		{Name: "a cancellation reaches the handler", run: cancellation},
-		{Name: "the handler's context ends with the answer", run: contextEndsWithAnswer},
-		{Name: "an unknown node", run: unknownNode},
-		{Name: "a node that is not there", run: refused},
-		{Name: "a node that comes back", run: comesBack},
-		{Name: "a node that dies with the request", run: diesWithRequest},
-		{Name: "the caller closes", run: callerCloses},
-		{Name: "a busy node", run: busy},
-		{Name: "only the first answer counts", run: firstAnswer},
-		{Name: "an answer after the caller has gone", run: lateAnswer},
-		{Name: "an answer after the node has closed", run: answerAfterClose},
-		{Name: "slow requests delay nobody", run: slowRequests},
-		{Name: "a stalled node delays no other", run: stalledNode},
+		{Name: "a call brings the reply and who asks", run: testEcho},
+		{Name: "many calls at once are not mixed up", run: testConcurrentCalls},
+		{Name: "bodies of every size arrive whole", run: testBodySizes},
+		{Name: "bodies over the limit are refused", run: testBodyLimit},
+		{Name: "nodes share no memory", run: testNoSharedMemory},
+		{Name: "a call needs a deadline", run: testDeadlineRequired},
+		{Name: "a call whose context is over is not run", run: testContextAlreadyDone},
+		{Name: "the deadline travels", run: testDeadlinePropagates},
+		{Name: "a call ends at its deadline", run: testDeadlineEndsCall},
+		{Name: "a cancellation reaches the handler", run: testCancellation},
+		{Name: "the handler's context ends with the answer", run: testContextEndsWithReply},
+		{Name: "an unknown node", run: testUnknownNode},
+		{Name: "a node that is not there", run: testConnectionRefused},
+		{Name: "a node that comes back", run: testNodeRestarts},
+		{Name: "a node that dies with the request", run: testPeerClosesMidCall},
+		{Name: "the caller closes", run: testCallerCloses},
+		{Name: "a busy node", run: testBusyNode},
+		{Name: "only the first answer counts", run: testFirstReplyWins},
+		{Name: "an answer after the caller has gone", run: testLateReply},
+		{Name: "an answer after the node has closed", run: testReplyAfterClose},
+		{Name: "slow requests delay nobody", run: testSlowRequests},
+		{Name: "a stalled node delays no other", run: testStalledNode},
 	}
 }
 
@@ -107,10 +107,10 @@ const (
 
 // testTimeout limits the wait for events that should happen immediately. It is generous because test machines
 // can be busy.
-const patience = 20 * time.Second
+const testTimeout = 20 * time.Second
 
 // timeoutContext returns a context that ends after d, or when the test ends.
-func within(t trial, d time.Duration) context.Context {
+func timeoutContext(t caseRun, d time.Duration) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	t.Cleanup(cancel)
@@ -118,9 +118,9 @@ func within(t trial, d time.Duration) context.Context {
 }
 
 // receive waits for a value from a channel, and fails the test on timeout.
-func receive[T any](t trial, from <-chan T, what string) T {
+func receive[T any](t caseRun, from <-chan T, what string) T {
 	t.Helper()
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(testTimeout)
 	defer timer.Stop()
 	select {
 	case v := <-from:
@@ -132,13 +132,13 @@ func receive[T any](t trial, from <-chan T, what string) T {
 }
 
 // echoHandler replies to each request with the request's body.
-var echoing = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
+var echoHandler = transport.HandlerFunc(func(_ context.Context, req *transport.Request) { req.Reply(req.Body) })
 
 // silentHandler never replies.
-var silent = transport.HandlerFunc(func(context.Context, *transport.Request) {})
+var silentHandler = transport.HandlerFunc(func(context.Context, *transport.Request) {})
 
 // servedRequest is a request together with its handler's context.
-type served struct {
+type servedRequest struct {
 	*transport.Request
 
 	ctx context.Context
@@ -146,10 +146,10 @@ type served struct {
 
 // newCollector returns a handler that sends its requests to the returned channel, so that the test can reply
 // to them.
-func collecting(room int) (transport.Handler, <-chan served) {
-	requests := make(chan served, room)
+func newCollector(capacity int) (transport.Handler, <-chan servedRequest) {
+	requests := make(chan servedRequest, capacity)
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
-		requests <- served{req, ctx}
+		requests <- servedRequest{req, ctx}
 	}), requests
 }
 
@@ -160,7 +160,7 @@ type result struct {
 }
 
 // startCall calls bob in a new goroutine, and returns a channel for the result.
-func calling(ctx context.Context, from transport.Transport, body string) <-chan result {
+func startCall(ctx context.Context, from transport.Transport, body string) <-chan result {
 	done := make(chan result, 1)
 	go func() {
 		reply, err := from.Call(ctx, bob, 1, []byte(body))
