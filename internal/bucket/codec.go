@@ -11,9 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// tableVersion is the first byte of a table. Later releases add fields at the end of
-// entries, which this one keeps as they are: another version is one that it must not
-// read.
+// tableVersion is the first byte of an encoded table. Later releases may append fields to entries without
+// changing it, and this release preserves such fields. A table with an unknown version must not be read.
 const tableVersion = 1
 
 // slotsVersion is the first byte of a table that has a bucket with [kv.GroupSlot]. The rest is the same. Release 0.3 cannot
@@ -37,15 +36,15 @@ func (t Table) version() byte {
 	return tableVersion
 }
 
-// Bounds of decoded tables: beyond them is damage.
+// Limits for decoding. A table that exceeds them is corrupt.
 const (
 	maxEntries    = 1 << 20
 	maxEntryBytes = 64 << 10
 	maxCountBytes = 64
-	leastEntry    = 3 // bytes
+	leastEntry    = 3 // encoded size of the smallest entry
 )
 
-// Append appends the encoding of t. Equal tables have equal ones.
+// Append appends the encoding of t. Equal tables have equal encodings.
 func (t Table) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, t.version()), uint64(len(t.entries)))
 	var entry []byte
@@ -56,7 +55,7 @@ func (t Table) Append(dst []byte) []byte {
 	return dst
 }
 
-// Decode reads what [Table.Append] writes. Nothing stands for the zero Table.
+// Decode decodes the output of [Table.Append]. Empty input yields the zero Table.
 func Decode(b []byte) (Table, error) {
 	if len(b) == 0 {
 		return Table{}, nil
@@ -99,7 +98,7 @@ func (e Entry) append(dst []byte) []byte {
 	return e.appendChange(dst)
 }
 
-// appendChange appends the last change. It ends the entry, so that a later release can
+// appendChange appends the fields of the last change. They come last in an entry, so that later releases can
 // add properties.
 func (e Entry) appendChange(dst []byte) []byte {
 	dst = wire.AppendBool(appendStamp(dst, e.Last), e.Deleted)

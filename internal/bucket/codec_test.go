@@ -9,13 +9,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// golden pins the bytes of version 1: nodes of other releases read them.
-const golden = "010105636172747356" + // one bucket of 86 bytes: carts
-	"02" + "018bcfe5687b0000" + "0000000000000007" + "00" + "01" + // life, first, created, switched
-	"0000000000000005" + "02" + "03" + "0000000000000006" + "05" + "0000000000000007" + // level, uses of 3 and 5
-	"01" + "0000000000000007" + // migrated
-	"018bcfe5687b0001" + "0000000000000008" + "00" + // last, deleted
-	"05" + "00" + "0132" + "80c0e285e368" + "808040" + "0a" // n, r, w, ttl, value, siblings
+// golden pins the encoding of version 1, which nodes of other releases must be able to read.
+const golden = "010105636172747356" + // one bucket, "carts", with an entry of 86 bytes
+	"02" + "018bcfe5687b0000" + "0000000000000007" + "00" + "01" + // generation, first stamp, policy, switched
+	"0000000000000005" + "02" + "03" + "0000000000000006" + "05" + "0000000000000007" + // MigratedAt, uses of n=3 and n=5
+	"01" + "0000000000000007" + // migrated nodes
+	"018bcfe5687b0001" + "0000000000000008" + "00" + // last stamp, deleted
+	"05" + "00" + "0132" + "80c0e285e368" + "808040" + "0a" // n, r, w, TTL, max value, max siblings
 
 func example() Table {
 	return newTable(map[string]Entry{"carts": {
@@ -38,8 +38,7 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// A property that a later release has added goes through this one unharmed, unless the
-// bucket is changed here.
+// A property added by a later release is preserved, unless this release changes the bucket.
 func TestLaterFieldsStay(t *testing.T) {
 	e, _ := example().Get("carts")
 	e.later = "new"

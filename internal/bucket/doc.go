@@ -1,19 +1,17 @@
-// Package bucket is the table of the properties that buckets have. Every node keeps
-// one, and there is no leader: a table is a value that merges, so that nodes which
-// have exchanged theirs hold the same, whatever was changed where, and in which order.
+// Package bucket holds the table of bucket properties. Every node keeps a copy, and there is no leader: the
+// table is a CRDT, so nodes that have exchanged their tables agree, regardless of where and in which order
+// changes were made.
 //
-// # Two changes at once
+// # Concurrent changes
 //
-// Of two changes of the properties the later wins, by its hybrid time and, if that is
-// the same, by the node that stamped it. Three things go by rules of their own:
+// Of two concurrent changes to a bucket, the one with the later hybrid timestamp wins, and the node ID breaks
+// ties. There are three exceptions:
 //
-//   - The policy is that of the first creation, since that is the one which may hold
-//     keys: whoever creates the bucket elsewhere, having not heard of the first, gets
-//     its policy, too. A bucket that was made [LWW] later stays so, whatever is changed
-//     at the same time.
-//   - Each creation after a delete begins a new life of the bucket. What is changed in
-//     an earlier one, at a node that has not heard of the delete, counts no more once
-//     the new life has begun. Lives are numbered: a deleted bucket stays as a mark.
-//   - [Widths] remember every n that values may have been written with, until all nodes
-//     have brought all values to one: they outlast lives, for the keys may do so.
+//   - The first creation decides the conflict policy, because the bucket may already hold keys. A concurrent
+//     creation on another node gets the same policy. A later switch to [LWW] survives any concurrent change.
+//   - Creating a deleted bucket again starts a new generation. From then on, changes to an earlier
+//     generation, made by nodes that missed the delete, are ignored. A deleted bucket stays in the table as a
+//     tombstone, to keep its generation number.
+//   - [Factors] remember every replication factor with which values may have been written, until all nodes
+//     have migrated all values to one factor. They carry over between generations, because the keys may too.
 package bucket

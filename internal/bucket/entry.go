@@ -9,53 +9,53 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Stamp names a change: its hybrid time, and the node that gave it.
+// Stamp identifies a change by its hybrid timestamp and the node that made it.
 type Stamp struct {
 	At kv.HLC
 	By kv.NodeID
 }
 
-// Compare orders stamps in one way on all nodes.
+// Compare orders stamps by time, then by node ID.
 func (s Stamp) Compare(o Stamp) int {
 	return cmp.Or(cmp.Compare(s.At, o.At), cmp.Compare(s.By, o.By))
 }
 
-// Entry is what a table says of one bucket. Entries merge field by field: see the
-// rules of the package.
+// Entry is the state of one bucket in a [Table]. Entries merge field by field, as the package comment
+// describes.
 type Entry struct {
-	Properties // none if it is deleted
+	Properties // zero if the bucket is deleted
 
-	// Life is how often the bucket was created, deletes in between.
+	// Generation counts how often the bucket has been created.
 	Life uint64
 
-	First    Stamp  // of the creation that began this life
-	Created  Policy // of that creation
-	Switched bool   // it was made LWW later
+	First    Stamp  // the creation that started this generation
+	Created  Policy // the policy given at that creation
+	Switched bool   // the policy was later switched to LWW
 
-	Last    Stamp // of the last change
-	Deleted bool  // by the last change
+	Last    Stamp // the most recent change
+	Deleted bool  // the most recent change was a delete
 
-	// Homed says that one owner decides about each key, its home. The property stays for good, whatever becomes of the
-	// bucket: records name their homes.
+	// HasHomes is set if the bucket is linearizable: one replica, the key's home, orders the writes of each
+	// key. The flag is permanent, even across a delete, because records refer to their homes.
 	Homed bool
 
-	// Uses are the n that writes have gone by which choose none, and the last change that
-	// began or ended it, by rising n; without those up to Level, by which all nodes have
-	// brought all values to the n of the last change. Widths are the same as a set.
+	// Uses lists the default replication factors with which values may have been written, in ascending order.
+	// It omits uses up to MigratedAt, the time of the last change for which all nodes have finished migrating
+	// their values. Factors holds the same factors as a set.
 	Uses   []Use
 	Level  kv.HLC
 	Widths Widths
-	// Migrated are the nodes that have done so since the last change, by rising id.
+	// Migrated lists the nodes that have migrated their values since the last change, sorted by ID.
 	Migrated []kv.NodeID
 }
 
-// Use says until when, at least, a change made writes go by n.
+// Use records that writes used the replication factor N at least until Last, the latest change to or from N.
 type Use struct {
 	N    uint8
 	Last kv.HLC
 }
 
-// Policy is the one in force. A bucket that is deleted has that of the cluster.
+// Policy returns the conflict policy in effect. A deleted bucket has the cluster's default.
 func (e Entry) Policy() Policy {
 	switch {
 	case e.Deleted:
@@ -66,7 +66,7 @@ func (e Entry) Policy() Policy {
 	return e.Created
 }
 
-// next is a stamp later than all that the entry has seen.
+// nextStamp returns a stamp that is later than every stamp in the entry.
 func (e Entry) next(by kv.NodeID, now time.Time) Stamp {
 	return Stamp{At: max(e.First.At, e.Last.At).Next(now), By: by}
 }
@@ -92,12 +92,13 @@ func (e Entry) merge(o Entry) Entry {
 	return out
 }
 
-// sameUses reports whether nodes that have migrated for e have done so for o.
+// sameUses reports whether a migration that was done for e also counts for o.
 func (e Entry) sameUses(o Entry) bool {
 	return e.Life == o.Life && e.compareChange(o) == 0 && e.Level == o.Level && slices.Equal(e.Uses, o.Uses)
 }
 
-// tidied keeps the last use of each n, and none that is over.
+// normalizeUses keeps only the latest use of each replication factor, drops migrated uses, and recomputes
+// Factors.
 func (e Entry) tidied() Entry {
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {
@@ -113,7 +114,8 @@ func (e Entry) tidied() Entry {
 	return e
 }
 
-// uses notes that a change at a time has writes go by one n, after another one.
+// withFactorChange records that a change at the given time switched the replication factor from before to
+// now.
 func (e Entry) uses(at kv.HLC, before, now int) Entry {
 	e.Uses, e.Migrated = append(slices.Clip(e.Uses), Use{uint8(before), at}, Use{uint8(now), at}), nil
 	return e.tidied()
@@ -131,8 +133,8 @@ func (e Entry) mergeLife(o Entry) Entry {
 	return out
 }
 
-// compareChange orders the last changes. One stamp names one change, unless the disk of
-// a node was set back: then what was changed decides.
+// compareChange orders two entries by their last change. Stamps are unique unless a node's disk was rolled
+// back, in which case the contents of the changes break the tie.
 func (e Entry) compareChange(o Entry) int {
 	if c := e.Last.Compare(o.Last); c != 0 {
 		return c

@@ -8,18 +8,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Policy says what becomes of values that were written at once.
+// Policy says how a bucket resolves concurrent writes.
 type Policy uint8
 
-// The policies. Their numbers are stored: they are never reused.
+// The conflict policies. Their numbers are stored on disk and must never be reused.
 const (
-	Siblings Policy = iota // all stay until a write that has seen them
-	LWW                    // the latest is shown, and writes need no context
+	Siblings Policy = iota // keep all values until a write that has seen them replaces them
+	LWW                    // last write wins; writes need no causal context
 )
 
 var policyNames = [...]string{Siblings: "siblings", LWW: "lww"}
 
-// ParsePolicy reads what [Policy.String] writes.
+// ParsePolicy is the inverse of [Policy.String].
 func ParsePolicy(s string) (Policy, error) {
 	for p, name := range policyNames {
 		if s == name {
@@ -37,24 +37,24 @@ func (p Policy) String() string {
 	return fmt.Sprintf("policy %d", uint8(p))
 }
 
-// Properties are what requests on a bucket's keys go by where they choose nothing
-// themselves, and limits on them. What is zero is left to the cluster.
+// Properties are a bucket's request defaults and limits. A zero field means that the cluster's setting
+// applies.
 type Properties struct {
 	N           int
-	R, W        string        // as requests write them
-	TTL         time.Duration // of values that are written without one
-	MaxValue    int           // bytes of the largest value
+	R, W        string        // quorums, in the syntax of request parameters
+	TTL         time.Duration // default TTL for values written without one
+	MaxValue    int           // maximum value size in bytes
 	MaxSiblings int
 
-	// later are the fields that a later release has added, as they came.
+	// unknownFields preserves the encoded fields that a later release has added.
 	later string
 }
 
-// Widths is a set of n: those that the values of a bucket may have been written with.
-// A request that chooses no n must count among the first owners for each.
+// Factors is the set of replication factors with which a bucket's values may have been written. A request
+// that specifies no n must reach its quorum for each of them.
 type Widths uint16
 
-// Width returns the set of n alone.
+// FactorsOf returns the set that contains only n, or the empty set if n is out of range.
 func Width(n int) Widths {
 	if n < 1 || n > kv.MaxN {
 		return 0
@@ -65,7 +65,7 @@ func Width(n int) Widths {
 // Has reports whether n is in the set.
 func (w Widths) Has(n int) bool { return w&Width(n) != 0 }
 
-// All returns the numbers in the set, the lowest first.
+// All returns the factors in ascending order.
 func (w Widths) All() []int {
 	all := make([]int, 0, bits.OnesCount16(uint16(w)))
 	for n := 1; n <= kv.MaxN; n++ {

@@ -13,25 +13,25 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of what is created. Tables merge without one, so that all nodes end alike.
+// Limits on creating buckets. Merging ignores them, so that all nodes converge.
 const (
-	// MaxBuckets is how many buckets have properties at once, at most.
+	// MaxBuckets is the maximum number of buckets that have properties at the same time.
 	MaxBuckets = 1000
-	// MaxBytes is how large a table may be for another name to enter it. Names of
-	// deleted buckets stay in it.
+	// MaxBytes is the encoded table size above which no new bucket name is accepted. Deleted buckets count
+	// toward it.
 	MaxBytes = 256 << 10
 )
 
-// Errors of changes.
+// Errors returned by changes to a table.
 var (
-	// ErrUnknown says that there are no properties.
+	// ErrUnknown means that the bucket was never created or has been deleted.
 	ErrUnknown = errors.New("the bucket has no properties of its own: it has the defaults of the cluster")
-	// ErrRefused is matched by those that make sense, but cannot be made now. Each says
-	// what to do.
+	// ErrRefused is wrapped by the errors for changes that are valid but cannot be made now. Each of them
+	// names a remedy.
 	ErrRefused = errors.New("the bucket stays as it is")
 	ErrPolicy  = fmt.Errorf("%w: one that shows the latest value alone (policy lww) does not go back to siblings; "+
 		"use another one; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
-	// ErrOldMember refuses a bucket with [kv.GroupSlot] during an upgrade.
+	// ErrOldMember rejects a bucket with [kv.GroupSlot] while a member still runs release 0.3.
 	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
 		ErrRefused, kv.GroupSlot, kv.GroupTag)
 	ErrFull = fmt.Errorf("%w: %d buckets at most have properties; delete one, or put its name into the keys of another",
@@ -40,10 +40,10 @@ var (
 		"use the name of a deleted one again, or put the name into the keys of another", ErrRefused)
 )
 
-// Table says of each bucket what was made of it. It is a value: changes return a new
-// one. The zero Table knows no bucket.
+// Table maps bucket names to their entries. It is immutable: changes return a new Table. The zero Table is
+// empty.
 type Table struct {
-	entries map[string]Entry // never changed
+	entries map[string]Entry // never modified after construction
 	digest  uint64
 }
 
@@ -55,29 +55,27 @@ func newTable(entries map[string]Entry) Table {
 	return t
 }
 
-// Digest identifies the content of the table.
+// Digest returns a hash of the table's contents.
 func (t Table) Digest() uint64 { return t.digest }
 
-// Get returns what is known of a bucket, which may be that it is deleted; ok is false if
-// nobody ever made it.
+// Get returns a bucket's entry, which may be marked as deleted. ok is false if the bucket was never created.
 func (t Table) Get(name string) (e Entry, ok bool) {
-	if len(t.entries) == 0 { // as in most clusters
+	if len(t.entries) == 0 { // fast path: most clusters have no bucket properties
 		return Entry{}, false
 	}
 	e, ok = t.entries[name]
 	return e, ok
 }
 
-// Names returns the buckets that have properties, in order.
+// Names returns the sorted names of the buckets that are not deleted.
 func (t Table) Names() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return t.entries[name].Deleted })
 }
 
-// All returns all entries, those of deleted buckets too, in no order.
+// All iterates over all entries, including deleted buckets, in no particular order.
 func (t Table) All() iter.Seq2[string, Entry] { return maps.All(t.entries) }
 
-// Merge returns what a node knows that has heard of both tables. It is commutative,
-// associative and idempotent.
+// Merge combines two tables. It is commutative, associative and idempotent.
 func (t Table) Merge(o Table) Table {
 	switch {
 	case t.digest == o.digest || len(o.entries) == 0:
@@ -95,19 +93,19 @@ func (t Table) Merge(o Table) Table {
 	return newTable(merged)
 }
 
-// A Change is what somebody makes of a bucket.
+// A Change is a request to create or update a bucket.
 type Change struct {
 	Properties
 
 	Policy  Policy
-	Keep    bool // the policy that the bucket has, if it exists
-	Home    bool // one owner decides about each key, from now on and for good
-	Default int  // the n of buckets that choose none
-	// Unless names another bucket. If that one exists, nothing changes.
+	Keep    bool // keep the current policy if the bucket exists
+	Home    bool // make the bucket linearizable, permanently
+	Default int  // the cluster's default replication factor
+	// Unless names another bucket. If that bucket exists, the change has no effect.
 	Unless string
 }
 
-// Put creates a bucket, or changes all its properties. by is the node that does so.
+// Put creates a bucket or replaces all of its properties. by is the node that makes the change.
 func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, error) {
 	if other, known := t.Get(c.Unless); known && !other.Deleted {
 		return t, nil
@@ -132,7 +130,8 @@ func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, e
 	return t.with(name, e), nil
 }
 
-// Home has one owner decide about each key of a bucket, from now on and for good.
+// EnableHomes makes a bucket linearizable, permanently: one replica, the key's home, orders the writes of
+// each key.
 func (t Table) Home(name string) Table {
 	e, known := t.Get(name)
 	if e.Homed {
@@ -142,8 +141,7 @@ func (t Table) Home(name string) Table {
 	return t.with(name, e)
 }
 
-// Wide is the n of writes that choose none, which is otherwise where the bucket chooses
-// none either.
+// NOrDefault returns the bucket's replication factor, or defaultN if the bucket sets none.
 func (p Properties) Wide(otherwise int) int {
 	if p.N == 0 {
 		return otherwise
@@ -151,8 +149,8 @@ func (p Properties) Wide(otherwise int) int {
 	return p.N
 }
 
-// Delete takes the properties of a bucket away. otherwise is the n that its keys are
-// written with from then on.
+// Delete removes a bucket's properties. defaultN is the replication factor with which its keys are written
+// from then on.
 func (t Table) Delete(name string, otherwise int, by kv.NodeID, now time.Time) (Table, error) {
 	e, known := t.Get(name)
 	if !known || e.Deleted {
@@ -164,17 +162,18 @@ func (t Table) Delete(name string, otherwise int, by kv.NodeID, now time.Time) (
 	return t.with(name, e), nil
 }
 
-// Mixed returns the buckets whose values may have several n, deleted ones too, in order.
+// Migrating returns the sorted names of the buckets, deleted or not, whose values may have different
+// replication factors.
 func (t Table) Mixed() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.entries)), func(name string) bool { return len(t.entries[name].Uses) < 2 })
 }
 
-// Migrate says that a node has brought what it holds of a bucket to the present n, as of
-// the entry as. Once all members have, values have one n.
+// MarkMigrated records that the node by has migrated its values of a bucket to the replication factor in the
+// entry as. Once all members have done so, the older factors are forgotten.
 func (t Table) Migrate(name string, as Entry, by kv.NodeID, members []kv.NodeID) Table {
 	e, known := t.Get(name)
 	if !known || !e.sameUses(as) {
-		return t // changed since
+		return t // the bucket has changed since the migration started
 	}
 	if at, done := slices.BinarySearch(e.Migrated, by); !done {
 		e.Migrated = slices.Insert(slices.Clone(e.Migrated), at, by)
@@ -186,7 +185,7 @@ func (t Table) Migrate(name string, as Entry, by kv.NodeID, members []kv.NodeID)
 	return t.with(name, e)
 }
 
-// admit refuses what would outgrow the bounds.
+// checkLimits rejects a change that would exceed MaxBuckets or MaxBytes.
 func (t Table) admit(name string, known, fresh bool) error {
 	if fresh && len(t.Names()) >= MaxBuckets {
 		return ErrFull

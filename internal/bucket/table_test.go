@@ -15,13 +15,13 @@ import (
 
 var begin = time.UnixMilli(1_700_000_000_000)
 
-// site is a node that changes buckets, with a clock of its own.
+// testNode is a node with its own table and its own clock.
 type site struct {
 	Table
 
 	t     *testing.T
 	id    kv.NodeID
-	clock time.Duration // since begin
+	clock time.Duration // time elapsed since begin
 }
 
 func (s *site) put(c Change) {
@@ -44,14 +44,13 @@ func (s *site) remove() {
 	s.Table = next
 }
 
-// sites are two nodes that have not heard of each other; the clock of the second is
-// ahead.
+// newNodePair returns two nodes with empty tables. The second node's clock is a minute ahead.
 func sites(t *testing.T) (a, b *site) {
 	t.Helper()
 	return &site{t: t, id: 1}, &site{t: t, id: 2, clock: time.Minute}
 }
 
-// meet has both know the same, and returns what that is of the bucket.
+// mergeTables merges the tables of both nodes, and returns the resulting entry of the test bucket.
 func meet(a, b *site) Entry {
 	a.t.Helper()
 	merged := a.Merge(b.Table)
@@ -82,7 +81,7 @@ func TestLaterChangeWins(t *testing.T) {
 	}
 }
 
-// The policy is that of the first creation: it may hold keys.
+// The first of two concurrent creations decides the policy, because that bucket may already hold keys.
 func TestPolicyOfTheFirstCreation(t *testing.T) {
 	for _, first := range []Policy{Siblings, LWW} {
 		a, b := sites(t)
@@ -99,7 +98,7 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	a.put(made(Siblings))
 	meet(a, b)
 	a.put(made(LWW))
-	b.put(wide(5)) // later, and knows nothing of it
+	b.put(wide(5)) // a later change that has not seen the switch to LWW
 	if e := meet(a, b); e.Policy() != LWW || e.N != 5 {
 		t.Errorf("policy %v, n=%d", e.Policy(), e.N)
 	}
@@ -113,7 +112,7 @@ func TestPolicyDoesNotGoBack(t *testing.T) {
 	}
 }
 
-// Who has not heard of a delete changes the bucket that was.
+// A node that has missed a delete changes the old generation of the bucket.
 func TestDeleteAtOnceWithAChange(t *testing.T) {
 	a, b := sites(t)
 	a.put(made(LWW))
@@ -155,8 +154,8 @@ func (s *site) migrate(as Entry) {
 	s.Table = s.Migrate("b", as, s.id, []kv.NodeID{1, 2})
 }
 
-// Once all members have brought what they hold to the present n, values have one, whatever
-// was changed meanwhile where that was not known yet.
+// Once all members have migrated, only the current replication factor remains, plus any factor from a
+// concurrent change.
 func TestMigration(t *testing.T) {
 	a, b := sites(t)
 	a.put(wide(5))
@@ -173,7 +172,7 @@ func TestMigration(t *testing.T) {
 	e = meet(a, b)
 	a.migrate(e)
 	meet(a, b)
-	b.migrate(e) // the last of them
+	b.migrate(e) // the last member to migrate
 	b.put(wide(7))
 	b.put(wide(4))
 	if e := meet(a, b); !slices.Equal(e.Widths.All(), []int{4, 7}) {
@@ -216,7 +215,7 @@ func TestBounds(t *testing.T) {
 	}
 }
 
-// Whatever nodes change and hear of one another, they end alike.
+// Tables converge after any sequence of changes and merges.
 func TestMergeLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tables := make([]Table, 3)
@@ -236,11 +235,11 @@ func TestMergeLaws(t *testing.T) {
 	})
 }
 
-// step is one thing that a node does to its table.
+// randomStep returns the table of node i after one random operation.
 func step(t *rapid.T, tables []Table, i int) Table {
 	name := rapid.SampledFrom([]string{"a", "b"}).Draw(t, "bucket")
 	now := begin.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
-	id := kv.NodeID(i%2 + 1) // two of them are copies of one disk, and give the same stamps
+	id := kv.NodeID(i%2 + 1) // two nodes are copies of one disk, and generate the same stamps
 	next, err := tables[i], error(nil)
 	switch rapid.IntRange(0, 5).Draw(t, "what") {
 	case 0:

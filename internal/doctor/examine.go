@@ -11,30 +11,33 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// State is what one node knows of the cluster, and what each member tells of itself.
+// State is the input of a diagnosis: one node's view of the cluster, and each member's report about itself.
 type State struct {
 	schema.Cluster
 
-	Repairs map[string]schema.RepairState `json:"repairs"`          // by node
-	Silent  map[string]string             `json:"silent,omitempty"` // by node: why it has told nothing of itself
+	Repairs map[string]schema.RepairState `json:"repairs"`          // reports by node name
+	Silent  map[string]string             `json:"silent,omitempty"` // why a node sent no report, by node name
 }
 
 const (
-	// FewTimes is how many times the space below which writes are refused should be free.
+	// LowSpaceFactor sets the threshold for warning about a disk: it should have this many times the free
+	// space below which writes are refused.
 	FewTimes = 3
-	// slowSync is what no disk should take for a sync: each write waits for one.
+	// slowSync is the fsync latency above which a disk is reported as slow. Every write waits for an fsync.
 	slowSync = 100 * time.Millisecond
-	// endsSoon is when a certificate should have been replaced.
+	// certificateWarning is how long before its expiry a certificate is reported.
 	endsSoon = 7 * 24 * time.Hour
-	// lateHints, lateCompare and lateReap are far longer than repairs take where nothing is wrong.
+	// maxHintAge, maxRepairAge and maxReapDelay are the delays at which hinted handoff, anti-entropy and
+	// tombstone garbage collection are reported as stuck. They are far longer than a healthy cluster needs.
 	lateHints, lateCompare, lateReap = 10 * time.Minute, time.Hour, time.Hour
-	// stuck is how long a change of the cluster may come no nearer to its end.
+	// maxStall is how long rebalancing may make no progress before it is reported.
 	stuck = time.Minute
-	// freshBackup is the age up to which a backup is never old.
+	// freshBackup is the age below which a backup is never reported as old.
 	freshBackup = 48 * time.Hour
 )
 
-// Examine returns what is wrong, the worst first, and behind that what is well.
+// Examine returns the cluster's problems, most severe first, followed by one finding that summarizes what is
+// healthy.
 func Examine(s State, now time.Time) []Finding {
 	if s.Layout == nil {
 		return []Finding{s.homeless()}
@@ -47,7 +50,7 @@ func Examine(s State, now time.Time) []Finding {
 		switch {
 		case e.isRetiring(n):
 			e.reportRetiring(n)
-		case e.isUnheard(n): // quorums has reported it
+		case e.isUnheard(n): // already reported by checkQuorums
 		case n.Member || n.Alive:
 			e.node(n)
 		}
@@ -60,7 +63,7 @@ func Examine(s State, now time.Time) []Finding {
 	return append(e.found, Finding{Level: OK, Text: e.well()})
 }
 
-// homeless is what there is to say before the node that was asked is in a cluster.
+// explainNoCluster returns the finding for a node that has not joined a cluster yet.
 func (s State) homeless() Finding {
 	f := Finding{Level: Fail, Text: s.Node + " is in no cluster yet", Row: NoStart, Remedy: "start the nodes that its seeds name"}
 	if self, ok := s.named(s.Node); ok && len(self.Problems) > 0 {
@@ -77,21 +80,21 @@ func (s State) named(name string) (schema.Node, bool) {
 	return s.Nodes[i], true
 }
 
-// examination gathers findings.
+// examination collects the findings of one call of Examine.
 type examination struct {
 	State
 
 	now       time.Time
 	found     []Finding
-	strangers map[string]bool // nodes between which secrets differ
-	alone     bool            // the node that was asked sees half of the members or fewer: it may be the one that is cut off
+	strangers map[string]bool // nodes that are involved in a mismatch of cluster secrets
+	alone     bool            // the queried node sees at most half of the members, so it may itself be the partitioned one
 }
 
 func (e *examination) addf(level Level, row Row, remedy, format string, args ...any) {
 	e.found = append(e.found, Finding{Level: level, Row: row, Remedy: remedy, Text: fmt.Sprintf(format, args...)})
 }
 
-// quorums reports partitions whose requests are refused.
+// checkQuorums reports partitions that cannot reach a quorum.
 func (e *examination) quorums() {
 	var down []string
 	members, away := 0, 0
@@ -124,9 +127,10 @@ func (e *examination) quorums() {
 		humanize.Comma(int64(e.Layout.Copies.Short)), humanize.Comma(int64(len(e.Layout.Partitions))), except)
 }
 
-// node examines one node.
+// checkNode runs all per-node checks on n.
 func (e *examination) node(n schema.Node) {
-	// Nodes track their connections only to members, so a complaint is never about a member's successor.
+	// Nodes track connections only to members, so reachability is not checked for a node that is waiting to
+	// replace one.
 	reached := !n.Member || e.reached(n)
 	told, tells := e.Repairs[n.Name]
 	if !tells {
@@ -136,7 +140,7 @@ func (e *examination) node(n schema.Node) {
 		return
 	}
 	e.store(n, told)
-	if told.Machine != nil { // else the node is of the previous release
+	if told.Machine != nil { // nil if the node runs an older release
 		e.machine(n.Name, *told.Machine)
 	}
 	if off := seconds(n.ClockOff).Round(time.Second); off != 0 {
@@ -147,14 +151,14 @@ func (e *examination) node(n schema.Node) {
 	e.owed(n.Name, told)
 }
 
-// change reports a change of the cluster that makes no progress.
+// checkRebalancing reports a topology change that is making no progress.
 func (e *examination) change() {
 	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && seconds(c.Still) > stuck {
 		e.addf(Warn, CatchingUp, "starling cluster", "the cluster changes (%s), without progress for %s", c.What, Lasting(seconds(c.Still)))
 	}
 }
 
-// lastBackup is the newest backup that any node was told of; nil: none.
+// lastBackup returns the newest backup known to any node, or nil if there is none.
 func (e *examination) lastBackup() (last *schema.BackupMade) {
 	for _, told := range e.Repairs {
 		if told.Backup != nil && (last == nil || told.Backup.Time.After(last.Time)) {
@@ -164,7 +168,8 @@ func (e *examination) lastBackup() (last *schema.BackupMade) {
 	return last
 }
 
-// backup examines the last backup. It is old once two more should have been made.
+// checkBackup reports a last backup that is incomplete, or older than twice the interval between the last two
+// backups.
 func (e *examination) backup() {
 	last := e.lastBackup()
 	if last == nil {
@@ -182,7 +187,7 @@ func (e *examination) backup() {
 	}
 }
 
-// well says in one line what is as it should be.
+// summarizeHealthy describes in one line the aspects of the cluster that are healthy.
 func (e *examination) well() string {
 	var parts []string
 	var least, most, slowest time.Duration

@@ -13,7 +13,7 @@ import (
 
 var now = time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 
-// healthy returns a cluster of three in which all is well.
+// healthyState returns the state of a healthy three-node cluster.
 func healthy() State {
 	s := State{Cluster: schema.Cluster{Node: "n1"}}
 	s.Layout = &schema.Layout{Partitions: make([][]string, 1024), Copies: schema.Copies{Wanted: 3, Fewest: 3}}
@@ -25,7 +25,7 @@ func healthy() State {
 			Node: name, Standing: schema.StandingState{Registered: true, Partitions: 1024}, OldestClean: &clean,
 			Machine: &schema.Machine{
 				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskLeast: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
-				CertificateEnd: now.Add(time.Hour), // the node makes another one in time
+				CertificateEnd: now.Add(time.Hour), // not reported, because the node renews its own certificate
 			},
 			Backup: &schema.BackupMade{Time: now.Add(-6 * time.Hour), Whole: true},
 		}
@@ -35,14 +35,15 @@ func healthy() State {
 
 const allWell = "ok    clocks within 4 ms; syncs 1.1 ms; 3 of 3 copies of every partition; backup 6 h old"
 
-// die has a node of s end.
+// killNode marks node i of s as down.
 func die(s *State, i int) {
 	s.Nodes[i].Alive = false
 	delete(s.Repairs, s.Nodes[i].Name)
 	s.Layout.Copies.Fewest--
 }
 
-// TestExamine has one thing wrong at a time, or two that have one cause.
+// TestExamine checks the finding for each single fault. Symptoms with a common cause must produce only one
+// finding.
 func TestExamine(t *testing.T) {
 	unreached := func(s *State, by int, u schema.Unreached) {
 		m := s.Repairs[s.Nodes[by].Name].Machine
@@ -72,7 +73,7 @@ func TestExamine(t *testing.T) {
 		"FAIL  n2 cannot be reached by n3 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
 			unreached(s, 2, schema.Unreached{Node: "n2", Address: "10.0.0.9:8901", Why: schema.UnreachedRefused, Calls: true})
 		},
-		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // and gossip has not noticed yet
+		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // gossip has not noticed yet
 			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedRefused})
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP, both ways": func(s *State) {
@@ -85,7 +86,7 @@ func TestExamine(t *testing.T) {
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 			unreached(s, 1, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
-		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // which was asked
+		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // n1 is the queried node
 			die(s, 1)
 			die(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n2", Why: schema.UnreachedSecret})
@@ -162,7 +163,7 @@ func TestExamine(t *testing.T) {
 	}
 }
 
-// TestWorstFirst: what loses requests comes first, and what is well last.
+// Findings that fail requests come first, and the healthy summary comes last.
 func TestWorstFirst(t *testing.T) {
 	s := healthy()
 	s.Repairs["n1"].Machine.OpenFiles = 600
@@ -184,7 +185,7 @@ func TestWorstFirst(t *testing.T) {
 	}
 }
 
-// TestPreviousRelease: a node that does not tell of its machine is no finding.
+// A node of an older release, which sends no machine report, causes no finding.
 func TestPreviousRelease(t *testing.T) {
 	s := healthy()
 	for name, r := range s.Repairs {
@@ -197,7 +198,7 @@ func TestPreviousRelease(t *testing.T) {
 	}
 }
 
-// TestWeeklyBackups: a backup is old by what is usual there.
+// Whether a backup counts as old depends on the interval between the last two backups.
 func TestWeeklyBackups(t *testing.T) {
 	week := 7 * 24 * time.Hour
 	for age, old := range map[time.Duration]bool{week: false, 3 * week: true} {
@@ -213,7 +214,7 @@ func TestWeeklyBackups(t *testing.T) {
 	}
 }
 
-// TestRunbook: the runbook has the rows that messages name, in this order.
+// The runbook has exactly the rows in Rows, in the same order.
 func TestRunbook(t *testing.T) {
 	text, err := os.ReadFile("../../docs/runbook.md")
 	if err != nil {

@@ -1,5 +1,6 @@
-// Package doctor concludes from what the nodes of a cluster tell whether it is well, and says what
-// to do about what is not. It asks nobody itself: commands and nodes do that, each in its way.
+// Package doctor diagnoses a cluster from the reports of its nodes, and suggests a remedy for each problem.
+// It performs no I/O: the CLI and the nodes collect the reports and pass them in. Each problem names the row
+// of docs/runbook.md that explains it.
 package doctor
 
 import (
@@ -11,14 +12,14 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// Level says how bad a finding is.
+// Level is the severity of a finding.
 type Level uint8
 
-// The levels.
+// The severity levels, in ascending order.
 const (
 	OK   Level = iota
-	Warn       // all requests are served, and somebody has to see to it
-	Fail       // a node or some requests fail
+	Warn       // all requests are served, but an operator should act
+	Fail       // a node or some requests are failing
 )
 
 // String returns the level as it is printed.
@@ -27,12 +28,12 @@ func (l Level) String() string { return [...]string{"ok", "WARN", "FAIL"}[l] }
 // MarshalText implements [encoding.TextMarshaler].
 func (l Level) MarshalText() ([]byte, error) { return []byte(l.String()), nil }
 
-// Finding is one thing that is so.
+// Finding is one result of a diagnosis.
 type Finding struct {
 	Level  Level  `json:"level"`
 	Text   string `json:"text"`
-	Remedy string `json:"remedy,omitempty"`  // what to do or to type
-	Row    Row    `json:"runbook,omitempty"` // that tells more
+	Remedy string `json:"remedy,omitempty"`  // action to take or command to run
+	Row    Row    `json:"runbook,omitempty"` // runbook row with the details
 }
 
 // String returns the finding as one line.
@@ -44,14 +45,14 @@ func (f Finding) String() string {
 	return line
 }
 
-// Sort puts the worst findings first.
+// Sort orders findings by severity, most severe first, and then by their order in the runbook.
 func Sort(all []Finding) {
 	slices.SortStableFunc(all, func(a, b Finding) int {
 		return cmp.Or(cmp.Compare(b.Level, a.Level), cmp.Compare(slices.Index(Rows, a.Row), slices.Index(Rows, b.Row)))
 	})
 }
 
-// Lasting says for how long something goes on.
+// FormatDuration formats d in one coarse unit, such as "5 min" or "3 days".
 func Lasting(d time.Duration) string {
 	switch {
 	case d < time.Minute:
@@ -65,10 +66,10 @@ func Lasting(d time.Duration) string {
 	}
 }
 
-// millis is a short time in milliseconds.
+// formatMillis formats d in milliseconds, with at most one decimal.
 func millis(d time.Duration) string {
 	return humanize.FtoaWithDigits(float64(d)/float64(time.Millisecond), 1) + " ms"
 }
 
-// seconds is a number of seconds as nodes tell it.
+// fromSeconds converts a number of seconds from a node's report to a Duration.
 func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }

@@ -6,13 +6,14 @@ import (
 	"slices"
 )
 
-// Homeless returns a line for each database of Redis clients whose keys have no homes: with the
-// command that gives them some, or why they have none. Nothing is wrong with such a database.
+// ListNonLinearizable returns one line for each Redis database whose keys have no homes (replicas that order
+// their writes). The line gives the command that enables homes, or the reason why they cannot be enabled.
+// Such a database is not a fault.
 func Homeless(s State) (lines []string) {
 	against := make(map[string]string)
 	for _, told := range s.Repairs {
 		for name, why := range told.Homeless {
-			against[name] = max(against[name], why) // nodes may have other settings
+			against[name] = max(against[name], why) // settings may differ between nodes, so prefer a non-empty reason
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(against)) {

@@ -19,7 +19,7 @@ func offBy(off time.Duration) string {
 	return off.String() + " ahead"
 }
 
-// store examines whether a node takes writes, and whether its disk is whole.
+// checkStore reports a node that refuses writes or has lost data on its disk.
 func (e *examination) store(n schema.Node, told schema.RepairState) {
 	switch n.Store {
 	case "full":
@@ -42,11 +42,11 @@ func (e *examination) store(n schema.Node, told schema.RepairState) {
 
 const (
 	moreFiles = "LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536"
-	// MoreSpace is the remedy for a disk that is full, or nearly.
+	// MoreSpace is the remedy for a disk that is full or nearly full.
 	MoreSpace = "free some space, or enlarge the disk"
 )
 
-// machine examines what a node tells of its machine.
+// checkMachine checks a node's open file limit, free space, fsync latency and certificate.
 func (e *examination) machine(name string, m schema.Machine) {
 	if m.OpenFiles < m.FilesNeeded {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
@@ -70,7 +70,7 @@ func (e *examination) machine(name string, m schema.Machine) {
 	}
 }
 
-// standing examines whether readers may count a node.
+// checkSyncState reports a node that is catching up, has quarantined records, or fails a readiness check.
 func (e *examination) standing(n schema.Node, told schema.RepairState, reached bool) {
 	s := told.Standing
 	if s.Registered && s.Fallen > 0 {
@@ -87,7 +87,7 @@ func (e *examination) standing(n schema.Node, told schema.RepairState, reached b
 	}
 	for _, problem := range n.Problems {
 		switch check, why, _ := strings.Cut(problem, ": "); check {
-		case "storage", "members": // it has findings of its own
+		case "storage", "members": // other checks report these problems
 		case "reached":
 			if reached {
 				e.addf(Fail, NotReached, "", "%s is not reached: %s", n.Name, why)
@@ -109,8 +109,8 @@ func (e *examination) reportNotReady(name, why string) {
 	}
 }
 
-// owed examines what a node could not hand over, compare or remove for long, although the others
-// are there.
+// checkBacklogs reports hinted handoff, anti-entropy or garbage collection that has been stuck for a long
+// time although the other nodes are up.
 func (e *examination) owed(name string, told schema.RepairState) {
 	for _, h := range told.Hints {
 		to, known := e.named(h.Node)

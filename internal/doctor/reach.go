@@ -9,11 +9,13 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// complaint is what others say of a node that they cannot reach.
+// complaint summarizes the reports of other nodes that cannot reach a node.
 type complaint struct {
-	by             []string // who says so
-	address        string   // where they look for it
-	answers, calls bool     // something is there, or the node has connected to them: so it runs
+	by      []string // names of the reporting nodes
+	address string   // address at which they try to reach the node
+	// listening is set if the connection was not refused, and connectsOut if the node has connected to a
+	// reporter. Both suggest that it is running.
+	answers, calls bool
 }
 
 func (e *examination) complaint(name string) (c complaint) {
@@ -36,13 +38,13 @@ func (e *examination) complaint(name string) (c complaint) {
 	return c
 }
 
-// reached reports whether a member is there for all others, and adds a finding if not.
+// checkReachable reports whether all other nodes can reach a member, and adds a finding if not.
 func (e *examination) reached(n schema.Node) bool {
 	c := e.complaint(n.Name)
-	// Gossip takes a while to notice that a process has ended.
+	// Gossip takes a while to notice that a process has exited.
 	runs := c.calls || n.Alive && (c.answers || len(c.by) == 0)
 	switch {
-	case !n.Alive && e.strangers[n.Name]: // that is why
+	case !n.Alive && e.strangers[n.Name]: // already reported by checkSecrets
 	case !runs:
 		e.down(n)
 	case len(c.by) > 0:
@@ -56,7 +58,7 @@ func (e *examination) reached(n schema.Node) bool {
 	return false
 }
 
-// pairs are nodes between which something is wrong, each with all its partners.
+// pairs maps each node to the nodes with which it has a problem. The relation is symmetric.
 type pairs map[string][]string
 
 func (p pairs) note(a, b string) {
@@ -68,8 +70,8 @@ func (p pairs) note(a, b string) {
 	}
 }
 
-// blame calls fn with as few nodes as explain all pairs, and with their partners: what is wrong with
-// one node, all others notice, and that node notices it of all others.
+// assignBlame greedily picks a few nodes that explain all pairs, and calls fn with each of them and its
+// partners. A fault on one node shows up in its pairs with all other nodes, but should be reported only once.
 func (e *examination) blame(p pairs, fn func(name string, with []string)) {
 	for {
 		worst := ""
@@ -89,7 +91,7 @@ func (e *examination) blame(p pairs, fn func(name string, with []string)) {
 	}
 }
 
-// secrets reports nodes that have another secret than the others.
+// checkSecrets reports nodes whose cluster secret differs from that of the others.
 func (e *examination) secrets() {
 	differ := make(pairs)
 	e.strangers = make(map[string]bool)
@@ -112,7 +114,7 @@ func (e *examination) secrets() {
 	})
 }
 
-// packets reports between which nodes gossip loses packets.
+// checkPacketLoss reports nodes between which gossip packets are lost.
 func (e *examination) packets() {
 	lost := make(pairs)
 	for _, n := range e.Nodes {
@@ -127,7 +129,7 @@ func (e *examination) packets() {
 	})
 }
 
-// down reports a member that does not run, with the deletes that wait for it.
+// reportDown reports a member that is not running, and any garbage collection that it blocks.
 func (e *examination) down(n schema.Node) {
 	if e.usurped(n.Name) {
 		e.addf(Fail, DiskLost, "mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty",
@@ -146,7 +148,8 @@ func (e *examination) down(n schema.Node) {
 	e.addf(Fail, row, remedy, "%s", text)
 }
 
-// usurped reports whether another data directory was refused under the name of a member.
+// hasNameConflict reports whether a node with a different data directory was rejected for using the member's
+// name.
 func (e *examination) usurped(name string) bool {
 	for _, told := range e.Repairs {
 		if told.Machine != nil && slices.Contains(told.Machine.Usurped, name) {
@@ -156,7 +159,7 @@ func (e *examination) usurped(name string) bool {
 	return false
 }
 
-// awaited returns how long garbage collection of deletes has been blocked by a member.
+// reapBlockedFor returns how long a member has been blocking tombstone garbage collection.
 func (e *examination) awaited(name string) (longest time.Duration) {
 	for _, told := range e.Repairs {
 		if slices.Contains(told.Reap.Missing, name) {

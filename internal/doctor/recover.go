@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// settling is how long a node that has just started may need to hear from the other members.
+// settlingTime is how long a node that has just started may need to contact the other members.
 const settling = 10 * time.Second
 
 // keepRunning is the remedy for findings that the cluster repairs by itself.
@@ -84,13 +84,13 @@ func (e *examination) checkReplacement() {
 	}
 }
 
-// isUnheard reports whether a member seems down only because the node that was asked has just
-// started and has not heard from it yet.
+// isUncontacted reports whether a member seems down only because the queried node has just started and has
+// not been in contact with it yet.
 func (e *examination) isUnheard(n schema.Node) bool {
 	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
 }
 
-// checkUnheard reports the members for which isUnheard is true, and returns whether there are any.
+// checkUncontacted reports the members for which isUncontacted is true, and returns whether there are any.
 func (e *examination) checkUnheard() bool {
 	names := e.listNames(e.isUnheard)
 	if len(names) > 0 {

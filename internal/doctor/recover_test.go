@@ -15,8 +15,8 @@ func TestExamineRecovery(t *testing.T) {
 			r.Machine.Uptime = uptime
 		}
 	}
-	// addSuccessor has n3 go down and a new node with its name start. Every node that runs
-	// complains about the old one.
+	// addSuccessor stops n3 and starts a new node with the same name. Every running node reports the old one
+	// as unreachable.
 	addSuccessor := func(s *State) {
 		s.Nodes[2].Alive = false
 		s.Nodes = append(s.Nodes, schema.Node{Name: "n3", Alive: true, Store: "ok"})
@@ -28,7 +28,7 @@ func TestExamineRecovery(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		edit func(*State)
-		want []string // the beginning of each finding but the last
+		want []string // a prefix of each finding except the final summary
 	}{
 		{"a new node waits", addSuccessor, []string{"WARN  n3 is down, and a new node of the same name is waiting to replace it"}},
 		{"gossip has not noticed that the member is down", func(s *State) {

@@ -2,16 +2,17 @@ package doctor
 
 import "go.uber.org/zap"
 
-// Row names a row of docs/runbook.md by its anchor. Messages, alerts and the console link to it.
+// Row identifies a row of docs/runbook.md by its anchor. Log messages, alerts and the console link to these
+// rows.
 type Row string
 
-// RowField names the field by which lines of a log name a row.
+// RowField is the key of the log field that names a runbook row.
 const RowField = "runbook"
 
-// Field is that field for r.
+// Field returns a log field that refers to r.
 func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
 
-// The rows, in the order of the runbook: the worst first.
+// The runbook's rows, in its order: most severe first.
 const (
 	DataLost         Row = "data-lost"
 	RequestsRefused  Row = "requests-refused"
@@ -37,7 +38,7 @@ const (
 	Siblings         Row = "siblings"
 )
 
-// Rows are all of them, in that order.
+// Rows lists all rows in the order of the runbook.
 var Rows = []Row{
 	DataLost, RequestsRefused, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached, OtherSecret,
 	OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,

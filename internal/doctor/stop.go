@@ -22,11 +22,11 @@ func CheckStop(s State, name string) schema.StopVerdict {
 	return schema.StopVerdict{Node: name, OK: len(c.reasons) == 0, Reasons: c.reasons}
 }
 
-// stopCheck collects the reasons against stopping the target.
+// stopCheck collects the reasons why a node should not be stopped.
 type stopCheck struct {
 	State
 
-	target   string          // empty for any one member
+	target   string          // node to stop; empty means any one member
 	replicas map[string]bool // the other replicas of the target's partitions
 	reasons  []schema.StopReason
 }
@@ -75,7 +75,7 @@ func (c *stopCheck) findReplicas() (holdsData bool) {
 	return holdsData
 }
 
-// checkQuorum objects if keys have so few replicas that a majority needs all of them.
+// checkQuorum adds a reason if keys have so few replicas that a majority needs all of them.
 func (c *stopCheck) checkQuorum() {
 	if n := c.Layout.Copies.Wanted; 2*(n-1) <= n {
 		c.addf(schema.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
@@ -120,8 +120,8 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	return by
 }
 
-// checkHints objects to the holder's pending hints if they show that another replica is behind,
-// or if the holder is the target, which may then have the only copy of those writes.
+// checkHints adds a reason if the holder's pending hints show that another replica is behind, or if the
+// holder is the node to stop, which may then have the only copy of those writes.
 func (c *stopCheck) checkHints(holder string) {
 	for _, h := range c.Repairs[holder].Hints {
 		explained := slices.ContainsFunc(c.reasons, func(r schema.StopReason) bool { return r.Node == h.Node })

@@ -9,7 +9,7 @@ import (
 
 const flawRestore flaw = "a restore takes no notice of reap numbers"
 
-// saved is what a backup has of a key, with the reap number before it was read.
+// savedRecord is a key's record in a backup, with the reap number from before it was read.
 type saved struct {
 	place
 
@@ -17,8 +17,8 @@ type saved struct {
 	number uint64
 }
 
-// runBackups is run with a person who makes backups of single keys, and restores any of
-// them at any time, at any owner.
+// runBackups is like runModel, but also backs up single keys and restores random backups to random replicas
+// at random times.
 func runBackups(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
 	t.Helper()
 	m := newModel(t, seed, f, views)
@@ -38,7 +38,7 @@ func runBackups(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool
 	for i := 0; i < modelSteps && len(m.flight) > 0 && m.wrong == ""; i++ {
 		m.deliver()
 	}
-	for _, b := range backups { // weeks late
+	for _, b := range backups { // restore every backup once more, long after it was taken
 		m.nodes[rng.IntN(len(m.nodes))].restoreBackup(b)
 	}
 	m.finish()
@@ -57,8 +57,7 @@ func (n *modelNode) restoreBackup(b saved) {
 	}
 }
 
-// TestBackupsComeLate: whatever is restored and whenever, nothing deleted returns, and
-// nothing newer is lost.
+// Restoring any backup at any time neither resurrects deleted values nor loses newer ones.
 func TestBackupsComeLate(t *testing.T) {
 	views := modelViews(t)
 	for seed := *firstSeed; seed < *firstSeed+uint64(*runs); seed++ {

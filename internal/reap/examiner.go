@@ -7,32 +7,34 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// examiner says within one step whether a member agrees that items are reaped.
+// examiner decides, within one store transaction, whether this member can confirm the items of a garbage
+// collection round.
 type examiner struct {
 	Tx
 
 	partition uint16
-	continued []vclock.Actor // of totals in the items
+	continued []vclock.Actor // actors of the items' counter totals that this node still uses
 
-	own ownRecord // the last that was looked at: items of one key come in a row
+	own ownRecord // cached result for the last key, because the items of a key are adjacent
 
-	// The last log record that was read:
+	// The following fields cache the log record that was read last.
 	logKey kv.Key
 	log    kv.Record
 	logErr error
 }
 
-// ownRecord is what is stored of a key's own record.
+// ownRecord is the result of comparing a key's own record (as opposed to its collection items) with a wanted
+// digest.
 type ownRecord struct {
 	key   kv.Key
 	want  uint64
-	holds bool // that record
-	ok    bool // and nothing else
+	holds bool // the node holds the wanted record
+	ok    bool // the node holds no other version of the record
 }
 
-// agrees reports whether nothing is stored of the item's key but, perhaps, the item's
-// record, and all else is as the item says. What is in quarantine has a past that
-// nobody knows.
+// canConfirm reports whether this node stores either exactly the item's record or nothing for its key, and
+// the item's other conditions hold. A quarantined record prevents confirmation, because its history is
+// unknown.
 func (e *examiner) agrees(it Item) bool {
 	held, ok := e.exactly(it.Key, it.Digest)
 	if !ok || e.hasPending(it.Key) || it.Own != 0 && !e.agreesOnOwn(it, !held.Absent()) {
@@ -47,8 +49,9 @@ func (e *examiner) agrees(it Item) bool {
 	return e.agreesOnTotals(it, held)
 }
 
-// hasPending reports whether the log record of a key lists a write that concerns the key. Such a write may be a committed
-// PERSIST, and a log record with pending writes must stay as it is.
+// hasPending reports whether the key's log record, which its home (the replica that orders its writes)
+// maintains, lists a pending write of the key. Such a write may be a committed PERSIST, and a log record with
+// pending writes must not change.
 func (e *examiner) hasPending(key kv.Key) bool {
 	if log := key.Log(); e.logKey != log {
 		e.logKey = log
@@ -57,8 +60,8 @@ func (e *examiner) hasPending(key kv.Key) bool {
 	return e.logErr != nil || e.log.HasPendingFor(key) || key == e.logKey && len(e.log.Pending()) > 0
 }
 
-// exactly returns what is stored under a key. ok is false if any of it is not the
-// record with that digest.
+// getIfMatches returns the record stored for a key. ok is false if any copy on this node is unreadable, is
+// quarantined or has a digest other than want.
 func (e *examiner) exactly(key kv.Key, want uint64) (held kv.Record, ok bool) {
 	for _, slot := range slots(e.Tx, e.partition, key) {
 		r, err := e.Get(slot)
@@ -66,14 +69,15 @@ func (e *examiner) exactly(key kv.Key, want uint64) (held kv.Record, ok bool) {
 			return kv.Record{}, false
 		}
 		if held.Absent() {
-			held = r // the node's own comes first
+			held = r // the regular slot comes first, so it takes precedence over fallback copies
 		}
 	}
 	return held, true
 }
 
-// agreesOnOwn reports whether the key's own record is as it was when it said that the
-// item is over. Who holds the item and no such record could still add to it.
+// ownRecordMatches reports whether this node has the same version of the key's own record from which the
+// reaper concluded that the item has expired. A node that holds the item without that record could still
+// update the item, so it must not confirm.
 func (e *examiner) agreesOnOwn(it Item, holdsItem bool) bool {
 	if key := it.Key.Own(); e.own.key != key || e.own.want != it.Own {
 		held, ok := e.exactly(key, it.Own)
@@ -96,8 +100,9 @@ func (e *examiner) has(key kv.Key, kind kv.ItemKind, prefix string) bool {
 	return found || err != nil
 }
 
-// honoured reports whether all that is stored of a record knows what a receipt for it
-// says. Who has not heard of the receipt cannot know whether there is anything to know.
+// isReceiptApplied reports whether every local copy of the counter with the key of already reflects a receipt
+// (the record of an increment's attempts). If the node has the counter but not the receipt, it cannot tell,
+// and the result is false.
 func (e *examiner) honoured(of kv.Key, receipt kv.Record) bool {
 	if !receipt.Absent() && len(receipt.Increments()) < 2 {
 		return true
@@ -111,8 +116,8 @@ func (e *examiner) honoured(of kv.Key, receipt kv.Record) bool {
 	return true
 }
 
-// agreesOnTotals notes which totals of the item this node continues, and reports
-// whether anything is left to do.
+// checkTotals records whether this node still increments one of the item's counter totals, and reports
+// whether the item has any work left without that total.
 func (e *examiner) agreesOnTotals(it Item, held kv.Record) bool {
 	if held.Mine.Session == e.Session() && slices.Contains(it.Totals, held.Mine.Actor) {
 		e.continued = append(e.continued, held.Mine.Actor)
@@ -121,7 +126,8 @@ func (e *examiner) agreesOnTotals(it Item, held kv.Record) bool {
 	return ok
 }
 
-// slots are all places where the node may keep something of the key.
+// slotsOf returns every slot in which the node may store the key: regular, quarantine, and one fallback slot
+// per hint target.
 func slots(tx Tx, partition uint16, key kv.Key) []kv.Slot {
 	targets := tx.HintTargets()
 	list := make([]kv.Slot, 0, 2+len(targets))

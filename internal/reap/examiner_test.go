@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// TestConfirmItems: a member confirms what takes items, ends and counters apart only if
-// nothing that it holds can bring them back.
+// A member confirms the removal of collection items, expiries and counter totals only if none of its other
+// records could resurrect them.
 func TestConfirmItems(t *testing.T) {
 	ended := endingAt(ago(time.Hour), ago(3*time.Hour))
 	value := recordOf(draft{written: ago(2 * time.Hour)})
@@ -22,8 +22,8 @@ func TestConfirmItems(t *testing.T) {
 	counter := counterOf(11, ago(time.Hour))
 	for _, tt := range []struct {
 		name string
-		item func(own kv.Key) (kv.Key, kv.Record) // that is to be reaped
-		own  kv.Record                            // of its key
+		item func(own kv.Key) (kv.Key, kv.Record) // returns the record to garbage-collect
+		own  kv.Record                            // the key's own record, as the reaper sees it
 		hold func(d *desk, own kv.Key)
 		want bool
 	}{
@@ -118,7 +118,8 @@ func receipt(id kv.WriteID, r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
 	return func(own kv.Key) (kv.Key, kv.Record) { return own.Receipt(id), r }
 }
 
-// holds stores an item and the key's own record, unless they are absent.
+// storeRecords returns a function that stores a collection item and the key's own record, skipping absent
+// records.
 func holds(item, own kv.Record) func(*desk, kv.Key) {
 	return func(d *desk, key kv.Key) {
 		hostTx{d.host}.Put(kv.Slot{Partition: 1, Key: key.Of(kv.ItemSet, "milk")}, item)
@@ -126,7 +127,7 @@ func holds(item, own kv.Record) func(*desk, kv.Key) {
 	}
 }
 
-// An actor that a member continues keeps its total; those of the others become one.
+// Folding a counter keeps the totals of actors that members still use, and combines all others into one.
 func TestReapTotals(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -137,7 +138,7 @@ func TestReapTotals(t *testing.T) {
 	for i, host := range c.hosts {
 		host.session = uint64(40 + i)
 		mine := counter
-		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]} // that of the second has ended
+		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]} // the second host has restarted since
 		host.records[slot] = mine
 	}
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
@@ -151,8 +152,8 @@ func TestReapTotals(t *testing.T) {
 	mustReap(t, r, Result{})
 }
 
-// A set that was deleted with its key goes first, and then the key's own record: what
-// waits for items is no reason to look again.
+// The items of a deleted set are removed before the key's own record. A record that is waiting for its items
+// does not cause rescans.
 func TestReapItemsFirst(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -174,7 +175,7 @@ func TestReapItemsFirst(t *testing.T) {
 	}
 }
 
-// TestGoldenMessages pins the bytes that members read which know no items.
+// TestGoldenMessages pins the encoding that releases without collections can read.
 func TestGoldenMessages(t *testing.T) {
 	it := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: dots(1), Forget: time.UnixMilli(5), Fold: true}}
 	req := Request{View: 3, Starts: 4, Partition: 5, Number: 300, Items: []Item{it}}
@@ -188,7 +189,7 @@ func TestGoldenMessages(t *testing.T) {
 	}
 }
 
-// Members that know no items understand a round for plain records.
+// A request uses the old encoding if and only if all of its records are plain.
 func TestPlainRequests(t *testing.T) {
 	plain := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: dots(1), Fold: true}}
 	for name, change := range map[string]func(*Item){
@@ -211,8 +212,8 @@ func TestPlainRequests(t *testing.T) {
 	}
 }
 
-// A busy counter has a receipt for each increment of some minutes: those that are due
-// come first, and the others are not all looked at.
+// A busy counter has one receipt per increment of the last few minutes. The scan finds the due receipts
+// first, and skips most of the others.
 func TestReapReceiptsOfABusyCounter(t *testing.T) {
 	c := newCluster(t, 1)
 	r, h := c.reaper(1)

@@ -19,7 +19,7 @@ import (
 
 const partitions = 2
 
-// host is one member with all that it keeps.
+// host is a fake member with an in-memory store.
 type host struct {
 	id       kv.NodeID
 	view     ring.View
@@ -30,13 +30,13 @@ type host struct {
 	restores bool
 	starts   uint64
 	session  uint64
-	raised   func() // nil, or called once a number was
+	raised   func() // if set, called after a reap number is raised
 	failing  error
-	room     int // records that one step can remove; 0: any number
+	room     int // maximum number of records that one step can remove; 0 means no limit
 	clock    func() time.Time
 	member   *Member
 	scans    int
-	looked   func() // nil, or called with each record of a scan
+	looked   func() // if set, called for each scanned record
 	scanning error
 }
 
@@ -64,7 +64,7 @@ func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
 func (h *host) Number(partition uint16) uint64 { return h.number[partition] }
 
 func (h *host) Root(partition uint16) (sum uint64) {
-	for slot, r := range h.records { // a sum, whatever the order
+	for slot, r := range h.records { // addition does not depend on the map order
 		if slot.Target == 0 && slot.Partition == partition {
 			sum += digest(slot.Key, r)
 		}
@@ -72,7 +72,7 @@ func (h *host) Root(partition uint16) (sum uint64) {
 	return sum
 }
 
-// Scan meets the damage, if there is some, at its end.
+// Scan implements [Local]. If the test has set a scan error, Scan returns it after the last record.
 func (h *host) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
 	h.scans++
 	for _, slot := range slices.SortedFunc(maps.Keys(h.records), func(a, b kv.Slot) int { return compareStored(a.Key, b.Key) }) {
@@ -93,7 +93,7 @@ func (h *host) Get(partition uint16, key kv.Key) (kv.Record, error) {
 	return hostTx{h}.Get(kv.Slot{Partition: partition, Key: key})
 }
 
-// compareStored orders records as a store does.
+// compareStored orders keys in the same way as the real store.
 func compareStored(a, b kv.Key) int {
 	return cmp.Or(cmp.Compare(a.Leaf(), b.Leaf()), cmp.Compare(a.Kind, b.Kind), a.Compare(b))
 }
@@ -147,13 +147,14 @@ func (tx hostTx) Raise(partition uint16, to uint64) {
 	}
 }
 
-// cluster carries what a reaper asks to its hosts, encoded as on the wire.
+// cluster implements [Peers] for a set of hosts, passing each message through its wire encoding.
 type cluster struct {
 	t     *testing.T
 	now   time.Time
 	hosts []*host
-	cut   map[kv.NodeID]bool // not connected
-	// before is called with each call on its way; after with each answer.
+	cut   map[kv.NodeID]bool // hosts that are unreachable
+	// before is called before each request is delivered, and after before each reply is returned. An error
+	// drops the message.
 	before, after func(to kv.NodeID, what string) error
 }
 
@@ -207,7 +208,7 @@ func (c *cluster) call(
 	return DecodeReply(reply.Append(nil))
 }
 
-// reaper is that of the first owner of the partition.
+// newReaper returns a reaper on the partition's first replica, and that replica's host.
 func (c *cluster) reaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
 	return New(Config{
@@ -216,7 +217,7 @@ func (c *cluster) reaper(partition uint16) (*Reaper, *host) {
 	}), h
 }
 
-// keysOf are names of n keys of the partition.
+// keysOf returns n keys that belong to the partition.
 func keysOf(v ring.View, partition uint16, n int) []kv.Key {
 	var keys []kv.Key
 	for i := 0; len(keys) < n; i++ {
@@ -228,7 +229,7 @@ func keysOf(v ring.View, partition uint16, n int) []kv.Key {
 	return keys
 }
 
-// hold stores r for all keys on all hosts.
+// putAll stores r under all keys on all hosts.
 func (c *cluster) hold(partition uint16, r kv.Record, keys ...kv.Key) {
 	for _, h := range c.hosts {
 		for _, key := range keys {
@@ -237,7 +238,7 @@ func (c *cluster) hold(partition uint16, r kv.Record, keys ...kv.Key) {
 	}
 }
 
-// left counts the records of all hosts, hints too.
+// countRecords counts the records on all hosts, including fallback copies.
 func (c *cluster) left() (n int) {
 	for _, h := range c.hosts {
 		n += len(h.records)

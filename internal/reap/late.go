@@ -6,32 +6,31 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Verdict says what becomes of a record that was read long ago, and comes back from a
-// disk that was set back or from a backup.
+// Verdict says what to do with an old record from a backup or a rolled-back disk.
 type Verdict uint8
 
-// The verdicts.
+// The results of [ClassifyOld].
 const (
-	Keep    Verdict = iota // a person decides: it may hold what was never seen elsewhere, or what was reaped since
-	Drop                   // everything that it holds has been seen
-	Restore                // nothing was reaped since: it is merged into the present record
+	// An operator must decide, because the record may hold either a lost write or a value that was deleted
+	// and garbage-collected.
+	Keep    Verdict = iota
+	Drop            // the record holds nothing new
+	Restore         // nothing was garbage-collected since, so the record can be merged
 )
 
-// Judge decides on a record that was read when the reap number of its partition was
-// then, beside the present record of its key, with the number now. Present must hold
-// what all other owners know.
+// ClassifyOld decides what to do with the record old, which was read when the partition's reap number was
+// then. present is the key's current record, merged from all other replicas, and now is the current reap
+// number.
 //
-// As long as the numbers are equal nothing was reaped, so that merging an old
-// record brings nothing back. Otherwise a live dot that the present record has
-// not seen may be a write that was lost since, or one that was deleted and
-// reaped; nobody can tell, so it is neither served nor discarded. Deletes of a key of
-// which nothing is left have nothing to delete.
+// If the numbers are equal, nothing has been garbage-collected, so merging the old record cannot resurrect
+// anything. Otherwise a version that present has not seen may be a lost write, or a write that was deleted
+// and garbage-collected. The two cases look the same, so the record is neither served nor discarded. An old
+// tombstone is dropped if the key does not exist.
 //
-// No receipt is left to a person. It holds nothing that anybody misses, and is of use only
-// to who merges it: it tells which increments are attempts at one write. After a round it
-// must not be merged, for its counter may have been folded since. Nor need it be: an
-// increment that nobody else has seen is not merged then either, and a later attempt at it
-// rightly counts.
+// A receipt is never left to an operator. It holds no user data, and only tells which increments are attempts
+// of the same write. After a round it must not be merged, because its counter may have been folded. Nor is it
+// needed: an increment that no other node has seen is not merged either, so a later attempt of that increment
+// correctly counts.
 func Judge(key kv.Key, old, present kv.Record, then, now uint64) Verdict {
 	switch {
 	case then == now && !present.Covers(old):

@@ -8,8 +8,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// written returns a record that was written by actor 1 count times, each time
-// replacing what was there, and holds the last value.
+// writtenTimes returns a record that actor 1 has overwritten count times.
 func written(count int) (r kv.Record) {
 	for range count {
 		r, _ = r.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, r.Clock, 1, func() vclock.Actor { return 1 }, time.Time{})

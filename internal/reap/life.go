@@ -8,21 +8,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// life is a record with what says when its siblings end.
+// lifetime combines a record with the information that determines when its siblings expire.
 type life struct {
 	Rules
 	kv.Record
 
-	// since is the last time of which the clock of some member may say that what was
-	// stamped before it has ended: that tells the key's own record.
+	// cutoff is the latest expiry of the key that may have passed on some member's clock, according to the
+	// key's own record. Siblings stamped before it count as expired.
 	since kv.HLC
-	// ends is the end of the key, in Unix milliseconds, which what is stamped before
-	// will not outlive; 0: there is none.
+	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
+	// that time expire with the key.
 	ends int64
-	// keeps is set for a key's own record: what tells of an end goes last.
+	// isOwnRecord is set for a key's own record, which records the expiry and must therefore be removed after
+	// the key's items.
 	keeps bool
-	// told is when it was first said when the key ends: the later ends of values do not
-	// count then; 0: it was not.
+	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. It overrides the
+	// TTLs of values that had not expired by then.
 	told kv.HLC
 }
 
@@ -35,7 +36,7 @@ func (u Rules) life(s subject, now time.Time) life {
 		l.since, l.ends = own.Over(instant(now.Add(u.Skew))), own.End()
 		return l
 	}
-	if own.Notes != nil { // each value of those that are shown side by side has its own end
+	if own.Notes != nil { // in a bucket that keeps siblings, each value has its own TTL
 		l.since = own.Notes.Cut
 	}
 	return l
@@ -43,8 +44,8 @@ func (u Rules) life(s subject, now time.Time) life {
 
 func instant(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
 
-// end is when a sibling may go by the clock of every member, whatever stands beside
-// it; zero if time alone does not end it.
+// expiresAt returns when a sibling has expired on every member's clock, through its own TTL or the key's. It
+// returns zero if neither applies.
 func (l life) end(s *kv.Sibling) time.Time {
 	if s.Stamp < l.since {
 		return earlier(l.ownEnd(s), l.since.Time().Add(l.Skew))
@@ -52,7 +53,8 @@ func (l life) end(s *kv.Sibling) time.Time {
 	return l.ownEnd(s)
 }
 
-// ownEnd is when a value may go whatever becomes of the key; zero if nothing says so.
+// valueExpiresAt returns when a value's own TTL has run out on every member's clock, or zero if it has no TTL
+// in effect.
 func (l life) ownEnd(s *kv.Sibling) time.Time {
 	if s.Kind != kv.KindValue || s.Expires == 0 || l.told != 0 && l.told < kv.Instant(s.Expires) {
 		return time.Time{}
@@ -60,8 +62,8 @@ func (l life) ownEnd(s *kv.Sibling) time.Time {
 	return time.UnixMilli(s.Expires).Add(l.Skew)
 }
 
-// aged is when a sibling that shows nothing may go with all others; zero for one that
-// shows something.
+// agesOutAt returns when a sibling without a value, such as a tombstone, is old enough to be removed with the
+// whole record. It returns zero for a sibling with a value.
 func (l life) aged(s *kv.Sibling) time.Time {
 	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd && s.Kind != kv.KindNameTail {
 		return time.Time{}
@@ -73,9 +75,10 @@ func (l life) aged(s *kv.Sibling) time.Time {
 	return at
 }
 
-// whole says from when on nothing need be left of the record: each sibling has aged
-// or ended, and no attempt at any of its writes is taken any more. ends is false if
-// time alone will not make it so.
+// planRemoval returns the instruction that removes the whole record, and the time at from which it may be
+// applied: every sibling has aged out or expired, and no retry of its writes is accepted. due is the time
+// that the members' own clocks must have reached. ok is false if waiting is not enough to make the record
+// removable.
 func (l life) whole() (p kv.Reaping, at, due time.Time, ends bool) {
 	for i := range l.Live {
 		s := &l.Live[i].Value
@@ -104,8 +107,9 @@ func (l life) whole() (p kv.Reaping, at, due time.Time, ends bool) {
 	return p, at, due, true
 }
 
-// over lists the siblings that have ended, if another is left. The attempts at one
-// write go together: of those left, the record would say that the write was replaced.
+// expiredSiblings returns the expired siblings, provided that at least one sibling remains. All attempts of
+// one write are dropped together, because otherwise the record would imply that the remaining attempts were
+// overwritten.
 func (l life) over(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
 		end := l.end(&v.Value)
@@ -117,12 +121,13 @@ func (l life) over(now time.Time) (drop []vclock.Dot, due time.Time) {
 		}
 	}
 	if len(drop) == len(l.Live) {
-		return nil, time.Time{} // write ids are still needed, and would be all that is left
+		return nil, time.Time{} // keep the record while its write IDs are needed to detect retries
 	}
 	return drop, due
 }
 
-// fold adds to p that the clock is folded, and totals into one, if that is worth it.
+// planFold extends p to prune dead clock entries and to combine counter totals, if there are enough of them
+// to justify a round.
 func (l life) fold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 	if l.LatestStamp().Time().Add(l.FoldQuiet).After(now) {
 		return p, time.Time{}
@@ -146,9 +151,8 @@ func (l life) fold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 	return whole, refused
 }
 
-// totals lists the actors of the totals, if they are so many that some must be of
-// actors that no owner continues. One that may have ended must not become part of one
-// that has not.
+// foldableTotals returns the actors of a counter's totals if there are so many that some must be inactive. It
+// leaves out totals that may have expired, which must not be added to a live total.
 func (l life) totals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {
@@ -162,8 +166,7 @@ func (l life) totals() []vclock.Actor {
 	return actors
 }
 
-// restsOnOwn reports whether what p takes out of an item depends on what the key's own
-// record says of its end.
+// dependsOnOwn reports whether applying p to a collection item relies on the expiry in the key's own record.
 func (l life) restsOnOwn(p kv.Reaping) bool {
 	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
 		return v.Value.Stamp < l.since && slices.Contains(p.Drop, v.Dot)

@@ -15,12 +15,12 @@ var (
 	member = ownKey.Of(kv.ItemSet, "milk")
 )
 
-// at is an author who writes at a time, under an actor of its own.
+// authorAt returns an author that writes at time t as the given actor.
 func at(t time.Time, actor vclock.Actor) kv.Author {
 	return kv.Author{N: 3, Stamp: instant(t), Session: uint64(actor), Mint: func() vclock.Actor { return actor }}
 }
 
-// endingAt is a key's own record that says when the key ends; the zero time is never.
+// expiringAt returns a key's own record with the given expiry. The zero time means no expiry.
 func endingAt(end, written time.Time) kv.Record { return endsToo(kv.Record{}, end, written, 1) }
 
 func endsToo(r kv.Record, end, written time.Time, actor vclock.Actor) kv.Record {
@@ -32,7 +32,7 @@ func endsToo(r kv.Record, end, written time.Time, actor vclock.Actor) kv.Record 
 	return r
 }
 
-// counterOf has a total of each of n actors.
+// counterOf returns a counter with one total for each of n actors.
 func counterOf(n int, written time.Time) (r kv.Record) {
 	for i := range n {
 		r, _, _ = r.Add(kv.Number{Whole: 1}, at(written, vclock.Actor(i+1)))
@@ -59,7 +59,7 @@ func TestJudgeItems(t *testing.T) {
 	hourAgo, ms := ago(time.Hour), time.Millisecond
 	value := recordOf(draft{written: ago(2 * time.Hour)})
 	ended := endingAt(hourAgo, ago(3*time.Hour))
-	again, _ := ended.Expire(0, at(ago(time.Minute), 2)) // which makes the end final
+	again, _ := ended.Expire(0, at(ago(time.Minute), 2)) // clearing an expiry that has passed makes it final
 	expiring := recordOf(draft{written: ago(2 * time.Hour), expires: hourAgo})
 	twoValues := recordOf(draft{written: ago(3 * time.Hour)}, draft{written: ago(2 * time.Hour), expires: hourAgo, beside: true})
 	late, young := idAt(ago(5*time.Minute)), idAt(ago(3*time.Minute))
@@ -67,7 +67,7 @@ func TestJudgeItems(t *testing.T) {
 		kv.Reaping
 
 		due     time.Time
-		rests   bool // on the key's own record
+		rests   bool // the result depends on the key's own record
 		counted bool
 	}
 	minuteAfter := hourAgo.Add(time.Minute)
@@ -230,7 +230,7 @@ func TestJudgeItems(t *testing.T) {
 	}
 }
 
-// What is noted of increments that nobody has is reaped once no receipt tells of them.
+// A record that holds only notes about increments is removed once no receipt refers to them.
 func TestJudgeNotesAlone(t *testing.T) {
 	r := kv.Record{}.Honour(receiptOf(vclock.Dot{Actor: 7, Counter: 1}, vclock.Dot{Actor: 8, Counter: 1}))
 	got, ok := Rules{}.withDefaults().judge(subject{key: ownKey, record: r}, noon)
@@ -239,7 +239,7 @@ func TestJudgeNotesAlone(t *testing.T) {
 	}
 }
 
-// What will end is looked at again when it does, and no sooner.
+// A record that will expire becomes due at its expiry, and not earlier.
 func TestNextOfItems(t *testing.T) {
 	u := Rules{}.withDefaults()
 	item := recordOf(draft{written: ago(time.Hour)})
@@ -263,8 +263,8 @@ func TestNextOfItems(t *testing.T) {
 	}
 }
 
-// Of totals that a member continues, those of others become one all the same, if
-// there are two.
+// If members still use some totals of a counter, the other totals are combined anyway, provided that there
+// are at least two.
 func TestWithout(t *testing.T) {
 	totals := func(list ...vclock.Actor) Item { return Item{Reaping: kv.Reaping{Totals: list}} }
 	for _, tt := range []struct {

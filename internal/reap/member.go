@@ -11,83 +11,78 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Tx is one step in the serial order in which the node changes its records. It
-// is valid within the step only. What is put is stored together, and only if
-// the step returns nil.
+// Tx is a transaction in the serial order in which the node changes its records. It is valid only during the
+// call of [Store.Step]. Its writes are stored atomically, and only if the step returns nil.
 type Tx interface {
-	// Get returns what is stored, absent if nothing is. An error says that it
-	// cannot be read.
+	// Get returns the record in a slot, or an absent record if the slot is empty. It fails if the record is
+	// unreadable.
 	Get(slot kv.Slot) (kv.Record, error)
-	// Put replaces what is stored; an absent record removes it.
+	// Put replaces the record in a slot. An absent record empties the slot.
 	Put(slot kv.Slot, r kv.Record)
-	// HintTargets returns, sorted, the nodes for which there are hints, and
-	// perhaps others.
+	// HintTargets returns the sorted IDs of the nodes for which this node has hints. It may include other
+	// nodes.
 	HintTargets() []kv.NodeID
-	// Number returns the reap number of a partition.
+	// ReapNumber returns the reap number of a partition.
 	Number(partition uint16) (uint64, error)
-	// Raise sets the reap number of a partition to a higher one.
+	// Raise increases the reap number of a partition.
 	Raise(partition uint16, to uint64)
-	// HasItems reports whether an item of a kind under key whose name begins with
-	// prefix is stored in any slot.
+	// HasItems reports whether any slot holds a collection item of the key with the given kind and name
+	// prefix.
 	HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix string) (bool, error)
-	// Session returns that in which the node gives dots: see [kv.Mine].
+	// Session returns the session in which this node currently assigns dots (version IDs); see [kv.Mine].
 	Session() uint64
 }
 
-// Store keeps the records and reap numbers of the node.
+// Store holds this node's records and reap numbers.
 type Store interface {
-	// Step runs fn once in the serial order, unless it fails before, and returns
-	// once what it changed is stored: on disk if sync is set. After [ErrTooMuch]
-	// nothing changed. After another error of anything but fn, the changes may be
-	// stored or not.
+	// Step runs fn at most once, in the store's serial order, and returns when its changes are stored (on
+	// disk, if sync is set). After [ErrTooLarge], nothing has changed. After any other error that does not
+	// come from fn, the changes may or may not have been stored.
 	Step(ctx context.Context, sync bool, fn func(Tx) error) error
 }
 
-// ErrTooMuch says that what a step changes cannot be stored together.
+// ErrTooLarge means that the changes of a step do not fit into one transaction.
 var ErrTooMuch = errors.New("too many changes for one step")
 
-// Node is what a member knows of itself and of the others. Its methods are called
-// within steps and must not wait.
+// Node provides the cluster state that a [Member] needs. Its methods are called inside store transactions and
+// must not block.
 type Node interface {
 	// View returns the layouts that the node knows.
 	View() ring.View
-	// Standing reports whether the node is registered and has caught up with the
-	// partition, if it ever had to.
+	// InSync reports whether the node has registered its start with the cluster and has recovered from any
+	// data loss in the partition.
 	Standing(partition uint16) bool
-	// StartsDigest returns a digest of how often each member is known to have started,
-	// this one included. What is told of a member's start is known before that one
-	// is told of reap numbers.
+	// StartsDigest returns a digest of the known start counts of all members, including this one. A node must
+	// record another member's start before it sends that member any reap numbers.
 	StartsDigest() uint64
-	// Restoring reports whether a backup is being restored. A round would raise the number of
-	// its partition, and what the backup has of that could then pass for deleted: see [Judge].
+	// Restoring reports whether a backup is being restored. A round would raise the partition's reap number,
+	// and the rest of the backup could then be mistaken for deleted data; see [ClassifyOld].
 	Restoring() bool
 }
 
-// Member answers reapers. It is safe for concurrent use.
+// Member handles the requests of reapers on one node. It is safe for concurrent use.
 type Member struct {
 	store Store
 	node  Node
 	now   func() time.Time
 }
 
-// NewMember returns the member over the node's store. now gives the wall clock.
+// NewMember returns a Member that uses the given store. now returns the wall clock time.
 func NewMember(store Store, node Node, now func() time.Time) *Member {
 	return &Member{store: store, node: node, now: now}
 }
 
-// Confirm answers which items the member holds in exactly the given form, or
-// not at all, as its own or as a hint, and what else an [Item] asks for. In the same step the member raises its
-// reap number, on disk before the answer: from then on it refuses everything
-// that was read before it confirmed. Where it confirms nothing there is nothing
-// to refuse, and its number stays.
+// Confirm reports for each item whether this member holds exactly that record or nothing, fallback copies
+// included, and meets the other conditions of the [Item]. In the same transaction it raises the reap number,
+// and syncs it to disk before replying. From then on the member rejects all records that were read earlier.
+// If it confirms no item, the number stays unchanged.
 //
-// Its number must be lower than the round's. An equal one may have been learnt
-// from another member, or given to another round: it confirms nothing.
+// The member's number must be lower than the round's. An equal number may have been learned from another
+// member or used by another round, so it does not count as a confirmation.
 //
-// A member whose disk was lost since it confirmed knows the number again, or who
-// was to tell it refuses: what tells it the numbers has heard of its start before,
-// so either the number is raised by then, or the start is known once it is. That is
-// why the starts are compared after the number is raised.
+// The start counts are compared again after the number is raised. This protects a member that confirmed and
+// then lost its disk. A peer records that member's restart before sending it the reap numbers, so either the
+// peer sends the raised number, or it sees the restart here and refuses the round.
 func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	return m.step(ctx, req, true, func(tx Tx, number uint64) Reply {
 		switch {
@@ -116,14 +111,13 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 	})
 }
 
-// restarted reports whether this member and the reaper, when it began the round,
-// differ in what they know of the starts of members.
+// startsDiffer reports whether this member knows different start counts than the reaper did when it began the
+// round.
 func (m *Member) restarted(req Request) bool { return m.node.StartsDigest() != req.Starts }
 
-// Apply reaps the items, each as own record and as hints, where they still are
-// what all members confirmed. A member that did not confirm must not: it would
-// take what the record kept out. Items that are too large for one step go in
-// several.
+// Apply garbage-collects every local copy of the items, fallback copies included, that still matches the
+// confirmed record. A member that has not confirmed refuses, because it would afterwards accept the old
+// versions that the record suppresses. A request that is too large for one transaction is split.
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	reply, err := m.apply(ctx, req)
 	half := len(req.Items) / 2
@@ -155,9 +149,9 @@ func (m *Member) apply(ctx context.Context, req Request) (Reply, error) {
 	})
 }
 
-// step runs fn if the member may take part.
+// runStep runs fn in a store transaction, unless the member must refuse the request.
 func (m *Member) step(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
-	var reply Reply // touched within the step, until it is done
+	var reply Reply // owned by the transaction until it has finished
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
 		number, err := tx.Number(req.Partition)
 		if err != nil {
@@ -177,15 +171,15 @@ func (m *Member) step(ctx context.Context, req Request, sync bool, fn func(Tx, u
 		return nil
 	})
 	if err != nil {
-		return Reply{}, err // the step may be under way yet
+		return Reply{}, err // the transaction may still be running, so reply must not be read
 	}
 	return reply, nil
 }
 
 var errMisplaced = errors.New("a reap round names keys of another partition")
 
-// belongs reports whether all items are of the partition. The number of
-// partitions is the same in all layouts of a cluster.
+// inPartition reports whether all items belong to the request's partition. All layouts of a cluster have the
+// same number of partitions.
 func belongs(v ring.View, req Request) bool {
 	return v.Newest() != nil && !slices.ContainsFunc(req.Items, func(it Item) bool {
 		return v.Partition(it.Key.Hash()) != ring.Partition(req.Partition)

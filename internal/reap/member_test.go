@@ -15,7 +15,7 @@ var (
 	newer   = recordOf(draft{written: ago(50 * time.Hour)}, draft{deletes: true, written: ago(48 * time.Hour)}, draft{written: noon})
 )
 
-// desk is one member and a round that would reap its one key.
+// memberFixture is one member and a request to garbage-collect one key.
 type desk struct {
 	*host
 
@@ -75,8 +75,7 @@ func TestConfirm(t *testing.T) {
 	}
 }
 
-// Of several items, each is judged by itself, and one confirmed is enough to
-// raise the number.
+// Each item is confirmed independently, and one confirmed item is enough to raise the reap number.
 func TestConfirmSome(t *testing.T) {
 	d := newDesk(t)
 	d.records[d.own] = newer
@@ -89,8 +88,8 @@ func TestConfirmSome(t *testing.T) {
 	}
 }
 
-// The start of a member that is heard of meanwhile may be one whose disk was lost:
-// it is told the number, or nothing was confirmed.
+// A member that restarts during a confirmation may have lost its disk. Either it learns the raised number, or
+// the round must be refused.
 func TestConfirmWhileAMemberStarts(t *testing.T) {
 	d := newDesk(t)
 	d.records[d.own] = deleted
@@ -120,7 +119,7 @@ func TestApply(t *testing.T) {
 	}
 }
 
-// What is too much for one step goes in several, and the answer is as of one.
+// A request that is too large for one transaction is split, and the replies are combined.
 func TestApplyInSteps(t *testing.T) {
 	d := newDesk(t)
 	d.number[1], d.room = 7, 2

@@ -11,52 +11,52 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// MaxItems is the largest number of keys in one round.
+// MaxItems is the maximum number of keys in one round.
 const MaxItems = 256
 
-// The versions of messages. The first is for plain records, and all that releases
-// know which have no items; the second is used only where something needs it.
+// Message versions. plainVersion covers plain records, and is the only version known to releases without
+// collections. itemsVersion is used only for messages that need its fields.
 const (
 	plainVersion = 2
 	itemsVersion = 3
 )
 
 const (
-	maxDrop   = 1 << 16 // dots of one item, far above what is written
-	leastItem = 15      // bytes of the smallest item
+	maxDrop   = 1 << 16 // limit on the dots of one item, far above any real count
+	leastItem = 15      // encoded size of the smallest item
 )
 
-// Item is one record that a round would reap.
+// Item is one record that a round proposes to garbage-collect.
 type Item struct {
 	kv.Reaping
 
 	Key    kv.Key
-	Digest uint64 // of the record, by [kv.Digest]
-	// Due is the time, in whole milliseconds, that every member's own clock must
-	// have reached: by then all that is dropped has expired, and every write id
-	// that is forgotten is refused. Zero: any time will do.
+	Digest uint64 // the record's [kv.Digest]
+	// Due is the time, in whole milliseconds, that a member's own clock must have reached before it confirms.
+	// By then all dropped values have expired, and all forgotten write IDs are rejected. Zero means no
+	// constraint.
 	Due time.Time
-	// Own is the digest of the key's own record, if that says that the life of an item
-	// is over: a member must hold exactly that too. Zero: it does not matter.
+	// OwnDigest is the digest of the key's own record, if that record is the reason why a collection item
+	// counts as expired. A member must then hold exactly that record too. Zero means no constraint.
 	Own uint64
-	// Counted is set if increments were made to the record: a member must hold no
-	// receipt for it.
+	// IsCounter is set if the record has been incremented. A member must then hold no increment receipt for
+	// it.
 	Counted bool
 }
 
-// plain reports whether members that know no items understand it.
+// isPlain reports whether the item can be encoded in plainVersion.
 func (it Item) plain() bool {
 	return it.Key.Kind == 0 && it.Own == 0 && !it.Counted && len(it.Totals) == 0 && it.Cut == 0
 }
 
-// endsKey reports whether the reaping takes out of a key's own record what may say
-// that items of the key are over. Then a member must hold no item of it.
+// removesKeyState reports whether the item removes a tombstone or expiry from a key's own record that may be
+// hiding collection items. A member confirms this only if it holds no items of the key.
 func (it Item) endsKey() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
-// without returns the item less the totals of actors that a member continues. ok is
-// false if nothing is left to do.
+// withoutTotals returns the item without the counter totals of the given actors, which a member still
+// increments. ok is false if the item then has nothing left to do.
 func (it Item) without(continued []vclock.Actor) (left Item, ok bool) {
 	if len(it.Totals) == 0 {
 		return it, true
@@ -68,36 +68,36 @@ func (it Item) without(continued []vclock.Actor) (left Item, ok bool) {
 	return it, len(it.Totals) > 0 || len(it.Drop) > 0 || it.Fold
 }
 
-// Request is what a reaper asks of a member of partition: first, to confirm
-// every item that the member holds in exactly this form, or not at all, and to
-// raise its reap number to Number; then, to reap the items that all confirmed.
+// Request is sent by a reaper to each member in both phases of a round. First it asks the member to confirm
+// the items and raise the partition's reap number to Number. Then it asks the member to remove the items that
+// all members confirmed.
 type Request struct {
-	View      uint64 // the digest of the reaper's view
-	Starts    uint64 // of the members, as the reaper knew them when the round began: see [Node]
+	View      uint64 // digest of the reaper's view
+	Starts    uint64 // the reaper's [Node.StartsDigest] at the start of the round
 	Partition uint16
-	Number    uint64 // of the round
+	Number    uint64 // reap number of the round
 	Items     []Item // 1 to [MaxItems]
 }
 
-// Refusal says why a member takes no part in a round. It has then done nothing.
+// Refusal says why a member declined to take part in a round. A member that refuses changes no records.
 type Refusal uint8
 
-// The refusals. Zero is none.
+// The reasons for a refusal. Zero means that the member did not refuse.
 const (
-	// RefusedView: the member knows another set of layouts.
+	// RefusedView means that the member knows a different set of layouts.
 	RefusedView Refusal = 1 + iota
-	// RefusedStanding: the member is not registered, or has not caught up since
-	// its disk was lost or set back. What it held may be back.
+	// RefusedOutOfSync means that the member is not registered, or has not caught up since its disk was lost
+	// or rolled back. Records that it held before may reappear.
 	RefusedStanding
-	// RefusedNumber: to confirm, the member's number would have to be lower; to
-	// reap, the member would have to have confirmed.
+	// RefusedNumber means that the member's reap number is too high to confirm the round, or too low to apply
+	// it.
 	RefusedNumber
-	// RefusedStarts: to confirm, the member would have to know of the same starts of
-	// all members. It may have raised its number all the same.
+	// RefusedStarts means that the member and the reaper know different start counts for some member. The
+	// member may have raised its reap number anyway.
 	RefusedStarts
 )
 
-// String says why, for logs.
+// String describes the refusal for log messages.
 func (f Refusal) String() string {
 	switch f {
 	case 0:
@@ -114,15 +114,15 @@ func (f Refusal) String() string {
 	return fmt.Sprintf("refusal %d", uint8(f))
 }
 
-// Reply is a member's answer to a [Request].
+// Reply is a member's response to a [Request].
 type Reply struct {
 	Refusal Refusal
-	// Number is the member's reap number of the partition, after the request.
+	// Number is the member's reap number for the partition after handling the request.
 	Number uint64
-	// Done has a bit for each item of the request, in order: it was confirmed, or
-	// it was there and has been reaped. It is empty with a refusal.
+	// Done has one flag per requested item: the item was confirmed (first phase), or was present and has been
+	// removed (second phase). It is empty after a refusal.
 	Done []bool
-	// Continued are the actors of totals in the request that the member continues.
+	// ActiveActors lists the actors of the request's counter totals that the member still increments.
 	Continued []vclock.Actor
 }
 
@@ -150,7 +150,7 @@ func (r Request) version() byte {
 	return plainVersion
 }
 
-// DecodeRequest reads what [Request.Append] writes and refuses anything else.
+// DecodeRequest decodes the output of [Request.Append], and rejects any other input.
 func DecodeRequest(b []byte) (Request, error) {
 	rd := wire.NewReader(b)
 	version := readVersion(rd)
@@ -180,8 +180,8 @@ func (r Reply) Append(dst []byte) []byte {
 	return dst
 }
 
-// version returns the version in which the reply is encoded. Continued is set only if the
-// request asked about totals, and a node that asks about totals reads itemsVersion.
+// version returns the version in which the reply is encoded. ActiveActors is set only if the request listed
+// totals, and a node that sends such a request can read itemsVersion.
 func (r Reply) version() byte {
 	if len(r.Continued) > 0 {
 		return itemsVersion
@@ -189,7 +189,7 @@ func (r Reply) version() byte {
 	return plainVersion
 }
 
-// DecodeReply reads what [Reply.Append] writes and refuses anything else.
+// DecodeReply decodes the output of [Reply.Append], and rejects any other input.
 func DecodeReply(b []byte) (Reply, error) {
 	rd := wire.NewReader(b)
 	version := readVersion(rd)
@@ -233,7 +233,7 @@ func readItem(rd *wire.Reader, version byte) Item {
 	return it
 }
 
-// appendMore appends what only [itemsVersion] has.
+// appendExtension appends the fields that only [itemsVersion] has.
 func (it Item) appendMore(dst []byte) []byte {
 	dst = wire.AppendBool(binary.BigEndian.AppendUint64(dst, it.Own), it.Counted)
 	return appendActors(binary.AppendUvarint(dst, uint64(it.Cut)), it.Totals)
@@ -254,7 +254,7 @@ func readActors(rd *wire.Reader) (actors []vclock.Actor) {
 	return actors
 }
 
-// appendTime appends Unix milliseconds; 0 stands for the zero time.
+// appendTime appends t in Unix milliseconds, or 0 for the zero time.
 func appendTime(dst []byte, t time.Time) []byte {
 	if t.IsZero() {
 		return append(dst, 0)
@@ -273,7 +273,8 @@ func readTime(rd *wire.Reader) time.Time {
 	return time.UnixMilli(int64(ms))
 }
 
-// maxMillis is beyond the year 10000, so that sums of times cannot overflow.
+// maxMillis is the largest timestamp accepted in a message. It lies after the year 10000, and keeps sums of
+// times from overflowing.
 const maxMillis = 1 << 48
 
 func readVersion(rd *wire.Reader) byte {

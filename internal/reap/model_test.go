@@ -13,15 +13,15 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file plays a partition with three or four members, any message of which
-// may come at any time, twice or never, under several reapers at once, and judges
-// by whole histories, in place of the clocks that sum them up:
+// This file model-checks a partition with three or four members and several concurrent reapers. Any message
+// may be delayed, duplicated or lost. The checks use complete causal histories instead of vector clocks:
 //
-//   - what a write or delete had seen shows nowhere where that is known, and
-//     nowhere at all once everything has met;
-//   - what nobody had replaced is there once everything has met.
+//   - A value that a write or delete replaced is not visible on any node that knows of the replacement, and
+//     not visible at all once the replicas have converged.
+//   - A value that nothing replaced is visible once the replicas have converged.
 //
-// The mistakes that it must find are planted at the ports, beside the code.
+// The planted bugs that the model must find are injected through the interfaces, without changing the code
+// under test.
 
 var runs = flag.Int("model.runs", 3000, "random runs of the model")
 
@@ -32,15 +32,15 @@ var rates = flag.Bool("model.rates", false, "count in how many runs of the model
 const (
 	modelKeys  = 2
 	modelSteps = 160
-	idWindow   = 12 * time.Second // in which an attempt under a write id is taken
-	maxAhead   = 2 * time.Second  // of one clock to another
+	idWindow   = 12 * time.Second // how long retries with the same write ID are accepted
+	maxAhead   = 2 * time.Second  // maximum difference between two clocks
 )
 
 var modelRules = Rules{
 	After: time.Second, Skew: 3 * time.Second, IDMemory: idWindow + 2*maxAhead, FoldEntries: 1, FoldTotals: 1, FoldQuiet: time.Second,
 }
 
-// flaw is a mistake that is planted in a model.
+// flaw is a bug that is deliberately planted in the model.
 type flaw string
 
 const (
@@ -67,7 +67,7 @@ func (m *model) eventOf(k int, d vclock.Dot) int {
 	return slices.IndexFunc(m.events[k], func(e event) bool { return e.dot == d })
 }
 
-// check looks for what n shows and knows to be replaced.
+// checkVisible fails the run if n shows a value of key k that it knows to be replaced.
 func (n *modelNode) check(k int) {
 	at := n.places[ownSlot(k)]
 	values, _ := at.record.Visible(n.clock())
@@ -81,7 +81,7 @@ func (n *modelNode) check(k int) {
 	}
 }
 
-// finish lets everything meet and compares what is left with what should be.
+// checkFinalState merges all copies of each key and compares the result with the history.
 func (m *model) finish() {
 	for k := range modelKeys {
 		var all kv.Record
@@ -101,7 +101,7 @@ func (m *model) finish() {
 func (m *model) compare(k int, all kv.Record) {
 	latest := m.now.Add(maxAhead)
 	values, _ := all.Visible(m.now)
-	shown := make(map[int]bool) // by write
+	shown := make(map[int]bool) // keyed by the index of the write
 	for _, v := range values {
 		shown[m.events[k][m.eventOf(k, v.Dot)].write] = true
 	}
@@ -126,7 +126,7 @@ func (m *model) compare(k int, all kv.Record) {
 	}
 }
 
-// run plays one seed and returns what went wrong, if anything did.
+// runModel runs the model for one seed. The returned model records the first violation, if any.
 func run(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
 	t.Helper()
 	m := newModel(t, seed, f, views)
@@ -146,8 +146,8 @@ func modelViews(tb testing.TB) []ring.View {
 	return []ring.View{viewOf(tb, 3, 1), viewOf(tb, 4, 1)}
 }
 
-// TestModel: deletes stay, and nothing is lost. -model.runs says how often, and
-// -model.seed replays a run.
+// TestModel checks that deleted values stay deleted and no write is lost. -model.runs sets the number of
+// runs, and -model.seed replays one.
 func TestModel(t *testing.T) {
 	views := modelViews(t)
 	var reaped, folded, expired, resent int
@@ -166,8 +166,8 @@ func TestModel(t *testing.T) {
 	}
 }
 
-// TestModelFindsMistakes: each planted mistake shows. -model.rates counts in how
-// many of -model.runs it does.
+// TestModelFindsMistakes checks that the model detects each planted bug. With -model.rates it counts the runs
+// that detect it.
 func TestModelFindsMistakes(t *testing.T) {
 	findMistakes(t, run, []flaw{
 		flawNotRaised, flawNotEqual, flawAdopted, flawOwnOnly, flawTaken, flawReadBefore, flawMissing, flawMine, flawIDs, flawEarly,
@@ -198,9 +198,9 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 	}
 }
 
-// TestLearntNumberConfirmsNothing is the rarest of the mistakes, by hand. A
-// member that was away learns the number of a round while it still holds what
-// was deleted, sends that on, and only then hears of the delete.
+// TestLearntNumberConfirmsNothing scripts the planted bug that random runs find least often. A member that
+// was down learns a round's number while it still holds the deleted value, sends that value on, and only then
+// receives the delete.
 func TestLearntNumberConfirmsNothing(t *testing.T) {
 	for _, f := range []flaw{flawNone, flawAdopted} {
 		m := newModel(t, 1, f, modelViews(t)[:1])
@@ -216,14 +216,14 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 
 		a.begin(a.items())
 		oldest := func() { do := m.flight[0]; m.flight = m.flight[1:]; do() }
-		for range 4 { // a and b are asked, and answer; the question to the third is under way
+		for range 4 { // a and b confirm; the request to the third member stays in flight
 			oldest()
 		}
 		away.offer(a, slot)
 		ask, refused := m.flight[0], m.flight[1]
 		m.flight = nil
 		refused()
-		oldest() // the refusal: it learns the number, reads again and sends again
+		oldest() // deliver the refusal: the sender learns the number, rereads and resends
 		late := m.flight[0]
 		m.flight = nil
 		away.merge(slot, a.places[slot])

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// pass is one look at all records of a partition.
+// pass holds the state of one garbage collection scan over all records of a partition.
 type pass struct {
 	*Reaper
 	Result
@@ -20,32 +20,32 @@ type pass struct {
 	partition uint16
 	pending   []candidate
 	leaf      leaf
-	own       kv.Record // that of the key ownKey
+	own       kv.Record // cached own record of ownKey
 	ownKey    kv.Key
-	young     int // receipts for youngOf in a row that were not due
+	young     int // consecutive receipts of the counter youngOf that were not due
 	youngOf   kv.Key
-	due       bool          // something was
-	next      time.Time     // when the first of what is not due may be
-	owed      time.Duration // of waiting, for what was looked at
-	err       error         // the last
+	due       bool          // the pass found a record that is due
+	next      time.Time     // earliest time at which another record may become due
+	owed      time.Duration // sleep time accumulated by the rate limit
+	err       error         // most recent error
 }
 
-// candidate is an item with the time of its tombstone, if it has one.
+// candidate is an item that is due, with the time of its oldest tombstone, if it has one.
 type candidate struct {
 	Item
 
 	deleted time.Time
-	waits   bool // for items or receipts that are still there
+	waits   bool // collection items or receipts of this key must be removed first
 }
 
-// leaf are the candidates of one leaf that may have to wait for what comes later in it.
+// leafCandidates holds the candidates of one Merkle leaf that a later record in the same leaf may block.
 type leaf struct {
 	number uint8
 	list   []*candidate
 	byKey  map[kv.Key]*candidate
 }
 
-// meet notes that an item is there.
+// noteItem blocks the candidates that must not be removed while the given collection item or receipt exists.
 func (l *leaf) meet(item kv.Key) {
 	if c := l.byKey[item.Own()]; c != nil && c.endsKey() {
 		c.waits = true
@@ -55,8 +55,9 @@ func (l *leaf) meet(item kv.Key) {
 	}
 }
 
-// maxHeld bounds the candidates that wait for the end of a leaf: it may have millions of
-// items. Members look for themselves what is left, the reaper first.
+// maxHeld limits how many candidates are held until the end of a leaf, which may have millions of items.
+// Releasing them early is safe, because each member checks for remaining items itself, starting with the
+// reaper.
 const maxHeld = 16 * MaxItems
 
 func (l *leaf) add(c *candidate) {
@@ -86,8 +87,8 @@ func (p *pass) run(ctx context.Context) error {
 	return p.err
 }
 
-// scan looks at the next records after a key and returns the last of them, how
-// many they were, and whether there are more.
+// scanBatch examines the next batch of records after a key. It returns the last key, the number of records,
+// and whether more follow.
 func (p *pass) scan(after kv.Key) (last kv.Key, seen int, more bool) {
 	last = after
 	err := p.Local.Scan(p.partition, after, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -109,7 +110,7 @@ func (p *pass) scan(after kv.Key) (last kv.Key, seen int, more bool) {
 	return last, seen, more
 }
 
-// look notes what may be taken out of a record.
+// examineRecord makes a record a candidate if any part of it is due for garbage collection.
 func (p *pass) look(key kv.Key, r kv.Record, digest uint64) {
 	if key.Leaf() != p.leaf.number {
 		p.endLeaf()
@@ -149,11 +150,11 @@ func (p *pass) look(key kv.Key, r kv.Record, digest uint64) {
 	p.pending = append(p.pending, c)
 }
 
-// manyYoung is after how many receipts for one record, none of which is due, the others
-// are passed over: their write ids are younger. A busy counter has a million.
+// maxYoungReceipts is how many consecutive receipts of one counter may be not yet due before the scan skips
+// the rest, whose write IDs are even newer. A busy counter can have a million receipts.
 const manyYoung = 64
 
-// youngReceipt counts the receipts for one record that are not due, in a row.
+// countYoungReceipt counts consecutive receipts of the same counter that are not due.
 func (p *pass) youngReceipt(key kv.Key, due bool) {
 	of, _, ok := key.Received()
 	switch {
@@ -166,7 +167,7 @@ func (p *pass) youngReceipt(key kv.Key, due bool) {
 	}
 }
 
-// lastReceipt is the last key that a receipt for the same record can have.
+// lastReceipt returns the highest possible receipt key for the counter to which the receipt key belongs.
 func lastReceipt(key kv.Key) kv.Key {
 	of, id, _ := key.Received()
 	for i := range id {
@@ -175,7 +176,7 @@ func lastReceipt(key kv.Key) kv.Key {
 	return of.Receipt(id)
 }
 
-// ownOf returns the own record of the key that an item is under.
+// getOwnRecord returns the own record of the key to which a collection item belongs.
 func (p *pass) ownOf(item kv.Key) (kv.Record, error) {
 	if key := item.Own(); key != p.ownKey {
 		r, err := p.Local.Get(p.partition, key)
@@ -187,7 +188,7 @@ func (p *pass) ownOf(item kv.Key) (kv.Record, error) {
 	return p.own, nil
 }
 
-// endLeaf goes on with the candidates of a leaf that have nothing to wait for.
+// finishLeaf queues the unblocked candidates of the current leaf for a round.
 func (p *pass) endLeaf() {
 	for _, c := range p.leaf.list {
 		if !c.waits {
@@ -198,7 +199,7 @@ func (p *pass) endLeaf() {
 	p.leaf = leaf{}
 }
 
-// reapFirst tries to reap the first n candidates.
+// reapFirst tries to garbage-collect the first n pending candidates.
 func (p *pass) reapFirst(ctx context.Context, n int) {
 	batch := p.pending[:n]
 	p.pending = p.pending[n:]
@@ -218,7 +219,8 @@ func (p *pass) reapFirst(ctx context.Context, n int) {
 	}
 }
 
-// reapItems returns the items that all members confirmed.
+// reapItems runs a round for the items, retrying if its number was too low, and returns the items that all
+// members confirmed.
 func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
 	v := p.View()
 	for _, id := range members(p.Self, v) {
@@ -248,12 +250,12 @@ func (p *pass) miss(id kv.NodeID) {
 	}
 }
 
-// numbersApart is how far the numbers of two rounds are apart at most. If the only member that
-// had confirmed a round loses its disk, nobody knows that number any more. Were it given to
-// the next round, what a backup has read under it would pass for nothing reaped since.
+// maxNumberStep is the largest random step between the reap numbers of two rounds. If the only member that
+// confirmed a round loses its disk, the round's number is forgotten. If the next round reused it, a backup
+// taken under that number would wrongly suggest that nothing has been garbage-collected since.
 const numbersApart = 1 << 16
 
-// round carries out one round.
+// runRound runs both phases of one round, and returns the items that all members confirmed.
 func (p *pass) round(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
 	number := max(p.Local.Number(p.partition), p.numbers[p.partition]) + 1 + p.draw(numbersApart)
 	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
@@ -284,15 +286,15 @@ func (p *pass) confirm(ctx context.Context, to kv.NodeID, rd *round) error {
 	return err
 }
 
-// apply tells all members, this node last: if it dies before, it will find the
-// records again. A member that does not hear of it keeps them, and gives them to
-// others, until the next round.
+// applyRound tells all members to remove the confirmed items. This node goes last, so that it finds the
+// records again if it crashes midway. A member that misses the request keeps the records and spreads them
+// until the next round.
 func (p *pass) apply(ctx context.Context, rd *round) error {
 	for i := range rd.members {
 		to := rd.members[len(rd.members)-1-i]
 		reply, err := p.applyAt(ctx, to, rd.Request)
 		switch {
-		case to != p.Self: // harmless
+		case to != p.Self: // a failure on another member is harmless
 		case err != nil:
 			return fmt.Errorf("reap here: %w", err)
 		default:
@@ -312,7 +314,7 @@ func (p *pass) applyAt(ctx context.Context, to kv.NodeID, req Request) (Reply, e
 	return p.Peers.Apply(ctx, to, req)
 }
 
-// pace waits so that no more than Rate records are looked at in a second.
+// throttle sleeps as needed to examine at most Rate records per second.
 func (p *pass) pace(ctx context.Context, seen int) {
 	p.owed += time.Duration(seen) * time.Second / time.Duration(p.Rate)
 	if p.owed >= pause {

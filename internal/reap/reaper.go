@@ -15,32 +15,30 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Local is what this node holds.
+// Local gives a [Reaper] read access to this node's records.
 type Local interface {
-	// Number returns the reap number of a partition.
+	// ReapNumber returns the reap number of a partition.
 	Number(partition uint16) uint64
-	// Root returns a number that changes whenever a record of the partition does.
+	// Root returns a hash that changes whenever a record of the partition changes.
 	Root(partition uint16) uint64
-	// Scan calls fn with every own record of a partition and its digest, in an
-	// order that does not change, from the one that comes after a key; from the
-	// first if that is zero. It ends with fn's error.
-	// Within a leaf the keys' own records come before all items, receipts last.
+	// Scan calls fn for each regular record of a partition and its digest, in a stable order, starting after
+	// the given key, or at the beginning if the key is zero. It stops when fn returns an error. Within a
+	// Merkle leaf, the keys' own records come first, then collection items, then receipts.
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Get returns an own record, absent if there is none.
+	// Get returns a regular (not fallback or quarantined) record, or an absent record if there is none.
 	Get(partition uint16, key kv.Key) (kv.Record, error)
 }
 
-// Peers reaches the members of the cluster, this one included. Every context
-// carries a deadline.
+// Peers sends requests to the members of the cluster, including this node. Every context passed to it has a
+// deadline.
 type Peers interface {
 	Confirm(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
 	Apply(ctx context.Context, to kv.NodeID, req Request) (Reply, error)
-	// Connected reports whether a connection to the node stands, without waiting.
+	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
 }
 
-// Config is what a [Reaper] works with. A zero number or duration takes its
-// default.
+// Config configures a [Reaper]. Zero numbers and durations take their defaults.
 type Config struct {
 	Rules
 
@@ -48,47 +46,46 @@ type Config struct {
 	Local  Local
 	Peers  Peers
 	View   func() ring.View
-	Starts func() uint64 // that of [Node]
+	Starts func() uint64 // see [Node.StartsDigest]
 	Now    func() time.Time
-	// Latest reports whether a bucket shows the latest value alone. It may be nil if
-	// none does.
+	// LastWriteWins reports whether a bucket uses last write wins. It may be nil if no bucket does.
 	Latest func(bucket string) bool
-	// Random spreads the cycles of nodes that started together, and the numbers of rounds. It
-	// is called by one goroutine at a time.
+	// Random supplies jitter for the cycles and the steps between reap numbers. It is never called
+	// concurrently.
 	Random func() uint64
 	Log    *zap.Logger
 
-	// Every is how long a cycle over the partitions takes at least. Default 1 min.
+	// Interval is the time between the starts of two cycles over all partitions, before jitter. Default 1
+	// min.
 	Every time.Duration
-	// Rescan is how long the cycles leave a partition alone in which nothing was
-	// due and nothing that was there has become so, whatever was written since:
-	// that is seldom due soon. Default a sixteenth of After, 10 min at most.
+	// Rescan is how long a partition with nothing due is skipped even though it is being written, because new
+	// writes rarely become due soon. An older record that becomes due ends the skipping. Default After/16, at
+	// most 10 min.
 	Rescan time.Duration
-	// Rate is how many records are looked at in a second at most. Default 5,000.
+	// Rate is the maximum number of records examined per second. Default 5,000.
 	Rate int
-	// Timeout bounds one call. Default 5 s.
+	// Timeout limits each request to a member. Default 5 s.
 	Timeout time.Duration
 }
 
-// Result is what one pass over a partition did.
+// Result summarizes one pass over a partition.
 type Result struct {
-	Rounds    int // begun
+	Rounds    int // rounds started
 	Confirmed int // records that all members confirmed
-	Reaped    int // records that this node then changed
-	Refused   int // batches of records that wait for a member that refused or is missing
-	// Oldest is the time of the oldest tombstone that is due and still there;
-	// zero if none is.
+	Reaped    int // records that this node removed or shrank
+	Refused   int // batches that failed because a member refused or was unreachable
+	// Oldest is the time of the oldest tombstone that is due but was not removed, or zero if there is none.
 	Oldest time.Time
-	// Missing are the members without which no round was begun or ended.
+	// Missing lists the members that kept a round from starting or finishing.
 	Missing []kv.NodeID
 }
 
-// Stats are counted since the start, but for the last three.
+// Stats holds a reaper's statistics.
 type Stats struct {
-	// Rounds, Confirmed, Reaped and Refused are sums of those of [Result].
+	// Rounds, Confirmed, Reaped and Refused are the sums of the [Result] fields since the process started.
 	Rounds, Confirmed, Reaped, Refused uint64
 
-	// Oldest and Missing are what the last whole cycle found, as in [Result].
+	// Oldest and Missing combine the [Result] fields of the last complete cycle.
 	Oldest  time.Time
 	Missing []kv.NodeID
 	// BlockedSince is when the current series of cycles that left due tombstones behind began. It is
@@ -96,29 +93,28 @@ type Stats struct {
 	BlockedSince time.Time
 }
 
-// Reaper drives the rounds of the partitions whose first owner is this node.
-// Two reapers of one partition do no harm: a member confirms one of them.
+// Reaper runs garbage collection rounds for the partitions whose first replica is this node. Two reapers on
+// one partition are harmless, because a member confirms each reap number only once.
 type Reaper struct {
 	Config
 
 	mu    sync.Mutex
 	stats Stats
 
-	turn chan struct{} // held by the one pass that is under way
-	// What follows belongs to its holder.
+	turn chan struct{} // semaphore held by the running pass
+	// The following fields are guarded by passLock.
 	scanned map[uint16]scan
-	numbers map[uint16]uint64 // the highest that were heard of
+	numbers map[uint16]uint64 // highest reap number reported by any member, by partition
 }
 
-// scan is what the last look at a partition found, if nothing in it was due.
+// cleanScan records a pass that found nothing due in a partition.
 type scan struct {
 	at   time.Time
 	root uint64
-	next time.Time // nothing that was there is due before; zero: never
+	next time.Time // earliest time at which a scanned record may become due; zero if never
 }
 
-// holds reports whether another look would find nothing, or too little to be
-// worth it yet.
+// canSkip reports whether another pass would find nothing, or too little to be worthwhile yet.
 func (s scan) holds(now time.Time, root uint64, rescan time.Duration) bool {
 	if !s.next.IsZero() && !now.Before(s.next) {
 		return false
@@ -126,13 +122,13 @@ func (s scan) holds(now time.Time, root uint64, rescan time.Duration) bool {
 	return s.root == root || now.Sub(s.at) < rescan
 }
 
-// pause is the shortest wait that is worth a timer.
+// minSleep is the shortest wait that is worth a timer.
 const pause = 10 * time.Millisecond
 
-// attempts bounds the rounds for one batch whose number was too low.
+// maxAttempts limits the rounds for one batch when members report that the round's number is too low.
 const attempts = 3
 
-// New returns a reaper. It does nothing until it is told to.
+// New returns a Reaper. It does nothing until Run or Reap is called.
 func New(cfg Config) *Reaper {
 	cfg.Rules = cfg.withDefaults()
 	cfg.Every = cmp.Or(cfg.Every, time.Minute)
@@ -144,14 +140,14 @@ func New(cfg Config) *Reaper {
 	}
 }
 
-// draw returns a random number below another.
+// randomBelow returns a random number in [0, below).
 func (r *Reaper) draw(below uint64) uint64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.Random() % below
 }
 
-// Run reaps in cycles until ctx ends.
+// Run garbage-collects in cycles until ctx is canceled.
 func (r *Reaper) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		begun := r.Now()
@@ -161,8 +157,7 @@ func (r *Reaper) Run(ctx context.Context) {
 	}
 }
 
-// Stats returns what has been done and what is waiting. It is safe for
-// concurrent use.
+// Stats returns the reaper's current statistics. It is safe for concurrent use.
 func (r *Reaper) Stats() Stats {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -171,8 +166,7 @@ func (r *Reaper) Stats() Stats {
 	return s
 }
 
-// cycle makes a pass over each partition whose first owner is this node in the
-// newest layout.
+// runCycle makes one pass over each partition whose first replica in the newest layout is this node.
 func (r *Reaper) cycle(ctx context.Context) {
 	v := r.View()
 	var all Result
@@ -202,8 +196,8 @@ func (r *Reaper) cycle(ctx context.Context) {
 	}
 }
 
-// Reap makes one pass over the partition at once, whoever its first owner is.
-// It goes on after an error, and returns the last.
+// Reap makes one pass over a partition immediately, even if this node is not its first replica. It continues
+// after errors, and returns the last one.
 func (r *Reaper) Reap(ctx context.Context, partition uint16) (Result, error) {
 	return r.reap(ctx, partition, 0)
 }
@@ -239,13 +233,13 @@ func (r *Reaper) count(res Result) {
 	r.stats.Refused += uint64(res.Refused)
 }
 
-// batchLen is how many records are looked at in one scan: rounds, and waiting
-// for the rate, come between two scans.
+// batchLen is the number of records examined per call of Local.Scan. Rounds and throttling happen between the
+// calls.
 const batchLen = 256
 
 var errBatch = errors.New("the batch is full")
 
-// earlier returns the earlier of two times; a zero one is none.
+// earlierOf returns the earlier of two times, ignoring a zero time.
 func earlier(a, b time.Time) time.Time {
 	if a.IsZero() || !b.IsZero() && b.Before(a) {
 		return b

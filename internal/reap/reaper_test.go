@@ -53,7 +53,7 @@ func TestReap(t *testing.T) {
 	}
 }
 
-// A round that nobody remembers had another number than the next one.
+// Reap numbers are random, so that a round does not reuse the number of a forgotten one.
 func TestNumbersAreDrawn(t *testing.T) {
 	numbers := make(map[uint64]bool)
 	for random := range uint64(2) {
@@ -69,7 +69,7 @@ func TestNumbersAreDrawn(t *testing.T) {
 	}
 }
 
-// What one member has not, or no longer, confirmed stays, and is said to wait.
+// A record that one member does not confirm stays, and is reported as waiting.
 func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -90,8 +90,7 @@ func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	}
 }
 
-// A round that nobody but the reaper could confirm raises no more numbers than
-// those of who was asked.
+// A round stops as soon as no item is left, so the remaining members keep their reap numbers.
 func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -120,8 +119,8 @@ func TestReapInBatches(t *testing.T) {
 
 var errLost = errors.New("lost")
 
-// One member that is away stops reaping. Nothing is begun, so that no message
-// is refused in vain.
+// One unreachable member blocks garbage collection. No round starts, so that no message is rejected
+// needlessly.
 func TestReapWithoutAMember(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -146,7 +145,7 @@ func TestReapRefused(t *testing.T) {
 		hinder  func(c *cluster, other *host)
 		mend    func(c *cluster, other *host)
 		missing bool
-		number  uint64 // of the reaper, after it is mended
+		number  uint64 // the reaper's reap number after the fault is fixed
 	}{
 		{
 			"a call is lost",
@@ -208,7 +207,7 @@ func lostAt(here bool) error {
 	return nil
 }
 
-// A number that is ahead, for whatever reason, costs one more attempt.
+// A member with a higher reap number costs one extra attempt.
 func TestReapAboveTheHighestNumber(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -220,8 +219,8 @@ func TestReapAboveTheHighestNumber(t *testing.T) {
 	}
 }
 
-// Whoever does not hear that it may reap keeps what it has, gives it to the
-// others, and confirms it in the next round.
+// A member that misses the apply request keeps its record, spreads it to the others, and confirms it in the
+// next round.
 func TestApplyLost(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -240,7 +239,7 @@ func TestApplyLost(t *testing.T) {
 	}
 }
 
-// A reaper that does not hear itself finds its records again.
+// A reaper whose own apply request fails finds the records again in its next pass.
 func TestApplyFailsHere(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -253,7 +252,7 @@ func TestApplyFailsHere(t *testing.T) {
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
 }
 
-// A record that cannot be read does not keep the others from being reaped.
+// An unreadable record does not block the garbage collection of other records.
 func TestReapBesideDamage(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -264,7 +263,7 @@ func TestReapBesideDamage(t *testing.T) {
 	}
 }
 
-// A partition is looked at again when something changed or became due.
+// A partition is scanned again only when a record has changed or become due.
 func TestReapLooksWhenItMustLook(t *testing.T) {
 	c := newCluster(t, 3)
 	r, h := c.reaper(1)
@@ -296,7 +295,7 @@ func TestReapLooksWhenItMustLook(t *testing.T) {
 	}
 }
 
-// TestRun: in cycles, each first owner reaps its partitions, and no other.
+// In each cycle, a node garbage-collects only the partitions whose first replica it is.
 func TestRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
@@ -339,7 +338,7 @@ func TestRun(t *testing.T) {
 	})
 }
 
-// Steady writes do not make the cycles look at everything each time.
+// Steady writes do not cause a full scan in every cycle.
 func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
@@ -347,7 +346,7 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 		r.Now = time.Now
 		key := keysOf(h.view, 1, 1)[0]
 		looks := make([]int, 0, 12)
-		for range 12 { // minutes, each ended before a cycle that would begin with the next
+		for range 12 { // one cycle per minute; each run stops before the next cycle starts
 			c.hold(1, recordOf(draft{deletes: true, written: time.Now()}), key)
 			before := h.scans
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute-time.Millisecond)
@@ -361,7 +360,7 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 	})
 }
 
-// The looks are paced, so that a large store costs no more than a small one.
+// Scans are rate-limited, so that a large store causes no more load than a small one.
 func TestPace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)

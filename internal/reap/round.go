@@ -7,18 +7,17 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// round asks one member after the other, each for what all before it have
-// confirmed, and ends with the first that refuses: the fewer numbers are raised
-// in vain, the fewer messages under way are refused for nothing.
+// round tracks the confirmation phase of garbage collection. It asks the members one at a time, each only
+// about the items that all previous members confirmed, and stops at the first refusal. This avoids raising
+// reap numbers needlessly, which would make members reject messages in flight.
 type round struct {
 	Request
 
-	members []kv.NodeID // the reaper first
+	members []kv.NodeID // in the order in which they are asked, starting with the reaper
 	asked   int
 }
 
-// newRound returns the round of a reaper under the view, and with what it knows of
-// the starts of the members.
+// newRound returns a round for the members of v. starts is the reaper's [Node.StartsDigest].
 func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
 	return &round{
 		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
@@ -26,7 +25,7 @@ func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, numb
 	}
 }
 
-// members lists all members of all active layouts, self first, then by id.
+// listMembers returns the members of all active layouts: self first, then the others by ID.
 func members(self kv.NodeID, v ring.View) []kv.NodeID {
 	list := []kv.NodeID{self}
 	for _, m := range v.Members() {
@@ -37,7 +36,8 @@ func members(self kv.NodeID, v ring.View) []kv.NodeID {
 	return list
 }
 
-// next returns the member to ask, if there is one and something to ask for.
+// nextMember returns the next member to ask. It returns false if all members have replied or no items are
+// left.
 func (r *round) next() (kv.NodeID, bool) {
 	if r.asked == len(r.members) || len(r.Items) == 0 {
 		return 0, false
@@ -45,9 +45,9 @@ func (r *round) next() (kv.NodeID, bool) {
 	return r.members[r.asked], true
 }
 
-// take takes in the answer of the member that next named. Items that it did
-// not confirm leave the round, and so do totals that it continues: who has confirmed
-// more has confirmed what is left.
+// handleReply processes the reply of the member that nextMember returned. It drops the items that the member
+// did not confirm, and the counter totals that it still increments. Earlier confirmations stay valid, because
+// they covered a superset.
 func (r *round) take(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
@@ -66,16 +66,16 @@ func (r *round) take(reply Reply) error {
 	return nil
 }
 
-// confirmed reports whether all members have confirmed what is left.
+// isConfirmed reports whether all members have confirmed at least one item.
 func (r *round) confirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
 
-// RefusedError is a member's refusal to take part in a round.
+// RefusedError reports that a member refused to take part in a round.
 type RefusedError struct {
 	Reason Refusal
 	Number uint64 // the member's reap number
 }
 
-// Error says why.
+// Error describes the refusal.
 func (e *RefusedError) Error() string {
 	return fmt.Sprintf("refused under reap number %d: %v", e.Number, e.Reason)
 }

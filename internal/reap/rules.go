@@ -8,26 +8,26 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Rules say what of a record may be reaped, and when. No promise rests on
-// After, FoldEntries, FoldTotals and FoldQuiet: they only spare work for what may
-// yet change. A zero field takes its default.
+// Rules determine which parts of a record may be garbage-collected, and when. Correctness does not depend on
+// After, FoldEntries, FoldTotals or FoldQuiet, which only avoid work on records that may still change. Zero
+// fields take their defaults.
 type Rules struct {
-	// After is the age from which on a tombstone is reaped. Default 24 h.
+	// After is the age at which a tombstone is garbage-collected. Default 24 h.
 	After time.Duration
-	// Skew is how far the clocks of members may differ: what has ended is reaped once
-	// that was so long ago by the clock of every member. Default 1 min.
+	// Skew is the maximum clock difference between members. An expired value is removed only once it has been
+	// expired for this long on every member's clock. Default 1 min.
 	Skew time.Duration
-	// IDMemory is the age of a write id at which every coordinator refuses it. It
-	// must exceed the window in which attempts are taken by what clocks differ.
-	// Default 4 min.
+	// IDMemory is the age at which every coordinator rejects a write ID. It must exceed the retry window by
+	// the maximum clock difference. Default 4 min.
 	IDMemory time.Duration
-	// FoldEntries is how many dead entries of a clock are worth a round. Default
+	// FoldEntries is the number of dead vector clock entries that justifies a round to prune them. Default
 	// 16.
 	FoldEntries int
-	// FoldTotals is how many totals of one counter are worth a round, besides one for
-	// each owner, which may go on with it. Default 8.
+	// FoldTotals is the number of per-actor totals in a counter that justifies a round to combine them. It is
+	// in addition to one total per replica, which may still be in use. Default 8.
 	FoldTotals int
-	// FoldQuiet is how long the record must not have been written. Default 10 s.
+	// FoldQuiet is how long a record must go without writes before its clock or totals are folded. Default 10
+	// s.
 	FoldQuiet time.Duration
 }
 
@@ -41,16 +41,16 @@ func (u Rules) withDefaults() Rules {
 	return u
 }
 
-// subject is a record to be judged.
+// subject is a record and the context that [Rules] need to evaluate it.
 type subject struct {
 	key    kv.Key
 	record kv.Record
-	own    kv.Record // that of the key itself, if this is an item
-	latest bool      // the bucket shows the latest value alone
+	own    kv.Record // the key's own record, if record is a collection item
+	latest bool      // the bucket uses last write wins
 }
 
-// judge returns what may be taken out of a record at now, and what members must
-// agree upon for it, all but the record's digest. ok is false if there is nothing.
+// evaluate returns an Item that says what may be removed from a record at now and what the members must
+// confirm. The caller fills in the record's digest. ok is false if nothing may be removed.
 func (u Rules) judge(s subject, now time.Time) (it Item, ok bool) {
 	it = Item{Key: s.key, Counted: counted(s.record)}
 	if s.record.Absent() || len(s.record.Pending()) > 0 {
@@ -76,8 +76,8 @@ func (u Rules) judge(s subject, now time.Time) (it Item, ok bool) {
 	return it, ok
 }
 
-// receipt judges the receipt of an increment, which goes once no attempt under its id
-// is taken any more.
+// evaluateReceipt evaluates the receipt of an increment, which may be removed once retries with its write ID
+// are rejected.
 func (u Rules) receipt(it Item, r kv.Record, now time.Time) (Item, bool) {
 	it.Due = u.refused(it.Key)
 	for _, v := range r.Live {
@@ -86,7 +86,7 @@ func (u Rules) receipt(it Item, r kv.Record, now time.Time) (Item, bool) {
 	return it, !it.Due.IsZero() && !it.Due.After(now)
 }
 
-// refused is when the write id of a receipt is refused everywhere.
+// idRejectedAt returns the time from which all nodes reject the write ID of a receipt.
 func (u Rules) refused(receipt kv.Key) time.Time {
 	_, id, ok := receipt.Received()
 	if !ok {
@@ -95,14 +95,14 @@ func (u Rules) refused(receipt kv.Key) time.Time {
 	return id.Issued().Add(u.IDMemory)
 }
 
-// counted reports whether increments were made to r, of which there may be receipts.
+// isCounter reports whether r has been incremented, so that receipts for it may exist.
 func counted(r kv.Record) bool {
 	return r.Notes != nil && len(r.Notes.Base)+len(r.Notes.Void) > 0 ||
 		slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTotal })
 }
 
-// next returns a time before which the record will not be worth a round, unless it
-// or the key's own record changes; zero if time alone will never make it so.
+// nextDue returns the earliest time at which the record may need a round, assuming that neither it nor the
+// key's own record changes. It returns zero if that never happens.
 func (u Rules) next(s subject, now time.Time) (first time.Time) {
 	if s.key.Kind == kv.ItemReceipt {
 		return u.refused(s.key)

@@ -13,24 +13,23 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// noon is the time at which records are judged here.
+// noon is the time at which the tests evaluate records.
 var noon = time.UnixMilli(1 << 40)
 
 func ago(d time.Duration) time.Time { return noon.Add(-d) }
 
-// draft is a sibling to be written.
+// siblingSpec describes a sibling for recordOf to write.
 type draft struct {
 	deletes bool
 	written time.Time
 	expires time.Time
 	id      kv.WriteID
-	beside  bool // replaces nothing
+	beside  bool // the write is concurrent, and replaces no sibling
 }
 
 func idAt(t time.Time) kv.WriteID { return kv.NewWriteID(t, func() uint64 { return 0 }) }
 
-// recordOf writes the drafts one after the other, each under an actor of its
-// own: 1, 2 and so on.
+// recordOf applies the writes in order, using the actors 1, 2 and so on.
 func recordOf(drafts ...draft) kv.Record {
 	var r kv.Record
 	for i, d := range drafts {
@@ -168,8 +167,8 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-// TestNext: what is not due by next is not, and what it says never to be due
-// never is.
+// TestNextDue checks that a record is never due before the time that nextDue returns, and never at all if
+// that time is zero.
 func TestNext(t *testing.T) {
 	rules := Rules{After: 20 * time.Second, Skew: 5 * time.Second, IDMemory: 10 * time.Second, FoldEntries: 3, FoldQuiet: 4 * time.Second}
 	rapid.Check(t, func(t *rapid.T) {

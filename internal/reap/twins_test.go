@@ -11,10 +11,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// This file plays a key with items, ends and increments among the members of the
-// model. Beside each record stands its twin: what it would be if nothing were ever
-// reaped. Every operation and every message is done to both; so wherever one shows what
-// the other does not, reaping was felt.
+// This file extends the model to a key with collection items, expiries and increments. Each record has a
+// twin, which receives the same operations and messages but is never garbage-collected. Any visible
+// difference between a record and its twin is a bug.
 
 const (
 	flawNoCut     flaw = "what tells of an end goes in one round"
@@ -31,17 +30,16 @@ var twinFlaws = []flaw{
 	flawNoCut, flawOwnFirst, flawAnyEnd, flawValueEnd, flawSlowClock, flawByAge, flawFoldEarly, flawTakeOver,
 }
 
-// twins are what a run has of items.
+// twins holds the extra state of a model run with collection items.
 type twins struct {
-	keys  []kv.Key // the key itself, two items, and the receipts that there ever were
+	keys  []kv.Key // the key itself, two items, and every receipt created so far
 	deeds []deed
-	// ends is set if the key comes to its end in this run. Then each operation hears what
-	// those before it did, as it does by quorums: it first asks all members or, if tells
-	// is set, it tells all.
+	// expires is set if the key can expire in this run. Each operation must then see all earlier ones, as it
+	// would with quorums: it first reads from all members or, if writesAll is set, writes to all of them.
 	ends, tells bool
-	// adding is set if there are mostly increments, and members that start again.
+	// mostlyAdds is set if the run consists mostly of increments and restarts.
 	adding bool
-	// alone is set if the key has no items.
+	// noItems is set if the key has no collection items.
 	alone bool
 }
 
@@ -51,16 +49,16 @@ const (
 	opSet operation = iota
 	opAdd
 	opRemove
-	opRemoveAll // of the key and its items
+	opRemoveAll // removes the key and its items
 	opExpire
 )
 
-// deed is an operation in all its attempts.
+// clientOp is a client operation, which may be attempted several times.
 type deed struct {
 	op     operation
 	key    kv.Key
 	val    int64
-	ends   int64 // Unix milliseconds; 0: never
+	ends   int64 // expiry in Unix milliseconds; 0 means never
 	id     kv.WriteID
 	issued kv.HLC
 }
@@ -76,13 +74,13 @@ func newTwins(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	return m
 }
 
-// stamp is later than all that the member has heard of, and no other member's.
+// nextStamp returns a timestamp that is unique to the member and later than any that it has seen.
 func (n *modelNode) stamp() kv.HLC {
 	n.latest = max(n.latest+16, instant(n.clock()))&^15 | kv.HLC(n.id)
 	return n.latest
 }
 
-// heard is called when the member has merged a record.
+// afterMerge advances the member's clock, applies a merged receipt to its counter, and compares the twins.
 func (n *modelNode) heard(key kv.Key) {
 	at := n.places[kv.Slot{Key: key}]
 	n.latest = max(n.latest, at.record.LatestStamp(), at.twin.LatestStamp())
@@ -95,7 +93,7 @@ func (n *modelNode) heard(key kv.Key) {
 	n.compareTwins(key)
 }
 
-// shown is what a reader is told.
+// readResult is what a client sees when it reads a record.
 type shown struct {
 	n   kv.Number
 	ok  bool
@@ -128,7 +126,7 @@ func (n *modelNode) compareAll() {
 	}
 }
 
-// see has the member hear all that others hold, as they hold it now.
+// readFromAll merges the current records of all other members into this one.
 func (n *modelNode) see() {
 	for _, o := range n.nodes {
 		n.number = max(n.number, o.number)
@@ -143,7 +141,7 @@ func (n *modelNode) see() {
 	}
 }
 
-// tell has all other members hear what this one holds.
+// writeToAll merges this member's record in a slot into all other members immediately.
 func (n *modelNode) tell(slot kv.Slot) {
 	for _, o := range n.nodes {
 		n.number = max(n.number, o.number)
@@ -156,7 +154,7 @@ func (n *modelNode) tell(slot kv.Slot) {
 	}
 }
 
-// attempt makes an attempt at an operation.
+// attemptOp makes one attempt of a client operation. again is set for a retry.
 func (n *modelNode) attempt(d deed, again bool) {
 	if again && (d.id.IsZero() || n.clock().Sub(d.id.Issued()) > idWindow) {
 		return
@@ -168,7 +166,7 @@ func (n *modelNode) attempt(d deed, again bool) {
 		n.apply(d, again)
 		return
 	}
-	for _, i := range []int{1, 2, 0} { // each item that is there, then the key's own record
+	for _, i := range []int{1, 2, 0} { // each existing item, then the key's own record
 		d.key = n.twins.keys[i]
 		if i == 0 || show(n.places[kv.Slot{Key: d.key}].twin, kv.Record{}, 0).ok {
 			n.apply(d, again)
@@ -176,7 +174,7 @@ func (n *modelNode) attempt(d deed, again bool) {
 	}
 }
 
-// apply does a deed to a record and its twin, under the same dots.
+// applyOp applies an operation to a record and its twin, using the same dots for both.
 func (n *modelNode) apply(d deed, again bool) {
 	slot, own := kv.Slot{Key: d.key}, kv.Slot{Key: d.key.Own()}
 	receipt := kv.Slot{Key: d.key.Receipt(d.id)}
@@ -237,7 +235,7 @@ func (d deed) do(r, slip *kv.Record, own kv.Record, by kv.Author, again bool) {
 	*r, _ = old.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
 
-// spread sends what the member holds to the others, some of whose places others take.
+// replicate sends the member's record to the other members, or at random to fallback nodes.
 func (n *modelNode) spread(own kv.Slot) {
 	if n.twins.ends && n.twins.tells {
 		n.tell(own)
@@ -256,7 +254,7 @@ func (n *modelNode) spread(own kv.Slot) {
 	}
 }
 
-// plan thinks of something to do.
+// randomOp generates a random client operation.
 func (n *modelNode) plan() deed {
 	w := n.twins
 	d := deed{key: w.keys[n.rng.IntN(3)], val: 1 << n.rng.IntN(8), issued: n.stamp()}
@@ -324,8 +322,8 @@ func (m *model) stepTwins() {
 	}
 }
 
-// calm is a while in which hardly anything is written: most records meet, or all but
-// receipts, time goes by, and a round may come to its end.
+// runQuietPeriod simulates a period with few writes: most records converge (sometimes all except receipts),
+// time passes, and a round may complete.
 func (m *model) calm(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
 	if m.one(3) {
@@ -350,7 +348,7 @@ func (m *model) calm(n *modelNode) {
 	}
 }
 
-// itemsOfTwins is [modelNode.items] for items, ends and increments.
+// itemsOfTwins is like [modelNode.dueItems], but covers collection items, expiries and increments.
 func (n *modelNode) itemsOfTwins() (items []Item) {
 	now := n.clock()
 	if n.flaw == flawSlowClock {
@@ -405,7 +403,7 @@ func (tx *modelTx) Session() uint64 {
 	return tx.session
 }
 
-// finishTwins lets everything meet.
+// finishTwins lets all replicas converge, and compares every record with its twin.
 func (m *model) finishTwins() {
 	last := m.nodes[0]
 	for range 2 {
@@ -424,7 +422,7 @@ func (m *model) finishTwins() {
 	}
 }
 
-// runTwins plays one seed and returns what went wrong, if anything did.
+// runTwins runs the twin model for one seed. The returned model records the first violation, if any.
 func runTwins(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
 	t.Helper()
 	m := newTwins(t, seed, f, views)
@@ -441,8 +439,8 @@ func runTwins(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) 
 	return m
 }
 
-// TestTwins: nobody can tell whether items, ends and increments were reaped. It is run
-// as [TestModel] is, but takes longer: a tenth as often.
+// TestTwins checks that clients cannot tell whether collection items, expiries and increments were
+// garbage-collected. It takes the flags of [TestModel], but makes a tenth of the runs because each is slower.
 func TestTwins(t *testing.T) {
 	views := modelViews(t)
 	var reaped, folded, resent int
@@ -458,5 +456,5 @@ func TestTwins(t *testing.T) {
 	t.Logf("%d runs: %d records reaped, %d changed, %d messages refused and sent again", most, reaped, folded, resent)
 }
 
-// TestTwinsFindMistakes: each rule left out shows.
+// TestTwinsFindMistakes checks that the twin model detects the omission of each safety rule.
 func TestTwinsFindMistakes(t *testing.T) { findMistakes(t, runTwins, twinFlaws) }

@@ -14,20 +14,20 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// set is a set of the events of one key.
+// eventSet is a bit set of the events of one key.
 type set uint64
 
 func (s set) has(e int) bool { return s>>e&1 == 1 }
 
-// event is one attempt at a write.
+// event is one attempt of a write.
 type event struct {
 	write   int
 	dot     vclock.Dot
-	seen    set // by its author
+	seen    set // events that the writing client had seen
 	expires time.Time
 }
 
-// intention is a write in all its attempts.
+// clientWrite is a write that may be attempted several times.
 type intention struct {
 	key     int
 	sibling kv.Sibling
@@ -36,30 +36,30 @@ type intention struct {
 	ttl     time.Duration
 }
 
-// reading is what a client has read, said twice.
+// readContext is the causal context of a client's read, both as a vector clock and as an exact set of events.
 type reading struct {
 	clock vclock.Clock
 	seen  set
 }
 
-// place is what a member keeps of a key, for itself or as a hint.
+// slotState is a member's copy of a key, regular or fallback.
 type place struct {
 	record kv.Record
-	known  set       // the events that it ever heard of
-	twin   kv.Record // what record would be if nothing were ever reaped: see [twins]
+	known  set       // all events that this copy has ever seen
+	twin   kv.Record // the record as it would be without garbage collection; see [twins]
 }
 
 type modelNode struct {
 	*model
 
 	id      kv.NodeID
-	ahead   time.Duration // of its clock
+	ahead   time.Duration // offset of the node's clock
 	places  map[kv.Slot]place
 	number  uint64
 	session uint64
-	latest  kv.HLC // that it has heard of, where keys have items
+	latest  kv.HLC // highest timestamp seen; used only by the twin model
 	member  *Member
-	rounds  []*round // of this start that have not ended
+	rounds  []*round // rounds started since the last restart
 }
 
 type model struct {
@@ -76,13 +76,13 @@ type model struct {
 	flight []func()
 	minted uint64
 	trace  bool
-	twins  *twins // nil: the keys are plain
+	twins  *twins // nil if the keys have no collection items
 
-	// What kind of a run it is.
-	retries int           // how many of a hundred steps repeat a write; 0: writes have no ids
-	haste   time.Duration // the longest step of time
-	busy    int           // how many steps clients write for
-	steps   int           // so far
+	// The following fields are the random parameters of the run and its progress.
+	retries int           // percentage of steps that retry a write; 0 means that writes have no IDs
+	haste   time.Duration // largest amount by which one step advances the clock
+	busy    int           // number of steps during which clients write
+	steps   int           // number of steps so far
 
 	reaped, folded, expired, resent int
 	wrong                           string
@@ -151,7 +151,7 @@ func (m *model) logf(format string, args ...any) {
 	}
 }
 
-// send lets do happen at any later time, perhaps twice, perhaps never.
+// send queues a message handler, which may later run once, several times or never.
 func (m *model) send(do func()) { m.flight = append(m.flight, do) }
 
 func (m *model) deliver() {
@@ -159,11 +159,11 @@ func (m *model) deliver() {
 		return
 	}
 	i := m.rng.IntN(len(m.flight))
-	if !m.one(4) { // most messages take little time, some take very long
+	if !m.one(4) { // most messages arrive quickly, and a few very late
 		i = max(i, len(m.flight)-1-m.rng.IntN(3))
 	}
 	do := m.flight[i]
-	if !m.one(4) { // otherwise it comes again
+	if !m.one(4) { // otherwise the message stays queued and is delivered again
 		m.flight = slices.Delete(m.flight, i, i+1)
 	}
 	if !m.one(10) {
@@ -204,7 +204,7 @@ func (m *model) step() {
 	}
 }
 
-// meet is a calm moment: every hint is replayed, and all members repair a key.
+// convergeKey replays every hint for a key and merges the key between all members.
 func (m *model) meet(key kv.Key) {
 	var highest uint64
 	for _, n := range m.nodes {
@@ -223,7 +223,7 @@ func (m *model) meet(key kv.Key) {
 	}
 }
 
-// intend makes a new write of a client that may have read something.
+// newWrite creates a client write with a random causal context, and returns its index.
 func (m *model) intend(n *modelNode, k int) int {
 	in := intention{key: k, issued: n.clock(), sibling: kv.Sibling{Kind: kv.KindValue, N: uint8(len(m.nodes))}}
 	switch at := n.places[ownSlot(k)]; m.rng.IntN(4) {
@@ -248,7 +248,7 @@ func (m *model) intend(n *modelNode, k int) int {
 	return len(m.writes) - 1
 }
 
-// retry repeats a write under its id at any member.
+// retryWrite repeats a recent write, with the same write ID, on the member n.
 func (m *model) retry(n *modelNode) {
 	if len(m.writes) == 0 {
 		return
@@ -258,8 +258,8 @@ func (m *model) retry(n *modelNode) {
 	}
 }
 
-// write gives a write a dot here and sends it to the others, some of whose
-// places others take.
+// coordinateWrite assigns a dot (version ID) to a write, and sends the record to the other members or at
+// random to fallback nodes.
 func (n *modelNode) write(w int) {
 	in := n.writes[w]
 	at := n.places[ownSlot(in.key)]
@@ -268,8 +268,8 @@ func (n *modelNode) write(w int) {
 		(len(at.record.Attempts(id)) > 0 || n.clock().Sub(id.Issued()) > idWindow || id.Compare(at.record.IDFloor) <= 0) {
 		return
 	}
-	// A coordinator searches for what its record has not seen; here the search
-	// finds that it is folded, or the write is not done.
+	// A real coordinator searches other replicas for events that its record has not seen. The model skips the
+	// write instead, unless those events were pruned from the clock.
 	if !at.record.Clock.Dominates(in.seen.clock) && in.seen.seen&^at.known != 0 {
 		return
 	}
@@ -300,7 +300,7 @@ func (n *modelNode) write(w int) {
 	}
 }
 
-// offer sends what n holds of the key to a member, for itself or as a hint.
+// offerRecord sends n's record of the key to a member's regular or fallback slot.
 func (n *modelNode) offer(to *modelNode, slot kv.Slot) {
 	from := kv.Slot{Key: slot.Key}
 	if to == n && slot.Target == 0 {
@@ -309,7 +309,7 @@ func (n *modelNode) offer(to *modelNode, slot kv.Slot) {
 	n.hand(from, to, slot, nil)
 }
 
-// hand sends what n holds at from, with the number as it was before it was read.
+// sendRecord sends the record in the slot from, together with n's reap number from before the read.
 func (n *modelNode) hand(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
 	number, carried := n.number, n.places[from]
 	if n.flaw == flawReadBefore {
@@ -319,8 +319,8 @@ func (n *modelNode) hand(from kv.Slot, to *modelNode, slot kv.Slot, done func())
 	n.send(func() { n.arrive(from, to, slot, number, carried, done) })
 }
 
-// arrive is what becomes of a message. Where it is refused, the sender learns
-// the number, reads again and sends again.
+// deliverRecord delivers a record. If the receiver rejects it, the sender learns the higher reap number,
+// rereads the record and resends it.
 func (n *modelNode) arrive(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried place, done func()) {
 	if number < to.number && n.flaw != flawTaken {
 		number = to.number
@@ -359,8 +359,8 @@ func (n *modelNode) merge(slot kv.Slot, in place) {
 	}
 }
 
-// pull asks another member for a key, and merges what it answers unless that
-// was read under a lower number than its own by then.
+// pullRecord fetches a key from another member, and merges the reply unless its reap number is outdated on
+// arrival.
 func (n *modelNode) pull(from *modelNode, key kv.Key) {
 	if from == n {
 		return
@@ -383,8 +383,7 @@ func (n *modelNode) take(key kv.Key, number uint64, carried place) {
 	}
 }
 
-// replay hands a hint to its owner, and drops it once the owner has it, if it
-// has not changed.
+// replayHint sends a fallback copy to its replica, and drops the copy after delivery if it has not changed.
 func (n *modelNode) replay(key kv.Key) {
 	to := n.node()
 	slot := kv.Slot{Target: to.id, Key: key}
@@ -408,7 +407,7 @@ func (n *modelNode) replay(key kv.Key) {
 	n.hand(slot, to, kv.Slot{Key: key}, own)
 }
 
-// items are what the member finds worth a round.
+// dueItems returns the member's records that are due for garbage collection.
 func (n *modelNode) items() []Item {
 	rules := modelRules
 	if n.flaw == flawIDs {
@@ -428,7 +427,7 @@ func (n *modelNode) items() []Item {
 	return items
 }
 
-// begin starts a round.
+// startRound starts a garbage collection round for the items.
 func (n *modelNode) begin(items []Item) {
 	if len(items) == 0 {
 		return
@@ -446,7 +445,7 @@ func (n *modelNode) begin(items []Item) {
 	n.ask(r, confirmed)
 }
 
-// ask goes on with a round.
+// continueRound asks the next member to confirm, or applies the round once all members have confirmed.
 func (n *modelNode) ask(r *round, confirmed map[kv.Key]kv.Record) {
 	id, more := r.next()
 	if !more {
@@ -495,7 +494,7 @@ func (n *modelNode) applyEverywhere(r *round, confirmed map[kv.Key]kv.Record) {
 	}
 }
 
-// The ports of the member.
+// The following methods implement Node and Store.
 
 func (n *modelNode) View() ring.View { return n.view }
 
@@ -503,7 +502,7 @@ func (n *modelNode) Standing(uint16) bool { return true }
 
 func (n *modelNode) Restoring() bool { return false }
 
-func (n *modelNode) StartsDigest() uint64 { return 0 } // no disk is lost
+func (n *modelNode) StartsDigest() uint64 { return 0 } // the model never loses a disk
 
 func (n *modelNode) Step(_ context.Context, sync bool, fn func(Tx) error) error {
 	return fn(&modelTx{modelNode: n, confirming: sync})
@@ -553,7 +552,7 @@ func (tx *modelTx) Number(uint16) (uint64, error) {
 	case tx.flaw == flawAdopted && tx.confirming:
 		return 0, nil
 	case tx.flaw == flawNotRaised && !tx.confirming:
-		return math.MaxUint64, nil // or it would not reap what it has not confirmed
+		return math.MaxUint64, nil // otherwise Apply would refuse, because the number was never raised
 	}
 	return tx.number, nil
 }

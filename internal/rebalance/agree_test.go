@@ -19,22 +19,21 @@ import (
 
 const (
 	citizens   = 200
-	oneWay     = 2 * time.Millisecond // from node to node
-	fsync      = 5 * time.Millisecond // to learn
-	longest    = 2 * time.Second      // to copy
-	lostOf     = 100                  // one message of so many
-	absent     = 3                    // members that are down at first
+	oneWay     = 2 * time.Millisecond // network latency in one direction
+	fsync      = 5 * time.Millisecond // time to store a layout
+	longest    = 2 * time.Second      // longest time that a node takes to copy its data
+	lostOf     = 100                  // one in this many messages is lost
+	absent     = 3                    // number of members that are down at the start
 	absentFor  = 5 * time.Second
-	frameBytes = 32 // about what the transport adds to a message
+	frameBytes = 32 // approximate transport overhead per message
 )
 
-// city is nodes that exchange encoded words over a network that takes time and loses
-// some.
+// lossyCluster is a set of nodes that exchange encoded messages over a network with latency and packet loss.
 type city struct {
 	mu       sync.Mutex
 	random   *rand.Rand
 	citizens map[kv.NodeID]*citizen
-	layouts  map[carried]int // how often a layout went to a node
+	layouts  map[carried]int // how often each layout was sent to each node
 }
 
 type carried struct {
@@ -42,23 +41,22 @@ type carried struct {
 	layout ring.Hash
 }
 
-// traffic is what a node sent and received.
+// traffic counts the messages and bytes of one node.
 type traffic struct{ calls, sent, received int }
 
-// citizen is a node with the courier and the steward of production. It implements
-// [Layouts] and [Holder].
+// lossyNode is a test node that runs the real Syncer and Rebalancer. It implements [Layouts] and [LocalNode].
 type citizen struct {
 	*city
 	id      kv.NodeID
 	courier *Courier
 	steward *Steward
 
-	// guarded by city.mu:
+	// The following fields are guarded by lossyCluster.mu.
 	down     bool
 	view     ring.View
 	prospect ring.Prospect
-	ahead    uint64    // by which it copies
-	copied   time.Time // when it has
+	ahead    uint64    // digest of the pending view for which the node is copying
+	copied   time.Time // when the node finishes copying
 	traffic  traffic
 }
 
@@ -123,7 +121,7 @@ func (*citizen) Newcomers() []ring.Member                   { return nil }
 func (*citizen) Admit(context.Context, []ring.Member) error { return nil }
 func (*citizen) Carry(context.Context, Plan) error          { return nil }
 
-// tell carries a word to a node as bytes, and the answer back.
+// send encodes a message, delivers it to a node, and returns the decoded reply.
 func (c *citizen) tell(ctx context.Context, to kv.NodeID, w Word) (Reply, error) {
 	there := c.citizens[to]
 	request, err := c.deliver(ctx, c, there, w.Append(nil), w)
@@ -147,7 +145,7 @@ func (c *citizen) tell(ctx context.Context, to kv.NodeID, w Word) (Reply, error)
 	return DecodeReply(answer)
 }
 
-// deliver takes a message from one node to another, unless it is lost.
+// deliver passes a message from one node to another, or drops it at random.
 func (w *city) deliver(ctx context.Context, from, to *citizen, message []byte, holds Word) ([]byte, error) {
 	w.mu.Lock()
 	size := len(message) + frameBytes
@@ -177,7 +175,8 @@ func (w *city) deliver(ctx context.Context, from, to *citizen, message []byte, h
 	return message, nil
 }
 
-// populate returns nodes that know a layout of all but the last one.
+// newLossyCluster returns count nodes. All but the last are members, and one member holds a proposal that
+// adds the last.
 func populate(tb testing.TB, count int) *city {
 	tb.Helper()
 	w := &city{random: rand.New(rand.NewPCG(1, 2)), citizens: make(map[kv.NodeID]*citizen), layouts: make(map[carried]int)}
@@ -211,7 +210,7 @@ func populate(tb testing.TB, count int) *city {
 	return w
 }
 
-// agreed reports whether all nodes go by the second layout alone.
+// hasConverged reports whether layout 2 is the only active layout on every node.
 func (w *city) agreed() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -223,7 +222,7 @@ func (w *city) agreed() bool {
 	return true
 }
 
-// run runs all stewards until done, and returns how long that took.
+// run runs all rebalancers until done returns true, and returns the elapsed time.
 func (w *city) run(ctx context.Context, done func() bool) time.Duration {
 	ctx, cancel := context.WithTimeout(ctx, time.Hour)
 	defer cancel()
@@ -246,11 +245,11 @@ func (w *city) setDown(ids []kv.NodeID, down bool) {
 	defer w.mu.Unlock()
 	for _, id := range ids {
 		w.citizens[id].down = down
-		w.citizens[id].steward.Wake() // as a start does
+		w.citizens[id].steward.Wake() // a starting node also wakes its rebalancer
 	}
 }
 
-// sorted returns the nodes in the order of what they sent.
+// nodesByTraffic returns the nodes sorted by the number of bytes that they sent.
 func (w *city) sorted() []*citizen {
 	all := make([]*citizen, 0, len(w.citizens))
 	for _, c := range w.citizens {
@@ -260,8 +259,8 @@ func (w *city) sorted() []*citizen {
 	return all
 }
 
-// A newcomer joins 199 members, of which some are down at first: all agree soon, and no
-// view goes twice to a node that has it.
+// A node joins 199 members, some of which are down at first. All nodes must converge quickly, and no layout
+// may be sent to a node twice.
 func TestTwoHundredNodesAgree(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := populate(t, citizens)
@@ -290,7 +289,7 @@ func TestTwoHundredNodesAgree(t *testing.T) {
 	})
 }
 
-// While a change waits for hours for a member that is down, its leader has little to do.
+// The leader sends few messages while a change waits for hours for a member that is down.
 func TestALongWaitCostsLittle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := populate(t, citizens)

@@ -11,32 +11,34 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Holder is a node that knows layouts. It is safe for concurrent use.
+// LocalNode gives a [Syncer] access to the layouts and status of this node. Implementations must be safe for
+// concurrent use.
 type Holder interface {
-	// Known returns what the node knows durably.
+	// KnownLayouts returns the view and the pending layout that the node has stored on disk.
 	Known() (ring.View, ring.Prospect)
-	// Learn makes the node know more, durably before it returns.
+	// Learn merges v and p into the node's state, and stores the result on disk before it returns.
 	Learn(v ring.View, p ring.Prospect) error
-	// Status returns how far the node is.
+	// Status returns the node's rebalancing status.
 	Status() Status
-	// Ready reports whether the change under way need not wait for the node any more.
+	// Ready reports whether the node has done its part for the next step of the current topology change.
 	Ready() bool
 }
 
 const (
-	// lostAfter is how long a layout may be on its way before it is asked for again.
+	// layoutRequestTimeout is how long a node waits for a requested layout before it requests the layout
+	// again.
 	lostAfter = 500 * time.Millisecond
-	// mostWords bounds what one node says to another until both know the same.
+	// maxSyncRounds limits the number of messages that one call of Sync sends.
 	mostWords = 16
-	// firstPause is before another look at what is on its way; each is twice the last.
+	// initialBackoff is the first wait for a layout that is in transit. Each later wait is twice as long.
 	firstPause = 5 * time.Millisecond
 )
 
 var errApart = errors.New("the node and this one do not know the same of the layouts yet")
 
-// Courier brings a node and others to know the same. Layouts may be large. So nodes tell
-// each other which ones they hold, and whoever lacks one asks for it once. A Courier is
-// safe for concurrent use.
+// Syncer brings the layouts known to this node and to its peers into agreement. Layouts can be large, so
+// nodes first exchange hashes, and a node that lacks a layout requests it only once. A Syncer is safe for
+// concurrent use.
 type Courier struct {
 	Holder
 
@@ -44,11 +46,11 @@ type Courier struct {
 	coming coming
 }
 
-// NewCourier returns the courier of a node.
+// NewSyncer returns a Syncer for the given node.
 func NewCourier(h Holder) *Courier { return &Courier{Holder: h} }
 
-// Consult makes this node and another one know the same, and returns how far the other
-// is. tell carries a word there, and the answer back.
+// Sync exchanges messages with a peer until both nodes know the same layouts, and returns the peer's status.
+// send delivers one message to the peer and returns its reply.
 func (c *Courier) Consult(
 	ctx context.Context, to kv.NodeID, tell func(context.Context, kv.NodeID, Word) (Reply, error),
 ) (Status, error) {
@@ -74,7 +76,8 @@ func (c *Courier) Consult(
 		if round < 2 && (word.Wants || reply.Knows.Wants) {
 			continue
 		}
-		select { // what one of the two lacks comes from another node
+		// The missing layout is in transit from a third node, so wait for it.
+		select {
 		case <-time.After(pause):
 			pause *= 2
 		case <-ctx.Done():
@@ -84,7 +87,7 @@ func (c *Courier) Consult(
 	return Status{}, errApart
 }
 
-// Told learns what another node says, and answers.
+// Handle merges a peer's message into the local state and returns the reply.
 func (c *Courier) Told(w Word) (Reply, error) {
 	if err := c.learn(w); err != nil {
 		return Reply{}, err
@@ -111,7 +114,8 @@ func (c *Courier) learn(w Word) error {
 	return c.Learn(said.view, said.prospect)
 }
 
-// wants says whether to ask the teller of a word for what it knows, and for which layouts.
+// shouldRequest reports whether to request the state of the peer that sent theirs, and returns the layouts to
+// request.
 func (c *Courier) wants(own knowledge, theirs Word) (bool, []ring.Hash) {
 	lacks := own.lacks(theirs)
 	c.mu.Lock()
@@ -122,13 +126,14 @@ func (c *Courier) wants(own knowledge, theirs Word) (bool, []ring.Hash) {
 	return true, lacks
 }
 
-// coming is the layout that a node has asked for last.
+// layoutRequest records the layout that this node requested most recently.
 type coming struct {
 	layout ring.Hash
 	at     time.Time
 }
 
-// ask reports whether to ask for a layout: not while it is on its way.
+// tryStart records a request for a layout. It returns false if an earlier request for that layout is still in
+// flight.
 func (c *coming) ask(layout ring.Hash, now time.Time) bool {
 	if layout == c.layout && now.Sub(c.at) < lostAfter {
 		return false
@@ -137,7 +142,7 @@ func (c *coming) ask(layout ring.Hash, now time.Time) bool {
 	return true
 }
 
-// knowledge is what a node knows of the layouts.
+// layoutState holds the layouts that a node knows: its view and its pending layout.
 type knowledge struct {
 	view     ring.View
 	prospect ring.Prospect
@@ -158,14 +163,14 @@ func (k knowledge) same(w Word) bool {
 	return k.view.Digest() == w.ViewDigest && k.prospect.Digest() == w.ProspectDigest
 }
 
-// lacks returns the layouts that the teller of a word holds and this node does not know.
+// missingLayouts returns the layouts that the sender of w has and this node lacks.
 func (k knowledge) lacks(w Word) []ring.Hash {
 	return slices.DeleteFunc(append(slices.Clone(w.Active), w.Proposed), func(h ring.Hash) bool {
 		return h == ring.Hash{} || h == k.proposed() || k.view.Knows(h)
 	})
 }
 
-// word says what the node knows, and tells none of it.
+// summary returns a message with the digests and hashes of the state, but no layouts.
 func (k knowledge) word() Word {
 	w := Word{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposed()}
 	for _, l := range k.view.Active() {
@@ -174,7 +179,8 @@ func (k knowledge) word() Word {
 	return w
 }
 
-// answer tells the teller of a word what it does not know, with the layouts that it lacks.
+// deltaFor returns a message with the parts of the state that the sender of theirs lacks, including the
+// layouts that it requested.
 func (k knowledge) answer(theirs Word) Word {
 	w := k.word()
 	has := func(h ring.Hash) bool { return !slices.Contains(theirs.Lacks, h) }
@@ -199,7 +205,8 @@ func (k knowledge) answer(theirs Word) Word {
 	return w
 }
 
-// hear returns what a word tells, with the layouts that it only names.
+// decodeMessage returns the state that w carries. If w refers to this node's proposal by hash, the result
+// includes that proposal.
 func (k knowledge) hear(w Word) (said knowledge, err error) {
 	if said.view, err = w.DecodeView(); err != nil {
 		return knowledge{}, err

@@ -32,7 +32,8 @@ func TestWordsTravel(t *testing.T) {
 	}
 }
 
-// A proposal that was adopted, or paused, is named to those who hold it, not sent again.
+// When a proposal is adopted or paused, nodes that already hold it receive its hash instead of the whole
+// layout.
 func TestVerdicts(t *testing.T) {
 	w := found(t, 3, 4)
 	before, _ := w.houses[1].Known()

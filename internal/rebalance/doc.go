@@ -1,12 +1,15 @@
-// Package rebalance takes a cluster from one layout to the next while it serves: nodes
-// join, leave, are removed or replaced, and get other weights and zones.
+// Package rebalance moves a running cluster from one layout (the assignment of partitions to nodes) to the
+// next, when nodes join, leave, are removed or replaced, or get a new weight or zone.
 //
-// A change begins as a proposal, which is no layout yet: whoever will own more copies
-// it first. Then the proposal becomes a layout beside the one in force; requests need
-// their quorums in both, until every owner has merged what was written meanwhile.
-// Then the old layout retires, and each node drops what it owns no more.
+// A topology change starts as a proposal, which client requests ignore. Nodes first copy the partitions that
+// they will gain. The proposal then becomes an active layout next to the current one, and requests need a
+// quorum in both until every replica has merged the writes made in the meantime. Finally the old layout is
+// retired, and each node drops the records that it does not own.
 //
-// What to do next is a pure value, see [Situation.Next]; the [Steward] of the member
-// with the smallest id that is alive asks all others and does it. If two do, nothing
-// goes wrong: each step holds by itself. DESIGN.md says why.
+// Two invariants hold throughout: r + w > n keeps its meaning, and a node ID that has left the cluster (is
+// "gone") never returns.
+//
+// [Situation.Next] is a pure function that chooses the next step. The [Rebalancer] on the live member with
+// the smallest ID polls the other members and takes that step. Two rebalancers may act concurrently, because
+// each step is safe on its own. DESIGN.md explains why.
 package rebalance

@@ -12,20 +12,20 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// council is nodes that change their layout while some do not hear others, or crash. No time
-// passes and nobody holds data: what a history is about is who knows what when.
+// modelCluster models nodes that change their layout during network partitions and crashes. It has no clock
+// and no data: it tracks only which node knows which layouts.
 type council struct {
 	*rapid.T
 
-	nodes  []*delegate // by id, from 1
-	first  int         // how many of them are members at first
+	nodes  []*delegate // indexed by ID minus 1
+	first  int         // number of initial members
 	cuts   map[[2]kv.NodeID]bool
-	named  map[kv.NodeID]bool // who was to leave the layout, by any order
-	healed bool               // from then on all goes well
-	nested int                // how many things are under way at this moment
+	named  map[kv.NodeID]bool // nodes that some request asked to take out of the cluster
+	healed bool               // once set, no more faults are injected
+	nested int                // nesting depth of concurrent actions
 }
 
-// delegate is what one node knows, and does with it in production.
+// modelNode holds one node's layouts and mirrors how a real node handles them.
 type delegate struct {
 	*council
 	ring.Member
@@ -67,7 +67,7 @@ func (d *delegate) reaches(o *delegate) bool {
 	return d.up && o.up && (d.healed || !d.cuts[[2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}])
 }
 
-// counts reports whether the node is a member of a layout in force.
+// isActiveMember reports whether the node is a member of an active layout.
 func (d *delegate) counts() bool {
 	_, member := d.view.Ahead(ring.Prospect{Gone: d.prospect.Gone}).Member(d.ID)
 	return member
@@ -75,7 +75,7 @@ func (d *delegate) counts() bool {
 
 func (d *delegate) known() (ring.View, ring.Prospect) { return d.view, d.prospect.Under(d.view) }
 
-// note learns of a prospect. Who is gone ends.
+// mergeProspect merges p into the node's pending layout. The node exits if it learns that it is gone.
 func (d *delegate) note(p ring.Prospect) {
 	if !d.up {
 		return
@@ -86,7 +86,7 @@ func (d *delegate) note(p ring.Prospect) {
 	}
 }
 
-// become goes by another view. Whoever is in no layout any more is gone.
+// setView switches the node to another view, and marks members that are in none of its layouts as gone.
 func (d *delegate) become(next ring.View, err error) {
 	if err != nil || !d.up || next.Newest() == nil {
 		return
@@ -104,12 +104,12 @@ func (d *delegate) learn(v ring.View, p ring.Prospect) {
 	d.note(p)
 }
 
-// consult makes two nodes know the same, unless the answer is lost.
+// syncWith exchanges layouts between two nodes. The reply may be lost.
 func (d *delegate) consult(o *delegate) (Status, bool) {
 	if !d.reaches(o) {
 		return Status{}, false
 	}
-	if o.prospect.IsGone(d.ID) || d.prospect.IsGone(o.ID) { // the handshake says so
+	if o.prospect.IsGone(d.ID) || d.prospect.IsGone(o.ID) { // the connection handshake reports this
 		gone := d
 		if d.prospect.IsGone(o.ID) {
 			gone = o
@@ -126,7 +126,7 @@ func (d *delegate) consult(o *delegate) (Status, bool) {
 	return Status{View: v.Digest(), Ahead: v.Ahead(p).Digest(), Settled: true, Synced: d.healed || d.draw("copies", 4) > 0}, true
 }
 
-// ask consults members one after the other. Other things happen meanwhile.
+// poll syncs with the members one at a time. Random other actions may happen in between.
 func (d *delegate) ask(members []ring.Member) map[kv.NodeID]Status {
 	said := make(map[kv.NodeID]Status)
 	for _, m := range members {
@@ -142,7 +142,7 @@ func (d *delegate) ask(members []ring.Member) map[kv.NodeID]Status {
 	return said
 }
 
-// turn is that of the steward.
+// runRebalancer models one iteration of the [Rebalancer].
 func (d *delegate) turn() {
 	view, prospect := d.known()
 	ahead := view.Ahead(prospect)
@@ -175,7 +175,7 @@ func (d *delegate) turn() {
 	d.ask(ahead.Members())
 }
 
-// carry carries out a plan.
+// applyPlan models how a node carries out a plan.
 func (d *delegate) carry(p Plan) {
 	if p.Prospect.IsGone(d.ID) {
 		return
@@ -226,7 +226,7 @@ func (d *delegate) withdraw(proposed *ring.Layout) {
 	}
 }
 
-// order has a member carry out an order, and reports whether nothing spoke against it.
+// submit sends a change request to the node, and reports whether it was accepted.
 func (d *delegate) order(o Order) bool {
 	if _, member := d.view.Member(d.ID); !d.up || !member {
 		return false
@@ -260,7 +260,7 @@ func (d *delegate) order(o Order) bool {
 	return true
 }
 
-// act has something happen.
+// randomAction performs one random action: a sync, a rebalancer step, a fault or a change request.
 func (c *council) act() {
 	d, o := c.anyone(), c.anyone()
 	switch c.draw("act", 12) {
@@ -272,9 +272,9 @@ func (c *council) act() {
 		link := [2]kv.NodeID{min(d.ID, o.ID), max(d.ID, o.ID)}
 		c.cuts[link] = d != o && !c.cuts[link]
 	case 7:
-		if d.up || c.nested == 0 { // what a crash ends does not go on after the next start
+		if d.up || c.nested == 0 { // work interrupted by a crash must not continue after a restart
 			d.up = !d.up && !d.gone
-			d.lost = d.lost && !d.up // some come back all the same
+			d.lost = d.lost && !d.up // a node that was declared lost may still come back
 		}
 	default:
 		kinds := []Kind{OrderJoin, OrderLeave, OrderRemove, OrderReplace, OrderSet, OrderCancel, OrderCancel, OrderPause, OrderResume}
@@ -282,7 +282,7 @@ func (c *council) act() {
 		switch order.Kind {
 		case OrderRemove:
 			if slices.ContainsFunc(c.nodes, func(d *delegate) bool { return d.lost }) {
-				return // more than half of the members have to stay
+				return // a majority of the members must survive
 			}
 			o.up, o.lost = false, true
 			order.Nodes = []string{o.Name}
@@ -299,7 +299,7 @@ func (c *council) act() {
 	}
 }
 
-// newest returns the member that knows the newest layout.
+// mostRecentMember returns the running member that knows the newest layout.
 func (c *council) newest() (newest *delegate) {
 	for _, d := range c.nodes {
 		if _, member := d.view.Member(d.ID); d.up && member && (newest == nil || d.view.Newest().Version() > newest.view.Newest().Version()) {
@@ -315,7 +315,7 @@ func (c *council) newest() (newest *delegate) {
 	return newest
 }
 
-// concluded reports whether no change is under way, and all members know the same.
+// hasConverged reports whether no change is in progress and all members know the same layouts.
 func (c *council) concluded() bool {
 	newest := c.newest()
 	return len(newest.view.Active()) == 1 && !slices.ContainsFunc(newest.view.Members(), func(m ring.Member) bool {
@@ -325,8 +325,8 @@ func (c *council) concluded() bool {
 	})
 }
 
-// insist repeats the orders without which a change would wait for ever: only who is lost may
-// have heard of them, or a newcomer that has ended since.
+// repeatRequests repeats the change requests without which a change would wait forever. The originals may
+// have reached only nodes that have since been lost or have exited.
 func (d *delegate) insist() {
 	view, prospect := d.known()
 	if prospect.Paused() {
@@ -335,7 +335,7 @@ func (d *delegate) insist() {
 	for _, m := range view.Ahead(prospect).Members() {
 		if o := d.nodes[m.ID-1]; o.lost || o.gone && int(o.ID) > d.first {
 			if !d.order(Order{Kind: OrderRemove, Nodes: []string{m.Name}, Minority: true}) {
-				d.order(Order{Kind: OrderCancel, Minority: true}) // all others were to leave
+				d.order(Order{Kind: OrderCancel, Minority: true}) // the removal was refused because all other members are leaving
 			}
 			return
 		}
@@ -360,8 +360,8 @@ func (c *council) String() string {
 	return b.String()
 }
 
-// Whatever operators order, and whoever does not hear of it: once all is well the change
-// ends, and nobody is gone who was not to go.
+// For any sequence of change requests and lost messages, the change completes once the faults stop, and no
+// node is dropped unless an operator requested it.
 func TestEveryChangeEnds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := assemble(t)
@@ -376,7 +376,7 @@ func TestEveryChangeEnds(t *testing.T) {
 			}
 			for i, d := range c.nodes {
 				d.turn()
-				d.consult(c.nodes[(i+round)%len(c.nodes)]) // as gossip does
+				d.consult(c.nodes[(i+round)%len(c.nodes)]) // stands in for gossip
 			}
 			if round%10 == 9 {
 				c.newest().insist()

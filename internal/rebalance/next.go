@@ -9,69 +9,71 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Situation is what a steward goes by: what it knows, and what the others said when it
-// asked them last.
+// Situation is the input from which a rebalancer chooses the next step: the local layouts and the latest
+// status of each member.
 type Situation struct {
 	View     ring.View
 	Prospect ring.Prospect
-	// Said are the answers of the members ahead, its own included. Who did not answer is
-	// missing.
+	// Statuses has the replies of the members of the pending view, including this node. Members that did not
+	// reply have no entry.
 	Said map[kv.NodeID]Status
 }
 
-// Step is what to do next.
+// Step is the next action in a topology change.
 type Step uint8
 
-// The steps of a change.
+// The steps of a topology change.
 const (
-	Rest   Step = iota // nothing is under way
-	Wait               // for some members, see [Obstacle]
-	Join               // make one layout that follows all
-	Adopt              // make the proposal a layout
+	Rest   Step = iota // no topology change is in progress
+	Wait               // wait for some members; see [Blocker]
+	Join               // create one layout that succeeds all current ones
+	Adopt              // make the proposal an active layout
 	Retire             // retire all layouts but the newest
-	Amend              // propose another layout, or none: see [Situation.amended]
+	Amend              // withdraw or replace the proposal; see [Situation.amendPlan]
 )
 
 var steps = [...]string{"rest", "wait", "join", "adopt", "retire", "amend"}
 
-// String returns the step as a word.
+// String returns the name of the step.
 func (s Step) String() string { return steps[s] }
 
-// Reason says why a change waits for a member.
+// Reason says why a topology change is waiting for a member.
 type Reason uint8
 
-// The reasons, the most serious first.
+// The reasons for waiting, most serious first.
 const (
-	Silent    Reason = iota // it does not answer
-	_                       // what nodes of release 0.1 were: numbers travel
-	Differs                 // it does not know yet what the others know
-	Unsettled               // too few members know of its start
-	Copying                 // it has still to merge what it owns, or will own
-	Owing                   // it leaves, and keeps records for others, in quarantine, or of an earlier layout
-	Paused                  // nobody: an operator paused the change
+	Silent    Reason = iota // the member does not respond
+	_                       // used by release 0.1; reserved because the values are sent between nodes
+	Differs                 // the member knows different layouts than the others
+	Unsettled               // too few members have recorded the member's latest start
+	Copying                 // the member is still merging the partitions that it owns or will own
+	// The member is leaving, but still holds fallback records, quarantined records or records from an earlier
+	// layout.
+	Owing
+	Paused // an operator paused the change; no member is at fault
 )
 
 var reasons = [...]string{
 	"does not answer", "", "has yet to hear of it", "has just started", "copies", "hands over", "paused",
 }
 
-// String returns the reason in words.
+// String describes the reason as a phrase that follows a node's name.
 func (r Reason) String() string { return reasons[r] }
 
-// MarshalText returns what [Reason.String] does.
+// MarshalText returns the same text as [Reason.String].
 func (r Reason) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 
-// Obstacle is a member for which a change waits.
+// Blocker is a member for which a topology change is waiting.
 type Obstacle struct {
 	Node   kv.NodeID
 	Reason Reason
-	For    time.Duration // since it stands in the way, as far as anybody knows
+	For    time.Duration // longest time that any member has seen this one block the change
 }
 
-// Next returns what to do, and for [Wait] because of whom, by id.
+// Next returns the next step. For [Wait] it also returns the blocking members, sorted by ID.
 //
-// Layouts that wait to retire come before a proposal, since requests need a quorum in each,
-// unless that takes a member out which the proposal keeps.
+// Old layouts are retired before a proposal is adopted, because requests need a quorum in every active
+// layout. The exception is when retiring would drop a member that the proposal keeps.
 func (s Situation) Next() (Step, []Obstacle) {
 	proposed := s.Prospect.Under(s.View).Proposed
 	switch {
@@ -80,28 +82,30 @@ func (s Situation) Next() (Step, []Obstacle) {
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
-		return Join, nil // a cancel came too late for who had left: all that a key's owners are may be gone
+		// A cancel arrived after members had already left, so all replicas of a key may be gone.
+		return Join, nil
 	case s.retires():
 		return s.once(Retire)
 	case proposed == nil:
-		return Amend, nil // of two orders at once, one did not know that the other took a member away
+		// Two change requests ran concurrently, and one did not know that the other removed a member.
+		return Amend, nil
 	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
-		return Amend, nil // it was made before the layout in force, and comes late
+		return Amend, nil // the proposal predates the current layout and arrived late
 	case s.Prospect.Paused():
 		return Wait, []Obstacle{{Reason: Paused}}
 	}
 	return s.once(Adopt)
 }
 
-// rests reports whether nothing is under way.
+// isIdle reports whether no topology change is in progress.
 func (s Situation) rests() bool {
 	return len(s.View.Active()) <= 1 && s.Prospect.Under(s.View).Proposed == nil &&
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
 
-// retires reports whether the older layouts are to retire next. They stay while a member is
-// in them and in the proposal, but not in the newest layout: an order to cancel keeps it,
-// and once it is in no layout it is gone.
+// shouldRetire reports whether the next step is to retire the older layouts. They stay active while they
+// contain a member that is in the proposal but not in the newest layout. A cancel is meant to keep that
+// member, and a member that is in no layout is gone permanently.
 func (s Situation) retires() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
@@ -116,7 +120,8 @@ func (s Situation) retires() bool {
 
 func (s Situation) isGone(m ring.Member) bool { return s.Prospect.IsGone(m.ID) }
 
-// once returns step if nobody stands in its way.
+// stepOrWait returns step if all members are ready for it. Otherwise it returns Wait and the blocking
+// members.
 func (s Situation) once(step Step) (Step, []Obstacle) {
 	var all []Obstacle
 	ahead := s.View.Ahead(s.Prospect)
@@ -131,7 +136,7 @@ func (s Situation) once(step Step) (Step, []Obstacle) {
 	return step, nil
 }
 
-// ready reports whether the present change need not wait for a member any more.
+// isReady reports whether a member has done its part for the next step of the current topology change.
 func (s Situation) ready(id kv.NodeID) bool {
 	step := Adopt
 	if s.retires() {
@@ -144,12 +149,14 @@ func (s Situation) ready(id kv.NodeID) bool {
 	return ready
 }
 
-// judge says what of a member stands in the way of a step.
+// checkMember reports whether a member is ready for a step, and if not, why.
 func (s Situation) judge(id kv.NodeID, ahead uint64, step Step) (why Reason, ready bool) {
 	said, answered := s.Said[id]
 	next := s.View.Newest()
 	if step == Adopt {
-		next = s.Prospect.Proposed // so that no request needs two quorums while somebody hands over
+		// Leaving members hand off before adoption, so that requests do not need two quorums during the
+		// handoff.
+		next = s.Prospect.Proposed
 	}
 	_, stays := next.Member(id)
 	switch {
@@ -167,7 +174,7 @@ func (s Situation) judge(id kv.NodeID, ahead uint64, step Step) (why Reason, rea
 	return 0, true
 }
 
-// Retired returns the view in which all active layouts but the newest are retired.
+// RetireOlder returns v with all active layouts except the newest retired.
 func Retired(v ring.View) (next ring.View, err error) {
 	next = v
 	for _, l := range v.Active()[1:] {
@@ -178,8 +185,7 @@ func Retired(v ring.View) (next ring.View, err error) {
 	return next, nil
 }
 
-// Dropped returns the members, by id, that a view had and the one after it has no
-// more.
+// DroppedMembers returns the sorted IDs of the members that are in the view before but not in the view after.
 func Dropped(before, after ring.View) []kv.NodeID {
 	var ids []kv.NodeID
 	for _, m := range before.Members() {
@@ -190,9 +196,9 @@ func Dropped(before, after ring.View) []kv.NodeID {
 	return ids
 }
 
-// Joined returns the layout that follows several heads: whoever is a member in all of
-// them, or was added by one, is a member. Whoever one of them dropped stays out: if the
-// layout that had it has retired, it is gone.
+// MergeHeads returns one layout that succeeds all heads of v (its layouts without a successor). A node is a
+// member if it is in every head or if one head added it. A node that any head dropped stays out, because it
+// is gone once the layout that contained it has been retired.
 func Joined(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	heads, roots := v.Heads(), v.Roots()
 	was := func(id kv.NodeID) bool {
@@ -216,9 +222,9 @@ func Joined(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	return v.Succeed(members)
 }
 
-// amended withdraws a proposal that comes late: what its newcomers copied may have been
-// deleted everywhere else since. Without one it proposes the layout in force without
-// members that are gone.
+// amendPlan returns a plan that withdraws a stale proposal, because the records that its new nodes copied may
+// since have been deleted everywhere else. If there is no proposal, the plan proposes the current layout
+// without the members that are gone.
 func (s Situation) amended() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)
@@ -228,11 +234,11 @@ func (s Situation) amended() (Plan, error) {
 	return Plan{View: s.View, Prospect: ring.Prospect{Proposed: next, Gone: s.Prospect.Gone}, from: s.View}, err
 }
 
-// errMoved ends what was decided under another view.
+// errViewChanged aborts a step or plan that was computed from an outdated view.
 var errMoved = errors.New("the layouts changed meanwhile: look again with starling cluster")
 
-// apply returns the view after a step, if now is still the one that it was decided
-// under.
+// applyStep returns the view that results from a step. It fails if now differs from the view in which the
+// step was chosen.
 func (s Situation) apply(step Step, now ring.View) (ring.View, error) {
 	if now.Digest() != s.View.Digest() {
 		return now, errMoved

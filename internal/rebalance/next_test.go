@@ -8,8 +8,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// ready is a situation in which everybody ahead has answered and nobody has anything
-// left to do.
+// allReady returns a situation in which every member of the pending view has replied and is ready.
 func ready(k Known) Situation {
 	s := Situation{View: k.View, Prospect: k.Prospect, Said: make(map[kv.NodeID]Status)}
 	ahead := k.View.Ahead(k.Prospect)
@@ -19,7 +18,7 @@ func ready(k Known) Situation {
 	return s
 }
 
-// with returns the situation in which a node said something else.
+// withStatus returns the situation with one node's status modified by differ.
 func (s Situation) with(node string, differ func(*Status)) Situation {
 	said := s.Said[idOf(node)]
 	differ(&said)
@@ -90,7 +89,7 @@ func TestApply(t *testing.T) {
 	}
 }
 
-// Two sides of a cut changed the layout: one took n5 in, the other n6, and dropped n2.
+// Both sides of a network partition changed the layout: one added n5, and the other added n6 and dropped n2.
 func TestJoinOfTwoHeads(t *testing.T) {
 	k := known(t, "n1 n2 n3 n4", "n5 n6")
 	one := k.obeyed(t, order(OrderJoin, "n5")).adopted(t)
@@ -125,7 +124,7 @@ func TestJoinOfTwoHeads(t *testing.T) {
 	}
 }
 
-// A change is taken back while the last step is taken, by which n4 has left.
+// A change is canceled concurrently with its last step, in which n4 leaves.
 func TestCancelComesTooLate(t *testing.T) {
 	left := known(t, "n1 n2 n3 n4", "").obeyed(t, order(OrderLeave, "n4")).adopted(t)
 	retired, err := Retired(left.View)
@@ -153,7 +152,7 @@ func TestCancelComesTooLate(t *testing.T) {
 	}
 }
 
-// Half of the members are gone: the others are all that have to agree on a layout without them.
+// If half of the members are gone, only the remaining ones have to agree on a layout without them.
 func TestHalfOfTheMembersAreGone(t *testing.T) {
 	gone := []kv.NodeID{idOf("n1"), idOf("n2")}
 	s := Situation{View: known(t, "n1 n2 n3 n4", "").View, Prospect: ring.Prospect{Gone: gone}}
@@ -166,7 +165,7 @@ func TestHalfOfTheMembersAreGone(t *testing.T) {
 	}
 }
 
-// n1 leaves and n4 is lost when an operator takes it all back: n1 stays a member throughout.
+// An operator cancels while n1 is leaving and n4 is lost. n1 must stay a member throughout.
 func TestCancelKeepsWhoWasLeaving(t *testing.T) {
 	k := known(t, "n1 n2 n3 n4", "").obeyed(t, order(OrderLeave, "n1")).adopted(t)
 	k = k.obeyed(t, order(OrderRemove, "n4")).obeyed(t, order(OrderCancel))
@@ -186,7 +185,7 @@ func TestCancelKeepsWhoWasLeaving(t *testing.T) {
 	}
 }
 
-// A proposal is to be withdrawn that is the only layout by then.
+// A plan that withdraws a proposal fails if that proposal has meanwhile become the only layout.
 func TestWithdrawnTooLate(t *testing.T) {
 	joining := known(t, "n1 n2 n3", "n4").obeyed(t, order(OrderJoin, "n4"))
 	plan, err := order(OrderCancel).Plan(joining)

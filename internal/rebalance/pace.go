@@ -7,24 +7,25 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// perCall is the time that a leader has for each member that it asks, or that asks it:
-// so a change costs it no more in a large cluster.
+// intervalPerMember is how much each member adds to the polling interval, so that the leader's message rate
+// does not grow with the size of the cluster.
 const perCall = 10 * time.Millisecond
 
-// pause is how long to rest before some members are asked again: longer, the longer the
-// change came no nearer to its end. Who becomes ready says so itself.
+// pollInterval returns how long to wait before polling members again. The interval grows with the time for
+// which the change has been stalled. This delays nothing, because a member notifies the leader when it
+// becomes ready.
 func pause(members int, still time.Duration) time.Duration {
 	return min(max(turnEvery, time.Duration(members)*perCall, still/32), restEvery)
 }
 
-// roll is the members for whom a change waits, and that have not said since that they
-// are ready. It is safe for concurrent use.
+// waitSet holds the blocking members that have not yet reported that they are ready. It is safe for
+// concurrent use.
 type roll struct {
 	mu   sync.Mutex
 	left map[kv.NodeID]bool
 }
 
-// call begins a new roll.
+// reset replaces the contents of the set with the given blockers.
 func (r *roll) call(waits []Obstacle) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -34,7 +35,7 @@ func (r *roll) call(waits []Obstacle) {
 	}
 }
 
-// strike takes a member off the roll, and reports whether it was the last one.
+// remove deletes a member from the set, and reports whether it was the last one.
 func (r *roll) strike(id kv.NodeID) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

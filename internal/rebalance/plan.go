@@ -11,89 +11,89 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Kind says what an operator orders.
+// Kind is the type of a [ChangeRequest].
 type Kind string
 
-// The orders.
+// The kinds of change requests.
 const (
-	OrderJoin    Kind = "join"    // the nodes, which are no members, become members
-	OrderLeave   Kind = "leave"   // the nodes hand over what they hold, and are members no more
-	OrderSet     Kind = "set"     // the nodes get another weight or zone
-	OrderRemove  Kind = "remove"  // the nodes count as lost, and never return
-	OrderReplace Kind = "replace" // the second node takes the place of the first; one name: a new node of that name
-	OrderCancel  Kind = "cancel"  // the change under way is taken back
-	OrderPause   Kind = "pause"   // it waits
-	OrderResume  Kind = "resume"  // it goes on
+	OrderJoin   Kind = "join"   // add the nodes as members
+	OrderLeave  Kind = "leave"  // let the nodes hand off their data and leave
+	OrderSet    Kind = "set"    // change the weight or zone of the nodes
+	OrderRemove Kind = "remove" // declare the nodes permanently lost
+	// Replace the first node with the second. Given one name, replace that member with a new node of the same
+	// name.
+	OrderReplace Kind = "replace"
+	OrderCancel  Kind = "cancel" // undo the change in progress
+	OrderPause   Kind = "pause"  // pause the change in progress
+	OrderResume  Kind = "resume" // resume a paused change
 )
 
-// Order is what an operator wants done with the nodes of these names.
+// ChangeRequest is an operator's request to change the topology of the cluster.
 type Order struct {
 	Kind  Kind     `json:"order"`
 	Nodes []string `json:"nodes,omitempty"`
-	// Weight and Zone are those to set; nil leaves them as they are.
+	// Weight and Zone are the new values for [KindSet]. A nil value leaves the setting unchanged.
 	Weight *uint32 `json:"weight,omitempty"`
 	Zone   *string `json:"zone,omitempty"`
-	// Minority lets half of the members, or fewer, decide for all.
+	// Minority allows the change even if only half of the members, or fewer, respond.
 	Minority bool `json:"minority,omitempty"`
 }
 
-// Names reports whether the order is about a node of that name.
+// Includes reports whether the request names the given node.
 func (o Order) Names(name string) bool { return slices.Contains(o.Nodes, name) }
 
-// Known is what a plan is made from.
+// ClusterState is the input from which a [Plan] is computed.
 type Known struct {
 	View     ring.View
 	Prospect ring.Prospect
-	All      []Node // members, and whoever else was met
-	N        int    // replicas of a key whose writer did not choose
-	Widest   int    // the most replicas that a stored key asks for
+	All      []Node // the members and all other known nodes
+	N        int    // default replication factor
+	Widest   int    // highest replication factor of any stored key
 }
 
-// Node is one node as it is known by now.
+// Node is the latest information about one node.
 type Node struct {
-	// Member is what the node says of itself or, if it was never met, what the newest
-	// layout says of it.
+	// Member is the node's own description of itself. For a node that was never contacted, it comes from the
+	// newest layout.
 	ring.Member
-	Status *Status // nil: it does not answer
-	// Unreached says of members why they and this node do not reach one another.
+	Status *Status // nil if the node does not respond
+	// Unreachable has one explanation for each connectivity problem between this node and a member.
 	Unreached []string
 }
 
-// Plan is how an order is carried out, and what comes of it.
+// Plan describes how a change request will be carried out and what its effects are.
 type Plan struct {
 	Order
 
 	Title string `json:"title"`
-	// Basis changes with everything that the plan was made from, save for how full
-	// disks are.
+	// Basis is a fingerprint of the plan's inputs, excluding disk usage.
 	Basis string `json:"basis"`
-	// Layout is the number of the layout that it leads to.
+	// Layout is the version of the resulting layout.
 	Layout uint64 `json:"layout"`
-	// Done says that nothing follows once the members have heard of it.
+	// Done is set if no further steps follow once the members have received the plan.
 	Done   bool    `json:"done"`
 	Shares []Share `json:"shares,omitempty"`
-	// Moved replicas of partitions, of Replicas, get another owner, which fetches
-	// Bytes in about so many Seconds.
+	// Moved is the number of partition replicas, out of Replicas, that move to another node. Bytes is their
+	// size, and Seconds the estimated time to copy them.
 	Moved    int     `json:"moved_replicas"`
 	Replicas int     `json:"replicas"`
 	Bytes    uint64  `json:"moved_bytes"`
 	Seconds  float64 `json:"seconds"`
-	// Lost are the members that count as lost from the moment of the order.
+	// Lost names the members that are considered lost as soon as the plan is applied.
 	Lost     []string `json:"lost,omitempty"`
 	Warnings []string `json:"warnings,omitempty"`
 
-	// View and Prospect are to be told to all nodes.
+	// View and Prospect are the new state, which must be sent to all nodes.
 	View     ring.View     `json:"-"`
 	Prospect ring.Prospect `json:"-"`
-	from     ring.View     // that the plan was made under
+	from     ring.View     // the view from which the plan was computed
 }
 
-// Views reports whether the plan changes the view, and not the prospect alone.
+// ChangesView reports whether the plan changes the view in addition to the pending layout.
 func (p Plan) Views() bool { return p.View.Digest() != p.from.Digest() }
 
-// Enact returns the view of the plan, if now is still the one that it was made under: a
-// proposal that is to be withdrawn may have become the only layout meanwhile, and then
-// there would be none.
+// NextView returns the plan's view. It fails if now differs from the view from which the plan was computed: a
+// proposal that the plan withdraws may have become the only layout, and withdrawing it would leave none.
 func (p Plan) Enact(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
 		return now, errMoved
@@ -101,17 +101,16 @@ func (p Plan) Enact(now ring.View) (ring.View, error) {
 	return p.View, nil
 }
 
-// RefusedError says why an order cannot be carried out, and what helps.
+// RefusedError explains why a change request cannot be carried out and how to fix that.
 type RefusedError struct {
 	Reasons []string
-	// Mistaken says that the order itself makes no sense, so that waiting does not help.
+	// Invalid is set if the request itself is wrong, so that retrying later will not help.
 	Mistaken bool
 }
 
 func (r *RefusedError) Error() string { return strings.Join(r.Reasons, "; ") }
 
-// planner makes a plan. What speaks against it is gathered, so that an operator
-// hears all of it at once.
+// planner computes a plan. It collects all objections, so that the operator sees them together.
 type planner struct {
 	Order
 	Known
@@ -120,7 +119,7 @@ type planner struct {
 	refused RefusedError
 }
 
-// Plan returns how the order is carried out. An error is a [*RefusedError].
+// Plan computes the plan for the request. Any error is a [*RefusedError].
 func (o Order) Plan(k Known) (Plan, error) {
 	k.Prospect = k.Prospect.Under(k.View)
 	p := &planner{Order: o, Known: k, plan: Plan{Order: o, View: k.View, Prospect: k.Prospect, from: k.View}}
@@ -137,7 +136,7 @@ func (o Order) Plan(k Known) (Plan, error) {
 	return p.plan, nil
 }
 
-// foresee works out what comes of the plan.
+// estimateEffects fills in the plan's resulting layout, data movement and warnings.
 func (p *planner) foresee() {
 	p.warnOfLoss()
 	p.plan.Layout = p.plan.View.Ahead(p.plan.Prospect).Newest().Version()
@@ -150,7 +149,7 @@ func (p *planner) foresee() {
 	p.warnOfWait()
 }
 
-// make finds the layout that the order leads to.
+// computeLayout computes the layout that results from the request.
 func (p *planner) make() {
 	switch p.Kind {
 	case OrderJoin:
@@ -170,8 +169,8 @@ func (p *planner) make() {
 	}
 }
 
-// next returns the layout that the plan proposes, nil if that is none: to go back to
-// the one before moves nothing.
+// newProposal returns the layout that the plan proposes, or nil if it proposes none. Reverting to the
+// previous layout needs no proposal, because it moves no data.
 func (p *planner) next() *ring.Layout {
 	if proposed := p.plan.Prospect.Proposed; proposed != p.Prospect.Proposed {
 		return proposed
@@ -179,21 +178,21 @@ func (p *planner) next() *ring.Layout {
 	return nil
 }
 
-// refusef notes what speaks against the order.
+// refusef records a reason why the request cannot be carried out.
 func (p *planner) refusef(format string, args ...any) {
 	p.refused.Reasons = append(p.refused.Reasons, fmt.Sprintf(format, args...))
 }
 
-// mistakenf notes what makes no sense about the order.
+// invalidf records a mistake in the request itself.
 func (p *planner) mistakenf(format string, args ...any) {
 	p.refusef(format, args...)
 	p.refused.Mistaken = true
 }
 
-// basis sums up what the plan was made from and leads to.
+// fingerprint returns a hash of the plan's inputs and result.
 func (p *planner) basis() string {
 	h := xxhash.New()
-	_, _ = fmt.Fprintln(h, p.Kind, p.Nodes, p.View.Ahead(p.Prospect).Digest(), p.Prospect.Pauses) // a hash takes everything
+	_, _ = fmt.Fprintln(h, p.Kind, p.Nodes, p.View.Ahead(p.Prospect).Digest(), p.Prospect.Pauses) // writing to a hash cannot fail
 	_, _ = fmt.Fprintln(h, p.plan.View.Digest(), p.plan.Prospect.Gone, p.plan.Lost)
 	if next := p.next(); next != nil {
 		_, _ = fmt.Fprintln(h, next.Hash())
@@ -201,7 +200,7 @@ func (p *planner) basis() string {
 	return fmt.Sprintf("%016x", h.Sum64())
 }
 
-// node returns what is known of a node.
+// findNode returns the latest information about the node with the given ID.
 func (p *planner) node(id kv.NodeID) Node {
 	if i := slices.IndexFunc(p.All, func(n Node) bool { return n.ID == id }); i >= 0 {
 		return p.All[i]
@@ -210,5 +209,5 @@ func (p *planner) node(id kv.NodeID) Node {
 	return Node{Member: m}
 }
 
-// answers reports whether a node does.
+// isResponding reports whether a node replied to the status request.
 func (p *planner) answers(id kv.NodeID) bool { return p.node(id).Status != nil }

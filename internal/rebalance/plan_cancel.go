@@ -10,9 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// cancel goes back to the members that there were before the change. Whoever it
-// brought is gone: a newcomer that does not answer at once, others once they have
-// handed over what they took.
+// planCancel restores the membership from before the current change. Nodes that the change added leave
+// permanently: immediately if they do not respond, otherwise after handing off the data that they received.
 func (p *planner) cancel() {
 	roots := p.View.Roots()
 	if len(roots) > 1 {
@@ -27,7 +26,8 @@ func (p *planner) cancel() {
 	}
 	p.plan.Title = fmt.Sprintf("layout %d is taken back", under.Version())
 	gone := p.inVain(root)
-	removed := len(stay) < len(root.Members()) // and is no member again, nor in any layout to come
+	// A removed member never returns, and must not appear in any later layout.
+	removed := len(stay) < len(root.Members())
 	if len(p.View.Active()) > 1 && !removed {
 		view, err := p.View.With(p.View.Ahead(p.Prospect).Restore(root))
 		if err != nil {
@@ -44,14 +44,14 @@ func (p *planner) cancel() {
 	p.plan.Prospect = p.plan.Prospect.Merge(ring.Prospect{Gone: gone})
 }
 
-// CanCancel reports whether there is anything that cancel takes back.
+// CanCancel reports whether there is a topology change that a cancel would undo.
 func CanCancel(v ring.View, prospect ring.Prospect) bool {
 	p := &planner{Known: Known{View: v, Prospect: prospect}, plan: Plan{Prospect: prospect}}
 	roots := v.Roots()
 	return len(roots) == 1 && p.changes(p.outlook(), p.staying(roots[0]))
 }
 
-// nothingToCancel says why all that is under way goes back already.
+// explainNothingToCancel returns the error text for a cancel that would have no effect.
 func (p *planner) nothingToCancel(root *ring.Layout) string {
 	var removed []string
 	for _, m := range root.Members() {
@@ -66,8 +66,8 @@ func (p *planner) nothingToCancel(root *ring.Layout) string {
 		english.WordSeries(removed, "and"))
 }
 
-// inVain returns the newcomers who are to go at once: those who own nothing yet, and
-// those who do not answer. Others hand over first what they took.
+// nodesToDrop returns the new nodes that a cancel drops immediately, because they own no data yet or do not
+// respond. Other new nodes hand off their data first.
 func (p *planner) inVain(root *ring.Layout) (gone []kv.NodeID) {
 	for _, m := range p.View.Ahead(p.Prospect).Members() {
 		_, stays := root.Member(m.ID)
@@ -79,14 +79,14 @@ func (p *planner) inVain(root *ring.Layout) (gone []kv.NodeID) {
 	return gone
 }
 
-// changes reports whether a layout means anything else than the members, which stay.
+// membersDiffer reports whether the remaining members of l differ from members in ID, weight or zone.
 func (p *planner) changes(l *ring.Layout, members []ring.Member) bool {
 	return !slices.EqualFunc(p.staying(l), members, func(a, b ring.Member) bool {
 		return a.ID == b.ID && a.Weight == b.Weight && a.Zone == b.Zone
 	})
 }
 
-// pause has the proposal wait, or go on.
+// planPause pauses or resumes the proposal.
 func (p *planner) pause() {
 	stop := p.Kind == OrderPause
 	switch proposed := p.Prospect.Proposed; {

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// check refuses what makes no sense, whatever the layout that it would lead to.
+// checkRequest makes the checks that do not depend on the resulting layout.
 func (p *planner) check() {
 	switch {
 	case p.View.Newest() == nil:
@@ -29,7 +29,7 @@ func (p *planner) check() {
 	}
 }
 
-// checkNames refuses names that mean nobody who is concerned.
+// checkNames checks that the number of node names, and each name, fit the kind of request.
 func (p *planner) checkNames() {
 	count := len(p.Nodes)
 	switch p.Kind {
@@ -57,8 +57,8 @@ func (p *planner) checkNames() {
 	}
 }
 
-// checkName refuses a name that means nobody, or a member where a newcomer is to be,
-// or the other way round.
+// checkName rejects an unknown name, a member where a new node is expected, and a new node where a member is
+// expected.
 func (p *planner) checkName(name string, comes bool) {
 	has, member := p.member(name)
 	_, met := p.newcomer(name)
@@ -77,7 +77,8 @@ func (p *planner) checkName(name string, comes bool) {
 	}
 }
 
-// checkTurn refuses what has to wait for another change, or for one to begin.
+// checkChangeInProgress rejects a new change while another is running, and a cancel, pause or resume while
+// none is.
 func (p *planner) checkTurn() {
 	under := p.outlook().Version()
 	idle := p.Prospect.Proposed == nil && len(p.View.Active()) == 1
@@ -95,7 +96,7 @@ func (p *planner) checkTurn() {
 	}
 }
 
-// checkReach refuses to decide without most members.
+// checkMajority rejects the request unless a majority of the members responds or Minority is set.
 func (p *planner) checkReach() {
 	var members, silent int
 	for _, m := range p.View.Members() {
@@ -113,7 +114,7 @@ func (p *planner) checkReach() {
 	}
 }
 
-// welcome refuses a newcomer that cannot become a member.
+// checkNewcomer rejects a new node that cannot become a member.
 func (p *planner) welcome(n Node) {
 	switch {
 	case p.Prospect.IsGone(n.ID):
@@ -126,7 +127,7 @@ func (p *planner) welcome(n Node) {
 	}
 }
 
-// member returns the member of a name, be it one that comes, leaves or is gone.
+// findMember returns the member with the given name, even if it is joining, leaving or gone.
 func (p *planner) member(name string) (Node, bool) {
 	for _, l := range slices.Concat([]*ring.Layout{p.outlook()}, p.View.Active()) {
 		if m, ok := l.MemberByName(name); ok {
@@ -136,8 +137,8 @@ func (p *planner) member(name string) (Node, bool) {
 	return Node{}, false
 }
 
-// newcomer returns the node of a name that is no member. Of several, which had the
-// name one after the other, it is one that may become a member.
+// findNewcomer returns the non-member with the given name. If several nodes have used the name, it prefers
+// one that can join.
 func (p *planner) newcomer(name string) (found Node, ok bool) {
 	ahead := p.View.Ahead(p.Prospect)
 	for _, n := range p.All {
@@ -151,7 +152,7 @@ func (p *planner) newcomer(name string) (found Node, ok bool) {
 	return found, ok
 }
 
-// ids returns the ids of the members that are named.
+// namedIDs returns the IDs of the members that the request names.
 func (p *planner) ids() []kv.NodeID {
 	ids := make([]kv.NodeID, len(p.Nodes))
 	for i, name := range p.Nodes {
@@ -161,7 +162,7 @@ func (p *planner) ids() []kv.NodeID {
 	return ids
 }
 
-// names returns those of all nodes, n2 before n10.
+// allNames returns the names of all nodes in natural order (n2 before n10).
 func (p *planner) names() []string {
 	names := make([]string, 0, len(p.All))
 	for _, n := range p.All {
@@ -171,8 +172,8 @@ func (p *planner) names() []string {
 	return slices.Compact(names)
 }
 
-// Difference says in words how the members of next are others than those of l; empty
-// if they are the same.
+// DescribeChange describes in words how the membership of next differs from that of l. It returns "" if there
+// is no difference.
 func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	var join, anew, leave, lost []string
 	for _, m := range next.Members() {
@@ -213,7 +214,7 @@ func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	return strings.Join(append(parts, differentSettings(l, next)...), ", ")
 }
 
-// differentSettings says which members of both layouts have another weight or zone.
+// describeSettings describes the changes in weight and zone of the members that are in both layouts.
 func differentSettings(l, next *ring.Layout) (parts []string) {
 	for _, m := range next.Members() {
 		was, is := l.Member(m.ID)
@@ -234,7 +235,7 @@ func differentSettings(l, next *ring.Layout) (parts []string) {
 	return parts
 }
 
-// verb returns a sentence of who does what.
+// formatClause returns the sorted names followed by the singular or plural verb, as in "n1 and n2 leave".
 func verb(names []string, one, several string) string {
 	slices.SortFunc(names, compareNames)
 	return english.WordSeries(names, "and") + " " + english.PluralWord(len(names), one, several)

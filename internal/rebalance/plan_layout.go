@@ -10,18 +10,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// outlook is the newest layout that there is or is proposed.
+// targetLayout returns the proposed layout, or the newest active layout if there is no proposal.
 func (p *planner) outlook() *ring.Layout { return p.View.Ahead(p.Prospect).Newest() }
 
-// staying returns the members of a layout who are not gone, but for those left out.
+// remainingMembers returns the members of l that are neither gone nor listed in out.
 func (p *planner) staying(l *ring.Layout, out ...kv.NodeID) []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.Members()), func(m ring.Member) bool {
 		return p.plan.Prospect.IsGone(m.ID) || slices.Contains(out, m.ID)
 	})
 }
 
-// propose makes the layout of members the proposal, in place of the one that there
-// may be. That one is followed, too: whoever copied under it has done so for good.
+// proposeMembers proposes a layout with the given members, replacing any existing proposal. The new layout is
+// also a successor of that proposal, so data copied for it need not be copied again.
 func (p *planner) propose(members []ring.Member) {
 	if p.settles(members) {
 		return
@@ -30,7 +30,7 @@ func (p *planner) propose(members []ring.Member) {
 	p.proposed(next, err)
 }
 
-// settles reports whether a cluster can consist of members, and refuses if not.
+// refuseIfEmpty rejects the request, and returns true, if none of members would own data.
 func (p *planner) settles(members []ring.Member) (refused bool) {
 	if slices.ContainsFunc(members, func(m ring.Member) bool { return m.Weight > 0 }) {
 		return false
@@ -52,7 +52,7 @@ func (p *planner) proposed(next *ring.Layout, err error) {
 	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
 }
 
-// withdraw takes the proposal back that there is.
+// withdrawProposal withdraws the current proposal, if there is one.
 func (p *planner) withdraw() {
 	if p.Prospect.Proposed == nil {
 		return
@@ -66,9 +66,8 @@ func (p *planner) withdraw() {
 	p.plan.Prospect = p.plan.Prospect.Under(view)
 }
 
-// addressed returns members with the addresses that they have by now. A layout names
-// each address once: where the one of a node that is away belongs to another by now,
-// it gets one that leads nowhere.
+// withCurrentAddresses returns a copy of members with up-to-date addresses. Addresses must be unique in a
+// layout, so an unreachable node whose address now belongs to another node gets an invalid one.
 func (p *planner) addressed(members []ring.Member) []ring.Member {
 	members = slices.Clone(members)
 	taken := make(map[string]bool, len(members))
@@ -157,9 +156,9 @@ func (p *planner) remove() {
 	members := p.staying(under)
 	p.plan.Title = "the change goes on without " + english.WordSeries(p.Nodes, "and")
 	switch {
-	case len(members) == len(under.Members()): // they were to leave
+	case len(members) == len(under.Members()): // the removed nodes were already leaving
 	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.changes(current, members):
-		p.withdraw() // they were all that it was about
+		p.withdraw() // the proposal concerned only the removed nodes
 		p.plan.Title = fmt.Sprintf("layout %d is taken back", under.Version())
 	default:
 		p.propose(members)
@@ -167,7 +166,7 @@ func (p *planner) remove() {
 	}
 }
 
-// lose counts nodes as lost.
+// markLost declares the nodes permanently lost.
 func (p *planner) lose(ids ...kv.NodeID) {
 	p.plan.Prospect = p.plan.Prospect.Merge(ring.Prospect{Gone: slices.Sorted(slices.Values(ids))})
 	for _, id := range ids {
@@ -188,7 +187,7 @@ func (p *planner) replace() {
 	if len(p.refused.Reasons) > 0 {
 		return
 	}
-	by.Weight = was.Weight // it is its place that it takes
+	by.Weight = was.Weight // the replacement inherits the weight
 	if by.Zone == "" {
 		by.Zone = was.Zone
 	}

@@ -12,26 +12,26 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Share is what a plan means for one node.
+// Share describes the effect of a plan on one node.
 type Share struct {
 	Name   string `json:"name"`
 	Zone   string `json:"zone,omitempty"`
 	Weight uint32 `json:"weight"`
-	// Replicas of partitions, at the default number of replicas, and the bytes that
-	// they take.
+	// Replicas and Bytes are the node's number of partition replicas (at the default replication factor) and
+	// their size. NextReplicas and NextBytes are the values after the change.
 	Replicas     int    `json:"replicas"`
 	NextReplicas int    `json:"next_replicas"`
 	Bytes        uint64 `json:"bytes"`
 	NextBytes    uint64 `json:"next_bytes"`
 	Free         uint64 `json:"free_bytes"`
-	Answers      bool   `json:"answers"` // if not, bytes are estimates
+	Answers      bool   `json:"answers"` // if false, the sizes are estimates
 }
 
-// copyRate is what a newcomer merges in a second, in bytes, while the cluster is in
-// use. It is meant for a rough estimate.
+// copyRate is a rough estimate of how many bytes per second a new node copies while the cluster serves
+// requests.
 const copyRate = 8 << 20
 
-// share works out what each node has now and will have.
+// computeShares computes how much data each node holds before and after the change.
 func (p *planner) share(next *ring.Layout) {
 	now := p.View.Newest()
 	before, after, comes := now.Replicas(p.N), next.Replicas(p.N), now.Moved(next, p.N)
@@ -71,7 +71,7 @@ func (p *planner) share(next *ring.Layout) {
 	p.plan.Seconds = float64(most) / copyRate
 }
 
-// warnOfWait tells of members that have to return first.
+// warnOfWait warns about unreachable members, for which the change will have to wait.
 func (p *planner) warnOfWait() {
 	if p.plan.Done {
 		return
@@ -92,8 +92,7 @@ func (p *planner) warnf(format string, args ...any) {
 	p.plan.Warnings = append(p.plan.Warnings, fmt.Sprintf(format, args...))
 }
 
-// warnOfLoss tells of partitions of which nobody else may have what the lost members
-// held.
+// warnOfLoss warns about partitions whose data may exist only on the members that are declared lost.
 func (p *planner) warnOfLoss() {
 	if len(p.plan.Lost) == 0 {
 		return
@@ -131,7 +130,7 @@ func (p *planner) warnOfLoss() {
 	}
 }
 
-// warnOfZones tells of replicas that fail together.
+// warnOfZones warns about partitions with several replicas in one zone.
 func (p *planner) warnOfZones(next *ring.Layout) {
 	zones := make(map[string]bool)
 	zoneOf := make(map[kv.NodeID]string)
@@ -151,7 +150,7 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 			sharing++
 		}
 	}
-	if sharing == 0 || len(zones) == 1 && zones[""] { // there are none
+	if sharing == 0 || len(zones) == 1 && zones[""] { // no zone is shared, or the cluster does not use zones
 		return
 	}
 	remedy := fmt.Sprintf("even out the weights of the %d zones", len(zones))
@@ -162,7 +161,8 @@ func (p *planner) warnOfZones(next *ring.Layout) {
 		humanize.Comma(int64(sharing)), humanize.Comma(int64(next.Partitions())), remedy)
 }
 
-// warnOfSize tells of too few nodes, and of too many.
+// warnOfSize warns if the cluster would have too few nodes for its replication factor, or too many for its
+// partitions.
 func (p *planner) warnOfSize(next *ring.Layout) {
 	asked := max(p.N, p.Widest)
 	if width := next.Width(); width < asked && width < p.View.Newest().Width() {
@@ -176,5 +176,5 @@ func (p *planner) warnOfSize(next *ring.Layout) {
 	}
 }
 
-// compareNames orders n2 before n10.
+// compareNames orders node names naturally, so that n2 sorts before n10.
 func compareNames(a, b string) int { return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b)) }

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// idOf is the id of the node of a name: 3 of n3.
+// idOf derives a node ID from a name, for example 3 from "n3".
 func idOf(name string) kv.NodeID {
 	var id kv.NodeID
 	for _, c := range name[1:] {
@@ -22,7 +22,7 @@ func idOf(name string) kv.NodeID {
 
 const gigabyte = 1_000_000_000
 
-// known is a cluster of members, which hold a gigabyte each, and newcomers.
+// newState returns a cluster with the given members, which hold 1 GB each, and the given non-members.
 func known(t *testing.T, members, newcomers string) Known {
 	t.Helper()
 	k := Known{N: 3}
@@ -48,19 +48,19 @@ func known(t *testing.T, members, newcomers string) Known {
 	return k
 }
 
-// of returns what is known of a node, to be changed.
+// nodeNamed returns a pointer to the named node, so that a test can modify it.
 func (k Known) of(name string) *Node {
 	return &k.All[slices.IndexFunc(k.All, func(n Node) bool { return n.Name == name })]
 }
 
-// obeyed returns what is known once a plan has been told to all.
+// afterRequest returns the state after all nodes have received the plan for o.
 func (k Known) obeyed(t *testing.T, o Order) Known {
 	t.Helper()
 	p, err := o.Plan(k)
 	if err != nil {
 		t.Fatalf("%v %v: %v", o.Kind, o.Nodes, err)
 	}
-	// Nodes hear the proposal first, see the handler of a Word.
+	// Merge the proposal before the view, as real nodes do when they handle a SyncMessage.
 	k.Prospect = k.Prospect.Merge(p.Prospect)
 	if k.View, err = k.View.Merge(p.View); err != nil {
 		t.Fatal(err)
@@ -69,7 +69,7 @@ func (k Known) obeyed(t *testing.T, o Order) Known {
 	return k
 }
 
-// adopted returns what is known once the proposal is a layout.
+// afterAdoption returns the state after the proposal has become an active layout.
 func (k Known) adopted(t *testing.T) Known {
 	t.Helper()
 	var err error
@@ -82,7 +82,7 @@ func (k Known) adopted(t *testing.T) Known {
 
 func order(kind Kind, names ...string) Order { return Order{Kind: kind, Nodes: names} }
 
-// names returns those of the members ahead.
+// memberNames returns the names of the members of the newest layout in the pending view.
 func (k Known) names() string {
 	var names []string
 	l := k.View.Ahead(k.Prospect).Newest()
@@ -114,14 +114,14 @@ func TestJoinShows(t *testing.T) {
 	}
 }
 
-// TestOrders follows what the members become, and who is gone, over several orders.
+// TestChangeRequests checks the resulting members and gone nodes after sequences of change requests.
 func TestOrders(t *testing.T) {
 	two := uint32(2)
 	for _, c := range []struct {
 		name   string
-		orders []Order // "adopt" stands for the step of the steward
+		orders []Order // the kind "adopt" stands for the rebalancer's Adopt step
 		down   string
-		left   string // members ahead
+		left   string // expected members of the pending view
 		gone   []kv.NodeID
 		active int
 	}{
@@ -191,7 +191,7 @@ func TestOrders(t *testing.T) {
 func TestReplaceMovesThatShareAlone(t *testing.T) {
 	k := known(t, "n1 n2 n3 n4 n5", "n6")
 	k.of("n2").Status = nil
-	k.of("n6").Weight = 7 // the place counts, not what the newcomer asks for
+	k.of("n6").Weight = 7 // ignored: a replacement inherits the old weight
 	k.of("n6").Address = k.of("n2").Address
 	p, err := order(OrderReplace, "n2", "n6").Plan(k)
 	if err != nil {
@@ -205,11 +205,11 @@ func TestReplaceMovesThatShareAlone(t *testing.T) {
 	}
 }
 
-// TestReplaceByTheSameName: the disk was lost, and the node started again is another one.
+// A node that restarts after losing its disk has the same name but a new ID, and replaces the old member.
 func TestReplaceByTheSameName(t *testing.T) {
 	k := known(t, "n1 n2 n3", "n8 n9")
 	k.of("n2").Status = nil
-	k.of("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier one, which was removed
+	k.of("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier n2, which was removed
 	k.of("n9").Name = "n2"
 	p, err := order(OrderReplace, "n2").Plan(k)
 	if err != nil {
@@ -223,10 +223,10 @@ func TestReplaceByTheSameName(t *testing.T) {
 	}
 }
 
-// TestAddressesFollowGossip: a layout names each address once, and nodes move.
+// A new layout uses the nodes' current addresses, and contains each address only once.
 func TestAddressesFollowGossip(t *testing.T) {
 	k := known(t, "n1 n2 n3", "n4")
-	k.of("n4").Address = "n3:8901" // whose machine it has by now
+	k.of("n4").Address = "n3:8901" // n4 now runs on the machine of n3
 	k.of("n3").Status = nil
 	k.of("n1").Address = "new:8901"
 	k = k.obeyed(t, order(OrderJoin, "n4"))
@@ -353,7 +353,7 @@ func TestWarnings(t *testing.T) {
 	}
 }
 
-// TestManyNodes: 300 of them share 1,024 partitions well enough, and more do not.
+// With 1,024 partitions, the plan warns about uneven distribution above 300 nodes.
 func TestManyNodes(t *testing.T) {
 	var members strings.Builder
 	for i := range 299 {
@@ -395,8 +395,8 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 	}
 }
 
-// A replacement that is taken back does not bring the lost node into a layout: the member
-// that is to leave would refuse it.
+// Canceling a replacement must not put the lost node back into a layout, because the leaving member would
+// reject that layout.
 func TestCancelOfAReplacement(t *testing.T) {
 	k := known(t, "n1 n2 n3 n4", "n5")
 	k.of("n4").Status = nil
@@ -404,7 +404,7 @@ func TestCancelOfAReplacement(t *testing.T) {
 	if got := k.names(); got != "n1 n2 n3" {
 		t.Errorf("members %s", got)
 	}
-	for _, l := range k.View.Active()[:len(k.View.Active())-1] { // the last one is that before the replacement
+	for _, l := range k.View.Active()[:len(k.View.Active())-1] { // skip the layout from before the replacement
 		if _, named := l.Member(idOf("n4")); named {
 			t.Errorf("layout %d names a node that is gone", l.Version())
 		}

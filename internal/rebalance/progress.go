@@ -11,21 +11,20 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Progress is how far a change is, as the steward that leads it found at its last
-// look. The other members repeat what it told them.
+// Progress describes a topology change as of the leading rebalancer's last poll. The other members repeat the
+// leader's report.
 type Progress struct {
-	// To is the layout that the change leads to; zero: none is known to be under way.
+	// Target is the layout that results from the change. It is zero if no change is known to be in progress.
 	To    ring.Hash
 	Waits []Obstacle
-	// Left counts the replicas of partitions that their owners have still to merge, of
-	// Replicas, and Bytes what newcomers have still to fetch, about.
+	// Remaining is the number of partition replicas, out of Replicas, that have yet to be merged. Bytes
+	// estimates how much data has yet to be copied.
 	Left, Replicas, Bytes uint64
-	// Age is for how long the change is under way, and Still for how long it came no
-	// nearer to its end.
+	// Age is how long the change has been running, and Stalled how long it has made no progress.
 	Age, Still time.Duration
 }
 
-// after returns p as it is some time later, if nothing happened.
+// agedBy returns p with d added to all of its durations.
 func (p Progress) after(d time.Duration) Progress {
 	if p.To == (ring.Hash{}) {
 		return p
@@ -39,7 +38,7 @@ func (p Progress) after(d time.Duration) Progress {
 	return p
 }
 
-// since returns p with the times that an earlier look, told so long ago, had counted.
+// withTimesFrom returns p with the durations carried over from an earlier report about the same change.
 func (p Progress) since(earlier Progress) Progress {
 	if earlier.To != p.To {
 		return p
@@ -58,8 +57,8 @@ func (p Progress) since(earlier Progress) Progress {
 	return p
 }
 
-// progress returns how far the change is, of which all members that answered know
-// since when. Keys have n replicas unless their writers choose.
+// computeProgress sums up the members' statuses, and takes the longest durations that any member reports. n
+// is the default replication factor.
 func (s Situation) progress(waits []Obstacle, n int) Progress {
 	ahead := s.View.Ahead(s.Prospect)
 	p := Progress{To: ahead.Newest().Hash(), Waits: slices.Clone(waits)}
@@ -76,7 +75,7 @@ func (s Situation) progress(waits []Obstacle, n int) Progress {
 	return p
 }
 
-// missing returns what the owners in next have still to fetch, in bytes.
+// bytesToCopy estimates how many bytes the replicas in the layout next have yet to fetch.
 func (s Situation) missing(now, next *ring.Layout, n int) (bytes uint64) {
 	size := replicaSize(now.Replicas(n), func(id kv.NodeID) (uint64, bool) {
 		said, answered := s.Said[id]
@@ -92,8 +91,8 @@ func (s Situation) missing(now, next *ring.Layout, n int) (bytes uint64) {
 	return bytes
 }
 
-// replicaSize returns the bytes of one replica of a partition, on average over those
-// who tell what they hold.
+// replicaSize returns the average size in bytes of one partition replica, over the nodes that reported their
+// data size.
 func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool)) float64 {
 	var bytes uint64
 	var count int
@@ -106,9 +105,9 @@ func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool
 	return float64(bytes) / float64(max(1, count))
 }
 
-// append appends the encoding of the progress to dst: nothing if there is none, else
-// the layout, the numbers and the times as varints, these in milliseconds, and the count
-// of those for whom it waits, each with 8 bytes of id, a byte and a time.
+// append appends the encoding of p to dst, or nothing if no change is in progress. The format is the layout
+// hash; the counts and durations (in milliseconds) as varints; and the number of blockers, each with an
+// 8-byte ID, a reason byte and a duration.
 func (p Progress) append(dst []byte) []byte {
 	if p.To == (ring.Hash{}) {
 		return dst
@@ -126,8 +125,8 @@ func (p Progress) append(dst []byte) []byte {
 
 func millis(d time.Duration) uint64 { return uint64(max(0, d.Milliseconds())) }
 
-// decodeProgress reads what append writes. Who waits for a reason that a later version
-// knows is left out.
+// decodeProgress decodes the output of [Progress.append]. It skips blockers whose reason was added by a later
+// release.
 func decodeProgress(b []byte) (Progress, error) {
 	if len(b) < len(ring.Hash{}) {
 		return Progress{}, nil

@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestProgress: a steward that begins to lead goes on counting where another one ended.
+// A rebalancer that becomes the leader continues the durations that the previous leader reported.
 func TestProgress(t *testing.T) {
 	k := known(t, "n1 n2 n3", "n4").obeyed(t, order(OrderJoin, "n4"))
 	ahead := k.View.Ahead(k.Prospect)

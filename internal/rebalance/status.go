@@ -8,76 +8,76 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Word is the message by which a node tells another what it knows of the layouts: digests of
-// everything, and the parts that the other node lacks. See [Courier].
+// SyncMessage tells a peer which layouts the sender knows. It carries digests of the whole state, plus the
+// parts that the peer lacks. See [Syncer].
 type Word struct {
-	// ViewDigest and ProspectDigest are of all that the teller knows, Active and Proposed
-	// the layouts that it holds.
+	// ViewDigest and ProspectDigest cover the sender's whole state. Active and Proposed are the hashes of its
+	// layouts.
 	ViewDigest, ProspectDigest uint64
 	Active                     []ring.Hash
 	Proposed                   ring.Hash
 
-	View     []byte // as of [ring.View.Append]; empty: none
-	Prospect []byte // as of [ring.Prospect.Append]; empty: none
-	// Verdict is on the layout that the other holds as a proposal.
+	View     []byte // encoded by [ring.View.Append]; may be empty
+	Prospect []byte // encoded by [ring.Prospect.Append]; may be empty
+	// Proposal is the sender's information about the layout that the receiver holds as a proposal.
 	Verdict Verdict
 
-	// Wants asks for what the teller does not know, and for the layouts that it Lacks.
+	// WantsState asks the receiver to reply with its state, including the layouts listed in Missing.
 	Wants bool
 	Lacks []ring.Hash
-	// Ready says that the change under way need not wait for the teller any more.
+	// Ready is set if the sender has done its part for the next step of the current topology change.
 	Ready bool
 }
 
-// Verdict says what became of a proposal, to a node that holds it.
+// ProposalUpdate tells a node what happened to a proposal that it holds, without sending the layout again.
 type Verdict struct {
-	On      ring.Hash // zero: nothing is said
-	Adopted bool      // it is a layout now
-	Pauses  uint64    // as of [ring.Prospect]
+	On      ring.Hash // hash of the proposal; zero if there is no update
+	Adopted bool      // the proposal has become an active layout
+	Pauses  uint64    // the pause counter of [ring.Prospect]
 }
 
-// Reply is the answer to a word: how far the node is, and what it knows.
+// Reply is the response to a [SyncMessage]: the receiver's status and the layouts that it knows.
 type Reply struct {
 	Status
 	Knows Word
 }
 
-// Status is what a node says of itself. All of it holds for its present start, and
-// the digests are of what it knows durably.
+// Status is a node's report about its own rebalancing state. It describes the current run of the node's
+// process, and the digests cover only state that is on disk.
 type Status struct {
-	View  uint64 // digest of its view
-	Ahead uint64 // digest of the view by which it compares, see [ring.View.Ahead]
-	Start uint64 // number of its present start
-	// Settled says that enough members know of this start, in every active layout.
+	View  uint64 // digest of the node's view
+	Ahead uint64 // digest of the node's pending view; see [ring.View.Ahead]
+	Start uint64 // how many times the node has been started
+	// Registered is set if enough members of every active layout have recorded this start of the node.
 	Settled bool
-	// Synced says that it has merged all that it owns under Ahead from every other
-	// owner, since both went by that view.
+	// Synced is set if the node has merged each of its partitions in the pending view from every other
+	// replica, at a time when both nodes used that view.
 	Synced bool
-	// Wants says that it is no member, and joins as soon as that is possible.
+	// WantsToJoin is set if the node is not a member and should be added as soon as possible.
 	Wants bool
-	// Behind counts the partitions that it has still to merge, of Partitions.
+	// Behind is the number of partitions, out of Partitions, that the node has yet to merge.
 	Behind, Partitions uint64
-	// Surplus counts the records that it holds and owns no more, and Owed those that
-	// it keeps for others or in quarantine; if it leaves, the surplus is among them.
+	// Unowned counts the records that the node stores but does not own. ToHandOff counts its fallback and
+	// quarantined records and, if the node is leaving, the unowned ones as well.
 	Surplus, Owed uint64
-	// Bytes is what its data takes on its disk, and Free how much more that takes.
+	// Bytes is the size of the node's data on disk, and Free the space available for more.
 	Bytes, Free uint64
-	// Widest is the most replicas that one of its records asks for.
+	// MaxN is the highest replication factor of any record on the node.
 	Widest uint64
-	// Progress is what it knows of the change under way.
+	// Progress is the node's information about the current topology change.
 	Progress Progress
 }
 
-// The encodings begin with their version. What a later version adds comes at the end,
-// where this one does not look.
+// encodingVersion is the first byte of each message. Later versions append their fields at the end, where
+// this version ignores them.
 const encoding = 1
 
-// maxWordLen bounds each part of a word.
+// maxPartLen limits the size of each variable-length part of a message.
 const maxWordLen = 64 << 20
 
-// Append appends the encoding of the word to dst: version, both digests in 8 bytes each,
-// the hashes of the active layouts after their count, that of the proposal, both parts, each
-// after its length, flags, the hashes that it lacks, and the verdict, its pauses as a varint.
+// Append appends the encoding of w to dst: the version; both digests (8 bytes each); the count and hashes of
+// the active layouts; the hash of the proposal; View and Prospect, each prefixed by its length; the flags;
+// the missing hashes; and the proposal update, with its pause counter as a varint.
 func (w Word) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, encoding), w.ViewDigest)
 	dst = binary.BigEndian.AppendUint64(dst, w.ProspectDigest)
@@ -91,7 +91,7 @@ func (w Word) Append(dst []byte) []byte {
 	return binary.AppendUvarint(append(dst, w.Verdict.On[:]...), w.Verdict.Pauses)
 }
 
-// flagsOf returns a byte whose lowest bits are set as the flags are, the first one lowest.
+// packFlags packs the flags into a byte, with the first flag in the lowest bit.
 func flagsOf(flags ...bool) (b byte) {
 	for bit, set := range flags {
 		if set {
@@ -101,8 +101,7 @@ func flagsOf(flags ...bool) (b byte) {
 	return b
 }
 
-// Append appends the encoding of the reply to dst: the status after its length, and the
-// word.
+// Append appends the encoding of r to dst: the length-prefixed status, then the sync message.
 func (r Reply) Append(dst []byte) []byte {
 	return r.Knows.Append(wire.AppendBytes(dst, r.Status.Append(nil)))
 }
@@ -122,7 +121,7 @@ func DecodeReply(b []byte) (Reply, error) {
 	return Reply{s, w}, err
 }
 
-// DecodeWord reads what [Word.Append] writes. The parts share b's storage.
+// DecodeSyncMessage decodes the output of [SyncMessage.Append]. View and Prospect alias b.
 func DecodeWord(b []byte) (Word, error) {
 	r := wire.NewReader(b)
 	version := r.Byte()
@@ -166,8 +165,8 @@ func readHash(r *wire.Reader) (h ring.Hash) {
 	return h
 }
 
-// Append appends the encoding of the status to dst: version, flags, View and Ahead in
-// 8 bytes each, the numbers as varints, in their order, and the progress after its length.
+// Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
+// other numbers as varints in field order, and the length-prefixed progress.
 func (s Status) Append(dst []byte) []byte {
 	dst = append(dst, encoding, flagsOf(s.Settled, s.Synced, s.Wants))
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.Ahead)
@@ -202,7 +201,7 @@ func DecodeStatus(b []byte) (Status, error) {
 	return s, nil
 }
 
-// DecodeView reads the view of a word; the zero View if there is none.
+// DecodeView decodes the view in w. It returns the zero View if w carries none.
 func (w Word) DecodeView() (ring.View, error) {
 	if len(w.View) == 0 {
 		return ring.View{}, nil
@@ -210,7 +209,7 @@ func (w Word) DecodeView() (ring.View, error) {
 	return ring.DecodeView(w.View)
 }
 
-// DecodeProspect reads the prospect of a word; the zero Prospect if there is none.
+// DecodeProspect decodes the pending layout in w. It returns the zero Prospect if w carries none.
 func (w Word) DecodeProspect() (ring.Prospect, error) {
 	if len(w.Prospect) == 0 {
 		return ring.Prospect{}, nil

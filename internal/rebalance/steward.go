@@ -18,97 +18,96 @@ import (
 const (
 	askTimeout = 2 * time.Second
 	askAtOnce  = 16
-	// turnEvery is between two looks at this node while a change waits for it, restEvery
-	// between two looks at others while no change is under way: then another node may know
-	// of one that this one has not heard of.
+	// selfCheckInterval is how often a node checks its own status while a change is waiting for it.
+	// idleInterval is how often it polls while no change is in progress, in case another node knows of a
+	// change that it has missed.
 	turnEvery, restEvery = 200 * time.Millisecond, 10 * time.Second
-	// followEvery is the least time between two questions to a leader.
+	// followInterval is the minimum time between two requests to the leader.
 	followEvery = time.Second
-	// wholeEvery is how old an answer may be that says how far the change is, and freshFor
-	// one by which a step is taken.
+	// maxAgeForProgress and maxAgeForStep limit the age of a member's status when it is used to report
+	// progress and to take a step, respectively.
 	wholeEvery, freshFor = 30 * time.Second, 2 * askTimeout
-	// lull is how long a turn waits for more of what woke the steward up. It is longer than
-	// the exchanger waits, which says then how far this node is.
+	// wakeDelay lets a burst of wake-ups finish before the rebalancer runs. It exceeds the corresponding
+	// delay of anti-entropy, which has then updated this node's status.
 	lull = 2 * time.Millisecond
-	// gatherTime is how long no other newcomer may have appeared before all of them
-	// are taken in together.
+	// joinDelay is how long the set of new nodes must stay unchanged before they are all added in one change.
 	gatherTime = 10 * time.Second
 )
 
-// Layouts is what a node knows of the layouts, and the others that it reaches. It is
+// Layouts gives a [Rebalancer] access to the local layouts and to the other nodes. Implementations must be
 // safe for concurrent use.
 type Layouts interface {
-	// Known returns what this node knows durably.
+	// KnownLayouts returns the view and the pending layout that this node has stored on disk.
 	Known() (ring.View, ring.Prospect)
-	// Consult makes this node and another one know the same, durably, and returns how
-	// far the other is; for this node, how far it is itself.
+	// Sync exchanges layouts with a node until both have the same state on disk, and returns that node's
+	// status. Given this node's own ID, it returns the local status.
 	Consult(ctx context.Context, id kv.NodeID) (Status, error)
-	// Change makes what fn returns the view, durably, unless fn fails.
+	// UpdateView replaces the view with the result of fn and stores it on disk, unless fn fails.
 	Change(fn func(ring.View) (ring.View, error)) error
-	// Alive reports what is believed of a node, at once.
+	// Alive reports whether a node is believed to be up. It does not block.
 	Alive(id kv.NodeID) bool
-	// Newcomers returns the nodes that are alive and no members.
+	// Newcomers returns the live nodes that are not members.
 	Newcomers() []ring.Member
-	// Admit proposes a layout with newcomers that want to join.
+	// Admit proposes a layout that adds the given nodes.
 	Admit(ctx context.Context, newcomers []ring.Member) error
-	// Carry tells the others of a plan.
+	// ApplyPlan carries out a plan by sending it to the other nodes.
 	Carry(ctx context.Context, p Plan) error
 }
 
-// StewardConfig is what a [Steward] is made of. All of it is required.
+// Config configures a [Rebalancer]. All fields are required.
 type StewardConfig struct {
 	Self    kv.NodeID
 	Layouts Layouts
-	// N is how many replicas keys have whose writers do not choose.
+	// N is the default replication factor.
 	N   int
 	Log *zap.Logger
 }
 
-// Steward sees to it that a change of the layout comes to its end. Each member has
-// one; the one with the smallest id that is alive acts, the others keep it informed.
+// Rebalancer drives topology changes to completion. Every member runs one. The rebalancer on the live member
+// with the smallest ID, the leader, takes the steps, and the others report to it.
 type Steward struct {
 	StewardConfig
 
-	wake  chan struct{} // holds a token when there may be something to do
+	wake  chan struct{} // signaled when there may be work to do
 	now   atomic.Pointer[report]
-	ready atomic.Bool // see [Steward.Ready]
+	ready atomic.Bool // result of [Rebalancer.Ready]
 	roll  roll
 
 	leader  kv.NodeID
-	due     time.Time // when to ask others again, if nothing happens
+	due     time.Time // when to poll other nodes again, unless woken earlier
 	said    answers
-	waits   []Obstacle // as logged last
+	waits   []Obstacle // the blockers that were logged last
 	hopeful []kv.NodeID
-	since   time.Time // for how long hopeful are the ones
+	since   time.Time // when candidates last changed
 }
 
-// answers is what members said that were asked under a view ahead.
+// statusCache holds the statuses that members reported for one pending view.
 type answers struct {
-	ahead uint64 // its digest
+	ahead uint64 // digest of the pending view
 	by    map[kv.NodeID]answer
 }
 
 type answer struct {
 	Status
 
-	at time.Time // when the member was asked
+	at time.Time // when the status was requested
 }
 
-// report is the progress that was found, or heard of, at a time.
+// timedProgress is a progress report and the time at which it was computed or received.
 type report struct {
 	Progress
 
 	at time.Time
 }
 
-// NewSteward returns a steward that does nothing before Run.
+// New returns a Rebalancer. It does nothing until Run is called.
 func NewSteward(c StewardConfig) *Steward {
 	s := &Steward{StewardConfig: c, wake: make(chan struct{}, 1)}
 	s.note(Progress{})
 	return s
 }
 
-// Progress returns how far the change is that is under way, as far as this node knows.
+// Progress returns this node's latest information about the current topology change.
 func (s *Steward) Progress() Progress {
 	last := s.now.Load()
 	return last.after(time.Since(last.at))
@@ -116,25 +115,25 @@ func (s *Steward) Progress() Progress {
 
 func (s *Steward) note(p Progress) { s.now.Store(&report{p, time.Now()}) }
 
-// Wake says that more became known of the layouts.
+// Wake notifies the rebalancer that the known layouts have changed.
 func (s *Steward) Wake() { notify.Set(s.wake) }
 
-// Ready reports whether the change under way need not wait for this node any more.
+// Ready reports whether this node has done its part for the next step of the current topology change.
 func (s *Steward) Ready() bool { return s.ready.Load() }
 
-// Heard says that the change need not wait for a member any more.
+// MarkReady records that a member has become ready, and wakes the rebalancer if it was the last blocker.
 func (s *Steward) Heard(id kv.NodeID) {
 	if s.roll.strike(id) {
 		s.Wake()
 	}
 }
 
-// Run works until ctx ends, and all that it began has ended.
+// Run drives topology changes until ctx is canceled. It leaves no goroutines behind.
 func (s *Steward) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		time.Sleep(lull) // one change wakes it up several times
+		time.Sleep(lull) // one change causes several wake-ups
 		select {
-		case <-s.wake: // by what this turn sees
+		case <-s.wake: // the coming iteration covers this wake-up
 			s.due = time.Time{}
 		default:
 		}
@@ -149,14 +148,15 @@ func (s *Steward) Run(ctx context.Context) {
 	}
 }
 
-// turn does what is to be done, and returns how long to rest if nothing happens.
+// runOnce does any pending work, and returns how long to sleep unless woken earlier.
 func (s *Steward) turn(ctx context.Context) time.Duration {
 	view, prospect := s.Layouts.Known()
 	situation, ahead := Situation{View: view, Prospect: prospect}, view.Ahead(prospect)
 	if _, member := ahead.Member(s.Self); !member {
 		return restEvery
 	}
-	// Who leaves ends once the last step is taken, and then could not tell the others of it.
+	// A leaving member must not lead: it exits after the last step, and could not tell the others about that
+	// step.
 	leader := Leader(ahead.Newest().Members(), func(id kv.NodeID) bool {
 		return !prospect.IsGone(id) && (id == s.Self || s.Layouts.Alive(id))
 	})
@@ -188,13 +188,13 @@ func (s *Steward) turn(ctx context.Context) time.Duration {
 	case rests:
 		return left
 	case s.Ready():
-		return min(left, followEvery) // another member may lead by then
+		return min(left, followEvery) // another member may have become the leader by then
 	}
 	return min(left, turnEvery)
 }
 
-// observe sees whether the change waits for this node. Once it does not any more, the
-// leader is to know at once.
+// checkSelf updates this node's ready flag. When the node becomes ready, checkSelf schedules an immediate
+// poll so that the leader finds out.
 func (s *Steward) observe(ctx context.Context, now Situation, leader kv.NodeID) {
 	was := s.Ready()
 	own, err := s.Layouts.Consult(ctx, s.Self)
@@ -208,23 +208,24 @@ func (s *Steward) observe(ctx context.Context, now Situation, leader kv.NodeID) 
 	}
 }
 
-// follow hears from the leader how far the change is, and tells it whether this node is
-// ready.
+// syncWithLeader tells the leader whether this node is ready, and fetches the progress of the change. It
+// reports whether the leader replied.
 func (s *Steward) follow(ctx context.Context, leader kv.NodeID) bool {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	said, err := s.Layouts.Consult(ctx, leader)
 	if err == nil {
 		s.note(said.Progress)
-	} // who does not answer is asked again, or is not the leader for long
+	} // a leader that does not reply is polled again or soon replaced
 	return err == nil
 }
 
-// lead takes the next step if nobody stands in its way, and returns when to look again.
+// advanceChange takes the next step if no member blocks it, and returns how long to wait before the next
+// attempt.
 func (s *Steward) lead(ctx context.Context, situation Situation, ahead ring.View) time.Duration {
 	step, waits := s.survey(ctx, &situation, ahead)
 	if now, then := s.Layouts.Known(); now.Digest() != situation.View.Digest() || !then.Equal(situation.Prospect) {
-		return 0 // more became known by asking
+		return 0 // polling revealed newer layouts
 	}
 	progress := situation.progress(waits, s.N)
 	s.note(progress)
@@ -236,13 +237,13 @@ func (s *Steward) lead(ctx context.Context, situation Situation, ahead ring.View
 		s.Log.Warn("a step of the change of the layout failed; trying again", zap.Stringer("step", step), zap.Error(err))
 		return turnEvery
 	}
-	s.Ask(ctx, ahead.Members()) // who hears of it later refuses requests until then
+	s.Ask(ctx, ahead.Members()) // members reject requests until they learn of the step
 	return 0
 }
 
-// survey asks members, and returns what is next. While the change waits for some, it asks
-// these alone, and those that seem to be down. A step takes a fresh answer of everyone
-// under one digest.
+// decideStep polls members and returns the next step. While the change is blocked, it polls only the blockers
+// and the members that seem to be down. Taking a step requires a fresh status from every member, all for the
+// same view.
 func (s *Steward) survey(ctx context.Context, now *Situation, ahead ring.View) (step Step, waits []Obstacle) {
 	if s.said.ahead != ahead.Digest() {
 		s.said = answers{ahead: ahead.Digest(), by: make(map[kv.NodeID]answer)}
@@ -262,9 +263,8 @@ func (s *Steward) survey(ctx context.Context, now *Situation, ahead ring.View) (
 	return step, waits
 }
 
-// renew asks the members that have to answer anew: those that the change waits for, that
-// seem to be down, or whose answer is too old; and this node, which knows since when the
-// change waits.
+// refreshStatuses polls the members that block the change, seem to be down, or have a status older than
+// maxAge. It also refreshes this node's own status, which records how long the change has been waiting.
 func (s *Steward) renew(ctx context.Context, members []ring.Member, waits []Obstacle, maxAge time.Duration) {
 	members = slices.DeleteFunc(slices.Clone(members), func(m ring.Member) bool {
 		awaited := slices.ContainsFunc(waits, func(o Obstacle) bool { return o.Node == m.ID })
@@ -291,7 +291,7 @@ func (s *Steward) take(ctx context.Context, step Step, now Situation) error {
 	return s.Layouts.Change(func(v ring.View) (ring.View, error) { return now.apply(step, v) })
 }
 
-// Leader returns the member with the smallest id that is alive.
+// Leader returns the live member with the smallest ID, or 0 if none is alive.
 func Leader(members []ring.Member, alive func(kv.NodeID) bool) kv.NodeID {
 	for _, m := range members {
 		if alive(m.ID) {
@@ -301,7 +301,7 @@ func Leader(members []ring.Member, alive func(kv.NodeID) bool) kv.NodeID {
 	return 0
 }
 
-// Ask consults all members at once, and returns what those said that answered.
+// Poll syncs with the members concurrently, and returns the statuses of the members that replied.
 func (s *Steward) Ask(ctx context.Context, members []ring.Member) map[kv.NodeID]Status {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
@@ -324,8 +324,8 @@ func (s *Steward) Ask(ctx context.Context, members []ring.Member) map[kv.NodeID]
 	return said
 }
 
-// consult asks a member, and again if no answer comes: one lost message must not hold up a
-// step for which all have to answer.
+// syncWithRetry syncs with a member and retries after a timeout, so that one lost message does not delay a
+// step that needs every member.
 func (s *Steward) consult(ctx context.Context, id kv.NodeID) (Status, error) {
 	for patience := askTimeout / 8; patience <= askTimeout/4; patience *= 2 {
 		try, cancel := context.WithTimeout(ctx, patience)
@@ -339,14 +339,14 @@ func (s *Steward) consult(ctx context.Context, id kv.NodeID) (Status, error) {
 	return s.Layouts.Consult(ctx, id)
 }
 
-// report logs a step, and a wait when it is for others than before.
+// logStep logs a step. It logs a wait only if the blockers have changed.
 func (s *Steward) report(step Step, waits []Obstacle, ahead ring.View) {
 	if step != Wait {
 		s.waits = nil
 		s.Log.Info("the layout changes", zap.Stringer("step", step), zap.Int("members", len(ahead.Members())))
 		return
 	}
-	if slices.Equal(waits, s.waits) { // neither says since when
+	if slices.Equal(waits, s.waits) { // the durations are zero in both lists
 		return
 	}
 	s.waits = waits
@@ -356,8 +356,8 @@ func (s *Steward) report(step Step, waits []Obstacle, ahead ring.View) {
 	}
 }
 
-// welcome proposes a layout with the newcomers that want to join, once all members are
-// alive and no other newcomer has appeared for a while. It returns when to look again.
+// admitNewcomers proposes a layout with the nodes that want to join, once all members are alive and no
+// further node has appeared for joinDelay. It returns how long to wait before the next attempt.
 func (s *Steward) welcome(ctx context.Context, ahead ring.View) time.Duration {
 	newcomers := s.Layouts.Newcomers()
 	if len(newcomers) == 0 || slices.ContainsFunc(ahead.Members(), func(m ring.Member) bool {

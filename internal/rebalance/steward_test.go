@@ -15,21 +15,21 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// town is nodes that reach each other at once, and are synced with what they know.
+// fakeCluster is a set of nodes that communicate without delay and never need to copy data.
 type town struct {
 	mu     sync.Mutex
 	houses map[kv.NodeID]*house
 	down   []kv.NodeID
 }
 
-// house is what one node knows. It implements [Layouts].
+// fakeNode holds the layouts of one node. It implements [Layouts].
 type house struct {
 	*town
 	id       kv.NodeID
 	view     ring.View
 	prospect ring.Prospect
 	wants    bool
-	most     int // layouts that were active at once
+	most     int // highest number of layouts that were active at the same time
 }
 
 func (h *house) Known() (ring.View, ring.Prospect) {
@@ -43,7 +43,7 @@ func (h *house) learn(v ring.View, p ring.Prospect) error {
 	h.view, h.prospect = merged, h.prospect.Merge(p)
 	h.most = max(h.most, len(merged.Active()))
 	if _, stays := merged.Member(h.id); !stays && !h.wants {
-		h.down = append(h.down, h.id) // it left, and ends at once
+		h.down = append(h.down, h.id) // a node that has left exits immediately
 	}
 	return err
 }
@@ -106,7 +106,7 @@ func (h *house) Admit(_ context.Context, newcomers []ring.Member) error {
 	return h.learn(h.view, ring.Prospect{Proposed: next})
 }
 
-// settle runs the stewards of all for a minute.
+// runRebalancers runs the rebalancers of all nodes for one minute.
 func (w *town) settle() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -119,7 +119,8 @@ func (w *town) settle() {
 	running.Wait()
 }
 
-// found returns a town whose first nodes, of a count, are members of a layout.
+// newFakeCluster returns a cluster of all nodes. The first members of them form the initial layout, and the
+// rest want to join.
 func found(t *testing.T, members, all int) *town {
 	t.Helper()
 	w := &town{houses: make(map[kv.NodeID]*house)}
@@ -176,7 +177,8 @@ func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
 	})
 }
 
-// Two orders at once may leave a layout that names somebody who is gone.
+// Two concurrent change requests can produce a layout with a member that is gone. The rebalancer must remove
+// that member.
 func TestWhoIsGoneLeavesTheLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := found(t, 4, 4)
@@ -189,7 +191,7 @@ func TestWhoIsGoneLeavesTheLayout(t *testing.T) {
 	})
 }
 
-// Whoever was away may bring a proposal that lost against another one long ago.
+// A node that was down may return with a proposal that another proposal superseded long ago.
 func TestAProposalComesLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := found(t, 4, 6)
@@ -211,7 +213,7 @@ func TestAProposalComesLate(t *testing.T) {
 	})
 }
 
-// A change that began waits for whoever is away, and then goes on under another leader.
+// A running change waits for a member that is down, and then continues under another leader.
 func TestAChangeWaitsForAMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := found(t, 3, 4)
@@ -231,7 +233,7 @@ func TestAChangeWaitsForAMember(t *testing.T) {
 	})
 }
 
-// Who leaves ends with the last step: it must not be the one that takes it.
+// A leaving member exits after the last step, so it must not lead the change even if it has the smallest ID.
 func TestTheSmallestLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := found(t, 4, 4)

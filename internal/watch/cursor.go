@@ -8,12 +8,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Cursor is up to where a client has been told everything. The zero Cursor has been told nothing.
+// Cursor marks how far a client has received the changes of a bucket. The zero Cursor means that it has
+// received nothing.
 type Cursor struct {
-	// Heard are positions: the actors are nodes, the counters moments of their disks.
+	// Delivered has, for each node, the sequence number up to which the client has received all changes.
 	Heard Positions
-	// While some nodes scan what they hold, Next is the first leaf that is still to come, and Until
-	// are their positions once all have: those at which the scan began.
+	// Until and Next are set while some nodes scan their records. Until has those nodes' sequence numbers
+	// from the start of the scan, which move to Delivered when it finishes. Next is the first Merkle leaf
+	// that has not been scanned.
 	Until Positions
 	Next  Leaf
 	// Partial is set if the cursor does not yet cover the events that were delivered with it, and more is about to follow.
@@ -29,18 +31,19 @@ func (c Cursor) Equal(o Cursor) bool {
 	return c.Next == o.Next && c.Heard.Equal(o.Heard) && c.Until.Equal(o.Until)
 }
 
-// Positions are moments of several nodes, sorted by node. They are never changed, but replaced.
+// Positions maps node IDs (as actors) to sequence numbers (as counters), sorted by node. A Positions value is
+// immutable.
 type Positions = vclock.Clock
 
-// Leaf counts the leaves of all partitions, one partition after the other.
+// Leaf is the index of a Merkle leaf across all partitions, numbered partition by partition.
 type Leaf uint32
 
 func (l Leaf) partition() uint16 { return uint16(l / merkle.Leaves) }
 
-// LeafOf returns where a key is.
+// LeafOf returns the leaf that contains a key.
 func LeafOf(partition uint16, k kv.Key) Leaf { return Leaf(partition)*merkle.Leaves + Leaf(k.Leaf()) }
 
-// Place returns the partition and its leaf.
+// Split returns the leaf's partition and its index within that partition.
 func (l Leaf) Place() (partition uint16, leaf uint8) { return l.partition(), uint8(l % merkle.Leaves) }
 
 func at(p Positions, node kv.NodeID) kv.Moment { return kv.Moment(p.Counter(vclock.Actor(node))) }
@@ -56,12 +59,12 @@ func without(p Positions, node kv.NodeID) Positions {
 	return slices.DeleteFunc(slices.Clone(p), func(d vclock.Dot) bool { return d.Actor == vclock.Actor(node) })
 }
 
-// Token returns the cursor as the context of a key, which is sealed for clients.
+// Token packs the cursor into a causal context token, so that it can be sealed and given to a client.
 func (c Cursor) Token() vclock.Token {
 	return vclock.Token{Floor: c.Heard, Seen: c.Until, Reap: uint64(c.Next)}
 }
 
-// Resumed returns the cursor of a token.
+// CursorFromToken is the inverse of [Cursor.Token].
 func Resumed(t vclock.Token) Cursor {
 	if len(t.Seen) == 0 {
 		// Release 0.3 issued cursors that kept the leaf of a failed scan. The next scan must not start there.
@@ -70,13 +73,13 @@ func Resumed(t vclock.Token) Cursor {
 	return Cursor{Heard: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
 }
 
-// hears moves the position with one node on.
+// advanceNode returns c with the position of one node advanced to until.
 func (c Cursor) hears(node kv.NodeID, until kv.Moment) Cursor {
 	c.Heard = c.Heard.Merge(position(node, until))
 	return c
 }
 
-// scanning lists the nodes that take part in the cursor's scan.
+// scanningNodes returns the nodes that take part in the cursor's scan.
 func (c Cursor) scanning() []kv.NodeID {
 	nodes := make([]kv.NodeID, len(c.Until))
 	for i, d := range c.Until {
@@ -99,11 +102,11 @@ func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	return c, errNoReply
 }
 
-// scanned ends a scan.
+// finishScan returns the cursor that results from completing c's scan.
 func (c Cursor) scanned() Cursor { return Cursor{Heard: c.Heard.Merge(c.Until)} }
 
-// knows returns the moment up to which the client was told what a node had in a partition, and
-// whether it was told anything at all of that partition.
+// deliveredUpTo returns the sequence number up to which the client has received a node's changes in a
+// partition. some is false if the client has received nothing from that partition.
 func (c Cursor) knows(node kv.NodeID, partition uint16) (since kv.Moment, some bool) {
 	begins, ends := Leaf(partition)*merkle.Leaves, Leaf(partition+1)*merkle.Leaves
 	first := len(c.Heard) == 0

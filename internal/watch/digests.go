@@ -6,33 +6,34 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// origin is where a record was first reported. A client that has heard the node up to this moment was told all
-// that the record held.
+// origin identifies the first report of a record version. A client whose cursor has reached this sequence
+// number on this node has already received that version.
 type origin struct {
 	node  kv.NodeID
 	at    kv.Moment
-	place int // in the feed's log
+	place int // index of the event in the feed's log
 	// expires is when the event stops being true although the record stays the same, in Unix milliseconds; 0 means never.
 	expires int64
 }
 
-// digests know which records were told: another node that comes to hold the same has nothing new. It is
-// safe for concurrent use.
+// digestCache remembers which record versions already have an event, so that the same version reported by
+// another replica is not read again. It is safe for concurrent use.
 type digests struct {
 	mu      sync.Mutex
-	recent  [2]map[uint64]origin // by digest; the older ones go when there are many
-	reading map[string]struct{}  // names of keys
-	done    chan struct{}        // closed when a reading ends
+	recent  [2]map[uint64]origin // current and previous generation, keyed by record digest
+	reading map[string]struct{}  // names of the keys that are being read
+	done    chan struct{}        // closed whenever a batch of reads finishes
 }
 
-const mostDigests = 16 << 10 // of each age
+const mostDigests = 16 << 10 // limit per generation of the digest cache
 
 func newDigests() *digests {
 	return &digests{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
 }
 
-// claim returns the changes that the caller is to read now, and must release; and those whose keys others
-// are reading, of whom one is ready when done is closed. Of the rest it notes where they were told.
+// claimReads splits changes into three groups. The caller must read mine and then call releaseReads. Other
+// goroutines are reading the keys of theirs, and done is closed when one of them finishes. The changes in
+// reported already have events, and get their origins filled in.
 func (d *digests) claim(changes []*change, now int64) (mine, theirs, told []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -50,7 +51,8 @@ func (d *digests) claim(changes []*change, now int64) (mine, theirs, told []*cha
 	return mine, theirs, told, d.done
 }
 
-// state returns where all of a change was told, or whether its key is being read.
+// findOrigins returns the earlier reports that cover all of c, or nil if c has something new. reads is true
+// if c's key is being read.
 func (d *digests) state(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true
@@ -68,8 +70,8 @@ func (d *digests) state(c *change, now int64) (all []origin, reads bool) {
 	return all, false
 }
 
-// release ends the reading of changes that a node has reported. events has one element for each change, or is nil if
-// the reads failed. A change without an event is read again when the next node reports it.
+// releaseReads marks the reads of a node's changes as finished. events has one element for each change, or is
+// nil if the reads failed. A change without an event is read again when the next node reports it.
 func (d *digests) release(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return

@@ -1,15 +1,16 @@
-// Package watch tells clients which keys change.
+// Package watch notifies clients when keys change.
 //
-// Each node notes when it took in what it holds, in moments of its own disk ([kv.Moment]). A client's [Cursor] has
-// a position with each node: all that this node had taken in until then was told. So any node can go on where
-// another one stopped, whichever nodes were away meanwhile, without a leader or a log.
+// Each node numbers the changes to its own store with a sequence number ([kv.Moment]). A client's [Cursor]
+// holds one sequence number per node, and the client has been notified of all that node's changes up to that
+// number. A watch can therefore resume on any node, whichever nodes were down in between, without a leader or
+// a shared log.
 //
-// An event says what a key is now, as a quorum shows it, and includes what the node that reported the
-// change holds. It comes at least once after the last change of the key.
+// An event carries the current state of a key as read from a quorum, and is at least as new as the record on
+// the node that reported the change. At least one event is delivered after the last change of a key.
 //
-// An expiry writes nothing by itself. While a bucket is watched, each replica therefore touches a record when its TTL runs
-// out, which reports it like any other change.
+// An expiry writes nothing by itself. While a bucket is watched, each replica therefore touches a record when
+// its TTL runs out, which reports it like any other change.
 //
-// A feed follows one bucket for all clients of a node that watch it: each change is read once. A client that is
-// behind the feed's log has the nodes scan their records for the missing changes.
+// On each node, one feed per bucket serves all watching clients, so that each change is read only once. If a
+// client falls behind the feed's log, the nodes scan their records for the missing changes.
 package watch

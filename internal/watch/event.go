@@ -12,14 +12,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Event says what a key is now.
+// Event carries the current state of a key that has changed.
 type Event struct {
 	Key string
-	// Got has its values and their context. Values of more than [kv.InlineLimit] are not read.
+	// Result has the key's values and causal context. The data of values larger than [kv.InlineLimit] is not
+	// read.
 	Got coordinator.Got
-	// Kinds of items stand under the key.
+	// Kinds lists the types of the collections stored under the key.
 	Kinds []kv.ItemKind
-	// Reset says that what was told before is void: all that there is follows. Nothing else is set then.
+	// Reset tells the client to discard its state, because events for all existing keys follow. No other
+	// field is set.
 	Reset bool
 	// ExpiredAt is set if the key is gone because its TTL ran out. It is in Unix milliseconds of hybrid time.
 	ExpiredAt int64
@@ -34,10 +36,10 @@ func (e *Event) noteExpiry(at int64) {
 	}
 }
 
-// Gone reports whether nothing stands under the key.
+// Gone reports whether the key has neither a value nor a collection.
 func (e *Event) Gone() bool { return !e.Reset && len(e.Got.Values) == 0 && len(e.Kinds) == 0 }
 
-// size is about what it takes in memory.
+// size estimates the event's memory use in bytes.
 func (e *Event) size() int {
 	n := 256 + len(e.Key)
 	for _, v := range e.Got.Values {
@@ -49,13 +51,13 @@ func (e *Event) size() int {
 const (
 	readsAtOnce = 32
 	readTime    = 5 * time.Second
-	// mostParts is up to how many changed items under one key each are read for themselves: then a
-	// quorum shows all that the reporting nodes hold.
+	// maxItemsPerChange is the largest number of changed collection items of one key that are read
+	// individually. Reading an item ensures that a quorum has the reported version.
 	mostParts = 16
 )
 
-// tell reads the current state of the changed keys, several at a time. It returns one element for each change, which is
-// nil if the change is not visible to clients.
+// readChanges reads the current state of the changed keys, several at a time. It returns one element for each
+// change, which is nil if the change is not visible to clients.
 func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error) {
 	events := make([]*Event, len(changes))
 	group, ctx := errgroup.WithContext(ctx)
@@ -73,14 +75,14 @@ func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error)
 	return events, nil
 }
 
-// readEvents is like tell, but leaves out the nil elements.
+// readEvents is like readChanges, but leaves out the nil elements.
 func (w *Watches) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
 	events, err := w.tell(ctx, changes)
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
-// read returns what a monotonic read shows of a key, including everything that was reported. So an event is never older
-// than one whose read had ended before. It returns nil if the key does not exist and nobody has removed it.
+// readEvent reads a key with a monotonic read that includes every reported version, so an event is never
+// older than one whose read finished earlier. It returns nil if the key does not exist and was not deleted.
 func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
@@ -116,8 +118,8 @@ func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	return e, nil
 }
 
-// readItems reads the reported items of a change if they are few, so that a quorum holds them before the key is looked at.
-// It reports whether one of them has been removed.
+// readItems reads the reported collection items of a change, if there are few, so that a quorum has them
+// before the key is queried. It reports whether any of them has been removed.
 func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err error) {
 	for _, n := range c.records {
 		if n.Key.Kind == 0 || c.truncated {
@@ -132,9 +134,9 @@ func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err e
 	return removed, nil
 }
 
-// expiredAt returns when a key that shows nothing has expired, or 0 if its absence has another cause. The record of an
-// expiry outlives it, so the key may have been created again and deleted since. itemsChanged says that the change at
-// hand concerns items, which an expiry does not.
+// expiredAt returns when a missing key expired, or 0 if it is missing for another reason. The record of an
+// expiry outlives the key, which may have been created and deleted again since. itemsChanged says that the
+// change involves collection items, which an expiry never does.
 func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	var hasValue, hasItems, hidesItems bool
 	for _, v := range a.Own.Live {
@@ -155,18 +157,18 @@ func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
 	return a.Over.Time().UnixMilli()
 }
 
-// showsDelete reports whether the replicas hold evidence that something was removed from a key that shows nothing. Without
-// such evidence there is no event: homes also write records for their own bookkeeping, and the items of a new collection
-// may still be on their way, in which case their arrival causes the event.
+// showsDelete reports whether the replicas hold evidence that a missing key was deleted. Without evidence
+// there is no event: a key's home (the replica that orders its writes) also writes bookkeeping records, and
+// the items of a new collection may still be in transit, in which case their arrival causes the event.
 func showsDelete(a *coordinator.Absence) bool {
-	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Over == 0 // an exclusive write that lost
+	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Over == 0 // an exclusive write that lost a race was rolled back
 	return withdrawn ||
 		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
 		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })
 }
 
-// reading returns how a record is read. One that was written with more copies than the bucket has is always
-// read among all of them: two reads that count among others need not show the same.
+// readOptions returns the options for reading a record. A record written with a larger n than the bucket's is
+// always read with that n, because quorums over different replica sets may disagree.
 func (w *Watches) reading(n kv.News) coordinator.Options {
 	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTime}
 	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
@@ -181,14 +183,14 @@ func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
 	}
 	got, err := w.reader.Get(ctx, g)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
-		g.N = int(n.NMax) // it was written with fewer copies than the bucket has
+		g.N = int(n.NMax) // the record was written with a smaller n than the bucket's
 		got, err = w.reader.Get(ctx, g)
 	}
 	return got, err
 }
 
-// look adds what a read of the record alone does not show: numbers that were only added to, and items. If the key shows
-// nothing, look returns what the replicas hold instead.
+// queryKey adds the data that a plain read of the record misses: counters that were only incremented, and
+// collection types. If the key is missing, the result describes what the replicas hold instead.
 func (w *Watches) look(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
 	l := coordinator.Look{Key: own.Key, Options: w.reading(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
 	looked, err := w.reader.Look(ctx, l)

@@ -15,15 +15,16 @@ import (
 )
 
 const (
-	// expiryDelay is how long after an expiry a replica reports it. The node that then reads the key must also consider it
-	// expired, and the hybrid clocks of two nodes differ by about the latency between them.
+	// expiryDelay is how long after an expiry a replica reports it. The node that then reads the key must
+	// also consider it expired, and the hybrid clocks of two nodes differ by about the latency between them.
 	expiryDelay = 250 * time.Millisecond
 	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
 	expiryQueueBytes = 4 << 20
-	expiryBatch      = 128 // keys that are touched or listed at a time
+	expiryBatch      = 128 // number of keys touched or listed at a time
 	// sweepLead is the least time by which a sweep starts ahead of the first expiry that the queue has no room for.
 	sweepLead = 10 * time.Second
-	// trackingTime is how long a tracker outlives the last request of a feed. Feeds ask at least every newsWait.
+	// trackingTime is how long a tracker keeps running after the last request from a feed. Feeds send one at
+	// least every pollWait.
 	trackingTime = 3 * newsWait
 	never        = math.MaxInt64
 )
@@ -40,7 +41,7 @@ func (w *Watches) trackExpiries(bucket string) {
 	w.requested[bucket] = time.Now()
 }
 
-// runTracker drives a tracker until no feed has requested news of its bucket for a while.
+// runTracker drives a tracker until no feed has requested its bucket's changes for trackingTime.
 func (w *Watches) runTracker(t *expiryTracker) {
 	t.yield = func() { w.takeTurn("expiry", xxhash.Sum64String(t.bucket)) }
 	for w.base.Err() == nil && w.keepTracking(t.bucket) {
@@ -78,14 +79,16 @@ type expiryTracker struct {
 	queue  *expiryQueue
 	yield  func() // lets the simulation order goroutines
 
-	logs     *bucketLogs // the tracker also prompts the homes of stuck writes, which its sweep finds in passing
+	logs     *bucketLogs // log records with stuck writes, which the tracker also finds and retries
 	prompted time.Time
 
-	since kv.Moment // the changes up to here have been processed
-	// settled is a time that had passed by expiryDelay before any change after since. If such a change has an expiry up to
-	// settled, its own event already shows the key as expired. This also keeps a touch from causing another one.
+	since kv.Moment // sequence number up to which changes have been processed
+	// settled is a time that was at least expiryDelay in the past when any unprocessed change was made. If
+	// such a change has an expiry up to settled, its own event already shows the key as expired. This also
+	// keeps one touch from causing another.
 	settled int64
-	// unknown is the time from which expiries may be missing because the tracker has not seen all changes.
+	// unknownFrom is the time from which expiries may be missing from the queue because the tracker has not
+	// seen all changes.
 	unknown int64
 
 	sweep     *sweep        // nil between sweeps
@@ -104,7 +107,8 @@ type sweep struct {
 	began time.Time
 }
 
-// advance does a bounded amount of work. If there is none, it waits for a change or the next expiry, for up to a second.
+// doWork does a bounded amount of work. If there is none, it waits up to a second for a change or the next
+// expiry.
 func (t *expiryTracker) advance(ctx context.Context) error {
 	t.promptHomes(ctx)
 	now := t.store.Now()
@@ -118,7 +122,7 @@ func (t *expiryTracker) advance(ctx context.Context) error {
 		return err
 	}
 	t.settled = due
-	if t.queue.earliest() <= due { // before the sweep goes on, so that overdue keys cannot overflow the queue
+	if t.queue.earliest() <= due { // touch before the sweep continues, so that overdue keys cannot overflow the queue
 		return t.touchExpired(ctx, due)
 	}
 	return t.continueSweep()
@@ -138,7 +142,7 @@ func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) e
 		if n.Key.Kind != 0 {
 			continue
 		}
-		if r, err := t.store.Record(n.Key); err == nil { // the other replicas report a record that is unreadable here
+		if r, err := t.store.Record(n.Key); err == nil { // if the record is unreadable here, the other replicas report its expiry
 			t.queue.remove(n.Key.Name)
 			t.queue.add(n.Key.Name, nextExpiry(r, t.settled+1))
 		}
@@ -220,7 +224,7 @@ type expiryQueue struct {
 type expiry struct {
 	name  string
 	at    int64
-	index int // in the heap
+	index int // position in the heap
 }
 
 // expiryOverhead is roughly the memory that a queued key takes in addition to its name.

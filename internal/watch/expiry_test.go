@@ -16,12 +16,12 @@ import (
 // fakeStore is a [Store] with one bucket, in which each key has one value.
 type fakeStore struct {
 	mu      sync.Mutex
-	names   []string // sorted
+	names   []string // key names in sorted order
 	expires map[string]int64
 	news    []kv.News
-	lost    kv.Moment // changes up to here can no longer be listed
+	lost    kv.Moment // changes up to this sequence number cannot be listed
 	changed chan struct{}
-	touched map[string][]int64 // by key: the times
+	touched map[string][]int64 // times at which each key was touched
 	sweeps  int
 	calls   int
 }
@@ -113,7 +113,8 @@ func (s *fakeStore) Touch(_ context.Context, keys []kv.Key) error {
 	return nil
 }
 
-// checkTouches checks that each key whose TTL has run out was touched on time and at most so often, and no other key.
+// checkTouches checks that each expired key was touched on time and no more than most times, and that no
+// other key was touched.
 func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	t.Helper()
 	s.mu.Lock()
@@ -126,7 +127,7 @@ func (s *fakeStore) checkTouches(t *testing.T, most int) {
 	}
 }
 
-// track runs a tracker with a small queue for some time. Writes may happen between its steps.
+// runSmallTracker runs a tracker with a small queue for the duration d, and calls between after each step.
 func track(t *testing.T, s *fakeStore, d time.Duration, between func()) {
 	t.Helper()
 	const limit = 400 * expiryOverhead

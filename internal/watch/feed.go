@@ -11,32 +11,35 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// feed follows one bucket at all nodes, and reads each change once for all clients of this node that
-// watch it. It remembers the last events; nothing is queued for a client.
+// feed polls all nodes for the changes of one bucket, and reads each change once on behalf of all clients on
+// this node. It keeps one log of recent events instead of a queue per client.
 type feed struct {
 	w      *Watches
 	bucket string
 
-	clients int // guarded by w.mu, as left is: since when there are none
+	// clients is the number of watchers, and idleSince the time at which it dropped to zero. Both are guarded
+	// by w.mu.
+	clients int
 	left    time.Time
 
 	mu      sync.Mutex
 	log     []entry
-	dropped int // entries that were forgotten: the number of the first in log
+	dropped int // number of entries evicted, which is also the index of log[0]
 	size    int
 	members map[kv.NodeID]*member
-	changed chan struct{} // closed with the next entry, and as nodes come or go
+	changed chan struct{} // closed and replaced whenever the log or a member's state changes
 	digests *digests
 	// ticks is a logical clock that orders the start of the feed's reads relative to what clients have received.
 	ticks    tick
-	inFlight map[tick]struct{} // the start of each batch of reads that is not in the log yet
+	inFlight map[tick]struct{} // start ticks of the batches of reads that are not in the log yet
 }
 
 // tick is a reading of a feed's logical clock.
 type tick uint64
 
-// entry is a change that a node has reported, with the event that came of it, unless it was told as another
-// node's; or, without a change, a step: a client that has heard the node until from has then heard it until at.
+// logEntry is an element of a feed's log, in one of two forms. With change set, it is a change that node
+// reported; event is nil if, for example, another node reported it first. Without change, it is a checkpoint:
+// a client that has reached the node's sequence number from advances to at.
 type entry struct {
 	node     kv.NodeID
 	change   *change
@@ -45,23 +48,23 @@ type entry struct {
 	began    tick // when the read of the event began
 }
 
-// member is a node that is followed.
+// member is a feed's state for one node that it polls.
 type member struct {
-	tried   bool      // it was asked at least once
-	present bool      // it answers
-	began   kv.Moment // the log reaches back to here
-	logged  kv.Moment // and up to here
-	heard   kv.Moment // until then nothing else has changed
-	floor   kv.Moment // its disk remembers nothing from before
+	tried   bool      // at least one poll has finished
+	present bool      // the last poll succeeded
+	began   kv.Moment // sequence number after which the log has all of the node's changes
+	logged  kv.Moment // sequence number of the node's last checkpoint in the log
+	heard   kv.Moment // sequence number up to which the node has no further changes
+	floor   kv.Moment // the node's disk has no history before this sequence number
 	end     context.CancelFunc
 }
 
 const (
 	mostEntries = 16 << 10
 	mostBytes   = 4 << 20
-	newsWait    = 10 * time.Second // that a node may take to answer if nothing changes
+	newsWait    = 10 * time.Second // how long a node may hold a poll open if nothing changes
 	newsGrace   = 5 * time.Second
-	lookAround  = time.Second // for new members
+	lookAround  = time.Second // how often a feed checks for new members
 	leastPause  = 50 * time.Millisecond
 	mostPause   = time.Second
 )
@@ -73,7 +76,7 @@ func newFeed(w *Watches, bucket string) *feed {
 	}
 }
 
-// run follows all members until nobody has watched for a while.
+// run polls all members until the feed has had no clients for feedLinger.
 func (f *feed) run() {
 	ctx, cancel := context.WithCancel(f.w.base)
 	var following sync.WaitGroup
@@ -104,8 +107,8 @@ func (f *feed) run() {
 	}
 }
 
-// follow asks one member for news until ctx ends. A member that came late has all that it holds
-// told: clients have no position with it.
+// followMember polls one member for changes until ctx is canceled. late is set for a member that joined after
+// the feed started. All of its records are reported, because clients have no position for it.
 func (f *feed) follow(ctx context.Context, id kv.NodeID, m *member, late bool) {
 	for pause := leastPause; ctx.Err() == nil; {
 		err := f.ask(ctx, id, m, late)
@@ -119,7 +122,7 @@ func (f *feed) follow(ctx context.Context, id kv.NodeID, m *member, late bool) {
 	}
 }
 
-// ask asks a member once, and enters what it says.
+// pollMember requests a member's changes once, and adds them to the log.
 func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) error {
 	f.w.takeTurn("ask", uint64(id))
 	f.mu.Lock()
@@ -141,7 +144,7 @@ func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) erro
 		return f.scan(ctx, id, m, since)
 	}
 	changes := gather(r.News, "")
-	for ; len(changes) > eventsAhead; changes = changes[eventsAhead:] { // cursors advance within a long reply, too
+	for ; len(changes) > eventsAhead; changes = changes[eventsAhead:] { // add checkpoints so that cursors advance within a long reply
 		until := changes[eventsAhead-1].at
 		err := f.tell(ctx, id, changes[:eventsAhead], func() {
 			f.step(id, m, until)
@@ -159,14 +162,15 @@ func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) erro
 	})
 }
 
-// restart has the log begin anew for a member: a client that has heard less of the member must scan.
+// restartMember restarts the log for a member at the sequence number now. Clients with an older position must
+// scan.
 func (f *feed) restart(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.present, m.began, m.logged, m.heard = true, true, now, now, now })
 }
 
-// tell enters an event for each change that was not told before, as news of whichever node, and with the
-// last of them calls done. It waits for keys that are being read as news of another node: of two reads at
-// once the one that saw less could be entered last.
+// logChanges adds the changes to the log, reading an event for each one that no node has reported before, and
+// calls done with the last batch. If a key is already being read for another node, it waits: of two
+// concurrent reads, the older result could otherwise be logged last.
 func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
 		mine, theirs, told, ready := f.digests.claim(changes, f.w.store.Now().UnixMilli())
@@ -205,7 +209,7 @@ func (f *feed) beginReads() tick {
 	return f.ticks
 }
 
-// now returns the feed's clock. Every read that begins later has a higher tick.
+// currentTick returns the feed's logical clock. Every read that begins later has a higher tick.
 func (f *feed) now() tick {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -219,13 +223,13 @@ func (f *feed) enterAll(id kv.NodeID, changes []*change, events []*Event, began 
 	}
 }
 
-// scan has a member tell what its memory does not reach back to.
+// scanMember has a member scan its records for changes that are too old for its in-memory change log.
 func (f *feed) scan(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
 	s := &scan{Watches: f.w, bucket: f.bucket, c: Cursor{Heard: position(id, since)}}
 	s.tell = func(ctx context.Context, changes []*change) ([]*Event, error) {
 		return nil, f.tell(ctx, id, changes, func() {})
 	}
-	s.take = func([]*Event, Cursor) error { return ctx.Err() } // they are in the log
+	s.take = func([]*Event, Cursor) error { return ctx.Err() } // the events are already in the feed's log
 	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errBegins) {
 		r, err := f.w.nodes.News(ctx, id, NewsRequest{Bucket: f.bucket})
@@ -244,7 +248,7 @@ func (f *feed) scan(ctx context.Context, id kv.NodeID, m *member, since kv.Momen
 	return nil
 }
 
-// update changes the feed, and wakes up its clients.
+// update calls change with the feed locked, and wakes the feed's clients.
 func (f *feed) update(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -253,13 +257,13 @@ func (f *feed) update(change func()) {
 	f.changed = make(chan struct{})
 }
 
-// step notes that all of a member was told until a moment.
+// addCheckpoint records in the log that all of a member's changes up to a sequence number have been logged.
 func (f *feed) step(id kv.NodeID, m *member, to kv.Moment) {
 	f.enter(entry{node: id, from: m.logged, at: to})
 	m.logged = to
 }
 
-// enter adds to the log, which forgets its first entries when it is full.
+// appendEntry adds an entry to the log, and evicts the oldest entries if the log is full.
 func (f *feed) enter(e entry) {
 	f.log = append(f.log, e)
 	f.size += e.size()

@@ -9,24 +9,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Query says what a client watches.
+// Query selects the keys that a client watches.
 type Query struct {
 	Bucket string
-	Prefix string // of the names of its keys
+	Prefix string // only keys whose names start with Prefix
 	// Now leaves out the keys that already exist. It applies only if the watch starts from the zero cursor.
 	Now bool
 }
 
 const (
-	// heartbeat is after how long a client is sent its cursor if there is nothing else.
+	// heartbeat is how long a watch may be silent before the client is sent its cursor again.
 	heartbeat = 10 * time.Second
-	readyTime = time.Second // that members get to answer the first time
+	readyTime = time.Second // how long a new watch waits for the members' first replies
 )
 
-// Follow has take called with events of what the query names, from a cursor on, each time with the
-// cursor from which to go on after the last of them; and without an event once the client has heard all
-// that there is, and now and then. It returns the error of take, that of ctx, or why the bucket cannot
-// be watched at this node.
+// Follow watches the keys selected by q, starting at the cursor c. It calls send with each batch of events
+// and the cursor from which to resume after that batch. It also calls send without events once the client has
+// caught up, and periodically as a heartbeat. Follow returns the error of send or ctx, or an error if this
+// node cannot watch the bucket.
 func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, take func(events []*Event, c Cursor) error) error {
 	f, err := w.enter(q.Bucket)
 	if err != nil {
@@ -56,7 +56,7 @@ func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, take func(event
 	return context.Cause(ctx)
 }
 
-// follower is one client.
+// follower is the state of one watching client.
 type follower struct {
 	reading
 
@@ -64,16 +64,16 @@ type follower struct {
 	f     *feed
 	q     Query
 	c     Cursor
-	start Cursor // where this connection began
+	start Cursor // cursor with which this connection started
 	now   bool   // skip the existing records of members for which the cursor has no position
 	take  taker
 	pause time.Duration
 
-	sentAt     time.Time // of the last call of take
+	sentAt     time.Time // time of the last call of send
 	owesCursor bool      // the client has not been sent a cursor yet, or the last one was partial
 }
 
-// turn sends what there is, or waits for it.
+// runOnce sends the client its next batch of events, or waits for one.
 func (r *follower) turn(ctx context.Context) {
 	events, c, lacking, changed := r.f.read(r)
 	if len(lacking) > 0 || len(r.c.Until) > 0 {
@@ -83,7 +83,7 @@ func (r *follower) turn(ctx context.Context) {
 	}
 	if len(r.missed) > 0 {
 		var err error
-		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // all is looked at again, from the old position
+		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // start over from the old cursor
 			r.reading = reading{place: -1}
 			r.rest(ctx)
 			return
@@ -101,8 +101,8 @@ func (r *follower) deliver(ctx context.Context, events []*Event, c Cursor, chang
 	case len(events) > 0:
 		c.Partial = c.Partial || c.Equal(r.start)
 		_ = r.take(events, c) // an error cancels ctx
-	case changed == nil: // the log has more
-	case r.now && c.IsZero(): // no member has answered yet, so there is no cursor that means "now"
+	case changed == nil: // the log has more entries
+	case r.now && c.IsZero(): // no member has replied yet, so there is no cursor that means "now"
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -131,7 +131,7 @@ func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
 	}
 }
 
-// scan has members tell what the log does not have any more.
+// catchUpByScan has members scan their records for changes that are missing from the feed's log.
 func (r *follower) scan(ctx context.Context, lacking []kv.NodeID) {
 	s := &scan{Watches: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, tell: r.w.readEvents, take: r.take}
 	var err error
@@ -140,14 +140,14 @@ func (r *follower) scan(ctx context.Context, lacking []kv.NodeID) {
 	case err == nil:
 		r.pause = 0
 	case errors.Is(err, errBegins):
-		r.c, r.now = Cursor{}, false // the client drops what it has, so it needs every key
+		r.c, r.now = Cursor{}, false // the client discards its state, so it needs every key
 		_ = r.take([]*Event{{Reset: true}}, r.c)
 	default:
 		r.rest(ctx)
 	}
 }
 
-// rest waits longer each time that too few members answer.
+// backOff sleeps after a failure, longer each time, and sends a heartbeat if one is due.
 func (r *follower) rest(ctx context.Context) {
 	if !r.sentAt.IsZero() && time.Since(r.sentAt) >= heartbeat {
 		_ = r.take(nil, r.c)
@@ -156,7 +156,7 @@ func (r *follower) rest(ctx context.Context) {
 	_ = deadline.Sleep(ctx, r.pause)
 }
 
-// ready waits until all members were asked once, but not long.
+// awaitReady waits until every member has been polled once, for at most readyTimeout.
 func (f *feed) ready(ctx context.Context) error {
 	timer := time.NewTimer(readyTime)
 	defer timer.Stop()

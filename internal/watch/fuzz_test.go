@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// FuzzMessages leaves cursors to the targets of package vclock: a cursor travels as a sealed token.
+// FuzzMessages does not cover cursors, which are sent as sealed tokens and are fuzzed in package vclock.
 func FuzzMessages(f *testing.F) {
 	some := []kv.News{news("ann", 1, 10), news("bob", 1<<60, 20)}
 	wiretest.Fuzz(f,

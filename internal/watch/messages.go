@@ -12,45 +12,45 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Bounds of decoded messages; the transport bounds the whole.
+// Limits for decoding messages. The transport limits the total size.
 const (
 	maxNews    = 1 << 20
-	leastNews  = 14 // bytes of the smallest
+	leastNews  = 14 // encoded size of the smallest change
 	maxWait    = time.Minute
 	partitions = 1 << 16
 )
 
-// NewsRequest asks a node what has changed there in a bucket since it was asked last.
+// ChangesRequest asks a node for its changes in a bucket after a sequence number.
 type NewsRequest struct {
 	Bucket string
-	Since  kv.Moment     // 0: nothing, but what time it is
-	Wait   time.Duration // for a change, if there is none yet
+	Since  kv.Moment     // 0 requests only the current sequence number
+	Wait   time.Duration // how long to wait if there is no change yet
 }
 
-// NewsReply is all that has changed until a moment.
+// ChangesReply lists a node's changes up to the sequence number Until.
 type NewsReply struct {
 	News  []kv.News
 	Until kv.Moment
-	Floor kv.Moment // the disk remembers nothing from before
-	Whole bool      // the news are all; otherwise the node must scan its records
+	Floor kv.Moment // the node's disk has no history before this sequence number
+	Whole bool      // if false, changes are missing and the node must scan its records
 }
 
-// ScanRequest asks a node to look through its records.
+// ScanRequest asks a node to scan its records for changes after Since, starting at the Merkle leaf Next.
 type ScanRequest struct {
 	Bucket, Prefix string
 	Since          kv.Moment
 	Next           Leaf
-	Begins         bool // how far it remembers is to be told, too
-	// Keys, if there are any, are looked up in place of a scan.
+	Begins         bool // asks the node to include its RemovalHistory
+	// Keys, if not empty, are looked up instead of scanning.
 	Keys []kv.Key
 }
 
-// ScanReply is what has changed in the leaves before Next.
+// ScanReply lists the changed records in the scanned Merkle leaves, which end before Next.
 type ScanReply struct {
 	News   []kv.News
 	Next   Leaf
-	Until  kv.Moment // before the node looked
-	Memory Memory    // if the scan begins
+	Until  kv.Moment // the node's sequence number before it scanned
+	Memory Memory    // set only if the request had WantHistory
 }
 
 // Append appends the encoding of r.
@@ -59,7 +59,7 @@ func (r NewsRequest) Append(dst []byte) []byte {
 	return binary.AppendUvarint(dst, uint64(r.Wait.Milliseconds()))
 }
 
-// DecodeNewsRequest reads what [NewsRequest.Append] writes.
+// DecodeChangesRequest decodes the output of [ChangesRequest.Append].
 func DecodeNewsRequest(b []byte) (NewsRequest, error) {
 	rd := wire.NewReader(b)
 	r := NewsRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
@@ -73,7 +73,7 @@ func (r NewsReply) Append(dst []byte) []byte {
 	return appendNews(wire.AppendBool(dst, r.Whole), r.News)
 }
 
-// DecodeNewsReply reads what [NewsReply.Append] writes.
+// DecodeChangesReply decodes the output of [ChangesReply.Append].
 func DecodeNewsReply(b []byte) (NewsReply, error) {
 	rd := wire.NewReader(b)
 	r := NewsReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Whole: rd.Bool(), News: readNews(rd)}

@@ -10,12 +10,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket with homes, a write can be acknowledged while it is only pending in a log record. If its home dies then, no
-// data record changes until another home takes over, and that happens only when somebody uses the key. Watchers use no key
-// before its event arrives, so the replicas of a watched bucket start the takeover themselves.
+// In a linearizable bucket, one replica (the key's home) orders the writes, and may acknowledge a write that
+// is only pending in a log record. If the home then dies, no data record changes until another home takes
+// over, which happens only when the key is next used. Watchers do not use a key before its event arrives, so
+// the replicas of a watched bucket trigger the takeover themselves.
 
 const (
-	// stuckAfter is how long a replica holds the same pending writes before it prompts the home.
+	// stuckAfter is how long a replica holds the same pending writes before it prompts the key's home to
+	// apply them.
 	stuckAfter = time.Second
 	// maxPendingLogs bounds the log records that are remembered for one bucket.
 	maxPendingLogs = 1 << 15
@@ -24,11 +26,11 @@ const (
 // bucketLogs remembers which of this node's log records of one bucket list pending writes. It is safe for concurrent use.
 type bucketLogs struct {
 	mu       sync.Mutex
-	since    map[string]time.Time // by the name of the log record
-	overflow bool                 // a log record was left out
+	since    map[string]time.Time // time of the last change, by name of the log record
+	overflow bool                 // a log record was left out because the map was full
 }
 
-// note records the latest version of a key's own record.
+// noteRecord starts or stops tracking a log record, depending on whether r lists pending writes.
 func (p *bucketLogs) note(name string, r kv.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -64,9 +66,10 @@ func (p *bucketLogs) takeStuck(limit int) (names []string, missedSome bool) {
 	return names, false
 }
 
-// PendingLogs follows this node's log records in the buckets that are watched. The zero value is ready, and safe for concurrent use.
+// PendingLogs tracks this node's log records with pending writes in watched buckets. The zero value is ready
+// to use, and safe for concurrent use.
 type PendingLogs struct {
-	buckets sync.Map // *bucketLogs by name
+	buckets sync.Map // maps bucket names to *bucketLogs
 }
 
 // NoteStored must be called for each record that this node stores. It does not block.
@@ -79,20 +82,20 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 	}
 }
 
-// promptHomes reads the stuck log records at their homes, which take them over and apply their writes. It tries again
-// later if that fails.
+// promptHomes sends a linearizable read for each stuck log record, which makes the key's current home take
+// the log over and apply its writes. Failed reads are retried later.
 func (t *expiryTracker) promptHomes(ctx context.Context) {
 	if time.Since(t.prompted) < stuckAfter/4 {
 		return
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		t.unknown = min(t.unknown, t.settled) // a sweep finds them
+		t.unknown = min(t.unknown, t.settled) // trigger a sweep to find the log records that were left out
 	}
 	var err error
 	for _, name := range names {
 		key := kv.Key{Bucket: t.bucket, Name: name}
-		if err == nil { // after a failure the others wait too, so that a dead quorum does not delay expiries
+		if err == nil { // after a failure, postpone the rest, so that a lost quorum does not delay expiries
 			_, err = t.reader.Get(ctx, coordinator.Get{Key: key, Exact: true, NoValues: true, Options: coordinator.Options{Timeout: stuckAfter}})
 			t.yield()
 		}

@@ -8,22 +8,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// reading is how far a client has read the log of a feed.
+// logReader tracks how far a client has read a feed's log.
 //
-// A cursor does not say which values the client has seen: the client may have received part of the next batch, or an event
-// that was newer than the change that caused it. So an event of the log is sent only if its read began after the client last
-// received that key by another route: an earlier connection, a scan, or a read of its own. Otherwise the key is read again.
+// A cursor does not say which values the client has seen: the client may have received part of the next
+// batch, or an event that was newer than the change that caused it. So an event from the log is sent only if
+// its read began after the client last received that key by another route: an earlier connection, a scan, or
+// a read of its own. Otherwise the key is read again.
 type reading struct {
-	place int  // of the next entry; -1: it is to be found
-	from  int  // where it began
-	since tick // when it began
-	// missed are the changes that must be read again for this client, each key once.
+	place int  // index of the next log entry; -1 if not determined yet
+	from  int  // index at which the client started reading
+	since tick // tick at which the client started reading
+	// missed lists the changes that must be read again for this client, one per key.
 	missed []*change
-	// reread has the time at which each key was last read for this client, while the log may still get an older event.
+	// reread has the tick at which each key was last read for this client. An entry is kept while an older
+	// event may still reach the log.
 	reread map[string]tick
 }
 
-const eventsAhead = 256 // that are taken from the log at once
+const eventsAhead = 256 // maximum number of events taken from the log at a time
 
 // noteReread records that the missed changes have been read.
 func (r *reading) noteReread(now tick) {
@@ -37,9 +39,9 @@ func (r *reading) noteReread(now tick) {
 	r.missed = nil
 }
 
-// read returns the next events for a client, and its cursor behind them; or notes what it missed. If
-// there is nothing, changed is closed when there may be. Members are lacking if the log does not reach
-// back to the client's position with them.
+// readLog returns the client's next events and the cursor after them, or adds keys to r.missed. If there is
+// nothing to send, changed is closed when there may be more. lacking lists the members that need a scan,
+// because the log does not reach back to the client's position for them.
 func (f *feed) read(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID, changed <-chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -69,8 +71,8 @@ func (f *feed) read(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID
 	return nil, c, lacking, f.changed
 }
 
-// readOne reads an entry. It returns false if the batch must be sent first: either it is full, or it would mix events of
-// the log with keys that are read again.
+// readOne processes one log entry for a client. It returns false if the batch must be sent first: either it
+// is full, or it would mix events from the log with keys that are read again.
 func (f *feed) readOne(r *follower, e entry, c *Cursor, events *[]*Event) bool {
 	switch {
 	case e.change == nil:
@@ -94,28 +96,28 @@ func (f *feed) readOne(r *follower, e entry, c *Cursor, events *[]*Event) bool {
 	return true
 }
 
-// miss schedules a key to be read for this client.
+// scheduleReread schedules a key to be read again for this client.
 func (r *reading) miss(c *change) {
 	i := slices.IndexFunc(r.missed, func(m *change) bool { return m.key.Name == c.key.Name })
 	if i < 0 {
 		r.missed = append(r.missed, c)
 		return
 	}
-	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated} // the log shares its changes with other clients
+	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated} // copy, because other clients share the log's changes
 	for _, n := range slices.Concat(r.missed[i].records, c.records) {
 		both.add(n)
 	}
 	r.missed[i] = both
 }
 
-// told reports whether a client has heard so much of a node, on the disk that the node has now.
+// isDelivered reports whether the cursor c covers the report o, and o stems from the node's current disk.
 func (f *feed) told(c Cursor, o origin) bool {
 	m := f.members[o.node]
 	return m != nil && o.at >= m.floor && at(c.Heard, o.node) >= o.at
 }
 
-// toldElsewhere reports whether a client was told all of a change as news of other nodes: it has read
-// that in the log, or heard so much of them.
+// isDeliveredViaOthers reports whether the client has received all of a change through other nodes' reports,
+// either from the log or before its cursor.
 func (f *feed) toldElsewhere(r *follower, c Cursor, all *change) bool {
 	for _, o := range all.told {
 		if o.place < r.from && !f.told(c, o) {
@@ -125,8 +127,9 @@ func (f *feed) toldElsewhere(r *follower, c Cursor, all *change) bool {
 	return true
 }
 
-// lacking lists the members of which a client has not heard all until a moment. With the others it is
-// as far as the feed, if that moment is the last.
+// findLagging returns the members for which c is behind the sequence number that until returns. If that
+// number is a member's last checkpoint and c has reached it, c advances to the feed's position for that
+// member.
 func (f *feed) lacking(c *Cursor, now bool, until func(*member) kv.Moment) (all []kv.NodeID) {
 	for id, m := range f.members {
 		heard := at(c.Heard, id)

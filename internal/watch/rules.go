@@ -8,15 +8,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// change is what nodes report about one key. Its size is bounded, however many items of the key have changed.
+// change merges the nodes' reports about one key. Its size is bounded, however many collection items of the
+// key have changed.
 type change struct {
 	key       kv.Key
-	records   []kv.News // the key's own record and up to mostParts items, each merged over all reports
-	digests   []uint64  // of all reported records; nil if truncated
+	records   []kv.News // the key's own record and up to maxItemsPerChange items, each merged over all reports
+	digests   []uint64  // digests of all reported records; nil if truncated
 	truncated bool      // more records changed than are listed
-	at        kv.Moment // of the last report; meaningful if all reports come from one node
-	told      []origin  // where all of it was reported before; nil if it was not
-	place     int       // of its event in the feed's log
+	at        kv.Moment // sequence number of the last report; meaningful only if all reports come from one node
+	told      []origin  // earlier reports that cover the whole change; nil if it is new
+	place     int       // index of the change in the feed's log
 }
 
 // add merges one more report into the change.
@@ -36,8 +37,8 @@ func (c *change) add(n kv.News) {
 	}
 }
 
-// AppendNews adds a record to the reply of a scan, which visits the items of a collection consecutively. An event needs
-// only the first few items, so a collection of any size takes bounded space in the reply.
+// AppendChange adds a record to the reply of a scan, which visits the items of a collection consecutively. An
+// event needs only the first few items, so a collection of any size takes bounded space in the reply.
 func AppendNews(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news
@@ -50,13 +51,13 @@ func AppendNews(news []kv.News, n kv.News) []kv.News {
 	return append(news, n)
 }
 
-// concerns reports whether clients are told of a record. Receipts only say how often something was
-// tried.
+// isWatched reports whether changes of a record produce events. Receipts do not, because they only track
+// retries.
 func concerns(k kv.Key, prefix string) bool {
 	return k.Kind != kv.ItemReceipt && strings.HasPrefix(k.Name, prefix)
 }
 
-// gather joins news by key, in the order in which the keys changed last.
+// groupByKey merges the reports into one change per key, ordered by each key's last report.
 func gather(news []kv.News, prefix string) []*change {
 	byName, order := make(map[string]*change), []*change(nil)
 	for _, n := range slices.Backward(news) {
@@ -74,23 +75,24 @@ func gather(news []kv.News, prefix string) []*change {
 	return order
 }
 
-// Memory is what a node knows of what it has forgotten.
+// RemovalHistory describes which past changes a node can no longer report.
 type Memory struct {
-	Floor  kv.Moment            // it knows nothing of what was before: the disk is younger
-	Forgot map[uint16]kv.Moment // by partition: the last change of what was removed for good
+	Floor  kv.Moment            // the node's disk is newer than all changes before this sequence number
+	Forgot map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
 
-// verdict says whether a client may go on from its cursor.
+// verdict says whether a client may resume from its cursor.
 type verdict uint8
 
 const (
 	goesOn verdict = iota
-	unsure         // too few nodes answer that could say so
-	begins         // deletes were forgotten of which it may not have heard: it begins anew
+	unsure         // too few nodes replied to decide
+	begins         // the client may have missed garbage-collected deletes, and must start over
 )
 
-// judge says whether something was forgotten of which a client was not told. Nodes that need not
-// scan have told it all; of the others memories are known, except for those out of reach.
+// checkResume decides whether the client may have missed a delete that has since been garbage-collected.
+// current reports the nodes that need no scan, because the client has all of their changes. histories covers
+// the other nodes, except unreachable ones.
 func (c Cursor) judge(
 	partitions int, owners func(uint16) []kv.NodeID, memories map[kv.NodeID]Memory, current func(kv.NodeID) bool,
 ) verdict {
@@ -108,7 +110,7 @@ func (c Cursor) judgeOne(p uint16, owners []kv.NodeID, memories map[kv.NodeID]Me
 		since, told := c.knows(o, p)
 		switch {
 		case !told:
-			return goesOn // there is nothing that could have been deleted since
+			return goesOn // the client has no keys of this partition, so it cannot have missed a delete
 		case !asked:
 			sure = sure || current(o)
 		case since < m.Floor:
@@ -128,5 +130,5 @@ func (c Cursor) judgeOne(p uint16, owners []kv.NodeID, memories map[kv.NodeID]Me
 	return unsure
 }
 
-// first returns the smallest of the leaves.
+// minLeaf returns the smallest leaf in next.
 func first(next map[kv.NodeID]Leaf) Leaf { return slices.Min(slices.Collect(maps.Values(next))) }

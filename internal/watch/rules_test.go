@@ -52,7 +52,7 @@ func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
 	}
 }
 
-// Nodes 1 to 3 own the one partition.
+// In all cases there is one partition, with nodes 1 to 3 as its replicas.
 func TestJudge(t *testing.T) {
 	const floor, now = kv.Moment(100), kv.Moment(1000)
 	kept, forgot, younger := Memory{Floor: floor}, Memory{Floor: floor, Forgot: map[uint16]kv.Moment{0: 600}}, Memory{Floor: now}

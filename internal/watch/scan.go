@@ -14,33 +14,33 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// errBegins says that deletes were forgotten of which the client may not have heard.
+// errMustReset means that the client may have missed deletes that have since been garbage-collected.
 var errBegins = errors.New("deletes were forgotten since the cursor was given")
 
-// errNoReply says that none of the nodes of a scan has replied.
+// errNoReply means that none of the nodes in a scan has replied.
 var errNoReply = errors.New("no node replied to the scan")
 
 const (
-	scanTime  = 20 * time.Second // for one node to answer
-	eventPage = 64               // events that are read before the first of them is sent
+	scanTime  = 20 * time.Second // limit for one node's reply
+	eventPage = 64               // number of events that are read and sent together
 )
 
-// A taker gets events, and the cursor from which to go on once it has sent them. Its error ends the
-// scan, which can go on from the last cursor.
+// A sendFunc receives a batch of events and the cursor from which to resume after them. An error stops the
+// scan, which can resume from the last cursor.
 type taker func(events []*Event, c Cursor) error
 
-// scan has nodes look through their records for what a client or a feed was not told.
+// scan has nodes search their records for changes that a client or a feed has missed.
 type scan struct {
 	*Watches
 
 	bucket, prefix string
 	c              Cursor
-	tell           func(context.Context, []*change) ([]*Event, error) // reads what keys are now
+	tell           func(context.Context, []*change) ([]*Event, error) // reads the current state of the changed keys
 	take           taker
 }
 
-// run scans what the nodes hold that are lacking, or goes on with the scan that the cursor is in. It returns
-// where the client is then.
+// run scans the nodes in lacking, or resumes the cursor's unfinished scan. It returns the client's new
+// cursor.
 func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	asked := lacking
 	if len(s.c.Until) > 0 {
@@ -61,8 +61,8 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.take(nil, s.c)
 }
 
-// begin asks the nodes how far they remember, and notes what time it is there. A node that does not answer keeps
-// its position.
+// startScan fetches the nodes' removal histories and current sequence numbers, and checks that the cursor can
+// resume. A node that does not reply keeps its old position.
 func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
 	replies := s.ask(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, Begins: true})
@@ -91,7 +91,7 @@ func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 	return nil
 }
 
-// step tells what has changed in the next leaves.
+// scanNext sends the events for the next range of Merkle leaves.
 func (s *scan) step(ctx context.Context) error {
 	asked := s.c.scanning()
 	replies := s.ask(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next})
@@ -101,7 +101,7 @@ func (s *scan) step(ctx context.Context) error {
 	next, news := make(map[kv.NodeID]Leaf), []kv.News(nil)
 	for _, id := range asked {
 		r, ok := replies[id]
-		if !ok { // it is asked again from its old position
+		if !ok { // a later scan restarts this node from its old position
 			s.c.Until = without(s.c.Until, id)
 			continue
 		}
@@ -141,7 +141,8 @@ func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) erro
 	}
 }
 
-// ask has nodes answer at once, each from its own position. Nodes that fail are left out.
+// requestAll sends req to the nodes concurrently, each with the cursor's position for that node. Nodes that
+// fail have no entry in the result.
 func (s *scan) ask(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
 	ctx, cancel := context.WithTimeout(ctx, scanTime)
 	defer cancel()

@@ -12,12 +12,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Nodes reaches the members of the cluster, this node included. It is safe for concurrent use.
+// Nodes gives access to the members of the cluster, including this node. Implementations must be safe for
+// concurrent use.
 type Nodes interface {
 	// Members lists all nodes that may hold records.
 	Members() []kv.NodeID
-	// Partitions is how many there are, and Owners lists the nodes that keep what is written with the
-	// n of the bucket.
+	// Partitions returns the number of partitions. Owners returns a partition's replicas at the bucket's
+	// replication factor.
 	Partitions() int
 	Owners(bucket string, partition uint16) []kv.NodeID
 	Partition(key kv.Key) uint16
@@ -26,17 +27,17 @@ type Nodes interface {
 	Scan(ctx context.Context, to kv.NodeID, req ScanRequest) (ScanReply, error)
 }
 
-// Reader reads keys for events.
+// Reader performs the quorum reads from which events are built.
 type Reader interface {
 	Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error)
 	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
 }
 
-// Store is the records of this node. It is safe for concurrent use.
+// Store gives access to this node's records. Implementations must be safe for concurrent use.
 type Store interface {
 	News(ctx context.Context, req NewsRequest) (NewsReply, error)
 	Scan(ctx context.Context, req ScanRequest) (ScanReply, error)
-	// Now returns the hybrid time, by which keys expire.
+	// Now returns the hybrid clock's time, which decides when keys expire.
 	Now() time.Time
 	// Record returns the record of a key, which is absent if there is none.
 	Record(key kv.Key) (kv.Record, error)
@@ -46,7 +47,7 @@ type Store interface {
 	Touch(ctx context.Context, keys []kv.Key) error
 }
 
-// Watches has the clients of one node that watch buckets. It is safe for concurrent use.
+// Hub serves all watches on one node. It is safe for concurrent use.
 type Watches struct {
 	nodes  Nodes
 	reader Reader
@@ -56,7 +57,8 @@ type Watches struct {
 
 	mu    sync.Mutex
 	feeds map[string]*feed
-	// requested has the buckets whose expiries this node tracks, and when a feed last requested their news.
+	// requested has the buckets whose expiries this node tracks, with the time of the last request from a
+	// feed.
 	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close
@@ -64,7 +66,8 @@ type Watches struct {
 	running sync.WaitGroup
 }
 
-// New returns watches. Close them. turn is nil outside of the simulation: see [coordinator.Config].
+// New returns a Hub, which the caller must close. yield is nil except in the simulation, which uses it to
+// order goroutines.
 func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, turn func(place uint64)) *Watches {
 	w := &Watches{
 		nodes: nodes, reader: reader, store: store, logs: logs, pause: turn,
@@ -74,8 +77,8 @@ func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, turn func(p
 	return w
 }
 
-// News answers the feed of any node with the changes on this node. As long as such requests keep coming, expiries in the
-// bucket count as changes.
+// Changes returns this node's changes to the feed of any node. As long as such requests keep coming, expiries
+// in the bucket count as changes.
 func (w *Watches) News(ctx context.Context, req NewsRequest) (NewsReply, error) {
 	reply, err := w.store.News(ctx, req)
 	if err == nil {
@@ -84,20 +87,20 @@ func (w *Watches) News(ctx context.Context, req NewsRequest) (NewsReply, error) 
 	return reply, err
 }
 
-// Scan answers the scan of any node from the records of this node.
+// Scan serves a scan request from this node's records.
 func (w *Watches) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
 	return w.store.Scan(ctx, req)
 }
 
-// takeTurn lets the simulation order goroutines that one event has woken together. Without it one seed would have
-// several histories. The step and the number together tell the caller from the other goroutines.
+// yieldToSim lets the simulation order goroutines that one event has woken together, so that a seed
+// determines the history. step and number together identify the calling goroutine.
 func (w *Watches) takeTurn(step string, number uint64) {
 	if w.pause != nil {
 		w.pause(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
 	}
 }
 
-// Close ends all watching, and waits for it.
+// Close stops all feeds and expiry trackers, and waits for them to finish.
 func (w *Watches) Close() {
 	w.mu.Lock()
 	w.end()
@@ -106,8 +109,8 @@ func (w *Watches) Close() {
 }
 
 const (
-	// mostFeeds is how many buckets clients of one node watch at once, and lingers for how long one is
-	// followed once nobody watches it: clients that lost their connection come back.
+	// maxFeeds limits the number of buckets watched concurrently on one node. feedLinger is how long a feed
+	// keeps running without clients, in case they reconnect.
 	mostFeeds = 128
 	lingers   = time.Minute
 )
@@ -119,7 +122,7 @@ var (
 	errEnding = &kv.Error{Code: kv.CodeNotReady, Message: "the node stops: ask another"}
 )
 
-// enter returns the feed of a bucket, which leave gives back.
+// acquireFeed returns a bucket's feed, starting it if necessary. The caller must call releaseFeed.
 func (w *Watches) enter(bucket string) (*feed, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -147,7 +150,7 @@ func (w *Watches) leave(f *feed) {
 	}
 }
 
-// idle ends a feed that nobody has used for a while.
+// removeIfIdle unregisters a feed that has had no clients for feedLinger, and reports whether it did.
 func (w *Watches) idle(f *feed) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -158,5 +161,5 @@ func (w *Watches) idle(f *feed) bool {
 	return true
 }
 
-// errAway says that too few nodes answer at the moment: it is tried again.
+// errUnavailable means that too few nodes are replying. The operation is retried.
 var errAway = errors.New("too few nodes answer to go on watching")

@@ -16,22 +16,23 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// cluster is three members that take in the same changes at the same moments. It is [Nodes] and [Reader].
+// cluster fakes three members that apply the same changes with the same sequence numbers. It implements
+// [Nodes] and [Reader].
 type cluster struct {
 	mu      sync.Mutex
 	news    []kv.News
 	last    map[string]kv.News
 	changed chan struct{}
 	reads   int
-	scanned func(kv.NodeID, ScanRequest, *ScanReply) error // may change the answer of a scan
+	scanned func(kv.NodeID, ScanRequest, *ScanReply) error // if set, may modify or fail the reply to a scan
 	down    kv.NodeID                                      // this member fails every request
-	delay   time.Duration                                  // of the next read, after it has seen the value
+	delay   time.Duration                                  // how long the next read sleeps after it has fetched the value
 }
 
-// start is the moment before the first change.
+// start is the sequence number before the first change.
 const start kv.Moment = 1
 
-// watched runs a test in virtual time. The test ends its watchers by the end of the context.
+// withHub runs a test in virtual time. The test's watchers stop when its context is canceled.
 func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -43,7 +44,7 @@ func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 	})
 }
 
-// write changes the values of keys, and waits until every watcher has done what it can.
+// write changes the values of the keys, and waits until every watcher is blocked.
 func (c *cluster) write(names ...string) { c.change(1, names) }
 
 func (c *cluster) setDown(member kv.NodeID) {
@@ -67,7 +68,8 @@ func (c *cluster) cursor() (out Cursor) {
 	return out
 }
 
-// change raises the clocks of the keys' own records by so much: by 0 if only an item changes.
+// applyChanges records a change of each key, and increases the clock of its own record by by. Zero simulates
+// a change of a collection item.
 func (c *cluster) change(by uint64, names []string) {
 	c.mu.Lock()
 	for _, name := range names {
@@ -126,7 +128,7 @@ func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r 
 	return r, err
 }
 
-// Get returns the moment of the key's last change as its value.
+// Get returns the sequence number of the key's last change as its value.
 func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 	c.mu.Lock()
 	c.reads++
@@ -142,10 +144,10 @@ func (*cluster) Look(context.Context, coordinator.Look) (coordinator.Looked, err
 	return coordinator.Looked{}, nil
 }
 
-// client is a watcher, and the last value that it was sent of each key.
+// client is a watcher that remembers the last value it received for each key.
 type client struct {
 	knows   map[string]string
-	history []string // all values, in order
+	history []string // all received values, in order
 	query   Query
 	batches int
 }
@@ -222,7 +224,8 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 	})
 }
 
-// A client that comes from another node has keys read for it alone. An item changes right after such a read.
+// A client that moves over from another node needs its own reads of some keys. It must not miss an item that
+// changes right after such a read.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var first, second client
@@ -238,12 +241,13 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 		c.change(0, []string{"cart"})
 		close(resumed)
 		time.Sleep(time.Second)
-		delete(c.last, "other") // the cursor is behind it
+		delete(c.last, "other") // the client's cursor is already past this key
 		second.expect(t, c)
 	})
 }
 
-// The one member that holds a key fails in the middle of a client's first scan.
+// The only member that holds a key fails in the middle of a client's first scan. The client must still
+// receive the key.
 func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
 	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
 		c.write("cart")
@@ -273,7 +277,8 @@ func numberedKeys(n int) []string {
 	return names
 }
 
-// A client that was cut off in the middle of a batch resumes from before it, and may already have seen the last value.
+// A client that was disconnected in the middle of a batch resumes from before that batch. It may already have
+// seen the latest value, so it must not receive older ones.
 func TestResumedWatcherNeverGoesBack(t *testing.T) {
 	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var first, resumed client
@@ -299,7 +304,7 @@ func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
 		from := c.cursor()
-		c.write(append(numberedKeys(eventsAhead), "k")...) // k is in the second batch of the client
+		c.write(append(numberedKeys(eventsAhead), "k")...) // k is in the client's second batch
 		released := make(chan struct{})
 		go second.watch(ctx, w, from, func() { <-released })
 		time.Sleep(time.Second)
@@ -348,7 +353,8 @@ func TestOldCursorWithALeftoverLeaf(t *testing.T) {
 	})
 }
 
-// A client that began with Now falls behind the log while deletes are garbage-collected.
+// A client that started with Query.Now falls behind the log while deletes are garbage-collected. After the
+// reset it must receive all keys.
 func TestResetListsAllKeysDespiteNow(t *testing.T) {
 	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
 		c.write("old")

@@ -6,28 +6,28 @@ import (
 	"time"
 )
 
-// Counts are the samples of one bucket, added up. Their size depends on n, not on the number of
-// samples. Nodes send them to one another as JSON.
+// Counts aggregates the samples of one bucket. Its size depends on n, not on the number of samples. Nodes
+// exchange it as JSON.
 type Counts struct {
-	Since  time.Time `json:"since,omitzero"` // of the first sample
-	W      int       `json:"w,omitempty"`    // the bucket's default, as the latest survey gave it
+	Since  time.Time `json:"since,omitzero"` // time of the first sample
+	W      int       `json:"w,omitempty"`    // the bucket's default w, from the latest survey
 	Reads  []Row     `json:"reads,omitempty"`
 	Writes []Row     `json:"writes,omitempty"`
 	Misses []Misses  `json:"misses,omitempty"`
 }
 
-// Row counts what samples would have got with N owners, of which Count answer: r or w.
+// Row aggregates the outcomes that the samples would have had with N replicas and a quorum (r or w) of Count.
 type Row struct {
 	N       int    `json:"n"`
 	Count   int    `json:"count"`
 	Samples uint32 `json:"samples"`
-	Chosen  uint32 `json:"chosen,omitempty"` // samples that were made with this N and Count
+	Chosen  uint32 `json:"chosen,omitempty"` // samples whose request really used this N and Count
 	Failed  uint32 `json:"failed,omitempty"`
 	Took    Times  `json:"took,omitempty"`
-	Acked   Times  `json:"acked,omitempty"` // of writes: Took, but from the stamp
+	Acked   Times  `json:"acked,omitempty"` // writes only: like Took, but measured from the write's timestamp
 }
 
-// Misses counts the surveys in which R of N owners lacked a write that W others had, by the age of
+// Misses counts the surveys in which R of N replicas lacked a write that W other replicas had, by the age of
 // the oldest such write.
 type Misses struct {
 	N      int           `json:"n"`
@@ -37,7 +37,7 @@ type Misses struct {
 	Oldest time.Duration `json:"oldest_ns"`
 }
 
-// find returns the row for n and count, or nil.
+// findRow returns the row for n and count, or nil.
 func find(rows []Row, n, count int) *Row {
 	if i := slices.IndexFunc(rows, func(r Row) bool { return r.N == n && r.Count == count }); i >= 0 {
 		return &rows[i]
@@ -45,7 +45,7 @@ func find(rows []Row, n, count int) *Row {
 	return nil
 }
 
-// row returns the row for n and count, and adds it if there is none.
+// ensureRow returns the row for n and count, adding it if necessary.
 func row(rows *[]Row, n, count int) *Row {
 	if r := find(*rows, n, count); r != nil {
 		return r
@@ -61,7 +61,7 @@ func (c *Counts) findMisses(n, r, w int) *Misses {
 	return nil
 }
 
-// Merge adds o to c. It shares no memory with o afterwards.
+// Merge adds o to c. Afterwards c shares no memory with o.
 func (c *Counts) Merge(o *Counts) {
 	if c.Since.IsZero() || !o.Since.IsZero() && o.Since.Before(c.Since) {
 		c.Since = o.Since
@@ -89,7 +89,7 @@ func mergeRows(rows *[]Row, more []Row) {
 	}
 }
 
-// Counts returns what follows from the survey, for its own n and each smaller one.
+// Counts evaluates the survey for every r, at its own n and at each smaller n.
 func (s *Survey) Counts() *Counts {
 	c := &Counts{W: s.W}
 	for n := 1; n <= len(s.Answers); n++ {
@@ -111,7 +111,7 @@ func (s *Survey) Counts() *Counts {
 	return c
 }
 
-// addMisses counts a survey once for each w with which one of the writes may have been acknowledged.
+// addMisses counts a survey once for each w at which one of the missed writes could have been acknowledged.
 func (c *Counts) addMisses(n, r int, lacking []lack) {
 	for w := 1; w <= n; w++ {
 		m := Misses{N: n, R: r, W: w}
@@ -127,7 +127,7 @@ func (c *Counts) addMisses(n, r int, lacking []lack) {
 	}
 }
 
-// Counts returns what follows from the write, for its own n and each smaller one.
+// Counts evaluates the write for every w, at its own n and at each smaller n.
 func (w *Write) Counts() *Counts {
 	c := new(Counts)
 	for n := 1; n <= len(w.Acks); n++ {
@@ -148,7 +148,7 @@ func (w *Write) Counts() *Counts {
 	return c
 }
 
-// samples returns how many requests the rows were counted from.
+// countSamples returns the number of sampled requests behind the rows.
 func samples(rows []Row) (n uint64) {
 	for _, r := range rows {
 		n += uint64(r.Chosen)

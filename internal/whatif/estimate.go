@@ -8,38 +8,38 @@ import (
 	"time"
 )
 
-// Away is how long the requests and answers of a distant client travel, together. Writes reach the
-// owners meanwhile, so such a client misses fewer of those that it knows to be acknowledged.
+// RemoteRTT is the round-trip time assumed for a distant client. Writes keep replicating during that time, so
+// such a client misses fewer acknowledged writes.
 const Away = 10 * time.Millisecond
 
 // Report is the estimate for one bucket, or for several together.
 type Report struct {
 	Traffic
 
-	Since time.Time `json:"since,omitzero"` // of the first sample
+	Since time.Time `json:"since,omitzero"` // time of the first sample
 	// ByR and ByW are ordered by n, the largest first, and then by r or w.
 	ByR []Option `json:"by_r"`
 	ByW []Option `json:"by_w"`
 }
 
-// Traffic is the number of requests, as the samples give it.
+// Traffic is the number of requests, extrapolated from the samples.
 type Traffic struct {
 	Bucket   string `json:"bucket,omitempty"`
 	Reads    uint64 `json:"reads"`
 	Writes   uint64 `json:"writes"`
-	Surveyed uint64 `json:"surveyed"` // of the reads
-	Timed    uint64 `json:"timed"`    // of the writes
+	Surveyed uint64 `json:"surveyed"` // number of sampled reads
+	Timed    uint64 `json:"timed"`    // number of sampled writes
 }
 
-// Option is what requests would have got with N owners, of which Count answer.
+// Option is the estimated outcome of requests with N replicas and a quorum of Count.
 type Option struct {
 	N       int    `json:"n"`
-	Count   int    `json:"count"` // r or w
-	Now     bool   `json:"now"`   // most requests chose it
+	Count   int    `json:"count"` // r for reads, w for writes
+	Now     bool   `json:"now"`   // this is the setting that most requests used
 	Samples uint64 `json:"samples"`
-	// Missed is the share of reads that lack an acknowledged write, for a client beside the node;
-	// MissedAway for a client [Away] from it. An option for reads leaves w as it was, and one for
-	// writes r. Both are nil if no read was surveyed.
+	// Missed is the fraction of reads that would miss an acknowledged write, for a client next to the node.
+	// MissedRemote is the same for a client at [RemoteRTT]. An option for reads assumes the observed w, and
+	// an option for writes the observed r. Both are nil if no read was sampled.
 	Missed     *Share  `json:"missed,omitempty"`
 	MissedAway *Share  `json:"missed_10ms_away,omitempty"`
 	Oldest     float64 `json:"oldest_seconds,omitempty"` // the age of the oldest missed write
@@ -48,23 +48,23 @@ type Option struct {
 	Failed     Share   `json:"failed"`
 }
 
-// Share is a ratio from 0 to 1. The true one is above Low, and below High, each with a confidence of 95%.
+// Share is an estimated ratio from 0 to 1. Low and High are one-sided 95% confidence bounds.
 type Share struct {
 	Ratio float64 `json:"ratio"`
 	Low   float64 `json:"low"`
 	High  float64 `json:"high"`
 }
 
-// shareOf returns the score interval of a Poisson count with z² = 3. For no event in n samples, it
-// ends at 3/n.
+// shareOf returns the score interval of a Poisson count with z² = 3. With no events in n samples, the upper
+// bound is 3/n.
 func shareOf(events, n float64) Share {
 	const zz = 3
 	middle, spread := events+zz/2.0, math.Sqrt(zz*(events+zz/4.0))
 	return Share{Ratio: events / n, Low: max(0, middle-spread) / n, High: min(1, (middle+spread)/n)}
 }
 
-// Estimate returns the report for all the buckets together. It weighs each bucket's misses by that
-// bucket's own writes.
+// Estimate returns one report for all the buckets. It weights each bucket's misses by that bucket's own
+// writes.
 func Estimate(all Buckets) Report {
 	var sum Counts
 	ordered := make([]*Counts, 0, len(all))
@@ -84,7 +84,7 @@ func (c *Counts) traffic(bucket string) Traffic {
 	return Traffic{Bucket: bucket, Reads: reads * Every, Writes: writes * Every, Surveyed: reads, Timed: writes}
 }
 
-// Busiest lists the [Busiest] buckets, the busiest first.
+// Busiest returns the traffic of up to [TopBuckets] buckets, busiest first.
 func (b Buckets) Busiest() (all []Traffic) {
 	for name, c := range b {
 		if name != Others {
@@ -124,9 +124,9 @@ func options(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count 
 	return all
 }
 
-// missed is the expected number of surveys that missed an acknowledged write.
+// missEstimate is the expected number of surveys that missed an acknowledged write.
 type missed struct {
-	surveys    float64 // that had enough answers
+	surveys    float64 // number of surveys that had enough replies
 	near, away float64
 	oldest     time.Duration
 }
@@ -138,7 +138,8 @@ func (m *missed) add(o missed, weight float64) {
 	}
 }
 
-// missedWithR mixes the misses for each w that writes chose, or takes the bucket's default.
+// missedWithR estimates the misses for r, averaged over the w that sampled writes used. Without such samples
+// it uses the bucket's default w.
 func (c *Counts) missedWithR(n, r int) (m missed) {
 	timed := samples(c.Writes)
 	if timed == 0 {
@@ -152,7 +153,7 @@ func (c *Counts) missedWithR(n, r int) (m missed) {
 	return m
 }
 
-// missedWithW mixes the misses for each r that reads chose.
+// missedWithW estimates the misses for w, averaged over the r that sampled reads used.
 func (c *Counts) missedWithW(n, w int) (m missed) {
 	surveyed := samples(c.Reads)
 	for _, r := range c.Reads {
@@ -163,8 +164,8 @@ func (c *Counts) missedWithW(n, w int) (m missed) {
 	return m
 }
 
-// missed weighs each miss by the chance that the write had been acknowledged at its age. Owners
-// differ while a write is under way, which is no fault.
+// estimateMisses weights each miss by the probability that a write of that age had been acknowledged. Missing
+// a write that is still in flight is not a stale read.
 func (c *Counts) missed(n, r, w int) (m missed) {
 	if reads := find(c.Reads, n, r); reads != nil {
 		m.surveys = float64(reads.Samples - reads.Failed)
@@ -188,10 +189,10 @@ func (c *Counts) missed(n, r, w int) (m missed) {
 	return m
 }
 
-// acknowledged returns the share of writes that are acknowledged at an age. Without timed writes it
-// takes them to be acknowledged at once, which errs towards more misses.
+// ackedShare returns the fraction of writes that have been acknowledged at the given age. Without write
+// samples it assumes immediate acknowledgement, which overestimates the misses.
 //
-// Stamps are rounded down to the millisecond, so a write is up to that much younger than it seems.
+// Timestamps are rounded down to the millisecond, so a write can be up to 1 ms younger than it seems.
 func acknowledged(acked Times, age time.Duration) (share float64) {
 	const steps = 4
 	for i := range steps {

@@ -8,22 +8,22 @@ import (
 	"time"
 )
 
-// Period is the time that an estimate covers.
+// Period is the time span that an estimate covers.
 type Period string
 
-// The periods.
+// The supported periods.
 const (
 	LastHour Period = "hour"  // the last 50 to 60 minutes
 	Today    Period = "today" // since midnight UTC
 )
 
 const (
-	// Busiest is the number of buckets that a report lists.
+	// TopBuckets is the number of buckets that a report lists.
 	Busiest = 10
-	// kept is the number of buckets with counts of their own. The spare places take the coming and
-	// going of idle buckets, which would otherwise displace the tenth busiest.
+	// maxTracked is the number of buckets that have their own counts. It exceeds TopBuckets so that churn
+	// among idle buckets does not evict the tenth busiest.
 	kept = 32
-	// Others stands for all buckets without counts of their own. No bucket has this name.
+	// Others is the name under which all untracked buckets are counted. No real bucket has this name.
 	Others = ""
 
 	slotLength = 10 * time.Minute
@@ -31,32 +31,33 @@ const (
 	day        = 24 * time.Hour
 )
 
-// Ledger keeps one node's counts of the last hour and of today, by bucket, in bounded memory. The
-// zero Ledger is ready, and safe for concurrent use.
+// Ledger keeps one node's counts for the last hour and for today, by bucket, in bounded memory. The zero
+// value is ready to use, and safe for concurrent use.
 type Ledger struct {
 	mu      sync.Mutex
 	buckets []*account
 	others  account
-	aged    time.Time // the slot in which scores were last halved
+	aged    time.Time // start of the 10-minute slot in which the scores were last halved
 }
 
 // account holds the counts of one bucket.
 type account struct {
 	name string
-	// score ranks the buckets by the Space-Saving algorithm (Metwally and others, 2005): a new bucket
-	// takes over the place and the score of the idlest.
+	// score ranks the buckets by the Space-Saving algorithm (Metwally et al., 2005): a new bucket evicts the
+	// bucket with the lowest score and inherits that score.
 	score uint64
 	hour  [slots]span
 	today span
 }
 
-// span holds the counts of a slot or of a day.
+// span holds the counts of one 10-minute slot or one day.
 type span struct {
 	begins time.Time
 	counts Counts
 }
 
-// add adds the counts of the slot or day that begins at the given time. The later one stays.
+// add merges counts for the period that starts at begins. A newer period replaces the span's contents, and an
+// older one is ignored.
 func (s *span) add(begins time.Time, c *Counts) {
 	if begins.After(s.begins) {
 		*s = span{begins: begins}
@@ -66,13 +67,14 @@ func (s *span) add(begins time.Time, c *Counts) {
 	}
 }
 
-// Add adds a sample's counts at the time of day now.
+// Add records the counts of a sample that was taken at the wall clock time now.
 func (l *Ledger) Add(bucket string, now time.Time, c *Counts) {
 	c.Since = now.UTC()
 	slot := now.Truncate(slotLength)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if slot.Before(l.aged.Add(-slotLength)) { // the clock was set back: nothing could be added until it had caught up
+	// the clock jumped backward; without a reset, samples would be ignored until it caught up
+	if slot.Before(l.aged.Add(-slotLength)) {
 		l.buckets, l.others, l.aged = nil, account{}, slot
 	}
 	if slot.After(l.aged) {
@@ -104,7 +106,7 @@ func (l *Ledger) account(bucket string) *account {
 	return idlest
 }
 
-// Buckets are counts by the name of their bucket, or under [Others].
+// Buckets maps bucket names, or [Others], to their counts.
 type Buckets map[string]*Counts
 
 // Add adds a copy of c to the counts of a bucket.

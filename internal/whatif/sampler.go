@@ -2,18 +2,18 @@ package whatif
 
 import "sync/atomic"
 
-// Every is the number of requests for one sample.
+// SampleInterval is the number of requests per sample.
 const Every = 100
 
-// Sampler picks one of every [Every] requests. It is safe for concurrent use.
+// Sampler picks one of every [SampleInterval] requests. It is safe for concurrent use.
 type Sampler struct {
 	seen atomic.Uint64
-	_    [56]byte // reads and writes count in cache lines of their own
+	_    [56]byte // padding keeps the samplers for reads and writes in separate cache lines
 }
 
-// Due counts a request, and reports whether it is a sample.
+// ShouldSample counts a request, and reports whether to sample it.
 //
-// The sample's place changes from hundred to hundred. At a fixed place, a client that alternates
+// The sample's position varies from one interval to the next. With a fixed position, a client that alternates
 // between two buckets would have only one of them sampled.
 func (s *Sampler) Due() bool {
 	n := s.seen.Add(1) - 1

@@ -8,48 +8,49 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Survey holds the answers of all owners of a key, which were asked at one moment.
+// Survey holds the replies of all replicas of a key to one read, which was sent to them concurrently.
 type Survey struct {
-	At time.Time // when they were asked, by the clock that stamps writes
-	R  int       // answers that the read itself waited for
-	W  int       // acknowledgements that the bucket's writes wait for by default
-	// Answers are in the order in which a read asks the owners.
+	At time.Time // when the read was sent, by the clock that timestamps writes
+	R  int       // number of replies that the real read waited for
+	W  int       // the bucket's default write quorum
+	// Replies are in the order in which a read contacts the replicas.
 	Answers []Answer
 }
 
-// Answer is one owner's part in a survey.
+// Reply is one replica's response in a survey.
 type Answer struct {
-	Place  int // among the owners in the layout, from 0
+	Place  int // the replica's position in the preference list, from 0
 	Failed bool
 	Took   time.Duration
-	// Records are those that the read asks for. An index means the same key in all answers that
-	// did not fail.
+	// Records are the records that the read requested. The same index refers to the same key in all
+	// successful replies.
 	Records []kv.Record
 }
 
-// Write says how the owners of a key stored one write.
+// Write records how long each replica of a key took to store one write.
 type Write struct {
-	W int // acknowledgements that the write waited for
-	// Queued is how long the write waited at the coordinating owner before it was stamped.
+	W int // number of acknowledgements that the real write waited for
+	// Queued is how long the write waited on its coordinator before it got its timestamp.
 	Queued time.Duration
-	// Acks are in the layout's order of the owners.
+	// Acks are in the order of the preference list.
 	Acks []Ack
-	// Refused says that the write was not sent: Acks have no times, and fail for unreachable owners.
+	// Refused is set if the write was never sent. Acks then have no times, and Failed marks the unreachable
+	// replicas.
 	Refused bool
 }
 
-// Ack is one owner's part in a write.
+// Ack is one replica's response to a write.
 type Ack struct {
 	Failed bool
-	After  time.Duration // from the stamp
+	After  time.Duration // time from the write's timestamp to the acknowledgement
 }
 
-// among returns the answers that count with n owners.
+// repliesAmong returns the successful replies of the first n replicas.
 func (s *Survey) among(n int) []Answer {
 	return slices.DeleteFunc(slices.Clone(s.Answers), func(a Answer) bool { return a.Failed || a.Place >= n })
 }
 
-// among returns after how long the first n owners had stored the write, the fastest first.
+// ackTimesAmong returns the acknowledgement times of the first n replicas, fastest first.
 func (w *Write) among(n int) (after []time.Duration) {
 	for _, a := range w.Acks[:n] {
 		if !a.Failed {
@@ -60,13 +61,13 @@ func (w *Write) among(n int) (after []time.Duration) {
 	return after
 }
 
-// lack is a write that a read would not have seen.
+// missedWrite is a write that a read would not have seen.
 type lack struct {
-	holders int // owners that have it
+	holders int // number of replicas that have the write
 	age     time.Duration
 }
 
-// lacks lists the writes that the first r answers lack and a later answer has.
+// findMissedWrites returns the writes that are in a later reply but not in the first r replies.
 func lacks(answers []Answer, r int, at time.Time) (all []lack) {
 	for i := range answers[0].Records {
 		var read kv.Record
@@ -86,18 +87,19 @@ func lacks(answers []Answer, r int, at time.Time) (all []lack) {
 	return all
 }
 
-// comparison sets the record that a read would have merged beside those of the other owners.
+// comparison compares the record that a read would have returned with the records of the remaining replicas.
 type comparison struct {
 	read   kv.Record
 	others []kv.Record
 	at     time.Time
 }
 
-// lacks lists the writes that other has seen and the read has not.
+// missedFrom returns the writes that other has seen and the read has not.
 func (c *comparison) lacks(other kv.Record) (all []lack) {
 	var oldest time.Duration
 	for _, v := range other.Live {
-		// Owners reap deletes and expired values one after the other. A read that finds nothing is right.
+		// Replicas garbage-collect tombstones and expired values at different times, so a read that finds
+		// nothing is correct.
 		ended := v.Value.Kind == kv.KindTombstone || v.Value.Expired(c.at)
 		if c.read.Clock.Covers(v.Dot) || ended && len(c.read.Live) == 0 {
 			continue
@@ -111,13 +113,14 @@ func (c *comparison) lacks(other kv.Record) (all []lack) {
 	return append(all, c.replaced(other, oldest)...)
 }
 
-// mostEarlier bounds how much older a replaced write is taken to be than the value that replaced it.
-// The key may have rested for days before both.
+// maxExtraAge limits how much older an overwritten write is assumed to be than its successor. The key may
+// have been idle for days before both.
 const mostEarlier = 100 * time.Millisecond
 
-// replaced lists each actor's first unseen write, if a value of the given age has replaced it. Its
-// stamp is gone, so the actor's writes are taken to be evenly spaced since the read's latest.
-// Without this, an owner that lags behind a busy key would seem to lack only a write still under way.
+// missedOverwritten returns each actor's first write that the read has not seen, if a value of the given age
+// has overwritten it. That write's timestamp is lost, so the actor's writes are assumed to be evenly spaced
+// since the latest one that the read saw. Without this, a replica that lags behind on a busy key would seem
+// to lack only a write that is still in flight.
 func (c *comparison) replaced(other kv.Record, age time.Duration) (all []lack) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {

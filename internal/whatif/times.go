@@ -5,17 +5,17 @@ import (
 	"time"
 )
 
-// Times is a histogram of durations. The first bin ends at 16 µs, and each further bin a fifth
-// later than the one before it. Empty bins at the end are left out.
+// Histogram is a histogram of durations. The first bin ends at 16 µs, and each further bin ends about a fifth
+// later than the previous one. Trailing empty bins are omitted.
 type Times []uint32
 
 const (
 	firstEdge     = 16 * time.Microsecond
 	binsPerOctave = 4
-	lastBin       = 22 * binsPerOctave // beyond a minute, the longest timeout
+	lastBin       = 22 * binsPerOctave // starts above one minute, the longest request timeout
 )
 
-// edge returns where a bin begins.
+// binStart returns the lower bound of a bin.
 func edge(bin int) time.Duration {
 	if bin == 0 {
 		return 0
@@ -23,7 +23,7 @@ func edge(bin int) time.Duration {
 	return time.Duration(float64(firstEdge) * math.Exp2(float64(bin-1)/binsPerOctave))
 }
 
-// inside returns the duration at a fraction of a bin's width.
+// interpolateBin returns the duration at the given fraction of a bin's width.
 func inside(bin int, fraction float64) time.Duration {
 	return edge(bin) + time.Duration(fraction*float64(edge(bin+1)-edge(bin)))
 }
@@ -61,7 +61,7 @@ func (t *Times) total() (sum float64) {
 	return sum
 }
 
-// quantile returns the duration below which the share q lies, or 0 for an empty histogram.
+// quantile returns the q-quantile, or 0 for an empty histogram.
 func (t *Times) quantile(q float64) time.Duration {
 	left := q * t.total()
 	for bin, count := range *t {
@@ -73,7 +73,7 @@ func (t *Times) quantile(q float64) time.Duration {
 	return 0
 }
 
-// within returns the share of durations up to d. The histogram must not be empty.
+// shareUpTo returns the fraction of durations that are at most d. The histogram must not be empty.
 func (t *Times) within(d time.Duration) float64 {
 	var below float64
 	for bin, count := range *t {

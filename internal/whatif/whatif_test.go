@@ -16,7 +16,7 @@ const ms = time.Millisecond
 
 var noon = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 
-// written returns r after a write that replaces all of it, stamped so long before noon.
+// overwrite returns r after a write that replaces all siblings and is timestamped age before noon.
 func written(r kv.Record, kind kv.Kind, age time.Duration) kv.Record {
 	s := kv.Sibling{Kind: kind, Stamp: kv.Instant(noon.Add(-age).UnixMilli())}
 	r, _ = r.Put(s, r.Clock, 1, func() vclock.Actor { return 7 }, time.Time{})
@@ -27,7 +27,7 @@ var old = written(kv.Record{}, kv.KindValue, time.Hour)
 
 func fresh(age time.Duration) kv.Record { return written(old, kv.KindValue, age) }
 
-// survey returns a survey with r=1 at noon. Owners answer in the layout's order, after 1, 2, 3 ms.
+// newSurvey returns a survey with r=1 at noon. The replicas reply in preference order, after 1, 2 and 3 ms.
 func survey(w int, records ...kv.Record) *Survey {
 	s := &Survey{At: noon, R: 1, W: w}
 	for i, r := range records {
@@ -82,7 +82,7 @@ func TestOneSurveyAnswersForEachR(t *testing.T) {
 			t.Errorf("r=%d: now is %v", r, o.Now)
 		}
 	}
-	s.Answers[0].Failed = true // the read goes on to the next owner
+	s.Answers[0].Failed = true // the read falls back to the next replica
 	got = estimate(s)
 	for r, want := range map[int]float64{1: 0, 2: 0, 3: 1} {
 		about(t, fmt.Sprintf("failed with r=%d", r), option(t, got.ByR, 3, r).Failed.Ratio, want, 0)
@@ -101,7 +101,7 @@ func TestWriteCountsIfWOwnersHoldIt(t *testing.T) {
 		{old, 2, 0, [3]float64{1, 0, 0}},
 		{fresh(time.Second), 2, 1, [3]float64{1, 1, 0}},
 	} {
-		// The bucket's default is w=3, and its writes choose another.
+		// The bucket's default is w=3, but the sampled write uses another w.
 		got := estimate(survey(3, old, fresh(time.Second), c.third), write(c.w, ms, ms, ms))
 		about(t, fmt.Sprintf("w=%d", c.w), option(t, got.ByR, 3, 1).Missed.Ratio, c.missed, 0)
 		for i, want := range c.missedW {
@@ -148,7 +148,7 @@ func TestNoneOfNMeansUnderThreeInN(t *testing.T) {
 
 func TestSmallerNGoesByItsFirstOwners(t *testing.T) {
 	s := survey(1, old, old, fresh(time.Second))
-	s.Answers[0].Place, s.Answers[2].Place = 2, 0 // this node is the third owner, and the first one is slow
+	s.Answers[0].Place, s.Answers[2].Place = 2, 0 // this node is the third replica, and the first replica is slow
 	got := estimate(s, write(1, 8*ms, 4*ms, ms))
 	about(t, "missed with n=2", option(t, got.ByR, 2, 1).Missed.Ratio, 1, 0)
 	about(t, "missed with n=1", option(t, got.ByR, 1, 1).Missed.Ratio, 0, 0)
@@ -205,7 +205,7 @@ func TestPeriods(t *testing.T) {
 func TestBusiestBucketsStayAmongManyIdleOnes(t *testing.T) {
 	var l Ledger
 	const rounds = 500
-	for i := range kept { // all places are taken before the busy buckets come
+	for i := range kept { // fill the ledger before the busy buckets appear
 		l.Add(fmt.Sprint("early", i), noon, survey(1, old).Counts())
 	}
 	for round := range rounds {

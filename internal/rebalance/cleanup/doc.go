@@ -1,24 +1,20 @@
-// Package cleanup has a member give up what it owns no more.
+// Package cleanup removes the records that a node still stores, but does not own, after a topology change.
 //
-// After a change of the layout a node holds records of which others have become the
-// owners. As long as it does, no delete of their keys can be reaped: all members must
-// hold exactly the same, or nothing. A record goes once every present owner has said
-// that it holds this very record, or has fetched it from here, and has it on its disk.
+// Such records block tombstone garbage collection for their keys, which requires every member to hold either
+// the same record or none. A record is removed once every current replica has confirmed that it has exactly
+// this record on disk, fetching it from this node if necessary.
 //
-// Nothing can be missed then. What was acknowledged under the layouts before had come
-// to the present owners before these layouts retired, so that a record is at most a
-// copy too many. It is removed in the serial order of the store, if it is still the one
-// that the owners have, and if the node still goes by the view under which they were
-// asked: under another one it may own the record again.
+// This loses no data. Writes acknowledged under older layouts reached the current replicas before those
+// layouts were retired, so an unowned record is at most an extra copy. The removal runs in the store's serial
+// order, and only if neither the record nor the view has changed since the replicas confirmed. In another
+// view the node might own the record again.
 //
-// A copy that the disk has damaged cannot be compared with what the owners have. Its leaf
-// is repaired as that of an owner is, from all nodes that own some of the partition, and
-// what none of them puts in place of the copy is removed: see package antientropy.
+// A corrupt copy cannot be compared with the replicas' records. Package antientropy repairs its Merkle leaf
+// from all nodes that own part of the partition, as it does on a replica, and removes the copy if none of
+// them replaces it.
 //
-// A node that leaves does so before the change that it waits for goes on: what it owned
-// before an earlier one would go with it, and may be the last copy where another owner has
-// lost its disk.
+// A leaving node cleans up before its topology change may continue. Otherwise it would take along records
+// that it owned before an earlier change, which may be the last copies if another replica has lost its disk.
 //
-// Reads and writes through a former owner work as through any other node: it asks the
-// present owners.
+// A former replica serves reads and writes like any other node, by contacting the current replicas.
 package cleanup

@@ -15,65 +15,64 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Local is what this node holds. It is safe for concurrent use.
+// Local gives access to this node's records. Implementations must be safe for concurrent use.
 type Local interface {
-	// Count returns how many records of a partition have an n_max below that, without
-	// a look at the disk.
+	// Count returns the number of records in a partition whose NMax (highest replication factor) is less than
+	// below. It does not read the disk.
 	Count(partition uint16, below uint8) uint64
-	// Scan calls fn with every own record of a partition and its digest, in an order
-	// that does not change, from the one that comes after a key; from the first if that
-	// is zero. It ends with fn's error. Records that cannot be read are left out.
+	// Scan calls fn for each regular record of a partition and its digest, in a stable order, starting after
+	// the given key, or at the beginning if the key is zero. It skips unreadable records, and stops when fn
+	// returns an error.
 	Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
-	// Remove removes those of the records that still have their digests, as long as the
-	// node goes by the view with that digest, and returns how many those were.
+	// Remove deletes the records whose digests are unchanged, provided that the node's view still has the
+	// given digest. It returns the number of deleted records.
 	Remove(ctx context.Context, view uint64, records []Record) (int, error)
 }
 
-// Peers reaches the other nodes. Every context carries a deadline.
+// Peers sends requests to other nodes. Every context passed to it has a deadline.
 type Peers interface {
-	// Connected reports whether a connection to the node stands, without waiting.
+	// Connected reports whether there is a connection to the node. It does not block.
 	Connected(id kv.NodeID) bool
-	// Holds asks a node that goes by the view with that digest which of the records it
-	// holds exactly as they are here. They may not be synced there.
+	// Holds asks a node which of the records it stores with the same digest. The node's view must have the
+	// given digest. The records may not have been synced to its disk yet.
 	Holds(ctx context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error)
-	// Take has a node fetch the records of some keys from this one, and says of each
-	// whether it holds all of that then, on its disk, with all that it held before.
+	// Take asks a node to fetch the records of the keys from this node. It reports for each key whether the
+	// node has merged the record and synced it to disk, along with all earlier writes.
 	Take(ctx context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error)
 }
 
-// Config says what a [Handover] works with. A zero number or duration takes its
-// default.
+// Config configures a [Cleaner]. Zero numbers and durations take their defaults.
 type Config struct {
 	Self kv.NodeID
-	// View returns the view by which nodes compare what they hold, see [ring.View.Ahead].
+	// View returns the pending view, which anti-entropy also uses; see [ring.View.Ahead].
 	View  func() ring.View
 	Local Local
 	Peers Peers
-	// Pressure reports whether requests keep the node busy.
+	// StoreBusy reports whether client requests are keeping the node busy.
 	Pressure func() bool
-	// Late returns, at once, how late timers of this node are, 0 while it has no
-	// clients. Nil: it never has.
+	// SchedulerLag returns how late this node's timers fire, or 0 while the node has no clients. It must not
+	// block. Nil means always 0.
 	Late func() time.Duration
 	Log  *zap.Logger
 
-	// Every is how long the node waits between two looks for such records, at most: it
-	// looks more often after a change. Default 10 s.
+	// Interval is the longest time between two passes. Passes are more frequent right after a topology
+	// change. Default 10 s.
 	Every time.Duration
-	// Rate is how many records it gives up in a second at most. Default 5,000.
+	// Rate is the maximum number of records removed per second. Default 5,000.
 	Rate int
-	// Timeout bounds one call. Default 10 s.
+	// Timeout limits each request to a peer. Default 10 s.
 	Timeout time.Duration
 }
 
-// Handover gives up what the node owns no more.
+// Cleaner removes the records that this node stores but does not own.
 type Handover struct {
 	Config
 
-	woken           chan struct{} // holds a token when the layouts have changed
+	woken           chan struct{} // signaled when the layouts have changed
 	dropped, failed atomic.Uint64
 }
 
-// New returns the handover of a node. Run it.
+// New returns a Cleaner. It does nothing until Run is called.
 func New(c Config) *Handover {
 	c.Every = cmp.Or(c.Every, 10*time.Second)
 	c.Rate = cmp.Or(c.Rate, 5_000)
@@ -84,22 +83,22 @@ func New(c Config) *Handover {
 	return &Handover{Config: c, woken: make(chan struct{}, 1)}
 }
 
-// Wake says that the layouts have changed.
+// Wake notifies the cleaner that the layouts have changed.
 func (h *Handover) Wake() { notify.Set(h.woken) }
 
-// Stats are counts since the start, but for Surplus.
+// Stats holds a cleaner's statistics. Dropped and Failed count from the start of the process.
 type Stats struct {
-	Surplus uint64 // records that the node holds and owns no more, at the moment
-	Dropped uint64 // records given up
-	Failed  uint64 // batches of which an owner did not answer, or lacked something
+	Surplus uint64 // records that the node currently stores but does not own
+	Dropped uint64 // records removed
+	Failed  uint64 // batches for which a replica did not reply or lacked a record
 }
 
-// Stats returns what was done, and what is left to do.
+// Stats returns the cleaner's current statistics.
 func (h *Handover) Stats() Stats {
 	return Stats{Surplus: h.Surplus(), Dropped: h.dropped.Load(), Failed: h.failed.Load()}
 }
 
-// Surplus returns how many records the node holds and does not own.
+// Unowned returns the number of records that the node stores but does not own.
 func (h *Handover) Surplus() uint64 {
 	var all uint64
 	v := h.View()
@@ -109,7 +108,7 @@ func (h *Handover) Surplus() uint64 {
 	return all
 }
 
-// Run gives up records until ctx ends.
+// Run removes unowned records until ctx is canceled.
 func (h *Handover) Run(ctx context.Context) {
 	for rest := soon; ctx.Err() == nil; rest = min(2*rest, h.Every) {
 		if v := h.View(); settled(v, h.Self) || Leaves(v, h.Self) {
@@ -125,20 +124,20 @@ func (h *Handover) Run(ctx context.Context) {
 }
 
 const (
-	// soon is how long the node waits before the second look after a change: the owners
-	// may not have heard of it at the first.
+	// initialInterval is the wait before the second pass after a topology change. During the first pass, the
+	// replicas may not know of the change yet.
 	soon = 500 * time.Millisecond
-	// batchLen is how many records are given up together: some milliseconds of a
-	// store, for which writes wait.
+	// batchLen is the number of records removed together. A batch blocks writes to the store for a few
+	// milliseconds.
 	batchLen = 256
-	// While requests keep the node busy, a batch waits, for pauses times pause at most.
+	// While the node is busy, a batch is delayed by busyDelay, up to maxBusyDelays times.
 	pause  = 25 * time.Millisecond
 	pauses = 4
-	// patience is how often an owner is asked that is busy.
+	// maxAttempts is how often a request is sent to an overloaded replica.
 	patience = 10
 )
 
-// walk looks at all partitions once, as long as v is the view.
+// runPass cleans up every partition once. It stops early if the view changes from v.
 func (h *Handover) walk(ctx context.Context, v ring.View) {
 	batch := make([]Record, 0, batchLen)
 	for p := range v.Partitions() {
@@ -163,8 +162,8 @@ func (h *Handover) walk(ctx context.Context, v ring.View) {
 
 var errFull = errors.New("the batch is full")
 
-// gather adds the next records of a partition with an n_max below least to the batch,
-// until that is full: then there may be more, after the key last.
+// fillBatch appends the partition's next records with an NMax below least to the batch. If the batch fills
+// up, more is true and the scan can resume after the key last.
 func (h *Handover) gather(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -183,8 +182,8 @@ func (h *Handover) gather(p uint16, least uint8, after kv.Key, batch *[]Record) 
 	return last, more
 }
 
-// giveUp removes those of a batch that all their owners hold, and sees to it that they
-// do.
+// cleanBatch has the replicas fetch any records of the batch that they lack, and then removes the records
+// that all of their replicas hold.
 func (h *Handover) giveUp(ctx context.Context, v ring.View, batch []Record) {
 	if len(batch) == 0 || ctx.Err() != nil {
 		return
@@ -212,11 +211,11 @@ func (h *Handover) giveUp(ctx context.Context, v ring.View, batch []Record) {
 	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), restAfter(time.Since(began), h.Late())))
 }
 
-// restAfter returns how long to rest after a batch that took so long, by how late timers
-// are. Nobody waits for the end of this work, and clients are to feel nothing of it.
+// backoffAfter returns how long to sleep after a batch, given the batch's duration and the scheduler lag.
+// Cleanup is not urgent, and must not slow down clients.
 func restAfter(took, late time.Duration) time.Duration {
 	switch {
-	case late == 0: // there are none
+	case late == 0: // the node has no clients
 		return 0
 	case late < muchLate:
 		return min(3*took, longestRest)
@@ -225,9 +224,9 @@ func restAfter(took, late time.Duration) time.Duration {
 }
 
 const (
-	// muchLate is how late timers are where clients feel that the node is busy.
+	// highLag is the scheduler lag at which clients notice that the node is busy.
 	muchLate = time.Millisecond
-	// longestRest has the work end in time where an owner is slow to answer.
+	// maxBackoff caps the sleep between batches, so that a slow replica does not drag out the cleanup.
 	longestRest = time.Second
 )
 
@@ -243,8 +242,8 @@ var (
 	errOdd  = errors.New("an answer is not about the records that were asked for")
 )
 
-// confirm returns which records an owner holds on its disk, after it has fetched what
-// it lacked. It fetches one record in any case: with that, it syncs the others.
+// confirmRecords has a replica fetch the records that it lacks, and returns which records it then has on
+// disk. The replica always fetches at least one record, because that makes it sync the others too.
 func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Record) ([]bool, error) {
 	if !h.Peers.Connected(a.to) {
 		return nil, errAway
@@ -282,7 +281,7 @@ func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Reco
 	return held, nil
 }
 
-// patiently asks again, some times, while the other node is busy.
+// retryIfOverloaded calls send up to maxAttempts times while the peer reports that it is overloaded.
 func patiently(ctx context.Context, ask func() ([]bool, error)) (held []bool, err error) {
 	for range patience {
 		held, err = ask()
@@ -295,7 +294,7 @@ func patiently(ctx context.Context, ask func() ([]bool, error)) (held []bool, er
 	return held, err
 }
 
-// giveWay waits a little while requests keep the node busy.
+// yieldToClients waits briefly while client requests keep the node busy.
 func (h *Handover) giveWay(ctx context.Context) {
 	for i := 0; i < pauses && h.Pressure(); i++ {
 		_ = deadline.Sleep(ctx, pause)

@@ -20,8 +20,8 @@ import (
 
 const self = kv.NodeID(1)
 
-// world is one node, and peers that do what the test says. It fails the test when a
-// record goes that one of its owners does not hold on its disk.
+// fakeCluster is one node with scripted peers. It fails the test if a record is removed before all of its
+// replicas have it on disk.
 type world struct {
 	t *testing.T
 
@@ -31,21 +31,21 @@ type world struct {
 	peers map[kv.NodeID]*peer
 	calls int
 	busy  bool
-	// before is called before records are removed, holding no lock.
+	// before is called before records are removed, with no lock held.
 	before func()
 
-	counted uint64 // what the handover said of the surplus before it ran
+	counted uint64 // number of unowned records before the cleaner started
 }
 
-// peer is what another node is like.
+// peer is the simulated state of another node.
 type peer struct {
 	away, full bool
-	holds      map[kv.Key]uint64 // digests
+	holds      map[kv.Key]uint64 // record digests by key
 	synced     map[kv.Key]uint64
 }
 
-// lives runs fn beside a handover, after the cluster of nodes 1 to 3 has grown to six.
-// Each node holds what it owned before, and the new owners what they own, unsynced.
+// withCleaner calls fn while a cleaner runs on node 1, after the cluster has grown from three nodes to six.
+// Node 1 still holds its old records. The other nodes hold the records that they own, not yet synced to disk.
 func lives(t *testing.T, keys int, fn func(w *world, h *Handover)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -89,13 +89,13 @@ func (w *world) lock() (unlock func()) {
 	return w.mu.Unlock
 }
 
-// set changes the world.
+// update calls change with the lock held.
 func (w *world) set(change func()) {
 	defer w.lock()()
 	change()
 }
 
-// owned counts the records that the node holds and owns, and surplus the others.
+// countRecords returns how many of the node's records it owns and how many it does not.
 func (w *world) count() (owned, surplus int) {
 	defer w.lock()()
 	for _, r := range w.own {
@@ -108,10 +108,10 @@ func (w *world) count() (owned, surplus int) {
 	return owned, surplus
 }
 
-// Once all owners hold what the node owns no more, it goes, and nothing else does.
+// Unowned records are removed once all replicas hold them, and owned records stay.
 func TestSurplusGoes(t *testing.T) {
 	lives(t, 1500, func(w *world, h *Handover) {
-		owned, _ := w.count() // some may have gone by now
+		owned, _ := w.count() // the cleaner may already have removed unowned records
 		time.Sleep(5 * time.Second)
 		if left, still := w.count(); left != owned || still != 0 {
 			t.Errorf("%d of %d records are left that it owns, and %d others", left, owned, still)
@@ -127,14 +127,14 @@ func TestSurplusGoes(t *testing.T) {
 	})
 }
 
-// What an owner lacks it fetches first, be the node busy or not.
+// A replica first fetches the records that it lacks, even if this node is busy.
 func TestOwnerLacksRecords(t *testing.T) {
 	lives(t, 1500, func(w *world, _ *Handover) {
 		w.set(func() {
 			w.busy = true
 			clear(w.peers[4].holds)
 			for k := range w.peers[5].holds {
-				w.peers[5].holds[k]++ // an older or a newer one
+				w.peers[5].holds[k]++ // the replica has a different version
 			}
 		})
 		time.Sleep(10 * time.Second)
@@ -144,7 +144,7 @@ func TestOwnerLacksRecords(t *testing.T) {
 	})
 }
 
-// What an owner cannot take stays until it can, and keeps nothing else.
+// Records stay while one of their replicas is down or full, and do not block the removal of other records.
 func TestOwnerAway(t *testing.T) {
 	for name, is := range map[string]func(p *peer, still bool){
 		"away": func(p *peer, still bool) { p.away = still },
@@ -168,7 +168,7 @@ func TestOwnerAway(t *testing.T) {
 	}
 }
 
-// Under another view than the one asked under, nothing goes.
+// Nothing is removed if the view changes after the replicas have confirmed.
 func TestViewChanges(t *testing.T) {
 	lives(t, 1500, func(w *world, _ *Handover) {
 		next := follow(t, w.view, 1, 2, 3)
@@ -181,7 +181,7 @@ func TestViewChanges(t *testing.T) {
 	})
 }
 
-// What changed since the owners were asked stays until they have it.
+// A record that changes after the replicas have confirmed stays until they have the new version.
 func TestRecordChanges(t *testing.T) {
 	lives(t, 300, func(w *world, _ *Handover) {
 		changes := 3
@@ -208,7 +208,7 @@ func TestRecordChanges(t *testing.T) {
 	})
 }
 
-// What follows is the world as the handover knows it.
+// The following methods implement Local and Peers.
 
 func (w *world) Count(partition uint16, below uint8) (n uint64) {
 	defer w.lock()()

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Record is a record that this node holds and owns no more.
+// Record identifies a record that this node stores but does not own.
 type Record struct {
 	Partition uint16
 	Key       kv.Key
@@ -15,17 +15,15 @@ type Record struct {
 	NMax      uint8
 }
 
-// settled reports whether the layout stays as it is, as far as the node knows, and
-// the node is a member: no other layout is proposed, or waits to retire, or has to
-// come because a member is gone.
+// isStableMember reports whether self is a member and no topology change is pending: no layout is proposed or
+// waiting to be retired, and no member is gone.
 func settled(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	return member && len(v.Active()) == 1 && len(v.Members()) == len(v.Newest().Members())
 }
 
-// Leaves reports whether a node is leaving: it is a member of v, but not of the newest layout.
-// The change of the layout waits until a leaving node has handed over its records, because it
-// may have the last copy of some.
+// IsLeaving reports whether a node is a member of v but not of its newest layout. The topology change waits
+// until a leaving node has handed off its records, because it may have the last copy of some.
 func Leaves(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	newest := v.Newest()
@@ -36,9 +34,8 @@ func Leaves(v ring.View, self kv.NodeID) bool {
 	return !stays
 }
 
-// leastOwned returns the smallest n_max of which a node owns the records of a
-// partition: it owns those of every larger one, too. It is over [kv.MaxN] if the
-// node owns none.
+// minOwnedN returns the smallest replication factor at which a node is a replica of a partition. The node
+// also owns all records with a larger factor. The result exceeds [kv.MaxN] if the node is never a replica.
 func leastOwned(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
 	least := uint8(1)
 	for least <= kv.MaxN && !v.Owns(id, p, int(least)) {
@@ -47,13 +44,13 @@ func leastOwned(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
 	return least
 }
 
-// ask is what one owner is asked about: records, by their places in a batch.
+// replicaQuery lists the records that one replica must confirm, as indexes into a batch.
 type ask struct {
 	to      kv.NodeID
 	records []int
 }
 
-// asksOf says which owners must hold which records of a batch, each owner once.
+// groupByReplica returns one query for each node that is a replica of some record in the batch.
 func asksOf(v ring.View, batch []Record) []ask {
 	var all []ask
 	for i, r := range batch {
@@ -69,8 +66,7 @@ func asksOf(v ring.View, batch []Record) []ask {
 	return all
 }
 
-// ballot has, for each record of a batch, how many of its owners have not confirmed
-// it yet.
+// ballot counts, for each record of a batch, the replicas that have not confirmed it yet.
 type ballot []int
 
 func newBallot(all []ask, records int) ballot {
@@ -82,13 +78,13 @@ func newBallot(all []ask, records int) ballot {
 	}
 	for i, owners := range b {
 		if owners == 0 {
-			b[i] = 1 // nobody owns it: it stays
+			b[i] = 1 // keep a record that has no replicas
 		}
 	}
 	return b
 }
 
-// count takes an owner's answer: which of the records that it was asked about it holds.
+// addReply counts a replica's reply. held has one element for each record in the query.
 func (b ballot) count(a ask, held []bool) {
 	for at, i := range a.records {
 		if held[at] {
@@ -97,7 +93,7 @@ func (b ballot) count(a ask, held []bool) {
 	}
 }
 
-// passed returns the records that all their owners hold.
+// confirmedRecords returns the records that all of their replicas have confirmed.
 func (b ballot) passed(batch []Record) []Record {
 	var out []Record
 	for i, r := range batch {

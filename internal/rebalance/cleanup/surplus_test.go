@@ -10,8 +10,7 @@ import (
 
 const partitions = 64
 
-// follow returns the view after the cluster has got these members, with the layouts
-// before it still active.
+// addLayout returns v with a new layout of the given members. The older layouts stay active.
 func follow(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 	t.Helper()
 	members := make([]ring.Member, len(ids))
@@ -31,7 +30,7 @@ func follow(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 	return v
 }
 
-// retire retires all layouts but the newest.
+// retireOlder retires all layouts except the newest.
 func retire(t *testing.T, v ring.View) ring.View {
 	t.Helper()
 	for _, l := range v.Active()[1:] {
@@ -104,7 +103,7 @@ func TestLeastOwned(t *testing.T) {
 	}
 }
 
-// Each record is asked of all its owners, and passes once all of them hold it.
+// Each record is sent to all of its replicas, and is confirmed only when all of them hold it.
 func TestBallot(t *testing.T) {
 	v := follow(t, ring.View{}, 1, 2, 3)
 	first := v.Owners(0, 3)
@@ -115,7 +114,7 @@ func TestBallot(t *testing.T) {
 	}
 	yes, no := []bool{true, true}, []bool{true, false}
 	for name, c := range map[string]struct {
-		answers [][]bool // nil: none
+		answers [][]bool // one reply per replica; nil if it did not reply
 		want    []Record
 	}{
 		"nobody answers":          {[][]bool{nil, nil, nil}, nil},
