@@ -5,25 +5,26 @@ import (
 	"time"
 )
 
-// Nodes agree on two times. The time of day is the middle one of their machines' clocks.
-// Hybrid time is what the nodes that run have: a node that starts takes it over, and goes by
-// the time of day only if no other runs. So one wrong clock misleads nobody, and a clock that
-// is set while its node runs changes nothing.
+// Nodes synchronize two kinds of time. The time of day is the median of their system clocks. Hybrid time is
+// shared by the running nodes: a starting node adopts it from them, and uses the time of day only if no other
+// node is running. So a single wrong clock affects no other node, and setting the system clock under a
+// running node changes nothing.
 
-// Reading is how far the clocks of another node are ahead of the own clock of this one, at
-// least. They are ahead by up to Trip more: so long the question and the answer took.
+// Reading is a measurement of another node's clocks. Machine and Hybrid are lower bounds on how far those
+// clocks are ahead of this node's local time ([Clock.Own]). The true offsets may be larger by up to Trip, the
+// round-trip time of the measurement.
 type Reading struct {
-	Machine time.Duration // the clock that people set
+	Machine time.Duration // offset of the other node's system clock
 	Hybrid  time.Duration
 	Trip    time.Duration
-	Runs    bool // the other node has agreed with others since its start
+	Runs    bool // whether the other node has synchronized its clock since it started
 }
 
-// Middle says between what times the middle one of several clocks is: that of the two middle
-// ones, if their number is even.
+// Middle holds the lower and upper bound of the median of several clocks. For an even number of clocks, the
+// range covers both middle clocks.
 type Middle struct{ Low, High time.Duration }
 
-// clocks are times by several clocks, each between two bounds.
+// timeBounds collects the offsets of several clocks, each as a lower and an upper bound.
 type clocks struct{ least, most []time.Duration }
 
 func (c *clocks) add(at, trip time.Duration) {
@@ -37,11 +38,12 @@ func (c *clocks) middle() Middle {
 	return Middle{c.least[(n-1)/2], c.most[n/2]}
 }
 
-// Nearest returns the time between the middle clocks that is nearest to that of c.
+// Nearest clamps the clock offset c to the range of the median.
 func (m Middle) Nearest(c time.Duration) time.Duration { return min(max(c, m.Low), m.High) }
 
-// Off returns how far a clock is off, 0 if by no more than [MaxAhead]. If half of the clocks
-// differ from the other half, nobody can tell which are right, and all are off.
+// Off returns how far the clock offset c is from the median, or 0 if the distance is at most [MaxAhead]. If
+// half of the clocks disagree with the other half, there is no way to tell which are right, and all are
+// reported as off.
 func (m Middle) Off(c time.Duration) time.Duration {
 	off := c - m.Low
 	if (c - m.High).Abs() > off.Abs() {
@@ -53,15 +55,16 @@ func (m Middle) Off(c time.Duration) time.Duration {
 	return off
 }
 
-// Agree sets the clock by those of the other members. machine is how far the clock of this
-// machine is ahead of the node's own. Calls must not overlap.
+// Agree synchronizes the clock with readings from the other members, and returns the median of all system
+// clocks. The machine argument is how far this machine's system clock is ahead of [Clock.Own]. Calls must not
+// overlap.
 func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	var machines, running clocks
 	machines.add(machine, 0)
 	for _, o := range others {
 		machines.add(o.Machine, o.Trip)
 		if o.Runs {
-			running.add(o.Hybrid, o.Trip+time.Millisecond) // which it has lost parts of
+			running.add(o.Hybrid, o.Trip+time.Millisecond) // hybrid time is truncated to milliseconds
 		}
 	}
 	middle := machines.middle()
@@ -72,7 +75,7 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	case c.runs.Load():
 		running.add(now, 0)
 		if to := running.middle().Nearest(now); (to - now).Abs() > MaxAhead {
-			c.set(now, to) // this node slept, or ran alone by a clock that is far off
+			c.set(now, to) // this node was suspended, or ran alone with a badly wrong clock
 		}
 	case len(running.least) > 0:
 		c.set(now, running.middle().Nearest(day))
@@ -81,7 +84,7 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 	}
 	c.runs.Store(true)
 	if certain := middle.High-middle.Low <= MaxAhead; certain && day-time.Duration(c.ahead.Load()) > MaxAhead {
-		raise(&c.ahead, int64(day)) // all machines slept, or their clocks were set
+		raise(&c.ahead, int64(day)) // all machines were suspended, or their system clocks were set forward
 	}
 	return middle
 }
@@ -89,6 +92,6 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 func (c *Clock) set(from, to time.Duration) {
 	c.ahead.Store(int64(to))
 	if to < from {
-		c.last.Store(0) // it belongs to the time that the node has left
+		c.last.Store(0) // the last timestamp belongs to the old time base
 	}
 }

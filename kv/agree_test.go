@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-const m = time.Minute // of the table below
+const m = time.Minute // shorthand for the table in TestAgree
 
 func TestAgree(t *testing.T) {
 	reads := func(machine, hybrid time.Duration) Reading {
@@ -14,7 +14,7 @@ func TestAgree(t *testing.T) {
 	starts := func(machine time.Duration) Reading { return Reading{Machine: machine, Hybrid: machine} }
 	for _, tt := range []struct {
 		name        string
-		before      []Reading // with which the clock agreed when it started; nil: it starts
+		before      []Reading // readings from an earlier synchronization; nil if the node is just starting
 		machine     time.Duration
 		others      []Reading
 		hybrid, day time.Duration

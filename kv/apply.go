@@ -9,29 +9,32 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Author is who writes: the replica that gives the dots, what it stamps, and what holds of
-// the key and its bucket.
+// Author describes the replica that applies a write: how it assigns dots, the timestamp that it uses, and the
+// settings of the key and its bucket.
 type Author struct {
-	N       uint8 // the number of replicas that the write asks for
-	Stamp   HLC   // later than all that the replica has heard of
+	N       uint8 // replication factor that the write requests
+	Stamp   HLC   // timestamp of the write, later than every timestamp that the replica has seen
 	Session uint64
 	Mint    func() vclock.Actor
-	// Siblings says that the record keeps them: a value may stand beside a counter.
+	// Siblings reports whether the bucket keeps concurrent values as siblings. If so, a value may exist next
+	// to a counter.
 	Siblings bool
-	TTL      time.Duration // after which a key ends that was not told when to end; 0: never
-	// Home says that nobody else writes the record: a sum is a value like any other.
+	TTL      time.Duration // the bucket's default TTL, for keys without an explicit expiry; 0 means none
+	// Home reports whether this replica is the record's only writer. If so, the result of an increment can be
+	// stored as an ordinary value.
 	Home bool
 
-	// Over is what [Record.Over] says of the key's own record, for the records of items.
+	// Over is the result of [Record.Over] for the key's own record. Items written before this time have
+	// expired with the key.
 	Over HLC
-	// WriteID is that of the write, if it has one, and Forget as for [Record.Put]. First is when
-	// the write was first attempted; zero: it was not before.
+	// WriteID is the id of the write, if it has one. First is the time of the write's first attempt, or zero
+	// if this is the first attempt. Forget has the same meaning as in [Record.Put].
 	WriteID       WriteID
 	First, Forget time.Time
 }
 
-// Apply returns what an operation makes of r, the record of its item under key: r itself if
-// the operation changes nothing.
+// Apply applies op to r, the record of op.Item under key, and returns the new record. It returns r unchanged
+// if the operation has no effect.
 func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	lives := by.Lives(op.Item, r)
 	done := OpDone{Was: lives.Shows(0)}
@@ -58,7 +61,8 @@ func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
 	return r, done, err
 }
 
-// Lives returns r, the record of an item, less what has ended by now.
+// Lives returns r, the record of the given item, without the siblings that have expired by the time of the
+// write.
 func (by Author) Lives(at Item, r Record) Record {
 	if at.Kind == 0 {
 		return r.Conclude(by.Stamp)
@@ -66,8 +70,8 @@ func (by Author) Lives(at Item, r Record) Record {
 	return r.Before(by.Over)
 }
 
-// Limit returns own, the key's own record, after operations under the key: from the first
-// write on, the key ends after the time that its bucket gives, unless it was told when to end.
+// Limit applies the bucket's default TTL to own, the key's own record, after ops have been applied. The TTL
+// starts at the first write, and does not apply if the key has an explicit expiry.
 func (by Author) Limit(own Record, ops []Op) Record {
 	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
 	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
@@ -81,14 +85,14 @@ func (by Author) Limit(own Record, ops []Op) Record {
 
 func (by Author) limit() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
 
-// Late reports whether v was written after the write was first attempted. The write may be a
-// late attempt then, which must not take v along.
+// Late reports whether v was written after the first attempt of this write. In that case this attempt may be
+// a delayed retry, which must not replace v.
 func (by Author) Late(v Version) bool {
 	return !by.First.IsZero() && v.Value.Stamp.Time().After(by.First)
 }
 
-// occupied is the refusal of an exclusive write. Its own first attempt may have put there what
-// it has met.
+// occupiedError returns the error for an exclusive write that finds a value. The outcome of a retry is
+// unknown, because its own first attempt may have written that value.
 func (by Author) occupied(at Key) error {
 	e := &Error{Code: CodePrecondition, Outcome: NotApplied, Message: fmt.Sprintf("%v has a value, and exclusive=true asks for none", at)}
 	if !by.First.IsZero() {
@@ -97,7 +101,7 @@ func (by Author) occupied(at Key) error {
 	return e
 }
 
-// replace puts a value, or a tombstone, in the place of all that is there.
+// replaceAll replaces the siblings of r with the value of op, or with a tombstone.
 func (by Author) replace(op *Op, r Record) Record {
 	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil)}
 	if op.Verb == VerbSet {
@@ -113,13 +117,14 @@ func (by Author) replace(op *Op, r Record) Record {
 	return r
 }
 
-// sum puts the number that is there and the amount in the place of all that is there.
+// addByReplacing adds op.Amount to the current number and stores the sum as a value that replaces all
+// siblings.
 func (by Author) sum(op *Op, r Record) (next Record, sum Number, err error) {
 	now, _, err := r.Number(0)
 	if err != nil {
 		return r, sum, err
 	}
-	if _, added := r.Added(0); added { // before the key had a home
+	if _, added := r.Added(0); added { // increments from before the bucket had homes
 		now = now.reduced()
 	}
 	sum = now.Plus(op.Amount)
@@ -136,13 +141,13 @@ func (by Author) sum(op *Op, r Record) (next Record, sum Number, err error) {
 	return by.replace(&set, r), sum, nil
 }
 
-// merged adds the amount beside what others may be adding.
+// addByMerging records op.Amount as an increment, which merges with concurrent increments at other replicas.
 func (by Author) merged(op *Op, r Record) (next Record, sum Number, err error) {
 	next, _, err = by.putNameTail(op, r).Add(op.Amount, by)
 	if err == nil {
 		sum, _, err = next.Number(0)
 	}
-	if _, added := r.Added(0); added { // a value such as 1e3, which takes no whole numbers, is not shown any more
+	if _, added := r.Added(0); added { // after an increment, a base value such as 1e3 does not keep the sum from being an integer
 		sum = sum.reduced()
 	}
 	return next, sum, err

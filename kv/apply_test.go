@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Operations on one record, a second apart, give these answers and leave this record.
+// Each case applies its operations to one record, a second apart, and checks the final record and error.
 func TestApply(t *testing.T) {
 	set := func(value string) Op { return Op{Verb: VerbSet, Value: []byte(value)} }
 	add := func(n int64) Op { return Op{Verb: VerbAdd, Amount: Number{Whole: n}} }
@@ -20,7 +20,7 @@ func TestApply(t *testing.T) {
 	for name, tt := range map[string]struct {
 		ttl  time.Duration
 		ops  []Op
-		want string // the value, its end in seconds, and the code of the error that ended it
+		want string // the final value, its expiry in seconds, and the error code if an operation failed
 	}{
 		"a value in place of another":     {0, []Op{set("a"), set("b")}, "b 0 "},
 		"a number":                        {0, []Op{set("5"), add(2), add(-1)}, "6 0 "},
@@ -63,7 +63,7 @@ func TestApply(t *testing.T) {
 	}
 }
 
-// An operation that changes nothing leaves the very record, so that nobody stores it again.
+// An operation without effect returns the record unchanged, so that it is not stored again.
 func TestApplyNothing(t *testing.T) {
 	by := Author{N: 3, Stamp: Instant(9000), Session: 1, Mint: func() vclock.Actor { return 7 }, Over: Instant(5000)}
 	old, _ := by.put(Record{}, ValueOf([]byte("a")))
@@ -75,7 +75,7 @@ func TestApplyNothing(t *testing.T) {
 	}
 }
 
-// A late attempt takes nothing along that was written since the first.
+// A delayed retry does not replace values that were written after the first attempt.
 func TestApplyLate(t *testing.T) {
 	by := Author{N: 3, Stamp: Instant(2000), Session: 1, Mint: func() vclock.Actor { return 7 }}
 	since, _ := by.put(Record{}, ValueOf([]byte("since")))

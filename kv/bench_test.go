@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// benchRecord is what most keys are: one small value, three replicas that have
-// each written, a few write ids that are not yet forgotten.
+// benchRecord returns a typical record: one small value, three actors in the clock, and a few remembered
+// write ids.
 func benchRecord() Record {
 	var r Record
 	for n := 1; n <= 4; n++ {
@@ -100,8 +100,8 @@ func BenchmarkVisible(b *testing.B) {
 	}
 }
 
-// BenchmarkCounter is what an increment costs a replica, and what another that
-// hears of it.
+// BenchmarkCounter measures the cost of making an increment, of merging it at another replica, and of reading
+// the counter.
 func BenchmarkCounter(b *testing.B) {
 	var r Record
 	author := func(a vclock.Actor) Author { return Author{N: 3, Stamp: 1, Session: session, Mint: by(a)} }

@@ -5,37 +5,39 @@ import (
 	"time"
 )
 
-// MaxAhead bounds how far hybrid time follows a clock that is ahead of the time of day.
+// MaxAhead limits how far ahead of the time of day another node's timestamp may be for hybrid time to follow
+// it.
 const MaxAhead = time.Minute
 
-// Clock is the hybrid clock of a node. All nodes of a cluster show the same hybrid time: it
-// stamps what is written, and ends are given and judged by it. It runs evenly, whatever
-// becomes of the machine's own clock: a step of that must end no value early.
+// Clock is a node's hybrid logical clock. All nodes of a cluster share the same hybrid time, which is used to
+// timestamp writes and to set and check expiries. It advances steadily even if the system clock jumps, so
+// that a jump cannot expire a value early.
 //
-// Clients go by the time of day. [Clock.EndAt] and [Clock.DayOf] translate.
+// Clients use the time of day instead. [Clock.EndAt] and [Clock.DayOf] convert between the two.
 //
 // A Clock is safe for concurrent use.
 type Clock struct {
 	own   func() time.Time
-	last  atomic.Uint64 // the latest hybrid time that was given as a stamp, or heard of
-	ahead atomic.Int64  // from own to hybrid time, in nanoseconds
-	day   atomic.Int64  // from own to the time of day, in nanoseconds
-	runs  atomic.Bool   // [Clock.Agree] was called
+	last  atomic.Uint64 // latest timestamp that was issued or received
+	ahead atomic.Int64  // hybrid time minus local time, in nanoseconds
+	day   atomic.Int64  // time of day minus local time, in nanoseconds
+	runs  atomic.Bool   // whether [Clock.Agree] has been called
 }
 
-// NewClock returns a clock that shows the time of own, as hybrid time and as time of day,
-// until [Clock.Agree] or [Clock.Hear] tells it more. own must never be set.
+// NewClock returns a clock based on own, a local time source that must never jump. Hybrid time and time of
+// day both equal own until [Clock.Agree] or [Clock.Hear] adjusts them.
 func NewClock(own func() time.Time) *Clock { return &Clock{own: own} }
 
-// Now returns the hybrid time: not earlier than any that the clock has given or heard of.
+// Now returns the current hybrid time. It is not earlier than any timestamp that the clock has issued or
+// received.
 func (c *Clock) Now() HLC { return max(HLC(c.last.Load()), c.running()) }
 
 func (c *Clock) running() HLC { return instantOf(c.own().UnixNano() + c.ahead.Load()) }
 
 func instantOf(ns int64) HLC { return Instant(ns / int64(time.Millisecond)) }
 
-// Time returns the hybrid time without its counter, and more exactly: the time by which ends
-// are given and judged.
+// Time returns the hybrid time at full precision and without its logical counter. Expiries are set and
+// checked against this time.
 func (c *Clock) Time() time.Time {
 	now := c.own().Add(time.Duration(c.ahead.Load()))
 	if last := HLC(c.last.Load()).Time(); last.After(now) {
@@ -44,7 +46,7 @@ func (c *Clock) Time() time.Time {
 	return now
 }
 
-// Stamp returns a hybrid time later than all that the clock has given or heard of.
+// Stamp returns a new timestamp that is later than every timestamp the clock has issued or received.
 func (c *Clock) Stamp() HLC {
 	now := c.running()
 	for {
@@ -55,17 +57,16 @@ func (c *Clock) Stamp() HLC {
 	}
 }
 
-// Hear tells the clock of a hybrid time that another node has given. The clock is not behind
-// it from then on, unless that time is too far ahead of the time of day: it would take the
-// stamps of this node along.
+// Hear advances the clock to at least h, a timestamp received from another node. It ignores a timestamp that
+// is more than [MaxAhead] ahead of the time of day, which would drag this node's timestamps into the future.
 func (c *Clock) Hear(h HLC) {
 	own := c.own().UnixNano()
 	if h <= instantOf(own+c.ahead.Load()) || h > instantOf(own+c.day.Load()+int64(MaxAhead)) {
 		return
 	}
 	raise(&c.last, uint64(h))
-	// A stamp has lost parts of a millisecond. So the clock stays behind the one that it
-	// follows: two that overtook each other would run away together.
+	// Timestamps are truncated to milliseconds, so this clock stays slightly behind the sender's. Two clocks
+	// that kept overtaking each other would drift ahead without bound.
 	raise(&c.ahead, h.Time().UnixNano()-own)
 }
 
@@ -82,33 +83,33 @@ func raise[T int64 | uint64](at interface {
 	}
 }
 
-// Own returns the time that only this node has. It is for comparisons with others.
+// Own returns the node's unadjusted local time, against which the clocks of other nodes are measured.
 func (c *Clock) Own() time.Time { return c.own() }
 
-// Runs reports whether the clock has agreed with those of others since the node started.
+// Runs reports whether the clock has been synchronized by [Clock.Agree] since the node started.
 func (c *Clock) Runs() bool { return c.runs.Load() }
 
-// Day returns the time of day, by the clocks of most nodes.
+// Day returns the time of day according to the median of the nodes' system clocks.
 func (c *Clock) Day() time.Time { return c.own().Add(time.Duration(c.day.Load())) }
 
-// Passed returns a time that has passed as hybrid time and as time of day.
+// Passed returns the earlier of hybrid time and time of day, which is a time that has passed on both.
 func (c *Clock) Passed() time.Time {
 	return c.own().Add(time.Duration(min(c.ahead.Load(), c.day.Load())))
 }
 
-// Ahead returns how far hybrid time is ahead of the time of day, in whole milliseconds as
-// stamps and write ids are. A few nanoseconds less, and a write would be taken to be older than
-// all that was stored in its own millisecond.
+// Ahead returns how far hybrid time is ahead of the time of day. The result is rounded to milliseconds, the
+// precision of timestamps and write ids. Without rounding, a few nanoseconds of noise could make a write look
+// older than everything else stored in the same millisecond.
 func (c *Clock) Ahead() time.Duration {
 	return time.Duration(c.ahead.Load() - c.day.Load()).Round(time.Millisecond)
 }
 
-// EndAfter returns the end of what is to last for d from now on, as records hold it: in Unix
-// milliseconds of hybrid time.
+// EndAfter returns the expiry time for a TTL of d that starts now. The result is in Unix milliseconds of
+// hybrid time, as stored in records.
 func (c *Clock) EndAfter(d time.Duration) int64 { return c.Time().Add(d).UnixMilli() }
 
-// EndAt returns the end of what is to last until a time of day, as records hold it. Both are
-// in Unix milliseconds; 0: never.
+// EndAt converts an expiry from time of day to hybrid time, as stored in records. Both are in Unix
+// milliseconds, and 0 means never.
 func (c *Clock) EndAt(day int64) int64 {
 	if day == 0 {
 		return 0
@@ -116,8 +117,8 @@ func (c *Clock) EndAt(day int64) int64 {
 	return day + c.shift()
 }
 
-// DayOf returns the time of day of an end that a record holds. Both are in Unix milliseconds;
-// 0: never.
+// DayOf converts an expiry stored in a record from hybrid time to time of day. Both are in Unix milliseconds,
+// and 0 means never.
 func (c *Clock) DayOf(end int64) int64 {
 	if end == 0 {
 		return 0
@@ -125,6 +126,6 @@ func (c *Clock) DayOf(end int64) int64 {
 	return end - c.shift()
 }
 
-// shift is Ahead in milliseconds, rounded to whole seconds: clocks that are set well differ by
-// less, and a time of day then reads as it was given.
+// expiryOffset returns [Clock.Ahead] in milliseconds, rounded to whole seconds. Well-set clocks differ by
+// less than that, so a client reads back exactly the expiry time that it set.
 func (c *Clock) shift() int64 { return c.Ahead().Round(time.Second).Milliseconds() }

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// bench is a clock whose own time a test sets.
+// newTestClock returns a clock and a pointer through which the test sets the clock's local time.
 func bench() (c *Clock, own *time.Time) {
 	at := time.UnixMilli(1_000_000)
 	return NewClock(func() time.Time { return at }), &at
@@ -31,8 +31,8 @@ func TestClock(t *testing.T) {
 	}
 }
 
-// A node that follows another one is ahead for good: else what it writes to last a second
-// would have ended where the other node judges it.
+// A clock that has followed a faster clock keeps its lead. Otherwise a value written with a TTL of one second
+// would already be expired on the other node.
 func TestClockRunsOn(t *testing.T) {
 	c, own := bench()
 	c.Hear(Instant(own.Add(30 * time.Second).UnixMilli()))
@@ -49,8 +49,8 @@ func TestClockRunsOn(t *testing.T) {
 	}
 }
 
-// Looks at the machine's clock are never quite equal. A write that overwrites, made in the
-// millisecond in which the value before it was stored, would leave siblings for that.
+// Measurements of the system clock always have some noise. If the noise counted as an offset, an overwrite in
+// the same millisecond as the previous write would leave siblings.
 func TestClockIsNotAheadByNoise(t *testing.T) {
 	c, _ := bench()
 	c.Agree(0, nil)
@@ -62,8 +62,8 @@ func TestClockIsNotAheadByNoise(t *testing.T) {
 	}
 }
 
-// Two clocks that hear of one another by messages that take no time stay where the faster
-// one is, though stamps have lost parts of a millisecond.
+// Two clocks that exchange timestamps without delay do not drift ahead of the faster one, although timestamps
+// are truncated to milliseconds.
 func TestClocksDoNotRunAway(t *testing.T) {
 	now := time.UnixMilli(1_000_000)
 	a := NewClock(func() time.Time { return now.Add(700 * time.Microsecond) })

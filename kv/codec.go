@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// recordVersion is the first byte of an encoded record, unless the record needs
-// [recordVersionNotes]. A decoder that meets another refuses it rather than guess.
+// recordVersion is the first byte of an encoded record that needs neither [recordVersionNotes] nor
+// [recordVersionHome]. Decoders reject unknown versions.
 const recordVersion = 1
 
-// Bounds of decoded records: far above what is ever written, so that only
-// damage meets them.
+// Limits on decoded records, and the flags of an encoded sibling. The limits are far above anything that a
+// node writes, so only corrupt data reaches them.
 const (
 	maxSiblings    = 1 << 16
 	maxMetaFields  = 1 << 10
@@ -26,8 +26,8 @@ const (
 	siblingHasType = 1 << 3
 )
 
-// AppendRecord appends the canonical encoding of what all replicas share of r,
-// which leaves out Mine. Equal records have equal encodings.
+// AppendRecord appends the canonical encoding of r to dst. It omits r.Mine, which is local to a replica.
+// Equal records have equal encodings.
 func AppendRecord(dst []byte, r Record) []byte {
 	version := versionOf(&r)
 	dst = append(slices.Grow(dst, SizeHint(r)), version, r.NMax)
@@ -58,8 +58,8 @@ func AppendRecord(dst []byte, r Record) []byte {
 	return dst
 }
 
-// SizeHint is about the size in bytes of what [AppendRecord] appends, seldom
-// under it, to allocate once.
+// SizeHint estimates how many bytes [AppendRecord] appends for r. The estimate is rarely too low, so one
+// allocation is usually enough.
 func SizeHint(r Record) int {
 	n := 24 + 11*len(r.Clock) + 30*len(r.IDs) + r.Notes.sizeHint() + r.Home.sizeHint()
 	for _, v := range r.Live {
@@ -71,8 +71,8 @@ func SizeHint(r Record) int {
 	return n
 }
 
-// DecodeRecord reads what [AppendRecord] writes and refuses anything else. The
-// record shares b's storage.
+// DecodeRecord decodes the output of [AppendRecord] and rejects any other input. The record shares storage
+// with b.
 func DecodeRecord(b []byte) (Record, error) {
 	rd := wire.NewReader(b)
 	r := readRecord(rd)
@@ -82,11 +82,12 @@ func DecodeRecord(b []byte) (Record, error) {
 	return r, nil
 }
 
-// AppendLocal appends the encoding of r that a replica keeps: Mine, then the
-// canonical encoding.
+// AppendLocal appends the encoding in which a replica stores r on disk: r.Mine, followed by the canonical
+// encoding.
 func AppendLocal(dst []byte, r Record) []byte { return AppendRecord(AppendMine(dst, r.Mine), r) }
 
-// AppendMine appends what [AppendLocal] puts before the canonical encoding.
+// AppendMine appends the encoding of m, which is the prefix that [AppendLocal] writes before the canonical
+// encoding.
 func AppendMine(dst []byte, m Mine) []byte {
 	start := len(dst)
 	dst = append(dst, 0)
@@ -102,17 +103,18 @@ func AppendMine(dst []byte, m Mine) []byte {
 	return dst
 }
 
-// The first byte of a kept record says which fields follow. Versions before [SchemaTimes] know the first alone.
+// The first byte of a stored record has a flag for each field of [Mine] that follows. Releases before
+// [SchemaTimes] know only the first flag.
 const (
 	mineHasActor = 1 << 0
 	mineHasAt    = 1 << 1
 )
 
-// mineSizes is what Mine takes in front of a record, by its first byte.
+// mineSizes holds the encoded size of [Mine], indexed by the flags in its first byte.
 var mineSizes = [...]int{1, 1 + 16, 1 + 8, 1 + 16 + 8}
 
-// Canonical returns the part of what [AppendLocal] wrote that [AppendRecord]
-// would write of the same record. It shares local's storage.
+// Canonical returns the canonical encoding contained in local, an output of [AppendLocal]. The result shares
+// storage with local.
 func Canonical(local []byte) []byte {
 	if len(local) == 0 || int(local[0]) >= len(mineSizes) || len(local) < mineSizes[local[0]] {
 		return nil
@@ -120,7 +122,8 @@ func Canonical(local []byte) []byte {
 	return local[mineSizes[local[0]]:]
 }
 
-// MineOf returns what [AppendLocal] wrote of Mine, as far as it can be read.
+// MineOf decodes only the [Mine] prefix of local, an output of [AppendLocal]. If the prefix is corrupt, it
+// returns the fields that it could read.
 func MineOf(local []byte) Mine {
 	return readMine(wire.NewReader(local))
 }
@@ -142,7 +145,7 @@ func readMine(rd *wire.Reader) (m Mine) {
 	return m
 }
 
-// DecodeLocal reads what [AppendLocal] writes. The record shares b's storage.
+// DecodeLocal decodes the output of [AppendLocal]. The record shares storage with b.
 func DecodeLocal(b []byte) (Record, error) {
 	rd := wire.NewReader(b)
 	mine := readMine(rd)
@@ -154,8 +157,8 @@ func DecodeLocal(b []byte) (Record, error) {
 	return r, nil
 }
 
-// DecodeOutline returns the NMax and the Clock alone of what [AppendRecord] wrote: enough to
-// compare replicas by, at a third of the cost.
+// DecodeOutline decodes only NMax and Clock from the output of [AppendRecord]. That is enough to compare
+// replicas, and costs a third of a full decode.
 func DecodeOutline(canonical []byte) (Record, error) {
 	rd := wire.NewReader(canonical)
 	_, r := readOutline(rd)
@@ -220,7 +223,7 @@ func readIDs(rd *wire.Reader, clock vclock.Clock) []IssuedID {
 		return nil
 	}
 	ids := make([]IssuedID, 0, n)
-	dots := make([]vclock.Dot, 0, n) // one slice for all: most ids have one dot
+	dots := make([]vclock.Dot, 0, n) // one backing array for all ids, most of which have a single dot
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		id, first := readWriteID(rd), len(dots)
 		for range rd.Count(9, maxAttempts) {
@@ -248,8 +251,8 @@ func readWriteID(rd *wire.Reader) WriteID {
 	return id
 }
 
-// appendSibling appends kind, flags, n, stamp, the optional fields that the
-// flags announce, metadata, length, checksum and, unless external, the value.
+// appendSibling appends the encoding of s: kind, flags, n, timestamp, the optional fields named by the flags,
+// metadata, checksum, length, and the value unless it is external.
 func appendSibling(dst []byte, s Sibling) []byte {
 	dst = append(dst, byte(s.Kind), siblingFlags(s), s.N)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Stamp))

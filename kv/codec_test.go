@@ -21,7 +21,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// goldenRecords are records whose encodings are pinned, by file name.
+// goldenRecords returns the records whose encodings are pinned in testdata, keyed by file name.
 func goldenRecords() map[string]Record {
 	typical := Record{NMax: 3, Mine: Mine{Actor: 3, Session: 0x99}}
 	typical.Clock = vclock.Clock{{Actor: 1, Counter: 12}, {Actor: 2, Counter: 7}, {Actor: 3, Counter: 300}}
@@ -48,9 +48,9 @@ func goldenRecords() map[string]Record {
 	return map[string]Record{"absent": {}, "typical": typical, "full": full}
 }
 
-// TestGolden pins the bytes of version 1, which lie on disks and travel between
-// nodes of different builds. If it fails, the format has changed: that takes a
-// new version byte and a decoder that still reads the old one.
+// TestGolden pins format version 1, which is stored on disks and exchanged between nodes of different
+// releases. A failure means that the format has changed. That requires a new version byte, and a decoder that
+// still reads the old format.
 func TestGolden(t *testing.T) {
 	for name, r := range goldenRecords() {
 		t.Run(name, func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// readHex reads hexadecimal digits, less blanks and what follows a #.
+// readHex decodes a file of hexadecimal digits, ignoring white space and comments that start with #.
 func readHex(t *testing.T, file string) []byte {
 	t.Helper()
 	text, err := os.ReadFile(file)
@@ -90,7 +90,7 @@ func readHex(t *testing.T, file string) []byte {
 	return b
 }
 
-// sameRecord compares all fields, an empty slice being as good as none.
+// sameRecord compares all fields of two records, and treats empty and nil slices as equal.
 func sameRecord(a, b Record) bool {
 	return a.Clock.Equal(b.Clock) && a.NMax == b.NMax && a.IDFloor == b.IDFloor && a.Mine == b.Mine && equalNotes(a.Notes, b.Notes) &&
 		slices.EqualFunc(a.Live, b.Live, func(v, w Version) bool { return v.Dot == w.Dot && sameSibling(v.Value, w.Value) }) &&
@@ -105,7 +105,7 @@ func sameSibling(a, b Sibling) bool {
 	return reflect.DeepEqual(a, b)
 }
 
-// records draws anything that a record may be, likely or not.
+// records generates arbitrary valid records, including unlikely ones.
 func records() *rapid.Generator[Record] {
 	return rapid.Custom(func(t *rapid.T) Record {
 		r := Record{NMax: rapid.Uint8().Draw(t, "n max")}
@@ -227,7 +227,7 @@ func TestDecodeRefusesTruncated(t *testing.T) {
 	}
 }
 
-// TestDecodeRefuses encodes records that break one rule each.
+// TestDecodeRefuses checks that the decoder rejects records that each violate one invariant.
 func TestDecodeRefuses(t *testing.T) {
 	dot := func(a vclock.Actor, n uint64) vclock.Dot { return vclock.Dot{Actor: a, Counter: n} }
 	for name, spoil := range map[string]func(*Record){
@@ -250,7 +250,8 @@ func TestDecodeRefuses(t *testing.T) {
 			}
 		},
 		"id without dots": func(r *Record) {
-			r.IDs = []IssuedID{{idOf(1), nil}, {idOf(2), []vclock.Dot{dot(1, 1), dot(2, 1)}}} // of bytes there are enough
+			// the second id makes the input long enough to pass the length check
+			r.IDs = []IssuedID{{idOf(1), nil}, {idOf(2), []vclock.Dot{dot(1, 1), dot(2, 1)}}}
 		},
 		"id with dots not in order": func(r *Record) { r.IDs[0].Dots = []vclock.Dot{dot(2, 1), dot(1, 1)} },
 		"id with one dot twice":     func(r *Record) { r.IDs[0].Dots = []vclock.Dot{dot(2, 1), dot(2, 1)} },
@@ -280,7 +281,7 @@ func TestDecodeRefuses(t *testing.T) {
 	}
 }
 
-// TestDecodeLimits: as many of a kind as may be are read, and one more is not.
+// TestDecodeLimits checks that the decoder accepts each field at its limit and rejects it just above.
 func TestDecodeLimits(t *testing.T) {
 	one := func(s Sibling) Record {
 		return put(Record{}, s, nil, 1)
@@ -323,8 +324,8 @@ func TestDecodeLimits(t *testing.T) {
 	}
 }
 
-// smallest returns a record whose siblings and ids, as many as given, take as
-// few bytes as any can.
+// smallestRecord returns a record with the given numbers of siblings and write ids, each with the shortest
+// possible encoding.
 func smallest(siblings, ids int) Record {
 	r := Record{}
 	for n := range max(siblings, ids) {
@@ -340,8 +341,8 @@ func smallest(siblings, ids int) Record {
 	return r
 }
 
-// TestDecodeBelievesSmallCounts: a count is refused if less is left than so many
-// items take at least, and only then.
+// The decoder rejects a count only if the remaining input is too short for that many elements of minimal
+// size.
 func TestDecodeBelievesSmallCounts(t *testing.T) {
 	for name, r := range map[string]Record{"siblings": smallest(100, 0), "ids": smallest(0, 100)} {
 		if got, err := DecodeRecord(encoded(r)); err != nil || !sameRecord(got, r) {
@@ -350,10 +351,10 @@ func TestDecodeBelievesSmallCounts(t *testing.T) {
 	}
 }
 
-// TestDecodeRefusesBytes changes single bytes of the typical record.
+// TestDecodeRefusesBytes checks that the decoder rejects the typical record with single bytes corrupted.
 func TestDecodeRefusesBytes(t *testing.T) {
 	typical := AppendLocal(nil, goldenRecords()["typical"])
-	const local = 1 + 8 + 8 // mine
+	const local = 1 + 8 + 8 // size of the encoded Mine prefix
 	for _, tt := range []struct {
 		name string
 		at   int
@@ -389,8 +390,7 @@ func TestDecodeRefusesBytes(t *testing.T) {
 	}
 }
 
-// TestDecodeCannotBeMadeToAllocate announces as much as the bounds allow, and
-// then ends.
+// A truncated input that announces the largest allowed count must not cause a large allocation.
 func TestDecodeCannotBeMadeToAllocate(t *testing.T) {
 	for name, b := range map[string][]byte{
 		"clock":    {recordVersion, 3, 0xff, 0xff, 0x03},
@@ -404,8 +404,8 @@ func TestDecodeCannotBeMadeToAllocate(t *testing.T) {
 	}
 }
 
-// FuzzDecodeRecord: what is accepted is the one encoding of what was read, and
-// reading costs little more memory than the input has bytes.
+// FuzzDecodeRecord checks that every accepted input is the canonical encoding of its record, and that
+// decoding allocates only a small multiple of the input size.
 func FuzzDecodeRecord(f *testing.F) {
 	for _, r := range goldenRecords() {
 		b := encoded(r)
@@ -447,13 +447,13 @@ func FuzzDecodeLocal(f *testing.F) {
 	})
 }
 
-// checkAllocation fails if decode allocates more than a small multiple of the
-// size of its input. The dearest field is metadata: 32 bytes for each of three.
+// checkAllocation fails the test if decode allocates more than a small multiple of the input size. Metadata
+// is the most expensive field: 3 bytes of input decode to 32.
 func checkAllocation(t *testing.T, size int, decode func()) {
 	t.Helper()
 	limit := uint64(32*size + 4096)
 	var before, after runtime.MemStats
-	for range 3 { // others may allocate meanwhile
+	for range 3 { // retry, because other goroutines may allocate at the same time
 		runtime.ReadMemStats(&before)
 		decode()
 		runtime.ReadMemStats(&after)
@@ -464,7 +464,7 @@ func checkAllocation(t *testing.T, size int, decode func()) {
 	t.Errorf("decoding %d bytes allocated %d", size, after.TotalAlloc-before.TotalAlloc)
 }
 
-// A usual record is encoded in one allocation, of which little is left over.
+// The size hint for a typical record is large enough for a single allocation, and wastes little.
 func TestSizeHint(t *testing.T) {
 	r := Record{NMax: 3, IDFloor: idOf(1)}
 	for i := range uint64(4) {

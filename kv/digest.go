@@ -8,27 +8,26 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Quarantine is the target of slots in which a node puts away what it neither
-// serves nor discards: records of a disk that was set back. No node has this id.
+// Quarantine is the [Slot] target under which a node keeps the records of a rolled-back disk. The node
+// neither serves nor discards these records. No real node has this id.
 const Quarantine NodeID = math.MaxUint64
 
-// Parcel is a record on its way between nodes, without external values.
+// Parcel is an encoded record in transit between nodes. It does not include external values.
 type Parcel struct {
 	Key Key
-	// Reap is the reap number of the key's partition, read before the record:
-	// who knows a higher one must not take the record.
+	// Reap is the reap number (tombstone garbage collection round) of the key's partition, read before the
+	// record. A receiver with a higher number must reject the record.
 	Reap   uint64
-	Record []byte // canonical encoding; empty: the sender holds nothing
+	Record []byte // canonical encoding; empty if the sender has no record
 }
 
-// Leaf returns the leaf of its partition's tree that the key belongs to. The
-// partition is the other end of the same hash.
+// Leaf returns the key's leaf in the Merkle tree of its partition. The low bits of [Key.Hash] select the
+// leaf, and the high bits select the partition.
 func (k Key) Leaf() uint8 { return uint8(k.Hash()) }
 
-// Digest stands for a key together with the canonical encoding of its record.
-// That records which differ have equal digests takes an accident of one in
-// 2^64: clients cannot arrange it, because a record holds random actors and
-// times of the nodes' choosing.
+// Digest returns a hash of a key and the canonical encoding of its record. Different records collide with a
+// probability of 2^-64. Clients cannot force a collision, because a record contains random actors and
+// timestamps that the nodes choose.
 func Digest(k Key, canonical []byte) uint64 {
 	var buf [8]byte
 	binary.BigEndian.PutUint64(buf[:], k.Spread())
@@ -39,6 +38,6 @@ func Digest(k Key, canonical []byte) uint64 {
 	return d.Sum64()
 }
 
-// Hash names the record where people are shown records: the xxhash64 of its
-// canonical encoding, in hexadecimal digits.
+// Hash returns a fingerprint of the record for display: the xxhash64 of its canonical encoding, in
+// hexadecimal.
 func (r Record) Hash() string { return fmt.Sprintf("%016x", xxhash.Sum64(AppendRecord(nil, r))) }

@@ -9,13 +9,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A key ends with all that is under it: its value and its items. Nothing is
-// written then: whoever looks tells by the key's own record, see [Record.Over],
-// and whoever writes that record next makes the end final: [Record.Conclude].
+// When a key expires, its value and all its items expire with it. Nothing is written at that time. Readers
+// detect the expiry from the key's own record (see [Record.Over]), and the next write of that record makes
+// the expiry final (see [Record.Conclude]).
 
-// over reports whether s was stamped before since or a final end. A value is also over
-// if it had ended by itself until then or, if it was said when the key ends, before that:
-// its stamp may be later than its end, for stamps run ahead of clocks.
+// isGone reports whether s has expired with its key, because it was written before since or before the last
+// final expiry. A value is also gone if its own TTL had run out by that time or, if the key has an explicit
+// expiry, by the time that expiry was set. The TTL needs its own check because timestamps can run ahead of
+// clocks, so a value may be stamped after its own expiry.
 func (r Record) over(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
@@ -29,9 +30,9 @@ func (r Record) over(s *Sibling, since HLC) bool {
 	return since >= Instant(s.Expires)
 }
 
-// Told returns since when it counts what was said of the end of the key, whose own
-// record r is: the ends of values that were still to come then count no more. 0: nothing
-// was said.
+// Told returns the time at which the key was first given an explicit expiry, or 0 if it has none. The
+// receiver must be the key's own record. The explicit expiry overrides the TTLs of values that had not
+// expired by that time.
 func (r Record) Told() HLC {
 	var first HLC
 	for i := range r.Live {
@@ -46,8 +47,8 @@ func (r Record) Told() HLC {
 	return first
 }
 
-// endOf is the end of a key, with the time of the first of those that replaced one
-// another.
+// newExpirySibling returns the sibling that records the expiry of a key. The setAt argument is the timestamp
+// of the first in a series of expiries that replaced one another.
 func endOf(end int64, told HLC) Sibling {
 	s := inline(KindEnd, binary.AppendUvarint(nil, uint64(told)))
 	s.Expires = end
@@ -56,9 +57,9 @@ func endOf(end int64, told HLC) Sibling {
 
 func toldOf(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()) }
 
-// Expire returns r, a key's own record, after it was told when the key ends, in
-// Unix milliseconds; 0: never. It replaces what was said before. To end a key at
-// once takes a delete: an end takes only what was stamped before it.
+// Expire returns r, a key's own record, with its expiry set to end, in Unix milliseconds. An end of 0 means
+// never. The new expiry replaces earlier ones. An expiry removes only data that was written before the expiry
+// time, so use a delete to remove a key immediately.
 func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
 	told := r.Told()
@@ -68,14 +69,14 @@ func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	return by.put(r.Replace(isEndOrDelete), endOf(end, told))
 }
 
-// Emptied returns r, a key's own record, after the last item has left: what comes
-// next does not end with what went.
+// Emptied returns r, a key's own record, with its expiry cleared. Call it after the key's last item is
+// removed, so that a new collection does not inherit the old expiry.
 func (r Record) Emptied(by Author) (Record, vclock.Dot) {
 	return by.put(r.Conclude(by.Stamp).Replace(isEndOrDelete), Sibling{Kind: KindTombstone})
 }
 
-// Removes reports whether a delete or an end is the latest that the record tells of, or
-// nothing stands in it: to store it frees space in the end.
+// Removes reports whether storing r will eventually free space: either its latest write is a delete or an
+// expiry, or it holds no data.
 func (r Record) Removes() bool {
 	var kept, gone HLC
 	stands := false
@@ -85,7 +86,7 @@ func (r Record) Removes() bool {
 			kept, stands = max(kept, s.Stamp), true
 		case KindTombstone, KindEnd:
 			gone = max(gone, s.Stamp)
-		default: // a receipt, which is small
+		default: // other kinds, such as the small receipts, do not count
 		}
 	}
 	return gone > kept || !stands
@@ -144,8 +145,8 @@ func (r Record) Overridden(now time.Time) bool {
 	return end == 0 || end > now.UnixMilli()
 }
 
-// Over returns the time before which all that was stamped under the key is gone
-// by now. r is the key's own record.
+// Over returns the key's expiry cutoff at the time now: the values and items written before the cutoff have
+// expired. It returns 0 if the key has never expired. The receiver must be the key's own record.
 func (r Record) Over(now HLC) HLC {
 	var since HLC
 	if r.Notes != nil {
@@ -157,8 +158,8 @@ func (r Record) Over(now HLC) HLC {
 	return since
 }
 
-// overAt is [Record.Over] for records that may hold values with ends of their own.
-// told is the result of [Record.Overridden].
+// cutoffAt is like [Record.Over], for records whose values may have their own TTLs. The second result is that
+// of [Record.Overridden].
 func (r Record) overAt(now time.Time) (since HLC, told bool) {
 	if plain(&r) {
 		return 0, false
@@ -172,8 +173,8 @@ func (r Record) overAt(now time.Time) (since HLC, told bool) {
 	return since, false
 }
 
-// Conclude makes final for r, a key's own record, what has ended by now. It comes
-// before every write of such a record.
+// Conclude makes an expiry final if it has passed by now: it removes the expired siblings from r, a key's own
+// record, and stores the cutoff. Call it before every write of such a record.
 func (r Record) Conclude(now HLC) Record {
 	since := r.Over(now)
 	if since == 0 {
@@ -182,9 +183,8 @@ func (r Record) Conclude(now HLC) Record {
 	return r.Before(since).note(&Notes{Cut: since})
 }
 
-// Before returns r less what was stamped before since, which for an item is what
-// [Record.Over] says of its key's own record. It comes before every write of an
-// item.
+// Before returns r without the siblings that were written before since. For an item, since is the result of
+// [Record.Over] for the key's own record. Call it before every write of an item.
 func (r Record) Before(since HLC) Record {
 	old := func(v Version) bool { return v.Value.Stamp < since }
 	if !slices.ContainsFunc(r.Live, old) {

@@ -6,58 +6,59 @@ import (
 	"time"
 )
 
-// ErrDamaged is matched by errors which say that records of this node cannot be read, or that
-// its hash trees do not agree with them. Other replicas may have what is missing.
+// ErrDamaged is matched by errors that report unreadable records on this node, or Merkle trees that disagree
+// with the records. Other replicas may still have the missing data.
 var ErrDamaged = errors.New("records or trees of this disk are damaged")
 
-// Outcome is the truth about a write that did not succeed.
+// Outcome tells whether a write that returned an error may nevertheless have been applied.
 type Outcome string
 
-// The outcomes of a failed write. A write that succeeded has none.
+// The outcomes of a failed write. A successful write has no outcome.
 const (
-	// NotApplied: no dot was committed and no state left the assigning replica;
-	// the write is not visible now and never will be.
+	// NotApplied means that the write is not visible and never will be. The coordinating replica neither
+	// committed it nor sent it to another node.
 	NotApplied Outcome = "not_applied"
-	// Unknown: the write may be visible, now or later. Repeat it under the same
-	// write id, or read.
+	// Unknown means that the write may be visible, now or later. Retry it with the same write id, or read the
+	// key to find out.
 	Unknown Outcome = "unknown"
 )
 
-// Code says what went wrong, stable over versions, for programs.
+// Code identifies the kind of an error. Codes are stable across releases, so programs can test for them.
 type Code string
 
-// The codes that a client may be told.
+// The error codes that clients can receive.
 const (
-	CodeBadRequest      Code = "bad_request"       // the request cannot be understood or makes no sense
-	CodeBadContext      Code = "bad_context"       // the context token is malformed, forged or foreign
-	CodeContextExpired  Code = "context_expired"   // the context token is too old: read again
-	CodeNotFound        Code = "not_found"         // the key holds no value
-	CodePrecondition    Code = "precondition"      // If-Match or If-None-Match did not hold
-	CodeContextRequired Code = "context_required"  // a delete without a context
-	CodeTooLarge        Code = "too_large"         // over a limit of size
-	CodeTooManySiblings Code = "too_many_siblings" // the key must be resolved first
-	CodeWriteIDExpired  Code = "write_id_expired"  // issued too long ago to be told from a new write
-	CodeWriteIDReused   Code = "write_id_reused"   // the id named another value before
-	CodeNotNumber       Code = "not_number"        // an increment of what is no number, or out of range
-	CodeWrongKind       Code = "wrong_kind"        // the key holds other kinds of data alone
-	CodeQuorumUnreached Code = "quorum_unreached"  // too few owners answered well
-	CodeTimeout         Code = "timeout"           // the time given ran out
-	CodeStale           Code = "stale"             // too few owners are as new as the context's floor
-	CodeOverloaded      Code = "overloaded"        // a queue is full: try again later
-	CodeDiskFull        Code = "disk_full"         // no room to store
-	CodeNotReady        Code = "not_ready"         // this node has no layout yet
-	CodeNoAccess        Code = "no_access"         // no access token in force was shown
-	CodeLacksRole       Code = "lacks_role"        // the access token does not allow it
-	CodeOverRate        Code = "over_rate"         // more requests than the access token allows
-	CodeInternal        Code = "internal"          // a fault of ours
+	CodeBadRequest      Code = "bad_request"       // the request is malformed or invalid
+	CodeBadContext      Code = "bad_context"       // the context token is malformed, forged, or for another key
+	CodeContextExpired  Code = "context_expired"   // the context token is too old; read the key again
+	CodeNotFound        Code = "not_found"         // the key has no value
+	CodePrecondition    Code = "precondition"      // a condition such as If-Match or If-None-Match failed
+	CodeContextRequired Code = "context_required"  // a delete was sent without a context
+	CodeTooLarge        Code = "too_large"         // a size limit was exceeded
+	CodeTooManySiblings Code = "too_many_siblings" // the key's siblings must be merged before another is added
+	CodeWriteIDExpired  Code = "write_id_expired"  // the write id is too old to tell a retry from a new write
+	CodeWriteIDReused   Code = "write_id_reused"   // the write id was already used for a different value
+	CodeNotNumber       Code = "not_number"        // an increment found a non-numeric value, or is out of range
+	CodeWrongKind       Code = "wrong_kind"        // the key holds only data of other types
+	CodeQuorumUnreached Code = "quorum_unreached"  // too few replicas replied successfully
+	CodeTimeout         Code = "timeout"           // the request's timeout expired
+	CodeStale           Code = "stale"             // too few replicas are as up to date as the request's context
+	CodeOverloaded      Code = "overloaded"        // a queue is full; try again later
+	CodeDiskFull        Code = "disk_full"         // there is not enough disk space
+	CodeNotReady        Code = "not_ready"         // the node is not serving requests, for example before it has joined a cluster
+	CodeNoAccess        Code = "no_access"         // the request has no valid access token
+	CodeLacksRole       Code = "lacks_role"        // the access token does not permit the request
+	CodeOverRate        Code = "over_rate"         // the access token's rate limit was exceeded
+	CodeInternal        Code = "internal"          // an internal error occurred in the node
 )
 
-// KeepDirectory tells operators what to do with a data directory that is damaged for good.
+// KeepDirectory is the advice that error messages give to operators when a data directory is damaged beyond
+// repair.
 const KeepDirectory = "keep the data directory, which may have the only copy of some keys, and restore it from a backup; " +
 	"or, if other members have copies, start the node with another, empty directory and --rejoin-empty"
 
-// Error is what a client is told. The message names the remedy where there is
-// one. Acked, Hinted and Failed are names of nodes.
+// Error is an error that a node reports to a client. Message names the remedy if there is one. For a quorum
+// failure, N, R and W are the request's settings, and Acked, Hinted and Failed list nodes by name.
 type Error struct {
 	Code       Code          `json:"code"`
 	Message    string        `json:"message"`
@@ -70,17 +71,18 @@ type Error struct {
 	Failed     []Failure     `json:"failed,omitempty"`
 	WriteID    string        `json:"write_id,omitempty"`
 	RetryAfter time.Duration `json:"-"`
-	// Context is the token of what is known, where that helps: a 404 or 412.
+	// Context is the key's current causal context. It is set on errors after which a client may want to
+	// write, such as status 404 and 412.
 	Context string `json:"-"`
 }
 
-// Failure says why one node did not count.
+// Failure tells why one node did not count toward a quorum.
 type Failure struct {
 	Node   string `json:"node"`
 	Reason string `json:"reason"`
 }
 
-// Error returns the code, the message and the outcome.
+// Error returns the code, the message and the outcome on one line.
 func (e *Error) Error() string {
 	parts := []string{string(e.Code), e.Message}
 	if e.Outcome != "" {

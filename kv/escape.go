@@ -5,9 +5,9 @@ import (
 	"strings"
 )
 
-// EscapeName writes the name of a key, which may be any bytes, as it stands in the path
-// of a request, percent-encoded. The unreserved characters of RFC 3986 and slashes stay,
-// unless a client that is given the path would tidy it up.
+// EscapeName percent-encodes a key name, which may contain any bytes, for use in a URL path. The unreserved
+// characters of RFC 3986 and slashes are left as they are. If an HTTP client might normalize the path because
+// a segment is empty, "." or "..", dots and slashes are encoded too.
 func EscapeName(name string) string {
 	const digits = "0123456789ABCDEF"
 	untidy := slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool { return s == "" || s == "." || s == ".." })

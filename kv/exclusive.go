@@ -21,8 +21,8 @@ import (
 // Markers are tombstones with one metadata field, so they need no new record format.
 
 const (
-	retryField   = "retry"   // holds the write id
-	abandonField = "abandon" // holds the write id, followed by the dot of the claim
+	retryField   = "retry"   // metadata field of a retry marker; its value is the write id
+	abandonField = "abandon" // metadata field of an abandon marker; its value is the write id and the dot of the claim
 )
 
 // markerOf returns the metadata field of a retry or abandon marker, and the write that it belongs to.
@@ -90,10 +90,10 @@ func (r Record) Withdraw(id WriteID) (Record, bool) {
 	}), true
 }
 
-// Alone reports whether the exclusive value under d is live and has no rival that was stamped at
-// or after since. Other attempts at the same write are not rivals. If there are rivals, first
-// reports whether the write is older than all of them, in which case it waits for them to withdraw.
-// A write that an attempt has abandoned is neither alone nor first.
+// Alone checks whether the exclusive write with dot d has won. The result alone is true if its value is live
+// and has no rival, that is, no other write stamped at or after since. Other attempts at the same write are
+// not rivals. If there are rivals, first reports whether the write is older than all of them, in which case
+// it waits for them to withdraw. Both results are false once an attempt has abandoned the write.
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {

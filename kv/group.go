@@ -2,25 +2,25 @@ package kv
 
 import "strings"
 
-// The end of a bucket's name says which of its keys are a group. Keys of one group are placed
-// together, so that one home can change several of them in one step. No node can misplace a key
-// by not having heard of its bucket.
+// The suffix of a bucket's name determines which of its keys form a group. The keys of a group are stored in
+// the same partition, so that one replica (their home) can change several of them atomically. Because the
+// rule is part of the name, a node places keys correctly even if it has not received the bucket's settings.
 const (
-	GroupTag = "~tag" // keys with the same {tag} in their names
-	GroupAll = "~one" // all keys of the bucket
+	GroupTag = "~tag" // keys whose names contain the same {tag} form a group
+	GroupAll = "~one" // all keys of the bucket form one group
 	// GroupSlot is GroupTag, and the key whose whole name is the tag belongs to the group too, as in a hash slot of
 	// Redis Cluster. Release 0.3 refuses such bucket names.
 	GroupSlot = "~slot"
 )
 
-// groupBits is how many of the first bits of [Key.Hash] are those of the group. No layout has more
-// partitions than that.
+// groupBits is the number of high bits of [Key.Hash] that come from the key's group. No layout uses more bits
+// to select a partition.
 const groupBits = 16
 
-// groupOfAll is the name of the key that stands for all of a bucket.
+// groupOfAll is the name of the key that represents the group in a [GroupAll] bucket.
 const groupOfAll = "~"
 
-// Grouped reports whether keys of the bucket are in groups.
+// Grouped reports whether the bucket's name has a suffix that groups its keys, such as [GroupTag].
 func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 
 // IsOneGroup reports whether all keys of the bucket are one group.
@@ -29,9 +29,10 @@ func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
 // HasSlots reports whether the bucket's name ends in [GroupSlot].
 func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
 
-// groupSuffix returns the end of the name that says how keys are grouped, or "" if there is none.
+// groupSuffix returns the suffix of the bucket name that selects how keys are grouped, or "" if there is
+// none.
 func groupSuffix(bucket string) string {
-	switch n := len(bucket); { // every hash of a key comes here, and these comparisons need no call
+	switch n := len(bucket); { // this runs for every key hash, and comparisons with constants need no function call
 	case n > len(GroupSlot) && bucket[n-len(GroupSlot):] == GroupSlot:
 		return GroupSlot
 	case n > len(GroupTag) && bucket[n-len(GroupTag):] == GroupTag:
@@ -42,8 +43,8 @@ func groupSuffix(bucket string) string {
 	return ""
 }
 
-// Group returns the key that stands for the group of k: its record tells of changes that are on
-// their way to several keys. ok is false if k is alone.
+// Group returns the key that represents the group of k. The record of that key logs the pending writes to the
+// group's keys. The result ok is false if k belongs to no group.
 func (k Key) Group() (group Key, ok bool) {
 	switch groupSuffix(k.Bucket) {
 	case GroupAll:
@@ -51,7 +52,7 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
-	case GroupSlot: // the untagged key stands for the group, so a key that is alone needs no second record
+	case GroupSlot: // the untagged key represents the group, so a key without a tag needs no second record
 		if tag := tagOf(k.Name); tag != "" {
 			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true
 		}
@@ -60,7 +61,7 @@ func (k Key) Group() (group Key, ok bool) {
 	return Key{}, false
 }
 
-// tagOf returns the first {tag} in a name, with its braces; empty: there is none.
+// tagOf returns the first {tag} in name, including the braces, or "" if there is none.
 func tagOf(name string) string {
 	from := strings.IndexByte(name, '{')
 	if from < 0 {
@@ -72,5 +73,5 @@ func tagOf(name string) string {
 	return ""
 }
 
-// Ungrouped returns a bucket's name without the end that names groups.
+// Ungrouped returns the bucket name without its grouping suffix, such as [GroupTag].
 func Ungrouped(bucket string) string { return strings.TrimSuffix(bucket, groupSuffix(bucket)) }

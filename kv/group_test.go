@@ -2,7 +2,7 @@ package kv
 
 import "testing"
 
-// Keys of one group have one place, whatever the layout, and hashes of their own.
+// Keys of one group have different hashes, but fall into the same partition in every layout.
 func TestGroupsArePlacedTogether(t *testing.T) {
 	for _, c := range []struct {
 		a, b     Key

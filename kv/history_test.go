@@ -13,12 +13,11 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The twin of this file keeps whole histories in place of what a Record sums
-// up. A write is what a client intends; an attempt at it is an event, with the
-// set of all events that the client had seen. A replica is the set of events
-// that it knows of, and of those whose record it has held, from which it knows
-// what write they belong to. A value is replaced if a later event had seen it.
-// A write of which one attempt is replaced is dead, and so are all attempts.
+// This file compares Record with a reference model that keeps complete histories. A write is a client's
+// intent, and each attempt at it is an event that carries the set of events the client had seen. A replica is
+// modeled as two sets: the events that it knows of, and the events that it has stored, for which it also
+// knows the write. A value is replaced if a later event had seen it. If one attempt at a write is replaced,
+// all its attempts are.
 
 type event int
 
@@ -30,27 +29,27 @@ func (h history) with(o history) history {
 	return u
 }
 
-// write is an intention. Its attempts all carry the context of the first.
+// write is a client's write. All its attempts carry the same context.
 type write struct {
-	sibling Sibling // WriteID is zero for a client that gives none
+	sibling Sibling // its WriteID is zero if the client sends none
 	context context
 }
 
-// attempt is what became of a write at one replica.
+// attempt is one application of a write at a replica.
 type attempt struct {
 	write int
 	seen  history
 	dot   vclock.Dot
 }
 
-// knowledge is what a replica knows, said twice.
+// replicaState is the state of a replica, both as a Record and in the reference model.
 type knowledge struct {
 	record Record
-	known  history // covered by the clock
-	held   history // of those, the events whose record was here
+	known  history // events that the clock covers
+	held   history // known events whose sibling this replica has stored at some time
 }
 
-// context is what a client has read, said twice.
+// context is a client's causal context, both as a clock and in the reference model.
 type context struct {
 	clock vclock.Clock
 	known history
@@ -58,14 +57,14 @@ type context struct {
 
 type world struct {
 	writes   []write
-	attempts []attempt // by event
+	attempts []attempt // indexed by event
 	replicas []knowledge
-	sessions []uint64 // of each replica, at present
+	sessions []uint64 // current session of each replica
 	minted   uint64
-	// sent is all that replicas ever sent, and their old disks: any of it may
-	// arrive at any time, in any order, any number of times, or never.
+	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
+	// any order, repeatedly, or never.
 	sent     []knowledge
-	contexts []context // all that clients ever read, the first being nothing
+	contexts []context // every context that a client has read; the first is empty
 }
 
 func newWorld(replicas int) *world {
@@ -84,7 +83,7 @@ func (w *world) restart(i int) {
 	w.sessions[i] = w.minted
 }
 
-// mint gives actors in no order, as random ones would come.
+// mint returns a new actor. Successive actors are unordered, like random ones.
 func (w *world) mint() vclock.Actor {
 	w.minted++
 	return vclock.Actor(w.minted * 0x9e3779b97f4a7c15)
@@ -94,7 +93,7 @@ func (w *world) read(i int) context {
 	return context{w.replicas[i].record.Clock, w.replicas[i].known}
 }
 
-// intend makes a new write, whose id, if any, is issued after all earlier ones.
+// newWrite creates a write. If it gets a write id, that id is later than all earlier ones.
 func (w *world) intend(t *rapid.T, c context) {
 	n := len(w.writes)
 	s := Sibling{
@@ -110,7 +109,7 @@ func (w *world) intend(t *rapid.T, c context) {
 	w.writes = append(w.writes, write{s, c})
 }
 
-// attempt puts the n-th write at replica i.
+// attempt applies the n-th write at replica i.
 func (w *world) attempt(t *rapid.T, i, n int) {
 	k, in := w.replicas[i], w.writes[n]
 	record, dot := k.record.Put(in.sibling, in.context.clock, w.sessions[i], w.mint, time.Time{})
@@ -142,7 +141,7 @@ func (k knowledge) merge(o knowledge) knowledge {
 	return knowledge{k.record.Merge(o.record), k.known.with(o.known), k.held.with(o.held)}
 }
 
-// replaced returns the events that one of k had seen.
+// replaced returns the events that were seen, and so replaced, by an event that k has stored.
 func (w *world) replaced(k knowledge) history {
 	gone := history{}
 	for e := range k.held {
@@ -151,7 +150,7 @@ func (w *world) replaced(k knowledge) history {
 	return gone
 }
 
-// expect builds the record that k's history calls for.
+// expect builds the record that the reference model predicts for k.
 func (w *world) expect(k knowledge) Record {
 	var r Record
 	for e := range k.known {
@@ -200,10 +199,9 @@ func (w *world) check(t *rapid.T, k knowledge) {
 	}
 }
 
-// TestRecordAgreesWithHistories runs random schedules of writes and deletes,
-// of their retries at any replica at any later time, of messages that are lost,
-// late and repeated, of commits that fail after the record was sent, of restarts
-// and of disks restored to an old state.
+// TestRecordAgreesWithHistories compares Record with the reference model under random schedules. They include
+// writes, deletes, retries at any replica, lost, delayed and duplicated messages, commits that fail after the
+// record was sent, restarts, and rolled-back disks.
 func TestRecordAgreesWithHistories(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(rapid.IntRange(1, 4).Draw(t, "replicas"))
@@ -268,8 +266,8 @@ func TestRecordAgreesWithHistories(t *testing.T) {
 	})
 }
 
-// converge has every replica hear of every other. All must then be equal, and
-// every write that any of them has held is visible or was seen by another write.
+// converge merges every replica with every other. It checks that all are then equal, and that each stored
+// write is live unless another write has seen it.
 func (w *world) converge(t *rapid.T) {
 	all := w.replicas[0]
 	for _, k := range w.replicas[1:] {
@@ -311,8 +309,8 @@ func (w *world) seenByAnother(held history, n int) bool {
 	return false
 }
 
-// laws checks the algebra of Merge, and Covers against it, on states that
-// really occurred.
+// checkMergeLaws checks the algebraic laws of Merge, and that Covers agrees with Merge, on states that
+// occurred in the run.
 func (w *world) laws(t *rapid.T, state func(*rapid.T) knowledge) {
 	x, y, z := state(t), state(t), state(t)
 	w.check(t, x.merge(y).merge(z))

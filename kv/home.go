@@ -9,31 +9,33 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Home is what a record says of the home that wrote it last, the one node that decided about
-// the key at that time. It never changes once written: each write makes a new one.
+// Home is the metadata that a record carries in a linearizable bucket, where one replica, the key's home,
+// orders all writes. It describes the home's last write of the record. A Home is immutable: each write
+// creates a new one.
 type Home struct {
 	// Number and Step are the record's version. Number is the home's epoch, and Step comes from one
 	// counter per partition and epoch, so it does not restart when a record is garbage-collected.
 	// If two copies differ, the one with the higher version wins as a whole.
 	Number, Step uint64
-	// Answers are those to requests that may come again, sorted by id.
+	// Answers holds the replies to requests that may be retried, sorted by write id.
 	Answers []Answer
-	// Dropped has, for each maker of ids, the latest id whose answer is no longer kept; sorted. A late attempt
-	// at that request, or at an earlier one of the maker, would otherwise be done a second time.
+	// Dropped holds, for each id generator ([WriteID.Maker]), the latest write id whose reply has been
+	// discarded. It is sorted. Without it, a late retry of that request, or of an earlier request from the
+	// same generator, would be applied twice.
 	Dropped []WriteID
-	// Due are the pending writes of a log record: see [Key.Log].
+	// Due lists the pending writes if this is a log record. See [Key.Log].
 	Due []Due
 }
 
-// Due is a record that is to take the place of that of an item, or of a key's own.
+// Due is a pending write as listed in a log record: a new version of the record of a key or of an item.
 type Due struct {
-	Name   string // of another key of the group; empty: of the same
+	Name   string // name of the target key within the group; empty for the log record's own key
 	Item   Item
-	Record []byte // canonical encoding
-	Value  []byte // the record's new value, if that is external
+	Record []byte // canonical encoding of the new record
+	Value  []byte // the record's new value, if that value is stored externally
 }
 
-// Of returns the key of the record, which is due in that of another one.
+// Of returns the key that d writes, given the key of the log record that lists d.
 func (d Due) Of(key Key) Key {
 	if d.Name != "" {
 		key.Name = d.Name
@@ -41,22 +43,22 @@ func (d Due) Of(key Key) Key {
 	return d.Item.Of(key)
 }
 
-// Answer is what the request with an id was answered.
+// Answer is the stored reply to the request with the given write id.
 type Answer struct {
 	ID   WriteID
 	Data []byte
 }
 
-// MaxAnswers bounds what a record remembers; the oldest answers leave first.
+// MaxAnswers is the maximum number of replies that a record stores. The oldest replies are discarded first.
 const MaxAnswers = MaxIDs
 
-// maxDropped bounds [Home.Dropped]; the oldest ids go below [Record.IDFloor].
+// maxDropped limits the length of [Home.Dropped]. Older ids are covered by raising [Record.IDFloor].
 const maxDropped = MaxAnswers / 4
 
-// MaxAnswerBytes bounds what is kept of each: a longer one is kept as an empty one.
+// MaxAnswerBytes is the maximum size of a stored reply. A longer reply is stored as an empty one.
 const MaxAnswerBytes = maxFieldBytes
 
-// compare orders what homes have made of one record.
+// compare orders two versions of a record by epoch, then by step. A nil Home comes first.
 func (h *Home) compare(o *Home) int {
 	switch {
 	case h == nil && o == nil:
@@ -69,7 +71,7 @@ func (h *Home) compare(o *Home) int {
 	return cmp.Or(cmp.Compare(h.Number, o.Number), cmp.Compare(h.Step, o.Step))
 }
 
-// HomeNumber returns the number of the home that wrote r last, 0 if none did.
+// HomeNumber returns the epoch of the home that last wrote r, or 0 if no home has written it.
 func (r Record) HomeNumber() uint64 {
 	if r.Home == nil {
 		return 0
@@ -77,7 +79,8 @@ func (r Record) HomeNumber() uint64 {
 	return r.Home.Number
 }
 
-// Answered returns what a request was answered that has changed r, or a record beside it.
+// Answered returns the reply that r stores for the request with the given write id. That request changed r or
+// a related record.
 func (r Record) Answered(id WriteID) (answer []byte, ok bool) {
 	if r.Home == nil || id.IsZero() {
 		return nil, false
@@ -89,13 +92,14 @@ func (r Record) Answered(id WriteID) (answer []byte, ok bool) {
 	return r.Home.Answers[i].Data, true
 }
 
-// DroppedAnswer reports whether r may have kept an answer to a request, and dropped it.
+// DroppedAnswer reports whether r may once have stored a reply for the write id and has discarded it.
 func (r Record) DroppedAnswer(id WriteID) bool {
 	return r.Home != nil && slices.ContainsFunc(r.Home.Dropped, func(d WriteID) bool { return d.SameMaker(id) && id.Compare(d) <= 0 })
 }
 
-// By returns r as a home writes it under the version (number, step), without pending writes. It keeps the answers
-// of was, the record that r replaces, except for those for which over holds.
+// By returns r with the version (number, step) that a home gives it, and without pending writes. The result
+// stores the given replies, along with the replies of was, the record that r replaces. Old replies for which
+// over returns true are discarded.
 func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
 	next := Home{Number: number, Step: step}
 	if h := was.Home; h != nil {
@@ -128,7 +132,8 @@ func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answ
 	return r
 }
 
-// drop notes that the answer under an id is no longer kept. Other records may share the list, so it is copied.
+// noteDropped records that the reply for id has been discarded. It copies the list, which other records may
+// share.
 func (h *Home) drop(id WriteID) {
 	at := slices.IndexFunc(h.Dropped, id.SameMaker)
 	switch {
@@ -143,8 +148,8 @@ func (h *Home) drop(id WriteID) {
 	slices.SortFunc(h.Dropped, WriteID.Compare)
 }
 
-// LastAnswered returns when the latest of the requests was issued that r remembers; zero if
-// there is none.
+// LastAnswered returns the issue time of the latest request whose reply r stores or has discarded. It returns
+// the zero time if there is none.
 func (r Record) LastAnswered() time.Time {
 	var last time.Time
 	if r.Home == nil {
@@ -159,17 +164,17 @@ func (r Record) LastAnswered() time.Time {
 	return last
 }
 
-// outranks is the merge of r with what an earlier home, or none, has written. The clock tells
-// that o was heard of: a client's context may name it.
+// mergeOlder merges r with o, which has an older home version or none. The data of r wins, but the clock also
+// covers o, because a client's context may refer to writes in o.
 func (r Record) outranks(o Record) Record {
 	r.Clock, r.NMax = r.Clock.Merge(o.Clock), max(r.NMax, o.NMax)
 	return r.note(nil)
 }
 
-// leastAnswer is the length of the shortest answer, in bytes.
+// minAnswerBytes is the size of the shortest encoded [Answer].
 const leastAnswer = len(WriteID{}) + 1
 
-// Bounds of what is due, far above what is ever written.
+// Size limits for decoding pending writes. The maximums are far above anything that a node normally writes.
 const (
 	leastDue    = 5
 	maxDue      = 1 << 19

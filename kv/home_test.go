@@ -12,14 +12,14 @@ import (
 
 func noneOver(Answer) bool { return false }
 
-// homed returns r after the home with a number has put a value in place of all that is there.
+// putAtHome returns r after the home with the given epoch has replaced all siblings with a new value.
 func homed(r Record, number uint64, text string, answers ...Answer) Record {
 	next := put(r.Replace(func(Version) bool { return true }), value(text, WriteID{}), nil, vclock.Actor(number))
 	return next.By(number, nextStep(r, number), r, noneOver, answers...)
 }
 
-// A value of an earlier home that no quorum has confirmed does not come back beside a later home's,
-// in whatever order replicas meet.
+// A value that an earlier home wrote without reaching a quorum never reappears next to a later home's value,
+// in any order of merges.
 func TestLaterHomeHolds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		shared := homed(Record{}, 1, "first")

@@ -5,15 +5,15 @@ import (
 	"strconv"
 )
 
-// NodeID names a node by its data directory: 64 random bits, drawn when the
-// directory is made, and refused for ever once another node has taken its place. It
-// is not the operator's name for the node, which a layout binds to it.
+// NodeID identifies a node. It consists of 64 random bits that are drawn when the node's data directory is
+// created. Once another node has replaced this one, the cluster rejects the id permanently. The name that
+// operators use is separate: a layout maps names to ids.
 type NodeID uint64
 
 // String returns the id as sixteen hexadecimal digits.
 func (id NodeID) String() string { return fmt.Sprintf("%016x", uint64(id)) }
 
-// ParseNodeID reads what [NodeID.String] writes.
+// ParseNodeID parses the output of [NodeID.String].
 func ParseNodeID(s string) (NodeID, error) {
 	if len(s) != 16 {
 		return 0, fmt.Errorf("node id %q: want 16 hexadecimal digits", s)
@@ -25,10 +25,10 @@ func ParseNodeID(s string) (NodeID, error) {
 	return NodeID(v), nil
 }
 
-// MarshalText writes the id as sixteen hexadecimal digits.
+// MarshalText encodes the id as sixteen hexadecimal digits.
 func (id NodeID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
 
-// UnmarshalText reads what [NodeID.MarshalText] writes.
+// UnmarshalText decodes the output of [NodeID.MarshalText].
 func (id *NodeID) UnmarshalText(b []byte) error {
 	v, err := ParseNodeID(string(b))
 	if err != nil {

@@ -6,18 +6,18 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Items says what a node holds of the items of one kind under a key. It is kept beside
-// them, so that they are counted without being read.
+// Items summarizes the items of one collection as stored on one node. The summary is stored next to the
+// items, so that they can be counted without being read.
 type Items struct {
-	Records uint64 // those of removed items too
-	Sum     uint64 // the XOR of their digests: who has the same sum holds the same items
-	Shown   uint64 // items that are not removed
-	// First and Last bound the stamps of what is shown, perhaps widely: they say what an
-	// end of the key takes, see [Record.Over].
+	Records uint64 // number of item records, including those of removed items
+	Sum     uint64 // XOR of the records' digests; replicas with equal sums hold the same items
+	Shown   uint64 // number of items that have not been removed
+	// First and Last are bounds, not necessarily tight, on the timestamps of the visible items. They tell
+	// whether an expiry of the key removes all items or none. See [Record.Over].
 	First, Last HLC
 }
 
-// ItemsOf is what one item counts, whose record has that digest.
+// ItemsOf returns the summary of a single item, given its record and the record's digest.
 func ItemsOf(r Record, digest uint64) Items {
 	if r.Absent() {
 		return Items{}
@@ -29,8 +29,8 @@ func ItemsOf(r Record, digest uint64) Items {
 	return i
 }
 
-// Count returns how many items are shown that were stamped at since or later. known is
-// false if only the items themselves can tell.
+// Count returns the number of visible items that were written at or after since. The result known is false if
+// the summary cannot tell, and the items must be read.
 func (i Items) Count(since HLC) (n uint64, known bool) {
 	switch {
 	case i.Shown == 0 || since > i.Last:
@@ -41,10 +41,11 @@ func (i Items) Count(since HLC) (n uint64, known bool) {
 	return 0, false
 }
 
-// Alike reports whether two nodes hold the same items.
+// Alike reports whether the summaries i and o describe the same items.
 func (i Items) Alike(o Items) bool { return i.Records == o.Records && i.Sum == o.Sum }
 
-// Plus returns i after a change. Numbers may go below zero, and come back, on the way.
+// Plus returns i with the change by applied. See [Replaced]. The counts are unsigned, and may wrap around
+// temporarily while changes are summed.
 func (i Items) Plus(by Items) Items {
 	switch {
 	case i.Last == 0:
@@ -56,13 +57,14 @@ func (i Items) Plus(by Items) Items {
 	return i
 }
 
-// Replaced is the change that old becomes next.
+// Replaced returns the change to a collection's summary when an item's summary goes from old to next. Apply
+// it with [Items.Plus].
 func Replaced(old, next Items) Items {
 	next.Records, next.Sum, next.Shown = next.Records-old.Records, next.Sum^old.Sum, next.Shown-old.Shown
 	return next
 }
 
-// MaxItemsBytes is the length of the longest encoding of an [Items].
+// MaxItemsBytes is the maximum encoded size of an [Items].
 const MaxItemsBytes = 8 + 4*binary.MaxVarintLen64
 
 // AppendItems appends the encoding of i.
@@ -74,7 +76,7 @@ func AppendItems(dst []byte, i Items) []byte {
 	return dst
 }
 
-// ReadItems reads what [AppendItems] writes.
+// ReadItems decodes the output of [AppendItems].
 func ReadItems(r *wire.Reader) Items {
 	return Items{Records: r.Uvarint(), Sum: r.Uint64(), Shown: r.Uvarint(), First: HLC(r.Uvarint()), Last: HLC(r.Uvarint())}
 }

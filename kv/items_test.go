@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Whatever comes and goes, a count that is known is that of the items which are there.
+// After any sequence of additions and removals, a count that the summary reports as known is correct.
 func TestItemsCount(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		held := map[int]Items{}

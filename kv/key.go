@@ -12,36 +12,37 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Limits checked at the door. They are part of the formats: a stored key or
-// name over them is refused as damage.
+// Limits on keys and requests, which are checked when a request arrives. They are also part of the storage
+// format: a stored key or name that exceeds them is treated as corrupt.
 const (
 	MaxKeyBytes    = 2 << 10
 	MaxBucketBytes = 128
-	// MaxItemBytes is the length up to which the name of an item is stored as it is: see [StoredName].
+	// MaxItemBytes is the maximum length of an item name that is stored unchanged. For longer names, see
+	// [StoredName].
 	MaxItemBytes = 2 << 10
-	// MaxN is the largest number of replicas that a request may ask for.
+	// MaxN is the largest replication factor that a request may use.
 	MaxN = 16
 )
 
-// ItemKind says in what kind of collection an item is. It is stored and travels:
-// values are never reused.
+// ItemKind is the type of the collection that an item belongs to. Its values are stored on disk and sent
+// between nodes, so they must never be reused.
 type ItemKind uint8
 
-// The kinds of item. Zero is the key's own record, which is no item.
+// The kinds of items. The zero ItemKind denotes the key's own record, which is not an item.
 const (
 	ItemSet     ItemKind = 1 // a member of a set
 	ItemHash    ItemKind = 2 // a field of a hash
 	ItemZSet    ItemKind = 3 // a member of a sorted set, whose value is its score
 	ItemReceipt ItemKind = 4 // the receipt of an increment: see [Record.Receive]
-	ItemList    ItemKind = 5 // a part of a list: see package chain
-	ItemStream  ItemKind = 6 // a part of a stream, likewise
+	ItemList    ItemKind = 5 // the head or a chunk of a list
+	ItemStream  ItemKind = 6 // the head or a chunk of a stream
 
 	lastItemKind = ItemStream
 )
 
 var itemKindNames = [...]string{"value", "set", "hash", "zset", "receipt", "list", "stream"}
 
-// String returns the name of the collection.
+// String returns the name of the collection type, such as "set".
 func (k ItemKind) String() string {
 	if int(k) < len(itemKindNames) {
 		return itemKindNames[k]
@@ -49,7 +50,7 @@ func (k ItemKind) String() string {
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// ParseItemKind reads what [ItemKind.String] writes.
+// ParseItemKind parses the output of [ItemKind.String].
 func ParseItemKind(s string) (ItemKind, error) {
 	for kind := ItemSet; kind <= lastItemKind; kind++ {
 		if itemKindNames[kind] == s {
@@ -59,9 +60,11 @@ func ParseItemKind(s string) (ItemKind, error) {
 	return 0, fmt.Errorf("items of kind %q are not known to this version", s)
 }
 
-// Key names a record: a bucket and, within it, any bytes. Under a key may stand
-// items, each a record of its own: Kind and Item name one. Bucket and name alone
-// place a record, so that the items of a key are where the key is.
+// Key identifies a record by its bucket and a name, which may contain any bytes.
+//
+// A key can also have items, such as the members of a set, and each item has a record of its own. Kind and
+// Item select an item, and are zero for the key's own record. Clients leave them zero. Only Bucket and Name
+// determine placement, so items are stored on the same replicas as their key.
 type Key struct {
 	Bucket string
 	Name   string
@@ -69,15 +72,15 @@ type Key struct {
 	Item   string
 }
 
-// Of returns the key of an item under k.
+// Of returns the key of the given item of k.
 func (k Key) Of(kind ItemKind, item string) Key {
 	return Key{Bucket: k.Bucket, Name: k.Name, Kind: kind, Item: item}
 }
 
-// Own returns the key under which k stands: itself, unless it is that of an item.
+// Own returns the key of k's own record, that is, k with Kind and Item cleared.
 func (k Key) Own() Key { return Key{Bucket: k.Bucket, Name: k.Name} }
 
-// Size is how many bytes name the record.
+// Size returns the total length in bytes of the bucket, the name and the item name.
 func (k Key) Size() int { return len(k.Bucket) + len(k.Name) + len(k.Item) }
 
 // Compare orders keys by bucket, name, kind and item.
@@ -85,8 +88,8 @@ func (k Key) Compare(o Key) int {
 	return cmp.Or(cmp.Compare(k.Bucket, o.Bucket), cmp.Compare(k.Name, o.Name), cmp.Compare(k.Kind, o.Kind), cmp.Compare(k.Item, o.Item))
 }
 
-// String returns bucket/name, and of an item its kind and name, quoted where they
-// are not printable.
+// String formats the key as bucket/name, followed by the kind and name of the item if there is one. Names
+// with unprintable characters are quoted.
 func (k Key) String() string {
 	if k.Kind != 0 {
 		return k.Bucket + "/" + quoted(k.Name) + " " + k.Kind.String() + " " + quoted(k.Item)
@@ -101,8 +104,8 @@ func quoted(s string) string {
 	return s
 }
 
-// Hash returns the place of the key in the 64-bit xxhash space. Keys of one group share its first
-// bits, which place them, and nothing else.
+// Hash returns the key's position in the 64-bit hash space. Keys of the same group share the high bits, which
+// select the partition, and differ in the remaining bits.
 func (k Key) Hash() uint64 {
 	hash := k.hash()
 	if group, ok := k.Group(); ok && group.Name != k.Name {
@@ -112,7 +115,8 @@ func (k Key) Hash() uint64 {
 	return hash
 }
 
-// hash is that of bucket and name. A bucket holds no NUL, so that the separator keeps them apart.
+// hashName hashes the bucket and the name. A NUL byte separates them, which is unambiguous because bucket
+// names cannot contain it.
 func (k Key) hash() uint64 {
 	var buf [256]byte
 	b := append(buf[:0], k.Bucket...)
@@ -121,8 +125,8 @@ func (k Key) hash() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Spread is a hash that tells the records of one leaf apart, those of one key's
-// items too. Of a key's own record it is [Key.Hash].
+// Spread returns a hash that, unlike [Key.Hash], differs between the items of one key. It distinguishes the
+// records within a Merkle tree leaf. For a key's own record it equals [Key.Hash].
 func (k Key) Spread() uint64 {
 	if k.Kind == 0 {
 		return k.Hash()
@@ -132,7 +136,7 @@ func (k Key) Spread() uint64 {
 	return xxhash.Sum64(append(b, k.Item...))
 }
 
-// Validate reports what is wrong with the key, in words for its author.
+// Validate returns an error if the key is invalid. The message is meant for the user who chose the key.
 func (k Key) Validate() error {
 	switch {
 	case k.Bucket == "" || len(k.Bucket) > MaxBucketBytes:
@@ -150,7 +154,7 @@ func (k Key) Validate() error {
 	return k.CheckItem()
 }
 
-// CheckItem is the part of [Key.Validate] that concerns the item.
+// CheckItem validates only the Kind and Item fields. [Key.Validate] includes this check.
 func (k Key) CheckItem() error {
 	most := MaxItemBytes
 	if k.Kind == ItemReceipt {
@@ -172,12 +176,12 @@ func (k Key) CheckItem() error {
 // HasLongName reports whether k names an item with a long name: see [StoredName].
 func (k Key) HasLongName() bool { return Item{Kind: k.Kind, Name: k.Item}.HasLongName() }
 
-// itemMark ends the bucket of an item's key where keys travel: the kind follows it.
-// No bucket holds it, so that a version that knows no items refuses the key.
+// itemMark is appended to the bucket name in the encoded key of an item, followed by the item's kind. No
+// valid bucket name contains this byte, so a release without items rejects the key.
 const itemMark = 0
 
-// AppendKey appends the encoding of k: bucket and name; of an item the bucket ends
-// in a mark and the kind, and its name follows.
+// AppendKey appends the encoding of k: the bucket, then the name. For an item, the bucket is extended by a
+// marker byte and the kind, and the item's name comes last.
 func AppendKey(dst []byte, k Key) []byte {
 	if k.Kind == 0 {
 		return wire.AppendString(wire.AppendString(dst, k.Bucket), k.Name)
@@ -187,7 +191,7 @@ func AppendKey(dst []byte, k Key) []byte {
 	return wire.AppendString(wire.AppendString(dst, k.Name), k.Item)
 }
 
-// ReadKey reads what [AppendKey] writes and refuses keys that are not valid.
+// ReadKey decodes the output of [AppendKey] and rejects invalid keys.
 func ReadKey(rd *wire.Reader) Key {
 	k := Key{Bucket: rd.String(MaxBucketBytes + 2), Name: rd.String(MaxKeyBytes)}
 	if at := len(k.Bucket) - 2; at >= 0 && k.Bucket[at] == itemMark {
@@ -209,8 +213,8 @@ const bucketAlphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123
 
 func notBucketRune(r rune) bool { return !strings.ContainsRune(bucketAlphabet, r) }
 
-// Slot is where a node keeps a record: among the keys that it owns (Target is
-// zero), or as a hint that it holds for the owner Target, for which it stands in.
+// Slot is the address of a record in a node's store. Target is zero if the node is a replica of the key.
+// Otherwise the node is a fallback that keeps the record for the unreachable replica Target.
 type Slot struct {
 	Target    NodeID
 	Partition uint16

@@ -13,7 +13,7 @@ func TestKeyValidate(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		key  Key
-		want string // part of the error, "" for none
+		want string // substring of the expected error; empty if the key is valid
 	}{
 		{"plain", Key{Bucket: "carts", Name: "user-1"}, ""},
 		{"every kind of bucket character", Key{Bucket: "Az09._-", Name: "k"}, ""},
@@ -125,7 +125,7 @@ func TestSpread(t *testing.T) {
 }
 
 func TestKeyHash(t *testing.T) {
-	// Where keys lie on every disk: the hash may never change.
+	// The hash determines where keys are stored on every disk, so it must never change.
 	if got, want := (Key{Bucket: "carts", Name: "user-1"}).Hash(), uint64(0xcac422a33e1c3f1a); got != want {
 		t.Errorf("hash %#x, want %#x", got, want)
 	}

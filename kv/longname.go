@@ -58,8 +58,8 @@ func (r Record) NameTail() (Version, bool) {
 // IsNameTail reports whether a sibling holds the tail of a long name.
 func IsNameTail(v Version) bool { return v.Value.Kind == KindNameTail }
 
-// putNameTail writes the tail of the name that op brings, in place of earlier copies. Every write of the item does so,
-// under the stamp of its value. A removal or an expiry that spares the value therefore spares the tail too.
+// putNameTail writes op.NameTail to r, replacing earlier copies. Every write of the item does so, with the
+// same timestamp as its value. A removal or an expiry that spares the value therefore spares the tail too.
 func (by Author) putNameTail(op *Op, r Record) Record {
 	if op.NameTail == "" {
 		return r

@@ -2,22 +2,23 @@ package kv
 
 import "github.com/starling-kv/starling/vclock"
 
-// Moment counts the changes that the disk of one node has taken in, over all its starts. Of two
-// changes the later has the larger one, also if the disk was emptied or set back between them:
-// it starts with a higher number then.
+// Moment is a sequence number that orders the changes stored by one node, across restarts. A later change
+// always has a larger number. This holds even if the disk was wiped or rolled back in between, because the
+// node then restarts with a higher start number.
 type Moment uint64
 
-// startBits is how many of the first bits of a Moment number the start.
+// startBits is the number of high bits of a [Moment] that hold the node's start number.
 const startBits = 22
 
-// FirstMoment returns the moment before all changes of a start.
+// FirstMoment returns the sequence number that precedes all changes made during the node's run with the given
+// start number.
 func FirstMoment(start uint64) Moment { return Moment(start << (64 - startBits)) }
 
-// News says that a node took in something new of a record.
+// News notifies watchers that a node has stored a change to a record.
 type News struct {
-	Key    Key // of an item too
+	Key    Key // key of the changed record, which may be an item
 	At     Moment
-	Digest uint64 // of the record; 0: there is none any more
+	Digest uint64 // digest of the new record; 0 if the record was removed
 	NMax   uint8
 	Clock  vclock.Clock
 }

@@ -7,25 +7,25 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Notes are what a record knows of increments and ends beyond its siblings. They
-// never change once written: operations make new ones. Nil says nothing.
+// Notes holds the state of counters and expiry that a record needs in addition to its siblings. Notes are
+// immutable: operations create new ones. A nil *Notes is empty.
 type Notes struct {
-	// Base are the last totals that removals found, one an actor, sorted. A later
-	// total of the actor may still hold what was removed, and counts less this. Of a
-	// total that is not here nothing can be noted: whoever puts something in the place
-	// of totals has seen the record's own clock, not one that a client sent.
+	// Base holds, for each actor, the last counter total that a delete or overwrite removed, sorted by actor.
+	// A later total of that actor may still include the removed amount, which is then subtracted. Only totals
+	// that the record holds can be noted here, so a write that replaces totals must use the record's own
+	// clock, not one sent by a client.
 	Base []Removed
-	// Void are increments that do not count, because others were made under the same
-	// write id, sorted by dot.
+	// Void lists the duplicate increments, sorted by dot. They do not count, because another increment was
+	// made under the same write id.
 	Void []Repeated
-	// Cut is the last end of the key that is final: what was stamped before is gone.
+	// Cut is the key's last final expiry time. Everything written before it is gone.
 	Cut HLC
 }
 
-// Removed is an actor's total as a removal found it.
+// Removed is the counter total that an actor had reached when a delete or overwrite removed it.
 type Removed struct {
 	Dot   vclock.Dot
-	Count uint64 // of increments
+	Count uint64 // number of increments in the total
 	Sum   Number
 }
 
@@ -33,17 +33,18 @@ func (b Removed) compare(o Removed) int {
 	return cmp.Or(b.Dot.Compare(o.Dot), cmp.Compare(b.Count, o.Count), b.Sum.compare(o.Sum))
 }
 
-// Increment is an amount under the dot that it was given.
+// Increment is one addition to a counter, with the dot that was assigned to it.
 type Increment struct {
 	Dot    vclock.Dot
 	Amount Number
 }
 
-// Repeated is an increment that has twins under its write id.
+// Repeated is an increment that shares its write id with other increments, because a write was retried.
 type Repeated struct {
 	Increment
-	// Twins are those with a smaller dot. The increment counts until the record has
-	// seen one of them: it may be all that is left of the write. Then there are none.
+	// Twins are the dots of the increments with the same write id and a smaller dot. This increment counts
+	// until the record has seen one of them, because it may be the only attempt that survives. After that,
+	// Twins is empty.
 	Twins []vclock.Dot
 }
 
@@ -59,13 +60,13 @@ func (n *Notes) findBase(a vclock.Actor) (int, bool) {
 	return slices.BinarySearchFunc(n.Base, a, func(b Removed, a vclock.Actor) int { return cmp.Compare(b.Dot.Actor, a) })
 }
 
-// Plain reports whether versions that know neither counters nor ends can read r.
+// Plain reports whether r holds only values and tombstones, so that releases without counters or key expiry
+// can read it.
 func (r Record) Plain() bool { return plain(&r) }
 
-// plain reports whether r has none of the fields that only counters, receipts
-// and ends need.
+// isPlain reports whether r holds only values and tombstones, and has neither notes nor home metadata.
 func plain(r *Record) bool {
-	for i := range r.Live { // every merge comes here: records and siblings are large, and not copied
+	for i := range r.Live { // this runs on every merge, so avoid copying the large records and siblings
 		if r.Live[i].Value.Kind > KindTombstone {
 			return false
 		}
@@ -73,7 +74,7 @@ func plain(r *Record) bool {
 	return r.Notes == nil && r.Home == nil
 }
 
-// noteRemoved notes of the totals among were that r has dropped what they were.
+// noteRemoved adds to r's notes the counter totals that are in previous and that r has since replaced.
 func (r Record) noteRemoved(were []Version) Record {
 	var gone []Removed
 	for i := range were {
@@ -85,16 +86,16 @@ func (r Record) noteRemoved(were []Version) Record {
 	return r.note(&Notes{Base: gone})
 }
 
-// note returns r with n among its notes.
+// addNotes returns r with n merged into its notes.
 func (r Record) note(n *Notes) Record {
 	r.Notes = tidy(mergeNotes(r.Notes, n), r.Set)
 	return r
 }
 
-// mergeSums completes out, the merge of the siblings of r and o, by what only
-// counters and ends have.
+// mergeCounters merges the counter totals and notes of r and o into out, which already holds their merged
+// siblings.
 func (r Record) mergeSums(o, out Record) Record {
-	for i, v := range out.Live { // what both hold is as r has it
+	for i, v := range out.Live { // for a dot that both records hold, out has the sibling of r
 		if at, ok := findDot(o.Live, v.Dot); ok && v.Value.Kind == KindTotal && compareTotals(&o.Live[at].Value, &v.Value) > 0 {
 			out.Live = slices.Clone(out.Live)
 			out.Live[i] = o.Live[at]
@@ -108,8 +109,8 @@ func findDot(live []Version, d vclock.Dot) (int, bool) {
 	return slices.BinarySearchFunc(live, d, func(v Version, d vclock.Dot) int { return v.Dot.Compare(d) })
 }
 
-// coversSums reports whether the totals and notes of o would change nothing in r,
-// given that its siblings would not.
+// coversCounters reports whether merging the counter totals and notes of o would leave r unchanged. It
+// assumes that r already covers the siblings of o.
 func (r Record) coversSums(o Record) bool {
 	for i := range o.Live {
 		v := &o.Live[i]
@@ -139,7 +140,8 @@ func mergeNotes(a, b *Notes) *Notes {
 	}
 	out := &Notes{Base: slices.Concat(a.Base, b.Base), Cut: max(a.Cut, b.Cut)}
 	slices.SortFunc(out.Base, func(a, b Removed) int { return cmp.Or(cmp.Compare(a.Dot.Actor, b.Dot.Actor), b.compare(a)) })
-	out.Base = slices.CompactFunc(out.Base, func(a, b Removed) bool { return a.Dot.Actor == b.Dot.Actor }) // the last of each
+	// keep the latest entry of each actor
+	out.Base = slices.CompactFunc(out.Base, func(a, b Removed) bool { return a.Dot.Actor == b.Dot.Actor })
 	void := slices.Concat(a.Void, b.Void)
 	slices.SortStableFunc(void, func(a, b Repeated) int { return a.compare(b.Increment) })
 	for _, i := range void {
@@ -147,7 +149,7 @@ func mergeNotes(a, b *Notes) *Notes {
 		case last < 0 || out.Void[last].Dot != i.Dot:
 			out.Void = append(out.Void, i)
 		case len(out.Void[last].Twins) == 0 || len(i.Twins) == 0:
-			out.Void[last].Twins = nil // one side has seen a twin
+			out.Void[last].Twins = nil // one of the records has seen an earlier attempt, so the increment is void
 		default:
 			out.Void[last].Twins = uniteDots(out.Void[last].Twins, i.Twins)
 		}
@@ -155,10 +157,10 @@ func mergeNotes(a, b *Notes) *Notes {
 	return out
 }
 
-// tidy returns n itself, or less what can count no more beside set: notes of what
-// an actor added before its present total began, void increments that were removed
-// since, and twins of which one was seen. What is dropped once is dropped wherever
-// records meet, because an actor's totals begin ever later.
+// pruneNotes drops the notes that cannot affect set any more, and returns n itself if there are none. It
+// drops notes on increments from before an actor's current total began, void increments that have since been
+// removed, and lists of twins of which one has been seen. Every merge drops the same notes again, because the
+// start of an actor's total only moves forward.
 func tidy(n *Notes, set vclock.Set[Sibling]) *Notes {
 	if n == nil {
 		return nil
@@ -188,7 +190,7 @@ func tidy(n *Notes, set vclock.Set[Sibling]) *Notes {
 	return &Notes{Base: base, Void: void, Cut: n.Cut}
 }
 
-// beginning is the counter at which the total of a began, 0 if none is live.
+// totalStart returns the counter value at which the live total of actor a began, or 0 if a has no live total.
 func beginning(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {
@@ -199,7 +201,8 @@ func beginning(live []Version, a vclock.Actor) uint64 {
 	return 0
 }
 
-// without returns s itself, or a copy less what drop names.
+// filterOut returns a copy of s without the elements for which drop returns true, or s itself if there are
+// none.
 func without[T any](s []T, drop func(T) bool) []T {
 	if !slices.ContainsFunc(s, drop) {
 		return s
@@ -207,7 +210,7 @@ func without[T any](s []T, drop func(T) bool) []T {
 	return slices.DeleteFunc(slices.Clone(s), drop)
 }
 
-// foldNotes drops what is noted of actors that the clock has lost since was.
+// foldNotes drops the notes about actors that are in the old clock but not in r's clock.
 func (r Record) foldNotes(was vclock.Clock) Record {
 	if r.Notes == nil {
 		return r

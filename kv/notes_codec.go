@@ -7,15 +7,16 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// recordVersionNotes is the first byte of a record that is not plain. After the
-// fields of [recordVersion] come its notes, and its siblings may be of any kind.
+// recordVersionNotes is the first byte of an encoded record that holds more than values and tombstones. The
+// notes follow the fields of [recordVersion], and the siblings may be of any kind.
 const recordVersionNotes = 2
 
-// recordVersionHome is the first byte of a record that a home has written. It is that of
-// [recordVersionNotes] with the home at its end.
+// recordVersionHome is the first byte of an encoded record that a home has written. The format is that of
+// [recordVersionNotes], followed by the [Home].
 const recordVersionHome = 3
 
-// maxVoid bounds what is decoded, far above what is ever written.
+// maxVoid limits the number of void increments in a decoded record. It is far above anything that a node
+// writes.
 const maxVoid = 1 << 16
 
 func versionOf(r *Record) byte {
@@ -28,8 +29,7 @@ func versionOf(r *Record) byte {
 	return recordVersionNotes
 }
 
-// appendNotes appends the totals that were removed, the increments that are void
-// and the cut.
+// appendNotes appends the encoding of n: the removed totals, the void increments and the expiry cutoff.
 func appendNotes(dst []byte, n *Notes) []byte {
 	if n == nil {
 		return append(dst, 0, 0, 0)
@@ -57,7 +57,8 @@ func (n *Notes) sizeHint() int {
 	return 12 + 20*len(n.Base) + 24*len(n.Void)
 }
 
-// readNotes reads what [appendNotes] writes after r, whose siblings it checks.
+// readNotes decodes the output of [appendNotes]. It also validates the siblings of r, the part of the record
+// that is already decoded.
 func readNotes(rd *wire.Reader, r Record) *Notes {
 	for i := range r.Live {
 		if !validSums(&r.Live[i]) {
@@ -101,7 +102,7 @@ func readVoid(rd *wire.Reader) (void []Repeated) {
 	return void
 }
 
-// validSums reports whether the inline bytes are what the sibling's kind says.
+// hasValidPayload reports whether the inline bytes of v are well-formed for its kind.
 func validSums(v *Version) bool {
 	s := &v.Value
 	rd := wire.NewReader(s.Inline)

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// counted is a record with all fields that plain ones lack.
+// recordWithNotes returns a record that uses all fields of format version 2.
 func counted() Record {
 	r := Record{NMax: 3, Mine: Mine{Actor: 3, Session: 0x99}, Notes: &Notes{
 		Base: []Removed{{Dot: vclock.Dot{Actor: 1, Counter: 12}, Count: 9, Sum: Number{Whole: -40, Fraction: 0.5}}},
@@ -34,7 +34,7 @@ func counted() Record {
 	return r
 }
 
-// TestGoldenNotes pins the bytes of version 2, as [TestGolden] does those of 1.
+// TestGoldenNotes pins format version 2, as [TestGolden] pins version 1.
 func TestGoldenNotes(t *testing.T) {
 	want := readHex(t, filepath.Join("testdata", "record-v2-counted.hex"))
 	if got := AppendLocal(nil, counted()); !bytes.Equal(got, want) {
@@ -48,8 +48,7 @@ func TestGoldenNotes(t *testing.T) {
 	}
 }
 
-// TestPlainRecordsKeepTheirFormat: nobody needs version 2 for values and deletes,
-// and a record that does not need it may not have it.
+// A record with only values and tombstones is encoded in format version 1, and is rejected in version 2.
 func TestPlainRecordsKeepTheirFormat(t *testing.T) {
 	for name, r := range goldenRecords() {
 		b := encoded(r)
@@ -68,7 +67,7 @@ func TestPlainRecordsKeepTheirFormat(t *testing.T) {
 	}
 }
 
-// TestDecodeRefusesNotes encodes records that break one rule each.
+// TestDecodeRefusesNotes checks that the decoder rejects version 2 records that each violate one invariant.
 func TestDecodeRefusesNotes(t *testing.T) {
 	inlined := func(at int, change func(b []byte) []byte) func(*Record) {
 		return func(r *Record) {
@@ -117,7 +116,7 @@ func TestDecodeRefusesNotes(t *testing.T) {
 				spoil(&r)
 				b = encoded(r)
 			} else {
-				at := bytes.Index(b, []byte{0x3f, 0xe0, 0, 0, 0, 0, 0, 0}) // 0.5
+				at := bytes.Index(b, []byte{0x3f, 0xe0, 0, 0, 0, 0, 0, 0}) // the encoding of the fraction 0.5
 				if clear(b[at : at+2]); name == "a flag neither 0 nor 1" {
 					b[at-1] = 2
 				}

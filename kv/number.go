@@ -12,25 +12,24 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// MaxWhole is the largest whole number that a counter shows, either way.
+// MaxWhole is the largest absolute value of an integer counter.
 const MaxWhole = 1 << 59
 
-// Errors of adding up.
+// Errors returned when a number is parsed or incremented.
 var (
 	ErrNotNumber   = errors.New("the value is no number")
 	ErrNumberRange = errors.New("out of range: whole numbers go to 2^59 either way, others are 64-bit floats")
 )
 
-// Number is what counters add up: whole numbers and, apart from them, fractions,
-// so that whole numbers stay exact whatever comes along. The whole part wraps
-// around, so that differences are right even if what they are taken from is out
-// of range.
+// Number is the value of a counter. It equals Whole + Fraction. Integer and floating-point amounts are summed
+// separately, so that integers stay exact whatever else is added. Whole wraps around on overflow, so a
+// difference is correct even if its operands are out of range.
 type Number struct {
 	Whole    int64
-	Fraction float64 // a sum of what was no whole number; finite, never -0
+	Fraction float64 // sum of the floating-point amounts; finite, and never -0
 }
 
-// ParseNumber reads a number as JSON writes it.
+// ParseNumber parses a number in JSON syntax.
 func ParseNumber(text string) (Number, error) {
 	if text == "" || !isDigit(text[len(text)-1]) || text[0] != '-' && !isDigit(text[0]) || !json.Valid([]byte(text)) {
 		return Number{}, ErrNotNumber
@@ -51,8 +50,8 @@ func ParseNumber(text string) (Number, error) {
 
 func isDigit(c byte) bool { return '0' <= c && c <= '9' }
 
-// String returns the number as JSON writes it. One that is too large for a whole number has
-// an exponent, by which [ParseNumber] knows it.
+// String formats the number in JSON syntax. A number that is too large for an integer is written with an
+// exponent, so that [ParseNumber] reads it as a float.
 func (n Number) String() string {
 	if n = n.reduced(); n.Fraction == 0 {
 		return strconv.FormatInt(n.Whole, 10)
@@ -67,16 +66,17 @@ func (n Number) String() string {
 // Float returns the nearest 64-bit float.
 func (n Number) Float() float64 {
 	if n.Fraction == math.Trunc(n.Fraction) && max(math.Abs(n.Fraction), math.Abs(float64(n.Whole))) < MaxWhole {
-		return float64(n.Whole + int64(n.Fraction)) // to add floats would round twice
+		return float64(n.Whole + int64(n.Fraction)) // adding the parts as floats would round twice
 	}
 	return finite(float64(n.Whole) + n.Fraction)
 }
 
-// NumberOf returns a float as a number: a whole one where it is, so that sums stay exact.
+// NumberOf converts f to a Number. An integral f is stored as an integer where possible, so that sums stay
+// exact.
 func NumberOf(f float64) Number { return Number{Fraction: f}.reduced() }
 
-// reduced returns the same number without a fraction, if the fraction is a whole number and
-// exact as one.
+// foldFraction moves the Fraction of n into Whole if it is an exactly representable integer. Otherwise it
+// returns n unchanged.
 func (n Number) reduced() Number {
 	if n.Fraction != math.Trunc(n.Fraction) || math.Abs(n.Fraction) > 1<<53 {
 		return n
@@ -87,17 +87,17 @@ func (n Number) reduced() Number {
 	return n
 }
 
-// Plus returns the sum.
+// Plus returns n + o.
 func (n Number) Plus(o Number) Number {
 	return Number{Whole: n.Whole + o.Whole, Fraction: finite(n.Fraction + o.Fraction)}
 }
 
-// Minus returns the difference.
+// Minus returns n - o.
 func (n Number) Minus(o Number) Number {
 	return n.Plus(Number{Whole: -o.Whole, Fraction: -o.Fraction})
 }
 
-// finite returns f, or the largest float in place of what is larger, and no -0.
+// clampFinite clamps infinities to the largest finite float of the same sign, and turns -0 into 0.
 func finite(f float64) float64 {
 	if f == 0 {
 		return 0
@@ -105,7 +105,7 @@ func finite(f float64) float64 {
 	return max(-math.MaxFloat64, min(math.MaxFloat64, f))
 }
 
-// Check returns the refusal if a client may not add n.
+// Check returns [ErrNumberRange] if n is outside the range that a client may add to a counter.
 func (n Number) Check() error {
 	if !n.inRange() {
 		return ErrNumberRange
@@ -113,18 +113,18 @@ func (n Number) Check() error {
 	return nil
 }
 
-// inRange reports whether a client may be told or add n.
+// inRange reports whether n is within the range that clients may read or add.
 func (n Number) inRange() bool {
 	return -MaxWhole <= n.Whole && n.Whole <= MaxWhole && math.Abs(n.Float()) < math.MaxFloat64 && math.Abs(n.Fraction) < math.MaxFloat64
 }
 
-// compare is an order for choosing, not by size.
+// compare is a total order for breaking ties. It does not order numbers by value.
 func (n Number) compare(o Number) int {
 	return cmp.Or(cmp.Compare(n.Whole, o.Whole), cmp.Compare(n.Fraction, o.Fraction))
 }
 
-// AppendNumber appends the whole part as a signed varint and the fraction, if
-// there is one, as its bits.
+// AppendNumber appends the encoding of n: Whole as a signed varint, a flag, and the bits of Fraction if it is
+// not zero.
 func AppendNumber(dst []byte, n Number) []byte {
 	dst = wire.AppendBool(binary.AppendVarint(dst, n.Whole), n.Fraction != 0)
 	if n.Fraction != 0 {
@@ -133,7 +133,7 @@ func AppendNumber(dst []byte, n Number) []byte {
 	return dst
 }
 
-// ReadNumber reads what [AppendNumber] writes and refuses anything else.
+// ReadNumber decodes the output of [AppendNumber] and rejects any other input.
 func ReadNumber(rd *wire.Reader) Number {
 	u := rd.Uvarint()
 	n := Number{Whole: int64(u>>1) ^ -int64(u&1)}

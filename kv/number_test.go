@@ -77,8 +77,7 @@ func TestNumberOf(t *testing.T) {
 	}
 }
 
-// TestNumbersReadBack: what is written of a number is read as the same, and a
-// number that came by bytes is as it was.
+// A number survives a round trip through its binary encoding and through its text form.
 func TestNumbersReadBack(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := Number{Whole: rapid.Int64().Draw(t, "whole"), Fraction: finite(rapid.Float64().Draw(t, "fraction"))}
@@ -100,8 +99,8 @@ func TestNumbersReadBack(t *testing.T) {
 	})
 }
 
-// TestWholeNumbersStayExact: whole numbers do not lose digits to fractions, nor
-// differences to what is out of range.
+// Integers lose no digits when fractions are added, and differences stay correct when intermediate sums
+// overflow.
 func TestWholeNumbersStayExact(t *testing.T) {
 	most := Number{Whole: MaxWhole}
 	far := most
@@ -124,8 +123,8 @@ func TestWholeNumbersStayExact(t *testing.T) {
 	}
 }
 
-// Clients of Redis may not add whole numbers to what was written as a fraction, whatever
-// whole numbers were added to it before.
+// A value written as a float stays a float after integers are added to it, because Redis clients may not
+// increment such a value by an integer.
 func TestWithKeepsFractions(t *testing.T) {
 	thousand, err := ParseNumber("1e3")
 	if err != nil {

@@ -1,57 +1,59 @@
 package kv
 
-// Item names what stands under a key beside its value. The zero Item is the value.
+// Item identifies one element of a collection under a key, such as a set member or a hash field. The zero
+// Item denotes the key's own value.
 type Item struct {
 	Kind ItemKind
 	Name string
 }
 
-// Of returns the name of the item's record under key.
+// Of returns the key of the item's record, given the key that the item belongs to.
 func (i Item) Of(key Key) Key { return key.Of(i.Kind, i.Name) }
 
-// Verb is what an operation does. It travels between nodes: values are never reused.
+// Verb is the type of an [Op]. Its values are sent between nodes, so they must never be reused.
 type Verb uint8
 
-// The verbs. The coordinator has some of its own, from 6 on.
+// The types of operations. The coordinator defines more, starting at 6.
 const (
-	VerbSet    Verb = 1 // Value takes the place of what is there
-	VerbAdd    Verb = 2 // Amount is added to the number that is there, to 0 if there is none
-	VerbRemove Verb = 3 // nothing is there any more
-	VerbExpire Verb = 4 // the key ends at Ends, with all that stands under it by then
-	VerbSettle Verb = 5 // the key's last item has left, and takes its end along
+	VerbSet    Verb = 1 // replace the current value with Op.Value
+	VerbAdd    Verb = 2 // add Op.Amount to the current number, or to 0 if there is none
+	VerbRemove Verb = 3 // remove the value or item
+	VerbExpire Verb = 4 // make the key and all its items expire at Op.Ends
+	VerbSettle Verb = 5 // clear the key's expiry, because its last item was removed
 )
 
-// Op is one operation on what stands under a key.
+// Op is one operation on a key's value or on one of its items.
 type Op struct {
 	Verb Verb
 	Item Item
 	// NameTail is the rest of the name, if VerbSet or VerbAdd writes an item with a long name: see [Op.Named].
 	NameTail string
 
-	// Of VerbSet:
+	// Value, ContentType and Meta are the data that VerbSet writes.
 	Value       []byte
 	ContentType string
 	Meta        []Meta // sorted by name
-	// Exclusive writes only where nothing is shown. Of several such writes at once one
-	// succeeds, sometimes none. It needs r + w > n, and who is answered that the outcome
-	// is unknown must take it for a no.
+	// Exclusive makes VerbSet succeed only if there is no visible value. Of several concurrent exclusive
+	// writes, at most one succeeds. It requires r + w > n, and a client must treat an unknown outcome as a
+	// failure.
 	Exclusive bool
 
-	// Amount is what VerbAdd adds, with Whole only where the sum has no fraction.
+	// Amount is the number that VerbAdd adds. If Whole is set, the operation fails unless the sum is an
+	// integer.
 	Amount Number
 	Whole  bool
 
-	// Ends is when a value that VerbSet puts in the key's own place ends, or the whole
-	// key after VerbExpire, in Unix milliseconds. 0: never. VerbSettle takes no other end
-	// away than this one, if it is given.
+	// Ends is an expiry time in Unix milliseconds, or 0 for never. With VerbSet it applies to the key's own
+	// value, and with VerbExpire to the whole key. With VerbSettle, a nonzero Ends clears the key's expiry
+	// only if the two are equal.
 	Ends int64
 }
 
-// Size returns how many bytes of names and values the operation brings.
+// Size returns the total length in bytes of the operation's item name and value.
 func (op Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.Value) }
 
-// OpDone is what became of an operation.
+// OpDone is the result of an [Op].
 type OpDone struct {
-	Was    bool   // something was shown there before
-	Number Number // after VerbAdd
+	Was    bool   // whether the value or item existed before the operation
+	Number Number // the number after a VerbAdd
 }

@@ -2,12 +2,12 @@ package kv
 
 import "slices"
 
-// In a bucket with homes, every change is first committed in one record, the log record of the
-// key's group, and only then stored in the data records that it concerns. Until a quorum has
-// those, the log record lists them as pending writes in [Home.Due].
+// In a linearizable bucket (one with homes), every change is first committed in one record, the log record of
+// the key's group. Only then is it stored in the data records that it affects. Until a quorum has those, the
+// log record lists them as pending writes in [Home.Due].
 
-// Log returns the key of the log record that commits the changes of k: the key that stands for
-// its group, or the key's own record if it is in no group.
+// Log returns the key of the log record that commits changes to k. That is the key which represents k's
+// group, or k's own record if k is in no group.
 func (k Key) Log() Key {
 	if group, ok := k.Group(); ok {
 		return group
@@ -58,7 +58,7 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 				continue
 			}
 			attachment := ValueOf(b.Data)
-			attachment.Kind = KindTombstone // no release shows the contents of a tombstone
+			attachment.Kind = KindTombstone // older releases also never return the contents of a tombstone to clients
 			r, b.Dot = by.put(r, attachment)
 			attached = append(attached, b)
 		}
@@ -82,9 +82,10 @@ func (r Record) WithoutAttachments() Record {
 func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
 
 const (
-	// MaxPendingWrites is the most writes that a log record can list. A step reaches its limit in bytes first.
+	// MaxPendingWrites is the maximum number of writes that a log record can list. A transaction reaches its
+	// size limit in bytes first.
 	MaxPendingWrites = maxDue
-	// MaxPendingWritesOld is the most that a node of release 0.3 can decode.
+	// MaxPendingWritesOld is the maximum number of pending writes that a node of release 0.3 can decode.
 	MaxPendingWritesOld = 1 << 14
 )
 
@@ -109,7 +110,8 @@ func LogSummary(key Key, before, after Record) Record {
 // CompareVersions orders two records by the versions that homes gave them. A record that no home wrote comes first.
 func CompareVersions(a, b Record) int { return a.Home.compare(b.Home) }
 
-// Reissued returns r under another version.
+// Reissued returns r with the home version (number, step). It keeps the stored replies and drops the pending
+// writes.
 func (r Record) Reissued(number, step uint64) Record {
 	next := Home{Number: number, Step: step}
 	if r.Home != nil {

@@ -7,22 +7,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// act is an attempt at an operation on one record.
+// opAttempt is one attempt at an operation on one record.
 type act struct {
-	id      int // attempts at one operation share it
+	id      int // id of the operation, shared by all its attempts
 	op      operation
 	val     int64
 	at      HLC
 	dot     vclock.Dot
-	heard   uint64 // the events of the key's own record that its player had heard of
-	removed uint64 // the events that it took out
+	heard   uint64 // events of the key's own record that the replica had seen
+	removed uint64 // events that this attempt removed
 }
 
-// judge keeps whole histories in place of what records sum up. A set of events is
-// a bit mask.
+// historyChecker is the reference model for counters. It keeps the complete history of each record, and
+// represents sets of events as bit masks.
 type judge struct {
 	events [3][]act
-	into   map[vclock.Actor]vclock.Actor // whose total took in that of another
+	into   map[vclock.Actor]vclock.Actor // maps an actor to the actor whose total absorbed its total
 	wrong  string
 }
 
@@ -34,7 +34,7 @@ func (j *judge) failf(format string, args ...any) {
 
 func has(set uint64, i int) bool { return set>>i&1 == 1 }
 
-// add returns the new event as a set.
+// add appends an event to the history of a record, and returns the set that contains only that event.
 func (j *judge) add(rec int, e act) uint64 {
 	for i, o := range j.events[rec] {
 		for n, first := range j.events[0] {
@@ -47,8 +47,8 @@ func (j *judge) add(rec int, e act) uint64 {
 	return 1 << (len(j.events[rec]) - 1)
 }
 
-// taken lists the events of known that go with the siblings for which gone holds:
-// of a total, all that went into it.
+// removedEvents returns the events in known that are removed along with the siblings for which gone returns
+// true. Removing a total removes all its increments.
 func (j *judge) taken(rec int, known uint64, old Record, gone func(Version) bool) (set uint64) {
 	for _, v := range old.Live {
 		if !gone(v) {
@@ -63,7 +63,7 @@ func (j *judge) taken(rec int, known uint64, old Record, gone func(Version) bool
 	return set
 }
 
-// within reports whether the increment d is part of the total under the dot t.
+// isPartOf reports whether the increment d is part of the total with the dot t.
 func (j *judge) within(r Record, d, t vclock.Dot) bool {
 	for d.Actor != t.Actor {
 		live := func(v Version) bool { return v.Value.Kind == KindTotal && v.Dot.Actor == d.Actor }
@@ -76,7 +76,7 @@ func (j *judge) within(r Record, d, t vclock.Dot) bool {
 	return d.Counter <= t.Counter
 }
 
-// folded notes which total took in the others.
+// noteFolded records which total absorbed the others in a round of garbage collection.
 func (j *judge) folded(before, after Record) {
 	var last vclock.Actor
 	for _, v := range after.Live {
@@ -91,11 +91,11 @@ func (j *judge) folded(before, after Record) {
 	}
 }
 
-// verdict is what a record must show to who has heard of some events.
+// expectation is the counter state that a replica must report after it has seen a given set of events.
 type verdict struct {
 	sum    int64
 	there  bool
-	unsure []int64 // of these increments a removal had seen some attempts
+	unsure []int64 // increments that may or may not count, because a removal saw only some of their attempts
 }
 
 func (j *judge) expect(rec int, known uint64) (v verdict) {
@@ -133,7 +133,7 @@ func (j *judge) expect(rec int, known uint64) (v verdict) {
 	return verdict{v.sum + last.val, v.there || last.at > 0, v.unsure}
 }
 
-// isSum reports whether n is the sum of some of parts.
+// isSum reports whether n is the sum of a subset of parts.
 func isSum(n int64, parts []int64) bool {
 	sums := []int64{0}
 	for _, part := range parts {
@@ -144,8 +144,8 @@ func isSum(n int64, parts []int64) bool {
 	return slices.Contains(sums, n)
 }
 
-// unsettled reports whether a receipt may still be on its way: known has two
-// attempts at one increment.
+// awaitsReceipt reports whether known contains two attempts at one increment, so that their receipt may still
+// be in transit.
 func (j *judge) unsettled(rec int, known uint64) bool {
 	seen := map[int]bool{}
 	for i, e := range j.events[rec] {
@@ -159,7 +159,7 @@ func (j *judge) unsettled(rec int, known uint64) bool {
 	return false
 }
 
-// check compares what player i shows with what its history says.
+// check compares a record at replica i with the reference model.
 func (p *play) check(i, rec int) {
 	r := p.players[i]
 	if !p.over && p.judge.unsettled(rec, r.known[rec]) {
@@ -179,7 +179,7 @@ func (p *play) check(i, rec int) {
 	}
 }
 
-// finish judges when all have met.
+// finish makes the final checks, after all replicas have exchanged their records.
 func (p *play) finish() {
 	for rec := range 3 {
 		p.check(0, rec)

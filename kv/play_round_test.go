@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file holds what the members of [play] agree upon: rounds of reaping.
+// This file models rounds of tombstone garbage collection ("reaping") for [counterModel].
 
 func (p *play) same(rec int) bool {
 	first := encoded(p.players[0].recs[rec])
@@ -26,13 +26,13 @@ func (p *play) raise() {
 	}
 }
 
-// late reports whether no attempt is taken any more at what in intends.
+// isTooOld reports whether the retry window of the operation has closed.
 func (p *play) late(in intent) bool { return p.now-in.step > playWindow }
 
-// reapReceipts drops receipts under whose ids no attempt is taken any more, once
-// all players hold the same of them, or nothing.
+// reapReceipts removes the receipts of operations that cannot be retried any more, provided that each replica
+// has the same receipt or none.
 func (p *play) reapReceipts(i int) {
-	for _, id := range slices.Sorted(maps.Keys(p.players[i].receipts)) { // in order: a seed is to replay
+	for _, id := range slices.Sorted(maps.Keys(p.players[i].receipts)) { // sorted, so that a seed replays the same run
 		mine := p.players[i].receipts[id]
 		differs := func(r *player) bool {
 			theirs, ok := r.receipts[id]
@@ -53,8 +53,8 @@ func (p *play) reapReceipts(i int) {
 	}
 }
 
-// round reaps a record that all hold alike: one of tombstones goes, and totals that
-// no member continues become one. Not everybody hears of it.
+// reapRound garbage-collects a record that is equal on all replicas. A record with only tombstones is
+// removed, and the totals of unused actors are combined. Some replicas miss the round.
 func (p *play) round(i, rec int) {
 	p.reapReceipts(i)
 	x := p.players[i].recs[rec]
@@ -92,8 +92,8 @@ func (p *play) round(i, rec int) {
 	p.check(i, rec)
 }
 
-// dead lists the actors of totals that no player continues, unless a receipt may
-// yet show that an increment of the record counts twice.
+// unusedActors returns the actors of totals that no replica still increments. It returns nil while a receipt
+// could still reveal a duplicate increment in the record.
 func (p *play) dead(rec int) []vclock.Actor {
 	for _, r := range p.players {
 		for id := range r.receipts {

@@ -11,7 +11,7 @@ var (
 	playRates = flag.Bool("play.rates", false, "count in how many runs each planted mistake shows")
 )
 
-// flaw is a mistake that is planted in a run: a rule left out.
+// flaw is a bug that a test plants in a model by leaving out one rule.
 type flaw string
 
 const (
@@ -29,13 +29,13 @@ const (
 	flawNoNumber  flaw = "what was sent before a round of reaping is taken"
 )
 
-// TestPlay: histories explain what is shown. -play.runs says how often, and
-// -play.seed replays a run.
+// TestCounterModel checks counters against the reference model in random runs. The flag -play.runs sets the
+// number of runs, and -play.seed replays a run.
 func TestPlay(t *testing.T) {
 	playAll(t, runPlay, "attempts recognised", "messages refused", "receipts reaped", "records reaped", "totals folded")
 }
 
-// TestPlayFindsMistakes: each rule left out shows.
+// TestCounterModelFindsFlaws checks that the model detects each planted bug.
 func TestPlayFindsMistakes(t *testing.T) {
 	findMistakes(t, runPlay, []flaw{
 		flawNoBase, flawNoVoid, flawVoidLate, flawVoidEarly, flawByAge, flawFoldEarly,
@@ -43,7 +43,8 @@ func TestPlayFindsMistakes(t *testing.T) {
 	})
 }
 
-// playAll fails if a run goes wrong, or if what the runs are for hardly happens.
+// runSeeds runs a model with many seeds. It fails the test if a run fails, or if one of the named situations
+// occurs too rarely.
 func playAll(t *testing.T, run func(uint64, flaw, map[string]int) string, happens ...string) {
 	t.Helper()
 	stats := map[string]int{}

@@ -9,12 +9,11 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file plays replicas of a key and two of its items that hear of one another
-// in any order, or not for long. Every operation is applied to what one replica
-// holds. Whole histories judge, see [judge]: what a removal had seen is gone,
-// what none had seen is there, and every increment counts once.
+// This file simulates replicas of a key with two items, which exchange records in any order and with long
+// delays. Each operation is applied to the state of one replica. A [historyChecker] verifies that a removal
+// removes exactly the writes it had seen, and that every increment counts once.
 
-const playWindow = 8 // steps in which attempts under a write id are taken
+const playWindow = 8 // number of steps during which a write may be retried
 
 type operation int
 
@@ -22,11 +21,11 @@ const (
 	opSet operation = iota
 	opAdd
 	opRemove
-	opRemoveAll // of the key and its items
+	opRemoveAll // removes the key's value and all its items
 	opExpire
 )
 
-// intent is an operation that a client may repeat.
+// intent is an operation that a client may retry.
 type intent struct {
 	op     operation
 	id     int
@@ -38,8 +37,8 @@ type intent struct {
 
 type player struct {
 	session  uint64
-	recs     [3]Record // the key's own, and two items
-	known    [3]uint64 // events heard of
+	recs     [3]Record // the key's own record, and the records of two items
+	known    [3]uint64 // for each record, the events that this replica has seen
 	receipts map[int]Record
 	clock    HLC
 	reap     int
@@ -63,9 +62,9 @@ type play struct {
 	ids     int
 	now     int
 	minted  uint64
-	adding  bool // mostly increments and restarts
-	mute    bool // receipts are not exchanged for a while
-	healing bool // every receipt is exchanged
+	adding  bool // whether the run consists mostly of increments and restarts
+	mute    bool // whether the exchange of receipts is suspended
+	healing bool // whether every exchange includes the receipts
 	over    bool
 	stats   map[string]int
 }
@@ -81,7 +80,7 @@ func (p *play) author(i int) Author {
 	return Author{N: 3, Stamp: r.clock, Session: r.session, Mint: p.mint}
 }
 
-// apply makes an attempt at an operation at player i.
+// apply makes one attempt at an operation at replica i.
 func (p *play) apply(i, rec int, in intent, again bool) {
 	r := p.players[i]
 	old := r.recs[rec]
@@ -122,7 +121,7 @@ func (p *play) apply(i, rec int, in intent, again bool) {
 	p.spread(i, rec, in.id)
 }
 
-// spread sends a record, with the receipt of the write that it is sent for.
+// broadcast sends a record from replica i to most other replicas, along with the receipt of the write id.
 func (p *play) spread(i, rec, id int) {
 	r := p.players[i]
 	receipts := map[int]Record{}
@@ -142,7 +141,7 @@ func (p *play) receive(l letter) {
 		p.stats["messages refused"]++
 		return
 	}
-	r.reap = max(r.reap, l.reap) // learnt; in a cluster the sender reads again
+	r.reap = max(r.reap, l.reap) // adopt the sender's reap number; in a real cluster the sender would read again
 	r.recs[l.rec] = r.recs[l.rec].Merge(l.record)
 	if p.flaw == flawPrune {
 		last, _ := r.recs[l.rec].Latest(0)
@@ -172,13 +171,13 @@ func (p *play) receive(l letter) {
 	p.check(l.to, l.rec)
 }
 
-// meet has player i hear all that j holds.
+// pull makes replica i merge all records of replica j.
 func (p *play) meet(i, j int) {
 	if i == j {
 		return
 	}
-	from, first := p.players[j], p.rnd.IntN(4)    // receipts are records of their own, and come before others, between or after
-	from.reap = max(from.reap, p.players[i].reap) // it learns the number, and reads again
+	from, first := p.players[j], p.rnd.IntN(4)    // receipts are separate records, and may arrive before, between or after the others
+	from.reap = max(from.reap, p.players[i].reap) // the sender learns the receiver's reap number and reads its records again
 	for n := range 4 {
 		if n == first && (p.healing || !p.mute && p.rnd.IntN(4) > 0) {
 			p.receive(letter{i, 0, from.reap, Record{}, 0, maps.Clone(from.receipts), from.clock})
@@ -211,7 +210,7 @@ func (p *play) attempt(i int, in intent, again bool) {
 		p.apply(i, in.rec, in, again)
 		return
 	}
-	for _, rec := range []int{1, 2, 0} { // each item that is there, then the key's own record
+	for _, rec := range []int{1, 2, 0} { // remove each existing item, then the key's own record
 		if _, ok, _ := p.players[i].recs[rec].Number(0); ok || rec == 0 {
 			p.apply(i, rec, in, again)
 		}
@@ -247,7 +246,7 @@ func (p *play) step() {
 		p.meet(i, p.rnd.IntN(len(p.players)))
 	case n < 78:
 		p.round(i, rec)
-	case n < 81: // a calm: all meet, and attempts are over
+	case n < 81: // a quiet period: all retry windows close, and all replicas exchange their records
 		p.now += playWindow
 		p.mute = p.rnd.IntN(2) == 0
 		p.meetAll()
@@ -258,14 +257,14 @@ func (p *play) step() {
 	case len(p.mail) > 0:
 		n := p.rnd.IntN(len(p.mail))
 		l := p.mail[n]
-		if p.rnd.IntN(5) > 0 { // else it comes twice
+		if p.rnd.IntN(5) > 0 { // otherwise the message stays queued and is delivered again
 			p.mail = slices.Delete(p.mail, n, n+1)
 		}
 		p.receive(l)
 	}
 }
 
-// runPlay plays one seed and returns what went wrong, if anything did.
+// runCounterModel runs the model with one seed. It returns a description of the first violation, or "".
 func runPlay(seed uint64, f flaw, stats map[string]int) string {
 	p := &play{flaw: f, rnd: rand.New(rand.NewPCG(seed, 1)), stats: stats, judge: judge{into: map[vclock.Actor]vclock.Actor{}}}
 	for range 3 + p.rnd.IntN(2) {
@@ -276,7 +275,7 @@ func runPlay(seed uint64, f flaw, stats map[string]int) string {
 	for steps := 12 + p.rnd.IntN(40); steps > 0 && p.judge.wrong == ""; steps-- {
 		p.step()
 	}
-	for _, l := range p.mail { // what is under way comes or is lost, and all meet
+	for _, l := range p.mail { // deliver or lose the messages in transit, before the final exchange
 		if p.rnd.IntN(2) == 0 {
 			p.receive(l)
 		}

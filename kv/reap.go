@@ -7,33 +7,31 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Reaping is what a reap round takes out of one record. It is safe only while
-// every copy of the record that can still be merged is either this one or has
-// come from it: what it takes out would return with an older copy.
+// Reaping describes what one round of tombstone garbage collection ("reaping") removes from a record.
+// Applying it is safe only if every copy of the record that can still be merged is equal to this one or
+// derived from it. An older copy would bring the removed data back.
 type Reaping struct {
-	// Drop are the dots of the siblings that go: expired values, or all that is
-	// live, tombstones included.
+	// Drop lists the dots of the siblings to remove: either expired values, or all siblings including the
+	// tombstones.
 	Drop []vclock.Dot
-	// Forget is the time of issue before which write ids are forgotten, in whole
-	// milliseconds: such an id is refused everywhere by now. Zero: none is.
+	// Forget removes the write ids issued before this time, which is in whole milliseconds. All nodes already
+	// reject such ids as too old. The zero time removes none.
 	Forget time.Time
-	// Totals are the actors of totals that become one. No member continues any of
-	// them, and no receipt of the record is left.
+	// Totals lists the actors whose counter totals are combined into one. No member may still be using these
+	// actors, and the record must have no receipts left.
 	Totals []vclock.Actor
-	// Cut is noted as the last end of the key that is final, if it is not zero. That and
-	// the clock are then left of the record until another round. They keep out what would
-	// otherwise come back with a copy whose replica did not hear of this one: ends, and what
-	// has not ended by a time of its own.
+	// Cut, if not zero, is stored as the key's last final expiry. The cutoff and the clock then remain in the
+	// record until a later round. They stop a replica that missed this round from bringing back old expiries,
+	// or values that have no TTL of their own.
 	Cut HLC
-	// Fold takes out the clock's entries of actors that nothing live and no
-	// remembered write id names.
+	// Fold removes the clock entries of actors that no live sibling and no remembered write id refers to.
 	Fold bool
 }
 
-// Reaped returns r after the reaping. It depends on nothing but what replicas
-// share of r, so that equal records stay equal. If neither a sibling nor a
-// write id is left, nothing is: the key was never heard of. Mine goes with its
-// actor's entry, because counting from 1 again would give dots out twice.
+// Reaped returns r after the garbage collection described by p. The result depends only on the replicated
+// part of r, so equal records stay equal. If nothing needs to be kept, it returns the zero Record, as if the
+// key had never existed. Mine is cleared along with its actor's clock entry, because counting from 1 again
+// would reuse dots.
 func (r Record) Reaped(p Reaping) Record {
 	out := r
 	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })
@@ -54,9 +52,9 @@ func (r Record) Reaped(p Reaping) Record {
 	return out
 }
 
-// folded is the part of r's clock that its siblings and write ids need. The
-// entries of totals that have just become one stay for another round: where it is
-// not heard of, these totals are live, and would count twice.
+// foldClock returns the entries of r's clock that its siblings and write ids refer to. It keeps the entries
+// of the just-combined totals for one more round, because a replica that misses this round still has those
+// totals, and they would count twice.
 func (r Record) folded(totals []vclock.Actor) vclock.Clock {
 	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {

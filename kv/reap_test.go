@@ -26,7 +26,7 @@ func TestReaped(t *testing.T) {
 		name    string
 		record  Record
 		reaping Reaping
-		clock   vclock.Clock // nil: nothing is left
+		clock   vclock.Clock // expected clock; nil if the record is removed entirely
 		live    []string
 		ids     int
 		mine    bool
@@ -66,7 +66,8 @@ func TestReaped(t *testing.T) {
 	}
 }
 
-// Nobody can tell ids that were forgotten from later ones: they stay refused.
+// Garbage collection raises the id floor, so that a retry under a forgotten write id is rejected and not
+// taken for a new write.
 func TestReapedRaisesTheFloor(t *testing.T) {
 	r := put(put(Record{}, value("u", idOf(5)), nil, 1), value("v", idOf(6)), vclock.Clock{{Actor: 1, Counter: 1}}, 2)
 	got := r.Reaped(Reaping{Forget: at(6), Fold: true})
@@ -78,8 +79,8 @@ func TestReapedRaisesTheFloor(t *testing.T) {
 	}
 }
 
-// Whatever the reaping, what is left can be stored, shows nothing new, and
-// equal records stay equal, whoever may continue them.
+// After any garbage collection, the record can be encoded and has no new siblings, and the result does not
+// depend on the replica-local Mine.
 func TestReapedOfAnything(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r := records().Draw(t, "record")
@@ -109,16 +110,16 @@ func TestReapedOfAnything(t *testing.T) {
 	})
 }
 
-// copies are those of one record at several replicas, and a twin of each in a
-// world in which nothing is ever reaped.
+// copies holds the copies of one record at several replicas. Each copy has a twin that receives the same
+// writes but is never garbage-collected.
 type copies struct {
 	real, twin []Record
-	reads      [][2]vclock.Clock // what clients have seen, in both worlds
-	intended   []intention       // since the reaping, or until it
+	reads      [][2]vclock.Clock // contexts that clients have read, from the real copy and from its twin
+	intended   []intention       // writes that may still be retried
 	writes     int
 }
 
-// intention is a write in all its attempts.
+// retriableWrite is a write together with the contexts that all its attempts carry.
 type intention struct {
 	sibling Sibling
 	seen    [2]vclock.Clock
@@ -146,7 +147,7 @@ func (c *copies) write(t *rapid.T, i int) {
 	c.attempt(t, i, c.intended[len(c.intended)-1])
 }
 
-// retry repeats a write where no attempt at it is known.
+// retry repeats an earlier write at replica i, unless the replica already knows of an attempt.
 func (c *copies) retry(t *rapid.T, i int) {
 	if len(c.intended) == 0 {
 		return
@@ -160,7 +161,7 @@ func (c *copies) retry(t *rapid.T, i int) {
 func (c *copies) attempt(t *rapid.T, i int, in intention) {
 	actor := vclock.Actor(1 + rapid.IntRange(0, 2).Draw(t, "actor") + 3*i)
 	if c.writes > reapedAt {
-		actor += 100 // all have begun a new session
+		actor += 100 // after the garbage collection, every replica uses new actors
 	}
 	c.real[i] = put(c.real[i], in.sibling, in.seen[0], actor)
 	c.twin[i] = put(c.twin[i], in.sibling, in.seen[1], actor)
@@ -173,7 +174,7 @@ func (c *copies) merge(i, j int) {
 
 const (
 	expiry   = 1000
-	reapedAt = 1 << 16 // writes are counted from here after the reaping
+	reapedAt = 1 << 16 // number of the first write after the garbage collection
 )
 
 func visibleLater(r Record) []string {
@@ -186,9 +187,9 @@ func visibleLater(r Record) []string {
 	return texts
 }
 
-// TestReapedCopiesMeet is the claim on which rounds rest: where all copies were
-// equal, some of them may be reaped and some not, and whatever is written and
-// merged from then on, exactly the values show that would show if none were.
+// This is the property that makes garbage collection safe. If all copies were equal, it does not matter that
+// only some of them are collected: after any further writes and merges, the same values are visible as
+// without garbage collection.
 func TestReapedCopiesMeet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := &copies{real: make([]Record, 3), twin: make([]Record, 3), reads: make([][2]vclock.Clock, 1)}
@@ -212,7 +213,7 @@ func TestReapedCopiesMeet(t *testing.T) {
 			c.merge(1, 0)
 			c.merge(2, 0)
 		}
-		c.writes, c.intended = reapedAt, nil // attempts at earlier writes are refused
+		c.writes, c.intended = reapedAt, nil // earlier writes are now too old to be retried
 		p := reapingOf(c.real[0], rapid.Bool().Draw(t, "fold"))
 		for i := range c.real {
 			if rapid.Bool().Draw(t, "hears") {
@@ -231,7 +232,7 @@ func TestReapedCopiesMeet(t *testing.T) {
 	})
 }
 
-// reapingOf takes out all that a round may.
+// maxReaping returns the Reaping that removes as much from r as is allowed.
 func reapingOf(r Record, fold bool) Reaping {
 	p := Reaping{Fold: fold, Forget: at(reapedAt)}
 	whole := true
@@ -246,8 +247,8 @@ func reapingOf(r Record, fold bool) Reaping {
 	return p
 }
 
-// A key that is written through hundreds of restarts, each with an actor of its
-// own, keeps a short clock and so a short token.
+// Each restart adds an actor to the clock of a key. Garbage collection keeps the clock, and so the context
+// token, short over hundreds of restarts.
 func TestFoldingKeepsTheClockShort(t *testing.T) {
 	keyring := vclock.NewKeyring([]byte("secret"), []byte("cluster"), func() time.Time { return at(1 << 40) })
 	seal := func(c vclock.Clock) int { return len(keyring.Seal(vclock.Token{Seen: c, Floor: c}, "b", "k")) }

@@ -8,28 +8,29 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The receipt of an increment is a record of its own, stored in the same step. It
-// lists what the attempts under one write id were given, each in a sibling; so two
-// receipts merge as any records do.
+// A receipt makes the retries of an increment count once. It is a separate record, stored atomically with the
+// increment. It has one sibling for each attempt under the write id, holding the attempt's dot and amount, so
+// receipts merge like any other records.
 
-// maxReceiptBytes is the length of the longest name of a receipt.
+// maxReceiptBytes is the maximum length of a receipt's item name.
 const maxReceiptBytes = receiptHead + LongNameBytes + len(WriteID{})
 
-// receiptHead is what comes first in the name of a receipt: the kind of the record
-// that it is for, and the length of its item.
+// receiptPrefixBytes is the size of the header in a receipt's item name: the kind of the incremented item,
+// and the length of that item's name.
 const receiptHead = 1 + 2
 
 // Receipt returns the key of the receipt for an increment of k under a write id.
 func (k Key) Receipt(id WriteID) Key { return k.Of(ItemReceipt, k.Receipts()+string(id[:])) }
 
-// Receipts is what the names of all receipts for k begin with, and of no others.
+// Receipts returns the prefix that is shared by the item names of all receipts for k, and by no other
+// receipts.
 func (k Key) Receipts() string {
 	name := append(make([]byte, 0, receiptHead+len(k.Item)), byte(k.Kind))
 	return string(append(binary.BigEndian.AppendUint16(name, uint16(len(k.Item))), k.Item...))
 }
 
-// Received returns the key of the record whose increment k, a receipt, is for. ok is
-// false if k is no receipt.
+// Received is the inverse of [Key.Receipt]. It returns the key that was incremented and the write id. The
+// result ok is false if k is not the key of a receipt.
 func (k Key) Received() (of Key, id WriteID, ok bool) {
 	end := len(k.Item) - len(id)
 	if k.Kind != ItemReceipt || end < receiptHead {
@@ -40,17 +41,17 @@ func (k Key) Received() (of Key, id WriteID, ok bool) {
 	return of, id, of.Receipts() == k.Item[:end]
 }
 
-// Receive returns r, the receipt of a write id, after an attempt that was given
-// i. A replica that knows of an attempt makes no other.
+// Receive returns the receipt r with the attempt i added. A replica that already knows of an attempt under
+// the write id must not make another.
 func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
 	out, _ := by.put(r, inline(KindReceipt, b))
-	out.Mine = Mine{} // nothing more is written here
+	out.Mine = Mine{} // this replica never writes the receipt again, so it needs no actor
 	return out
 }
 
-// Increments returns what the receipt r lists, sorted by dot.
+// Increments returns the attempts that the receipt r lists, sorted by dot.
 func (r Record) Increments() []Increment {
 	var all []Increment
 	for i := range r.Live {
@@ -66,9 +67,9 @@ func readIncrement(rd *wire.Reader) Increment {
 	return Increment{Dot: vclock.ReadDot(rd), Amount: ReadNumber(rd)}
 }
 
-// Honour returns r, the record that was added to, after it has heard of a receipt:
-// of the attempts that r has seen, the first by its dot counts. Who merges a receipt
-// honours it in the same step, also where the increments have not arrived yet.
+// Honour applies a receipt to r, the record that was incremented. Of the listed attempts that r has seen,
+// only the one with the smallest dot counts. A replica that merges a receipt must call Honour in the same
+// atomic step, even if the increments have not arrived yet.
 func (r Record) Honour(receipt Record) Record {
 	all := receipt.Increments()
 	if len(all) < 2 {

@@ -11,15 +11,15 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Kind says what a sibling is.
+// Kind is the type of a [Sibling].
 type Kind uint8
 
-// The kinds of sibling.
+// The kinds of siblings.
 const (
 	KindValue     Kind = 1
 	KindTombstone Kind = 2 // a delete, kept until all replicas know of it
-	KindTotal     Kind = 3 // what an actor has added: see [Record.Add]
-	KindEnd       Kind = 4 // Expires is the end of the key: see [Record.Expire]
+	KindTotal     Kind = 3 // the sum of one actor's increments: see [Record.Add]
+	KindEnd       Kind = 4 // the expiry of the whole key, held in Sibling.Expires: see [Record.Expire]
 	KindReceipt   Kind = 5 // an attempt at an increment: see [Record.Receive]
 	KindNameTail  Kind = 6 // the tail of the item's long name: see [StoredName]
 )
@@ -27,36 +27,36 @@ const (
 // HasClientData reports whether siblings of this kind hold bytes that a client has sent.
 func (k Kind) HasClientData() bool { return k == KindValue || k == KindNameTail }
 
-// InlineLimit is the largest value, in bytes, that lives in the record itself.
-// A larger one is stored by its dot, so that merging never copies it.
+// InlineLimit is the size in bytes of the largest value that is stored inside its record. A larger value is
+// external: it is stored separately under its dot, so that merging never copies it.
 const InlineLimit = 4 << 10
 
-// Meta is one field of a client's own metadata.
+// Meta is one field of user-defined metadata.
 type Meta struct{ Name, Value string }
 
-// Sibling is one value, or delete, of a key. It never changes once written.
+// Sibling is one version of a key: a value, a tombstone, or another [Kind]. It is immutable once written.
 type Sibling struct {
 	Kind        Kind
-	N           uint8   // the number of replicas that its write asked for
-	Stamp       HLC     // hybrid time of the write, at its coordinating replica
-	Expires     int64   // Unix milliseconds, stamped with the dot; 0: never
-	WriteID     WriteID // zero when the client gave none
+	N           uint8   // replication factor that the write requested
+	Stamp       HLC     // timestamp of the write, assigned by the coordinating replica
+	Expires     int64   // expiry in Unix milliseconds, fixed when the sibling is written; 0 means never
+	WriteID     WriteID // zero if the client sent no write id
 	ContentType string
-	Meta        []Meta // sorted by name, no name twice
-	Length      uint64 // of the value, in bytes
+	Meta        []Meta // sorted by name, without duplicate names
+	Length      uint64 // length of the value in bytes
 	Checksum    uint64 // xxhash64 of the value
-	External    bool   // the value is stored by its dot, not in Inline
+	External    bool   // whether the value is stored separately under its dot, and not in Inline
 	Inline      []byte // the value, unless External
 }
 
-// Expired reports whether the sibling is not shown any more at now.
+// Expired reports whether the sibling's own expiry has passed at now.
 func (s *Sibling) Expired(now time.Time) bool { return s.Expires != 0 && s.Expires <= now.UnixMilli() }
 
-// Checksum is the checksum of a value: xxhash64.
+// Checksum returns the checksum of a value, which is its xxhash64.
 func Checksum(value []byte) uint64 { return xxhash.Sum64(value) }
 
-// ValueOf returns a value as a sibling, which refers to it if it is small. A large one is to be
-// stored by its dot.
+// ValueOf returns a sibling for value. A small value is referenced by Inline, without a copy. A value above
+// [InlineLimit] is marked as external, and the caller must store it as a [Blob].
 func ValueOf(value []byte) Sibling {
 	s := Sibling{Kind: KindValue, Length: uint64(len(value)), Checksum: Checksum(value), External: len(value) > InlineLimit}
 	if !s.External {
@@ -65,62 +65,65 @@ func ValueOf(value []byte) Sibling {
 	return s
 }
 
-// Blob is an external value under the dot of its sibling.
+// Blob is an external value, identified by the dot of its sibling.
 type Blob struct {
 	Dot  vclock.Dot
 	Data []byte
 }
 
-// Version is a sibling under its dot.
+// Version is a sibling together with its dot.
 type Version = vclock.Versioned[Sibling]
 
-// IssuedID lists the dots that attempts of one write have been given.
+// IssuedID lists the dots that were assigned to the attempts of one write.
 type IssuedID struct {
 	ID   WriteID
-	Dots []vclock.Dot // sorted, at least one
+	Dots []vclock.Dot // sorted, and never empty
 }
 
-// MaxIDs bounds the write ids that a record remembers; the oldest leave first.
+// MaxIDs is the maximum number of write ids that a record remembers. The oldest are dropped first.
 const MaxIDs = 128
 
-// Mine is the actor under which this replica gives dots to writes of this record.
-// It may do so only in the session in which the actor was minted. A session begins
-// when the store opens, and anew when a dot was given and its write not stored: a
-// disk that forgot dots then never gives the same ones again. Mine is never sent.
+// Mine is the replica-local part of a record, and is never sent to other nodes. It holds the actor under
+// which this replica assigns dots to the record's writes.
+//
+// The actor may be used only during the session in which it was created. A new session begins when the store
+// opens, and whenever a dot was assigned but its write was not stored. So a disk that has lost writes never
+// assigns their dots again.
 type Mine struct {
 	Actor   vclock.Actor
 	Session uint64
-	// At is when this replica last took in something new of the record, for who watches. Zero:
-	// before it began to note that.
+	// At is the sequence number of this replica's last change to the record, which watches use. It is zero if
+	// the change was made before the replica began to track sequence numbers.
 	At Moment
 }
 
-// Record is what a replica keeps of a key. The zero Record is that of a key
-// never heard of. Records are values: operations return new ones.
+// Record is the state that a replica stores for one key. The zero Record represents a key that was never
+// written. Records are immutable: operations return new ones.
 type Record struct {
 	vclock.Set[Sibling]
 
-	// NMax is the largest n that the key was ever written with. Placement and
-	// repair go by it; it never falls while the record lives.
+	// NMax is the largest replication factor that the key was ever written with. Placement and repair use it.
+	// It never decreases while the record exists.
 	NMax uint8
-	// IDs are the writes that the key remembers, sorted, all after IDFloor.
+	// IDs are the write ids that the record remembers in order to detect retries. They are sorted, and all
+	// are greater than IDFloor.
 	IDs     []IssuedID
 	IDFloor WriteID
-	// Mine is local to this replica: merging keeps the receiver's.
+	// Mine is local to this replica. A merge keeps the Mine of its receiver.
 	Mine Mine
-	// Notes are nil unless counters or ends need them.
+	// Notes is nil unless a counter or an expiry needs it.
 	Notes *Notes
-	// Home is nil unless a home decides about the key.
+	// Home is nil unless the key is in a linearizable bucket, where a home replica orders its writes.
 	Home *Home
 }
 
-// Absent reports whether nothing was ever heard of the key.
+// Absent reports whether r is empty, as for a key that was never written.
 func (r Record) Absent() bool { return len(r.Clock) == 0 && r.Notes == nil && r.Home == nil }
 
-// Merge returns what a replica knows that has heard of both r and o, with r's
-// Mine. It is commutative (Mine apart), associative and idempotent.
+// Merge returns the union of the histories of r and o, and keeps r.Mine. Apart from Mine, it is commutative,
+// associative and idempotent.
 func (r Record) Merge(o Record) Record {
-	switch { // most merges are of replicas that differ little or not at all
+	switch { // fast path: in most merges, one record already covers the other
 	case r.Covers(o):
 		return r
 	case o.Covers(r):
@@ -153,9 +156,8 @@ func (r Record) Covers(o Record) bool {
 	if r.IDFloor.Compare(o.IDFloor) < 0 {
 		return false
 	}
-	// What o holds and r does not, r has seen and dropped; so only what o has
-	// dropped and r still holds could change r, or what o shows to be an attempt at
-	// a write that r has dropped.
+	// r has seen every sibling of o. So a merge can change r's siblings in only two cases: o has replaced a
+	// sibling that r still holds, or o reveals that a sibling of r is a retry of a write that r has replaced.
 	if slices.ContainsFunc(r.Live, func(v Version) bool { return o.Replaced(v.Dot) }) {
 		return false
 	}
@@ -165,22 +167,24 @@ func (r Record) Covers(o Record) bool {
 	return r.remembers(o.IDs) && (plain(&o) || r.coversSums(o))
 }
 
-// Reused reports that o, which came from elsewhere, has seen events of the
-// actor that only this replica may continue and that it never made: the actor
-// was used twice, by a copy of this node's disk or by damage. Records of homes are
-// exempt, because the next home may apply a write that this replica has only committed.
+// Reused reports whether o, a record from another node, contains writes by this replica's current actor that
+// this replica never made. That means the actor was used twice, through a cloned disk or through corruption.
+// Records written by a home are exempt, because the next home may apply a write that this replica has only
+// committed to the log.
 func (r Record) Reused(o Record, session uint64) bool {
 	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
 		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
 }
 
-// Put returns r after a write of s whose author had seen the clock seen. The
-// actor is r.Mine's if it is of this session; otherwise a new one is minted, never
-// zero, and becomes r.Mine. Ids issued before forget are dropped from memory.
+// Put adds the sibling s to r and returns the new record and the dot of s. The write replaces the siblings
+// covered by seen, the writer's causal context. Write ids issued before forget are dropped.
 //
-// All attempts at one write carry the clock that the first had seen. One that
-// had seen an earlier attempt would replace it, which hides both: where
-// [Record.Attempts] knows of one, there is nothing to put.
+// Put uses the actor in r.Mine if it belongs to session. Otherwise it calls mint, which must not return zero,
+// and stores the new actor in Mine.
+//
+// All attempts at one write must pass the same seen. An attempt that had seen an earlier attempt would
+// replace it, and that would remove both. So if [Record.Attempts] knows of an earlier attempt, do not call
+// Put.
 func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vclock.Actor, forget time.Time) (Record, vclock.Dot) {
 	out := r
 	if out.Mine.Actor == 0 || out.Mine.Session != session {
@@ -198,13 +202,13 @@ func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vc
 	return out.dropRetries(r.Live).forget(forget), dot
 }
 
-// Last returns the last dot that this replica has given to the record.
+// Last returns the last dot that this replica assigned to a write of the record.
 func (r Record) Last() vclock.Dot {
 	return vclock.Dot{Actor: r.Mine.Actor, Counter: r.Clock.Counter(r.Mine.Actor)}
 }
 
-// Replace returns r less the siblings for which gone holds and all other attempts
-// at their writes.
+// Replace returns r without the siblings for which gone returns true, and without all other attempts at the
+// same writes.
 func (r Record) Replace(gone func(Version) bool) Record {
 	out := r
 	out.Set = r.Without(gone)
@@ -214,8 +218,8 @@ func (r Record) Replace(gone func(Version) bool) Record {
 	return out.dropRetries(r.Live)
 }
 
-// Attempts returns the dots that earlier attempts of a write were given, as far
-// as r knows: for good while one of them is live, else while it remembers the id.
+// Attempts returns the dots of the earlier attempts at the write id that r knows of. The record knows an
+// attempt as long as its sibling is live or the id is still remembered.
 func (r Record) Attempts(id WriteID) []vclock.Dot {
 	if i, ok := r.findID(id); ok {
 		return r.IDs[i].Dots
@@ -229,12 +233,11 @@ func (r Record) Attempts(id WriteID) []vclock.Dot {
 	return dots
 }
 
-// Visible returns the values to show, in the order of their dots: no
-// tombstones, nothing expired by now, and of the attempts of one write only
-// the first. deleted reports whether a tombstone is among the siblings. The
-// values may be r's own, and are not to be changed.
+// Visible returns the values that a client sees at now, ordered by dot. It omits tombstones and expired
+// values, and returns only the first attempt of each write. The result deleted reports whether the siblings
+// include a delete. The values may share storage with r and must not be modified.
 func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
-	if len(r.Live) == 1 && r.Live[0].Value.Kind == KindValue && !r.Live[0].Value.Expired(now) { // nearly always
+	if len(r.Live) == 1 && r.Live[0].Value.Kind == KindValue && !r.Live[0].Value.Expired(now) { // fast path for a single live value
 		return slices.Clip(r.Live), false
 	}
 	since, told := r.overAt(now)
@@ -256,10 +259,10 @@ func sameWrite(v, w Version) bool {
 	return !v.Value.WriteID.IsZero() && v.Value.WriteID == w.Value.WriteID
 }
 
-// ETag identifies a set of visible values, independent of which attempt of
-// their writes is shown.
+// ETag returns a hash that identifies a set of visible values. It does not depend on which attempt of each
+// write is visible.
 func ETag(values []Version) uint64 {
-	if len(values) == 1 { // nearly always
+	if len(values) == 1 { // fast path for a single value
 		var room [maxWriteName]byte
 		return xxhash.Sum64(appendWriteName(room[:0], values[0]))
 	}
@@ -271,10 +274,10 @@ func ETag(values []Version) uint64 {
 	return xxhash.Sum64(slices.Concat(names...))
 }
 
-// maxWriteName is the length of the longest name of a write.
+// maxWriteName is the maximum number of bytes that appendWriteName appends.
 const maxWriteName = 8 + binary.MaxVarintLen64
 
-// appendWriteName appends the id of the write that v comes from, or its dot.
+// appendWriteName appends the write id of v, or its dot if it has no write id.
 func appendWriteName(dst []byte, v Version) []byte {
 	if v.Value.WriteID.IsZero() {
 		return vclock.AppendDot(dst, v.Dot)
@@ -282,12 +285,12 @@ func appendWriteName(dst []byte, v Version) []byte {
 	return append(dst, v.Value.WriteID[:]...)
 }
 
-// Outside reports whether r has values that are stored by their dots.
+// Outside reports whether r has external values, which are stored outside the record. See [InlineLimit].
 func (r Record) Outside() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.External })
 }
 
-// LatestStamp returns the largest hybrid time among the live siblings.
+// LatestStamp returns the latest timestamp among the live siblings.
 func (r Record) LatestStamp() HLC {
 	var last HLC
 	for _, v := range r.Live {
@@ -305,13 +308,13 @@ func (r Record) Bytes() uint64 {
 	return n
 }
 
-// dropRetries drops the live siblings of every write that was replaced under
-// another of its dots: a retry must not bring back what its first attempt lost
-// to a later write, whose author may have seen no other attempt.
+// dropRetries removes all attempts at a write once any of its attempts has been replaced. Otherwise a retry
+// would bring back a value that a later write has overwritten, since that writer may have seen only one
+// attempt.
 //
-// The ids that r remembers say which dots are attempts at one write. Once an id is
-// forgotten, only siblings still do: were are those that were live before. Dots
-// leave for good, so the order of merges does not matter once all have met.
+// The write ids in r.IDs tell which dots belong to the same write. Once an id is forgotten, only the siblings
+// carry it, so the caller passes the previously live siblings in previous. A removed dot never returns, so
+// replicas converge regardless of the order of merges.
 func (r Record) dropRetries(were ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
@@ -326,10 +329,10 @@ func (r Record) dropRetries(were ...[]Version) Record {
 	return r.remember(MaxIDs)
 }
 
-// replacedInPart returns the id of a write, if there is one, of which r has
-// replaced an attempt that is among were, and still holds another.
+// findPartlyReplaced looks for a write of which r has replaced one attempt, listed in previous, while it
+// still holds another. It returns the id of that write.
 func (r Record) replacedInPart(were []Version) (id WriteID, ok bool) {
-	for i := range were { // every merge comes here: siblings are large, and not copied
+	for i := range were { // this runs on every merge, so avoid copying the large siblings
 		v := &were[i]
 		if !v.Value.WriteID.IsZero() && r.holdsOther(v) && r.Replaced(v.Dot) {
 			return v.Value.WriteID, true
@@ -338,7 +341,7 @@ func (r Record) replacedInPart(were []Version) (id WriteID, ok bool) {
 	return WriteID{}, false
 }
 
-// holdsOther reports whether another sibling than v has its write id.
+// holdsOtherAttempt reports whether r holds a sibling other than v with the same write id.
 func (r Record) holdsOther(v *Version) bool {
 	for i := range r.Live {
 		if w := &r.Live[i]; w.Value.WriteID == v.Value.WriteID && w.Dot != v.Dot {
@@ -348,7 +351,7 @@ func (r Record) holdsOther(v *Version) bool {
 	return false
 }
 
-// remember keeps the last most ids; the floor rises to the last that leaves.
+// trimIDs keeps only the newest limit write ids, and raises IDFloor to the newest id that it drops.
 func (r Record) remember(most int) Record {
 	if extra := len(r.IDs) - most; extra > 0 {
 		r.IDFloor = r.IDs[extra-1].ID
@@ -357,7 +360,7 @@ func (r Record) remember(most int) Record {
 	return r
 }
 
-// forget drops the ids issued before t, and what was answered under them.
+// forgetIDsBefore drops the write ids issued before t, and the replies stored for them.
 func (r Record) forget(t time.Time) Record {
 	if r.Home != nil {
 		answers := without(r.Home.Answers, func(a Answer) bool { return a.ID.Issued().Before(t) })
@@ -371,7 +374,7 @@ func (r Record) forget(t time.Time) Record {
 	return r.remember(keep)
 }
 
-// remembers reports whether r knows all that ids say, or has forgotten it.
+// coversIDs reports whether every entry of ids is either fully known to r, or at or below r.IDFloor.
 func (r Record) remembers(ids []IssuedID) bool {
 	known := r.IDs
 	for _, i := range ids {
@@ -392,7 +395,7 @@ func containsAll(all, some []vclock.Dot) bool {
 	return !slices.ContainsFunc(some, func(d vclock.Dot) bool { return !slices.Contains(all, d) })
 }
 
-// mergeIDs unites what both records remember above the later floor.
+// mergeIDs returns the union of both records' write ids above the higher of their floors, and that floor.
 func mergeIDs(r, o Record) ([]IssuedID, WriteID) {
 	floor := r.IDFloor
 	if o.IDFloor.Compare(floor) > 0 {
@@ -436,5 +439,5 @@ func (r Record) findID(id WriteID) (int, bool) {
 	return slices.BinarySearchFunc(r.IDs, id, func(i IssuedID, id WriteID) int { return i.ID.Compare(id) })
 }
 
-// CompareMeta orders fields by name.
+// CompareMeta orders metadata fields by name.
 func CompareMeta(a, b Meta) int { return cmp.Compare(a.Name, b.Name) }

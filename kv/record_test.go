@@ -15,7 +15,7 @@ const session = 7
 
 var never time.Time
 
-// idOf is the n-th id, issued n milliseconds after 1970.
+// idOf returns a write id issued n milliseconds after the Unix epoch.
 func idOf(n int) WriteID {
 	return NewWriteID(time.UnixMilli(int64(n)), func() uint64 { return 0 })
 }
@@ -24,10 +24,10 @@ func value(text string, id WriteID) Sibling {
 	return Sibling{Kind: KindValue, N: 3, WriteID: id, Inline: []byte(text), Length: uint64(len(text)), Checksum: Checksum([]byte(text))}
 }
 
-// by gives the same actor each time it is asked.
+// fixedActor returns a mint function that always returns a.
 func by(a vclock.Actor) func() vclock.Actor { return func() vclock.Actor { return a } }
 
-// put writes under the given actor.
+// put adds s to r with a dot of the given actor.
 func put(r Record, s Sibling, seen vclock.Clock, actor vclock.Actor) Record {
 	r.Mine = Mine{Actor: actor, Session: session}
 	next, _ := r.Put(s, seen, session, nil, never)
@@ -43,8 +43,7 @@ func shown(r Record) []string {
 	return out
 }
 
-// TestRetryAtAnotherReplica: the answer to the first attempt at replica 1 was
-// lost, and the client tried again at replica 2.
+// The reply to the first attempt, at replica 1, is lost, and the client retries at replica 2.
 func TestRetryAtAnotherReplica(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)
@@ -60,7 +59,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 		t.Error("attempts at a write that never was")
 	}
 
-	// Another client read the first attempt alone and wrote over it.
+	// Another client reads only the first attempt and overwrites it.
 	over := put(first, value("w", idOf(2)), first.Clock, 1)
 	for name, r := range map[string]Record{
 		"write, then retry": over.Merge(second),
@@ -80,7 +79,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 	}
 }
 
-// TestVisible looks at one record at several times.
+// TestVisible checks which values of one record are visible at different times.
 func TestVisible(t *testing.T) {
 	second := time.Unix(1, 0)
 	r := Record{}
@@ -97,7 +96,7 @@ func TestVisible(t *testing.T) {
 		want int
 	}{
 		{second.Add(-time.Millisecond), 3},
-		{second, 2}, // at the instant itself it has expired
+		{second, 2}, // a value is expired at exactly its expiry time
 		{second.Add(time.Second), 1},
 	} {
 		if values, deleted := r.Visible(tt.now); len(values) != tt.want || deleted {
@@ -140,8 +139,7 @@ func TestETag(t *testing.T) {
 	}
 }
 
-// TestMine: an actor goes on only in the record, on the replica and in the session
-// that minted it.
+// A write reuses the record's actor only in the session that created the actor.
 func TestMine(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
@@ -192,9 +190,8 @@ func TestReused(t *testing.T) {
 	}
 }
 
-// TestCoversForgotten: this replica has forgotten a write by its id and so
-// still shows its retry; another remembers that it was replaced. Their clocks
-// are equal, and a merge must still happen.
+// One replica has forgotten a write id, and so still shows a retry of that write. Another replica remembers
+// that the write was replaced. Their clocks are equal, but neither covers the other.
 func TestCoversForgotten(t *testing.T) {
 	var empty Record
 	first := put(empty, value("v", idOf(1)), nil, 1)
@@ -213,8 +210,8 @@ func TestCoversForgotten(t *testing.T) {
 	}
 }
 
-// TestReplacedWithoutItsID: the id of a write is forgotten, and both attempts at
-// it live on. Who deletes it has been shown one of them.
+// Two attempts at one write are live, and their write id has been forgotten. A delete that has seen one
+// attempt must remove both.
 func TestReplacedWithoutItsID(t *testing.T) {
 	var empty Record
 	first, second := put(empty, value("v", idOf(1)), nil, 1), put(empty, value("v", idOf(1)), nil, 2)
@@ -222,7 +219,7 @@ func TestReplacedWithoutItsID(t *testing.T) {
 	if len(both.IDs) != 0 || len(both.Attempts(idOf(1))) != 2 || both.Attempts(WriteID{}) != nil {
 		t.Fatalf("%d ids, attempts %v", len(both.IDs), both.Attempts(idOf(1)))
 	}
-	elsewhere := put(empty, tombstone(), first.Clock, 3) // where nothing else was heard of
+	elsewhere := put(empty, tombstone(), first.Clock, 3) // a delete at a replica that has stored neither attempt
 	for name, r := range map[string]Record{
 		"deleted":                 put(both, tombstone(), first.Clock, 3),
 		"deleted elsewhere":       elsewhere.Merge(both),
@@ -233,15 +230,14 @@ func TestReplacedWithoutItsID(t *testing.T) {
 			t.Errorf("%s: shows %q", name, got)
 		}
 	}
-	// Nothing tells yet that what is deleted here is what is live.
+	// This replica cannot know yet that the deleted dot and the live dot belong to the same write.
 	apart := elsewhere.Merge(second.forget(time.UnixMilli(2)))
 	if got := shown(apart); !slices.Equal(got, []string{"v"}) || apart.Covers(both) || !apart.Covers(elsewhere) {
 		t.Errorf("shows %q, covers both attempts: %v, the delete: %v", got, apart.Covers(both), apart.Covers(elsewhere))
 	}
 }
 
-// TestForgetsInOrder: ids leave by age or by number, the oldest first, and the
-// floor says up to which.
+// Write ids are dropped by age or by count, oldest first, and IDFloor marks the newest id that was dropped.
 func TestForgetsInOrder(t *testing.T) {
 	var r Record
 	for n := 1; n <= MaxIDs+3; n++ {
@@ -264,9 +260,9 @@ func TestForgetsInOrder(t *testing.T) {
 	}
 }
 
-// TestForgettingConverges writes to one key under more ids than it remembers,
-// at replicas that forget at different times. What each remembers then depends
-// on the order of messages, but once all have heard of all they are equal.
+// TestForgettingConverges writes one key under more ids than a record remembers, at replicas that forget ids
+// at different times. Their states then depend on the order of messages, but must be equal after a full
+// exchange.
 func TestForgettingConverges(t *testing.T) {
 	var full Record
 	issued := 0

@@ -9,10 +9,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Where a bucket keeps siblings, a counter is one of them. It adds to the value that it began
-// on; every other value stands beside it. Clocks cannot tell the two apart, so each total
-// names the root of its counter: that value or, where there was none, the first increment.
-// The root is a field of metadata, which the previous release stores and does not read.
+// rootField is the metadata field in which a counter total names its root.
+//
+// In a bucket that keeps siblings, a counter is one of the siblings. Its increments add to the value that the
+// counter started from, and every other value is a separate sibling. Version vectors cannot tell these apart,
+// so each total names the root of its counter: the dot of the starting value or, if there was none, of the
+// first increment. Older releases store this field but ignore it.
 
 const rootField = "on"
 
@@ -20,8 +22,8 @@ func rootMeta(root vclock.Dot) []Meta {
 	return []Meta{{Name: rootField, Value: string(vclock.AppendDot(nil, root))}}
 }
 
-// RootOf returns the root that a total names. The totals of items, of buckets that show the
-// latest value alone and of the previous release name none.
+// RootOf returns the root that the counter total s names: the dot of the value or increment that its counter
+// started from. Totals have no root in items, in last-write-wins buckets, or if an older release wrote them.
 func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	if s.Kind != KindTotal || len(s.Meta) != 1 || s.Meta[0].Name != rootField {
 		return root, false
@@ -31,13 +33,13 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 	return root, rd.Close() == nil
 }
 
-// basis returns the place in r.Live of the value that the increments add to, -1 if they add
-// to none. counts is false if there are no increments.
+// findBaseValue returns the index in r.Live of the value that the counter's increments add to, or -1 if there
+// is none. The result counts is false if there are no increments.
 //
-// If a root was replaced, increments made at the same moment add to what replaced it: the
-// latest number. A total without a root can only have seen what was stamped before it.
+// If a root was overwritten, concurrent increments add to its replacement, which is the latest numeric value.
+// A total without a root can only add to a value with an earlier timestamp.
 func (r Record) basis(since HLC) (at int, counts bool) {
-	if r.latestNumber(since, math.MaxUint64) < 0 { // nearly always
+	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
 		for i := range r.Live {
 			counts = counts || r.adds(i, since)
 		}
@@ -74,14 +76,15 @@ func (r Record) basis(since HLC) (at int, counts bool) {
 	return r.latestNumber(since, last), true
 }
 
-// adds reports whether the i-th sibling is a total that counts.
+// isLiveTotal reports whether the i-th sibling is a counter total that has not expired and still has
+// increments that count.
 func (r Record) adds(i int, since HLC) bool {
 	v := &r.Live[i]
 	return v.Value.Kind == KindTotal && !r.over(&v.Value, since) && r.net(v).count > 0
 }
 
-// latestNumber returns the place of the last value, of those stamped before a time, that
-// increments can add to, or -1.
+// latestNumber returns the index in r.Live of the latest numeric value with a timestamp below before, or -1
+// if there is none.
 func (r Record) latestNumber(since, before HLC) int {
 	at := -1
 	for i := range r.Live {
@@ -102,7 +105,7 @@ func (r Record) isNumber(i int, since HLC) bool {
 	return err == nil
 }
 
-// later returns that of two siblings which was stamped last. i may be -1.
+// laterOf returns whichever of the sibling indexes i and k has the later timestamp. If i is -1, it returns k.
 func (r Record) later(i, k int) int {
 	if i < 0 || cmp.Or(cmp.Compare(r.Live[k].Value.Stamp, r.Live[i].Value.Stamp), r.Live[k].Dot.Compare(r.Live[i].Dot)) > 0 {
 		return k
@@ -110,7 +113,7 @@ func (r Record) later(i, k int) int {
 	return i
 }
 
-// continues reports whether an increment is part of a live total, and no removal has seen it.
+// countsIncrement reports whether the increment with dot d is part of a live total and has not been removed.
 func (r Record) continues(d vclock.Dot) bool {
 	if r.Notes != nil {
 		if i, ok := r.Notes.findBase(d.Actor); ok && r.Notes.Base[i].Dot.Counter >= d.Counter {
@@ -126,8 +129,8 @@ func (r Record) continues(d vclock.Dot) bool {
 	return false
 }
 
-// root returns what an increment of r is to name as the root of its counter. next is the dot
-// of the increment.
+// chooseRoot returns the root that a new increment of r must name for its counter. The argument next is the
+// dot of that increment.
 func (r Record) root(next vclock.Dot) vclock.Dot {
 	at, counts := r.basis(0)
 	if !counts {
@@ -151,7 +154,7 @@ func (r Record) root(next vclock.Dot) vclock.Dot {
 	return next
 }
 
-// rooted reports whether a total of r names a root: then r keeps siblings.
+// hasRoot reports whether a counter total of r names a root, which implies that the bucket keeps siblings.
 func (r Record) rooted() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
@@ -161,8 +164,9 @@ func (r Record) rooted() bool {
 	return false
 }
 
-// Counter returns what the counter of r shows where values stay as siblings, and the dot of
-// the value that is part of it, zero if none is. ok is false if there are no increments.
+// Counter returns the value of r's counter in a bucket that keeps siblings. The result on is the dot of the
+// value that the increments add to, or zero if there is none. The result ok is false if there are no
+// increments.
 func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 	at, counts := r.basis(since)
 	if !counts {
@@ -172,12 +176,12 @@ func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
 	if at < 0 {
 		return n.reduced(), on, true
 	}
-	base, _ := ParseNumber(string(r.Live[at].Value.Inline)) // basis returns numbers alone
+	base, _ := ParseNumber(string(r.Live[at].Value.Inline)) // findBaseValue returns only values that parse as numbers
 	return base.with(n), r.Live[at].Dot, true
 }
 
-// leading returns the value whose own end is that of the key: the latest, but none that
-// stands beside a counter.
+// primaryValue returns the value whose TTL applies to the whole key. That is the base value if r has a
+// counter with a root, and otherwise the latest value.
 func (r Record) leading() (v Version, ok bool) {
 	if r.rooted() {
 		if at, counts := r.basis(0); at >= 0 {
@@ -189,8 +193,8 @@ func (r Record) leading() (v Version, ok bool) {
 	return r.Latest(0)
 }
 
-// Crowded reports whether values stand beside the counter of r. Then its totals must stay
-// apart: folded into one they would name no root, and add to these values.
+// Crowded reports whether r has values that are siblings of its counter. The totals of such a counter must
+// not be combined, because the combined total would have no root and would add to those values.
 func (r Record) Crowded() bool {
 	if !r.rooted() {
 		return false
@@ -199,8 +203,8 @@ func (r Record) Crowded() bool {
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
-// Beside returns those of values, which r shows, that stand beside its counter: all but the
-// one under on and other attempts at its write.
+// Beside filters values, the visible values of r, down to the siblings of its counter. It removes the
+// counter's base value, whose dot is on, and other attempts at the same write.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
 	return without(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })

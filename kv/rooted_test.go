@@ -12,12 +12,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// fact is a write in a world of replicas that keep siblings. Sets of facts are bit masks, and
-// the amount of a fact is its own bit: so a number tells what it is the sum of.
+// siblingsWrite is a write in a model of replicas that keep siblings. Sets of writes are bit masks. The
+// amount of each write is its own bit, so a counter's value reveals which writes it includes.
 type fact struct {
 	put, add bool
-	heard    uint64 // the facts of which the replica had heard
-	stood    uint64 // those of them that were not removed
+	heard    uint64 // writes that the replica had seen
+	stood    uint64 // writes that the replica had seen and that were still live
 	removed  uint64
 }
 
@@ -26,7 +26,7 @@ type siblingsSite struct {
 	known   uint64
 	session uint64
 	clock   HLC
-	old     bool // runs the previous release
+	old     bool // whether the replica runs an older release, which writes no counter roots
 }
 
 type siblingsWorld struct {
@@ -64,7 +64,8 @@ func (w *siblingsWorld) of(set uint64, is func(fact) bool) (some uint64) {
 	return some
 }
 
-// shown returns the number of a record and the values beside it, each as a set.
+// splitCounter returns the writes that make up the counter of r, and the values that are its siblings, each
+// as a bit mask.
 func shownApart(r Record) (number, beside uint64, counts bool) {
 	values, _ := r.Visible(Instant(1 << 40).Time())
 	n, on, counts := r.Counter(0)
@@ -164,8 +165,8 @@ func (w *siblingsWorld) meet(s *siblingsSite, from siblingsSite) {
 	w.check(s)
 }
 
-// Replicas hear of one another in any order. Whatever stands is shown once: all increments in
-// one number, with the value that the counter began on, and every other value beside it.
+// Replicas merge in any order, and every live write must be visible exactly once. The counter holds all
+// increments and the value that it started from, and every other value is a sibling.
 func TestValuesBesideACounter(t *testing.T) {
 	seen := map[string]int{}
 	for seed := range trials.Of(4000) {
@@ -202,7 +203,7 @@ func TestValuesBesideACounter(t *testing.T) {
 	}
 }
 
-// Folded totals name no root: that must not happen while a value stands beside the counter.
+// Combined totals have no root, so Crowded must prevent combining them while the counter has a sibling.
 func TestCrowded(t *testing.T) {
 	by := Author{N: 3, Stamp: 5, Session: 1, Siblings: true, Mint: func() vclock.Actor { return 7 }}
 	began, _ := by.put(Record{}, value("7", WriteID{}))

@@ -2,11 +2,11 @@ package kv
 
 import "cmp"
 
-// What is shown of a record whose values need no context: the latest value and
-// all that was added to it.
+// The following methods read a record by last-write-wins rules: the visible data is the latest value plus all
+// increments.
 
-// Latest returns the value with the latest stamp, unless it was stamped before
-// since. The others stay until a write that has seen them.
+// Latest returns the value with the latest timestamp, ignoring values written before since. The older values
+// stay in the record until a write that has seen them replaces them.
 func (r Record) Latest(since HLC) (last Version, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
@@ -20,8 +20,7 @@ func (r Record) Latest(since HLC) (last Version, ok bool) {
 	return last, ok
 }
 
-// Shows reports whether there is a value, or anything that was added, of since or
-// later.
+// Shows reports whether r has a value or an increment that was written at or after since.
 func (r Record) Shows(since HLC) bool {
 	if _, ok := r.Latest(since); ok {
 		return true
@@ -30,10 +29,11 @@ func (r Record) Shows(since HLC) bool {
 	return ok
 }
 
-// Number returns the value plus all that was added and counts. ok is false if
-// there is neither. The error says that the value is no number; it is shown then,
-// whatever was added beside it. A value such as 1e3 leaves the sum a fraction, even a
-// whole one, until a fraction is added: clients of Redis may not add whole numbers to it.
+// Number returns the latest value plus all increments that count. The result ok is false if there is neither.
+// If the value is not a number, Number returns an error, and clients see the value without the increments.
+//
+// If the value is written as a float, such as 1e3, the sum stays in Fraction even if it is integral, until a
+// float is added. Redis clients may not add integers to such a value.
 func (r Record) Number(since HLC) (n Number, ok bool, err error) {
 	if r.rooted() {
 		if n, _, ok = r.Counter(since); ok {
@@ -55,7 +55,8 @@ func (r Record) Number(since HLC) (n Number, ok bool, err error) {
 	return base.with(n), true, nil
 }
 
-// with returns the value n with what was added to it.
+// plusIncrements returns the base value n plus the sum of its increments. A base that was written as a float
+// stays a float if only integers were added.
 func (n Number) with(added Number) Number {
 	sum := n.Plus(added)
 	if n.Fraction != 0 && added.Fraction == 0 {
@@ -64,8 +65,8 @@ func (n Number) with(added Number) Number {
 	return sum.reduced()
 }
 
-// LastShown returns the stamp of the latest of what r, an item, shows. ok is false if
-// it shows nothing, as it does after an end of its key that is later.
+// LastShown returns the timestamp of the latest visible value or increment in r, the record of an item. The
+// item is gone if its key expires after that time. The result ok is false if nothing is visible.
 func (r Record) LastShown() (last HLC, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]

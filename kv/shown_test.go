@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// site is one replica of a key's own record, or of an item's.
+// testReplica is one replica of a record, which belongs to a key or to an item.
 type site struct {
 	t      *testing.T
 	actor  vclock.Actor
@@ -35,7 +35,7 @@ func (s *site) add(amount string, ms int64) {
 	}
 }
 
-// set writes a value over all that is there; a ttl of 0 is none.
+// set replaces all siblings with a value at the time ms. A ttl of 0 means no expiry.
 func (s *site) set(text string, ttl, ms int64) {
 	v := value(text, WriteID{})
 	if v.Stamp = Instant(ms); ttl > 0 {
@@ -56,7 +56,7 @@ func (s *site) meet(o *site) {
 	s.record, o.record = s.record.Merge(o.record), o.record.Merge(s.record)
 }
 
-// shows checks the number that the key has at ms; "" is none.
+// expectNumber checks the number that the key holds at the time ms. An empty want means no number.
 func (s *site) shows(want string, ms int64) {
 	s.t.Helper()
 	n, ok, err := s.record.Number(s.record.Over(Instant(ms)))
@@ -102,8 +102,8 @@ func TestIncrementsAddUp(t *testing.T) {
 	a.shows("41.5", 9)
 }
 
-// TestRemovalSparesWhatItHadNotSeen: of an actor that adds on, only what came
-// after counts (basho/riak_dt#98).
+// If an actor keeps incrementing concurrently with a removal, only the increments that the removal had not
+// seen remain (basho/riak_dt#98).
 func TestRemovalSparesWhatItHadNotSeen(t *testing.T) {
 	a, b := twoSites(t)
 	a.add("5", 1)
@@ -123,7 +123,7 @@ func TestRemovalSparesWhatItHadNotSeen(t *testing.T) {
 	a.shows("0.25", 9)
 }
 
-// TestFractionsBeginAtZero: after a removal nothing is left of their rounding.
+// A removal leaves no floating-point rounding error behind in the counter.
 func TestFractionsBeginAtZero(t *testing.T) {
 	a, _ := twoSites(t)
 	a.add("0.1", 1)
@@ -158,7 +158,7 @@ func TestAddRefuses(t *testing.T) {
 	}
 }
 
-// TestEndsOfOneKey sets several at once: the longest holds, never above all.
+// Of several concurrent expiries the latest wins, and "never" wins over all.
 func TestEndsOfOneKey(t *testing.T) {
 	a, b := twoSites(t)
 	c := &site{t: t, actor: 3}
@@ -180,8 +180,8 @@ func TestEndsOfOneKey(t *testing.T) {
 	}
 }
 
-// TestNothingReturnsAfterTheEnd: who writes after the end makes it final, also
-// for what was written before and comes late, and for items.
+// A write after a key's expiry makes the expiry final. Older writes that arrive late stay expired, and so do
+// the key's items.
 func TestNothingReturnsAfterTheEnd(t *testing.T) {
 	a, b := twoSites(t)
 	item := &site{t: t, actor: 1}
@@ -208,7 +208,7 @@ func TestNothingReturnsAfterTheEnd(t *testing.T) {
 	}
 }
 
-// TestEmptiedTakesTheEndAlong: a new collection does not end with the old one.
+// A new collection does not inherit the expiry of an emptied collection under the same key.
 func TestEmptiedTakesTheEndAlong(t *testing.T) {
 	a, _ := twoSites(t)
 	a.expire(10, 1)
@@ -218,8 +218,8 @@ func TestEmptiedTakesTheEndAlong(t *testing.T) {
 	}
 }
 
-// TestReceiptsMakeOneIncrement: attempts at two replicas got two dots, and
-// whoever hears of both counts the first.
+// Two attempts at one increment get different dots at different replicas. A replica with the merged receipt
+// counts only the first.
 func TestReceiptsMakeOneIncrement(t *testing.T) {
 	a, b := twoSites(t)
 	a.add("1", 1)
@@ -237,7 +237,7 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	if all := both.Increments(); len(all) != 2 || all[0].Dot.Actor != 1 || all[0].Amount != five {
 		t.Fatalf("the receipt lists %v", all)
 	}
-	early := Record{}.Honour(both) // before any increment arrived
+	early := Record{}.Honour(both) // the receipt arrives before either increment
 	if early.Absent() {
 		t.Error("a record that knows of a void increment is absent")
 	}
@@ -253,7 +253,7 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	}
 }
 
-// TestFoldedTotals: a round of reaping makes one of what no member continues.
+// Garbage collection combines the totals of actors that no replica still uses.
 func TestFoldedTotals(t *testing.T) {
 	a, b := twoSites(t)
 	c := &site{t: t, actor: 3}
@@ -268,7 +268,7 @@ func TestFoldedTotals(t *testing.T) {
 	if next := folded.Reaped(Reaping{Fold: true}); len(next.Clock) != 2 || next.Notes != nil {
 		t.Errorf("a further round leaves %+v with %+v", next.Set, next.Notes)
 	}
-	c.add("1", 4) // has not heard of the round
+	c.add("1", 4) // replica c has missed the garbage collection
 	for name, r := range map[string]Record{
 		"folded": folded, "with an older": folded.Merge(a.record), "with a later": folded.Merge(c.record), "into a later": c.record.Merge(folded),
 	} {
@@ -286,7 +286,7 @@ func TestFoldedTotals(t *testing.T) {
 	}
 }
 
-// TestVisibleShowsValuesAlone: what only counters and ends have is no value.
+// Visible returns neither counter totals nor expiry siblings as values.
 func TestVisibleShowsValuesAlone(t *testing.T) {
 	a, b := twoSites(t)
 	a.add("1", 1)
@@ -300,7 +300,7 @@ func TestVisibleShowsValuesAlone(t *testing.T) {
 	}
 }
 
-// Stamps run ahead of clocks that are behind: a value may be stamped after its own end.
+// Timestamps can run ahead of a slow clock, so a value may have a timestamp later than its own expiry.
 func TestValueStampedAfterItsEnd(t *testing.T) {
 	v := value("v", WriteID{})
 	v.Stamp, v.Expires = Instant(1000), 990

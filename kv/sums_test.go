@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// flock is a few replicas of one record under all operations that counters and
-// ends have, and what they ever sent: any of it may arrive at any time.
+// mergeModel applies all counter and expiry operations to a few replicas of one record. Any state that a
+// replica has sent may arrive at any time.
 type flock struct {
 	replicas []Record
 	sessions []uint64
 	sent     []Record
-	receipts [][]Increment // by write id
+	receipts [][]Increment // attempts at each increment, indexed by write id
 	minted   uint64
 	now      HLC
 }
@@ -41,8 +41,8 @@ func amounts() *rapid.Generator[Number] {
 	})
 }
 
-// meet makes all replicas equal and forgets what was sent, as a round of reaping
-// does, and folds totals at some of them.
+// reapRound imitates a round of garbage collection. It makes all replicas equal, discards the messages in
+// transit, and combines totals at some of the replicas.
 func (f *flock) meet(t *rapid.T) {
 	all := f.replicas[0]
 	for _, r := range f.replicas[1:] {
@@ -133,8 +133,8 @@ func (f *flock) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
 	}
 }
 
-// TestSumsMergeLawfully: records with totals, notes and ends merge as others do,
-// in any order and any number of times, and their encoding is as strict.
+// Records with counter totals, notes and expiries obey the same merge laws as plain records, and their
+// encoding is equally strict.
 func TestSumsMergeLawfully(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := &flock{replicas: make([]Record, 3), sessions: make([]uint64, 3), sent: make([]Record, 1)}

@@ -11,19 +11,19 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// put writes s beside what r holds.
+// putSibling adds s to r without replacing any sibling.
 func (by Author) put(r Record, s Sibling) (Record, vclock.Dot) {
 	s.N, s.Stamp = by.N, by.Stamp
 	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
 
-// total is what an actor has added to a record since it last began at zero. Its
-// sibling holds it in place of a value, and the actor's next total replaces it.
+// total is the sum of one actor's increments to a record since the actor last started from zero. It is stored
+// in a sibling in place of a value, and the actor's next total replaces that sibling.
 type total struct {
-	// from is the actor's counter before the first increment: nothing that
-	// happened until then counts in it.
+	// from is the actor's clock counter before the first increment. Writes up to that counter are not part of
+	// the total.
 	from  uint64
-	count uint64 // of the increments
+	count uint64 // number of increments
 	sum   Number
 }
 
@@ -42,8 +42,8 @@ func inline(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
-// compareTotals orders the totals that stood under one dot. The last is that into
-// which others were folded: see [Reaping].
+// compareTotals orders two totals that have the same dot. A total into which garbage collection has combined
+// others comes last. See [Reaping].
 func compareTotals(s, o *Sibling) int {
 	if bytes.Equal(s.Inline, o.Inline) {
 		return cmp.Or(cmp.Compare(s.Stamp, o.Stamp), cmp.Compare(s.N, o.N))
@@ -52,16 +52,16 @@ func compareTotals(s, o *Sibling) int {
 	return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.count, b.count), a.sum.compare(b.sum))
 }
 
-// Add returns r after an increment, under the author's next total. Nothing of
-// what has ended may be left in r: of an item, [Record.Before] takes it out. Of a
-// value that is no number, or a sum out of range, r stays as it is.
+// Add increments the counter in r by amount, and returns the new record and the dot of the author's new
+// total. If r is an item, the caller must first remove expired data with [Record.Before]. Add returns an
+// error and adds nothing if the value is not a number or the sum is out of range.
 func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	r = r.Conclude(by.Stamp)
 	now, counts := Number{}, false
 	if by.Siblings {
 		now, _, counts = r.Counter(0)
 	}
-	if !counts { // otherwise a text may stand beside the counter
+	if !counts { // an existing counter can be incremented even if it has a non-numeric sibling
 		var err error
 		if now, _, err = r.Number(0); err != nil {
 			return r, vclock.Dot{}, err
@@ -92,8 +92,8 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	return out.dropRetries(r.Live), dot, nil
 }
 
-// Added returns the sum of all increments but those that removals had seen, that
-// are void or that were stamped before since. ok is false if there is none.
+// Added returns the sum of the increments in r. It excludes increments that were removed, that are
+// duplicates, or that were written before since. The result ok is false if none are left.
 func (r Record) Added(since HLC) (sum Number, ok bool) {
 	for i := range r.Live {
 		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.over(&v.Value, since) {
@@ -104,7 +104,7 @@ func (r Record) Added(since HLC) (sum Number, ok bool) {
 	return sum, ok
 }
 
-// net is what counts of a live total.
+// netTotal returns the live total v minus its removed and duplicate increments.
 func (r Record) net(v *Version) total {
 	t := totalOf(&v.Value)
 	if r.Notes == nil {
@@ -120,13 +120,13 @@ func (r Record) net(v *Version) total {
 		}
 	}
 	if t.count == 0 {
-		t.sum = Number{} // of fractions, something may be left
+		t.sum = Number{} // discard floating-point rounding errors
 	}
 	return t
 }
 
-// foldTotals makes one of the totals of the given actors, under the last of their
-// dots, so that whoever has seen them all has seen it.
+// foldTotals combines the totals of the given actors into one. The result takes the last of their dots, so
+// that a writer that has seen all the totals has also seen the combined one.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
 		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.over(&v.Value, 0)

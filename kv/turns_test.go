@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file plays clients that take turns at three replicas of a key with two
-// items, r = w = 2, with clocks up to 20 ms off, lost messages, restarts and
-// reaping: they must see what a single server would show.
+// This file simulates clients that take turns using a key with two items, at three replicas with r = w = 2.
+// Despite clock skew of up to 20 ms, lost messages, restarts and tombstone garbage collection, the clients
+// must see what a single server would return.
 
 const (
 	flawNoQuorum flaw = "an operation goes by what one replica holds"
@@ -25,7 +25,7 @@ const (
 	flawHead     flaw = "the key's record is reaped before its items"
 )
 
-const turnSkew = 20 // ms
+const turnSkew = 20 // maximum clock skew, in milliseconds
 
 type turnNode struct {
 	recs    [3]Record
@@ -46,16 +46,16 @@ type turns struct {
 	rnd    *rand.Rand
 	nodes  [3]*turnNode
 	mail   []turnLetter
-	now    int64 // true time, ms
+	now    int64 // true time, in milliseconds
 	minted uint64
 	stats  map[string]int
 	wrong  string
 
-	// What a single server would hold.
-	text bool // a value, else items
+	// The remaining fields hold the state that a single server would have.
+	text bool // whether the run uses the key's value; otherwise it uses the items
 	has  [3]bool
 	val  [3]int64
-	end  int64 // 0: never
+	end  int64 // expiry of the key; 0 means never
 }
 
 func (s *turns) mint() vclock.Actor {
@@ -63,7 +63,7 @@ func (s *turns) mint() vclock.Actor {
 	return vclock.Actor(s.minted * 0x9e3779b97f4a7c15)
 }
 
-// author is node i with a stamp later than all that it has heard of.
+// author returns the Author for a write at node i, with a timestamp later than all that the node has seen.
 func (s *turns) author(i int) Author {
 	n := s.nodes[i]
 	wall := Instant(s.now + n.skew)
@@ -87,13 +87,13 @@ func (s *turns) take(l turnLetter) {
 
 func (s *turns) letter(from, to, rec int) turnLetter {
 	n := s.nodes[from]
-	n.reap = max(n.reap, s.nodes[to].reap) // refused otherwise, and read again
+	n.reap = max(n.reap, s.nodes[to].reap) // with a lower reap number the message would be rejected, and the sender would read again
 	return turnLetter{to, rec, n.reap, n.recs[rec], n.clock}
 }
 
 func (s *turns) other(i int) int { return (i + 1 + s.rnd.IntN(2)) % 3 }
 
-// see merges what another node holds into node i.
+// readQuorum merges the records of one other node into node i.
 func (s *turns) see(i int) {
 	if s.flaw != flawNoQuorum {
 		j := s.other(i)
@@ -103,7 +103,7 @@ func (s *turns) see(i int) {
 	}
 }
 
-// store puts a record at node i and at one more for sure.
+// store writes a record to node i and to one other node. The third node may receive it later.
 func (s *turns) store(i, rec int, r Record) {
 	if s.flaw == flawNoCut && r.Notes != nil {
 		r.Notes = tidy(&Notes{Base: r.Notes.Base, Void: r.Notes.Void}, r.Set)
@@ -116,7 +116,7 @@ func (s *turns) store(i, rec int, r Record) {
 	}
 }
 
-// write replaces all that is there by a sibling.
+// write replaces all siblings of r with v.
 func (s *turns) write(r Record, v Sibling, by Author) Record {
 	v.N, v.Stamp = by.N, by.Stamp
 	next, _ := r.Put(v, r.Clock, by.Session, by.Mint, time.Time{})
@@ -127,7 +127,7 @@ func (s *turns) empty() bool { return s.has == [3]bool{} }
 
 func (s *turns) clear() { s.has, s.val, s.end = [3]bool{}, [3]int64{}, 0 }
 
-// check reads from two nodes.
+// check reads from two nodes and compares the result with the state of a single server.
 func (s *turns) check(what string) {
 	i := s.rnd.IntN(3)
 	j := s.other(i)
@@ -157,8 +157,8 @@ func (s *turns) failf(format string, args ...any) {
 	}
 }
 
-// pass lets time go by, but not into the moments about an end in which clocks
-// disagree, save for one write.
+// advance moves time forward. It skips the interval around an expiry in which the clocks disagree, except to
+// make one write there.
 func (s *turns) pass(ms int64) {
 	s.now += ms
 	const apart = 2*turnSkew + 10
@@ -173,8 +173,8 @@ func (s *turns) pass(ms int64) {
 	s.stats["ends"]++
 }
 
-// writeAtEnd is a client that sees the end at a node whose clock is ahead, and
-// writes at another.
+// writeAtExpiry simulates a client that sees the key expire at a node with a fast clock, and then writes at
+// another node.
 func (s *turns) writeAtEnd() bool {
 	s.now = s.end + s.rnd.Int64N(2*turnSkew) - turnSkew
 	seen := s.author(s.rnd.IntN(3)).Stamp
@@ -184,7 +184,7 @@ func (s *turns) writeAtEnd() bool {
 	s.clear()
 	i := s.rnd.IntN(3)
 	if s.flaw != flawNoHybrid && s.flaw != flawWallEnd {
-		s.nodes[i].clock = max(s.nodes[i].clock, seen) // the request carries it
+		s.nodes[i].clock = max(s.nodes[i].clock, seen) // the request carries the timestamp that the client saw
 	}
 	s.see(i)
 	s.stats["writes just after the end"]++
@@ -234,7 +234,7 @@ func (s *turns) removeItem(i, rec int) {
 	}
 }
 
-// shows reports whether node i holds anything of the key by now.
+// hasData reports whether node i has a visible value or item of the key at the time now.
 func (s *turns) shows(i int, now HLC) bool {
 	since := s.nodes[i].recs[0].Over(now)
 	return slices.ContainsFunc(s.nodes[i].recs[:], func(r Record) bool {
@@ -331,8 +331,8 @@ func (s *turns) step() {
 	s.check(what)
 }
 
-// round reaps what all hold alike: items that are removed or whose time is over,
-// and the key's own record after them.
+// reapRound garbage-collects the records that are equal on all nodes: first removed or expired items, then
+// the key's own record.
 func (s *turns) round() {
 	same := func(rec int) bool {
 		first := encoded(s.nodes[0].recs[rec])
@@ -371,12 +371,13 @@ func runTurns(seed uint64, f flaw, stats map[string]int) string {
 	return s.wrong
 }
 
-// TestTurns: -play.runs says how often, and -play.seed replays a run.
+// TestSequentialModel checks that sequential clients see the behavior of a single server. The flag -play.runs
+// sets the number of runs, and -play.seed replays a run.
 func TestTurns(t *testing.T) {
 	playAll(t, runTurns, "ends", "records reaped", "writes just after the end")
 }
 
-// TestTurnsFindMistakes: each rule left out shows.
+// TestSequentialModelFindsFlaws checks that the model detects each planted bug.
 func TestTurnsFindMistakes(t *testing.T) {
 	findMistakes(t, runTurns, []flaw{flawNoQuorum, flawNoHybrid, flawNoCut, flawKeepTTL, flawWallEnd, flawHead})
 }

@@ -10,15 +10,15 @@ import (
 	"time"
 )
 
-// WriteID names one intended write over all its attempts: a UUID of version 7
-// (RFC 9562), whose first 48 bits are the time of issue in Unix milliseconds.
-// Its byte order is therefore an order by time. Zero is no id.
+// WriteID identifies one write across all its attempts, which makes retries idempotent. It is a version 7
+// UUID (RFC 9562). The first 48 bits are the time of issue in Unix milliseconds, so ids sort by time. The
+// zero WriteID means that a write has no id.
 type WriteID [16]byte
 
 // ErrWriteID is wrapped by the errors of [ParseWriteID].
 var ErrWriteID = errors.New("a write id is a UUID of version 7")
 
-// NewWriteID makes an id issued at now from 74 bits of random.
+// NewWriteID returns an id issued at now, with 74 bits taken from random.
 func NewWriteID(now time.Time, random func() uint64) WriteID {
 	var id WriteID
 	ms := uint64(max(0, now.UnixMilli()))
@@ -27,13 +27,14 @@ func NewWriteID(now time.Time, random func() uint64) WriteID {
 	return id
 }
 
-// Maker returns the end of an id. All ids that one run of a node gives to its requests have the same.
+// Maker returns the last 64 bits of the id, which identify its generator. All ids that a node generates for
+// its own requests between two restarts have the same Maker.
 func (id WriteID) Maker() uint64 { return binary.BigEndian.Uint64(id[8:]) }
 
-// SameMaker reports whether two ids end alike.
+// SameMaker reports whether both ids have the same [WriteID.Maker].
 func (id WriteID) SameMaker(o WriteID) bool { return id.Maker() == o.Maker() }
 
-// ParseWriteID reads the usual text form of a UUID.
+// ParseWriteID parses a version 7 UUID in the standard text form.
 func ParseWriteID(s string) (WriteID, error) {
 	var id WriteID
 	digits := strings.ReplaceAll(s, "-", "")
@@ -49,16 +50,16 @@ func ParseWriteID(s string) (WriteID, error) {
 	return id, nil
 }
 
-// String returns the usual text form of a UUID.
+// String returns the id in the standard text form of a UUID.
 func (id WriteID) String() string {
 	h := hex.EncodeToString(id[:])
 	return strings.Join([]string{h[:8], h[8:12], h[12:16], h[16:20], h[20:]}, "-")
 }
 
-// IsZero reports whether id is no id.
+// IsZero reports whether id is the zero WriteID.
 func (id WriteID) IsZero() bool { return id == WriteID{} }
 
-// Issued returns when the id was made, by its maker's clock.
+// Issued returns the time at which the id was generated, according to the generator's clock.
 func (id WriteID) Issued() time.Time {
 	return time.UnixMilli(int64(binary.BigEndian.Uint64(id[:8]) >> 16))
 }
@@ -66,10 +67,10 @@ func (id WriteID) Issued() time.Time {
 // Compare orders ids by time of issue, then by their random part.
 func (id WriteID) Compare(o WriteID) int { return bytes.Compare(id[:], o[:]) }
 
-// MarshalText writes the usual text form of a UUID.
+// MarshalText encodes the id in the standard text form of a UUID.
 func (id WriteID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
 
-// UnmarshalText reads what [WriteID.MarshalText] writes.
+// UnmarshalText decodes the output of [WriteID.MarshalText].
 func (id *WriteID) UnmarshalText(b []byte) error {
 	v, err := ParseWriteID(string(b))
 	if err != nil {

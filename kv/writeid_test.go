@@ -10,8 +10,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestWriteIDShape holds the fields against RFC 9562, section 5.7, and the
-// example of its appendix A.6.
+// TestWriteIDShape checks the fields of a write id against RFC 9562, section 5.7, and the example in its
+// appendix A.6.
 func TestWriteIDShape(t *testing.T) {
 	const example = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f"
 	issued := time.Date(2022, time.February, 22, 19, 22, 22, 0, time.UTC)
@@ -52,7 +52,7 @@ func TestWriteIDOrder(t *testing.T) {
 	})
 }
 
-// writeIDs draws ids issued at most latest milliseconds after 1970.
+// writeIDs generates ids issued at most latest milliseconds after the Unix epoch.
 func writeIDs(latest int64) *rapid.Generator[WriteID] {
 	return rapid.Custom(func(t *rapid.T) WriteID {
 		ms := rapid.Int64Range(0, latest).Draw(t, "ms")
@@ -90,8 +90,7 @@ func TestParseWriteID(t *testing.T) {
 	}
 }
 
-// FuzzParseWriteID: a text that is accepted is that of the id, letter case
-// apart.
+// FuzzParseWriteID checks that every accepted text equals the formatted id, except for letter case.
 func FuzzParseWriteID(f *testing.F) {
 	f.Add("017f22e2-79b0-7cc3-98c4-dc0c0c07398f")
 	f.Add("017f22e2-79b0-7cc3-98c4-dc0c0c0739--")

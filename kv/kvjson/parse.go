@@ -13,12 +13,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// ErrRecord is matched by the errors of what reads a form that no record has.
+// ErrRecord is matched by the errors returned for JSON that does not describe a valid record.
 var ErrRecord = errors.New("this is no record as JSON")
 
-// Complete adds the encoding of r, of which j is the form, where the other
-// fields do not tell everything: of counters and ends they tell people enough, and text
-// that is no UTF-8 has no place in JSON.
+// Complete prepares j, the JSON form of r, for a backup, and returns j. It clears the replica-local Mine, and
+// sets Encoded if the other fields cannot reproduce r. That is the case for counters and expiries, which they
+// only summarize, and for text that is not valid UTF-8.
 func (j *Record) Complete(r kv.Record) *Record {
 	if !r.Plain() || slices.ContainsFunc(r.Live, func(v kv.Version) bool { return !isText(&v.Value) }) {
 		j.Encoded = kv.AppendRecord(nil, r)
@@ -33,7 +33,7 @@ func isText(s *kv.Sibling) bool {
 	})
 }
 
-// ParseKey returns which record it is.
+// ParseKey returns the key of the record.
 func (j *Record) ParseKey() (kv.Key, error) {
 	name, err := url.PathUnescape(j.Key)
 	if err != nil {
@@ -56,8 +56,8 @@ func (j *Record) ParseKey() (kv.Key, error) {
 	return key, nil
 }
 
-// Bytes reports how many bytes of values follow the form of a record in a backup, those
-// of each value sibling and name tail in turn.
+// Bytes returns the number of value bytes that follow the JSON record in a backup. They are the contents of
+// its values and name tails, in sibling order.
 func (j *Record) Bytes() (n uint64) {
 	for i := range j.Siblings {
 		if kind := j.Siblings[i].Kind; kind == kindNames[kv.KindValue] || kind == kindNames[kv.KindNameTail] {
@@ -67,9 +67,9 @@ func (j *Record) Bytes() (n uint64) {
 	return n
 }
 
-// Parse returns the record, given the bytes of its values one after the other. External
-// ones are returned as blobs. What is returned shares the storage of values. It is the
-// record of which j was made: anything else has another hash and is refused.
+// Parse rebuilds the record from j and from the concatenated contents of its values. External values are
+// returned as blobs. The results share storage with values. Parse returns an error unless the rebuilt record
+// has the hash stored in j.
 func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) {
 	p := parser{}
 	if j.Encoded != nil {
@@ -98,7 +98,8 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 	return r, blobs, nil
 }
 
-// deal gives each value sibling its bytes. inline says that r lacks those of its own.
+// attachValues splits values among the siblings of r, verifies their checksums, and returns the external ones
+// as blobs. If inline is true, it also fills in the inline values of r.
 func deal(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error) {
 	for i := range r.Live {
 		v := &r.Live[i]
@@ -126,7 +127,7 @@ func deal(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error)
 	return blobs, nil
 }
 
-// parser reads fields, and keeps the first error.
+// parser parses the fields of a JSON record and remembers the first error.
 type parser struct{ err error }
 
 func (p *parser) fail(err error) {

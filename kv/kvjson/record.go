@@ -1,5 +1,6 @@
-// Package kvjson writes and reads records as JSON: for people, for checkers outside, and
-// for backups, which must be readable without Starling.
+// Package kvjson converts records to and from JSON. The JSON form serves operators, external checkers, and
+// backups, which must be readable without Starling. Parsing verifies the record's hash, so it returns exactly
+// the original record or an error.
 package kvjson
 
 import (
@@ -10,50 +11,49 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Record is a record as it is. Words of 64 bits are text, because JSON's numbers end
-// at 53; counters stay numbers.
+// Record is the JSON form of a [kv.Record]. Hashes, actors and timestamps are hexadecimal strings, because
+// JSON numbers have only 53 bits of precision. Counters are numbers.
 type Record struct {
 	Bucket string `json:"bucket"`
-	Key    string `json:"key"` // percent-encoded, as in the path of a request
-	// Kind and Item name what stands under a key: a member of a set, say. Item is
-	// percent-encoded, too.
+	Key    string `json:"key"` // key name, percent-encoded as in a URL path
+	// Kind and Item identify an item of the key, such as a set member. Item is percent-encoded.
 	Kind      string `json:"item_kind,omitempty"`
 	Item      string `json:"item,omitempty"`
 	Partition int    `json:"partition"`
 	Target    string `json:"target,omitempty"`
-	// Hash is the xxhash64 of the canonical encoding of what replicas share:
-	// equal on two nodes if and only if they hold the same.
+	// Hash is the xxhash64 of the record's canonical encoding. Two replicas have the same hash exactly when
+	// they hold the same record.
 	Hash     string     `json:"hash"`
 	Clock    []Dot      `json:"clock"`
 	Siblings []Sibling  `json:"siblings"`
 	NMax     uint8      `json:"n_max"`
 	IDs      []IssuedID `json:"ids,omitempty"`
 	IDFloor  string     `json:"id_floor,omitempty"`
-	Mine     *Mine      `json:"mine,omitempty"` // not shared
-	// Encoded is the canonical encoding, where the fields above do not tell everything:
-	// see [Record.Complete].
+	Mine     *Mine      `json:"mine,omitempty"` // local to one replica
+	// Encoded is the canonical encoding. It is set only if the other fields cannot reproduce the record. See
+	// [Record.Complete].
 	Encoded []byte `json:"encoded,omitempty"`
 }
 
-// Dot names an event.
+// Dot identifies one write by an actor and that actor's counter.
 type Dot struct {
 	Actor   string `json:"actor"`
 	Counter uint64 `json:"counter"`
 }
 
-// IssuedID lists what attempts at one write were given.
+// IssuedID lists the dots that were assigned to the attempts of one write.
 type IssuedID struct {
 	ID   string `json:"id"`
 	Dots []Dot  `json:"dots"`
 }
 
-// Mine is the actor that one replica continues.
+// Mine is the actor under which one replica assigns dots to the record's writes.
 type Mine struct {
 	Actor   string `json:"actor"`
 	Session string `json:"boot"`
 }
 
-// Sibling is one value, or delete, of a key.
+// Sibling is the JSON form of a [kv.Sibling]: one version of a key, such as a value or a tombstone.
 type Sibling struct {
 	Dot         Dot               `json:"dot"`
 	Kind        string            `json:"kind"`
@@ -67,10 +67,10 @@ type Sibling struct {
 	Length      uint64            `json:"length"`
 	Checksum    string            `json:"checksum"`
 	External    bool              `json:"external,omitempty"`
-	Value       *[]byte           `json:"value,omitempty"` // base64; absent if not read
+	Value       *[]byte           `json:"value,omitempty"` // base64; omitted if the value was not read
 }
 
-// New returns the form of a record without its values.
+// New returns the JSON form of r, without the contents of its values.
 func New(key kv.Key, partition int, r kv.Record) *Record {
 	out := &Record{
 		Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Partition: partition,
@@ -116,7 +116,7 @@ var kindNames = map[kv.Kind]string{
 	kv.KindNameTail: "name_tail",
 }
 
-// KindName names a kind of sibling.
+// KindName returns the JSON name of a sibling kind, such as "value" or "tombstone".
 func KindName(k kv.Kind) string {
 	if name, ok := kindNames[k]; ok {
 		return name
@@ -134,7 +134,7 @@ func newDots(dots []vclock.Dot) []Dot {
 	return out
 }
 
-// Optional is the text of an id, empty if it is none.
+// Optional returns the text form of a write id, or "" for the zero id.
 func Optional(id kv.WriteID) string {
 	if id.IsZero() {
 		return ""
@@ -142,7 +142,7 @@ func Optional(id kv.WriteID) string {
 	return id.String()
 }
 
-// MetaMap is metadata as JSON has them.
+// MetaMap converts metadata fields to the map that represents them in JSON.
 func MetaMap(meta []kv.Meta) map[string]string {
 	if len(meta) == 0 {
 		return nil
@@ -154,7 +154,7 @@ func MetaMap(meta []kv.Meta) map[string]string {
 	return m
 }
 
-// word writes 64 bits as sixteen hexadecimal digits.
+// formatHex64 formats v as sixteen hexadecimal digits.
 func word(v uint64) string {
 	const digits = "0123456789abcdef"
 	var b [16]byte

@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// anyRecord draws a record as writes, deletes and increments make it, with the bytes of
-// its values in their order.
+// anyRecord generates a record from random writes and deletes. It also returns the concatenated contents of
+// the record's values.
 func anyRecord(t *rapid.T) (r kv.Record, values []byte) {
 	actors := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 1))
 	mint := func() vclock.Actor { return vclock.Actor(actors.Uint64() | 1) }
@@ -59,7 +59,7 @@ func anyRecord(t *rapid.T) (r kv.Record, values []byte) {
 	return r, values
 }
 
-// TestRecordsComeBack: what is read is what was written, values and all.
+// A record and its values survive a round trip through JSON.
 func TestRecordsComeBack(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r, values := anyRecord(t)
@@ -97,7 +97,7 @@ func TestRecordsComeBack(t *testing.T) {
 	})
 }
 
-// TestOthersAreRefused: one field that was changed is noticed.
+// Parse rejects a JSON record in which any one field was changed.
 func TestOthersAreRefused(t *testing.T) {
 	r, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Length: 1, Checksum: kv.Checksum([]byte("x")), Inline: []byte("x")},
 		nil, 1, func() vclock.Actor { return 7 }, time.Time{})
