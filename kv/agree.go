@@ -25,17 +25,17 @@ type Reading struct {
 type Middle struct{ Low, High time.Duration }
 
 // timeBounds collects the offsets of several clocks, each as a lower and an upper bound.
-type clocks struct{ least, most []time.Duration }
+type timeBounds struct{ lower, upper []time.Duration }
 
-func (c *clocks) add(at, trip time.Duration) {
-	c.least, c.most = append(c.least, at), append(c.most, at+trip)
+func (c *timeBounds) add(at, trip time.Duration) {
+	c.lower, c.upper = append(c.lower, at), append(c.upper, at+trip)
 }
 
-func (c *clocks) middle() Middle {
-	slices.Sort(c.least)
-	slices.Sort(c.most)
-	n := len(c.least)
-	return Middle{c.least[(n-1)/2], c.most[n/2]}
+func (c *timeBounds) median() Middle {
+	slices.Sort(c.lower)
+	slices.Sort(c.upper)
+	n := len(c.lower)
+	return Middle{c.lower[(n-1)/2], c.upper[n/2]}
 }
 
 // Nearest clamps the clock offset c to the range of the median.
@@ -59,7 +59,7 @@ func (m Middle) Off(c time.Duration) time.Duration {
 // clocks. The machine argument is how far this machine's system clock is ahead of [Clock.Own]. Calls must not
 // overlap.
 func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
-	var machines, running clocks
+	var machines, running timeBounds
 	machines.add(machine, 0)
 	for _, o := range others {
 		machines.add(o.Machine, o.Trip)
@@ -67,30 +67,30 @@ func (c *Clock) Agree(machine time.Duration, others []Reading) Middle {
 			running.add(o.Hybrid, o.Trip+time.Millisecond) // hybrid time is truncated to milliseconds
 		}
 	}
-	middle := machines.middle()
+	middle := machines.median()
 	day := middle.Nearest(machine)
-	c.day.Store(int64(day))
-	now := time.Duration(c.ahead.Load())
+	c.dayOffset.Store(int64(day))
+	now := time.Duration(c.hybridOffset.Load())
 	switch {
-	case c.runs.Load():
+	case c.synced.Load():
 		running.add(now, 0)
-		if to := running.middle().Nearest(now); (to - now).Abs() > MaxAhead {
-			c.set(now, to) // this node was suspended, or ran alone with a badly wrong clock
+		if to := running.median().Nearest(now); (to - now).Abs() > MaxAhead {
+			c.setOffset(now, to) // this node was suspended, or ran alone with a badly wrong clock
 		}
-	case len(running.least) > 0:
-		c.set(now, running.middle().Nearest(day))
+	case len(running.lower) > 0:
+		c.setOffset(now, running.median().Nearest(day))
 	default:
-		c.set(now, day)
+		c.setOffset(now, day)
 	}
-	c.runs.Store(true)
-	if certain := middle.High-middle.Low <= MaxAhead; certain && day-time.Duration(c.ahead.Load()) > MaxAhead {
-		raise(&c.ahead, int64(day)) // all machines were suspended, or their system clocks were set forward
+	c.synced.Store(true)
+	if certain := middle.High-middle.Low <= MaxAhead; certain && day-time.Duration(c.hybridOffset.Load()) > MaxAhead {
+		raiseTo(&c.hybridOffset, int64(day)) // all machines were suspended, or their system clocks were set forward
 	}
 	return middle
 }
 
-func (c *Clock) set(from, to time.Duration) {
-	c.ahead.Store(int64(to))
+func (c *Clock) setOffset(from, to time.Duration) {
+	c.hybridOffset.Store(int64(to))
 	if to < from {
 		c.last.Store(0) // the last timestamp belongs to the old time base
 	}

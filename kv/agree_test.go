@@ -36,7 +36,7 @@ func TestAgree(t *testing.T) {
 		{"it slept", []Reading{reads(0, 0), reads(0, 0)}, 5 * m, []Reading{reads(5*m, 5*m), reads(5*m, 5*m)}, 5 * m, 5 * m, 0},
 		{"it ran alone, far ahead", []Reading{}, 0, []Reading{reads(-5*m, -5*m), reads(-5*m, -5*m)}, -5 * m, -5 * m, 5 * m},
 	} {
-		c, own := bench()
+		c, own := newTestClock()
 		if tt.before != nil {
 			c.Agree(0, tt.before)
 			c.Stamp()

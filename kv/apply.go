@@ -36,26 +36,26 @@ type Author struct {
 // Apply applies op to r, the record of op.Item under key, and returns the new record. It returns r unchanged
 // if the operation has no effect.
 func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
-	lives := by.Lives(op.Item, r)
-	done := OpDone{Was: lives.Shows(0)}
+	live := by.Lives(op.Item, r)
+	done := OpDone{Was: live.Shows(0)}
 	var err error
 	switch op.Verb {
 	case VerbSet:
 		if op.Exclusive && done.Was {
-			return r, done, by.occupied(op.Item.Of(key))
+			return r, done, by.occupiedError(op.Item.Of(key))
 		}
-		r = by.replace(op, lives)
+		r = by.replaceAll(op, live)
 	case VerbAdd:
-		r, done.Number, err = by.add(key, op, lives)
+		r, done.Number, err = by.applyAdd(key, op, live)
 	case VerbRemove:
-		if done.Was || lives.End() != 0 {
-			r = by.replace(op, lives)
+		if done.Was || live.End() != 0 {
+			r = by.replaceAll(op, live)
 		}
 	case VerbExpire:
-		r, _ = lives.Expire(op.Ends, by)
+		r, _ = live.Expire(op.Ends, by)
 	case VerbSettle:
-		if end := lives.End(); end != 0 && (op.Ends == 0 || op.Ends == end) {
-			r, _ = lives.Emptied(by)
+		if end := live.End(); end != 0 && (op.Ends == 0 || op.Ends == end) {
+			r, _ = live.Emptied(by)
 		}
 	}
 	return r, done, err
@@ -78,12 +78,12 @@ func (by Author) Limit(own Record, ops []Op) Record {
 		return own
 	}
 	if r := own.Conclude(by.Stamp); r.Told() == 0 && r.End() == 0 {
-		own, _ = r.Expire(by.limit(), by)
+		own, _ = r.Expire(by.defaultExpiry(), by)
 	}
 	return own
 }
 
-func (by Author) limit() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
+func (by Author) defaultExpiry() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
 
 // Late reports whether v was written after the first attempt of this write. In that case this attempt may be
 // a delayed retry, which must not replace v.
@@ -93,7 +93,7 @@ func (by Author) Late(v Version) bool {
 
 // occupiedError returns the error for an exclusive write that finds a value. The outcome of a retry is
 // unknown, because its own first attempt may have written that value.
-func (by Author) occupied(at Key) error {
+func (by Author) occupiedError(at Key) error {
 	e := &Error{Code: CodePrecondition, Outcome: NotApplied, Message: fmt.Sprintf("%v has a value, and exclusive=true asks for none", at)}
 	if !by.First.IsZero() {
 		e.Outcome = Unknown
@@ -102,13 +102,13 @@ func (by Author) occupied(at Key) error {
 }
 
 // replaceAll replaces the siblings of r with the value of op, or with a tombstone.
-func (by Author) replace(op *Op, r Record) Record {
+func (by Author) replaceAll(op *Op, r Record) Record {
 	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil)}
 	if op.Verb == VerbSet {
 		s = ValueOf(op.Value)
 		s.Expires, s.ContentType, s.Meta = op.Ends, op.ContentType, op.Meta
 		if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 {
-			s.Expires = by.limit()
+			s.Expires = by.defaultExpiry()
 		}
 	}
 	s.N, s.Stamp, s.WriteID = by.N, by.Stamp, by.WriteID
@@ -119,46 +119,46 @@ func (by Author) replace(op *Op, r Record) Record {
 
 // addByReplacing adds op.Amount to the current number and stores the sum as a value that replaces all
 // siblings.
-func (by Author) sum(op *Op, r Record) (next Record, sum Number, err error) {
+func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err error) {
 	now, _, err := r.Number(0)
 	if err != nil {
 		return r, sum, err
 	}
 	if _, added := r.Added(0); added { // increments from before the bucket had homes
-		now = now.reduced()
+		now = now.foldFraction()
 	}
 	sum = now.Plus(op.Amount)
 	if !op.Amount.inRange() || !sum.inRange() {
 		return r, sum, ErrNumberRange
 	}
 	set := Op{Verb: VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(sum.String())}
-	if last, there := r.Latest(0); there {
+	if last, found := r.Latest(0); found {
 		set.ContentType, set.Meta = last.Value.ContentType, last.Value.Meta
 	}
 	if op.Item.Kind == 0 {
 		set.Ends = r.End()
 	}
-	return by.replace(&set, r), sum, nil
+	return by.replaceAll(&set, r), sum, nil
 }
 
 // addByMerging records op.Amount as an increment, which merges with concurrent increments at other replicas.
-func (by Author) merged(op *Op, r Record) (next Record, sum Number, err error) {
+func (by Author) addByMerging(op *Op, r Record) (next Record, sum Number, err error) {
 	next, _, err = by.putNameTail(op, r).Add(op.Amount, by)
 	if err == nil {
 		sum, _, err = next.Number(0)
 	}
 	if _, added := r.Added(0); added { // after an increment, a base value such as 1e3 does not keep the sum from being an integer
-		sum = sum.reduced()
+		sum = sum.foldFraction()
 	}
 	return next, sum, err
 }
 
-func (by Author) add(key Key, op *Op, r Record) (next Record, sum Number, err error) {
+func (by Author) applyAdd(key Key, op *Op, r Record) (next Record, sum Number, err error) {
 	by.Siblings = by.Siblings && op.Item.Kind == 0
 	if by.Home && !by.Siblings && by.TTL == 0 {
-		next, sum, err = by.sum(op, r)
+		next, sum, err = by.addByReplacing(op, r)
 	} else {
-		next, sum, err = by.merged(op, r)
+		next, sum, err = by.addByMerging(op, r)
 	}
 	if errors.Is(err, ErrNotNumber) {
 		err = fmt.Errorf("%w: set it to one first", err)

@@ -64,9 +64,9 @@ func TestApply(t *testing.T) {
 }
 
 // An operation without effect returns the record unchanged, so that it is not stored again.
-func TestApplyNothing(t *testing.T) {
+func TestApplyWithoutEffect(t *testing.T) {
 	by := Author{N: 3, Stamp: Instant(9000), Session: 1, Mint: func() vclock.Actor { return 7 }, Over: Instant(5000)}
-	old, _ := by.put(Record{}, ValueOf([]byte("a")))
+	old, _ := by.putSibling(Record{}, ValueOf([]byte("a")))
 	old.Live[0].Value.Stamp = Instant(1000)
 	for _, op := range []Op{{Verb: VerbRemove, Item: Item{Kind: ItemSet, Name: "i"}}, {Verb: VerbSettle}} {
 		if next, _, err := by.Apply(Key{}, &op, old); err != nil || !old.Covers(next) || !next.Holds(old.Live[0].Dot) {
@@ -76,9 +76,9 @@ func TestApplyNothing(t *testing.T) {
 }
 
 // A delayed retry does not replace values that were written after the first attempt.
-func TestApplyLate(t *testing.T) {
+func TestApplyDelayedRetry(t *testing.T) {
 	by := Author{N: 3, Stamp: Instant(2000), Session: 1, Mint: func() vclock.Actor { return 7 }}
-	since, _ := by.put(Record{}, ValueOf([]byte("since")))
+	since, _ := by.putSibling(Record{}, ValueOf([]byte("since")))
 	by.Stamp, by.First = Instant(3000), time.UnixMilli(1000)
 	next, _, err := by.Apply(Key{}, &Op{Verb: VerbSet, Value: []byte("late")}, since)
 	if err != nil || len(next.Live) != 2 {

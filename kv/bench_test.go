@@ -64,7 +64,7 @@ func BenchmarkPut(b *testing.B) {
 			s.WriteID = id
 			b.ReportAllocs()
 			for b.Loop() {
-				r.Put(s, r.Clock, session, by(1), never)
+				r.Put(s, r.Clock, session, fixedActor(1), never)
 			}
 		})
 	}
@@ -104,7 +104,7 @@ func BenchmarkVisible(b *testing.B) {
 // the counter.
 func BenchmarkCounter(b *testing.B) {
 	var r Record
-	author := func(a vclock.Actor) Author { return Author{N: 3, Stamp: 1, Session: session, Mint: by(a)} }
+	author := func(a vclock.Actor) Author { return Author{N: 3, Stamp: 1, Session: session, Mint: fixedActor(a)} }
 	for n := range 3 {
 		r.Mine = Mine{}
 		r, _, _ = r.Add(Number{Whole: 1000}, author(vclock.Actor(n+1)<<60))

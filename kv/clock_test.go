@@ -6,13 +6,13 @@ import (
 )
 
 // newTestClock returns a clock and a pointer through which the test sets the clock's local time.
-func bench() (c *Clock, own *time.Time) {
+func newTestClock() (c *Clock, own *time.Time) {
 	at := time.UnixMilli(1_000_000)
 	return NewClock(func() time.Time { return at }), &at
 }
 
 func TestClock(t *testing.T) {
-	c, own := bench()
+	c, own := newTestClock()
 	first, second := c.Stamp(), c.Stamp()
 	if second <= first || !first.Time().Equal(*own) {
 		t.Errorf("stamps %v and %v at %v", first, second, own)
@@ -33,8 +33,8 @@ func TestClock(t *testing.T) {
 
 // A clock that has followed a faster clock keeps its lead. Otherwise a value written with a TTL of one second
 // would already be expired on the other node.
-func TestClockRunsOn(t *testing.T) {
-	c, own := bench()
+func TestClockKeepsItsLead(t *testing.T) {
+	c, own := newTestClock()
 	c.Hear(Instant(own.Add(30 * time.Second).UnixMilli()))
 	*own = own.Add(10 * time.Second)
 	if got := c.Time(); !got.Equal(own.Add(30 * time.Second)) {
@@ -52,7 +52,7 @@ func TestClockRunsOn(t *testing.T) {
 // Measurements of the system clock always have some noise. If the noise counted as an offset, an overwrite in
 // the same millisecond as the previous write would leave siblings.
 func TestClockIsNotAheadByNoise(t *testing.T) {
-	c, _ := bench()
+	c, _ := newTestClock()
 	c.Agree(0, nil)
 	for _, noise := range []time.Duration{-300 * time.Nanosecond, 300 * time.Nanosecond} {
 		c.Agree(noise, nil)

@@ -16,14 +16,14 @@ const recordVersion = 1
 // Limits on decoded records, and the flags of an encoded sibling. The limits are far above anything that a
 // node writes, so only corrupt data reaches them.
 const (
-	maxSiblings    = 1 << 16
-	maxMetaFields  = 1 << 10
-	maxFieldBytes  = 64 << 10
-	maxAttempts    = 1 << 10
-	siblingExpires = 1 << 0
-	siblingHasID   = 1 << 1
-	siblingOutside = 1 << 2
-	siblingHasType = 1 << 3
+	maxSiblings     = 1 << 16
+	maxMetaFields   = 1 << 10
+	maxFieldBytes   = 64 << 10
+	maxAttempts     = 1 << 10
+	siblingExpires  = 1 << 0
+	siblingHasID    = 1 << 1
+	siblingExternal = 1 << 2
+	siblingHasType  = 1 << 3
 )
 
 // AppendRecord appends the canonical encoding of r to dst. It omits r.Mine, which is local to a replica.
@@ -286,7 +286,7 @@ func siblingFlags(s Sibling) byte {
 	}
 	set(siblingExpires, s.Expires != 0)
 	set(siblingHasID, !s.WriteID.IsZero())
-	set(siblingOutside, s.External)
+	set(siblingExternal, s.External)
 	set(siblingHasType, s.ContentType != "")
 	return f
 }
@@ -307,7 +307,7 @@ func readSibling(rd *wire.Reader) Sibling {
 	}
 	s.Meta = readMeta(rd)
 	s.Checksum = rd.Uint64()
-	s.External = flags&siblingOutside != 0
+	s.External = flags&siblingExternal != 0
 	if s.External {
 		s.Length = rd.Uvarint()
 	} else {

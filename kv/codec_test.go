@@ -122,7 +122,7 @@ func records() *rapid.Generator[Record] {
 		}
 		for i, d := range dots {
 			if i%3 > 0 {
-				r.IDs = append(r.IDs, IssuedID{idOf(11 + i), uniteDots(dots[:i%2], []vclock.Dot{d})})
+				r.IDs = append(r.IDs, IssuedID{idOf(11 + i), unionDots(dots[:i%2], []vclock.Dot{d})})
 			}
 		}
 		if rapid.Bool().Draw(t, "has a home") {
@@ -203,7 +203,7 @@ func TestCodecRoundTrip(t *testing.T) {
 	})
 }
 
-func TestCanonicalOfTooLittle(t *testing.T) {
+func TestCanonicalOfTruncatedInput(t *testing.T) {
 	for _, b := range [][]byte{nil, {0}, {1}, append([]byte{1}, make([]byte, 15)...)} {
 		if got := Canonical(b); len(got) != 0 {
 			t.Errorf("%x has the canonical part %x, want none", b, got)
@@ -291,10 +291,10 @@ func TestDecodeLimits(t *testing.T) {
 		most int
 		of   func(n int) Record
 	}{
-		{"siblings", 1 << 16, func(n int) Record { return smallest(n, 0) }},
-		{"write ids", 128, func(n int) Record { return smallest(0, n) }},
+		{"siblings", 1 << 16, func(n int) Record { return smallestRecord(n, 0) }},
+		{"write ids", 128, func(n int) Record { return smallestRecord(0, n) }},
 		{"attempts at a write", 1 << 10, func(n int) Record {
-			r := smallest(n, 0)
+			r := smallestRecord(n, 0)
 			r.IDs = []IssuedID{{ID: idOf(1)}}
 			for _, v := range r.Live {
 				r.IDs[0].Dots = append(r.IDs[0].Dots, v.Dot)
@@ -326,7 +326,7 @@ func TestDecodeLimits(t *testing.T) {
 
 // smallestRecord returns a record with the given numbers of siblings and write ids, each with the shortest
 // possible encoding.
-func smallest(siblings, ids int) Record {
+func smallestRecord(siblings, ids int) Record {
 	r := Record{}
 	for n := range max(siblings, ids) {
 		d := vclock.Dot{Actor: 1, Counter: uint64(n + 1)}
@@ -343,8 +343,8 @@ func smallest(siblings, ids int) Record {
 
 // The decoder rejects a count only if the remaining input is too short for that many elements of minimal
 // size.
-func TestDecodeBelievesSmallCounts(t *testing.T) {
-	for name, r := range map[string]Record{"siblings": smallest(100, 0), "ids": smallest(0, 100)} {
+func TestDecodeAcceptsMinimalElements(t *testing.T) {
+	for name, r := range map[string]Record{"siblings": smallestRecord(100, 0), "ids": smallestRecord(0, 100)} {
 		if got, err := DecodeRecord(encoded(r)); err != nil || !sameRecord(got, r) {
 			t.Errorf("%s: came back as\n%+v, %v", name, got, err)
 		}
@@ -412,7 +412,7 @@ func FuzzDecodeRecord(f *testing.F) {
 		f.Add(b)
 		f.Add(b[:len(b)/2])
 	}
-	f.Add(encoded(counted()))
+	f.Add(encoded(recordWithNotes()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		checkAllocation(t, len(b), func() { _, _ = DecodeRecord(b) })
 		r, err := DecodeRecord(b)
@@ -432,7 +432,7 @@ func FuzzDecodeLocal(f *testing.F) {
 	for _, r := range goldenRecords() {
 		f.Add(AppendLocal(nil, r))
 	}
-	f.Add(AppendLocal(nil, counted()))
+	f.Add(AppendLocal(nil, recordWithNotes()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, err := DecodeLocal(b)
 		if err != nil {
@@ -441,9 +441,9 @@ func FuzzDecodeLocal(f *testing.F) {
 		if again := AppendLocal(nil, r); !bytes.Equal(again, b) {
 			t.Fatalf("%x was read as\n%+v\nwhich is %x", b, r, again)
 		}
-		r.Put(Sibling{Kind: KindValue}, r.Clock, r.Mine.Session, by(1), time.Time{})
+		r.Put(Sibling{Kind: KindValue}, r.Clock, r.Mine.Session, fixedActor(1), time.Time{})
 		r.Visible(time.Time{})
-		_, _, _ = r.Add(Number{Whole: 1}, Author{Session: r.Mine.Session, Mint: by(1)})
+		_, _, _ = r.Add(Number{Whole: 1}, Author{Session: r.Mine.Session, Mint: fixedActor(1)})
 	})
 }
 

@@ -2,7 +2,7 @@ package kv
 
 import "testing"
 
-func TestDigestTellsApart(t *testing.T) {
+func TestDigestDistinguishesRecords(t *testing.T) {
 	a, b := Key{Bucket: "b", Name: "a"}, Key{Bucket: "b", Name: "b"}
 	record := AppendRecord(nil, Record{NMax: 3})
 	other := AppendRecord(nil, Record{NMax: 4})

@@ -17,15 +17,15 @@ import (
 // final expiry. A value is also gone if its own TTL had run out by that time or, if the key has an explicit
 // expiry, by the time that expiry was set. The TTL needs its own check because timestamps can run ahead of
 // clocks, so a value may be stamped after its own expiry.
-func (r Record) over(s *Sibling, since HLC) bool {
+func (r Record) isGone(s *Sibling, since HLC) bool {
 	if r.Notes != nil {
 		since = max(since, r.Notes.Cut)
 	}
 	if s.Stamp < since || s.Kind != KindValue || s.Expires == 0 {
 		return s.Stamp < since
 	}
-	if told := r.Told(); told != 0 {
-		since = told
+	if setAt := r.Told(); setAt != 0 {
+		since = setAt
 	}
 	return since >= Instant(s.Expires)
 }
@@ -40,8 +40,8 @@ func (r Record) Told() HLC {
 		if s.Kind != KindEnd || r.Notes != nil && s.Stamp < r.Notes.Cut {
 			continue
 		}
-		if told := toldOf(s); first == 0 || told < first {
-			first = told
+		if setAt := expirySetAt(s); first == 0 || setAt < first {
+			first = setAt
 		}
 	}
 	return first
@@ -49,50 +49,50 @@ func (r Record) Told() HLC {
 
 // newExpirySibling returns the sibling that records the expiry of a key. The setAt argument is the timestamp
 // of the first in a series of expiries that replaced one another.
-func endOf(end int64, told HLC) Sibling {
-	s := inline(KindEnd, binary.AppendUvarint(nil, uint64(told)))
+func newExpirySibling(end int64, setAt HLC) Sibling {
+	s := inlineSibling(KindEnd, binary.AppendUvarint(nil, uint64(setAt)))
 	s.Expires = end
 	return s
 }
 
-func toldOf(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()) }
+func expirySetAt(s *Sibling) HLC { return HLC(wire.NewReader(s.Inline).Uvarint()) }
 
 // Expire returns r, a key's own record, with its expiry set to end, in Unix milliseconds. An end of 0 means
 // never. The new expiry replaces earlier ones. An expiry removes only data that was written before the expiry
 // time, so use a delete to remove a key immediately.
 func (r Record) Expire(end int64, by Author) (Record, vclock.Dot) {
 	r = r.Conclude(by.Stamp)
-	told := r.Told()
-	if told == 0 {
-		told = by.Stamp
+	setAt := r.Told()
+	if setAt == 0 {
+		setAt = by.Stamp
 	}
-	return by.put(r.Replace(isEndOrDelete), endOf(end, told))
+	return by.putSibling(r.Replace(isExpiryOrDelete), newExpirySibling(end, setAt))
 }
 
 // Emptied returns r, a key's own record, with its expiry cleared. Call it after the key's last item is
 // removed, so that a new collection does not inherit the old expiry.
 func (r Record) Emptied(by Author) (Record, vclock.Dot) {
-	return by.put(r.Conclude(by.Stamp).Replace(isEndOrDelete), Sibling{Kind: KindTombstone})
+	return by.putSibling(r.Conclude(by.Stamp).Replace(isExpiryOrDelete), Sibling{Kind: KindTombstone})
 }
 
 // Removes reports whether storing r will eventually free space: either its latest write is a delete or an
 // expiry, or it holds no data.
 func (r Record) Removes() bool {
 	var kept, gone HLC
-	stands := false
+	hasData := false
 	for i := range r.Live {
 		switch s := &r.Live[i].Value; s.Kind {
 		case KindValue, KindTotal:
-			kept, stands = max(kept, s.Stamp), true
+			kept, hasData = max(kept, s.Stamp), true
 		case KindTombstone, KindEnd:
 			gone = max(gone, s.Stamp)
 		default: // other kinds, such as the small receipts, do not count
 		}
 	}
-	return gone > kept || !stands
+	return gone > kept || !hasData
 }
 
-func isEndOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
+func isExpiryOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
 
 // End returns when the key expires, in Unix milliseconds; 0 means never. If several expiries were
 // set concurrently, the latest time wins, and "never" wins over all. If none was set, the key
@@ -102,7 +102,7 @@ func (r Record) End() int64 {
 	var set HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
-		if s.Kind != KindEnd || r.over(s, 0) {
+		if s.Kind != KindEnd || r.isGone(s, 0) {
 			continue
 		}
 		if s.Expires == 0 {
@@ -113,7 +113,7 @@ func (r Record) End() int64 {
 	if end != 0 {
 		return r.extendedEnd(end, set)
 	}
-	if v, ok := r.leading(); ok {
+	if v, ok := r.primaryValue(); ok {
 		return v.Value.Expires
 	}
 	return 0
@@ -160,8 +160,8 @@ func (r Record) Over(now HLC) HLC {
 
 // cutoffAt is like [Record.Over], for records whose values may have their own TTLs. The second result is that
 // of [Record.Overridden].
-func (r Record) overAt(now time.Time) (since HLC, told bool) {
-	if plain(&r) {
+func (r Record) cutoffAt(now time.Time) (since HLC, overridden bool) {
+	if isPlain(&r) {
 		return 0, false
 	}
 	if r.Told() != 0 {
@@ -180,7 +180,7 @@ func (r Record) Conclude(now HLC) Record {
 	if since == 0 {
 		return r
 	}
-	return r.Before(since).note(&Notes{Cut: since})
+	return r.Before(since).addNotes(&Notes{Cut: since})
 }
 
 // Before returns r without the siblings that were written before since. For an item, since is the result of

@@ -10,11 +10,11 @@ import (
 // a segment is empty, "." or "..", dots and slashes are encoded too.
 func EscapeName(name string) string {
 	const digits = "0123456789ABCDEF"
-	untidy := slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool { return s == "" || s == "." || s == ".." })
+	needsEscaping := slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool { return s == "" || s == "." || s == ".." })
 	var out strings.Builder
 	for i := range len(name) {
 		switch c := name[i]; {
-		case unreserved(c), !untidy && (c == '.' || c == '/'):
+		case isUnreserved(c), !needsEscaping && (c == '.' || c == '/'):
 			out.WriteByte(c)
 		default:
 			out.Write([]byte{'%', digits[c>>4], digits[c&15]})
@@ -23,6 +23,6 @@ func EscapeName(name string) string {
 	return out.String()
 }
 
-func unreserved(c byte) bool {
+func isUnreserved(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'
 }

@@ -46,7 +46,7 @@ func abandonMarker(id WriteID, claim vclock.Dot) Meta {
 }
 
 func (by Author) putMarker(r Record, m Meta) (Record, vclock.Dot) {
-	return by.put(r, Sibling{Kind: KindTombstone, Checksum: Checksum(nil), Meta: []Meta{m}})
+	return by.putSibling(r, Sibling{Kind: KindTombstone, Checksum: Checksum(nil), Meta: []Meta{m}})
 }
 
 // Claim adds the claim of an attempt that found the value of an earlier attempt at the same
@@ -104,22 +104,22 @@ func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
 		m, id, marker := markerOf(&v.Value)
-		shown := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.net(v).count > 0
+		shown := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.netTotal(v).count > 0
 		switch {
 		case marker && m.Name == abandonField && id == own.Value.WriteID:
 			return false, false
-		case i == at || !shown || r.over(&v.Value, since):
+		case i == at || !shown || r.isGone(&v.Value, since):
 		case sameWrite(*v, *own):
-			oldestOwn = older(oldestOwn, v)
+			oldestOwn = olderOf(oldestOwn, v)
 		default:
-			oldestRival = older(oldestRival, v)
+			oldestRival = olderOf(oldestRival, v)
 		}
 	}
-	return oldestRival == nil, older(oldestRival, oldestOwn) == oldestOwn
+	return oldestRival == nil, olderOf(oldestRival, oldestOwn) == oldestOwn
 }
 
-// older returns the version with the earlier stamp. a may be nil.
-func older(a, b *Version) *Version {
+// olderOf returns the version with the earlier stamp. a may be nil.
+func olderOf(a, b *Version) *Version {
 	if a != nil && cmp.Or(cmp.Compare(a.Value.Stamp, b.Value.Stamp), a.Dot.Compare(b.Dot)) < 0 {
 		return a
 	}

@@ -43,7 +43,7 @@ type attempt struct {
 }
 
 // replicaState is the state of a replica, both as a Record and in the reference model.
-type knowledge struct {
+type replicaState struct {
 	record Record
 	known  history // events that the clock covers
 	held   history // known events whose sibling this replica has stored at some time
@@ -58,18 +58,18 @@ type context struct {
 type world struct {
 	writes   []write
 	attempts []attempt // indexed by event
-	replicas []knowledge
+	replicas []replicaState
 	sessions []uint64 // current session of each replica
 	minted   uint64
 	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
 	// any order, repeatedly, or never.
-	sent     []knowledge
+	sent     []replicaState
 	contexts []context // every context that a client has read; the first is empty
 }
 
 func newWorld(replicas int) *world {
-	nothing := knowledge{known: history{}, held: history{}}
-	w := &world{sent: []knowledge{nothing}, contexts: []context{{nil, history{}}}}
+	nothing := replicaState{known: history{}, held: history{}}
+	w := &world{sent: []replicaState{nothing}, contexts: []context{{nil, history{}}}}
 	for i := range replicas {
 		w.replicas = append(w.replicas, nothing)
 		w.sessions = append(w.sessions, 0)
@@ -94,7 +94,7 @@ func (w *world) read(i int) context {
 }
 
 // newWrite creates a write. If it gets a write id, that id is later than all earlier ones.
-func (w *world) intend(t *rapid.T, c context) {
+func (w *world) newWrite(t *rapid.T, c context) {
 	n := len(w.writes)
 	s := Sibling{
 		Kind: KindValue, N: uint8(rapid.IntRange(1, 5).Draw(t, "n")),
@@ -123,10 +123,10 @@ func (w *world) attempt(t *rapid.T, i, n int) {
 	}
 	self := history{event(len(w.attempts)): true}
 	w.attempts = append(w.attempts, attempt{n, in.context.known, dot})
-	w.replicas[i] = knowledge{record, k.known.with(in.context.known).with(self), k.held.with(self)}
+	w.replicas[i] = replicaState{record, k.known.with(in.context.known).with(self), k.held.with(self)}
 }
 
-func (w *world) receive(t *rapid.T, i int, o knowledge) {
+func (w *world) receive(t *rapid.T, i int, o replicaState) {
 	k := w.replicas[i]
 	if k.record.Reused(o.record, w.sessions[i]) {
 		t.Fatalf("false alarm: %v is said to be used twice", k.record.Mine)
@@ -137,12 +137,12 @@ func (w *world) receive(t *rapid.T, i int, o knowledge) {
 	}
 }
 
-func (k knowledge) merge(o knowledge) knowledge {
-	return knowledge{k.record.Merge(o.record), k.known.with(o.known), k.held.with(o.held)}
+func (k replicaState) merge(o replicaState) replicaState {
+	return replicaState{k.record.Merge(o.record), k.known.with(o.known), k.held.with(o.held)}
 }
 
 // replaced returns the events that were seen, and so replaced, by an event that k has stored.
-func (w *world) replaced(k knowledge) history {
+func (w *world) replaced(k replicaState) history {
 	gone := history{}
 	for e := range k.held {
 		maps.Copy(gone, w.attempts[e].seen)
@@ -151,7 +151,7 @@ func (w *world) replaced(k knowledge) history {
 }
 
 // expect builds the record that the reference model predicts for k.
-func (w *world) expect(k knowledge) Record {
+func (w *world) expect(k replicaState) Record {
 	var r Record
 	for e := range k.known {
 		r.Clock = r.Clock.With(w.attempts[e].dot)
@@ -182,7 +182,7 @@ func (w *world) expect(k knowledge) Record {
 
 func encoded(r Record) []byte { return AppendRecord(nil, r) }
 
-func (w *world) check(t *rapid.T, k knowledge) {
+func (w *world) check(t *rapid.T, k replicaState) {
 	if want := w.expect(k); !bytes.Equal(encoded(k.record), encoded(want)) {
 		t.Fatalf("record\n%+v\nwant\n%+v", k.record, want)
 	}
@@ -206,7 +206,7 @@ func TestRecordAgreesWithHistories(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(rapid.IntRange(1, 4).Draw(t, "replicas"))
 		replica := rapid.IntRange(0, len(w.replicas)-1)
-		anySent := func(t *rapid.T) knowledge { return rapid.SampledFrom(w.sent).Draw(t, "sent") }
+		anySent := func(t *rapid.T) replicaState { return rapid.SampledFrom(w.sent).Draw(t, "sent") }
 		anyContext := func(t *rapid.T) context { return rapid.SampledFrom(w.contexts).Draw(t, "context") }
 		newest := func() int { return len(w.writes) - 1 }
 
@@ -215,12 +215,12 @@ func TestRecordAgreesWithHistories(t *testing.T) {
 				w.contexts = append(w.contexts, w.read(replica.Draw(t, "at")))
 			},
 			"write": func(t *rapid.T) {
-				w.intend(t, anyContext(t))
+				w.newWrite(t, anyContext(t))
 				w.attempt(t, replica.Draw(t, "at"), newest())
 			},
 			"read and write": func(t *rapid.T) {
 				i := replica.Draw(t, "at")
-				w.intend(t, w.read(i))
+				w.newWrite(t, w.read(i))
 				w.attempt(t, i, newest())
 			},
 			"retry": func(t *rapid.T) {
@@ -235,7 +235,7 @@ func TestRecordAgreesWithHistories(t *testing.T) {
 			"commit fails": func(t *rapid.T) {
 				i := replica.Draw(t, "at")
 				before := w.replicas[i]
-				w.intend(t, anyContext(t))
+				w.newWrite(t, anyContext(t))
 				w.attempt(t, i, newest())
 				w.sent = append(w.sent, w.replicas[i])
 				before.record.Mine = Mine{}
@@ -262,7 +262,7 @@ func TestRecordAgreesWithHistories(t *testing.T) {
 			},
 		})
 		w.converge(t)
-		w.laws(t, anySent)
+		w.checkMergeLaws(t, anySent)
 	})
 }
 
@@ -311,7 +311,7 @@ func (w *world) seenByAnother(held history, n int) bool {
 
 // checkMergeLaws checks the algebraic laws of Merge, and that Covers agrees with Merge, on states that
 // occurred in the run.
-func (w *world) laws(t *rapid.T, state func(*rapid.T) knowledge) {
+func (w *world) checkMergeLaws(t *rapid.T, state func(*rapid.T) replicaState) {
 	x, y, z := state(t), state(t), state(t)
 	w.check(t, x.merge(y).merge(z))
 	w.check(t, x.merge(y.merge(z)))

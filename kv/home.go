@@ -104,10 +104,10 @@ func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answ
 	next := Home{Number: number, Step: step}
 	if h := was.Home; h != nil {
 		next.Dropped = h.Dropped
-		next.Answers = without(h.Answers, func(a Answer) bool {
+		next.Answers = filterOut(h.Answers, func(a Answer) bool {
 			ended := over(a)
 			if ended {
-				next.drop(a.ID)
+				next.noteDropped(a.ID)
 			}
 			return ended
 		})
@@ -121,7 +121,7 @@ func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answ
 		}
 		slices.SortFunc(next.Answers, func(a, b Answer) int { return a.ID.Compare(b.ID) })
 		for ; len(next.Answers) > MaxAnswers; next.Answers = next.Answers[1:] {
-			next.drop(next.Answers[0].ID)
+			next.noteDropped(next.Answers[0].ID)
 		}
 	}
 	if extra := len(next.Dropped) - maxDropped; extra > 0 {
@@ -134,7 +134,7 @@ func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answ
 
 // noteDropped records that the reply for id has been discarded. It copies the list, which other records may
 // share.
-func (h *Home) drop(id WriteID) {
+func (h *Home) noteDropped(id WriteID) {
 	at := slices.IndexFunc(h.Dropped, id.SameMaker)
 	switch {
 	case at < 0:
@@ -166,17 +166,17 @@ func (r Record) LastAnswered() time.Time {
 
 // mergeOlder merges r with o, which has an older home version or none. The data of r wins, but the clock also
 // covers o, because a client's context may refer to writes in o.
-func (r Record) outranks(o Record) Record {
+func (r Record) mergeOlder(o Record) Record {
 	r.Clock, r.NMax = r.Clock.Merge(o.Clock), max(r.NMax, o.NMax)
-	return r.note(nil)
+	return r.addNotes(nil)
 }
 
 // minAnswerBytes is the size of the shortest encoded [Answer].
-const leastAnswer = len(WriteID{}) + 1
+const minAnswerBytes = len(WriteID{}) + 1
 
 // Size limits for decoding pending writes. The maximums are far above anything that a node normally writes.
 const (
-	leastDue    = 5
+	minDueBytes = 5
 	maxDue      = 1 << 19
 	maxDueBytes = 1 << 20
 )
@@ -205,7 +205,7 @@ func (h *Home) sizeHint() int {
 	}
 	n := 13 + len(h.Dropped)*len(WriteID{})
 	for _, a := range h.Answers {
-		n += leastAnswer + 1 + len(a.Data)
+		n += minAnswerBytes + 1 + len(a.Data)
 	}
 	for _, d := range h.Due {
 		n += 13 + len(d.Item.Name) + len(d.Name) + len(d.Record) + len(d.Value)
@@ -218,7 +218,7 @@ func readHome(rd *wire.Reader) *Home {
 	if h.Number == 0 || h.Step == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	for i := range rd.Count(leastAnswer, MaxAnswers) {
+	for i := range rd.Count(minAnswerBytes, MaxAnswers) {
 		a := Answer{ID: readWriteID(rd), Data: rd.Bytes(MaxAnswerBytes)}
 		if i > 0 && h.Answers[i-1].ID.Compare(a.ID) >= 0 {
 			rd.Fail(wire.ErrBadValue)
@@ -231,7 +231,7 @@ func readHome(rd *wire.Reader) *Home {
 			rd.Fail(wire.ErrBadValue)
 		}
 	}
-	for range rd.Count(leastDue, maxDue) {
+	for range rd.Count(minDueBytes, maxDue) {
 		h.Due = append(h.Due, Due{
 			Item: Item{Kind: ItemKind(rd.Byte()), Name: rd.String(maxReceiptBytes)},
 			Name: rd.String(MaxKeyBytes), Record: rd.Bytes(maxDueBytes), Value: rd.Bytes(maxDueBytes),

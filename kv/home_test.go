@@ -10,24 +10,24 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func noneOver(Answer) bool { return false }
+func keepAnswer(Answer) bool { return false }
 
 // putAtHome returns r after the home with the given epoch has replaced all siblings with a new value.
-func homed(r Record, number uint64, text string, answers ...Answer) Record {
+func putAtHome(r Record, number uint64, text string, answers ...Answer) Record {
 	next := put(r.Replace(func(Version) bool { return true }), value(text, WriteID{}), nil, vclock.Actor(number))
-	return next.By(number, nextStep(r, number), r, noneOver, answers...)
+	return next.By(number, nextStep(r, number), r, keepAnswer, answers...)
 }
 
 // A value that an earlier home wrote without reaching a quorum never reappears next to a later home's value,
 // in any order of merges.
-func TestLaterHomeHolds(t *testing.T) {
+func TestLaterHomeWins(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		shared := homed(Record{}, 1, "first")
-		lost := homed(homed(shared, 1, "lost"), 1, "lost, too")
+		shared := putAtHome(Record{}, 1, "first")
+		lost := putAtHome(putAtHome(shared, 1, "lost"), 1, "lost, too")
 		all := append(make([]Record, 0, 6), shared, lost)
 		last := shared
 		for i := range rapid.IntRange(1, 4).Draw(t, "writes") {
-			last = homed(last, 2, string(rune('a'+i)))
+			last = putAtHome(last, 2, string(rune('a'+i)))
 			all = append(all, last)
 		}
 		merged := Record{}
@@ -36,7 +36,7 @@ func TestLaterHomeHolds(t *testing.T) {
 				t.Fatalf("%+v does not cover %+v, which was merged", merged, r)
 			}
 		}
-		if got, want := shown(merged), shown(last); !slices.Equal(got, want) {
+		if got, want := visibleValues(merged), visibleValues(last); !slices.Equal(got, want) {
 			t.Fatalf("shows %q, want what the later home wrote last: %q", got, want)
 		}
 		if !merged.Clock.Dominates(lost.Clock) {
@@ -45,10 +45,10 @@ func TestLaterHomeHolds(t *testing.T) {
 	})
 }
 
-func TestHomeRemembersAnswers(t *testing.T) {
-	r := homed(Record{}, 1, "a", Answer{idOf(2), []byte("2")})
-	r = homed(r, 1, "b", Answer{idOf(1), []byte("1")})
-	r = homed(r, 5, "c")
+func TestHomeStoresReplies(t *testing.T) {
+	r := putAtHome(Record{}, 1, "a", Answer{idOf(2), []byte("2")})
+	r = putAtHome(r, 1, "b", Answer{idOf(1), []byte("1")})
+	r = putAtHome(r, 5, "c")
 	for id, want := range map[int]string{1: "1", 2: "2"} {
 		if got, ok := r.Answered(idOf(id)); !ok || string(got) != want {
 			t.Errorf("the request %d was answered %q, %v; want %q", id, got, ok, want)
@@ -71,14 +71,14 @@ func TestHomeRemembersAnswers(t *testing.T) {
 	if got, err := DecodeRecord(encoded); err != nil || !bytes.Equal(AppendRecord(nil, got), encoded) || encoded[0] != recordVersionHome {
 		t.Errorf("version %d decodes to %+v, %v", encoded[0], got, err)
 	}
-	long := r.By(5, nextStep(r, 5), r, noneOver, Answer{ID: idOf(9), Data: make([]byte, MaxAnswerBytes+1)})
+	long := r.By(5, nextStep(r, 5), r, keepAnswer, Answer{ID: idOf(9), Data: make([]byte, MaxAnswerBytes+1)})
 	if got, err := DecodeRecord(AppendRecord(nil, long)); err != nil {
 		t.Errorf("with an answer that is too long: %v", err)
 	} else if kept, ok := got.Answered(idOf(9)); !ok || len(kept) != 0 {
 		t.Errorf("an answer that is too long is kept with %d bytes, %v", len(kept), ok)
 	}
 	for i := range 2 * MaxAnswers {
-		r = r.By(5, nextStep(r, 5), r, noneOver, Answer{ID: idOf(10 + i)})
+		r = r.By(5, nextStep(r, 5), r, keepAnswer, Answer{ID: idOf(10 + i)})
 	}
 	if len(r.Home.Answers) != MaxAnswers {
 		t.Errorf("%d answers are kept, want %d", len(r.Home.Answers), MaxAnswers)

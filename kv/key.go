@@ -92,12 +92,12 @@ func (k Key) Compare(o Key) int {
 // with unprintable characters are quoted.
 func (k Key) String() string {
 	if k.Kind != 0 {
-		return k.Bucket + "/" + quoted(k.Name) + " " + k.Kind.String() + " " + quoted(k.Item)
+		return k.Bucket + "/" + quoteIfNeeded(k.Name) + " " + k.Kind.String() + " " + quoteIfNeeded(k.Item)
 	}
-	return k.Bucket + "/" + quoted(k.Name)
+	return k.Bucket + "/" + quoteIfNeeded(k.Name)
 }
 
-func quoted(s string) string {
+func quoteIfNeeded(s string) string {
 	if q := fmt.Sprintf("%q", s); q != `"`+s+`"` {
 		return q
 	}
@@ -107,17 +107,17 @@ func quoted(s string) string {
 // Hash returns the key's position in the 64-bit hash space. Keys of the same group share the high bits, which
 // select the partition, and differ in the remaining bits.
 func (k Key) Hash() uint64 {
-	hash := k.hash()
+	hash := k.hashName()
 	if group, ok := k.Group(); ok && group.Name != k.Name {
 		const rest = 1<<(64-groupBits) - 1
-		hash = group.hash()&^rest | hash&rest
+		hash = group.hashName()&^rest | hash&rest
 	}
 	return hash
 }
 
 // hashName hashes the bucket and the name. A NUL byte separates them, which is unambiguous because bucket
 // names cannot contain it.
-func (k Key) hash() uint64 {
+func (k Key) hashName() uint64 {
 	var buf [256]byte
 	b := append(buf[:0], k.Bucket...)
 	b = append(b, 0)
@@ -156,9 +156,9 @@ func (k Key) Validate() error {
 
 // CheckItem validates only the Kind and Item fields. [Key.Validate] includes this check.
 func (k Key) CheckItem() error {
-	most := MaxItemBytes
+	limit := MaxItemBytes
 	if k.Kind == ItemReceipt {
-		most = maxReceiptBytes
+		limit = maxReceiptBytes
 	}
 	switch {
 	case k.Kind == 0 && k.Item == "":
@@ -167,8 +167,8 @@ func (k Key) CheckItem() error {
 		return fmt.Errorf("an item of kind %d is not known to this version", k.Kind)
 	case k.Item == "":
 		return errors.New("the name of an item is empty: it needs at least 1 byte")
-	case len(k.Item) > most && !k.HasLongName():
-		return fmt.Errorf("an item is stored under a name of 1 to %d bytes, this one has %d", most, len(k.Item))
+	case len(k.Item) > limit && !k.HasLongName():
+		return fmt.Errorf("an item is stored under a name of 1 to %d bytes, this one has %d", limit, len(k.Item))
 	}
 	return nil
 }

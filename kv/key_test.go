@@ -63,7 +63,7 @@ func TestKeyString(t *testing.T) {
 	}
 }
 
-func TestKeysTravel(t *testing.T) {
+func TestKeyEncoding(t *testing.T) {
 	own := Key{Bucket: "carts", Name: "ann"}
 	longest := Key{Bucket: strings.Repeat("b", MaxBucketBytes), Name: strings.Repeat("k", MaxKeyBytes)}
 	longest = longest.Of(ItemHash, strings.Repeat("i", MaxItemBytes))

@@ -66,6 +66,6 @@ func (by Author) putNameTail(op *Op, r Record) Record {
 	}
 	tail := ValueOf([]byte(op.NameTail))
 	tail.Kind = KindNameTail
-	r, _ = by.put(r.Replace(IsNameTail), tail)
+	r, _ = by.putSibling(r.Replace(IsNameTail), tail)
 	return r
 }

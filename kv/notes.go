@@ -62,10 +62,10 @@ func (n *Notes) findBase(a vclock.Actor) (int, bool) {
 
 // Plain reports whether r holds only values and tombstones, so that releases without counters or key expiry
 // can read it.
-func (r Record) Plain() bool { return plain(&r) }
+func (r Record) Plain() bool { return isPlain(&r) }
 
 // isPlain reports whether r holds only values and tombstones, and has neither notes nor home metadata.
-func plain(r *Record) bool {
+func isPlain(r *Record) bool {
 	for i := range r.Live { // this runs on every merge, so avoid copying the large records and siblings
 		if r.Live[i].Value.Kind > KindTombstone {
 			return false
@@ -75,26 +75,26 @@ func plain(r *Record) bool {
 }
 
 // noteRemoved adds to r's notes the counter totals that are in previous and that r has since replaced.
-func (r Record) noteRemoved(were []Version) Record {
+func (r Record) noteRemoved(previous []Version) Record {
 	var gone []Removed
-	for i := range were {
-		if v := &were[i]; v.Value.Kind == KindTotal && r.Replaced(v.Dot) {
+	for i := range previous {
+		if v := &previous[i]; v.Value.Kind == KindTotal && r.Replaced(v.Dot) {
 			t := totalOf(&v.Value)
 			gone = append(gone, Removed{Dot: v.Dot, Count: t.count, Sum: t.sum})
 		}
 	}
-	return r.note(&Notes{Base: gone})
+	return r.addNotes(&Notes{Base: gone})
 }
 
 // addNotes returns r with n merged into its notes.
-func (r Record) note(n *Notes) Record {
-	r.Notes = tidy(mergeNotes(r.Notes, n), r.Set)
+func (r Record) addNotes(n *Notes) Record {
+	r.Notes = pruneNotes(mergeNotes(r.Notes, n), r.Set)
 	return r
 }
 
 // mergeCounters merges the counter totals and notes of r and o into out, which already holds their merged
 // siblings.
-func (r Record) mergeSums(o, out Record) Record {
+func (r Record) mergeCounters(o, out Record) Record {
 	for i, v := range out.Live { // for a dot that both records hold, out has the sibling of r
 		if at, ok := findDot(o.Live, v.Dot); ok && v.Value.Kind == KindTotal && compareTotals(&o.Live[at].Value, &v.Value) > 0 {
 			out.Live = slices.Clone(out.Live)
@@ -102,7 +102,7 @@ func (r Record) mergeSums(o, out Record) Record {
 		}
 	}
 	out.Notes = r.Notes
-	return out.note(o.Notes)
+	return out.addNotes(o.Notes)
 }
 
 func findDot(live []Version, d vclock.Dot) (int, bool) {
@@ -111,7 +111,7 @@ func findDot(live []Version, d vclock.Dot) (int, bool) {
 
 // coversCounters reports whether merging the counter totals and notes of o would leave r unchanged. It
 // assumes that r already covers the siblings of o.
-func (r Record) coversSums(o Record) bool {
+func (r Record) coversCounters(o Record) bool {
 	for i := range o.Live {
 		v := &o.Live[i]
 		if v.Value.Kind != KindTotal {
@@ -121,7 +121,7 @@ func (r Record) coversSums(o Record) bool {
 			return false
 		}
 	}
-	return o.Notes == nil || equalNotes(r.Notes, o.Notes) || equalNotes(r.Notes, r.note(o.Notes).Notes)
+	return o.Notes == nil || equalNotes(r.Notes, o.Notes) || equalNotes(r.Notes, r.addNotes(o.Notes).Notes)
 }
 
 func equalNotes(a, b *Notes) bool {
@@ -151,7 +151,7 @@ func mergeNotes(a, b *Notes) *Notes {
 		case len(out.Void[last].Twins) == 0 || len(i.Twins) == 0:
 			out.Void[last].Twins = nil // one of the records has seen an earlier attempt, so the increment is void
 		default:
-			out.Void[last].Twins = uniteDots(out.Void[last].Twins, i.Twins)
+			out.Void[last].Twins = unionDots(out.Void[last].Twins, i.Twins)
 		}
 	}
 	return out
@@ -161,7 +161,7 @@ func mergeNotes(a, b *Notes) *Notes {
 // drops notes on increments from before an actor's current total began, void increments that have since been
 // removed, and lists of twins of which one has been seen. Every merge drops the same notes again, because the
 // start of an actor's total only moves forward.
-func tidy(n *Notes, set vclock.Set[Sibling]) *Notes {
+func pruneNotes(n *Notes, set vclock.Set[Sibling]) *Notes {
 	if n == nil {
 		return nil
 	}
@@ -169,11 +169,11 @@ func tidy(n *Notes, set vclock.Set[Sibling]) *Notes {
 		if at, ok := n.findBase(i.Dot.Actor); ok && i.Dot.Counter <= n.Base[at].Dot.Counter {
 			return true
 		}
-		return i.Dot.Counter <= beginning(set.Live, i.Dot.Actor)
+		return i.Dot.Counter <= totalStart(set.Live, i.Dot.Actor)
 	}
 	seen := func(i Repeated) bool { return slices.ContainsFunc(i.Twins, set.Clock.Covers) }
-	void := without(n.Void, settled)
-	base := without(n.Base, func(b Removed) bool { return b.Dot.Counter <= beginning(set.Live, b.Dot.Actor) })
+	void := filterOut(n.Void, settled)
+	base := filterOut(n.Base, func(b Removed) bool { return b.Dot.Counter <= totalStart(set.Live, b.Dot.Actor) })
 	switch {
 	case len(void) == 0 && len(base) == 0 && n.Cut == 0:
 		return nil
@@ -191,7 +191,7 @@ func tidy(n *Notes, set vclock.Set[Sibling]) *Notes {
 }
 
 // totalStart returns the counter value at which the live total of actor a began, or 0 if a has no live total.
-func beginning(live []Version, a vclock.Actor) uint64 {
+func totalStart(live []Version, a vclock.Actor) uint64 {
 	i, _ := findDot(live, vclock.Dot{Actor: a})
 	for ; i < len(live) && live[i].Dot.Actor == a; i++ {
 		if live[i].Value.Kind == KindTotal {
@@ -203,7 +203,7 @@ func beginning(live []Version, a vclock.Actor) uint64 {
 
 // filterOut returns a copy of s without the elements for which drop returns true, or s itself if there are
 // none.
-func without[T any](s []T, drop func(T) bool) []T {
+func filterOut[T any](s []T, drop func(T) bool) []T {
 	if !slices.ContainsFunc(s, drop) {
 		return s
 	}
@@ -211,14 +211,14 @@ func without[T any](s []T, drop func(T) bool) []T {
 }
 
 // foldNotes drops the notes about actors that are in the old clock but not in r's clock.
-func (r Record) foldNotes(was vclock.Clock) Record {
+func (r Record) foldNotes(old vclock.Clock) Record {
 	if r.Notes == nil {
 		return r
 	}
-	lost := func(d vclock.Dot) bool { return was.Counter(d.Actor) > 0 && r.Clock.Counter(d.Actor) == 0 }
-	r.Notes = tidy(&Notes{
-		Base: without(r.Notes.Base, func(b Removed) bool { return lost(b.Dot) }),
-		Void: without(r.Notes.Void, func(i Repeated) bool { return lost(i.Dot) }),
+	lost := func(d vclock.Dot) bool { return old.Counter(d.Actor) > 0 && r.Clock.Counter(d.Actor) == 0 }
+	r.Notes = pruneNotes(&Notes{
+		Base: filterOut(r.Notes.Base, func(b Removed) bool { return lost(b.Dot) }),
+		Void: filterOut(r.Notes.Void, func(i Repeated) bool { return lost(i.Dot) }),
 		Cut:  r.Notes.Cut,
 	}, r.Set)
 	return r

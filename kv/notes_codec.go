@@ -23,7 +23,7 @@ func versionOf(r *Record) byte {
 	switch {
 	case r.Home != nil:
 		return recordVersionHome
-	case plain(r):
+	case isPlain(r):
 		return recordVersion
 	}
 	return recordVersionNotes
@@ -61,7 +61,7 @@ func (n *Notes) sizeHint() int {
 // that is already decoded.
 func readNotes(rd *wire.Reader, r Record) *Notes {
 	for i := range r.Live {
-		if !validSums(&r.Live[i]) {
+		if !hasValidPayload(&r.Live[i]) {
 			rd.Fail(wire.ErrBadValue)
 		}
 	}
@@ -78,7 +78,7 @@ func readNotes(rd *wire.Reader, r Record) *Notes {
 	if rd.Err() != nil || len(n.Base) == 0 && len(n.Void) == 0 && n.Cut == 0 {
 		return nil
 	}
-	if tidy(&n, r.Set) != &n {
+	if pruneNotes(&n, r.Set) != &n {
 		rd.Fail(wire.ErrBadValue)
 	}
 	return &n
@@ -103,7 +103,7 @@ func readVoid(rd *wire.Reader) (void []Repeated) {
 }
 
 // hasValidPayload reports whether the inline bytes of v are well-formed for its kind.
-func validSums(v *Version) bool {
+func hasValidPayload(v *Version) bool {
 	s := &v.Value
 	rd := wire.NewReader(s.Inline)
 	switch s.Kind {
@@ -114,7 +114,7 @@ func validSums(v *Version) bool {
 	case KindReceipt:
 		readIncrement(rd)
 	case KindEnd:
-		if told := HLC(rd.Uvarint()); told == 0 || told > s.Stamp || s.Expires < 0 {
+		if setAt := HLC(rd.Uvarint()); setAt == 0 || setAt > s.Stamp || s.Expires < 0 {
 			return false
 		}
 	default:

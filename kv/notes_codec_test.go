@@ -11,7 +11,7 @@ import (
 )
 
 // recordWithNotes returns a record that uses all fields of format version 2.
-func counted() Record {
+func recordWithNotes() Record {
 	r := Record{NMax: 3, Mine: Mine{Actor: 3, Session: 0x99}, Notes: &Notes{
 		Base: []Removed{{Dot: vclock.Dot{Actor: 1, Counter: 12}, Count: 9, Sum: Number{Whole: -40, Fraction: 0.5}}},
 		Void: []Repeated{
@@ -21,10 +21,10 @@ func counted() Record {
 		Cut: 0x018bcfe5687b0000,
 	}}
 	r.Clock = vclock.Clock{{Actor: 1, Counter: 12}, {Actor: 2, Counter: 7}, {Actor: 3, Counter: 300}}
-	last := total{from: 250, count: 50, sum: Number{Whole: 1000}}.sibling()
+	last := total{from: 250, count: 50, sum: Number{Whole: 1000}}.toSibling()
 	last.N, last.Stamp = 3, 0x018bcfe5687b0001
-	receipt := Record{}.Receive(Increment{Dot: vclock.Dot{Actor: 5, Counter: 2}, Amount: Number{Whole: 1}}, Author{Mint: by(2)})
-	end := endOf(1_700_000_000_123, 0x018bcfe5687b0001)
+	receipt := Record{}.Receive(Increment{Dot: vclock.Dot{Actor: 5, Counter: 2}, Amount: Number{Whole: 1}}, Author{Mint: fixedActor(2)})
+	end := newExpirySibling(1_700_000_000_123, 0x018bcfe5687b0001)
 	end.N, end.Stamp = 3, 0x018bcfe5687b0002
 	r.Live = []Version{
 		{Dot: vclock.Dot{Actor: 2, Counter: 6}, Value: end},
@@ -37,13 +37,13 @@ func counted() Record {
 // TestGoldenNotes pins format version 2, as [TestGolden] pins version 1.
 func TestGoldenNotes(t *testing.T) {
 	want := readHex(t, filepath.Join("testdata", "record-v2-counted.hex"))
-	if got := AppendLocal(nil, counted()); !bytes.Equal(got, want) {
+	if got := AppendLocal(nil, recordWithNotes()); !bytes.Equal(got, want) {
 		t.Errorf("encodes to\n%x\nwant\n%x", got, want)
 	}
-	if got, err := DecodeLocal(want); err != nil || !sameRecord(got, counted()) {
-		t.Errorf("decodes to\n%+v, %v\nwant\n%+v", got, err, counted())
+	if got, err := DecodeLocal(want); err != nil || !sameRecord(got, recordWithNotes()) {
+		t.Errorf("decodes to\n%+v, %v\nwant\n%+v", got, err, recordWithNotes())
 	}
-	if size, hint := len(encoded(counted())), SizeHint(counted()); hint < size {
+	if size, hint := len(encoded(recordWithNotes())), SizeHint(recordWithNotes()); hint < size {
 		t.Errorf("the hint is %d for %d bytes", hint, size)
 	}
 }
@@ -60,7 +60,7 @@ func TestPlainRecordsKeepTheirFormat(t *testing.T) {
 			t.Errorf("%s was read in format %d as %+v", name, b[0], got)
 		}
 	}
-	b := encoded(counted())
+	b := encoded(recordWithNotes())
 	b[0] = recordVersion
 	if got, err := DecodeRecord(b); err == nil {
 		t.Errorf("read in format 1: %+v", got)
@@ -88,7 +88,7 @@ func TestDecodeRefusesNotes(t *testing.T) {
 		"an end before 1970":      func(r *Record) { r.Live[0].Value.Expires = -1 },
 		"an end stored outside":   func(r *Record) { r.Live[0].Value.External = true },
 		"a total stored outside":  func(r *Record) { r.Live[2].Value.External = true },
-		"a total begun after":     func(r *Record) { r.Live[2].Value = total{from: 301}.sibling() },
+		"a total begun after":     func(r *Record) { r.Live[2].Value = total{from: 301}.toSibling() },
 		"an unknown kind":         func(r *Record) { r.Live[2].Value.Kind = KindNameTail + 1 },
 		"an actor removed twice":  func(r *Record) { r.Notes.Base = append(r.Notes.Base, r.Notes.Base[0]) },
 		"a removal not covered":   func(r *Record) { r.Notes.Base[0].Dot.Counter = 13 },
@@ -107,7 +107,7 @@ func TestDecodeRefusesNotes(t *testing.T) {
 		"a flag neither 0 nor 1":  nil,
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := counted()
+			r := recordWithNotes()
 			b := encoded(r)
 			if _, err := DecodeRecord(b); err != nil {
 				t.Fatal(err)

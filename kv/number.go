@@ -53,7 +53,7 @@ func isDigit(c byte) bool { return '0' <= c && c <= '9' }
 // String formats the number in JSON syntax. A number that is too large for an integer is written with an
 // exponent, so that [ParseNumber] reads it as a float.
 func (n Number) String() string {
-	if n = n.reduced(); n.Fraction == 0 {
+	if n = n.foldFraction(); n.Fraction == 0 {
 		return strconv.FormatInt(n.Whole, 10)
 	}
 	f := n.Float()
@@ -68,16 +68,16 @@ func (n Number) Float() float64 {
 	if n.Fraction == math.Trunc(n.Fraction) && max(math.Abs(n.Fraction), math.Abs(float64(n.Whole))) < MaxWhole {
 		return float64(n.Whole + int64(n.Fraction)) // adding the parts as floats would round twice
 	}
-	return finite(float64(n.Whole) + n.Fraction)
+	return clampFinite(float64(n.Whole) + n.Fraction)
 }
 
 // NumberOf converts f to a Number. An integral f is stored as an integer where possible, so that sums stay
 // exact.
-func NumberOf(f float64) Number { return Number{Fraction: f}.reduced() }
+func NumberOf(f float64) Number { return Number{Fraction: f}.foldFraction() }
 
 // foldFraction moves the Fraction of n into Whole if it is an exactly representable integer. Otherwise it
 // returns n unchanged.
-func (n Number) reduced() Number {
+func (n Number) foldFraction() Number {
 	if n.Fraction != math.Trunc(n.Fraction) || math.Abs(n.Fraction) > 1<<53 {
 		return n
 	}
@@ -89,7 +89,7 @@ func (n Number) reduced() Number {
 
 // Plus returns n + o.
 func (n Number) Plus(o Number) Number {
-	return Number{Whole: n.Whole + o.Whole, Fraction: finite(n.Fraction + o.Fraction)}
+	return Number{Whole: n.Whole + o.Whole, Fraction: clampFinite(n.Fraction + o.Fraction)}
 }
 
 // Minus returns n - o.
@@ -98,7 +98,7 @@ func (n Number) Minus(o Number) Number {
 }
 
 // clampFinite clamps infinities to the largest finite float of the same sign, and turns -0 into 0.
-func finite(f float64) float64 {
+func clampFinite(f float64) float64 {
 	if f == 0 {
 		return 0
 	}

@@ -78,9 +78,9 @@ func TestNumberOf(t *testing.T) {
 }
 
 // A number survives a round trip through its binary encoding and through its text form.
-func TestNumbersReadBack(t *testing.T) {
+func TestNumberRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		n := Number{Whole: rapid.Int64().Draw(t, "whole"), Fraction: finite(rapid.Float64().Draw(t, "fraction"))}
+		n := Number{Whole: rapid.Int64().Draw(t, "whole"), Fraction: clampFinite(rapid.Float64().Draw(t, "fraction"))}
 		rd := wire.NewReader(AppendNumber(nil, n))
 		if got := ReadNumber(rd); got != n || rd.Close() != nil {
 			t.Fatalf("%+v came back as %+v, %v", n, got, rd.Err())
@@ -125,15 +125,15 @@ func TestWholeNumbersStayExact(t *testing.T) {
 
 // A value written as a float stays a float after integers are added to it, because Redis clients may not
 // increment such a value by an integer.
-func TestWithKeepsFractions(t *testing.T) {
+func TestFloatBaseStaysFloat(t *testing.T) {
 	thousand, err := ParseNumber("1e3")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if sum := thousand.with(Number{Whole: 1}); sum.Fraction == 0 || sum.String() != "1001" {
+	if sum := thousand.plusIncrements(Number{Whole: 1}); sum.Fraction == 0 || sum.String() != "1001" {
 		t.Errorf("1e3 and 1: %+v", sum)
 	}
-	if sum := thousand.with(Number{Fraction: 0.5}).with(Number{Fraction: 0.5}); sum != (Number{Whole: 1001}) {
+	if sum := thousand.plusIncrements(Number{Fraction: 0.5}).plusIncrements(Number{Fraction: 0.5}); sum != (Number{Whole: 1001}) {
 		t.Errorf("1e3 and two halves: %+v", sum)
 	}
 }

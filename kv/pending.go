@@ -59,7 +59,7 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 			}
 			attachment := ValueOf(b.Data)
 			attachment.Kind = KindTombstone // older releases also never return the contents of a tombstone to clients
-			r, b.Dot = by.put(r, attachment)
+			r, b.Dot = by.putSibling(r, attachment)
 			attached = append(attached, b)
 		}
 	}

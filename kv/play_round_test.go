@@ -11,41 +11,41 @@ import (
 
 // This file models rounds of tombstone garbage collection ("reaping") for [counterModel].
 
-func (p *play) same(rec int) bool {
-	first := encoded(p.players[0].recs[rec])
-	return !slices.ContainsFunc(p.players, func(r *player) bool { return !bytes.Equal(encoded(r.recs[rec]), first) })
+func (p *counterModel) isEqualEverywhere(rec int) bool {
+	first := encoded(p.replicas[0].recs[rec])
+	return !slices.ContainsFunc(p.replicas, func(r *modelReplica) bool { return !bytes.Equal(encoded(r.recs[rec]), first) })
 }
 
-func (p *play) raise() {
+func (p *counterModel) raiseReapNumber() {
 	top := 0
-	for _, r := range p.players {
+	for _, r := range p.replicas {
 		top = max(top, r.reap)
 	}
-	for _, r := range p.players {
+	for _, r := range p.replicas {
 		r.reap = top + 1
 	}
 }
 
 // isTooOld reports whether the retry window of the operation has closed.
-func (p *play) late(in intent) bool { return p.now-in.step > playWindow }
+func (p *counterModel) isTooOld(in intent) bool { return p.now-in.step > retryWindow }
 
 // reapReceipts removes the receipts of operations that cannot be retried any more, provided that each replica
 // has the same receipt or none.
-func (p *play) reapReceipts(i int) {
-	for _, id := range slices.Sorted(maps.Keys(p.players[i].receipts)) { // sorted, so that a seed replays the same run
-		mine := p.players[i].receipts[id]
-		differs := func(r *player) bool {
+func (p *counterModel) reapReceipts(i int) {
+	for _, id := range slices.Sorted(maps.Keys(p.replicas[i].receipts)) { // sorted, so that a seed replays the same run
+		mine := p.replicas[i].receipts[id]
+		differs := func(r *modelReplica) bool {
 			theirs, ok := r.receipts[id]
 			return ok && !bytes.Equal(encoded(theirs), encoded(mine))
 		}
-		if !p.late(p.intents[id-1]) || p.flaw != flawByAge && slices.ContainsFunc(p.players, differs) {
+		if !p.isTooOld(p.intents[id-1]) || p.flaw != flawByAge && slices.ContainsFunc(p.replicas, differs) {
 			continue
 		}
 		p.stats["receipts reaped"]++
 		if p.flaw != flawByAge {
-			p.raise()
+			p.raiseReapNumber()
 		}
-		for j, r := range p.players {
+		for j, r := range p.replicas {
 			if j == i || p.flaw != flawByAge && p.rnd.IntN(4) > 0 {
 				delete(r.receipts, id)
 			}
@@ -55,14 +55,14 @@ func (p *play) reapReceipts(i int) {
 
 // reapRound garbage-collects a record that is equal on all replicas. A record with only tombstones is
 // removed, and the totals of unused actors are combined. Some replicas miss the round.
-func (p *play) round(i, rec int) {
+func (p *counterModel) reapRound(i, rec int) {
 	p.reapReceipts(i)
-	x := p.players[i].recs[rec]
-	touches := func(in intent) bool { return (in.rec == rec || in.op == opRemoveAll) && !p.late(in) }
-	if !p.same(rec) || x.Absent() || slices.ContainsFunc(p.intents, touches) {
+	x := p.replicas[i].recs[rec]
+	touches := func(in intent) bool { return (in.rec == rec || in.op == opRemoveAll) && !p.isTooOld(in) }
+	if !p.isEqualEverywhere(rec) || x.Absent() || slices.ContainsFunc(p.intents, touches) {
 		return
 	}
-	p.raise()
+	p.raiseReapNumber()
 	reaping := Reaping{Fold: p.rnd.IntN(2) == 0}
 	if !slices.ContainsFunc(x.Live, func(v Version) bool { return v.Value.Kind != KindTombstone }) {
 		p.stats["records reaped"]++
@@ -71,7 +71,7 @@ func (p *play) round(i, rec int) {
 			reaping.Drop = append(reaping.Drop, v.Dot)
 		}
 	} else {
-		reaping.Totals = p.dead(rec)
+		reaping.Totals = p.unusedActors(rec)
 	}
 	next := x.Reaped(reaping)
 	if p.flaw == flawFoldClock {
@@ -79,9 +79,9 @@ func (p *play) round(i, rec int) {
 	}
 	if len(reaping.Totals) > 1 {
 		p.stats["totals folded"]++
-		p.judge.folded(x, next)
+		p.checker.noteFolded(x, next)
 	}
-	for _, r := range p.players {
+	for _, r := range p.replicas {
 		if p.rnd.IntN(4) > 0 {
 			mine := r.recs[rec].Mine
 			if r.recs[rec] = next; next.Clock.Counter(mine.Actor) > 0 {
@@ -94,8 +94,8 @@ func (p *play) round(i, rec int) {
 
 // unusedActors returns the actors of totals that no replica still increments. It returns nil while a receipt
 // could still reveal a duplicate increment in the record.
-func (p *play) dead(rec int) []vclock.Actor {
-	for _, r := range p.players {
+func (p *counterModel) unusedActors(rec int) []vclock.Actor {
+	for _, r := range p.replicas {
 		for id := range r.receipts {
 			if p.intents[id-1].rec == rec && p.flaw != flawFoldEarly {
 				return nil
@@ -103,9 +103,9 @@ func (p *play) dead(rec int) []vclock.Actor {
 		}
 	}
 	var dead []vclock.Actor
-	for _, v := range p.players[0].recs[rec].Live {
-		continues := func(r *player) bool { return r.recs[rec].Mine == Mine{Actor: v.Dot.Actor, Session: r.session} }
-		if v.Value.Kind == KindTotal && (p.flaw == flawTakeOver || !slices.ContainsFunc(p.players, continues)) {
+	for _, v := range p.replicas[0].recs[rec].Live {
+		continues := func(r *modelReplica) bool { return r.recs[rec].Mine == Mine{Actor: v.Dot.Actor, Session: r.session} }
+		if v.Value.Kind == KindTotal && (p.flaw == flawTakeOver || !slices.ContainsFunc(p.replicas, continues)) {
 			dead = append(dead, v.Dot.Actor)
 		}
 	}

@@ -6,9 +6,9 @@ import (
 )
 
 var (
-	plays     = flag.Int("play.runs", 1000, "random runs of the model of counters")
-	firstPlay = flag.Uint64("play.seed", 1, "seed of its first run")
-	playRates = flag.Bool("play.rates", false, "count in how many runs each planted mistake shows")
+	modelRuns      = flag.Int("play.runs", 1000, "random runs of the model of counters")
+	firstSeed      = flag.Uint64("play.seed", 1, "seed of its first run")
+	countFlawRates = flag.Bool("play.rates", false, "count in how many runs each planted mistake shows")
 )
 
 // flaw is a bug that a test plants in a model by leaving out one rule.
@@ -31,13 +31,13 @@ const (
 
 // TestCounterModel checks counters against the reference model in random runs. The flag -play.runs sets the
 // number of runs, and -play.seed replays a run.
-func TestPlay(t *testing.T) {
-	playAll(t, runPlay, "attempts recognised", "messages refused", "receipts reaped", "records reaped", "totals folded")
+func TestCounterModel(t *testing.T) {
+	runSeeds(t, runCounterModel, "attempts recognised", "messages refused", "receipts reaped", "records reaped", "totals folded")
 }
 
 // TestCounterModelFindsFlaws checks that the model detects each planted bug.
-func TestPlayFindsMistakes(t *testing.T) {
-	findMistakes(t, runPlay, []flaw{
+func TestCounterModelFindsFlaws(t *testing.T) {
+	checkFindsFlaws(t, runCounterModel, []flaw{
 		flawNoBase, flawNoVoid, flawVoidLate, flawVoidEarly, flawByAge, flawFoldEarly,
 		flawTakeOver, flawFoldClock, flawPrune, flawResetAll, flawNoNumber,
 	})
@@ -45,36 +45,36 @@ func TestPlayFindsMistakes(t *testing.T) {
 
 // runSeeds runs a model with many seeds. It fails the test if a run fails, or if one of the named situations
 // occurs too rarely.
-func playAll(t *testing.T, run func(uint64, flaw, map[string]int) string, happens ...string) {
+func runSeeds(t *testing.T, run func(uint64, flaw, map[string]int) string, happens ...string) {
 	t.Helper()
 	stats := map[string]int{}
-	for seed := *firstPlay; seed < *firstPlay+uint64(*plays); seed++ {
+	for seed := *firstSeed; seed < *firstSeed+uint64(*modelRuns); seed++ {
 		if wrong := run(seed, flawNone, stats); wrong != "" {
 			t.Fatalf("-play.seed=%d: %s", seed, wrong)
 		}
 	}
-	t.Logf("%d runs: %v", *plays, stats)
+	t.Logf("%d runs: %v", *modelRuns, stats)
 	for _, what := range happens {
-		if stats[what] < *plays/200 {
-			t.Errorf("%s: %d in %d runs", what, stats[what], *plays)
+		if stats[what] < *modelRuns/200 {
+			t.Errorf("%s: %d in %d runs", what, stats[what], *modelRuns)
 		}
 	}
 }
 
-func findMistakes(t *testing.T, run func(uint64, flaw, map[string]int) string, flaws []flaw) {
+func checkFindsFlaws(t *testing.T, run func(uint64, flaw, map[string]int) string, flaws []flaw) {
 	t.Helper()
 	for _, f := range flaws {
 		t.Run(string(f), func(t *testing.T) {
 			most, found := 20_000, 0
-			if *playRates {
-				most = *plays
+			if *countFlawRates {
+				most = *modelRuns
 			}
-			for seed := uint64(1); seed <= uint64(most) && (found == 0 || *playRates); seed++ {
+			for seed := uint64(1); seed <= uint64(most) && (found == 0 || *countFlawRates); seed++ {
 				if run(seed, f, map[string]int{}) != "" {
 					found++
 				}
 			}
-			if *playRates {
+			if *countFlawRates {
 				t.Logf("%d of %d runs", found, most)
 			}
 			if found == 0 {

@@ -13,7 +13,7 @@ import (
 // delays. Each operation is applied to the state of one replica. A [historyChecker] verifies that a removal
 // removes exactly the writes it had seen, and that every increment counts once.
 
-const playWindow = 8 // number of steps during which a write may be retried
+const retryWindow = 8 // number of steps during which a write may be retried
 
 type operation int
 
@@ -35,7 +35,7 @@ type intent struct {
 	step   int
 }
 
-type player struct {
+type modelReplica struct {
 	session  uint64
 	recs     [3]Record // the key's own record, and the records of two items
 	known    [3]uint64 // for each record, the events that this replica has seen
@@ -44,7 +44,7 @@ type player struct {
 	reap     int
 }
 
-type letter struct {
+type modelMessage struct {
 	to, rec, reap int
 	record        Record
 	known         uint64
@@ -52,47 +52,47 @@ type letter struct {
 	clock         HLC
 }
 
-type play struct {
-	flaw    flaw
-	rnd     *rand.Rand
-	players []*player
-	judge   judge
-	mail    []letter
-	intents []intent
-	ids     int
-	now     int
-	minted  uint64
-	adding  bool // whether the run consists mostly of increments and restarts
-	mute    bool // whether the exchange of receipts is suspended
-	healing bool // whether every exchange includes the receipts
-	over    bool
-	stats   map[string]int
+type counterModel struct {
+	flaw            flaw
+	rnd             *rand.Rand
+	replicas        []*modelReplica
+	checker         historyChecker
+	inFlight        []modelMessage
+	intents         []intent
+	ids             int
+	now             int
+	minted          uint64
+	adding          bool // whether the run consists mostly of increments and restarts
+	receiptsBlocked bool // whether the exchange of receipts is suspended
+	healing         bool // whether every exchange includes the receipts
+	finished        bool
+	stats           map[string]int
 }
 
-func (p *play) mint() vclock.Actor {
+func (p *counterModel) mint() vclock.Actor {
 	p.minted++
 	return vclock.Actor(p.minted * 0x9e3779b97f4a7c15)
 }
 
-func (p *play) author(i int) Author {
-	r := p.players[i]
+func (p *counterModel) author(i int) Author {
+	r := p.replicas[i]
 	r.clock = max(r.clock+1, Instant(int64(p.now)))
 	return Author{N: 3, Stamp: r.clock, Session: r.session, Mint: p.mint}
 }
 
 // apply makes one attempt at an operation at replica i.
-func (p *play) apply(i, rec int, in intent, again bool) {
-	r := p.players[i]
+func (p *counterModel) apply(i, rec int, in intent, again bool) {
+	r := p.replicas[i]
 	old := r.recs[rec]
 	if _, known := r.receipts[in.id]; known || len(old.Attempts(idOf(in.id))) > 0 {
 		p.stats["attempts recognised"]++
 		return
 	}
-	if len(p.judge.events[rec]) == 64 {
+	if len(p.checker.events[rec]) == 64 {
 		return
 	}
 	by := p.author(i)
-	e := act{id: in.id, op: in.op, val: in.val, at: by.Stamp, heard: r.known[0]}
+	e := opAttempt{id: in.id, op: in.op, val: in.val, at: by.Stamp, seen: r.known[0]}
 	gone := func(v Version) bool { return !again || v.Value.Stamp <= in.issued || p.flaw == flawResetAll }
 	next := old
 	switch in.op {
@@ -108,35 +108,35 @@ func (p *play) apply(i, rec int, in intent, again bool) {
 			s = value(strconv.FormatInt(in.val, 10), WriteID{})
 		}
 		s.WriteID = idOf(in.id)
-		next, e.dot = by.put(old.Replace(gone), s)
+		next, e.dot = by.putSibling(old.Replace(gone), s)
 		if p.flaw == flawNoBase && next.Notes != nil {
-			next.Notes = tidy(&Notes{Void: next.Notes.Void}, next.Set)
+			next.Notes = pruneNotes(&Notes{Void: next.Notes.Void}, next.Set)
 		}
 	}
 	if in.op != opAdd {
-		e.removed = p.judge.taken(rec, r.known[rec], old, gone)
+		e.removed = p.checker.removedEvents(rec, r.known[rec], old, gone)
 	}
 	r.recs[rec] = next
-	r.known[rec] |= p.judge.add(rec, e)
-	p.spread(i, rec, in.id)
+	r.known[rec] |= p.checker.add(rec, e)
+	p.broadcast(i, rec, in.id)
 }
 
 // broadcast sends a record from replica i to most other replicas, along with the receipt of the write id.
-func (p *play) spread(i, rec, id int) {
-	r := p.players[i]
+func (p *counterModel) broadcast(i, rec, id int) {
+	r := p.replicas[i]
 	receipts := map[int]Record{}
 	if receipt, ok := r.receipts[id]; ok {
 		receipts[id] = receipt
 	}
-	for to := range p.players {
+	for to := range p.replicas {
 		if to != i && p.rnd.IntN(4) > 0 {
-			p.mail = append(p.mail, letter{to, rec, r.reap, r.recs[rec], r.known[rec], receipts, r.clock})
+			p.inFlight = append(p.inFlight, modelMessage{to, rec, r.reap, r.recs[rec], r.known[rec], receipts, r.clock})
 		}
 	}
 }
 
-func (p *play) receive(l letter) {
-	r := p.players[l.to]
+func (p *counterModel) receive(l modelMessage) {
+	r := p.replicas[l.to]
 	if l.reap < r.reap && p.flaw != flawNoNumber {
 		p.stats["messages refused"]++
 		return
@@ -164,7 +164,7 @@ func (p *play) receive(l letter) {
 			for i := range void {
 				void[i].Twins = nil
 			}
-			at.Notes = tidy(&Notes{Base: at.Notes.Base, Void: void}, at.Set)
+			at.Notes = pruneNotes(&Notes{Base: at.Notes.Base, Void: void}, at.Set)
 		}
 	}
 	r.clock = max(r.clock, l.clock)
@@ -172,54 +172,54 @@ func (p *play) receive(l letter) {
 }
 
 // pull makes replica i merge all records of replica j.
-func (p *play) meet(i, j int) {
+func (p *counterModel) pull(i, j int) {
 	if i == j {
 		return
 	}
-	from, first := p.players[j], p.rnd.IntN(4)    // receipts are separate records, and may arrive before, between or after the others
-	from.reap = max(from.reap, p.players[i].reap) // the sender learns the receiver's reap number and reads its records again
+	from, first := p.replicas[j], p.rnd.IntN(4)    // receipts are separate records, and may arrive before, between or after the others
+	from.reap = max(from.reap, p.replicas[i].reap) // the sender learns the receiver's reap number and reads its records again
 	for n := range 4 {
-		if n == first && (p.healing || !p.mute && p.rnd.IntN(4) > 0) {
-			p.receive(letter{i, 0, from.reap, Record{}, 0, maps.Clone(from.receipts), from.clock})
+		if n == first && (p.healing || !p.receiptsBlocked && p.rnd.IntN(4) > 0) {
+			p.receive(modelMessage{i, 0, from.reap, Record{}, 0, maps.Clone(from.receipts), from.clock})
 		}
 		if n < 3 {
-			p.receive(letter{i, n, from.reap, from.recs[n], from.known[n], nil, from.clock})
+			p.receive(modelMessage{i, n, from.reap, from.recs[n], from.known[n], nil, from.clock})
 		}
 	}
 }
 
-func (p *play) meetAll() {
+func (p *counterModel) exchangeAll() {
 	for range 2 {
-		for i := range p.players {
-			for j := range p.players {
-				p.meet(i, j)
+		for i := range p.replicas {
+			for j := range p.replicas {
+				p.pull(i, j)
 			}
 		}
 	}
 }
 
-func (p *play) intend(i int, op operation, rec int, val int64) intent {
+func (p *counterModel) newIntent(i int, op operation, rec int, val int64) intent {
 	p.ids++
 	in := intent{op, p.ids, rec, val, p.author(i).Stamp, p.now}
 	p.intents = append(p.intents, in)
 	return in
 }
 
-func (p *play) attempt(i int, in intent, again bool) {
+func (p *counterModel) attempt(i int, in intent, again bool) {
 	if in.op != opRemoveAll {
 		p.apply(i, in.rec, in, again)
 		return
 	}
 	for _, rec := range []int{1, 2, 0} { // remove each existing item, then the key's own record
-		if _, ok, _ := p.players[i].recs[rec].Number(0); ok || rec == 0 {
+		if _, ok, _ := p.replicas[i].recs[rec].Number(0); ok || rec == 0 {
 			p.apply(i, rec, in, again)
 		}
 	}
 }
 
-func (p *play) step() {
+func (p *counterModel) step() {
 	p.now++
-	i, rec := p.rnd.IntN(len(p.players)), p.rnd.IntN(3)
+	i, rec := p.rnd.IntN(len(p.replicas)), p.rnd.IntN(3)
 	switch n := p.rnd.IntN(100); {
 	case n < 45:
 		op := opAdd
@@ -228,61 +228,61 @@ func (p *play) step() {
 		} else if q < 4 && !p.adding {
 			op = opRemove
 		}
-		p.attempt(i, p.intend(i, op, rec, 1<<p.rnd.IntN(8)), false)
+		p.attempt(i, p.newIntent(i, op, rec, 1<<p.rnd.IntN(8)), false)
 	case n < 55:
 		if len(p.intents) > 0 {
-			if in := p.intents[p.rnd.IntN(len(p.intents))]; in.op != opExpire && !p.late(in) {
+			if in := p.intents[p.rnd.IntN(len(p.intents))]; in.op != opExpire && !p.isTooOld(in) {
 				p.attempt(i, in, true)
 			}
 		}
 	case n < 60 && !p.adding:
-		p.attempt(i, p.intend(i, opRemoveAll, 0, 0), false)
+		p.attempt(i, p.newIntent(i, opRemoveAll, 0, 0), false)
 	case n < 63 && !p.adding:
-		p.attempt(i, p.intend(i, opExpire, 0, []int64{0, 1e9, 1e9 + int64(p.now)}[p.rnd.IntN(3)]), false)
+		p.attempt(i, p.newIntent(i, opExpire, 0, []int64{0, 1e9, 1e9 + int64(p.now)}[p.rnd.IntN(3)]), false)
 	case n < 66:
 		p.minted++
-		p.players[i].session = p.minted
+		p.replicas[i].session = p.minted
 	case n < 72:
-		p.meet(i, p.rnd.IntN(len(p.players)))
+		p.pull(i, p.rnd.IntN(len(p.replicas)))
 	case n < 78:
-		p.round(i, rec)
+		p.reapRound(i, rec)
 	case n < 81: // a quiet period: all retry windows close, and all replicas exchange their records
-		p.now += playWindow
-		p.mute = p.rnd.IntN(2) == 0
-		p.meetAll()
+		p.now += retryWindow
+		p.receiptsBlocked = p.rnd.IntN(2) == 0
+		p.exchangeAll()
 		for rec := range 3 {
-			p.round(i, rec)
+			p.reapRound(i, rec)
 		}
-		p.mute = false
-	case len(p.mail) > 0:
-		n := p.rnd.IntN(len(p.mail))
-		l := p.mail[n]
+		p.receiptsBlocked = false
+	case len(p.inFlight) > 0:
+		n := p.rnd.IntN(len(p.inFlight))
+		l := p.inFlight[n]
 		if p.rnd.IntN(5) > 0 { // otherwise the message stays queued and is delivered again
-			p.mail = slices.Delete(p.mail, n, n+1)
+			p.inFlight = slices.Delete(p.inFlight, n, n+1)
 		}
 		p.receive(l)
 	}
 }
 
 // runCounterModel runs the model with one seed. It returns a description of the first violation, or "".
-func runPlay(seed uint64, f flaw, stats map[string]int) string {
-	p := &play{flaw: f, rnd: rand.New(rand.NewPCG(seed, 1)), stats: stats, judge: judge{into: map[vclock.Actor]vclock.Actor{}}}
+func runCounterModel(seed uint64, f flaw, stats map[string]int) string {
+	p := &counterModel{flaw: f, rnd: rand.New(rand.NewPCG(seed, 1)), stats: stats, checker: historyChecker{into: map[vclock.Actor]vclock.Actor{}}}
 	for range 3 + p.rnd.IntN(2) {
 		p.minted++
-		p.players = append(p.players, &player{session: p.minted, receipts: map[int]Record{}})
+		p.replicas = append(p.replicas, &modelReplica{session: p.minted, receipts: map[int]Record{}})
 	}
 	p.adding = p.rnd.IntN(2) == 0
-	for steps := 12 + p.rnd.IntN(40); steps > 0 && p.judge.wrong == ""; steps-- {
+	for steps := 12 + p.rnd.IntN(40); steps > 0 && p.checker.violation == ""; steps-- {
 		p.step()
 	}
-	for _, l := range p.mail { // deliver or lose the messages in transit, before the final exchange
+	for _, l := range p.inFlight { // deliver or lose the messages in transit, before the final exchange
 		if p.rnd.IntN(2) == 0 {
 			p.receive(l)
 		}
 	}
 	p.healing = true
-	p.meetAll()
-	p.over = true
+	p.exchangeAll()
+	p.finished = true
 	p.finish()
-	return p.judge.wrong
+	return p.checker.violation
 }

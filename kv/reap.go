@@ -35,15 +35,15 @@ type Reaping struct {
 func (r Record) Reaped(p Reaping) Record {
 	out := r
 	out.Set = r.Without(func(v Version) bool { return slices.Contains(p.Drop, v.Dot) })
-	out = out.noteRemoved(r.Live).foldTotals(p.Totals).dropRetries().forget(p.Forget)
+	out = out.noteRemoved(r.Live).foldTotals(p.Totals).dropRetries().forgetIDsBefore(p.Forget)
 	if p.Cut != 0 {
-		out = out.note(&Notes{Cut: p.Cut})
+		out = out.addNotes(&Notes{Cut: p.Cut})
 	}
 	switch {
 	case len(out.Live) == 0 && len(out.IDs) == 0 && out.LastAnswered().IsZero() && p.Cut == 0:
 		return Record{}
 	case p.Fold:
-		out.Clock = out.folded(p.Totals)
+		out.Clock = out.foldClock(p.Totals)
 		out = out.foldNotes(r.Clock)
 	}
 	if out.Clock.Counter(out.Mine.Actor) == 0 {
@@ -55,7 +55,7 @@ func (r Record) Reaped(p Reaping) Record {
 // foldClock returns the entries of r's clock that its siblings and write ids refer to. It keeps the entries
 // of the just-combined totals for one more round, because a replica that misses this round still has those
 // totals, and they would count twice.
-func (r Record) folded(totals []vclock.Actor) vclock.Clock {
+func (r Record) foldClock(totals []vclock.Actor) vclock.Clock {
 	needed := append(make([]vclock.Actor, 0, len(r.Live)+len(r.IDs)+len(totals)), totals...)
 	for _, v := range r.Live {
 		needed = append(needed, v.Dot.Actor)

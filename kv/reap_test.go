@@ -56,7 +56,7 @@ func TestReaped(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			got := tt.record.Reaped(tt.reaping)
-			if !got.Clock.Equal(tt.clock) || !slices.Equal(shown(got), tt.live) || len(got.IDs) != tt.ids || (got.Mine != Mine{}) != tt.mine {
+			if !got.Clock.Equal(tt.clock) || !slices.Equal(visibleValues(got), tt.live) || len(got.IDs) != tt.ids || (got.Mine != Mine{}) != tt.mine {
 				t.Errorf("%+v", got)
 			}
 			if !got.Absent() && got.NMax != tt.record.NMax {
@@ -81,7 +81,7 @@ func TestReapedRaisesTheFloor(t *testing.T) {
 
 // After any garbage collection, the record can be encoded and has no new siblings, and the result does not
 // depend on the replica-local Mine.
-func TestReapedOfAnything(t *testing.T) {
+func TestReapedProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r := records().Draw(t, "record")
 		p := Reaping{Forget: at(rapid.Int64Range(0, 1<<41).Draw(t, "forget")), Fold: rapid.Bool().Draw(t, "fold")}
@@ -115,12 +115,12 @@ func TestReapedOfAnything(t *testing.T) {
 type copies struct {
 	real, twin []Record
 	reads      [][2]vclock.Clock // contexts that clients have read, from the real copy and from its twin
-	intended   []intention       // writes that may still be retried
+	intended   []retriableWrite  // writes that may still be retried
 	writes     int
 }
 
 // retriableWrite is a write together with the contexts that all its attempts carry.
-type intention struct {
+type retriableWrite struct {
 	sibling Sibling
 	seen    [2]vclock.Clock
 }
@@ -143,7 +143,7 @@ func (c *copies) write(t *rapid.T, i int) {
 	case 1:
 		s.Expires = expiry
 	}
-	c.intended = append(c.intended, intention{s, seen})
+	c.intended = append(c.intended, retriableWrite{s, seen})
 	c.attempt(t, i, c.intended[len(c.intended)-1])
 }
 
@@ -158,7 +158,7 @@ func (c *copies) retry(t *rapid.T, i int) {
 	}
 }
 
-func (c *copies) attempt(t *rapid.T, i int, in intention) {
+func (c *copies) attempt(t *rapid.T, i int, in retriableWrite) {
 	actor := vclock.Actor(1 + rapid.IntRange(0, 2).Draw(t, "actor") + 3*i)
 	if c.writes > reapedAt {
 		actor += 100 // after the garbage collection, every replica uses new actors
@@ -190,7 +190,7 @@ func visibleLater(r Record) []string {
 // This is the property that makes garbage collection safe. If all copies were equal, it does not matter that
 // only some of them are collected: after any further writes and merges, the same values are visible as
 // without garbage collection.
-func TestReapedCopiesMeet(t *testing.T) {
+func TestPartlyReapedCopiesConverge(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := &copies{real: make([]Record, 3), twin: make([]Record, 3), reads: make([][2]vclock.Clock, 1)}
 		act := func(n int) {
@@ -214,7 +214,7 @@ func TestReapedCopiesMeet(t *testing.T) {
 			c.merge(2, 0)
 		}
 		c.writes, c.intended = reapedAt, nil // earlier writes are now too old to be retried
-		p := reapingOf(c.real[0], rapid.Bool().Draw(t, "fold"))
+		p := maxReaping(c.real[0], rapid.Bool().Draw(t, "fold"))
 		for i := range c.real {
 			if rapid.Bool().Draw(t, "hears") {
 				c.real[i] = c.real[i].Reaped(p)
@@ -233,7 +233,7 @@ func TestReapedCopiesMeet(t *testing.T) {
 }
 
 // maxReaping returns the Reaping that removes as much from r as is allowed.
-func reapingOf(r Record, fold bool) Reaping {
+func maxReaping(r Record, fold bool) Reaping {
 	p := Reaping{Fold: fold, Forget: at(reapedAt)}
 	whole := true
 	for _, v := range r.Live {
@@ -255,7 +255,7 @@ func TestFoldingKeepsTheClockShort(t *testing.T) {
 	var folded, plain Record
 	longest := 0
 	for restart := range 500 {
-		mint := by(vclock.Actor(restart+1) << 32)
+		mint := fixedActor(vclock.Actor(restart+1) << 32)
 		for range 3 {
 			s := value("v", idOf(1000*restart+1))
 			folded, _ = folded.Put(s, folded.Clock, uint64(restart), mint, never)

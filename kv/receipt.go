@@ -13,11 +13,11 @@ import (
 // receipts merge like any other records.
 
 // maxReceiptBytes is the maximum length of a receipt's item name.
-const maxReceiptBytes = receiptHead + LongNameBytes + len(WriteID{})
+const maxReceiptBytes = receiptPrefixBytes + LongNameBytes + len(WriteID{})
 
 // receiptPrefixBytes is the size of the header in a receipt's item name: the kind of the incremented item,
 // and the length of that item's name.
-const receiptHead = 1 + 2
+const receiptPrefixBytes = 1 + 2
 
 // Receipt returns the key of the receipt for an increment of k under a write id.
 func (k Key) Receipt(id WriteID) Key { return k.Of(ItemReceipt, k.Receipts()+string(id[:])) }
@@ -25,7 +25,7 @@ func (k Key) Receipt(id WriteID) Key { return k.Of(ItemReceipt, k.Receipts()+str
 // Receipts returns the prefix that is shared by the item names of all receipts for k, and by no other
 // receipts.
 func (k Key) Receipts() string {
-	name := append(make([]byte, 0, receiptHead+len(k.Item)), byte(k.Kind))
+	name := append(make([]byte, 0, receiptPrefixBytes+len(k.Item)), byte(k.Kind))
 	return string(append(binary.BigEndian.AppendUint16(name, uint16(len(k.Item))), k.Item...))
 }
 
@@ -33,11 +33,11 @@ func (k Key) Receipts() string {
 // result ok is false if k is not the key of a receipt.
 func (k Key) Received() (of Key, id WriteID, ok bool) {
 	end := len(k.Item) - len(id)
-	if k.Kind != ItemReceipt || end < receiptHead {
+	if k.Kind != ItemReceipt || end < receiptPrefixBytes {
 		return Key{}, id, false
 	}
 	copy(id[:], k.Item[end:])
-	of = k.Of(ItemKind(k.Item[0]), k.Item[receiptHead:end])
+	of = k.Of(ItemKind(k.Item[0]), k.Item[receiptPrefixBytes:end])
 	return of, id, of.Receipts() == k.Item[:end]
 }
 
@@ -46,7 +46,7 @@ func (k Key) Received() (of Key, id WriteID, ok bool) {
 func (r Record) Receive(i Increment, by Author) Record {
 	b := AppendNumber(vclock.AppendDot(make([]byte, 0, 24), i.Dot), i.Amount)
 	r.Mine = Mine{}
-	out, _ := by.put(r, inline(KindReceipt, b))
+	out, _ := by.putSibling(r, inlineSibling(KindReceipt, b))
 	out.Mine = Mine{} // this replica never writes the receipt again, so it needs no actor
 	return out
 }
@@ -83,5 +83,5 @@ func (r Record) Honour(receipt Record) Record {
 		}
 		twins = append(twins, i.Dot)
 	}
-	return r.note(&n)
+	return r.addNotes(&n)
 }

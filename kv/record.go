@@ -132,14 +132,14 @@ func (r Record) Merge(o Record) Record {
 	}
 	switch r.Home.compare(o.Home) {
 	case 1:
-		return r.outranks(o)
+		return r.mergeOlder(o)
 	case -1:
 		o.Mine = r.Mine
-		return o.outranks(r)
+		return o.mergeOlder(r)
 	}
 	out := Record{Set: r.Set.Merge(o.Set), NMax: max(r.NMax, o.NMax), Mine: r.Mine}
-	if !plain(&r) || !plain(&o) {
-		out = r.mergeSums(o, out)
+	if !isPlain(&r) || !isPlain(&o) {
+		out = r.mergeCounters(o, out)
 	}
 	out.IDs, out.IDFloor = mergeIDs(r, o)
 	return out.dropRetries(r.Live, o.Live)
@@ -161,10 +161,10 @@ func (r Record) Covers(o Record) bool {
 	if slices.ContainsFunc(r.Live, func(v Version) bool { return o.Replaced(v.Dot) }) {
 		return false
 	}
-	if _, apart := r.replacedInPart(o.Live); apart {
+	if _, partial := r.findPartlyReplaced(o.Live); partial {
 		return false
 	}
-	return r.remembers(o.IDs) && (plain(&o) || r.coversSums(o))
+	return r.coversIDs(o.IDs) && (isPlain(&o) || r.coversCounters(o))
 }
 
 // Reused reports whether o, a record from another node, contains writes by this replica's current actor that
@@ -196,10 +196,10 @@ func (r Record) Put(s Sibling, seen vclock.Clock, session uint64, mint func() vc
 	if !s.WriteID.IsZero() {
 		out.IDs, out.IDFloor = mergeIDs(r, Record{IDs: []IssuedID{{ID: s.WriteID, Dots: []vclock.Dot{dot}}}})
 	}
-	if !plain(&r) {
+	if !isPlain(&r) {
 		out = out.noteRemoved(r.Live)
 	}
-	return out.dropRetries(r.Live).forget(forget), dot
+	return out.dropRetries(r.Live).forgetIDsBefore(forget), dot
 }
 
 // Last returns the last dot that this replica assigned to a write of the record.
@@ -212,7 +212,7 @@ func (r Record) Last() vclock.Dot {
 func (r Record) Replace(gone func(Version) bool) Record {
 	out := r
 	out.Set = r.Without(gone)
-	if !plain(&r) {
+	if !isPlain(&r) {
 		out = out.noteRemoved(r.Live)
 	}
 	return out.dropRetries(r.Live)
@@ -240,13 +240,13 @@ func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
 	if len(r.Live) == 1 && r.Live[0].Value.Kind == KindValue && !r.Live[0].Value.Expired(now) { // fast path for a single live value
 		return slices.Clip(r.Live), false
 	}
-	since, told := r.overAt(now)
+	since, overridden := r.cutoffAt(now)
 	for _, v := range r.Live {
 		switch {
 		case isDelete(&v.Value):
 			deleted = true
 		case v.Value.Kind != KindValue:
-		case r.over(&v.Value, since) || !told && v.Value.Expired(now):
+		case r.isGone(&v.Value, since) || !overridden && v.Value.Expired(now):
 		case slices.ContainsFunc(values, func(w Version) bool { return sameWrite(v, w) }):
 		default:
 			values = append(values, v)
@@ -263,8 +263,8 @@ func sameWrite(v, w Version) bool {
 // write is visible.
 func ETag(values []Version) uint64 {
 	if len(values) == 1 { // fast path for a single value
-		var room [maxWriteName]byte
-		return xxhash.Sum64(appendWriteName(room[:0], values[0]))
+		var buf [maxWriteName]byte
+		return xxhash.Sum64(appendWriteName(buf[:0], values[0]))
 	}
 	names := make([][]byte, len(values))
 	for i, v := range values {
@@ -315,26 +315,26 @@ func (r Record) Bytes() uint64 {
 // The write ids in r.IDs tell which dots belong to the same write. Once an id is forgotten, only the siblings
 // carry it, so the caller passes the previously live siblings in previous. A removed dot never returns, so
 // replicas converge regardless of the order of merges.
-func (r Record) dropRetries(were ...[]Version) Record {
+func (r Record) dropRetries(previous ...[]Version) Record {
 	for _, id := range r.IDs {
 		if len(id.Dots) > 1 && slices.ContainsFunc(id.Dots, r.Replaced) && slices.ContainsFunc(id.Dots, r.Holds) {
 			r.Set = r.Without(func(v Version) bool { return slices.Contains(id.Dots, v.Dot) })
 		}
 	}
-	for _, live := range were {
-		for id, apart := r.replacedInPart(live); apart; id, apart = r.replacedInPart(live) {
+	for _, live := range previous {
+		for id, partial := r.findPartlyReplaced(live); partial; id, partial = r.findPartlyReplaced(live) {
 			r.Set = r.Without(func(v Version) bool { return v.Value.WriteID == id })
 		}
 	}
-	return r.remember(MaxIDs)
+	return r.trimIDs(MaxIDs)
 }
 
 // findPartlyReplaced looks for a write of which r has replaced one attempt, listed in previous, while it
 // still holds another. It returns the id of that write.
-func (r Record) replacedInPart(were []Version) (id WriteID, ok bool) {
-	for i := range were { // this runs on every merge, so avoid copying the large siblings
-		v := &were[i]
-		if !v.Value.WriteID.IsZero() && r.holdsOther(v) && r.Replaced(v.Dot) {
+func (r Record) findPartlyReplaced(previous []Version) (id WriteID, ok bool) {
+	for i := range previous { // this runs on every merge, so avoid copying the large siblings
+		v := &previous[i]
+		if !v.Value.WriteID.IsZero() && r.holdsOtherAttempt(v) && r.Replaced(v.Dot) {
 			return v.Value.WriteID, true
 		}
 	}
@@ -342,7 +342,7 @@ func (r Record) replacedInPart(were []Version) (id WriteID, ok bool) {
 }
 
 // holdsOtherAttempt reports whether r holds a sibling other than v with the same write id.
-func (r Record) holdsOther(v *Version) bool {
+func (r Record) holdsOtherAttempt(v *Version) bool {
 	for i := range r.Live {
 		if w := &r.Live[i]; w.Value.WriteID == v.Value.WriteID && w.Dot != v.Dot {
 			return true
@@ -352,8 +352,8 @@ func (r Record) holdsOther(v *Version) bool {
 }
 
 // trimIDs keeps only the newest limit write ids, and raises IDFloor to the newest id that it drops.
-func (r Record) remember(most int) Record {
-	if extra := len(r.IDs) - most; extra > 0 {
+func (r Record) trimIDs(limit int) Record {
+	if extra := len(r.IDs) - limit; extra > 0 {
 		r.IDFloor = r.IDs[extra-1].ID
 		r.IDs = r.IDs[extra:]
 	}
@@ -361,21 +361,21 @@ func (r Record) remember(most int) Record {
 }
 
 // forgetIDsBefore drops the write ids issued before t, and the replies stored for them.
-func (r Record) forget(t time.Time) Record {
+func (r Record) forgetIDsBefore(t time.Time) Record {
 	if r.Home != nil {
-		answers := without(r.Home.Answers, func(a Answer) bool { return a.ID.Issued().Before(t) })
-		dropped := without(r.Home.Dropped, func(id WriteID) bool { return id.Issued().Before(t) })
+		answers := filterOut(r.Home.Answers, func(a Answer) bool { return a.ID.Issued().Before(t) })
+		dropped := filterOut(r.Home.Dropped, func(id WriteID) bool { return id.Issued().Before(t) })
 		r.Home = &Home{Number: r.Home.Number, Step: r.Home.Step, Answers: answers, Dropped: dropped, Due: r.Home.Due}
 	}
 	keep := len(r.IDs)
 	for keep > 0 && r.IDs[len(r.IDs)-keep].ID.Issued().Before(t) {
 		keep--
 	}
-	return r.remember(keep)
+	return r.trimIDs(keep)
 }
 
 // coversIDs reports whether every entry of ids is either fully known to r, or at or below r.IDFloor.
-func (r Record) remembers(ids []IssuedID) bool {
+func (r Record) coversIDs(ids []IssuedID) bool {
 	known := r.IDs
 	for _, i := range ids {
 		if i.ID.Compare(r.IDFloor) <= 0 {
@@ -414,7 +414,7 @@ func mergeIDs(r, o Record) ([]IssuedID, WriteID) {
 		case len(a) == 0 || a[0].ID.Compare(b[0].ID) > 0:
 			next, b = b[0], b[1:]
 		default:
-			next, a, b = IssuedID{a[0].ID, uniteDots(a[0].Dots, b[0].Dots)}, a[1:], b[1:]
+			next, a, b = IssuedID{a[0].ID, unionDots(a[0].Dots, b[0].Dots)}, a[1:], b[1:]
 		}
 		if next.ID.Compare(floor) > 0 {
 			out = append(out, next)
@@ -423,7 +423,7 @@ func mergeIDs(r, o Record) ([]IssuedID, WriteID) {
 	return out, floor
 }
 
-func uniteDots(a, b []vclock.Dot) []vclock.Dot {
+func unionDots(a, b []vclock.Dot) []vclock.Dot {
 	switch {
 	case containsAll(a, b):
 		return a

@@ -25,7 +25,7 @@ func value(text string, id WriteID) Sibling {
 }
 
 // fixedActor returns a mint function that always returns a.
-func by(a vclock.Actor) func() vclock.Actor { return func() vclock.Actor { return a } }
+func fixedActor(a vclock.Actor) func() vclock.Actor { return func() vclock.Actor { return a } }
 
 // put adds s to r with a dot of the given actor.
 func put(r Record, s Sibling, seen vclock.Clock, actor vclock.Actor) Record {
@@ -34,7 +34,7 @@ func put(r Record, s Sibling, seen vclock.Clock, actor vclock.Actor) Record {
 	return next
 }
 
-func shown(r Record) []string {
+func visibleValues(r Record) []string {
 	values, _ := r.Visible(time.UnixMilli(0))
 	out := make([]string, len(values))
 	for i, v := range values {
@@ -49,7 +49,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 	first := put(empty, value("v", idOf(1)), nil, 1)
 	second := put(empty, value("v", idOf(1)), nil, 2)
 	both := first.Merge(second)
-	if got := shown(both); !slices.Equal(got, []string{"v"}) {
+	if got := visibleValues(both); !slices.Equal(got, []string{"v"}) {
 		t.Errorf("both attempts show as %q, want one value", got)
 	}
 	if got := both.Attempts(idOf(1)); !slices.Equal(got, []vclock.Dot{{Actor: 1, Counter: 1}, {Actor: 2, Counter: 1}}) {
@@ -68,7 +68,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 		"retried again":     put(over.Merge(second), value("v", idOf(1)), nil, 3),
 		"retried there":     put(over, value("v", idOf(1)), nil, 1),
 	} {
-		if got := shown(r); !slices.Equal(got, []string{"w"}) {
+		if got := visibleValues(r); !slices.Equal(got, []string{"w"}) {
 			t.Errorf("%s: shows %q, want what replaced it alone", name, got)
 		}
 	}
@@ -156,7 +156,7 @@ func TestMine(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			r := Record{Mine: tt.mine}
 			r.Clock = vclock.Clock{{Actor: 1, Counter: 4}}
-			next, dot := r.Put(value("v", WriteID{}), nil, tt.session, by(9), never)
+			next, dot := r.Put(value("v", WriteID{}), nil, tt.session, fixedActor(9), never)
 			want := vclock.Dot{Actor: tt.want.Actor, Counter: r.Clock.Counter(tt.want.Actor) + 1}
 			if next.Mine != tt.want || dot != want {
 				t.Errorf("mine %v, dot %v, want %v, %v", next.Mine, dot, tt.want, want)
@@ -198,14 +198,14 @@ func TestCoversForgotten(t *testing.T) {
 	over := put(first, value("w", idOf(2)), first.Clock, 1)
 	retry := put(empty, value("v", idOf(1)), nil, 2)
 	remembers := over.Merge(retry)
-	forgot, _ := over.forget(time.UnixMilli(2)).Put(value("v", idOf(1)), nil, session+1, by(2), never)
-	if !slices.Equal(shown(forgot), []string{"w", "v"}) || !slices.Equal(shown(remembers), []string{"w"}) {
-		t.Fatalf("shown: %q and %q", shown(forgot), shown(remembers))
+	forgot, _ := over.forgetIDsBefore(time.UnixMilli(2)).Put(value("v", idOf(1)), nil, session+1, fixedActor(2), never)
+	if !slices.Equal(visibleValues(forgot), []string{"w", "v"}) || !slices.Equal(visibleValues(remembers), []string{"w"}) {
+		t.Fatalf("shown: %q and %q", visibleValues(forgot), visibleValues(remembers))
 	}
 	if !forgot.Clock.Equal(remembers.Clock) || forgot.Covers(remembers) || remembers.Covers(forgot) {
 		t.Errorf("each must take something from the other: %v, %v", forgot.Covers(remembers), remembers.Covers(forgot))
 	}
-	if got := shown(forgot.Merge(remembers)); !slices.Equal(got, []string{"w"}) {
+	if got := visibleValues(forgot.Merge(remembers)); !slices.Equal(got, []string{"w"}) {
 		t.Errorf("together they show %q", got)
 	}
 }
@@ -215,7 +215,7 @@ func TestCoversForgotten(t *testing.T) {
 func TestReplacedWithoutItsID(t *testing.T) {
 	var empty Record
 	first, second := put(empty, value("v", idOf(1)), nil, 1), put(empty, value("v", idOf(1)), nil, 2)
-	both := first.Merge(second).forget(time.UnixMilli(2))
+	both := first.Merge(second).forgetIDsBefore(time.UnixMilli(2))
 	if len(both.IDs) != 0 || len(both.Attempts(idOf(1))) != 2 || both.Attempts(WriteID{}) != nil {
 		t.Fatalf("%d ids, attempts %v", len(both.IDs), both.Attempts(idOf(1)))
 	}
@@ -226,14 +226,14 @@ func TestReplacedWithoutItsID(t *testing.T) {
 		"heard of it":             both.Merge(elsewhere),
 		"overwritten by its time": both.Replace(func(v Version) bool { return first.Holds(v.Dot) }),
 	} {
-		if got := shown(r); len(got) != 0 {
+		if got := visibleValues(r); len(got) != 0 {
 			t.Errorf("%s: shows %q", name, got)
 		}
 	}
 	// This replica cannot know yet that the deleted dot and the live dot belong to the same write.
-	apart := elsewhere.Merge(second.forget(time.UnixMilli(2)))
-	if got := shown(apart); !slices.Equal(got, []string{"v"}) || apart.Covers(both) || !apart.Covers(elsewhere) {
-		t.Errorf("shows %q, covers both attempts: %v, the delete: %v", got, apart.Covers(both), apart.Covers(elsewhere))
+	partial := elsewhere.Merge(second.forgetIDsBefore(time.UnixMilli(2)))
+	if got := visibleValues(partial); !slices.Equal(got, []string{"v"}) || partial.Covers(both) || !partial.Covers(elsewhere) {
+		t.Errorf("shows %q, covers both attempts: %v, the delete: %v", got, partial.Covers(both), partial.Covers(elsewhere))
 	}
 }
 
@@ -246,15 +246,15 @@ func TestForgetsInOrder(t *testing.T) {
 	if len(r.IDs) != MaxIDs || r.IDFloor != idOf(3) || r.IDs[0].ID != idOf(4) {
 		t.Errorf("%d ids from %v, floor %v, want %d from %v", len(r.IDs), r.IDs[0].ID, r.IDFloor, MaxIDs, idOf(4))
 	}
-	r, _ = r.Put(value("v", WriteID{}), r.Clock, session, by(1), time.UnixMilli(100))
+	r, _ = r.Put(value("v", WriteID{}), r.Clock, session, fixedActor(1), time.UnixMilli(100))
 	if r.IDFloor != idOf(99) || r.IDs[0].ID != idOf(100) {
 		t.Errorf("floor %v and first %v, want those of %v and %v", r.IDFloor, r.IDs[0].ID, idOf(99), idOf(100))
 	}
-	r, _ = r.Put(value("v", idOf(50)), r.Clock, session, by(1), never)
+	r, _ = r.Put(value("v", idOf(50)), r.Clock, session, fixedActor(1), never)
 	if _, ok := r.findID(idOf(50)); ok {
 		t.Error("an id below the floor was remembered")
 	}
-	r, _ = r.Put(value("v", idOf(MaxIDs+4)), r.Clock, session, by(1), time.UnixMilli(1000))
+	r, _ = r.Put(value("v", idOf(MaxIDs+4)), r.Clock, session, fixedActor(1), time.UnixMilli(1000))
 	if len(r.IDs) != 0 || r.IDFloor != idOf(MaxIDs+4) {
 		t.Errorf("%d ids left, floor %v", len(r.IDs), r.IDFloor)
 	}
@@ -285,7 +285,7 @@ func TestForgettingConverges(t *testing.T) {
 				seen = replicas[i].Clock
 			}
 			forget := time.UnixMilli(int64(rapid.IntRange(0, issued).Draw(t, "forget")))
-			replicas[i], _ = replicas[i].Put(value("v", id), seen, session, by(vclock.Actor(i+1)), forget)
+			replicas[i], _ = replicas[i].Put(value("v", id), seen, session, fixedActor(vclock.Actor(i+1)), forget)
 		}
 		t.Repeat(map[string]func(*rapid.T){
 			"write": func(t *rapid.T) {
@@ -326,7 +326,7 @@ func TestForgettingConverges(t *testing.T) {
 	})
 }
 
-func TestSums(t *testing.T) {
+func TestRecordTotals(t *testing.T) {
 	var r Record
 	if !r.Absent() || r.Bytes() != 0 || r.LatestStamp() != 0 {
 		t.Error("the zero record is not absent and empty")

@@ -38,18 +38,18 @@ func RootOf(s *Sibling) (root vclock.Dot, ok bool) {
 //
 // If a root was overwritten, concurrent increments add to its replacement, which is the latest numeric value.
 // A total without a root can only add to a value with an earlier timestamp.
-func (r Record) basis(since HLC) (at int, counts bool) {
+func (r Record) findBaseValue(since HLC) (at int, counts bool) {
 	if r.latestNumber(since, math.MaxUint64) < 0 { // common case: the record has no numeric value
 		for i := range r.Live {
-			counts = counts || r.adds(i, since)
+			counts = counts || r.isLiveTotal(i, since)
 		}
 		return -1, counts
 	}
 	at = -1
-	var stands, replaced bool
+	var rootIsIncrement, replaced bool
 	var last HLC
 	for i := range r.Live {
-		if !r.adds(i, since) {
+		if !r.isLiveTotal(i, since) {
 			continue
 		}
 		counts = true
@@ -58,9 +58,9 @@ func (r Record) basis(since HLC) (at int, counts bool) {
 		case !named:
 			last = max(last, r.Live[i].Value.Stamp)
 		case live && r.isNumber(on, since):
-			at = r.later(at, on)
-		case r.continues(root):
-			stands = true
+			at = r.laterOf(at, on)
+		case r.countsIncrement(root):
+			rootIsIncrement = true
 		default:
 			replaced = true
 		}
@@ -70,7 +70,7 @@ func (r Record) basis(since HLC) (at int, counts bool) {
 		return at, counts
 	case replaced:
 		return r.latestNumber(since, math.MaxUint64), true
-	case stands:
+	case rootIsIncrement:
 		return -1, true
 	}
 	return r.latestNumber(since, last), true
@@ -78,9 +78,9 @@ func (r Record) basis(since HLC) (at int, counts bool) {
 
 // isLiveTotal reports whether the i-th sibling is a counter total that has not expired and still has
 // increments that count.
-func (r Record) adds(i int, since HLC) bool {
+func (r Record) isLiveTotal(i int, since HLC) bool {
 	v := &r.Live[i]
-	return v.Value.Kind == KindTotal && !r.over(&v.Value, since) && r.net(v).count > 0
+	return v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) && r.netTotal(v).count > 0
 }
 
 // latestNumber returns the index in r.Live of the latest numeric value with a timestamp below before, or -1
@@ -89,7 +89,7 @@ func (r Record) latestNumber(since, before HLC) int {
 	at := -1
 	for i := range r.Live {
 		if r.Live[i].Value.Stamp < before && r.isNumber(i, since) {
-			at = r.later(at, i)
+			at = r.laterOf(at, i)
 		}
 	}
 	return at
@@ -98,7 +98,7 @@ func (r Record) latestNumber(since, before HLC) int {
 // isNumber reports whether the i-th sibling is a value that increments can add to.
 func (r Record) isNumber(i int, since HLC) bool {
 	s := &r.Live[i].Value
-	if s.Kind != KindValue || s.External || r.over(s, since) {
+	if s.Kind != KindValue || s.External || r.isGone(s, since) {
 		return false
 	}
 	_, err := ParseNumber(string(s.Inline))
@@ -106,7 +106,7 @@ func (r Record) isNumber(i int, since HLC) bool {
 }
 
 // laterOf returns whichever of the sibling indexes i and k has the later timestamp. If i is -1, it returns k.
-func (r Record) later(i, k int) int {
+func (r Record) laterOf(i, k int) int {
 	if i < 0 || cmp.Or(cmp.Compare(r.Live[k].Value.Stamp, r.Live[i].Value.Stamp), r.Live[k].Dot.Compare(r.Live[i].Dot)) > 0 {
 		return k
 	}
@@ -114,7 +114,7 @@ func (r Record) later(i, k int) int {
 }
 
 // countsIncrement reports whether the increment with dot d is part of a live total and has not been removed.
-func (r Record) continues(d vclock.Dot) bool {
+func (r Record) countsIncrement(d vclock.Dot) bool {
 	if r.Notes != nil {
 		if i, ok := r.Notes.findBase(d.Actor); ok && r.Notes.Base[i].Dot.Counter >= d.Counter {
 			return false
@@ -131,8 +131,8 @@ func (r Record) continues(d vclock.Dot) bool {
 
 // chooseRoot returns the root that a new increment of r must name for its counter. The argument next is the
 // dot of that increment.
-func (r Record) root(next vclock.Dot) vclock.Dot {
-	at, counts := r.basis(0)
+func (r Record) chooseRoot(next vclock.Dot) vclock.Dot {
+	at, counts := r.findBaseValue(0)
 	if !counts {
 		if v, ok := r.Latest(0); ok {
 			return v.Dot
@@ -143,10 +143,10 @@ func (r Record) root(next vclock.Dot) vclock.Dot {
 		return r.Live[at].Dot
 	}
 	for i := range r.Live {
-		if !r.adds(i, 0) {
+		if !r.isLiveTotal(i, 0) {
 			continue
 		}
-		if root, ok := RootOf(&r.Live[i].Value); ok && r.continues(root) {
+		if root, ok := RootOf(&r.Live[i].Value); ok && r.countsIncrement(root) {
 			return root
 		}
 		next = r.Live[i].Dot
@@ -155,7 +155,7 @@ func (r Record) root(next vclock.Dot) vclock.Dot {
 }
 
 // hasRoot reports whether a counter total of r names a root, which implies that the bucket keeps siblings.
-func (r Record) rooted() bool {
+func (r Record) hasRoot() bool {
 	for i := range r.Live {
 		if _, ok := RootOf(&r.Live[i].Value); ok {
 			return true
@@ -168,23 +168,23 @@ func (r Record) rooted() bool {
 // value that the increments add to, or zero if there is none. The result ok is false if there are no
 // increments.
 func (r Record) Counter(since HLC) (n Number, on vclock.Dot, ok bool) {
-	at, counts := r.basis(since)
+	at, counts := r.findBaseValue(since)
 	if !counts {
 		return Number{}, on, false
 	}
 	n, _ = r.Added(since)
 	if at < 0 {
-		return n.reduced(), on, true
+		return n.foldFraction(), on, true
 	}
 	base, _ := ParseNumber(string(r.Live[at].Value.Inline)) // findBaseValue returns only values that parse as numbers
-	return base.with(n), r.Live[at].Dot, true
+	return base.plusIncrements(n), r.Live[at].Dot, true
 }
 
 // primaryValue returns the value whose TTL applies to the whole key. That is the base value if r has a
 // counter with a root, and otherwise the latest value.
-func (r Record) leading() (v Version, ok bool) {
-	if r.rooted() {
-		if at, counts := r.basis(0); at >= 0 {
+func (r Record) primaryValue() (v Version, ok bool) {
+	if r.hasRoot() {
+		if at, counts := r.findBaseValue(0); at >= 0 {
 			return r.Live[at], true
 		} else if counts {
 			return v, false
@@ -196,10 +196,10 @@ func (r Record) leading() (v Version, ok bool) {
 // Crowded reports whether r has values that are siblings of its counter. The totals of such a counter must
 // not be combined, because the combined total would have no root and would add to those values.
 func (r Record) Crowded() bool {
-	if !r.rooted() {
+	if !r.hasRoot() {
 		return false
 	}
-	at, _ := r.basis(0)
+	at, _ := r.findBaseValue(0)
 	return slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindValue && (at < 0 || v.Dot != r.Live[at].Dot) })
 }
 
@@ -207,5 +207,5 @@ func (r Record) Crowded() bool {
 // counter's base value, whose dot is on, and other attempts at the same write.
 func (r Record) Beside(values []Version, on vclock.Dot) []Version {
 	at, ok := findDot(r.Live, on)
-	return without(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })
+	return filterOut(values, func(v Version) bool { return v.Dot == on || ok && sameWrite(v, r.Live[at]) })
 }

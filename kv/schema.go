@@ -28,7 +28,7 @@ func (r Record) Schema(key Key) Schema {
 		return SchemaLists
 	case r.Home != nil:
 		return SchemaHomes
-	case key.Kind != 0 || !plain(&r):
+	case key.Kind != 0 || !isPlain(&r):
 		return SchemaItems
 	}
 	return SchemaPlain

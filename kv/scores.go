@@ -38,6 +38,6 @@ func (q *Scores) Holds(p Place) bool {
 // Score returns the score stored in r, the record of a sorted set member. It does not consider the expiry of
 // the key. The result ok is false if the record holds no score.
 func (r Record) Score() (score float64, ok bool) {
-	n, there, err := r.Number(0)
-	return n.Float(), there && err == nil
+	n, found, err := r.Number(0)
+	return n.Float(), found && err == nil
 }

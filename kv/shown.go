@@ -10,7 +10,7 @@ import "cmp"
 func (r Record) Latest(since HLC) (last Version, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
-		if v.Value.Kind != KindValue || r.over(&v.Value, since) {
+		if v.Value.Kind != KindValue || r.isGone(&v.Value, since) {
 			continue
 		}
 		if !ok || cmp.Or(cmp.Compare(v.Value.Stamp, last.Value.Stamp), v.Dot.Compare(last.Dot)) > 0 {
@@ -35,15 +35,15 @@ func (r Record) Shows(since HLC) bool {
 // If the value is written as a float, such as 1e3, the sum stays in Fraction even if it is integral, until a
 // float is added. Redis clients may not add integers to such a value.
 func (r Record) Number(since HLC) (n Number, ok bool, err error) {
-	if r.rooted() {
+	if r.hasRoot() {
 		if n, _, ok = r.Counter(since); ok {
 			return n, true, nil
 		}
 	}
 	n, ok = r.Added(since)
-	v, there := r.Latest(since)
-	if !there {
-		return n.reduced(), ok, nil
+	v, hasValue := r.Latest(since)
+	if !hasValue {
+		return n.foldFraction(), ok, nil
 	}
 	if v.Value.External {
 		return Number{}, true, ErrNotNumber
@@ -52,17 +52,17 @@ func (r Record) Number(since HLC) (n Number, ok bool, err error) {
 	if err != nil {
 		return Number{}, true, err
 	}
-	return base.with(n), true, nil
+	return base.plusIncrements(n), true, nil
 }
 
 // plusIncrements returns the base value n plus the sum of its increments. A base that was written as a float
 // stays a float if only integers were added.
-func (n Number) with(added Number) Number {
+func (n Number) plusIncrements(added Number) Number {
 	sum := n.Plus(added)
 	if n.Fraction != 0 && added.Fraction == 0 {
 		return sum
 	}
-	return sum.reduced()
+	return sum.foldFraction()
 }
 
 // LastShown returns the timestamp of the latest visible value or increment in r, the record of an item. The
@@ -70,8 +70,8 @@ func (n Number) with(added Number) Number {
 func (r Record) LastShown() (last HLC, ok bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
-		shows := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.net(v).count > 0
-		if shows && !r.over(&v.Value, 0) {
+		shows := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.netTotal(v).count > 0
+		if shows && !r.isGone(&v.Value, 0) {
 			last, ok = max(last, v.Value.Stamp), true
 		}
 	}

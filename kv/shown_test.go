@@ -9,55 +9,55 @@ import (
 )
 
 // testReplica is one replica of a record, which belongs to a key or to an item.
-type site struct {
+type testReplica struct {
 	t      *testing.T
 	actor  vclock.Actor
 	record Record
 }
 
-func twoSites(t *testing.T) (a, b *site) {
+func twoReplicas(t *testing.T) (a, b *testReplica) {
 	t.Helper()
-	return &site{t: t, actor: 1}, &site{t: t, actor: 2}
+	return &testReplica{t: t, actor: 1}, &testReplica{t: t, actor: 2}
 }
 
-func (s *site) at(ms int64) Author {
-	return Author{N: 3, Stamp: Instant(ms), Session: session, Mint: by(s.actor)}
+func (s *testReplica) authorAt(ms int64) Author {
+	return Author{N: 3, Stamp: Instant(ms), Session: session, Mint: fixedActor(s.actor)}
 }
 
-func (s *site) add(amount string, ms int64) {
+func (s *testReplica) add(amount string, ms int64) {
 	s.t.Helper()
 	n, err := ParseNumber(amount)
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	if s.record, _, err = s.record.Add(n, s.at(ms)); err != nil {
+	if s.record, _, err = s.record.Add(n, s.authorAt(ms)); err != nil {
 		s.t.Fatalf("add %s: %v", amount, err)
 	}
 }
 
 // set replaces all siblings with a value at the time ms. A ttl of 0 means no expiry.
-func (s *site) set(text string, ttl, ms int64) {
+func (s *testReplica) set(text string, ttl, ms int64) {
 	v := value(text, WriteID{})
 	if v.Stamp = Instant(ms); ttl > 0 {
 		v.Expires = ms + ttl
 	}
 	r := s.record.Conclude(v.Stamp)
-	s.record, _ = r.Put(v, r.Clock, session, by(s.actor), time.Time{})
+	s.record, _ = r.Put(v, r.Clock, session, fixedActor(s.actor), time.Time{})
 }
 
-func (s *site) remove(ms int64) {
+func (s *testReplica) remove(ms int64) {
 	r := s.record.Conclude(Instant(ms))
-	s.record, _ = r.Put(Sibling{Kind: KindTombstone, Stamp: Instant(ms)}, r.Clock, session, by(s.actor), time.Time{})
+	s.record, _ = r.Put(Sibling{Kind: KindTombstone, Stamp: Instant(ms)}, r.Clock, session, fixedActor(s.actor), time.Time{})
 }
 
-func (s *site) expire(end, ms int64) { s.record, _ = s.record.Expire(end, s.at(ms)) }
+func (s *testReplica) expire(end, ms int64) { s.record, _ = s.record.Expire(end, s.authorAt(ms)) }
 
-func (s *site) meet(o *site) {
+func (s *testReplica) exchange(o *testReplica) {
 	s.record, o.record = s.record.Merge(o.record), o.record.Merge(s.record)
 }
 
 // expectNumber checks the number that the key holds at the time ms. An empty want means no number.
-func (s *site) shows(want string, ms int64) {
+func (s *testReplica) expectNumber(want string, ms int64) {
 	s.t.Helper()
 	n, ok, err := s.record.Number(s.record.Over(Instant(ms)))
 	got := ""
@@ -70,71 +70,71 @@ func (s *site) shows(want string, ms int64) {
 }
 
 func TestLatestValueIsShown(t *testing.T) {
-	a, b := twoSites(t)
+	a, b := twoReplicas(t)
 	a.set("1", 0, 1)
 	b.set("2", 0, 2)
-	a.meet(b)
-	a.shows("2", 9)
+	a.exchange(b)
+	a.expectNumber("2", 9)
 	if len(a.record.Live) != 2 {
 		t.Errorf("%d siblings are kept, want the earlier one too", len(a.record.Live))
 	}
 	a.set("3", 0, 4)
-	b.meet(a)
-	b.shows("3", 9)
+	b.exchange(a)
+	b.expectNumber("3", 9)
 }
 
 func TestIncrementsAddUp(t *testing.T) {
-	a, b := twoSites(t)
+	a, b := twoReplicas(t)
 	a.add("7", 1)
 	b.add("3", 2)
-	a.meet(b)
-	a.shows("10", 9)
+	a.exchange(b)
+	a.expectNumber("10", 9)
 	a.add("-3", 6)
 	b.add("6", 7)
-	a.meet(b)
-	b.shows("13", 9)
+	a.exchange(b)
+	b.expectNumber("13", 9)
 	if len(a.record.Live) != 2 {
 		t.Errorf("%d siblings, want one an actor", len(a.record.Live))
 	}
 	a.set("40.5", 0, 8)
 	b.add("1", 8)
-	a.meet(b)
-	a.shows("41.5", 9)
+	a.exchange(b)
+	a.expectNumber("41.5", 9)
 }
 
 // If an actor keeps incrementing concurrently with a removal, only the increments that the removal had not
 // seen remain (basho/riak_dt#98).
-func TestRemovalSparesWhatItHadNotSeen(t *testing.T) {
-	a, b := twoSites(t)
+func TestRemovalKeepsConcurrentIncrements(t *testing.T) {
+	a, b := twoReplicas(t)
 	a.add("5", 1)
-	a.meet(b)
+	a.exchange(b)
 	b.remove(2)
 	a.add("1", 2)
-	a.meet(b)
-	a.shows("1", 9)
-	b.shows("1", 9)
+	a.exchange(b)
+	a.expectNumber("1", 9)
+	b.expectNumber("1", 9)
 	b.remove(3)
-	b.shows("", 9)
-	a.meet(b)
+	b.expectNumber("", 9)
+	a.exchange(b)
 	a.add("0.25", 4)
 	if n := a.record.Notes; n != nil {
 		t.Errorf("an actor that begins at zero needs no notes, there are %+v", n)
 	}
-	a.shows("0.25", 9)
+	a.expectNumber("0.25", 9)
 }
 
 // A removal leaves no floating-point rounding error behind in the counter.
 func TestFractionsBeginAtZero(t *testing.T) {
-	a, _ := twoSites(t)
+	a, _ := twoReplicas(t)
 	a.add("0.1", 1)
 	a.add("0.7", 2)
 	a.remove(3)
 	a.add("5", 4)
-	a.shows("5", 9)
+	a.expectNumber("5", 9)
 }
 
 func TestAddRefuses(t *testing.T) {
-	a, b := twoSites(t)
+	a, b := twoReplicas(t)
 	a.set("milk", 0, 1)
 	b.add("1", 1)
 	large := value("", WriteID{})
@@ -151,7 +151,7 @@ func TestAddRefuses(t *testing.T) {
 		{"too much", Record{}, Number{Whole: MaxWhole + 1}, ErrNumberRange},
 		{"too much in all", b.record, Number{Whole: MaxWhole}, ErrNumberRange},
 	} {
-		r, dot, err := tt.r.Add(tt.amount, a.at(2))
+		r, dot, err := tt.r.Add(tt.amount, a.authorAt(2))
 		if !errors.Is(err, tt.want) || !dot.IsZero() || !sameRecord(r, tt.r) {
 			t.Errorf("%s: %v, dot %v, want %v and nothing changed", tt.name, err, dot, tt.want)
 		}
@@ -159,22 +159,22 @@ func TestAddRefuses(t *testing.T) {
 }
 
 // Of several concurrent expiries the latest wins, and "never" wins over all.
-func TestEndsOfOneKey(t *testing.T) {
-	a, b := twoSites(t)
-	c := &site{t: t, actor: 3}
+func TestConcurrentExpiries(t *testing.T) {
+	a, b := twoReplicas(t)
+	c := &testReplica{t: t, actor: 3}
 	a.set("1", 5, 1)
-	a.meet(b)
-	a.meet(c)
-	a.shows("1", 5)
-	a.shows("", 6)
+	a.exchange(b)
+	a.exchange(c)
+	a.expectNumber("1", 5)
+	a.expectNumber("", 6)
 	a.expire(10, 2)
 	b.expire(50, 2)
-	a.meet(b)
-	a.shows("1", 20)
-	a.shows("", 50)
+	a.exchange(b)
+	a.expectNumber("1", 20)
+	a.expectNumber("", 50)
 	c.expire(0, 2)
-	a.meet(c)
-	a.shows("1", 60)
+	a.exchange(c)
+	a.expectNumber("1", 60)
 	if end := a.record.End(); end != 0 {
 		t.Errorf("the key ends at %d, want never", end)
 	}
@@ -182,18 +182,18 @@ func TestEndsOfOneKey(t *testing.T) {
 
 // A write after a key's expiry makes the expiry final. Older writes that arrive late stay expired, and so do
 // the key's items.
-func TestNothingReturnsAfterTheEnd(t *testing.T) {
-	a, b := twoSites(t)
-	item := &site{t: t, actor: 1}
+func TestExpiryIsFinal(t *testing.T) {
+	a, b := twoReplicas(t)
+	item := &testReplica{t: t, actor: 1}
 	a.add("5", 1)
-	a.meet(b)
+	a.exchange(b)
 	item.add("7", 2)
 	a.expire(10, 3)
 	b.add("2", 3)
 	a.add("1", 11)
-	a.meet(b)
-	a.shows("1", 12)
-	b.shows("1", 12)
+	a.exchange(b)
+	a.expectNumber("1", 12)
+	b.expectNumber("1", 12)
 	if end := a.record.End(); end != 0 {
 		t.Errorf("what was written after the end ends at %d", end)
 	}
@@ -209,10 +209,10 @@ func TestNothingReturnsAfterTheEnd(t *testing.T) {
 }
 
 // A new collection does not inherit the expiry of an emptied collection under the same key.
-func TestEmptiedTakesTheEndAlong(t *testing.T) {
-	a, _ := twoSites(t)
+func TestEmptiedClearsExpiry(t *testing.T) {
+	a, _ := twoReplicas(t)
 	a.expire(10, 1)
-	a.record, _ = a.record.Emptied(a.at(2))
+	a.record, _ = a.record.Emptied(a.authorAt(2))
 	if end := a.record.End(); end != 0 || len(a.record.Live) != 1 {
 		t.Errorf("ends at %d with %d siblings", end, len(a.record.Live))
 	}
@@ -221,17 +221,17 @@ func TestEmptiedTakesTheEndAlong(t *testing.T) {
 // Two attempts at one increment get different dots at different replicas. A replica with the merged receipt
 // counts only the first.
 func TestReceiptsMakeOneIncrement(t *testing.T) {
-	a, b := twoSites(t)
+	a, b := twoReplicas(t)
 	a.add("1", 1)
-	a.meet(b)
+	a.exchange(b)
 	five := Number{Whole: 5}
-	receipt := func(s *site) (r Record) {
-		next, dot, err := s.record.Add(five, s.at(2))
+	receipt := func(s *testReplica) (r Record) {
+		next, dot, err := s.record.Add(five, s.authorAt(2))
 		if err != nil {
 			t.Fatal(err)
 		}
 		s.record = next
-		return r.Receive(Increment{dot, five}, s.at(2))
+		return r.Receive(Increment{dot, five}, s.authorAt(2))
 	}
 	both := receipt(a).Merge(receipt(b))
 	if all := both.Increments(); len(all) != 2 || all[0].Dot.Actor != 1 || all[0].Amount != five {
@@ -241,10 +241,10 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	if early.Absent() {
 		t.Error("a record that knows of a void increment is absent")
 	}
-	a.meet(b)
-	a.shows("11", 9)
+	a.exchange(b)
+	a.expectNumber("11", 9)
 	a.record = a.record.Honour(both)
-	a.shows("6", 9)
+	a.expectNumber("6", 9)
 	if got := early.Merge(b.record); !sameRecord(got, Record{Set: a.record.Set, NMax: 3, Notes: a.record.Notes}) {
 		t.Errorf("who hears of the receipt first ends as\n%+v", got)
 	}
@@ -255,11 +255,11 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 
 // Garbage collection combines the totals of actors that no replica still uses.
 func TestFoldedTotals(t *testing.T) {
-	a, b := twoSites(t)
-	c := &site{t: t, actor: 3}
-	for i, s := range []*site{a, b, c} {
+	a, b := twoReplicas(t)
+	c := &testReplica{t: t, actor: 3}
+	for i, s := range []*testReplica{a, b, c} {
 		s.add("10", int64(i))
-		s.meet(a)
+		s.exchange(a)
 	}
 	folded := a.record.Reaped(Reaping{Totals: []vclock.Actor{1, 2}, Fold: true})
 	if len(folded.Live) != 2 {
@@ -287,8 +287,8 @@ func TestFoldedTotals(t *testing.T) {
 }
 
 // Visible returns neither counter totals nor expiry siblings as values.
-func TestVisibleShowsValuesAlone(t *testing.T) {
-	a, b := twoSites(t)
+func TestVisibleReturnsOnlyValues(t *testing.T) {
+	a, b := twoReplicas(t)
 	a.add("1", 1)
 	if values, deleted := a.record.Visible(time.Time{}); len(values) != 0 || deleted {
 		t.Errorf("a total shows as %+v, deleted %v", values, deleted)
@@ -301,10 +301,10 @@ func TestVisibleShowsValuesAlone(t *testing.T) {
 }
 
 // Timestamps can run ahead of a slow clock, so a value may have a timestamp later than its own expiry.
-func TestValueStampedAfterItsEnd(t *testing.T) {
+func TestValueStampedAfterItsExpiry(t *testing.T) {
 	v := value("v", WriteID{})
 	v.Stamp, v.Expires = Instant(1000), 990
-	r, _ := Record{}.Put(v, nil, session, by(1), time.Time{})
+	r, _ := Record{}.Put(v, nil, session, fixedActor(1), time.Time{})
 	for now, want := range map[int64]bool{989: true, 990: false, 2000: false} {
 		if got := r.Shows(r.Over(Instant(now))); got != want {
 			t.Errorf("at %d it is shown: %v, want %v", now, got, want)

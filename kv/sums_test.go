@@ -12,7 +12,7 @@ import (
 
 // mergeModel applies all counter and expiry operations to a few replicas of one record. Any state that a
 // replica has sent may arrive at any time.
-type flock struct {
+type mergeModel struct {
 	replicas []Record
 	sessions []uint64
 	sent     []Record
@@ -21,12 +21,12 @@ type flock struct {
 	now      HLC
 }
 
-func (f *flock) mint() vclock.Actor {
+func (f *mergeModel) mint() vclock.Actor {
 	f.minted++
 	return vclock.Actor(f.minted * 0x9e3779b97f4a7c15)
 }
 
-func (f *flock) author(i int) Author {
+func (f *mergeModel) author(i int) Author {
 	f.now += 1 << 15
 	return Author{N: uint8(1 + i), Stamp: f.now, Session: f.sessions[i], Mint: f.mint}
 }
@@ -43,7 +43,7 @@ func amounts() *rapid.Generator[Number] {
 
 // reapRound imitates a round of garbage collection. It makes all replicas equal, discards the messages in
 // transit, and combines totals at some of the replicas.
-func (f *flock) meet(t *rapid.T) {
+func (f *mergeModel) reapRound(t *rapid.T) {
 	all := f.replicas[0]
 	for _, r := range f.replicas[1:] {
 		all = all.Merge(r)
@@ -66,7 +66,7 @@ func (f *flock) meet(t *rapid.T) {
 	}
 }
 
-func (f *flock) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
+func (f *mergeModel) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
 	end := rapid.Int64Range(0, 12)
 	return map[string]func(*rapid.T){
 		"add": func(t *rapid.T) {
@@ -129,15 +129,15 @@ func (f *flock) actions(i func(*rapid.T) int) map[string]func(*rapid.T) {
 			at := i(t)
 			f.replicas[at] = f.replicas[at].Merge(rapid.SampledFrom(f.sent).Draw(t, "sent"))
 		},
-		"meet": f.meet,
+		"meet": f.reapRound,
 	}
 }
 
 // Records with counter totals, notes and expiries obey the same merge laws as plain records, and their
 // encoding is equally strict.
-func TestSumsMergeLawfully(t *testing.T) {
+func TestCounterMergeLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		f := &flock{replicas: make([]Record, 3), sessions: make([]uint64, 3), sent: make([]Record, 1)}
+		f := &mergeModel{replicas: make([]Record, 3), sessions: make([]uint64, 3), sent: make([]Record, 1)}
 		actions := f.actions(func(t *rapid.T) int { return rapid.IntRange(0, 2).Draw(t, "at") })
 		actions[""] = func(t *rapid.T) {
 			for _, r := range f.replicas {
@@ -159,7 +159,7 @@ func checkCodec(t *rapid.T, r Record) {
 		t.Fatalf("%+v\nwith %+v came back as\n%+v with %+v, %v", r, r.Notes, got, got.Notes, err)
 	}
 	shared := Canonical(b)
-	if is := shared[0] == recordVersion; is != plain(&r) {
+	if is := shared[0] == recordVersion; is != isPlain(&r) {
 		t.Fatalf("format %d for %+v", shared[0], r)
 	}
 	if cut := rapid.IntRange(0, len(shared)-1).Draw(t, "cut"); cut < len(shared) {

@@ -12,7 +12,7 @@ import (
 )
 
 // putSibling adds s to r without replacing any sibling.
-func (by Author) put(r Record, s Sibling) (Record, vclock.Dot) {
+func (by Author) putSibling(r Record, s Sibling) (Record, vclock.Dot) {
 	s.N, s.Stamp = by.N, by.Stamp
 	return r.Put(s, nil, by.Session, by.Mint, time.Time{})
 }
@@ -33,12 +33,12 @@ func readTotal(rd *wire.Reader) total {
 	return total{from: rd.Uvarint(), count: rd.Uvarint(), sum: ReadNumber(rd)}
 }
 
-func (t total) sibling() Sibling {
+func (t total) toSibling() Sibling {
 	b := binary.AppendUvarint(binary.AppendUvarint(make([]byte, 0, 16), t.from), t.count)
-	return inline(KindTotal, AppendNumber(b, t.sum))
+	return inlineSibling(KindTotal, AppendNumber(b, t.sum))
 }
 
-func inline(kind Kind, b []byte) Sibling {
+func inlineSibling(kind Kind, b []byte) Sibling {
 	return Sibling{Kind: kind, Inline: b, Length: uint64(len(b)), Checksum: Checksum(b)}
 }
 
@@ -84,11 +84,11 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 	})
 	next.count++
 	next.sum = next.sum.Plus(amount)
-	s := next.sibling()
+	s := next.toSibling()
 	if by.Siblings {
-		s.Meta = rootMeta(r.root(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}))
+		s.Meta = rootMeta(r.chooseRoot(vclock.Dot{Actor: out.Mine.Actor, Counter: r.Clock.Counter(out.Mine.Actor) + 1}))
 	}
-	out, dot := by.put(out, s)
+	out, dot := by.putSibling(out, s)
 	return out.dropRetries(r.Live), dot, nil
 }
 
@@ -96,8 +96,8 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 // duplicates, or that were written before since. The result ok is false if none are left.
 func (r Record) Added(since HLC) (sum Number, ok bool) {
 	for i := range r.Live {
-		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.over(&v.Value, since) {
-			t := r.net(v)
+		if v := &r.Live[i]; v.Value.Kind == KindTotal && !r.isGone(&v.Value, since) {
+			t := r.netTotal(v)
 			sum, ok = sum.Plus(t.sum), ok || t.count > 0
 		}
 	}
@@ -105,7 +105,7 @@ func (r Record) Added(since HLC) (sum Number, ok bool) {
 }
 
 // netTotal returns the live total v minus its removed and duplicate increments.
-func (r Record) net(v *Version) total {
+func (r Record) netTotal(v *Version) total {
 	t := totalOf(&v.Value)
 	if r.Notes == nil {
 		return t
@@ -129,14 +129,14 @@ func (r Record) net(v *Version) total {
 // that a writer that has seen all the totals has also seen the combined one.
 func (r Record) foldTotals(actors []vclock.Actor) Record {
 	folds := func(v Version) bool {
-		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.over(&v.Value, 0)
+		return v.Value.Kind == KindTotal && slices.Contains(actors, v.Dot.Actor) && !r.isGone(&v.Value, 0)
 	}
 	var last Version
 	var sum total
 	var totals int
 	for _, v := range r.Live {
 		if folds(v) {
-			t := r.net(&v)
+			t := r.netTotal(&v)
 			sum = total{from: v.Dot.Counter, count: sum.count + t.count, sum: sum.sum.Plus(t.sum)}
 			v.Value.Stamp, v.Value.N = max(v.Value.Stamp, last.Value.Stamp), max(v.Value.N, last.Value.N)
 			last = v
@@ -150,7 +150,7 @@ func (r Record) foldTotals(actors []vclock.Actor) Record {
 	out.Set = r.Without(func(v Version) bool { return folds(v) && v.Dot != last.Dot })
 	for i := range out.Live {
 		if v := &out.Live[i]; v.Dot == last.Dot {
-			v.Value = sum.sibling()
+			v.Value = sum.toSibling()
 			v.Value.Stamp, v.Value.N = last.Value.Stamp, last.Value.N
 		}
 	}

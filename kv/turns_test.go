@@ -25,9 +25,9 @@ const (
 	flawHead     flaw = "the key's record is reaped before its items"
 )
 
-const turnSkew = 20 // maximum clock skew, in milliseconds
+const maxSkew = 20 // maximum clock skew, in milliseconds
 
-type turnNode struct {
+type sequentialNode struct {
 	recs    [3]Record
 	session uint64
 	clock   HLC
@@ -35,21 +35,21 @@ type turnNode struct {
 	reap    int
 }
 
-type turnLetter struct {
+type sequentialMessage struct {
 	to, rec, reap int
 	record        Record
 	clock         HLC
 }
 
-type turns struct {
-	flaw   flaw
-	rnd    *rand.Rand
-	nodes  [3]*turnNode
-	mail   []turnLetter
-	now    int64 // true time, in milliseconds
-	minted uint64
-	stats  map[string]int
-	wrong  string
+type sequentialModel struct {
+	flaw      flaw
+	rnd       *rand.Rand
+	nodes     [3]*sequentialNode
+	inFlight  []sequentialMessage
+	now       int64 // true time, in milliseconds
+	minted    uint64
+	stats     map[string]int
+	violation string
 
 	// The remaining fields hold the state that a single server would have.
 	text bool // whether the run uses the key's value; otherwise it uses the items
@@ -58,13 +58,13 @@ type turns struct {
 	end  int64 // expiry of the key; 0 means never
 }
 
-func (s *turns) mint() vclock.Actor {
+func (s *sequentialModel) mint() vclock.Actor {
 	s.minted++
 	return vclock.Actor(s.minted * 0x9e3779b97f4a7c15)
 }
 
 // author returns the Author for a write at node i, with a timestamp later than all that the node has seen.
-func (s *turns) author(i int) Author {
+func (s *sequentialModel) author(i int) Author {
 	n := s.nodes[i]
 	wall := Instant(s.now + n.skew)
 	if s.flaw == flawNoHybrid {
@@ -75,7 +75,7 @@ func (s *turns) author(i int) Author {
 	return Author{N: 3, Stamp: n.clock, Session: n.session, Mint: s.mint}
 }
 
-func (s *turns) take(l turnLetter) {
+func (s *sequentialModel) receive(l sequentialMessage) {
 	n := s.nodes[l.to]
 	if l.reap < n.reap {
 		return
@@ -85,52 +85,52 @@ func (s *turns) take(l turnLetter) {
 	n.clock = max(n.clock, l.clock)
 }
 
-func (s *turns) letter(from, to, rec int) turnLetter {
+func (s *sequentialModel) newMessage(from, to, rec int) sequentialMessage {
 	n := s.nodes[from]
 	n.reap = max(n.reap, s.nodes[to].reap) // with a lower reap number the message would be rejected, and the sender would read again
-	return turnLetter{to, rec, n.reap, n.recs[rec], n.clock}
+	return sequentialMessage{to, rec, n.reap, n.recs[rec], n.clock}
 }
 
-func (s *turns) other(i int) int { return (i + 1 + s.rnd.IntN(2)) % 3 }
+func (s *sequentialModel) otherNode(i int) int { return (i + 1 + s.rnd.IntN(2)) % 3 }
 
 // readQuorum merges the records of one other node into node i.
-func (s *turns) see(i int) {
+func (s *sequentialModel) readQuorum(i int) {
 	if s.flaw != flawNoQuorum {
-		j := s.other(i)
+		j := s.otherNode(i)
 		for rec := range 3 {
-			s.take(s.letter(j, i, rec))
+			s.receive(s.newMessage(j, i, rec))
 		}
 	}
 }
 
 // store writes a record to node i and to one other node. The third node may receive it later.
-func (s *turns) store(i, rec int, r Record) {
+func (s *sequentialModel) store(i, rec int, r Record) {
 	if s.flaw == flawNoCut && r.Notes != nil {
-		r.Notes = tidy(&Notes{Base: r.Notes.Base, Void: r.Notes.Void}, r.Set)
+		r.Notes = pruneNotes(&Notes{Base: r.Notes.Base, Void: r.Notes.Void}, r.Set)
 	}
 	s.nodes[i].recs[rec] = r
-	sure := s.other(i)
-	s.take(s.letter(i, sure, rec))
+	sure := s.otherNode(i)
+	s.receive(s.newMessage(i, sure, rec))
 	if s.rnd.IntN(2) == 0 {
-		s.mail = append(s.mail, s.letter(i, 3-i-sure, rec))
+		s.inFlight = append(s.inFlight, s.newMessage(i, 3-i-sure, rec))
 	}
 }
 
 // write replaces all siblings of r with v.
-func (s *turns) write(r Record, v Sibling, by Author) Record {
+func (s *sequentialModel) write(r Record, v Sibling, by Author) Record {
 	v.N, v.Stamp = by.N, by.Stamp
 	next, _ := r.Put(v, r.Clock, by.Session, by.Mint, time.Time{})
 	return next
 }
 
-func (s *turns) empty() bool { return s.has == [3]bool{} }
+func (s *sequentialModel) empty() bool { return s.has == [3]bool{} }
 
-func (s *turns) clear() { s.has, s.val, s.end = [3]bool{}, [3]int64{}, 0 }
+func (s *sequentialModel) clear() { s.has, s.val, s.end = [3]bool{}, [3]int64{}, 0 }
 
 // check reads from two nodes and compares the result with the state of a single server.
-func (s *turns) check(what string) {
+func (s *sequentialModel) check(what string) {
 	i := s.rnd.IntN(3)
-	j := s.other(i)
+	j := s.otherNode(i)
 	a, b := s.nodes[i], s.nodes[j]
 	a.clock, a.reap, b.reap = max(a.clock, b.clock), max(a.reap, b.reap), max(a.reap, b.reap)
 	now := s.author(i).Stamp
@@ -151,32 +151,32 @@ func (s *turns) check(what string) {
 	}
 }
 
-func (s *turns) failf(format string, args ...any) {
-	if s.wrong == "" {
-		s.wrong = fmt.Sprintf(format, args...)
+func (s *sequentialModel) failf(format string, args ...any) {
+	if s.violation == "" {
+		s.violation = fmt.Sprintf(format, args...)
 	}
 }
 
 // advance moves time forward. It skips the interval around an expiry in which the clocks disagree, except to
 // make one write there.
-func (s *turns) pass(ms int64) {
+func (s *sequentialModel) advance(ms int64) {
 	s.now += ms
-	const apart = 2*turnSkew + 10
-	if s.end == 0 || s.now <= s.end-apart {
+	const partial = 2*maxSkew + 10
+	if s.end == 0 || s.now <= s.end-partial {
 		return
 	}
-	if s.now < s.end+apart && !s.text && s.writeAtEnd() {
+	if s.now < s.end+partial && !s.text && s.writeAtExpiry() {
 		return
 	}
-	s.now = max(s.now, s.end+apart)
+	s.now = max(s.now, s.end+partial)
 	s.clear()
 	s.stats["ends"]++
 }
 
 // writeAtExpiry simulates a client that sees the key expire at a node with a fast clock, and then writes at
 // another node.
-func (s *turns) writeAtEnd() bool {
-	s.now = s.end + s.rnd.Int64N(2*turnSkew) - turnSkew
+func (s *sequentialModel) writeAtExpiry() bool {
+	s.now = s.end + s.rnd.Int64N(2*maxSkew) - maxSkew
 	seen := s.author(s.rnd.IntN(3)).Stamp
 	if seen < Instant(s.end) {
 		return false
@@ -186,22 +186,22 @@ func (s *turns) writeAtEnd() bool {
 	if s.flaw != flawNoHybrid && s.flaw != flawWallEnd {
 		s.nodes[i].clock = max(s.nodes[i].clock, seen) // the request carries the timestamp that the client saw
 	}
-	s.see(i)
+	s.readQuorum(i)
 	s.stats["writes just after the end"]++
 	s.setItem(i, 1, 7)
-	s.now += 4*turnSkew + 20
+	s.now += 4*maxSkew + 20
 	s.check("a write just after the end")
 	return true
 }
 
-func (s *turns) setItem(i, rec int, val int64) {
+func (s *sequentialModel) setItem(i, rec int, val int64) {
 	by := s.author(i)
 	n := s.nodes[i]
 	s.store(i, rec, s.write(n.recs[rec].Before(n.recs[0].Over(by.Stamp)), value(strconv.FormatInt(val, 10), WriteID{}), by))
 	s.has[rec], s.val[rec] = true, val
 }
 
-func (s *turns) add(i, rec int, val int64) {
+func (s *sequentialModel) add(i, rec int, val int64) {
 	by := s.author(i)
 	n := s.nodes[i]
 	r := n.recs[rec]
@@ -216,13 +216,13 @@ func (s *turns) add(i, rec int, val int64) {
 	s.has[rec], s.val[rec] = true, s.val[rec]+val
 }
 
-func (s *turns) removeItem(i, rec int) {
+func (s *sequentialModel) removeItem(i, rec int) {
 	by := s.author(i)
 	n := s.nodes[i]
 	s.store(i, rec, s.write(n.recs[rec], Sibling{Kind: KindTombstone}, by))
 	was := s.empty()
 	s.has[rec], s.val[rec] = false, 0
-	if s.shows(i, by.Stamp) || n.recs[0].End() == 0 {
+	if s.hasData(i, by.Stamp) || n.recs[0].End() == 0 {
 		return
 	}
 	if s.flaw != flawKeepTTL {
@@ -235,7 +235,7 @@ func (s *turns) removeItem(i, rec int) {
 }
 
 // hasData reports whether node i has a visible value or item of the key at the time now.
-func (s *turns) shows(i int, now HLC) bool {
+func (s *sequentialModel) hasData(i int, now HLC) bool {
 	since := s.nodes[i].recs[0].Over(now)
 	return slices.ContainsFunc(s.nodes[i].recs[:], func(r Record) bool {
 		_, ok, _ := r.Number(since)
@@ -243,7 +243,7 @@ func (s *turns) shows(i int, now HLC) bool {
 	})
 }
 
-func (s *turns) removeAll(i int) {
+func (s *sequentialModel) removeAll(i int) {
 	by := s.author(i)
 	n := s.nodes[i]
 	s.store(i, 0, s.write(n.recs[0].Conclude(by.Stamp), Sibling{Kind: KindTombstone}, by))
@@ -255,7 +255,7 @@ func (s *turns) removeAll(i int) {
 	s.clear()
 }
 
-func (s *turns) set(i int, val int64) {
+func (s *sequentialModel) set(i int, val int64) {
 	by := s.author(i)
 	v := value(strconv.FormatInt(val, 10), WriteID{})
 	if s.rnd.IntN(2) == 0 {
@@ -265,9 +265,9 @@ func (s *turns) set(i int, val int64) {
 	s.has[0], s.val[0], s.end = true, val, v.Expires
 }
 
-func (s *turns) expire(i int) {
+func (s *sequentialModel) expire(i int) {
 	by := s.author(i)
-	if !s.shows(i, by.Stamp) {
+	if !s.hasData(i, by.Stamp) {
 		return
 	}
 	end := int64(0)
@@ -281,10 +281,10 @@ func (s *turns) expire(i int) {
 	}
 }
 
-func (s *turns) step() {
+func (s *sequentialModel) step() {
 	switch p := s.rnd.IntN(20); {
 	case p < 2:
-		s.pass(300 + s.rnd.Int64N(1500))
+		s.advance(300 + s.rnd.Int64N(1500))
 		s.check("time")
 		return
 	case p < 4:
@@ -292,19 +292,19 @@ func (s *turns) step() {
 		s.nodes[s.rnd.IntN(3)].session = s.minted
 		return
 	case p < 7:
-		if len(s.mail) > 0 {
-			n := s.rnd.IntN(len(s.mail))
-			s.take(s.mail[n])
-			s.mail = slices.Delete(s.mail, n, n+1)
+		if len(s.inFlight) > 0 {
+			n := s.rnd.IntN(len(s.inFlight))
+			s.receive(s.inFlight[n])
+			s.inFlight = slices.Delete(s.inFlight, n, n+1)
 		}
 		return
 	case p < 9:
-		s.round()
+		s.reapRound()
 		return
 	}
-	s.pass(1 + s.rnd.Int64N(3))
+	s.advance(1 + s.rnd.Int64N(3))
 	i, item, val := s.rnd.IntN(3), 1+s.rnd.IntN(2), int64(1)<<s.rnd.IntN(8)
-	s.see(i)
+	s.readQuorum(i)
 	what := "an end"
 	switch op := s.rnd.IntN(10); {
 	case op < 3 && s.text:
@@ -333,18 +333,18 @@ func (s *turns) step() {
 
 // reapRound garbage-collects the records that are equal on all nodes: first removed or expired items, then
 // the key's own record.
-func (s *turns) round() {
+func (s *sequentialModel) reapRound() {
 	same := func(rec int) bool {
 		first := encoded(s.nodes[0].recs[rec])
 		return bytes.Equal(first, encoded(s.nodes[1].recs[rec])) && bytes.Equal(first, encoded(s.nodes[2].recs[rec]))
 	}
 	since := HLC(0)
 	if same(0) {
-		since = s.nodes[0].recs[0].Over(Instant(s.now - 2*turnSkew))
+		since = s.nodes[0].recs[0].Over(Instant(s.now - 2*maxSkew))
 	}
 	for _, rec := range []int{1, 2, 0} {
 		x := s.nodes[0].recs[rec]
-		items := func(n *turnNode) bool { return !n.recs[1].Absent() || !n.recs[2].Absent() }
+		items := func(n *sequentialNode) bool { return !n.recs[1].Absent() || !n.recs[2].Absent() }
 		stays := func(v Version) bool { return v.Value.Kind != KindTombstone && v.Value.Stamp >= since }
 		if x.Absent() || !same(rec) || slices.ContainsFunc(x.Live, stays) ||
 			rec == 0 && s.flaw != flawHead && slices.ContainsFunc(s.nodes[:], items) {
@@ -358,26 +358,26 @@ func (s *turns) round() {
 	}
 }
 
-func runTurns(seed uint64, f flaw, stats map[string]int) string {
-	s := &turns{flaw: f, rnd: rand.New(rand.NewPCG(seed, 2)), now: 1000, stats: stats}
+func runSequentialModel(seed uint64, f flaw, stats map[string]int) string {
+	s := &sequentialModel{flaw: f, rnd: rand.New(rand.NewPCG(seed, 2)), now: 1000, stats: stats}
 	for i := range s.nodes {
 		s.minted++
-		s.nodes[i] = &turnNode{session: s.minted, skew: s.rnd.Int64N(2*turnSkew+1) - turnSkew}
+		s.nodes[i] = &sequentialNode{session: s.minted, skew: s.rnd.Int64N(2*maxSkew+1) - maxSkew}
 	}
 	s.text = s.rnd.IntN(3) == 0
-	for steps := 10 + s.rnd.IntN(40); steps > 0 && s.wrong == ""; steps-- {
+	for steps := 10 + s.rnd.IntN(40); steps > 0 && s.violation == ""; steps-- {
 		s.step()
 	}
-	return s.wrong
+	return s.violation
 }
 
 // TestSequentialModel checks that sequential clients see the behavior of a single server. The flag -play.runs
 // sets the number of runs, and -play.seed replays a run.
-func TestTurns(t *testing.T) {
-	playAll(t, runTurns, "ends", "records reaped", "writes just after the end")
+func TestSequentialModel(t *testing.T) {
+	runSeeds(t, runSequentialModel, "ends", "records reaped", "writes just after the end")
 }
 
 // TestSequentialModelFindsFlaws checks that the model detects each planted bug.
-func TestTurnsFindMistakes(t *testing.T) {
-	findMistakes(t, runTurns, []flaw{flawNoQuorum, flawNoHybrid, flawNoCut, flawKeepTTL, flawWallEnd, flawHead})
+func TestSequentialModelFindsFlaws(t *testing.T) {
+	checkFindsFlaws(t, runSequentialModel, []flaw{flawNoQuorum, flawNoHybrid, flawNoCut, flawKeepTTL, flawWallEnd, flawHead})
 }

@@ -77,19 +77,19 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 			return kv.Record{}, nil, fmt.Errorf("%w: %w", ErrRecord, err)
 		}
 	} else {
-		r = kv.Record{NMax: j.NMax, IDFloor: p.writeID(j.IDFloor)}
-		r.Clock = p.dots(j.Clock)
+		r = kv.Record{NMax: j.NMax, IDFloor: p.parseWriteID(j.IDFloor)}
+		r.Clock = p.parseDots(j.Clock)
 		for i := range j.Siblings {
-			r.Live = append(r.Live, p.sibling(&j.Siblings[i]))
+			r.Live = append(r.Live, p.parseSibling(&j.Siblings[i]))
 		}
 		for _, id := range j.IDs {
-			r.IDs = append(r.IDs, kv.IssuedID{ID: p.writeID(id.ID), Dots: p.dots(id.Dots)})
+			r.IDs = append(r.IDs, kv.IssuedID{ID: p.parseWriteID(id.ID), Dots: p.parseDots(id.Dots)})
 		}
 	}
 	if p.err != nil {
 		return kv.Record{}, nil, fmt.Errorf("%w: %w", ErrRecord, p.err)
 	}
-	if blobs, err = deal(&r, values, j.Encoded == nil); err != nil {
+	if blobs, err = attachValues(&r, values, j.Encoded == nil); err != nil {
 		return kv.Record{}, nil, err
 	}
 	if r.Hash() != j.Hash {
@@ -100,7 +100,7 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 
 // attachValues splits values among the siblings of r, verifies their checksums, and returns the external ones
 // as blobs. If inline is true, it also fills in the inline values of r.
-func deal(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error) {
+func attachValues(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error) {
 	for i := range r.Live {
 		v := &r.Live[i]
 		if !v.Value.Kind.HasClientData() {
@@ -136,7 +136,7 @@ func (p *parser) fail(err error) {
 	}
 }
 
-func (p *parser) word(s string) uint64 {
+func (p *parser) parseHex64(s string) uint64 {
 	v, err := strconv.ParseUint(s, 16, 64)
 	if err != nil || len(s) != 16 {
 		p.fail(fmt.Errorf("%q is no word of sixteen hexadecimal digits", s))
@@ -144,7 +144,7 @@ func (p *parser) word(s string) uint64 {
 	return v
 }
 
-func (p *parser) writeID(s string) kv.WriteID {
+func (p *parser) parseWriteID(s string) kv.WriteID {
 	if s == "" {
 		return kv.WriteID{}
 	}
@@ -155,26 +155,26 @@ func (p *parser) writeID(s string) kv.WriteID {
 	return id
 }
 
-func (p *parser) dot(d Dot) vclock.Dot {
-	return vclock.Dot{Actor: vclock.Actor(p.word(d.Actor)), Counter: d.Counter}
+func (p *parser) parseDot(d Dot) vclock.Dot {
+	return vclock.Dot{Actor: vclock.Actor(p.parseHex64(d.Actor)), Counter: d.Counter}
 }
 
-func (p *parser) dots(all []Dot) []vclock.Dot {
+func (p *parser) parseDots(all []Dot) []vclock.Dot {
 	out := make([]vclock.Dot, len(all))
 	for i, d := range all {
-		out[i] = p.dot(d)
+		out[i] = p.parseDot(d)
 	}
 	return out
 }
 
-func (p *parser) sibling(j *Sibling) kv.Version {
-	sum, marked := strings.CutPrefix(j.Checksum, checksumMark)
+func (p *parser) parseSibling(j *Sibling) kv.Version {
+	sum, marked := strings.CutPrefix(j.Checksum, checksumPrefix)
 	if !marked {
-		p.fail(fmt.Errorf("checksum %q does not begin with %s", j.Checksum, checksumMark))
+		p.fail(fmt.Errorf("checksum %q does not begin with %s", j.Checksum, checksumPrefix))
 	}
 	s := kv.Sibling{
-		N: j.N, Stamp: kv.HLC(p.word(j.Stamp)), WriteID: p.writeID(j.WriteID), ContentType: j.ContentType,
-		Length: j.Length, Checksum: p.word(sum), External: j.External,
+		N: j.N, Stamp: kv.HLC(p.parseHex64(j.Stamp)), WriteID: p.parseWriteID(j.WriteID), ContentType: j.ContentType,
+		Length: j.Length, Checksum: p.parseHex64(sum), External: j.External,
 	}
 	for kind, name := range kindNames {
 		if name == j.Kind {
@@ -188,5 +188,5 @@ func (p *parser) sibling(j *Sibling) kv.Version {
 		s.Meta = append(s.Meta, kv.Meta{Name: name, Value: value})
 	}
 	slices.SortFunc(s.Meta, kv.CompareMeta)
-	return kv.Version{Dot: p.dot(j.Dot), Value: s}
+	return kv.Version{Dot: p.parseDot(j.Dot), Value: s}
 }

@@ -87,7 +87,7 @@ func New(key kv.Key, partition int, r kv.Record) *Record {
 		out.IDs = append(out.IDs, IssuedID{ID: id.ID.String(), Dots: newDots(id.Dots)})
 	}
 	if r.Mine.Actor != 0 {
-		out.Mine = &Mine{Actor: r.Mine.Actor.String(), Session: word(r.Mine.Session)}
+		out.Mine = &Mine{Actor: r.Mine.Actor.String(), Session: formatHex64(r.Mine.Session)}
 	}
 	return out
 }
@@ -95,9 +95,9 @@ func New(key kv.Key, partition int, r kv.Record) *Record {
 func newSibling(v *kv.Version) Sibling {
 	s := &v.Value
 	out := Sibling{
-		Dot: newDot(v.Dot), Kind: KindName(s.Kind), N: s.N, Stamp: word(uint64(s.Stamp)), Modified: s.Stamp.Time().UTC(),
+		Dot: newDot(v.Dot), Kind: KindName(s.Kind), N: s.N, Stamp: formatHex64(uint64(s.Stamp)), Modified: s.Stamp.Time().UTC(),
 		WriteID: Optional(s.WriteID), ContentType: s.ContentType, Meta: MetaMap(s.Meta),
-		Length: s.Length, Checksum: checksumMark + word(s.Checksum), External: s.External,
+		Length: s.Length, Checksum: checksumPrefix + formatHex64(s.Checksum), External: s.External,
 	}
 	if root, ok := kv.RootOf(s); ok {
 		out.Meta = map[string]string{s.Meta[0].Name: root.String()}
@@ -109,7 +109,7 @@ func newSibling(v *kv.Version) Sibling {
 	return out
 }
 
-const checksumMark = "xxh64:"
+const checksumPrefix = "xxh64:"
 
 var kindNames = map[kv.Kind]string{
 	kv.KindValue: "value", kv.KindTombstone: "tombstone", kv.KindTotal: "total", kv.KindEnd: "end", kv.KindReceipt: "receipt",
@@ -155,7 +155,7 @@ func MetaMap(meta []kv.Meta) map[string]string {
 }
 
 // formatHex64 formats v as sixteen hexadecimal digits.
-func word(v uint64) string {
+func formatHex64(v uint64) string {
 	const digits = "0123456789abcdef"
 	var b [16]byte
 	for i := range b {

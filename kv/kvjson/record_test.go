@@ -60,7 +60,7 @@ func anyRecord(t *rapid.T) (r kv.Record, values []byte) {
 }
 
 // A record and its values survive a round trip through JSON.
-func TestRecordsComeBack(t *testing.T) {
+func TestRecordRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r, values := anyRecord(t)
 		key := kv.Key{Bucket: "b", Name: rapid.StringN(1, 5, 20).Draw(t, "name") + "\xff/.."}
@@ -98,7 +98,7 @@ func TestRecordsComeBack(t *testing.T) {
 }
 
 // Parse rejects a JSON record in which any one field was changed.
-func TestOthersAreRefused(t *testing.T) {
+func TestParseRejectsChangedFields(t *testing.T) {
 	r, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Length: 1, Checksum: kv.Checksum([]byte("x")), Inline: []byte("x")},
 		nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 	whole := kvjson.New(kv.Key{Bucket: "b", Name: "k"}, 0, r).Complete(r)
