@@ -2,11 +2,12 @@ package ring
 
 import "math"
 
-// balance brings members to their quotas as far as that is worth it. Chains
-// that move no data are free. Others serve only members that are due, which
-// miss their quota by more than slack, and bring these right to it. For the set
-// no more than one place moves for one, as long as others within their slack
-// can take or give it.
+// balance moves slots between members to bring their loads close to their quotas.
+//
+// Transfers that move no data are free. Transfers that move data are made only for unbalanced members, which
+// miss their quota by more than the slack, and bring those members exactly to their quota. For the first
+// three owners, balance prefers chains that move data only once, even if that takes other members to the edge
+// of their slack.
 func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
@@ -26,13 +27,13 @@ func (st *stage) balance() {
 	}
 }
 
-// slack is by how much m may miss its quota before data is moved for it: below
-// two hundredths, a fraction of the goal for balance.
+// slackOf returns by how many slots m may miss its quota before data is moved for it. The slack is under 2%,
+// well within the balance goal of 5%.
 func (st *stage) slack(m uint16) int { return st.quota[m] / 64 }
 
-// align moves places of the set where the giver is over its quota at that very
-// position, so that smaller n gain as well; with both, only to takers that are
-// short of theirs there.
+// alignPositions prefers transfers in which the giver is over its quota at the slot's own position in the
+// owner list, so that balance also improves for n below three. If both is true, the receiver must also be
+// under its quota at that position.
 func (s *search) align(both bool) {
 	for pos, short := range s.short {
 		s.exhaustDue(chains{
@@ -44,8 +45,8 @@ func (s *search) align(both bool) {
 	}
 }
 
-// exhaustDue applies those of the chains that start or end at a member that is
-// due: at first those that do both.
+// applyForUnbalanced applies the chains matching c that start or end at an unbalanced member. It begins with
+// the chains that do both.
 func (s *search) exhaustDue(c chains) {
 	from, to := c, c
 	from.from = func(u uint16) bool { return s.due[u] && c.starts(u) }

@@ -13,27 +13,26 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The encoding of a layout, canonical: one layout has one encoding, and the
-// layout's hash is taken over it.
+// layoutEncoding is the version of the layout encoding. The encoding is canonical, and the layout's hash is
+// computed over it.
 //
 //	byte      version of the encoding, 1
-//	16 bytes  cluster
+//	16 bytes  cluster id
 //	varint    version of the layout
-//	varint    count of ancestors, then 16 bytes each, oldest first
-//	varint    count of members, then by ascending id each:
+//	varint    number of ancestors, then 16 bytes for each, oldest first
+//	varint    number of members, then for each, by ascending id:
 //	          8 bytes id, string name, string address, string zone,
 //	          varint weight, byte state
-//	byte      log2 of the count of partitions
+//	byte      log2 of the number of partitions
 //	table     for each partition, for each owner in order of preference:
-//	          2 bytes, the member's index, big end first
+//	          the member's index, 2 bytes, big-endian
 const layoutEncoding = 1
 
-// maxLayoutLen is more than the largest layout takes, in bytes: 2 MiB of table
-// and 4,096 members of some 400 bytes.
+// maxLayoutLen is an upper bound on the size of an encoded layout: a table of 2 MiB, plus 4,096 members of
+// about 400 bytes each.
 const maxLayoutLen = 4 << 20
 
-// ErrEncoding is matched by the error for an encoding that this version of
-// Starling does not know.
+// ErrEncoding is matched by the error for an encoding version that this release does not support.
 var ErrEncoding = errors.New("unknown encoding version: written by a newer Starling, upgrade this one")
 
 // Append appends the canonical encoding of the layout to dst.
@@ -76,11 +75,10 @@ func hashOf(l *Layout) (h Hash) {
 	return h
 }
 
-// DecodeLayout reads what [Layout.Append] writes, and nothing else. It verifies
-// everything that requests rely on: members valid, sorted and unique, each
-// partition with the full count of distinct owners, each owner a member with a
-// weight. It does not judge how well the table spreads loads or zones: that is
-// for the one who computed it. Memory is within a small multiple of len(b).
+// DecodeLayout decodes the output of [Layout.Append] and rejects any other input. It verifies everything that
+// requests rely on: the members are valid, sorted and unique, each partition has the full number of distinct
+// owners, and each owner is a member with a nonzero weight. It does not check load balance or zone placement,
+// which are up to the node that computed the layout. It allocates at most a small multiple of len(b).
 func DecodeLayout(b []byte) (*Layout, error) {
 	l, err := decodeLayout(wire.NewReader(b))
 	if err != nil {
@@ -115,7 +113,7 @@ func decodeLayout(r *wire.Reader) (l Layout, err error) {
 	return l, checkTable(&l)
 }
 
-// checkHeader verifies all of a decoded layout but its table.
+// checkHeader validates all fields of a decoded layout except the owner table.
 func checkHeader(l *Layout) error {
 	if !slices.IsSortedFunc(l.members, byID) {
 		return fmt.Errorf("members not sorted by id: %w", wire.ErrBadValue)
@@ -136,10 +134,9 @@ func checkHeader(l *Layout) error {
 	return nil
 }
 
-// checkTable verifies that every partition has distinct owners which exist and
-// have a weight.
+// checkTable verifies that the owners of each partition are distinct members with a nonzero weight.
 func checkTable(l *Layout) error {
-	seen := make([]int, len(l.members)) // the partition, counted from 1, last seen to be owned
+	seen := make([]int, len(l.members)) // for each member, 1 + the last partition in which it appeared
 	for i, m := range l.slots {
 		p := i / l.width
 		switch {
@@ -154,7 +151,7 @@ func checkTable(l *Layout) error {
 }
 
 func readMembers(r *wire.Reader) []Member {
-	const least = 8 + 1 + 1 + 1 + 1 + 1 // bytes of a member whose strings are empty
+	const least = 8 + 1 + 1 + 1 + 1 + 1 // encoded size of a member whose strings are empty
 	members := make([]Member, r.Count(least, MaxMembers))
 	for i := range members {
 		members[i] = Member{

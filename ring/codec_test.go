@@ -39,20 +39,20 @@ func TestLayoutRoundTrip(t *testing.T) {
 	})
 }
 
-// The format is what nodes have on disk and what hashes are taken over: it
-// changes only with its version byte.
+// TestLayoutFormat pins the layout encoding, which nodes store on disk and hash. Any change requires a new
+// version byte.
 func TestLayoutFormat(t *testing.T) {
 	l := compute(t, []Member{
 		{ID: 2, Name: "b", Address: "b:2", Zone: "z", Weight: 300, State: StateDown},
 		{ID: 1, Name: "a", Address: "a:1", Weight: 300},
 	}, 2, nil)
 	want := "01" + // version of the encoding
-		"c1000000000000000000000000000005" + // cluster
-		"01" + "00" + // version, no ancestors
-		"02" + // members
+		"c1000000000000000000000000000005" + // cluster id
+		"01" + "00" + // layout version 1, and no ancestors
+		"02" + // two members
 		"0000000000000001" + "0161" + "03613a31" + "00" + "ac02" + "00" +
 		"0000000000000002" + "0162" + "03623a32" + "017a" + "ac02" + "01" +
-		"01" + // two partitions
+		"01" + // log2 of two partitions
 		"00000001" + "00010000"
 	if got := hex.EncodeToString(l.Append(nil)); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
@@ -62,7 +62,7 @@ func TestLayoutFormat(t *testing.T) {
 	}
 }
 
-// A layout of 1,000 nodes and as many partitions as there may be.
+// A layout with 1,000 nodes and the maximum number of partitions stays within the size limit.
 func TestLayoutSize(t *testing.T) {
 	if testing.Short() || underRace {
 		t.Skip("SKIPPED under -short or -race: the largest layout")
@@ -78,8 +78,8 @@ func TestLayoutSize(t *testing.T) {
 	}
 }
 
-// rawLayout is what an encoding is put together from, to put in what Compute
-// never would.
+// rawLayout holds the fields of an encoded layout, so that tests can encode values that Compute never
+// produces.
 type rawLayout struct {
 	encoding   byte
 	cluster    ClusterID

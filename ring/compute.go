@@ -6,14 +6,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Compute makes the layout that follows prev, or a cluster's first one if prev
-// is nil. The result depends on nothing but the arguments, the order of
-// members excepted, and moves close to the least data that restores balance;
-// see DESIGN.md. Errors match [ErrInvalid].
+// Compute returns the layout that follows prev, or the cluster's first layout if prev is nil. It moves close
+// to the minimum amount of data that restores balance. The result is deterministic and does not depend on the
+// order of members. Errors match [ErrInvalid]. DESIGN.md describes the algorithm.
 //
-// The number of partitions is fixed by the first layout of a cluster: 64 or
-// more for each node that it may grow to keep loads within a few percent.
-// Computing takes well under a second for 1,000 nodes and 65,536 partitions.
+// The first layout fixes the number of partitions for the life of the cluster. To keep loads within a few
+// percent, choose at least 64 for each node that the cluster may grow to. Compute takes well under a second
+// for 1,000 nodes and 65,536 partitions.
 func Compute(cluster ClusterID, version uint64, members []Member, partitions int, prev *Layout) (*Layout, error) {
 	members = slices.Clone(members)
 	slices.SortFunc(members, byID)
@@ -73,7 +72,7 @@ func ancestorsAfter(prev *Layout) []Hash {
 	return all[max(0, len(all)-MaxAncestors):]
 }
 
-// assign returns the table of l.
+// computeTable returns the owner table for l, changing as little as possible from prev.
 func assign(l, prev *Layout) []uint16 {
 	pl := &placement{
 		population: newPopulation(l.members, l.partitions),
@@ -93,16 +92,16 @@ func assign(l, prev *Layout) []uint16 {
 	return pl.table
 }
 
-// samePlacement reports whether members differ from before in nothing that
-// placement looks at.
+// samePlacement reports whether two member lists have the same ids, weights and zones, which are all that
+// placement depends on.
 func samePlacement(members, before []Member) bool {
 	return slices.EqualFunc(members, before, func(a, b Member) bool {
 		return a.ID == b.ID && a.Weight == b.Weight && a.Zone == b.Zone
 	})
 }
 
-// translate returns the table of prev in terms of members, with none for those
-// who own nothing any more.
+// translateTable returns the owner table of prev with its entries converted to indexes into members. Owners
+// that have left or now have weight 0 become none.
 func translate(prev *Layout, members []Member) []uint16 {
 	now := make(map[kv.NodeID]uint16, len(members))
 	for i, m := range members {

@@ -23,7 +23,7 @@ func TestComputeRefuses(t *testing.T) {
 		members    []Member
 		partitions int
 		prev       *Layout
-		want       string // in the message
+		want       string // substring of the expected error
 	}{
 		{"no members", testCluster, 1, nil, 64, nil, "name at least one"},
 		{"too many members", testCluster, 1, members(MaxMembers + 1), 64, nil, "at most 4096"},
@@ -98,7 +98,7 @@ func TestSmallClusters(t *testing.T) {
 	}
 }
 
-// What placement does not look at leaves the table as it is.
+// Changing a member's state, name or address leaves the owner table unchanged.
 func TestUnrelatedChangesMoveNothing(t *testing.T) {
 	ms := members(7, 1, 1, 1)
 	before := compute(t, ms, 256, nil)
@@ -146,7 +146,7 @@ func TestLookups(t *testing.T) {
 	}
 }
 
-// A partition is an equal share of the hash space, from the top bits.
+// The top bits of a hash select its partition, so all partitions have the same size.
 func TestPartition(t *testing.T) {
 	for _, tc := range []struct {
 		partitions int
@@ -167,7 +167,7 @@ func TestPartition(t *testing.T) {
 	}
 }
 
-// A caller that appends to the owners does not write into the table.
+// Appending to the slice that Owners returns does not modify the table.
 func TestOwnersAreCapped(t *testing.T) {
 	l := compute(t, members(3), 2, nil)
 	want := slices.Clone(l.Owners(1))

@@ -2,10 +2,10 @@ package ring
 
 import "slices"
 
-// deal fills the holes: at first with owners that the partition had before,
-// then from a deck for each position that holds every member as often as it is
-// short there. Where no card fits it takes whoever fits and is the least over
-// quota; balance mends that.
+// assignHoles gives each empty slot an owner. It first tries the partition's previous owners. Then it draws
+// from a shuffled deck for each position, which holds each member once for every slot that the member lacks
+// there. If no card fits, it takes the eligible member with the least excess load, and balance corrects that
+// later.
 func (st *stage) deal(holes []int) {
 	holes = st.fillHoles(holes, st.returning)
 	decks := make([]*deck, st.n-st.first)
@@ -19,8 +19,8 @@ func (st *stage) deal(holes []int) {
 	st.fillHoles(holes, st.leastOver)
 }
 
-// fillHoles gives each hole to whom choose names. It returns the holes for
-// which that is none.
+// fillHoles assigns each empty slot to the member that choose returns. It returns the slots for which choose
+// returned none.
 func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []int) {
 	for _, slot := range holes {
 		if m := choose(slot); m != none {
@@ -32,10 +32,9 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 	return left
 }
 
-// returning names who owned the partition before and may fill the hole at
-// slot: one of its first n, lost to a stage before, which moves nothing; or one
-// from further behind, which moves what anyone would for this n and less for
-// those that it was within.
+// findPreviousOwner returns a previous owner of the partition that can fill the empty slot, or none. A member
+// that was among the first n, and was displaced by an earlier stage, already has the data. A member from
+// further back in the list must copy data for this n like any other, but saves a copy for larger n.
 func (st *stage) returning(slot int) uint16 {
 	row, pos := st.rowOf(slot)[:st.n], st.position(slot)
 	for i, m := range st.oldRow(slot / st.width) {
@@ -53,8 +52,7 @@ func (st *stage) returning(slot int) uint16 {
 	return none
 }
 
-// leastOver names, of the members that fit the row of slot, the one with the
-// least load over, or the most short of, its quota.
+// leastLoaded returns the member that is eligible for the slot and has the lowest load relative to its quota.
 func (st *stage) leastOver(slot int) uint16 {
 	row, best := st.rowOf(slot)[:st.n], none
 	for _, zone := range st.zones {
@@ -67,18 +65,18 @@ func (st *stage) leastOver(slot int) uint16 {
 	return best
 }
 
-// deck is a shuffled pile of members: shuffled, so that a member comes to share
-// partitions with many others, who can all help to rebuild it. A card that does
-// not fit waits, with its zone's, for a row that it fits.
+// deck is a shuffled pile of member indexes ("cards"). Shuffling makes each member share partitions with many
+// others, which can then all help to rebuild it after a failure. A card that does not fit a partition is set
+// aside by zone until it fits another.
 type deck struct {
 	pile    []uint16
 	zoneOf  []int
-	waiting [][]uint16 // of each zone
-	zones   []int      // where a card waits
+	waiting [][]uint16 // cards that were set aside, by zone
+	zones   []int      // zones that have cards set aside
 }
 
-// lookahead bounds the search among a zone's waiting cards for a member that
-// is not in the row yet.
+// lookahead limits how many of a zone's set-aside cards are searched for a member that does not own the
+// partition yet.
 const lookahead = 16
 
 func newDeck(short, zoneOf []int, seed uint64) *deck {
@@ -92,8 +90,8 @@ func newDeck(short, zoneOf []int, seed uint64) *deck {
 	return d
 }
 
-// take removes a card that fits and returns it, or none: from the zone where
-// most cards wait if it can, else from the pile.
+// drawCard removes and returns a card for which fits returns true, or none if there is no such card. It
+// prefers the zone with the most cards set aside, and otherwise draws from the pile.
 func (d *deck) take(fits func(uint16) bool) uint16 {
 	zone, card := -1, 0
 	for _, z := range d.zones {

@@ -1,9 +1,14 @@
-// Package ring says who owns what: a [Layout] cuts the 64-bit hash space into
-// partitions and gives each one an ordered list of distinct owners; a [View]
-// is the set of layouts that a node knows and those of them it knows retired.
+// Package ring assigns keys to the nodes that store them. A [Layout] divides the 64-bit hash space into equal
+// partitions, and gives each partition an ordered list of distinct owners, like Dynamo's preference list. A
+// key with replication factor n is stored on the first n owners of its partition. [Compute] spreads the
+// owners over zones, balances their loads by weight, and moves little data when the members change.
 //
-// Everything here is a pure value: no goroutine, no clock, no I/O. Layouts and
-// views are immutable and safe for concurrent use.
+// A [View] is the set of layouts that a node knows. More than one is active while the cluster rebalances. A
+// [Prospect] adds the proposed next layout and the nodes that were removed. Views and prospects merge in any
+// order, so nodes agree on them without a leader.
+//
+// Layouts and views are immutable and safe for concurrent use. Each has one canonical encoding. The package
+// is deterministic, and uses no goroutines, clocks or I/O.
 package ring
 
 import (
@@ -17,40 +22,41 @@ import (
 
 // Limits that [Compute] and the decoders enforce.
 const (
-	MaxOwners     = 16      // owners of a partition, and so the largest n
-	MaxMembers    = 4096    // members of a layout
-	MaxPartitions = 1 << 16 // partitions of a layout
-	MaxAncestors  = 1024    // ancestors a layout names: the youngest ones
-	MaxNameLen    = 64      // bytes of a member's name, and of a zone's
-	MaxAddressLen = 255     // bytes of a member's address
+	MaxOwners     = 16      // maximum number of owners of a partition, and so the largest replication factor
+	MaxMembers    = 4096    // maximum number of members in a layout
+	MaxPartitions = 1 << 16 // maximum number of partitions in a layout
+	MaxAncestors  = 1024    // maximum number of ancestors that a layout lists; it keeps the most recent
+	MaxNameLen    = 64      // maximum length in bytes of a member name or a zone name
+	MaxAddressLen = 255     // maximum length in bytes of a member's address
 )
 
-// Partition numbers an equal, contiguous share of the hash space.
+// Partition is the number of one of the equal, contiguous ranges of the hash space.
 type Partition uint16
 
-// ClusterID names a cluster for ever: 128 random bits, drawn at bootstrap.
+// ClusterID identifies a cluster for its whole life. It consists of 128 random bits that are drawn at
+// bootstrap.
 type ClusterID [16]byte
 
 // String returns the id as 32 hexadecimal digits.
 func (id ClusterID) String() string { return hex.EncodeToString(id[:]) }
 
-// MarshalText writes the id as 32 hexadecimal digits.
+// MarshalText encodes the id as 32 hexadecimal digits.
 func (id ClusterID) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, id[:]), nil }
 
-// UnmarshalText reads what [ClusterID.MarshalText] writes.
+// UnmarshalText decodes the output of [ClusterID.MarshalText].
 func (id *ClusterID) UnmarshalText(b []byte) error { return unhex(id[:], b, "cluster id") }
 
-// Hash names a layout by its content: the first 16 bytes of the SHA-256 of its
-// canonical encoding.
+// Hash identifies a layout by its content. It is the first 16 bytes of the SHA-256 of the layout's canonical
+// encoding.
 type Hash [16]byte
 
 // String returns the hash as 32 hexadecimal digits.
 func (h Hash) String() string { return hex.EncodeToString(h[:]) }
 
-// MarshalText writes the hash as 32 hexadecimal digits.
+// MarshalText encodes the hash as 32 hexadecimal digits.
 func (h Hash) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, h[:]), nil }
 
-// UnmarshalText reads what [Hash.MarshalText] writes.
+// UnmarshalText decodes the output of [Hash.MarshalText].
 func (h *Hash) UnmarshalText(b []byte) error { return unhex(h[:], b, "layout hash") }
 
 func unhex(dst, text []byte, what string) error {
@@ -63,24 +69,23 @@ func unhex(dst, text []byte, what string) error {
 	return nil
 }
 
-// Layout is one assignment of partitions to members. It is computed once, by
-// [Compute], and from then on carried whole under its hash: whoever receives
-// it verifies it, by [DecodeLayout], and never computes it again.
+// Layout is one assignment of partitions to members. One node creates it with [Compute] and sends it to the
+// others in full. They verify it with [DecodeLayout] and never recompute it.
 type Layout struct {
 	cluster    ClusterID
 	version    uint64
-	ancestors  []Hash   // oldest first
-	members    []Member // by ascending ID
-	partitions int      // a power of two
-	width      int      // owners of each partition
+	ancestors  []Hash   // hashes of earlier layouts, oldest first
+	members    []Member // sorted by ID
+	partitions int      // number of partitions, a power of two
+	width      int      // number of owners per partition
 
-	slots  []uint16    // partition p is owned by members[slots[p*width:][:width]]
-	owners []kv.NodeID // slots spelt out, so that a look-up copies nothing
-	shift  uint        // 64 - log2(partitions): the top bits of a hash number its partition
+	slots  []uint16    // owner table: slots[p*width:][:width] are the indexes in members of partition p's owners
+	owners []kv.NodeID // the owner table as node ids, so that a lookup copies nothing
+	shift  uint        // 64 - log2(partitions); the top bits of a hash select its partition
 	hash   Hash
 }
 
-// newLayout finishes a layout whose fields up to slots are set and checked.
+// newLayout computes the derived fields of l. The fields up to slots must be set and valid.
 func newLayout(l Layout) *Layout {
 	l.shift = uint(64 - bits.TrailingZeros(uint(l.partitions)))
 	l.owners = make([]kv.NodeID, len(l.slots))
@@ -94,34 +99,34 @@ func newLayout(l Layout) *Layout {
 // Cluster returns the cluster that the layout belongs to.
 func (l *Layout) Cluster() ClusterID { return l.cluster }
 
-// Version counts the layouts from the first, which is 1, to this one along its
-// longest line of descent. Concurrent edits give two layouts one version.
+// Version returns the layout's version, which is 1 for the first layout and higher than that of all its
+// ancestors. Concurrent changes can produce two layouts with the same version.
 func (l *Layout) Version() uint64 { return l.version }
 
-// Hash returns the name of the layout.
+// Hash returns the hash that identifies the layout.
 func (l *Layout) Hash() Hash { return l.hash }
 
-// Ancestors returns the layouts that this one descends from, oldest first, at
-// most the [MaxAncestors] youngest. The slice is shared: read only.
+// Ancestors returns the hashes of the layouts that this one descends from, oldest first. It lists at most the
+// [MaxAncestors] most recent. The caller must not modify the slice.
 func (l *Layout) Ancestors() []Hash { return l.ancestors }
 
-// Members returns the members by ascending id. The slice is shared: read only.
+// Members returns the members sorted by id. The caller must not modify the slice.
 func (l *Layout) Members() []Member { return l.members }
 
-// Partitions returns how many partitions there are: a power of two from 1 to
-// [MaxPartitions], fixed for the life of a cluster.
+// Partitions returns the number of partitions. It is a power of two from 1 to [MaxPartitions], and is fixed
+// for the life of a cluster.
 func (l *Layout) Partitions() int { return l.partitions }
 
-// Width returns how many owners each partition has: one for each member that
-// has a weight, up to [MaxOwners].
+// Width returns the number of owners of each partition. That is the number of members with a nonzero weight,
+// up to [MaxOwners].
 func (l *Layout) Width() int { return l.width }
 
 // Partition returns the partition of the key with the given 64-bit xxhash.
 func (l *Layout) Partition(hash uint64) Partition { return Partition(hash >> l.shift) }
 
-// Owners returns the [Layout.Width] distinct owners of p in order of
-// preference: a key with n lives on the first n of them. It allocates nothing;
-// the slice is shared: read only. It panics if the layout has no partition p.
+// Owners returns the [Layout.Width] distinct owners of p in order of preference. A key with replication
+// factor n is stored on the first n. Owners does not allocate, and the caller must not modify the slice. It
+// panics if the layout has no partition p.
 func (l *Layout) Owners(p Partition) []kv.NodeID {
 	end := (int(p) + 1) * l.width
 	return l.owners[end-l.width : end : end]
@@ -136,8 +141,8 @@ func (l *Layout) Member(id kv.NodeID) (Member, bool) {
 	return l.members[i], true
 }
 
-// MemberByName returns the member with the given name. It searches all
-// members: for operators, not for requests.
+// MemberByName returns the member with the given name. It scans all members, so it is meant for operator
+// commands and not for the request path.
 func (l *Layout) MemberByName(name string) (Member, bool) {
 	i := slices.IndexFunc(l.members, func(m Member) bool { return m.Name == name })
 	if i < 0 {

@@ -10,7 +10,7 @@ import (
 
 var testCluster = ClusterID{0: 0xc1, 15: 0x05}
 
-// member returns the i-th of a series of members with random-looking ids.
+// member returns the i-th test member, whose id looks random.
 func member(i int, zone string, weight uint32) Member {
 	return Member{
 		ID:      kv.NodeID(mix(uint64(i))),
@@ -21,8 +21,8 @@ func member(i int, zone string, weight uint32) Member {
 	}
 }
 
-// members returns n members of equal weight, dealt to zones of which the i-th
-// has shares[i] parts of them; no shares mean no zones.
+// members returns n members of equal weight, spread over zones in proportion to shares. Without shares, the
+// members have no zone.
 func members(n int, shares ...int) []Member {
 	zones := make([]string, 0, 20)
 	for z, share := range shares {
@@ -51,12 +51,12 @@ func compute(tb testing.TB, ms []Member, partitions int, prev *Layout) *Layout {
 	return l
 }
 
-// first returns the first n owners of p, fewer if there are fewer.
+// first returns the first n owners of p, or all owners if there are fewer.
 func first(l *Layout, p, n int) []kv.NodeID {
 	return l.Owners(Partition(p))[:min(n, l.Width())]
 }
 
-// loads returns in how many partitions each member is among the first n.
+// loads returns, for each member, the number of partitions in which it is among the first n owners.
 func loads(l *Layout, n int) map[kv.NodeID]int {
 	count := make([]int, len(l.members))
 	for row := range slices.Chunk(l.slots, l.width) {
@@ -73,8 +73,8 @@ func loads(l *Layout, n int) map[kv.NodeID]int {
 	return sum
 }
 
-// quotasOf returns the load that each member of l should have among the first
-// n, rounded towards the load that it has in was.
+// quotasOf returns the target load of each member of l among the first n owners, rounded toward its load in
+// the layout was.
 func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	load := make([]int, len(l.members))
 	carried := loads(was, n)
@@ -90,7 +90,7 @@ func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	return quota
 }
 
-// peak returns the largest load over the mean.
+// peakOverMean returns the ratio of the largest load to the mean load.
 func peak(l *Layout, n int) float64 {
 	most, sum := 0, 0
 	for _, load := range loads(l, n) {
@@ -99,8 +99,8 @@ func peak(l *Layout, n int) float64 {
 	return float64(most) * float64(ownersOf(l.members)) / float64(sum)
 }
 
-// peakOverQuota returns the largest load over the member's own quota: over the
-// fair share that weights and zones allow it.
+// peakOverQuota returns the largest ratio of a member's load to its quota, the fair share that weights and
+// zones allow.
 func peakOverQuota(l *Layout, n int) float64 {
 	worst := 0.0
 	quota := quotasOf(l, l, n)
@@ -110,9 +110,8 @@ func peakOverQuota(l *Layout, n int) float64 {
 	return worst
 }
 
-// moved counts the places among the first n that go to members which were not
-// among the first n of that partition before: n=3 replicas times keys that
-// travel, in units of a partition.
+// countMoved returns the number of partition replicas that must be copied when the layout changes, at
+// replication factor n.
 func moved(from, to *Layout, n int) int {
 	sum := 0
 	for p := range to.Partitions() {
@@ -125,9 +124,9 @@ func moved(from, to *Layout, n int) int {
 	return sum
 }
 
-// leastMoved returns a bound below which no table with fair loads can stay: a
-// member whose quota is above its load has to receive the difference, so the
-// sum over members of max(0, quota - load before). The zones may force more.
+// leastMoved returns a lower bound on the replicas that any balanced table must copy. A member whose quota
+// exceeds its previous load must receive the difference, so the bound is the sum of those differences. The
+// zone rule may force more.
 func leastMoved(from, to *Layout, n int) int {
 	sum := 0
 	before := loads(from, n)
@@ -137,12 +136,12 @@ func leastMoved(from, to *Layout, n int) int {
 	return sum
 }
 
-// zoneViolations counts the prefixes of owner lists that neglect a zone: that
-// hold two more of one zone than of another which has a member left to give.
-// For n up to the number of zones that is: two owners in one zone.
+// zoneViolations counts the prefixes of owner lists that break the zone rule: they have two more owners from
+// one zone than from another zone that still has unused members. For n up to the number of zones, that means
+// two owners in the same zone.
 func zoneViolations(l *Layout) int {
 	number, zone := make(map[string]int), make(map[kv.NodeID]int)
-	var size []int // of each zone
+	var size []int // number of members in each zone
 	for _, m := range l.Members() {
 		if m.Weight == 0 {
 			continue

@@ -10,18 +10,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ErrInvalid is matched by every error about what a layout was asked to
-// contain; the message says what to change.
+// ErrInvalid is matched by every error that reports invalid members or parameters for a layout. The message
+// says what to change.
 var ErrInvalid = errors.New("invalid layout")
 
-// State is what the operator says of a member. It has no part in placement: a
-// member owns whatever its state.
+// State is the state of a member as set by the operator. It does not affect placement: a member owns its
+// partitions in any state.
 type State byte
 
-// States of a member.
+// The states of a member.
 const (
-	StateActive State = iota // to be tried
-	StateDown                // the operator took it down: owns, but is not to be tried
+	StateActive State = iota // requests are sent to the member
+	StateDown                // marked down by the operator; the member keeps its partitions but gets no requests
 )
 
 // String returns "active" or "down".
@@ -35,13 +35,13 @@ func (s State) String() string {
 	return "State(" + strconv.Itoa(int(s)) + ")"
 }
 
-// Member is one node's place in a layout.
+// Member describes one node in a layout.
 type Member struct {
-	ID      kv.NodeID // not zero; unique
-	Name    string    // [A-Za-z0-9._-]{1,64}; unique
-	Address string    // host:port at which peers reach it; unique
-	Zone    string    // [A-Za-z0-9._-]{0,64}; what fails together; those without one share one
-	Weight  uint32    // its load in proportion to the others'; 0 owns nothing
+	ID      kv.NodeID // nonzero and unique within the layout
+	Name    string    // unique name that matches [A-Za-z0-9._-]{1,64}
+	Address string    // unique host:port at which other nodes reach it
+	Zone    string    // failure domain, [A-Za-z0-9._-]{0,64}; members without a zone count as one zone
+	Weight  uint32    // share of the load, relative to other members; with 0 it owns no partitions
 	State   State
 }
 
@@ -53,7 +53,7 @@ func invalid(format string, args ...any) error {
 	return fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...)
 }
 
-// checkMembers verifies members, which are sorted by id.
+// checkMembers validates a list of members, which must be sorted by id.
 func checkMembers(members []Member) error {
 	if len(members) == 0 {
 		return invalid("no members: name at least one")
@@ -84,7 +84,7 @@ func checkMembers(members []Member) error {
 	return nil
 }
 
-// check verifies a member by itself.
+// validate checks the fields of one member, without comparing it to others.
 func (m Member) check() error {
 	if m.Name == "" || !isName(m.Name) {
 		return invalid("node %s: name %q: use 1 to %d of A-Z a-z 0-9 . _ -", m.ID, m.Name, MaxNameLen)
@@ -104,7 +104,7 @@ func (m Member) check() error {
 	return nil
 }
 
-// isName reports whether s consists of at most MaxNameLen permitted bytes.
+// isName reports whether s has at most MaxNameLen bytes, all of which are allowed in names.
 func isName(s string) bool {
 	if len(s) > MaxNameLen {
 		return false
@@ -119,7 +119,7 @@ func isName(s string) bool {
 	return true
 }
 
-// isAddress reports whether s is host:port, without asking whether it exists.
+// isAddress reports whether s has the form host:port. It does not resolve the host.
 func isAddress(s string) bool {
 	colon := strings.LastIndexByte(s, ':')
 	if colon < 1 || len(s) > MaxAddressLen {
@@ -143,7 +143,7 @@ func isAddress(s string) bool {
 	return err == nil && n > 0 && port == strconv.FormatUint(n, 10)
 }
 
-// ownersOf counts the members that can own something.
+// countOwners returns the number of members with a nonzero weight.
 func ownersOf(members []Member) int {
 	n := 0
 	for _, m := range members {

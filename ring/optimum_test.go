@@ -7,11 +7,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// optimum returns the least number of places that any table can move from that
-// of from, if it has the loads of quota among the first n owners and keeps the
-// rule for zones: the deliberately dumb and slow twin of Compute, by minimum
-// cost flow from partitions over zones to members. It returns -1 if there is no
-// such table.
+// optimalMoves returns the minimum number of replicas that must be copied to get from the layout from to any
+// table that has the loads in quota and obeys the zone rule. It returns -1 if there is no such table. It is a
+// slow but exact reference for Compute, and solves a minimum-cost flow from partitions through zones to
+// members.
 func optimum(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 	n = min(n, to.width)
 	pop := newPopulation(to.members, to.partitions)
@@ -25,7 +24,7 @@ func optimum(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 		g.arc(source, partition+p, n, 0)
 		for z, ms := range pop.zones {
 			pz := zone + p*zones + z
-			// Owners that the rule demands come before any price.
+			// A large negative cost forces the owners that the zone rule requires.
 			g.arc(partition+p, pz, rule.least[z], -demand)
 			g.arc(partition+p, pz, rule.most[z]-rule.least[z], 0)
 			forced += rule.least[z]
@@ -50,28 +49,28 @@ func optimum(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 
 const demand = 1 << 20
 
-// flow is a network of arcs with capacity and cost.
+// flow is a flow network whose arcs have capacities and costs.
 type flow struct {
 	arcs []arc
-	from [][]int // of each vertex: its arcs
+	from [][]int // for each vertex, the indexes of its outgoing arcs
 }
 
 type arc struct{ to, room, cost int }
 
-// vertex adds count vertices and returns the first.
+// addVertices adds count vertices and returns the index of the first.
 func (g *flow) vertex(count int) int {
 	g.from = append(g.from, make([][]int, count)...)
 	return len(g.from) - count
 }
 
-// arc adds an arc and, at the next index, its residual.
+// addArc adds an arc and, at the next index, its residual arc.
 func (g *flow) arc(from, to, room, cost int) {
 	g.from[from] = append(g.from[from], len(g.arcs))
 	g.from[to] = append(g.from[to], len(g.arcs)+1)
 	g.arcs = append(g.arcs, arc{to, room, cost}, arc{from, 0, -cost})
 }
 
-// solve sends units along cheapest paths until none is left.
+// solve computes a minimum-cost maximum flow by sending one unit at a time along the cheapest path.
 func (g *flow) solve(source, sink int) (total, cost int) {
 	for {
 		price, via := g.cheapest(source)
@@ -87,7 +86,7 @@ func (g *flow) solve(source, sink int) (total, cost int) {
 	}
 }
 
-// cheapest is Bellman and Ford's algorithm with a queue.
+// cheapestPaths runs the queue-based Bellman-Ford algorithm from source.
 func (g *flow) cheapest(source int) (price, via []int) {
 	price, via = make([]int, len(g.from)), make([]int, len(g.from))
 	queued := make([]bool, len(g.from))

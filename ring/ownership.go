@@ -6,10 +6,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A view answers who owns what over all of its active layouts at once. The zero
-// View has no partitions, no members and no owners.
+// The following methods answer ownership questions across all active layouts of a view. The zero View has no
+// partitions, members or owners.
 
-// Newest returns the newest active layout, nil if there is none.
+// Newest returns the newest active layout, or nil if there is none.
 func (v View) Newest() *Layout {
 	if len(v.active) == 0 {
 		return nil
@@ -17,8 +17,7 @@ func (v View) Newest() *Layout {
 	return v.active[0]
 }
 
-// Partitions returns how many partitions there are: as many in every layout of a
-// cluster.
+// Partitions returns the number of partitions, which is the same in every layout of a cluster.
 func (v View) Partitions() int {
 	if len(v.active) == 0 {
 		return 0
@@ -26,8 +25,8 @@ func (v View) Partitions() int {
 	return v.active[0].partitions
 }
 
-// Partition returns the partition of the key with the given 64-bit xxhash: the
-// same in every layout of a cluster, and 0 before one is known.
+// Partition returns the partition of the key with the given 64-bit xxhash, which is the same in every layout
+// of a cluster. It returns 0 if the view has no layout.
 func (v View) Partition(hash uint64) Partition {
 	if len(v.active) == 0 {
 		return 0
@@ -35,9 +34,8 @@ func (v View) Partition(hash uint64) Partition {
 	return v.active[0].Partition(hash)
 }
 
-// Owners returns the first n owners that p has in each active layout, each of them
-// once, those of the newest layout first; none if there is no partition p. The
-// slice is shared: read only.
+// Owners returns the union of the first n owners of p in all active layouts, starting with those of the
+// newest layout. It returns nil if there is no partition p. The caller must not modify the slice.
 func (v View) Owners(p Partition, n int) []kv.NodeID {
 	if int(p) >= v.Partitions() {
 		return nil
@@ -46,15 +44,15 @@ func (v View) Owners(p Partition, n int) []kv.NodeID {
 	for _, l := range v.active[1:] {
 		for _, id := range l.first(p, n) {
 			if !slices.Contains(owners, id) {
-				owners = append(owners, id) // copies them: a layout's owners have no room behind them
+				owners = append(owners, id) // this copies, because a layout's owner slice has no spare capacity
 			}
 		}
 	}
 	return v.present(owners)
 }
 
-// OwnersByLayout returns the first n owners of p in each active layout, the newest
-// layout first. The lists are shared: read only.
+// OwnersByLayout returns the first n owners of p in each active layout, newest layout first. The caller must
+// not modify the lists.
 func (v View) OwnersByLayout(p Partition, n int) [][]kv.NodeID {
 	lists := make([][]kv.NodeID, len(v.active))
 	for i, l := range v.active {
@@ -70,14 +68,13 @@ func (v View) Owns(id kv.NodeID, p Partition, n int) bool {
 		slices.ContainsFunc(v.active, func(l *Layout) bool { return slices.Contains(l.first(p, n), id) })
 }
 
-// first returns the first n owners of p.
+// firstOwners returns the first n owners of p, or all owners if there are fewer.
 func (l *Layout) first(p Partition, n int) []kv.NodeID {
 	n = min(n, l.width)
 	return l.Owners(p)[:n:n]
 }
 
-// Member returns the member with the given id, as the newest active layout that
-// has it describes it.
+// Member returns the member with the given id, from the newest active layout that contains it.
 func (v View) Member(id kv.NodeID) (Member, bool) {
 	for _, l := range v.active {
 		if m, ok := l.Member(id); ok && !v.isGone(id) {
@@ -87,8 +84,8 @@ func (v View) Member(id kv.NodeID) (Member, bool) {
 	return Member{}, false
 }
 
-// MemberByName returns the member with the given name, of the newest layout that
-// has it. It searches all members: for operators, not for requests.
+// MemberByName returns the member with the given name, from the newest active layout that contains it. It
+// scans all members, so it is meant for operator commands and not for the request path.
 func (v View) MemberByName(name string) (Member, bool) {
 	for _, l := range v.active {
 		if m, ok := l.MemberByName(name); ok && !v.isGone(m.ID) {
@@ -98,8 +95,8 @@ func (v View) MemberByName(name string) (Member, bool) {
 	return Member{}, false
 }
 
-// Members returns the members of all active layouts by ascending id, each as the
-// newest layout that has it describes it. The slice is shared: read only.
+// Members returns the members of all active layouts, sorted by id. Each comes from the newest layout that
+// contains it. The caller must not modify the slice.
 func (v View) Members() []Member {
 	if len(v.active) == 0 {
 		return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What a view says of ownership is what a walk over its layouts finds.
+// The ownership methods of a view agree with a direct scan of its layouts.
 func TestViewOwnership(t *testing.T) {
 	layouts := testLayouts(t, 5)
 	rapid.Check(t, func(t *rapid.T) {
@@ -61,7 +61,7 @@ func TestViewOwnership(t *testing.T) {
 	})
 }
 
-// Who appends to the owners does not write into the layout.
+// Appending to the slice that View.Owners returns does not modify the layout.
 func TestOwnersHaveNoRoom(t *testing.T) {
 	v := must(t, View{}.With, testLayouts(t, 1)[0])
 	before := slices.Clone(v.Newest().Owners(0))

@@ -2,27 +2,27 @@ package ring
 
 import "slices"
 
-// setSize is the number of owners that are chosen together, as a set. Three is
-// the n that clusters run, so its loads and its movement come before those of
-// any other n.
+// setSize is the number of leading owners that are chosen together, as an unordered set. Most clusters use a
+// replication factor of 3, so balance and data movement at n=3 take priority over any other n.
 const setSize = 3
 
-// none marks a place without an owner. It is no member's index.
+// none marks a slot without an owner. It is never a valid member index.
 const none = uint16(MaxMembers)
 
-// placement is a table under construction.
+// placement is an owner table under construction. The table has one row for each partition. A slot is one
+// entry of a row, and holds a member index.
 type placement struct {
 	*population
 	width    int
-	seeds    []uint64 // of each member, from its id
-	old      []uint16 // the previous table in today's indexes; none for who owns no more
+	seeds    []uint64 // shuffle seed of each member, derived from its id
+	old      []uint16 // the previous table, in current member indexes; none for a member that owns nothing now
 	oldWidth int
-	table    []uint16 // partition p is owned by table[p*width:][:width]
+	table    []uint16 // table[p*width:][:width] are the owners of partition p
 }
 
-// place fills the table: the first setSize owners as a set, then which of them
-// comes first and which second, then one owner after the other behind them.
-// Every stage keeps what it can of the previous table.
+// fillTable computes the table in stages. It chooses the first setSize owners as a set, then orders that set,
+// and then chooses the remaining owners one position at a time. Each stage keeps as much of the previous
+// table as it can.
 func (pl *placement) place() {
 	pl.table = slices.Repeat([]uint16{none}, pl.partitions*pl.width)
 	for p := range pl.partitions {
@@ -38,7 +38,7 @@ func (pl *placement) place() {
 	}
 }
 
-// fill chooses the owners at positions first to n-1 of every partition.
+// chooseOwners chooses the owners at positions first to n-1 of every partition.
 func (pl *placement) fill(first, n int) {
 	st := pl.newStage(first, n)
 	st.open, st.limit = true, pl.width
@@ -48,7 +48,7 @@ func (pl *placement) fill(first, n int) {
 	st.balance()
 }
 
-// order chooses which of the owners at positions n-1 to set-1 stands at n-1.
+// orderOwners chooses which of the owners at positions n-1 to set-1 takes position n-1.
 func (pl *placement) order(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
@@ -61,21 +61,20 @@ func (pl *placement) row(p int) []uint16      { return pl.table[p*pl.width:][:pl
 func (pl *placement) rowOf(slot int) []uint16 { return pl.row(slot / pl.width) }
 func (pl *placement) oldRow(p int) []uint16   { return pl.old[p*pl.oldWidth:][:pl.oldWidth] }
 
-// stage decides the owners at positions first to n-1, of all partitions, so
-// that each member has its quota among the first n. It does not touch those
-// before first.
+// stage chooses the owners at positions first to n-1 of all partitions, so that each member appears among the
+// first n owners as often as its quota says. It does not change earlier positions.
 type stage struct {
 	*placement
-	rule     spread // for the first n
+	rule     spread // zone constraints on the first n owners
 	first, n int
-	limit    int  // members at positions n to limit-1 may swap places with the stage's
-	open     bool // members from outside the row may come in
+	limit    int  // members at positions n to limit-1 may be swapped into the stage's positions
+	open     bool // whether a member that is not in a row may be added to it
 
-	load, quota []int   // of each member, among the first n
-	short       [][]int // of each position from first, of each member: its quota there less its load there
-	slots       [][]int // of each member: the indexes in table of its places at positions first to n-1
-	index       []int   // of each of these places: its index in slots
-	tally       []int   // of each zone: scratch, zero between uses
+	load, quota []int   // for each member, its actual and its target number of slots among the first n positions
+	short       [][]int // quota minus load, indexed by position (counted from first) and by member
+	slots       [][]int // for each member, the table indexes of its slots at positions first to n-1
+	index       []int   // for each table index, its index in the owner's list in slots
+	tally       []int   // scratch counter for each zone; zero between uses
 }
 
 func (pl *placement) newStage(first, n int) *stage {
@@ -91,8 +90,8 @@ func (pl *placement) newStage(first, n int) *stage {
 	}
 }
 
-// evict takes out of positions first to n-1 who is gone, stands there twice or
-// breaks the rule for zones. It returns the places without an owner.
+// evictInvalid clears the slots at positions first to n-1 whose owner has left, appears twice in the row, or
+// breaks the zone rule. It returns all empty slots at those positions.
 func (st *stage) evict() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -106,9 +105,9 @@ func (st *stage) evict() (holes []int) {
 	return holes
 }
 
-// reorder puts at position n-1 the first of the set, from there on, that the
-// rule for zones allows. There is one: the first n-1 hold too few of some zone
-// for the rule at n, the whole set holds enough of it.
+// reorderForZones swaps into position n-1 the first owner, from that position on, that the zone rule allows.
+// One always exists in the set: the first n-1 owners have too few members of some zone for the rule at n, and
+// the whole set has enough of them.
 func (st *stage) reorder() {
 	for p := range st.partitions {
 		row := st.row(p)
@@ -120,8 +119,8 @@ func (st *stage) reorder() {
 	}
 }
 
-// fits reports whether m may join owners, some of the first n of a partition,
-// such that the rest can still be filled by the rule for zones.
+// canJoin reports whether m can be added to owners, a partial list of a partition's first n owners, so that
+// the remaining slots can still be filled under the zone rule.
 func (st *stage) fits(owners []uint16, m uint16) bool {
 	if slices.Contains(owners, m) {
 		return false
@@ -151,7 +150,7 @@ func (st *stage) clearTally(owners []uint16) {
 	}
 }
 
-// count takes stock of loads, quotas and places.
+// countLoads initializes each member's load, quota and list of slots.
 func (st *stage) count() {
 	for p := range st.partitions {
 		for _, m := range st.row(p)[:st.first] {
@@ -170,8 +169,8 @@ func (st *stage) count() {
 	}
 }
 
-// countPosition adds a position to loads and places and raises the quotas to
-// those for that many owners. It returns what each member is short of there.
+// countPosition adds the slots at position pos to the loads, and raises the quotas to those for pos+1 owners.
+// It returns each member's deficit at that position.
 func (st *stage) countPosition(pos int) []int {
 	short := make([]int, len(st.load))
 	for slot := pos; slot < len(st.table); slot += st.width {
@@ -189,10 +188,10 @@ func (st *stage) countPosition(pos int) []int {
 	return short
 }
 
-// position returns which of positions first to n-1, from 0, slot is at.
+// positionOf returns the position of slot in its row, relative to the stage's first position.
 func (st *stage) position(slot int) int { return slot%st.width - st.first }
 
-// over returns by how much m is over its quota, negative if it is short.
+// excessLoad returns the load of m minus its quota, which is negative if m has too few slots.
 func (st *stage) over(m uint16) int { return st.load[m] - st.quota[m] }
 
 func (st *stage) attach(slot int, m uint16) {
@@ -201,15 +200,15 @@ func (st *stage) attach(slot int, m uint16) {
 	st.slots[m] = append(st.slots[m], slot)
 }
 
-// give fills a place without an owner.
+// fillSlot assigns an empty slot to m.
 func (st *stage) give(slot int, m uint16) {
 	st.attach(slot, m)
 	st.load[m]++
 	st.short[st.position(slot)][m]--
 }
 
-// replace gives the place at slot to v. If v stands further behind in the row,
-// it swaps places with the member that had it.
+// transferSlot reassigns slot to v. If v appears later in the same row, it swaps positions with the slot's
+// previous owner.
 func (st *stage) replace(slot int, v uint16) {
 	u := st.table[slot]
 	behind := st.rowOf(slot)[st.n:]
@@ -225,8 +224,8 @@ func (st *stage) replace(slot int, v uint16) {
 	st.give(slot, v)
 }
 
-// shuffle scatters what would otherwise follow the order of members or
-// partitions, the same way for the same seed (Durstenfeld: Algorithm 235, 1964).
+// shuffle permutes s pseudo-randomly, in the same way for the same seed (Durstenfeld, Algorithm 235, 1964).
+// It keeps assignments from following the order of members or partitions.
 func shuffle[T any](s []T, seed uint64) {
 	for i := len(s) - 1; i > 0; i-- {
 		seed = mix(seed)
@@ -235,8 +234,8 @@ func shuffle[T any](s []T, seed uint64) {
 	}
 }
 
-// mix is SplitMix64 (Steele, Lea, Flood: Fast splittable pseudorandom number
-// generators, 2014).
+// splitMix64 is the SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number
+// generators", 2014).
 func mix(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// drawMembers draws up to most members of up to five zones.
+// drawMembers generates between 1 and most members, in up to five zones.
 func drawMembers(t *rapid.T, most int) []Member {
 	zones := rapid.IntRange(1, 5).Draw(t, "zones")
 	heaviest := rapid.SampledFrom([]uint32{1, 3, 1000, 1<<32 - 1}).Draw(t, "heaviest")
@@ -28,8 +28,7 @@ func drawMember(t *rapid.T, i, zones int, heaviest uint32) Member {
 	return member(i, zone, weight)
 }
 
-// change returns ms after one to three members joined, left, or got another
-// weight or zone.
+// change returns ms after one to three random edits: a member joins, leaves, or gets a new weight or zone.
 func change(t *rapid.T, ms []Member, next *int) []Member {
 	ms = slices.Clone(ms)
 	for range rapid.IntRange(1, 3).Draw(t, "edits") {
@@ -49,7 +48,8 @@ func change(t *rapid.T, ms []Member, next *int) []Member {
 	return ms
 }
 
-// checkPromises verifies what every table promises, whatever came before it.
+// checkGuarantees verifies the properties of every table: complete lists of distinct, valid owners, and no
+// zone violations.
 func checkPromises(t *rapid.T, l *Layout) {
 	want := min(MaxOwners, ownersOf(l.Members()))
 	for p := range l.Partitions() {
@@ -70,7 +70,7 @@ func checkPromises(t *rapid.T, l *Layout) {
 	}
 }
 
-// checkFair verifies that no load at n=3 misses its quota by more than slack.
+// checkFair verifies that at n=3 every member's load is close to its quota.
 func checkFair(t *rapid.T, l *Layout) {
 	quota := quotasOf(l, l, setSize)
 	for id, load := range loads(l, setSize) {
@@ -80,7 +80,7 @@ func checkFair(t *rapid.T, l *Layout) {
 	}
 }
 
-// Any chain of any changes keeps all promises and the balance.
+// Any sequence of membership changes keeps the owners valid, the zone rule intact, and the loads balanced.
 func TestChangesKeepPromises(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 24)
@@ -101,8 +101,7 @@ func TestChangesKeepPromises(t *testing.T) {
 	})
 }
 
-// The order in which members are named has no part in the result, nor has
-// anything else that is not an argument.
+// Compute depends only on its arguments, and not on the order of the members.
 func TestComputeIsDeterministic(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 24)
@@ -126,7 +125,7 @@ func TestComputeIsDeterministic(t *testing.T) {
 	})
 }
 
-// One change moves hardly more than the least that any table could.
+// A single change moves barely more data than the exact optimum.
 func TestMovementIsNearOptimum(t *testing.T) {
 	if underRace {
 		t.Skip("SKIPPED under -race: the checker is slow")
@@ -144,7 +143,7 @@ func TestMovementIsNearOptimum(t *testing.T) {
 	}
 }
 
-// changeOne returns ms after one member joined, left or changed weight.
+// changeOne returns ms after one member has joined, left or changed its weight.
 func changeOne(t *rapid.T, ms []Member) []Member {
 	ms = slices.Clone(ms)
 	i := rapid.IntRange(0, len(ms)-1).Draw(t, "which")
@@ -178,7 +177,7 @@ func checkNearOptimum(t *rapid.T, before, after []Member) {
 	}
 }
 
-// powerOfTwo returns the least power of two that is not below n.
+// powerOfTwo returns the smallest power of two that is at least n.
 func powerOfTwo(n int) int {
 	p := 1
 	for p < n {
@@ -187,8 +186,7 @@ func powerOfTwo(n int) int {
 	return p
 }
 
-// Fifty changes, one after the other, neither wear out the balance nor move
-// more than they must.
+// Fifty consecutive changes neither degrade the balance nor move much more data than necessary.
 func TestFiftyChanges(t *testing.T) {
 	changes := 50
 	if underRace {
@@ -212,7 +210,7 @@ func TestFiftyChanges(t *testing.T) {
 					ms = slices.Delete(slices.Clone(ms), i, i+1)
 				default:
 					ms = slices.Clone(ms)
-					ms[i].Weight = 300 - ms[i].Weight // 100 and 200 in turn
+					ms[i].Weight = 300 - ms[i].Weight // toggles between 100 and 200
 				}
 				to := compute(t, ms, l.Partitions(), l)
 				for _, n := range []int{1, 2, 3, 5} {
@@ -238,8 +236,7 @@ func TestFiftyChanges(t *testing.T) {
 	}
 }
 
-// A node that replaces another takes over what that one had, and at the n that
-// clusters run nothing else moves.
+// A replacement node takes over the partitions of the old node, and at n=3 no other data moves.
 func TestReplacementMovesNothingElse(t *testing.T) {
 	ms := members(9, 1, 1, 1)
 	gone := ms[4].ID
@@ -254,7 +251,7 @@ func TestReplacementMovesNothingElse(t *testing.T) {
 	}
 }
 
-// What a lost node held is spread over many, who share the work to restore it.
+// Each node shares partitions with many others, so the work of rebuilding a lost node is spread widely.
 func TestPartnersAreMany(t *testing.T) {
 	ms := members(30)
 	l := compute(t, ms, 2048, nil)

@@ -12,37 +12,38 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Prospect is what a node knows beside the layouts in force: a layout that is
-// proposed, and the ids that never return. Requests go by the [View] alone. All that
-// keeps replicas alike goes by [View.Ahead], so that newcomers have their share
-// before they count.
+// Prospect is the topology state that a node keeps in addition to its [View]: the proposed next layout, and
+// the ids of nodes that are permanently gone. Requests are routed by the View only. Replica synchronization
+// uses [View.Ahead], which includes the proposal, so that joining nodes have their data before they count
+// toward quorums.
 //
-// Prospects merge like views, in any order. They are immutable values.
+// Prospects are immutable. Like views, they can be merged in any order.
 type Prospect struct {
-	// Proposed is no layout yet: its newcomers copy what will be theirs. Nil: none.
+	// Proposed is the pending layout, or nil if there is none. It is not active yet, but its new owners
+	// already copy their data.
 	Proposed *Layout
-	// Pauses counts how often the proposal was paused or resumed: odd, it is paused.
+	// Pauses counts how often the proposal was paused or resumed. It is odd while the proposal is paused.
 	Pauses uint64
-	// Gone are the ids, ascending, of nodes that left, were removed, or were proposed
-	// in vain. Nobody talks to them, and nobody waits for them.
+	// Gone lists, in ascending order, the nodes that left, were removed, or whose join was withdrawn. Other
+	// nodes neither contact nor wait for them.
 	Gone []kv.NodeID
-	// Few are the removals, by id, that half of the members or fewer decided.
+	// Few lists the removals that were decided without a majority of the members, sorted by node id.
 	Few []Removal
 }
 
-// MaxGone bounds the ids of a [Prospect].
+// MaxGone is the maximum length of [Prospect.Gone].
 const MaxGone = 1 << 20
 
-// Paused reports whether the proposal is to wait.
+// Paused reports whether rebalancing toward the proposed layout is paused.
 func (p Prospect) Paused() bool { return p.Pauses%2 == 1 }
 
-// IsGone reports whether a node never returns under its id.
+// IsGone reports whether the node id has permanently left the cluster.
 func (p Prospect) IsGone(id kv.NodeID) bool {
 	_, found := slices.BinarySearch(p.Gone, id)
 	return found
 }
 
-// Merge returns what either knows. Of two proposals the newer one stays.
+// Merge returns the union of p and o. If they have different proposals, it keeps the newer one.
 func (p Prospect) Merge(o Prospect) Prospect {
 	switch {
 	case p.Proposed == nil || o.Proposed != nil && compareAge(o.Proposed, p.Proposed) < 0:
@@ -63,7 +64,7 @@ func union(a, b []kv.NodeID) []kv.NodeID {
 	return slices.Clip(slices.Compact(all))
 }
 
-// Under returns p without a proposal that v knows: it became a layout, or was
+// Under returns p without its proposal if v already knows that layout, because it has become active or was
 // withdrawn.
 func (p Prospect) Under(v View) Prospect {
 	if p.Proposed != nil && v.Knows(p.Proposed.hash) {
@@ -72,8 +73,8 @@ func (p Prospect) Under(v View) Prospect {
 	return p
 }
 
-// Digest is 0 for the zero Prospect. Equal digests mean equal prospects, save for a
-// chance of 2^-64 for two that differ.
+// Digest returns a hash of the proposal, the pause count and the gone nodes, or 0 for the zero Prospect.
+// Different values collide with a probability of 2^-64.
 func (p Prospect) Digest() uint64 {
 	if p.Equal(Prospect{}) {
 		return 0
@@ -86,7 +87,7 @@ func (p Prospect) Digest() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Equal reports whether both know the same.
+// Equal reports whether p and o have the same content.
 func (p Prospect) Equal(o Prospect) bool {
 	return hashIn(p.Proposed) == hashIn(o.Proposed) && p.Pauses == o.Pauses && slices.Equal(p.Gone, o.Gone) &&
 		slices.EqualFunc(p.Few, o.Few, Removal.equal)
@@ -99,16 +100,15 @@ func hashIn(l *Layout) Hash {
 	return l.hash
 }
 
-// Withdraw returns the view in which a proposal never becomes a layout. It fails
-// with [ErrViewFull].
+// Withdraw returns v with the proposed layout marked as retired, so that it can never become active. It fails
+// with [ErrViewFull] if the view is at its limit.
 func (v View) Withdraw(proposed *Layout) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{proposed.hash}})
 }
 
-// Ahead returns the view in which the proposal stands among the active layouts and
-// nobody who is gone owns anything, or is a member. Its digest is another one, so
-// that only nodes which know the same compare what they hold. Without a proposal, and
-// without members that are gone, it is v.
+// Ahead returns the pending view: v with p's proposal added to the active layouts, and with the gone nodes
+// excluded from members and owners. The result has its own digest, so that only nodes with the same pending
+// view compare their data. If there is no proposal and no member is gone, Ahead returns v.
 func (v View) Ahead(p Prospect) View {
 	if v.Newest() == nil {
 		return v
@@ -132,10 +132,10 @@ func (v View) Ahead(p Prospect) View {
 	return v
 }
 
-// Proposed returns the one of the active layouts that is only proposed, nil if none is.
+// Proposed returns the proposed layout of a view returned by [View.Ahead], or nil if there is none.
 func (v View) Proposed() *Layout { return v.proposed }
 
-// present returns the ids, which are not the caller's, that are not gone.
+// withoutGone returns ids without the nodes that are gone. It does not modify ids, which may be shared.
 func (v View) present(ids []kv.NodeID) []kv.NodeID {
 	if len(v.gone) == 0 {
 		return ids
@@ -148,13 +148,13 @@ func (v View) isGone(id kv.NodeID) bool {
 	return found
 }
 
-// The encoding of a prospect, canonical:
+// prospectEncoding is the version of the canonical encoding of a prospect:
 //
-//	byte      version of the encoding, 1
-//	varint    length of the encoding of the proposed layout, and that; 0: none
-//	varint    Pauses
-//	varint    count of ids that are gone, then by ascending id each: 8 bytes
-//	          the removals that few members decided, if there are any
+//	byte    version of the encoding, 1
+//	varint  length of the encoded proposal (0 if none), then the proposal
+//	varint  Pauses
+//	varint  number of gone nodes, then 8 bytes for each id, ascending
+//	        the removals in Few, only if there are any
 const prospectEncoding = 1
 
 // Append appends the canonical encoding of the prospect to dst.
@@ -176,7 +176,7 @@ func (p Prospect) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeProspect reads what [Prospect.Append] writes, and nothing else.
+// DecodeProspect decodes the output of [Prospect.Append] and rejects any other input.
 func DecodeProspect(b []byte) (Prospect, error) {
 	p, err := decodeProspect(wire.NewReader(b))
 	if err != nil {

@@ -5,13 +5,13 @@ import (
 	"slices"
 )
 
-// population is who there is to place: members by their index in the layout,
-// grouped into zones. Members of weight 0 are in no zone.
+// population holds the members to be placed, identified by their index in the layout and grouped by zone.
+// Members with weight 0 are in no zone.
 type population struct {
 	partitions int
 	weights    []uint32
-	zoneOf     []int      // zone of each member, -1 for weight 0
-	zones      [][]uint16 // members of each zone; zones ordered by name
+	zoneOf     []int      // zone index of each member; -1 if its weight is 0
+	zones      [][]uint16 // members of each zone, with zones ordered by name
 }
 
 func newPopulation(members []Member, partitions int) *population {
@@ -40,11 +40,10 @@ func newPopulation(members []Member, partitions int) *population {
 	return pop
 }
 
-// spread is the rule for the zones of the first n owners: they are dealt in
-// rounds, each of which takes one owner from every zone that has one left. So
-// every zone gives at least least and at most most of the n, and all zones
-// together give extra above their least. With n up to the number of zones,
-// least is 0 and most is 1: distinct zones.
+// zoneRule limits how the first n owners of a partition are spread over zones. Owners are dealt in rounds,
+// and each round takes one owner from every zone that still has a member. So zone z supplies between least[z]
+// and most[z] owners, and all zones together supply extra owners above their minimum. If n does not exceed
+// the number of zones, least is 0 and most is 1, so all owners are in different zones.
 type spread struct {
 	least, most []int
 	extra       int
@@ -67,11 +66,10 @@ func (pop *population) spread(n int) spread {
 	}
 }
 
-// quotas returns, for each member, in how many partitions it should be among
-// the first n owners: proportional to weight as far as a member can be there
-// at most once and its zone no less and no more often than s allows, that is,
-// water-filling between those bounds. What integers leave over goes first to
-// those whose present load shows that they already carry it.
+// computeQuotas returns, for each member, the number of partitions in which it should be among the first n
+// owners. Quotas are proportional to weight within two bounds: a member appears at most once per partition,
+// and each zone obeys the rule s. The method is water-filling. Rounding remainders go first to members whose
+// current load already includes them.
 func (pop *population) quotas(n int, s spread, load []int) []int {
 	zoneQuota := pop.zoneQuotas(n, s, load)
 	quota := make([]int, len(pop.weights))
@@ -81,7 +79,7 @@ func (pop *population) quotas(n int, s spread, load []int) []int {
 	return quota
 }
 
-// zoneQuotas shares n owners in every partition among the zones.
+// zoneQuotas divides the n slots of every partition among the zones, and returns each zone's total.
 func (pop *population) zoneQuotas(n int, s spread, load []int) []int {
 	at := func(level uint64, z int) int {
 		sum := 0
@@ -110,7 +108,7 @@ func (pop *population) zoneQuotas(n int, s spread, load []int) []int {
 	return quota
 }
 
-// fill shares total among the members of one zone.
+// shareInZone divides total slots among the members of one zone, and stores their shares in quota.
 func (pop *population) fill(quota []int, members []uint16, total int, load []int) {
 	level := pop.highest(total, func(level uint64) int {
 		sum := 0
@@ -131,15 +129,15 @@ func (pop *population) fill(quota []int, members []uint16, total int, load []int
 	}
 }
 
-// at returns the load of member m when the water stands at level, in units of
-// 2^-32 slots per weight: a step of the level adds at most one slot.
+// loadAtLevel returns the load of member m at a water-filling level. The level is in units of 2^-32 slots per
+// unit of weight, so raising it by one adds at most one slot.
 func (pop *population) at(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))
 }
 
-// highest returns the highest level at which total, which grows with the
-// level, does not exceed limit. At the top level every member is everywhere.
+// highestLevel returns the highest water-filling level at which total does not exceed limit. The function
+// total must not decrease with the level. At the top level, every member is in every partition.
 func (pop *population) highest(limit int, total func(level uint64) int) uint64 {
 	low, top := uint64(0), uint64(pop.partitions)<<32
 	for low < top {
@@ -153,8 +151,8 @@ func (pop *population) highest(limit int, total func(level uint64) int) uint64 {
 	return low
 }
 
-// share raises quota by at most room until it sums to total, first where more
-// is carried already, so that little moves.
+// distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It first raises
+// entries that already carry more than their quota, so that little data moves.
 func share(total int, quota, room, carried []int) {
 	left := total
 	for _, q := range quota {

@@ -10,7 +10,7 @@ import (
 func TestSpread(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
-		zones []int // members of each
+		zones []int // number of members in each zone
 		n     int
 		least []int
 		most  []int
@@ -83,8 +83,8 @@ func TestQuotas(t *testing.T) {
 	}
 }
 
-// Quotas add up, stay within bounds, and no two members could be brought closer
-// to their weights by one giving the other two places or more.
+// Quotas add up to the number of slots and stay within their bounds. Moving two slots from one member to
+// another never brings both closer to their weights.
 func TestQuotasAreFair(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 20)

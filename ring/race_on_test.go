@@ -2,6 +2,6 @@
 
 package ring
 
-// underRace is true under the race detector, which has nothing to find here and
-// makes large tables slow.
+// underRace is true under the race detector, which makes large tables slow and has no concurrency to check
+// here.
 const underRace = true

@@ -10,20 +10,22 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Removal is of a node that half of the members or fewer took out of the cluster. The
-// others may go on elsewhere, and may have taken out these.
+// Removal records that a node was removed from the cluster without a majority of the members. The other
+// members may still be running on the other side of a network partition, and may have removed the removers in
+// turn.
 type Removal struct {
 	ID kv.NodeID
-	// By are the members, ascending, that are known to have stored it when it was
-	// ordered: one to [MaxRemovers].
+	// By lists, in ascending order, the members that were known to have stored the removal when it was
+	// requested. It has 1 to [MaxRemovers] entries.
 	By []kv.NodeID
 }
 
-// MaxRemovers bounds [Removal.By]. Sides that are larger count as equal.
+// MaxRemovers is the maximum length of [Removal.By]. Larger sides of a network partition count as equal in
+// size.
 const MaxRemovers = 1024
 
-// RemovedBy returns by whom a node that is gone was taken out. Nobody stands for more
-// than half of the members, and for a node that left by itself: that is for good.
+// RemovedBy returns the members that removed a gone node without a majority. It returns nil if a majority
+// removed the node or the node left voluntarily. Both of those cases are final.
 func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	if i, found := slices.BinarySearchFunc(p.Few, id, Removal.compare); found {
 		return p.Few[i].By
@@ -31,14 +33,12 @@ func (p Prospect) RemovedBy(id kv.NodeID) []kv.NodeID {
 	return nil
 }
 
-// Yields reports whether a node that knows p ends, now that another one tells it that it
-// was taken out, by these members: nobody stands for more than half, as for
-// [Prospect.RemovedBy].
+// Yields reports whether the local node, whose prospect is p, must accept its own removal. The node teller
+// has reported that the members in by removed it. An empty by means a majority, as in [Prospect.RemovedBy].
 //
-// If its own side took out some of them in turn, or the one that tells it, only one of the two sides goes on: that
-// of more than half of the members, else the larger one, else that of the smallest id.
-// Both go by who stood by the removals when they were ordered, which never changes. So
-// whatever changes meanwhile, never do both end.
+// If the local side has in turn removed teller or a member of by, only one side continues. A majority wins,
+// then the larger side, then the side with the smallest id. Both sides compare the members that supported
+// each removal when it was requested. Those lists never change, so the two sides never both yield.
 func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	if len(by) == 0 {
 		return true
@@ -47,9 +47,8 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	return !took || len(own) > 0 && compareSides(own, by) > 0
 }
 
-// against reports whether any of these nodes was removed, and by which members; nil stands
-// for more than half of the members. If several were removed, by is the largest group that
-// removed one.
+// findRemovers reports whether any of the given nodes was removed, and by which members. A nil list means a
+// majority. If several were removed, by is the largest group that removed one.
 func (p Prospect) against(ids []kv.NodeID) (by []kv.NodeID, took bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
@@ -66,13 +65,13 @@ func (p Prospect) against(ids []kv.NodeID) (by []kv.NodeID, took bool) {
 	return by, took
 }
 
-// compareSides orders the sides of a cut: who goes on comes first.
+// compareSides orders two sides of a network partition. The side that continues comes first.
 func compareSides(a, b []kv.NodeID) int {
 	return cmp.Or(cmp.Compare(len(b), len(a)), slices.Compare(a, b))
 }
 
-// Decided returns p, of which before was known, as by decided it: if they are half of the
-// members of v or fewer, it says so of the members that p newly takes out.
+// Decided records who decided the removals that are in p but not in before. If the members in by are not a
+// majority of v, it adds a [Removal] for each newly removed member. Otherwise it returns p unchanged.
 func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	members := v.Members()
 	if len(by) == 0 || 2*len(by) > len(members) {
@@ -90,8 +89,8 @@ func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 	return p
 }
 
-// Disown returns what a node that knows p, and does not yield, is to know from then on of
-// those that took it out: see [Prospect.Yields].
+// Disown returns a prospect in which teller and the members in by are gone. A node merges it into p when
+// those nodes have removed it and it does not yield. See [Prospect.Yields].
 func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	next := Prospect{Gone: union([]kv.NodeID{teller}, by)}
 	if own, _ := p.against(next.Gone); len(own) > 0 {
@@ -102,12 +101,13 @@ func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
 	return next
 }
 
-// Foreign reports whether a view, to a node that knows v and p, is one of a side of the
-// cluster that its own side has removed: a layout in it does without the node, which is a
-// member, and without most of those that are not gone, but not without somebody who is.
-// Who learns such a view would be removed by it, though it may be the other side that has
-// to end. A layout with most of them was only made by somebody who had not heard of a
-// removal, say by a cancel, and has to be learnt.
+// Foreign reports whether the view other comes from a side of a network partition that the local side has
+// removed. The local node is self, and it knows v and p. The node must not merge a foreign view, which would
+// remove it although the other side may be the one that has to yield.
+//
+// A view is foreign if it has an unknown layout that omits self, omits most of the remaining members of v,
+// and contains a gone node. A layout that keeps most of the remaining members must be merged. Its author
+// merely had not learned of a removal, for example when it canceled a change.
 func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	if _, member := v.Member(self); !member || len(p.Gone) == 0 {
 		return false
@@ -118,7 +118,7 @@ func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	})
 }
 
-// most reports whether half or more of the members of v that are not gone are those of l.
+// hasMostMembers reports whether l contains at least half of the members of v that are not gone.
 func (p Prospect) most(v View, l *Layout) bool {
 	in, out := 0, 0
 	for _, m := range v.Members() {
@@ -134,9 +134,9 @@ func (p Prospect) most(v View, l *Layout) bool {
 	return in >= out
 }
 
-// Repented returns p without what a few members decided: it is what remains of it to a
-// node whose side of a cut has ended. That the node itself was another one before, which is
-// gone, remains too.
+// Repented returns the prospect that a node keeps after its side of a network partition has yielded. It drops
+// the proposal and undoes the removals that lacked a majority. The id former, under which the node itself ran
+// before, stays gone.
 func (p Prospect) Repented(former kv.NodeID) Prospect {
 	return Prospect{Gone: slices.DeleteFunc(slices.Clone(p.Gone), func(id kv.NodeID) bool {
 		return id != former && len(p.RemovedBy(id)) > 0
@@ -147,8 +147,8 @@ func (r Removal) compare(id kv.NodeID) int { return cmp.Compare(r.ID, id) }
 
 func (r Removal) equal(o Removal) bool { return r.ID == o.ID && slices.Equal(r.By, o.By) }
 
-// mergeRemovals returns the removals that either knows, by id. Of two of one node it is
-// the one by more members.
+// mergeRemovals returns the union of two lists of removals, sorted by node id. Of two removals of the same
+// node, it keeps the one that more members supported.
 func mergeRemovals(a, b []Removal) []Removal {
 	if len(b) == 0 {
 		return a
@@ -158,8 +158,8 @@ func mergeRemovals(a, b []Removal) []Removal {
 	return slices.Clip(slices.CompactFunc(all, func(x, y Removal) bool { return x.ID == y.ID }))
 }
 
-// appendRemovals appends the encoding of removals to dst: their count, then of each the
-// id, the count of the members that stood by it, and their ids.
+// appendRemovals appends the number of removals, and then for each the node id, the number of supporting
+// members, and their ids.
 func appendRemovals(dst []byte, few []Removal) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(few)))
 	for _, r := range few {
@@ -172,7 +172,7 @@ func appendRemovals(dst []byte, few []Removal) []byte {
 	return dst
 }
 
-// readRemovals reads the end of a prospect: nothing, or what appendRemovals writes.
+// readRemovals decodes the optional list of removals at the end of an encoded prospect.
 func readRemovals(r *wire.Reader) []Removal {
 	if r.Err() != nil || r.Len() == 0 {
 		return nil
@@ -193,7 +193,8 @@ func readRemovals(r *wire.Reader) []Removal {
 
 var errRemovals = errors.New("removals out of order, by nobody, or of nodes that are not gone")
 
-// checkRemovals refuses what [Prospect.Append] does not write.
+// checkRemovals returns an error if the decoded removals are unsorted, have no supporters, or name a node
+// that is not gone.
 func (p Prospect) checkRemovals() error {
 	for i, r := range p.Few {
 		if i > 0 && p.Few[i-1].ID >= r.ID || !p.IsGone(r.ID) || len(r.By) == 0 || !ascending(r.By) {

@@ -12,8 +12,8 @@ import (
 
 func ids(list ...kv.NodeID) []kv.NodeID { return list }
 
-// removing returns what the members by know that took out others, which few says of
-// half of them or fewer.
+// prospectAfterRemoval returns the prospect of the members in by after they have removed the nodes in gone.
+// If few is true, they were not a majority.
 func removing(by, gone []kv.NodeID, few bool) Prospect {
 	p := Prospect{Gone: gone}
 	for _, id := range gone {
@@ -48,8 +48,8 @@ func TestYields(t *testing.T) {
 	}
 }
 
-// Whatever two sides decided, one after the other, and whoever of them meets: never do
-// both end.
+// Whichever removals two sides of a network partition decide, and whichever of their nodes meet, the two
+// never both yield.
 func TestNeverDoBothYield(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 100_000 {
@@ -65,7 +65,7 @@ func TestNeverDoBothYield(t *testing.T) {
 		var knows [2]Prospect
 		for i, own := range sides {
 			for _, id := range sides[1-i] {
-				by := slices.Clone(own)[rng.IntN(len(own)):] // some were away
+				by := slices.Clone(own)[rng.IntN(len(own)):] // some members of the side were down
 				if rng.IntN(3) > 0 {
 					knows[i] = knows[i].Merge(removing(by, ids(id), 2*len(by) <= members))
 				}
@@ -108,7 +108,7 @@ func TestRemovalsMergeAndTravel(t *testing.T) {
 	}
 }
 
-// A cut leaves {1,2,3}, which removed 4, and {4,5}, which removed the others.
+// A network partition separates {1,2,3}, which removed node 4, from {4,5}, which removed the other three.
 func TestForeign(t *testing.T) {
 	v := viewWith(t, layoutOf(t, 1, 2, 3, 4, 5))
 	next, err := v.Succeed(membersOf(4, 5))
@@ -127,7 +127,7 @@ func TestForeign(t *testing.T) {
 	}
 }
 
-// A cut leaves {1,2,5}, which removed 3, and {4}, which took back that 5 joined.
+// A network partition separates {1,2,5}, which removed node 3, from {4}, which canceled the join of node 5.
 func TestLayoutOfWhoHasNotHeardOfARemoval(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)

@@ -2,39 +2,39 @@ package ring
 
 import "slices"
 
-// chains are ways to even out loads: u gives a place to v, v one of its own
-// elsewhere to w, and so on, from a member over its quota to one short of it. A
-// step moves data if the giver had the place before and the taker had not.
+// chainFilter selects the chains that a search may apply. A chain evens out loads through a series of
+// transfers: member u gives a slot to v, v gives one of its other slots to w, and so on. It leads from a
+// member over its quota to a member under its quota. A transfer moves data if the giver owned the partition
+// in the previous layout and the receiver did not.
 type chains struct {
-	moves  int                 // how many steps of a chain may move data
-	behind bool                // only to members further behind in the row
-	loose  bool                // to members not due up to slack over quota, from such down to slack below
-	place  func(slot int) bool // which places may change hands; nil: all
-	from   func(m uint16) bool // where a chain may start; nil: anywhere
-	to     func(m uint16) bool // where a chain may end; nil: anywhere
+	moves  int                 // maximum number of transfers in a chain that may move data
+	behind bool                // transfer only to members that appear later in the same row
+	loose  bool                // let balanced members give or take slots within their slack
+	place  func(slot int) bool // selects the slots that may be transferred; nil selects all
+	from   func(m uint16) bool // selects the members at which a chain may start; nil selects all
+	to     func(m uint16) bool // selects the members at which a chain may end; nil selects all
 }
 
 func (c *chains) starts(m uint16) bool { return c.from == nil || c.from(m) }
 func (c *chains) ends(m uint16) bool   { return c.to == nil || c.to(m) }
 
-// search applies chains, those first that move the least, then the shortest,
-// in phases: it finds the layers of members that chains reach, then chains
-// through the layers until none is left (Dinic: Algorithm for solution of a
-// problem of maximum flow in networks with power estimation, 1970).
+// search applies chains of slot transfers, preferring those that move the least data and then the shortest.
+// It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
+// flow in networks with power estimation", 1970). Each phase sorts the reachable members into layers, and
+// then applies chains through the layers until none is left.
 //
-// From a layer, steps that move nothing lead to the next. Where they reach
-// nobody more, steps that move data lead from all layers since the last such
-// step to one new layer.
+// Transfers that move no data lead from each layer to the next. When they reach no new member, transfers that
+// move data lead to one new layer, from all layers added since the last such transfer.
 type search struct {
 	*stage
 	chains
-	due []bool // of each member: at the outset it missed its quota by more than slack
+	due []bool // for each member, whether it missed its quota by more than the slack at the start
 
-	layer  []int    // of each member: its layer, -1 if not reached or a dead end
-	layers []*crowd // the members of each, dead ends left out
-	bases  []int    // the layers that steps which move data lead to; at first 0
-	next   []int    // of each member: which of its places to try next
-	rows   []int    // the partitions that the chain under construction changes
+	layer  []int    // layer of each member; -1 if it is unreached or a dead end
+	layers []*crowd // members of each layer, without the dead ends
+	bases  []int    // layer 0, followed by the layers that are reached by transfers that move data
+	next   []int    // for each member, the index of the next of its slots to try
+	rows   []int    // partitions that the chain under construction changes
 }
 
 func newSearch(st *stage) *search {
@@ -47,7 +47,7 @@ func newSearch(st *stage) *search {
 	return s
 }
 
-// exhaust applies chains until there is none.
+// applyAll applies chains that match c until none is left.
 func (s *search) exhaust(c chains) {
 	s.chains = c
 	for again := true; again; {
@@ -65,8 +65,8 @@ func (s *search) leeway(m uint16) int {
 	return 0
 }
 
-// findLayers finds layers up to the first with a member that takes, and
-// reports whether there is one.
+// findLayers builds layers until one contains a member that can take a slot. It reports whether it found such
+// a member.
 func (s *search) findLayers() bool {
 	rest, takers := s.start()
 	if takers == 0 {
@@ -89,8 +89,8 @@ func (s *search) findLayers() bool {
 	}
 }
 
-// start makes the layer of the members that give. It returns the others, and
-// how many of these take.
+// startLayers builds layer 0 from the members that can give a slot. It returns the other members, and how
+// many of them can take a slot.
 func (s *search) start() (rest *crowd, takers int) {
 	givers, rest := s.newCrowd(), s.newCrowd()
 	for z, members := range s.zones {
@@ -111,8 +111,8 @@ func (s *search) start() (rest *crowd, takers int) {
 	return rest, takers
 }
 
-// addLayer takes out of rest the members one step from those of from to make a
-// layer, and reports whether one of them takes.
+// addLayer builds the next layer from the members of rest that are one transfer away from the layers in from,
+// and removes them from rest. It reports whether one of them can take a slot.
 func (s *search) addLayer(from []*crowd, moving bool, rest *crowd) (found bool) {
 	layer := s.newCrowd()
 	reach := func(v uint16) verdict {
@@ -138,8 +138,8 @@ func (s *search) addLayer(from []*crowd, moving bool, rest *crowd) (found bool) 
 	return found
 }
 
-// applyChains applies chains through the layers until there is none, and
-// reports whether there was one.
+// applyChains applies chains through the current layers until none is left. It reports whether it applied
+// any.
 func (s *search) applyChains() (applied bool) {
 	for _, z := range s.layers[0].zones {
 		for _, u := range s.layers[0].byZone[z] {
@@ -151,11 +151,11 @@ func (s *search) applyChains() (applied bool) {
 	return applied
 }
 
-// giveOne lets u give one of its places to a member of a layer to come that is
-// short of its quota or can give one in turn. It reports false if u cannot.
+// giveOne transfers one slot of u to a member of a later layer that is under its quota or can pass on a slot
+// in turn. It reports whether it succeeded.
 func (s *search) giveOne(u uint16) bool {
 	free := s.layer[u] + 1
-	base, _ := slices.BinarySearch(s.bases, free) // of the next steps that move data
+	base, _ := slices.BinarySearch(s.bases, free) // index of the next layer that is reached by moving data
 	for ; s.next[u] < len(s.slots[u]); s.next[u]++ {
 		slot := s.slots[u][s.next[u]]
 		if !s.mayChange(slot) {
@@ -176,8 +176,8 @@ func (s *search) giveOne(u uint16) bool {
 	return false
 }
 
-// giveTo finds who of a layer can take the place at slot, after passing on one
-// of its own if the layer is not the last. It returns none if nobody can.
+// giveTo returns a member of the given layer that can take slot, or none. Unless the layer is the last, that
+// member first passes on one of its own slots.
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
@@ -191,24 +191,23 @@ func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	})
 }
 
-// mayChange reports whether the place at slot may change hands: two changes of
-// one row by one chain might together break the rule for zones.
+// mayChange reports whether slot may be transferred. A chain changes each row at most once, because two
+// changes together might break the zone rule.
 func (s *search) mayChange(slot int) bool {
 	return (s.place == nil || s.place(slot)) && !slices.Contains(s.rows, slot/s.width)
 }
 
-// verdict is what becomes of a member that was asked to take a place.
+// offerResult is a member's response when it is offered a slot.
 type verdict int
 
 const (
-	drop verdict = iota // it is out; ask the next
-	skip                // not by this step; ask the next
-	stop                // it takes
+	drop verdict = iota // the member is removed from the candidates; try the next
+	skip                // the member cannot be reached by this kind of transfer; try the next
+	stop                // the member takes the slot
 )
 
-// ask asks the members of a layer, who are those of a crowd, to take the place
-// at slot by a step that moves data or by one that does not, until one says
-// stop. It returns that one, or none.
+// offerSlot offers slot to the members of a layer, which c holds, until one accepts. It returns that member,
+// or none. The argument moving selects transfers that move data or transfers that do not.
 func (s *search) ask(slot int, moving bool, layer int, c *crowd, answer func(uint16) verdict) uint16 {
 	row, before := s.rowOf(slot), s.before(slot)
 	had := slices.Contains(before, s.table[slot])
@@ -242,12 +241,13 @@ func (s *search) ask(slot int, moving bool, layer int, c *crowd, answer func(uin
 	return none
 }
 
-// before returns who were the first n owners of slot's partition before.
+// previousOwners returns the first n owners of slot's partition in the previous layout.
 func (s *search) before(slot int) []uint16 {
 	return s.oldRow(slot / s.width)[:min(s.n, s.oldWidth)]
 }
 
-// askSome asks those of some members that are of the layer.
+// offerToMembers offers slot to the listed members that are in the given layer, and returns the first that
+// accepts, or none.
 func (s *search) askSome(slot int, some []uint16, layer int, answer func(uint16) verdict) uint16 {
 	owners, from := s.rowOf(slot)[:s.n], s.zoneOf[s.table[slot]]
 	for _, v := range some {
@@ -261,8 +261,8 @@ func (s *search) askSome(slot int, some []uint16, layer int, answer func(uint16)
 	return none
 }
 
-// mayFollow reports whether the rule for zones lets a member of one zone take
-// the place of one of another among owners, the first n of a partition.
+// zoneRuleAllows reports whether a member of zone to may replace a member of zone from among owners, the
+// first n owners of a partition.
 func (s *search) mayFollow(owners []uint16, from, to int) bool {
 	return from == to ||
 		s.inZone(owners, to) < s.rule.most[to] && s.inZone(owners, from) > s.rule.least[from]
@@ -278,10 +278,10 @@ func (s *search) inZone(owners []uint16, zone int) int {
 	return n
 }
 
-// crowd is a set of members by zone.
+// memberSet is a set of member indexes, grouped by zone.
 type crowd struct {
 	byZone [][]uint16
-	zones  []int // that are not empty
+	zones  []int // zones that have members in the set
 }
 
 func (s *search) newCrowd() *crowd { return &crowd{byZone: make([][]uint16, len(s.zones))} }
@@ -293,8 +293,8 @@ func (c *crowd) add(z int, m uint16) {
 	c.byZone[z] = append(c.byZone[z], m)
 }
 
-// ask asks the members of zone z that are not among owners, drops them from
-// the crowd as answer says, and returns the one that says stop, or none.
+// offerInZone offers a slot to the members of zone z that are not in owners. It removes the members that
+// decline from the set, and returns the first that accepts, or none.
 func (c *crowd) ask(z int, owners []uint16, answer func(uint16) verdict) uint16 {
 	members := c.byZone[z]
 	for i := 0; i < len(members); {

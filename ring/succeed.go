@@ -6,34 +6,34 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A layout that follows others descends from all that its maker knew active. It
-// may be computed, or take over a table that there is.
+// A new layout descends from all layouts that were active in its author's view. Its table is either computed
+// or copied from an existing layout.
 
-// DescendsFrom reports whether l was made with the layout of this hash known.
+// DescendsFrom reports whether the layout with the hash h is one of l's ancestors.
 func (l *Layout) DescendsFrom(h Hash) bool { return slices.Contains(l.ancestors, h) }
 
-// Heads returns the active layouts from which no other active one descends: more
-// than one if the cluster was changed in two places at once.
+// Heads returns the active layouts from which no other active layout descends. There are several if the
+// topology was changed concurrently on different nodes.
 func (v View) Heads() []*Layout {
 	return v.without(func(l, m *Layout) bool { return m.DescendsFrom(l.hash) })
 }
 
-// Roots returns the active layouts that descend from no other active one: those
-// that were complete, and that all others are to follow.
+// Roots returns the active layouts that descend from no other active layout. Their owners had the complete
+// data before the current changes began.
 func (v View) Roots() []*Layout {
 	return v.without(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
 }
 
-// without returns the active layouts l but those for which there is an active m with
-// out(l, m).
+// filterActive returns the active layouts, except each l for which out(l, m) is true for some active layout
+// m.
 func (v View) without(out func(l, m *Layout) bool) []*Layout {
 	return slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool {
 		return slices.ContainsFunc(v.active, func(m *Layout) bool { return out(l, m) })
 	})
 }
 
-// Succeed computes the layout of members that follows all active ones, moving
-// little of what the newest of them says. Errors match [ErrInvalid].
+// Succeed computes a layout for members that descends from all active layouts, and moves little data relative
+// to the newest. Errors match [ErrInvalid].
 func (v View) Succeed(members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
@@ -46,16 +46,16 @@ func (v View) Succeed(members []Member) (*Layout, error) {
 	return v.following(*next), nil
 }
 
-// Restore returns the layout that follows all active ones with the members and the
-// table of old, as they are: what was computed may come out differently today.
+// Restore returns a layout that descends from all active layouts and has exactly the members and owners of
+// old. It copies the table, because computing it again could give a different result.
 func (v View) Restore(old *Layout) *Layout {
 	next := *old
 	next.version = v.Newest().version + 1
 	return v.following(next)
 }
 
-// Replace is [View.Succeed] with by in the place of old: by owns what old does, and
-// nothing else moves, unless weights or zones are others. Errors match [ErrInvalid].
+// Replace is like [View.Succeed], but the new node by takes over the partitions of the member old. No other
+// data moves, unless weights or zones change too. Errors match [ErrInvalid].
 func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
@@ -74,7 +74,8 @@ func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	return v.following(*next), nil
 }
 
-// renamed returns the members and the table of l with one id in the place of another.
+// withReplacedID returns a copy of l in which the member old has the id by. Only its members and slots are
+// updated.
 func (l *Layout) renamed(old, by kv.NodeID) *Layout {
 	as := *l
 	as.members = slices.Clone(l.members)
@@ -93,7 +94,8 @@ func (l *Layout) renamed(old, by kv.NodeID) *Layout {
 	return &as
 }
 
-// following finishes l, whose ancestors become all active layouts and theirs.
+// finishSuccessor completes l as a successor of v: its ancestors become all active layouts and their
+// ancestors.
 func (v View) following(l Layout) *Layout {
 	l.ancestors = nil
 	add := func(h Hash) {
@@ -111,14 +113,14 @@ func (v View) following(l Layout) *Layout {
 	}
 	l.ancestors = l.ancestors[max(0, len(l.ancestors)-MaxAncestors):]
 	next := newLayout(l)
-	for v.Knows(next.hash) { // the same was proposed before and withdrawn, and that is for ever
+	for v.Knows(next.hash) { // an identical proposal was withdrawn, which is permanent, so this one needs a new hash
 		l.version++
 		next = newLayout(l)
 	}
 	return next
 }
 
-// Replicas returns how many partitions each member is one of the first n owners of.
+// Replicas returns, for each member, the number of partitions in which it is among the first n owners.
 func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 	count := make(map[kv.NodeID]int, len(l.members))
 	for p := range l.partitions {
@@ -129,8 +131,8 @@ func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 	return count
 }
 
-// Moved returns how many replicas of partitions, at n, have another owner in next
-// than in l, by their new owner.
+// Moved returns, for each member, the number of partitions that it must copy when the cluster changes from l
+// to next, at replication factor n.
 func (l *Layout) Moved(next *Layout, n int) map[kv.NodeID]int {
 	moved := make(map[kv.NodeID]int)
 	for p := range l.partitions {

@@ -99,7 +99,7 @@ func TestRestore(t *testing.T) {
 	}
 }
 
-// What was withdrawn may be proposed again, as another layout.
+// A withdrawn change can be proposed again, and gets a layout with a different hash.
 func TestSucceedAfterWithdrawal(t *testing.T) {
 	v := viewWith(t, layoutOf(t, 1, 2, 3))
 	first, err := v.Succeed(membersOf(1, 2))

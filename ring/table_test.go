@@ -10,11 +10,12 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 )
 
-// The sizes at which placement is judged: at least 64 partitions a node, n=3.
+// tableSizes are the cluster sizes at which placement is measured, at n=3 and with at least 64 partitions per
+// node.
 var tableSizes = []int{3, 4, 5, 10, 30, 100, 300, 1000}
 
-// TestTable prints the table by which placement is judged and holds it to the
-// goals. DESIGN.md explains the columns.
+// TestTable prints the measurements of placement quality and checks them against the goals. DESIGN.md
+// explains the columns.
 func TestTable(t *testing.T) {
 	for _, shares := range [][]int{nil, {1, 1, 1}, {6, 5, 4, 3, 2}} {
 		var out strings.Builder
@@ -34,16 +35,16 @@ func TestTable(t *testing.T) {
 	}
 }
 
-// row is one line of the table.
+// row holds the measurements for one cluster size.
 type row struct {
 	nodes, partitions int
-	peak              [4]float64 // largest load over the mean, at n = 1, 2, 3, 5
-	share             float64    // largest load over what weights and zones allow, at n = 3, also after each change
-	join, leave       float64    // moved over the least possible
-	double, half      float64    // the same, for one weight
-	zones             int        // violations, also after each change
+	peak              [4]float64 // largest load divided by the mean, at n = 1, 2, 3 and 5
+	share             float64    // largest ratio of load to quota at n = 3, before and after each change
+	join, leave       float64    // data moved by a join and by a leave, divided by the minimum
+	double, half      float64    // data moved when one weight doubles or halves, divided by the minimum
+	zones             int        // number of zone rule violations, before and after each change
 	first, again      time.Duration
-	lookup            float64 // ns
+	lookup            float64 // nanoseconds per lookup
 	allocs            float64
 }
 
@@ -82,13 +83,14 @@ func measure(t *testing.T, nodes int, shares []int) *row {
 	return r
 }
 
-// change returns what a change moves over the least it could.
+// measureChange returns the data moved by a change divided by the minimum, and updates the row's share and
+// zones.
 func (r *row) change(l, to *Layout) float64 {
 	r.share = max(r.share, peakOverQuota(to, setSize))
 	r.zones += zoneViolations(to)
 	got, least := moved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
-		return float64(1 + got) // as it should be, if nothing moved
+		return float64(1 + got) // 1 if nothing moved, which is optimal
 	}
 	return float64(got) / float64(least)
 }

@@ -13,22 +13,20 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Limits of a [View].
+// Limits on the size of a [View].
 const (
-	MaxActive  = 1024    // active layouts
-	MaxRetired = 1 << 20 // retired layouts
+	MaxActive  = 1024    // maximum number of active layouts
+	MaxRetired = 1 << 20 // maximum number of retired layouts
 )
 
-// ErrViewFull is matched by the error of a change that would take a view over
-// [MaxActive] or [MaxRetired].
+// ErrViewFull is matched by the error for a change that would exceed [MaxActive] or [MaxRetired].
 var ErrViewFull = errors.New("too many layouts in the view: " +
 	"let the pending layout changes complete first, removing nodes that will not return")
 
-// ErrUnknownLayout is matched by the error of a change to a layout that the
-// view does not know.
+// ErrUnknownLayout is matched by the error for an operation on a layout that the view does not contain.
 var ErrUnknownLayout = errors.New("layout not in the view")
 
-// ClusterError refuses what belongs to another cluster.
+// ClusterError reports a layout or view that belongs to another cluster.
 type ClusterError struct {
 	Want, Got ClusterID
 }
@@ -37,25 +35,24 @@ func (e *ClusterError) Error() string {
 	return fmt.Sprintf("this is cluster %s, got a layout of cluster %s: clusters never merge; check the seed addresses", e.Want, e.Got)
 }
 
-// View is what a node knows of its cluster's layouts: those that it knows, and
-// those of them that are retired. It only ever grows, by [View.Merge], so that
-// nodes which exchange views come to agree without a leader. Of a retired
-// layout it keeps the hash alone.
+// View is the set of layouts that a node knows, each of them active or retired. For a retired layout it keeps
+// only the hash. A view only grows, through [View.Merge], so nodes that exchange views converge without a
+// leader.
 //
-// The zero View knows nothing and belongs to no cluster yet. Views are
-// immutable values: what changes one returns another.
+// The zero View is empty and belongs to no cluster. Views are immutable: methods that change a view return a
+// new one.
 type View struct {
 	cluster ClusterID
 	active  []*Layout // newest first, see compareAge
-	retired []Hash    // ascending; none is the hash of an active layout
+	retired []Hash    // sorted hashes of the retired layouts; never includes an active layout
 	digest  uint64
 
-	// Only in what [View.Ahead] returns:
-	gone     []kv.NodeID // ascending
-	proposed *Layout     // one of active; nil: none
+	// The remaining fields are set only in views returned by [View.Ahead].
+	gone     []kv.NodeID // sorted ids of the members that are permanently gone
+	proposed *Layout     // the element of active that is only proposed, or nil
 }
 
-// newView puts the view of the given parts, which it may reorder, in order.
+// newView builds a view in canonical form. It may modify the slices that it is given.
 func newView(cluster ClusterID, known []*Layout, retired []Hash) (View, error) {
 	slices.SortFunc(retired, compareHash)
 	retired = slices.Compact(retired)
@@ -81,7 +78,7 @@ func compareAge(a, b *Layout) int {
 	return compareHash(b.hash, a.hash)
 }
 
-// sum computes the digest: 0 for the zero View.
+// computeDigest returns the hash of the view's content, or 0 for the zero View.
 func (v View) sum() uint64 {
 	if v.cluster == (ClusterID{}) {
 		return 0
@@ -98,21 +95,18 @@ func (v View) sum() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Cluster returns the cluster whose layouts these are; zero if the view knows
-// nothing.
+// Cluster returns the id of the view's cluster, or the zero id if the view is empty.
 func (v View) Cluster() ClusterID { return v.cluster }
 
-// Active returns the layouts that are known and not retired, in which every
-// request must find its replicas: the newest first, that is, by falling
-// version, then falling hash. The slice is shared: read only.
+// Active returns the layouts that are not retired. Every request must reach its replicas in each of them.
+// They are sorted newest first, by descending version and then by descending hash. The caller must not modify
+// the slice.
 func (v View) Active() []*Layout { return v.active }
 
-// Retired returns the hashes of the retired layouts, ascending. The slice is
-// shared: read only.
+// Retired returns the hashes of the retired layouts in ascending order. The caller must not modify the slice.
 func (v View) Retired() []Hash { return v.retired }
 
-// Knows reports whether the view holds the layout of this hash, active or
-// retired.
+// Knows reports whether the view contains the layout with the hash h, as active or as retired.
 func (v View) Knows(h Hash) bool {
 	return v.isRetired(h) || slices.ContainsFunc(v.active, func(l *Layout) bool { return l.hash == h })
 }
@@ -122,19 +116,18 @@ func (v View) isRetired(h Hash) bool {
 	return ok
 }
 
-// Digest is the fence that every message between peers carries: equal digests
-// mean equal views, save for a chance of 2^-64 for two that differ.
+// Digest returns a hash of the view. Every message between nodes carries it as a fence, so that a node with a
+// different view can reject the message. Different views collide with a probability of 2^-64.
 func (v View) Digest() uint64 { return v.digest }
 
-// With returns the view that also knows l. It fails with a [*ClusterError] if
-// l belongs to another cluster and with [ErrViewFull].
+// With returns v with the layout l added. It fails with a [*ClusterError] if l belongs to another cluster,
+// and with [ErrViewFull] if the view is at its limit.
 func (v View) With(l *Layout) (View, error) {
 	return v.Merge(View{cluster: l.cluster, active: []*Layout{l}})
 }
 
-// Retire returns the view in which the layout of the given hash is retired. It
-// fails with [ErrUnknownLayout] if the view does not know it, and with
-// [ErrViewFull].
+// Retire returns v with the layout of the hash h marked as retired. It fails with [ErrUnknownLayout] if v
+// does not contain that layout, and with [ErrViewFull] if the view is at its limit.
 func (v View) Retire(h Hash) (View, error) {
 	if !v.Knows(h) {
 		return View{}, fmt.Errorf("retire %s: %w", h, ErrUnknownLayout)
@@ -142,10 +135,9 @@ func (v View) Retire(h Hash) (View, error) {
 	return v.Merge(View{cluster: v.cluster, retired: []Hash{h}})
 }
 
-// Merge returns the view that knows whatever either knows. It is commutative,
-// associative and idempotent: what one has retired is retired in the union, be
-// it active in the other. It fails with a [*ClusterError] if the views belong
-// to different clusters and with [ErrViewFull].
+// Merge returns the union of two views. A layout that is retired in either view is retired in the result.
+// Merge is commutative, associative and idempotent. It fails with a [*ClusterError] if the views belong to
+// different clusters, and with [ErrViewFull] if the union is too large.
 func (v View) Merge(other View) (View, error) {
 	if v.cluster == (ClusterID{}) {
 		v.cluster = other.cluster
@@ -156,8 +148,8 @@ func (v View) Merge(other View) (View, error) {
 	return newView(v.cluster, slices.Concat(v.active, other.active), slices.Concat(v.retired, other.retired))
 }
 
-// Contains reports whether merging other would teach v nothing: v knows every
-// layout of other, and as retired those that other has retired.
+// Contains reports whether merging other into v would change nothing: v knows every layout of other, and has
+// retired every layout that other has retired.
 func (v View) Contains(other View) bool {
 	for _, l := range other.active {
 		if !v.Knows(l.hash) {
@@ -167,21 +159,21 @@ func (v View) Contains(other View) bool {
 	return !slices.ContainsFunc(other.retired, func(h Hash) bool { return !v.isRetired(h) })
 }
 
-// Without returns v without the active layouts that somebody has, to be merged with what
-// that one knows.
+// Without returns v without the active layouts for which has returns true. Use it to send a peer only the
+// layouts that it lacks, which it then merges into its own view.
 func (v View) Without(has func(Hash) bool) View {
 	v.active = slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool { return has(l.hash) })
 	v.digest = v.sum()
 	return v
 }
 
-// The encoding of a view, canonical:
+// viewEncoding is the version of the canonical encoding of a view:
 //
 //	byte      version of the encoding, 1
-//	16 bytes  cluster
-//	varint    count of active layouts, then newest first each:
-//	          varint length, encoding of the layout
-//	varint    count of retired layouts, then by ascending hash each: 16 bytes
+//	16 bytes  cluster id
+//	varint    number of active layouts, then for each, newest first:
+//	          varint length, encoded layout
+//	varint    number of retired layouts, then 16 bytes for each hash, ascending
 const viewEncoding = 1
 
 // Append appends the canonical encoding of the view to dst.
@@ -195,8 +187,8 @@ func (v View) Append(dst []byte) []byte {
 	return appendHashes(dst, v.retired)
 }
 
-// DecodeView reads what [View.Append] writes, and nothing else; it verifies
-// every layout as [DecodeLayout] does.
+// DecodeView decodes the output of [View.Append] and rejects any other input. It verifies every layout as
+// [DecodeLayout] does.
 func DecodeView(b []byte) (View, error) {
 	v, err := decodeView(wire.NewReader(b))
 	if err != nil {
@@ -228,7 +220,8 @@ func decodeView(r *wire.Reader) (View, error) {
 	return canonicalView(cluster, known, retired)
 }
 
-// canonicalView returns the view of the given parts if they are in order.
+// canonicalView builds a view from decoded parts. It returns an error unless they are already in canonical
+// form.
 func canonicalView(cluster ClusterID, known []*Layout, retired []Hash) (View, error) {
 	v, err := newView(cluster, slices.Clone(known), slices.Clone(retired))
 	if err != nil {

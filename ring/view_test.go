@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// testLayouts returns count layouts of one cluster, each the child of the one
-// before except the last two, which are siblings.
+// testLayouts returns count layouts of one cluster. Each is a child of the one before it, except that the
+// last two have the same parent.
 func testLayouts(tb testing.TB, count int) []*Layout {
 	tb.Helper()
 	all := make([]*Layout, 0, count)
@@ -28,7 +28,7 @@ func testLayouts(tb testing.TB, count int) []*Layout {
 	return all
 }
 
-// drawView draws a view of some of the layouts, some of these retired.
+// drawView generates a view with a random subset of the layouts, some of them retired.
 func drawView(t *rapid.T, layouts []*Layout, label string) View {
 	var v View
 	for i, l := range layouts {
@@ -44,7 +44,7 @@ func drawView(t *rapid.T, layouts []*Layout, label string) View {
 	return v
 }
 
-// must calls a method of a view that has to succeed.
+// must calls a method of a view and fails the test if it returns an error.
 func must[T any](t interface{ Fatal(args ...any) }, method func(T) (View, error), arg T) View {
 	v, err := method(arg)
 	if err != nil {
@@ -83,7 +83,7 @@ func TestMergeLaws(t *testing.T) {
 	})
 }
 
-// A view against sets of hashes.
+// TestViewModel compares merged views with a model made of sets of hashes.
 func TestViewModel(t *testing.T) {
 	layouts := testLayouts(t, 5)
 	rapid.Check(t, func(t *rapid.T) {
@@ -118,7 +118,7 @@ func TestViewRoundTrip(t *testing.T) {
 }
 
 func TestActiveIsNewestFirst(t *testing.T) {
-	layouts := testLayouts(t, 5) // versions 1, 2, 3, 4 and, a sibling of the fourth, 4
+	layouts := testLayouts(t, 5) // versions 1, 2, 3, 4 and 4; the last two have the same parent
 	var v View
 	for _, i := range []int{1, 4, 0, 3, 2, 4} {
 		v = must(t, v.With, layouts[i])
@@ -179,7 +179,7 @@ func TestViewFull(t *testing.T) {
 	must(t, room.With, layouts[MaxActive])
 }
 
-// Nothing that is done to a view, or to what it was made from, changes it.
+// No operation on a view, or on a view derived from it, modifies the original.
 func TestViewsAreImmutable(t *testing.T) {
 	layouts := testLayouts(t, 3)
 	v := must(t, View{}.With, layouts[0])

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// threeActors is the clock of a key with three replicas, each of which wrote.
+// threeActors returns the clock of a key that each of three replicas has written.
 func threeActors() Clock { return Clock{{1 << 40, 12}, {2 << 50, 7}, {3 << 60, 300}} }
 
 func BenchmarkClockMerge(b *testing.B) {

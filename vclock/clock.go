@@ -1,21 +1,19 @@
-// Package vclock keeps the causality of one key: dots, clocks, dotted version
-// vector sets and the tokens that carry clocks through clients.
+// Package vclock tracks the causal history of one key. It provides version vectors, dotted version vector
+// sets, and the signed tokens in which clients carry a causal context.
 //
-// A [Dot] names one write event. A [Clock] says which events a replica or a
-// client has seen: per actor, all events up to a counter. A [Set] holds the
-// values that no seen event has replaced, each under the dot of the event that
-// wrote it. Merging two sets keeps every value that both have, and every value
-// whose dot the other side has not seen; a value that the other side has seen
-// and no longer holds was replaced there.
+// A [Dot] identifies one write. A [Clock] is a version vector: for each actor, it records the writes that a
+// replica or client has seen, as a counter. A [Set] holds the concurrent values (siblings) that no later
+// write has replaced, each with the dot of its write. Merging two sets keeps every value that both hold, and
+// every value whose dot the other set has not seen. If a set has seen a dot but does not hold its value, the
+// value was replaced there.
 //
-// The algorithm is that of Preguiça, Baquero, Almeida, Fonte and Gonçalves,
-// "Dotted Version Vectors: Logical Clocks for Optimistic Replication" (2010)
-// and "Scalable and Accurate Causality Tracking for Eventually Consistent
-// Stores" (2014), with explicit dots in place of counted lists, so that a
-// single value in the middle of an actor's run can leave by itself.
+// The algorithm is from Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors: Logical
+// Clocks for Optimistic Replication" (2010) and "Scalable and Accurate Causality Tracking for Eventually
+// Consistent Stores" (2014). Unlike the papers, a Set stores an explicit dot with each value, so that any
+// single value of an actor can be removed.
 //
-// All values here are immutable: operations return new ones and never write to
-// their operands, whose storage the results may share.
+// Clocks, sets and tokens are immutable. Operations return new values, which may share storage with their
+// operands.
 package vclock
 
 import (
@@ -28,29 +26,28 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// MaxActors bounds the entries of one decoded clock. Clocks are never pruned;
-// the bound only keeps a hostile length from costing memory.
+// MaxActors is the maximum number of entries in a decoded clock. Clocks are never truncated to this size. The
+// limit only prevents a malicious length field from causing a large allocation.
 const MaxActors = 1 << 16
 
-// Actor is a source of events for one key: 64 random bits, minted by a replica
-// for one record and one session of its store, so that no replica that lost or
-// rolled back its memory can continue an old run. Zero is no actor.
+// Actor identifies a source of writes to one key. A replica draws 64 random bits for each record and each
+// session of its store, so a replica that has lost or rolled back its data never reuses a dot. The zero Actor
+// is invalid.
 type Actor uint64
 
-// String returns sixteen hexadecimal digits.
+// String returns the actor as sixteen hexadecimal digits.
 func (a Actor) String() string { return fmt.Sprintf("%016x", uint64(a)) }
 
-// Dot names one event: the Counter-th of Actor, counted from 1.
+// Dot identifies one write by its actor and that actor's counter, which starts at 1.
 type Dot struct {
 	Actor   Actor
 	Counter uint64
 }
 
-// IsZero reports whether d names no event.
+// IsZero reports whether d is the zero Dot, which identifies no write.
 func (d Dot) IsZero() bool { return d == Dot{} }
 
-// Compare orders dots by actor, then counter: an order for storage, without
-// causal meaning.
+// Compare orders dots by actor, then by counter. This order is for storage, and says nothing about causality.
 func (d Dot) Compare(e Dot) int {
 	if c := cmp.Compare(d.Actor, e.Actor); c != 0 {
 		return c
@@ -58,15 +55,15 @@ func (d Dot) Compare(e Dot) int {
 	return cmp.Compare(d.Counter, e.Counter)
 }
 
-// String returns actor:counter.
+// String formats the dot as actor:counter.
 func (d Dot) String() string { return fmt.Sprintf("%v:%d", d.Actor, d.Counter) }
 
-// Clock is a version vector: for each actor the last event seen, and with it
-// all earlier ones. It is sorted by actor, with one entry an actor and no
-// counter of zero. Nil is the clock that has seen nothing.
+// Clock is a version vector. It holds the latest dot seen from each actor, which implies all earlier dots of
+// that actor. Entries are sorted by actor, each actor occurs once, and no counter is zero. The nil Clock has
+// seen no writes.
 type Clock []Dot
 
-// Counter returns the last event of a that c has seen, 0 for none.
+// Counter returns the counter of the latest write by a that c has seen, or 0 if there is none.
 func (c Clock) Counter(a Actor) uint64 {
 	i, ok := c.find(a)
 	if !ok {
@@ -78,7 +75,7 @@ func (c Clock) Counter(a Actor) uint64 {
 // Covers reports whether c has seen d.
 func (c Clock) Covers(d Dot) bool { return c.Counter(d.Actor) >= d.Counter }
 
-// Dominates reports whether c has seen all that o has.
+// Dominates reports whether c has seen every write that o has seen.
 func (c Clock) Dominates(o Clock) bool {
 	i := 0
 	for _, d := range o {
@@ -92,10 +89,10 @@ func (c Clock) Dominates(o Clock) bool {
 	return true
 }
 
-// Equal reports whether c and o have seen the same events.
+// Equal reports whether c and o have seen the same writes.
 func (c Clock) Equal(o Clock) bool { return slices.Equal(c, o) }
 
-// Merge returns the clock that has seen what c or o has.
+// Merge returns the clock that has seen every write of c and of o.
 func (c Clock) Merge(o Clock) Clock {
 	switch {
 	case c.Dominates(o):
@@ -118,10 +115,10 @@ func (c Clock) Merge(o Clock) Clock {
 	return append(append(out, c...), o...)
 }
 
-// With returns c having also seen d and all earlier events of its actor.
+// With returns c extended to cover d, and so all earlier dots of d's actor.
 func (c Clock) With(d Dot) Clock { return c.Merge(Clock{d}) }
 
-// String returns the entries between braces.
+// String formats the clock as a list of dots in braces.
 func (c Clock) String() string {
 	parts := make([]string, len(c))
 	for i, d := range c {
@@ -134,8 +131,8 @@ func (c Clock) find(a Actor) (int, bool) {
 	return slices.BinarySearchFunc(c, a, func(d Dot, a Actor) int { return cmp.Compare(d.Actor, a) })
 }
 
-// AppendClock appends the one encoding of c: a varint count, then for each
-// entry the actor (8 bytes) and its counter (varint).
+// AppendClock appends the canonical encoding of c: the number of entries as a varint, then for each entry the
+// actor (8 bytes) and the counter (varint).
 func AppendClock(dst []byte, c Clock) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(c)))
 	for _, d := range c {
@@ -144,8 +141,8 @@ func AppendClock(dst []byte, c Clock) []byte {
 	return dst
 }
 
-// ReadClock reads what [AppendClock] writes and refuses anything else: entries
-// out of order, repeated actors, counters of zero.
+// ReadClock decodes the output of [AppendClock]. It rejects any other input, such as unsorted entries,
+// repeated actors, or zero counters.
 func ReadClock(r *wire.Reader) Clock {
 	n := r.Count(9, MaxActors)
 	if n == 0 {
@@ -161,13 +158,13 @@ func ReadClock(r *wire.Reader) Clock {
 	return c
 }
 
-// AppendDot appends the actor (8 bytes) and the counter (varint).
+// AppendDot appends the encoding of d: the actor (8 bytes) and the counter (varint).
 func AppendDot(dst []byte, d Dot) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(d.Actor))
 	return binary.AppendUvarint(dst, d.Counter)
 }
 
-// ReadDot reads what [AppendDot] writes; the zero dot is refused.
+// ReadDot decodes the output of [AppendDot]. It rejects a zero actor or counter.
 func ReadDot(r *wire.Reader) Dot {
 	d := Dot{Actor: Actor(r.Uint64()), Counter: r.Uvarint()}
 	if d.Actor == 0 || d.Counter == 0 {

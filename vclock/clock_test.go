@@ -63,7 +63,7 @@ func TestClockMergeAndDominates(t *testing.T) {
 	}
 }
 
-// events is the dumb twin of a clock: all events that it has seen, one by one.
+// events is the reference model of a clock: the explicit set of all dots that the clock covers.
 type events map[Dot]bool
 
 func eventsOf(c Clock) events {
@@ -86,8 +86,7 @@ func (e events) includes(o events) bool {
 	return len(e.union(o)) == len(e)
 }
 
-// clocks draws clocks of few actors and small counters, so that two of them
-// have much in common.
+// clocks generates clocks with few actors and small counters, so that any two are likely to overlap.
 func clocks() *rapid.Generator[Clock] {
 	return rapid.Custom(func(t *rapid.T) Clock {
 		var c Clock
@@ -141,8 +140,7 @@ func TestClockMergeLaws(t *testing.T) {
 	})
 }
 
-// TestClockOperandsStay: results may share their operands' storage, so no
-// operation may write to it.
+// Results may share storage with their operands, so no operation may modify an operand.
 func TestClockOperandsStay(t *testing.T) {
 	roomy := append(make(Clock, 0, 16), Dot{2, 1}, Dot{4, 1})
 	other := append(make(Clock, 0, 16), Dot{1, 1}, Dot{4, 2})
@@ -166,7 +164,7 @@ func TestClockString(t *testing.T) {
 	}
 }
 
-// TestClockEncoding pins the bytes, which lie on disks.
+// TestClockEncoding pins the encoding of clocks, which is stored on disk.
 func TestClockEncoding(t *testing.T) {
 	for want, c := range map[string]Clock{
 		"00":                   nil,
@@ -230,7 +228,7 @@ func TestClockEncodingRoundTrip(t *testing.T) {
 	})
 }
 
-// FuzzReadClock: whatever is accepted is the one encoding of what was read.
+// FuzzReadClock checks that every accepted input is the canonical encoding of its clock.
 func FuzzReadClock(f *testing.F) {
 	f.Add([]byte{0})
 	f.Add(AppendClock(nil, Clock{{1, 1}, {2, 300}}))

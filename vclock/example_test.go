@@ -8,13 +8,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// cart is the value of the examples: items in the order they were added.
+// cart is the value type of the examples: a list of items in the order in which they were added.
 type cart []string
 
 func (c cart) String() string { return "[" + strings.Join(c, ", ") + "]" }
 
-// shopper is a client that unites all carts of an answer before it adds to
-// them, as figure 6-15 has it.
+// shopper is a client that merges all sibling carts before it adds an item, as in figure 6-15.
 type shopper struct {
 	cart cart
 	seen vclock.Clock
@@ -31,8 +30,8 @@ func (c *shopper) read(server vclock.Set[cart]) {
 	}
 }
 
-// Figure 6-15 of "Designing Data-Intensive Applications", second edition: two
-// clients fill one cart on one server, and neither loses what the other added.
+// This example follows figure 6-15 of "Designing Data-Intensive Applications", second edition. Two clients
+// fill one cart on one server, and neither loses the other's items.
 func ExampleSet_Write_shoppingCart() {
 	var client1, client2 shopper
 	var server vclock.Set[cart]
@@ -61,10 +60,10 @@ func ExampleSet_Write_shoppingCart() {
 	//     server holds A4 [eggs, milk, ham] beside A5 [milk, flour, eggs, bacon]
 }
 
-// Figure 6-14 of the same book: two clients write one key at the same time.
-// Node 1 hears of A's write alone, node 2 of A's and then of B's, node 3 of
-// B's and then of A's. With one value a node they would differ for ever. Here
-// the order does not matter, and node 1 catches up by one merge.
+// This example follows figure 6-14 of "Designing Data-Intensive Applications", second edition. Clients A and
+// B write one key concurrently. Node 1 receives only A's write, node 2 receives A's and then B's, and node 3
+// receives B's and then A's. If each node kept a single value, they would disagree forever. With a Set the
+// order does not matter, and node 1 catches up with one merge.
 func ExampleSet_Merge_threeNodes() {
 	var node1, node2, node3 vclock.Set[cart]
 	var empty vclock.Set[cart]
@@ -100,7 +99,7 @@ func picture(s vclock.Set[cart]) string {
 	return strings.Join(parts, " beside ")
 }
 
-// short writes dots of actors that were named by a letter.
+// formatDots formats dots whose actors are letters, such as "A1".
 func short(dots ...vclock.Dot) string {
 	if len(dots) == 0 {
 		return "nothing"

@@ -7,11 +7,10 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The twin of this file keeps what a Set summarises: the whole history. It
-// knows no actors, counters, clocks or dots. A write is an event with the set
-// of all events that its author had seen. A replica is the set of all events
-// that it has heard of. A value is replaced if a later event that the replica
-// has heard of had seen it. That is all, and it is plainly right.
+// This file compares Set with a reference model that keeps the whole history, and has no actors, counters,
+// clocks or dots. A write is an event that carries the set of events its author had seen. A replica is the
+// set of events that it has received. A value is replaced if the replica has a later event that had seen it.
+// The model is simple enough to be obviously correct.
 
 type event int
 
@@ -23,28 +22,28 @@ func (h history) with(o history) history {
 	return u
 }
 
-// knowledge is what a replica knows, said twice.
+// replicaState is the state of a replica, both as a Set and in the reference model.
 type knowledge struct {
 	set  Set[event]
 	twin history
 }
 
-// context is what a client has read, said twice.
+// context is a client's causal context, both as a Clock and in the reference model.
 type context struct {
 	clock Clock
 	twin  history
 }
 
 type world struct {
-	seen     []history // of the author of each event
-	dots     []Dot     // of each event
+	seen     []history // for each event, the events that its author had seen
+	dots     []Dot     // dot of each event
 	replicas []knowledge
-	actors   []Actor // of each replica, at present
+	actors   []Actor // current actor of each replica
 	minted   Actor
-	// sent is all that replicas ever sent, and their old disks: any of it may
-	// arrive at any time, in any order, any number of times, or never.
+	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
+	// any order, repeatedly, or never.
 	sent     []knowledge
-	contexts []context // all that clients ever read, the first being nothing
+	contexts []context // every context that a client has read; the first is empty
 }
 
 func newWorld(replicas int) *world {
@@ -60,7 +59,7 @@ func newWorld(replicas int) *world {
 // reboot gives the replica a new actor.
 func (w *world) reboot(i int) {
 	w.minted++
-	// Not in the order of minting: fresh actors sort between older ones.
+	// Scramble the number, so that new actors sort between older ones.
 	w.actors[i] = w.minted * 0x9e3779b97f4a7c15
 }
 
@@ -80,7 +79,7 @@ func (k knowledge) merge(o knowledge) knowledge {
 	return knowledge{k.set.Merge(o.set), k.twin.with(o.twin)}
 }
 
-// live returns the events of h that no event of h had seen.
+// live returns the events of h that no other event of h has replaced.
 func (w *world) live(h history) history {
 	live := maps.Clone(h)
 	for later := range h {
@@ -91,7 +90,7 @@ func (w *world) live(h history) history {
 	return live
 }
 
-// check compares what k says in the one way and in the other.
+// check compares the Set of k with its reference model.
 func (w *world) check(t *rapid.T, k knowledge) {
 	live := history{}
 	for _, v := range k.set.Live {
@@ -117,9 +116,9 @@ func (w *world) check(t *rapid.T, k knowledge) {
 	}
 }
 
-// TestSetAgreesWithHistories runs random schedules of writes with contexts
-// fresh, stale, united or none at all, of messages that are lost, late and
-// repeated, of reboots and of disks restored to an old state.
+// TestSetAgreesWithHistories compares Set with the reference model under random schedules. They include
+// writes with fresh, stale, merged and empty contexts, lost, delayed and duplicated messages, reboots, and
+// rolled-back disks.
 func TestSetAgreesWithHistories(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(rapid.IntRange(1, 4).Draw(t, "replicas"))
@@ -172,8 +171,8 @@ func TestSetAgreesWithHistories(t *testing.T) {
 	})
 }
 
-// converge has every replica hear of every other: all must then be equal, and
-// every write that any of them knows must be live or seen by a later one.
+// converge merges every replica with every other. It checks that all are then equal, and that each known
+// write is live unless a later write has seen it.
 func (w *world) converge(t *rapid.T) {
 	all := w.replicas[0]
 	for _, k := range w.replicas[1:] {
@@ -190,7 +189,7 @@ func (w *world) converge(t *rapid.T) {
 	}
 }
 
-// laws checks the algebra of Merge on three states that really occurred.
+// checkMergeLaws checks the algebraic laws of Merge on three states that occurred in the run.
 func (w *world) laws(t *rapid.T, state func(*rapid.T) knowledge) {
 	a, b, c := state(t), state(t), state(t)
 	w.check(t, a.merge(b).merge(c))

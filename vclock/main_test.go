@@ -6,9 +6,8 @@ import (
 	"testing"
 )
 
-// TestMain makes more and longer schedules the default here, since a step costs
-// next to nothing. Flags on the command line
-// still win.
+// TestMain raises the default number and length of property test runs, because steps are cheap in this
+// package. Command-line flags still override the defaults.
 func TestMain(m *testing.M) {
 	for name, value := range map[string]string{"rapid.checks": "2000", "rapid.steps": "60"} {
 		if err := flag.Set(name, value); err != nil {

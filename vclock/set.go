@@ -2,29 +2,28 @@ package vclock
 
 import "slices"
 
-// Versioned is a value under the dot of the event that wrote it.
+// Versioned is a value together with the dot of the write that created it.
 type Versioned[V any] struct {
 	Dot   Dot
 	Value V
 }
 
-// Set is a dotted version vector set: the events seen, and the values among
-// them that none of these events replaced. Live is sorted by dot and each of
-// its dots is covered by Clock. The zero Set has seen nothing.
+// Set is a dotted version vector set. Clock holds the writes that the set has seen, and Live holds the values
+// that none of those writes has replaced. Live is sorted by dot, and Clock covers all its dots. The zero Set
+// is empty.
 type Set[V any] struct {
 	Clock Clock
 	Live  []Versioned[V]
 }
 
-// Merge returns what a replica knows that has heard of both s and t. It is
-// commutative, associative and idempotent, given that one dot always stands
-// for one value.
+// Merge returns the union of the histories of s and t. It is commutative, associative and idempotent,
+// provided that no dot is ever used for two different values.
 func (s Set[V]) Merge(t Set[V]) Set[V] {
 	return Set[V]{Clock: s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}
 }
 
-// mergeLive walks both sorted lists at once: a value in both stays; a value in
-// one stays unless the other side has seen its dot, and so dropped it.
+// mergeLive merges the sorted values of two sets. It keeps a value that both sets hold. It keeps a value from
+// one set unless the other has seen its dot, which means that it was replaced.
 func mergeLive[V any](s, t Set[V]) []Versioned[V] {
 	var out []Versioned[V]
 	a, b := s.Live, t.Live
@@ -47,7 +46,7 @@ func mergeLive[V any](s, t Set[V]) []Versioned[V] {
 	return out
 }
 
-// compareHeads orders the first elements; an empty list comes last.
+// compareHeads compares the dots of the first elements of a and b. An empty list sorts last.
 func compareHeads[V any](a, b []Versioned[V]) int {
 	switch {
 	case len(a) == 0:
@@ -58,9 +57,9 @@ func compareHeads[V any](a, b []Versioned[V]) int {
 	return a[0].Dot.Compare(b[0].Dot)
 }
 
-// Write returns s after an event of actor whose author had seen the clock seen:
-// the values that seen covers are replaced by v, all others stay beside it. The
-// event's counter is one more than any that s or seen know of the actor.
+// Write adds the value v to s, and returns the new set and the dot of v. The clock seen is the writer's
+// causal context: v replaces the values that seen covers, and all others remain as siblings. The dot's
+// counter is one more than the highest counter of actor in s or seen.
 func (s Set[V]) Write(seen Clock, actor Actor, v V) (Set[V], Dot) {
 	d := Dot{Actor: actor, Counter: 1 + max(s.Clock.Counter(actor), seen.Counter(actor))}
 	next := s.Without(func(x Versioned[V]) bool { return seen.Covers(x.Dot) })
@@ -70,8 +69,8 @@ func (s Set[V]) Write(seen Clock, actor Actor, v V) (Set[V], Dot) {
 	return next, d
 }
 
-// Without returns s less the values for which drop holds. Their events stay
-// seen, so that a merge does not bring them back.
+// Without returns s without the values for which drop returns true. The clock still covers their dots, so a
+// merge does not bring them back.
 func (s Set[V]) Without(drop func(Versioned[V]) bool) Set[V] {
 	kept := make([]Versioned[V], 0, len(s.Live)+1)
 	for _, x := range s.Live {
@@ -82,11 +81,11 @@ func (s Set[V]) Without(drop func(Versioned[V]) bool) Set[V] {
 	return Set[V]{Clock: s.Clock, Live: kept}
 }
 
-// Holds reports whether d is live in s.
+// Holds reports whether s has a live value with the dot d.
 func (s Set[V]) Holds(d Dot) bool {
 	_, ok := slices.BinarySearchFunc(s.Live, d, func(x Versioned[V], d Dot) int { return x.Dot.Compare(d) })
 	return ok
 }
 
-// Replaced reports whether s has seen d and no longer holds it.
+// Replaced reports whether s has seen d but does not hold its value.
 func (s Set[V]) Replaced(d Dot) bool { return s.Clock.Covers(d) && !s.Holds(d) }

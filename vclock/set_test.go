@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// set makes a Set of the clock and the dots, with each dot's counter as value.
+// set returns a Set with the given clock and live dots. Each value is its dot's counter.
 func set(clock Clock, live ...Dot) Set[int] {
 	s := Set[int]{Clock: clock}
 	for _, d := range live {
@@ -124,9 +124,8 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 	}
 }
 
-// answerToWrite is the token that a client gets for a write (see [Token]): its
-// next reads must reflect all that is known, but its next write may replace
-// more than before only if its own value is all there is.
+// tokenAfterWrite returns the [Token] that a client receives for a write. Floor always grows to cover the
+// whole set. Seen grows only if the client's own value is the only one.
 func answerToWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {
@@ -135,8 +134,8 @@ func answerToWrite(sent Token, s Set[int], dot Dot) Token {
 	return t
 }
 
-// TestChainedWritesSpareTheUnseen: a client that writes again and again without
-// reading must not replace what another client left there meanwhile.
+// A client that writes repeatedly without reading must not replace a value that another client wrote in the
+// meantime.
 func TestChainedWritesSpareTheUnseen(t *testing.T) {
 	var s Set[int]
 	var token Token
@@ -151,7 +150,7 @@ func TestChainedWritesSpareTheUnseen(t *testing.T) {
 	if got := values(s); !slices.Equal(got, []int{2}) {
 		t.Fatalf("alone, the second write left %v, want it to replace the first", got)
 	}
-	s, _ = s.Write(nil, 1, 100) // another client, unseen by the first
+	s, _ = s.Write(nil, 1, 100) // a write by another client, which the first client has not seen
 	chain(3, seen)
 	chain(4, seen)
 	if got := values(s); !slices.Equal(got, []int{100, 3, 4}) {
@@ -163,9 +162,8 @@ func TestChainedWritesSpareTheUnseen(t *testing.T) {
 	}
 }
 
-// TestOnlyWhatWasShownIsReplaced runs clients that read now and then and write
-// much at replicas that hear of one another now and then. Every value must stay
-// until a client that was shown it, or that wrote it, writes.
+// TestOnlyWhatWasShownIsReplaced runs clients that write often and read occasionally, at replicas that merge
+// occasionally. A value may be replaced only by a client that has read or written it.
 func TestOnlyWhatWasShownIsReplaced(t *testing.T) {
 	type client struct {
 		token Token

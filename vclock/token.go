@@ -20,24 +20,22 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// Token is the causal context that a client carries from one request on a key
-// to the next.
+// Token is the causal context that a client carries from one request for a key to the next.
 //
-// Seen is what the client's next write may replace; Floor is what its next
-// reads must reflect. They are two things: the answer to a write tells the
-// client that its own write happened (Floor), but not what values other
-// writers have left beside it (Seen), and a client that replaced what it was
-// never shown would destroy acknowledged writes.
+// Seen covers the values that the client's next write may replace. Floor covers the writes that its next
+// reads must reflect. The two differ because the reply to a write confirms the client's own write but does
+// not return the siblings left by other writers. A client that replaced values it had never read would
+// destroy acknowledged writes.
 //
-// Reap is the reap number of the key's partition when the token was issued. If
-// it has risen since, entries of Floor may be gone with what was reaped.
+// Reap is the reap number (tombstone garbage collection round) of the key's partition when the token was
+// issued. If the number has risen since, entries of Floor may have been garbage-collected.
 type Token struct {
 	Seen, Floor Clock
 	Reap        uint64
 }
 
-// Errors of [Keyring.Open]. All of them ask for the same remedy: read the key
-// again and use the context of that answer.
+// Errors returned by [Keyring.Open]. The remedy for all of them is to read the key again and use the new
+// context.
 var (
 	ErrTokenMalformed = errors.New("context token is malformed")
 	ErrTokenForged    = errors.New("context token was not issued by this cluster")
@@ -48,37 +46,37 @@ var (
 const (
 	tokenVersion = 1
 	macSize      = 16
-	// tokenEpoch is how long one signing key is in use. A token verifies under
-	// the key of its epoch and during the one after, so for 30 to 60 days.
+	// tokenEpoch is how long one signing key is used. A token is valid during the epoch in which it was
+	// signed and during the next, that is, for 30 to 60 days.
 	tokenEpoch = 30 * 24 * time.Hour
-	// tokenLimit bounds the text that is decoded at all: the limit of a header.
+	// tokenLimit is the maximum length of a token's text. It equals the size limit of an HTTP header.
 	tokenLimit = 64 << 10
 )
 
-// Keyring seals and opens tokens for one cluster. The signing key of each
-// epoch derives from the cluster's secret, so that keys rotate on every node
-// at the same time without being sent anywhere. It is safe for concurrent use.
+// Keyring signs ("seals") and verifies ("opens") the tokens of one cluster. The signing key changes every 30
+// days and is derived from the cluster secret, so all nodes rotate keys at the same time without exchanging
+// them. A Keyring is safe for concurrent use.
 type Keyring struct {
 	secret  []byte
 	cluster []byte
 	now     func() time.Time
-	// recent holds the last key of even and of odd epochs, so that both epochs in
-	// use have their place: deriving costs more than signing.
+	// recent caches the last signing key for an even and for an odd epoch, which covers both epochs in use.
+	// Deriving a key costs more than signing.
 	recent [2]atomic.Pointer[signingKey]
-	// others open what was sealed by other secrets of the cluster.
+	// others verify tokens that were signed with the cluster's other secrets, during a secret rotation.
 	others []*Keyring
 }
 
 type signingKey struct {
 	epoch   uint32
-	signers sync.Pool // of *signer
+	signers sync.Pool // pool of *signer
 }
 
-// signer computes MACs under one key, one at a time. To make one costs as much
-// as several MACs.
+// signer computes MACs with one key, and is not safe for concurrent use. Signers are pooled, because creating
+// one costs as much as several MACs.
 type signer struct {
 	hash hash.Hash
-	buf  []byte // what is signed, and then the sum
+	buf  []byte // scratch space for the signed message, and then for its MAC
 }
 
 func newSigningKey(epoch uint32, key []byte) *signingKey {
@@ -87,9 +85,9 @@ func newSigningKey(epoch uint32, key []byte) *signingKey {
 	return k
 }
 
-// mac signs body as the token of a key in a bucket.
+// computeMAC returns the MAC of a token's body, bound to the given bucket and key.
 func (k *signingKey) mac(body []byte, bucket, key string) (mac [macSize]byte) {
-	s, _ := k.signers.Get().(*signer) // the pool makes nothing else
+	s, _ := k.signers.Get().(*signer) // the pool holds only signers
 	defer k.signers.Put(s)
 	s.buf = append(wire.AppendString(wire.AppendString(s.buf[:0], bucket), key), body...)
 	s.hash.Reset()
@@ -99,9 +97,9 @@ func (k *signingKey) mac(body []byte, bucket, key string) (mac [macSize]byte) {
 	return mac
 }
 
-// NewKeyring returns the keyring of the cluster with that id and secret. now
-// gives the wall clock that decides which epoch it is. What was sealed by one of the other
-// secrets is opened too.
+// NewKeyring returns the keyring for the cluster with the given secret and id. The function now supplies the
+// wall-clock time, which selects the signing key. Tokens are signed with secret, and are also accepted if
+// they were signed with one of the other secrets.
 func NewKeyring(secret, cluster []byte, now func() time.Time, others ...[]byte) *Keyring {
 	k := &Keyring{secret: slices.Clone(secret), cluster: slices.Clone(cluster), now: now}
 	for _, other := range others {
@@ -110,23 +108,23 @@ func NewKeyring(secret, cluster []byte, now func() time.Time, others ...[]byte) 
 	return k
 }
 
-// TokenExpiry returns when a token that was sealed at a time expires.
+// TokenExpiry returns the time at which a token expires, given the time at which it was sealed.
 func TokenExpiry(sealed time.Time) time.Time {
 	return time.Unix((int64(epochAt(sealed))+2)*int64(tokenEpoch/time.Second), 0)
 }
 
-// tokenText is how the bytes of a token are written.
+// tokenText is the text encoding of tokens.
 var tokenText = base64.RawURLEncoding.Strict()
 
-// usualToken is the room that tokens seldom exceed, in bytes.
+// typicalTokenBytes is a buffer size that is enough for most tokens.
 const usualToken = 128
 
-// Seal returns the text of t, valid for the given bucket and key alone.
+// Seal signs t and returns it as text. The token is valid only for the given bucket and key.
 func (k *Keyring) Seal(t Token, bucket, key string) string {
 	return string(k.AppendSeal(make([]byte, 0, 2*usualToken), t, bucket, key))
 }
 
-// AppendSeal appends what [Keyring.Seal] returns.
+// AppendSeal is like [Keyring.Seal], but appends the text to dst.
 func (k *Keyring) AppendSeal(dst []byte, t Token, bucket, key string) []byte {
 	epoch := k.epoch()
 	b := append(make([]byte, 0, usualToken), tokenVersion)
@@ -138,8 +136,8 @@ func (k *Keyring) AppendSeal(dst []byte, t Token, bucket, key string) []byte {
 	return tokenText.AppendEncode(dst, b)
 }
 
-// Open verifies and decodes a token given for bucket and key. The error is one
-// of ErrTokenMalformed, ErrTokenForged, ErrTokenForeign and ErrTokenExpired.
+// Open verifies and decodes a token for the given bucket and key. An error matches one of
+// [ErrTokenMalformed], [ErrTokenForged], [ErrTokenForeign] and [ErrTokenExpired].
 func (k *Keyring) Open(text, bucket, key string) (Token, error) {
 	t, err := k.open(text, bucket, key)
 	for i := 0; i < len(k.others) && errors.Is(err, ErrTokenForged); i++ {
@@ -153,8 +151,7 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 		return Token{}, fmt.Errorf("%w: longer than %d bytes", ErrTokenMalformed, tokenLimit)
 	}
 	b, err := tokenText.DecodeString(text)
-	// Even the strict decoder skips line breaks, which would give one token
-	// many texts.
+	// Even the strict base64 decoder skips line breaks. Reject them, so that each token has exactly one text.
 	if err != nil || len(b) < 1+4+4+macSize || strings.ContainsAny(text, "\r\n") {
 		return Token{}, ErrTokenMalformed
 	}
@@ -170,8 +167,8 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 	if want := k.signingKey(epoch).mac(body, bucket, key); !hmac.Equal(mac, want[:]) {
 		return Token{}, ErrTokenForged
 	}
-	// Only a token of the past expires: one from a node whose clock is ahead is
-	// authentic and names real events.
+	// Only tokens from past epochs expire. A token from a future epoch comes from a node with a fast clock,
+	// and is authentic.
 	if now := k.epoch(); epoch < now && now-epoch > 1 {
 		return Token{}, ErrTokenExpired
 	}
@@ -186,8 +183,8 @@ func (k *Keyring) epoch() uint32 { return epochAt(k.now()) }
 
 func epochAt(t time.Time) uint32 { return uint32(max(0, t.Unix()) / int64(tokenEpoch/time.Second)) }
 
-// binding tells a token of another key apart from a forged one, for the sake
-// of the message; the MAC is what binds.
+// bindingHash returns a short hash of the cluster, bucket and key. It only serves to report a token for
+// another key as foreign rather than forged. Security rests on the MAC.
 func (k *Keyring) binding(bucket, key string) uint32 {
 	var d xxhash.Digest
 	d.Reset()
@@ -206,15 +203,15 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 	info := binary.BigEndian.AppendUint32([]byte("starling context token "), epoch)
 	key, err := hkdf.Key(sha256.New, k.secret, k.cluster, string(info), sha256.Size)
 	if err != nil {
-		panic(err) // only for a length that SHA-256 cannot give
+		panic(err) // fails only if the requested key is too long for SHA-256
 	}
 	made := newSigningKey(epoch, key)
 	recent.Store(made)
 	return made
 }
 
-// appendToken writes the actors of both clocks once, then the two counters of
-// each, zero where a clock has not seen the actor, and last the reap number.
+// appendToken appends the encoding of t. Each actor of either clock is written once, followed by its counters
+// in Seen and in Floor, with 0 for an absent entry. The reap number comes last.
 func appendToken(dst []byte, t Token) []byte {
 	all := t.Seen.Merge(t.Floor)
 	dst = binary.AppendUvarint(dst, uint64(len(all)))

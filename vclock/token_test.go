@@ -15,7 +15,7 @@ import (
 
 const day = 24 * time.Hour
 
-// midEpoch lies 15 days into an epoch.
+// midEpoch is a time 15 days into a signing epoch.
 var midEpoch = time.Unix(0, 0).Add(700*tokenEpoch + tokenEpoch/2)
 
 func at(t time.Time) func() time.Time { return func() time.Time { return t } }
@@ -32,8 +32,8 @@ func sameToken(a, b Token) bool {
 	return a.Seen.Equal(b.Seen) && a.Floor.Equal(b.Floor) && a.Reap == b.Reap
 }
 
-// TestTokenText pins version 1: clients carry such texts across an upgrade. The
-// hash of more than 31 bytes takes another path.
+// TestTokenText pins token format version 1, because clients keep tokens across upgrades. The long key covers
+// the separate code path that xxhash has for inputs above 31 bytes.
 func TestTokenText(t *testing.T) {
 	for key, want := range map[string]string{
 		"k":                     "AQAAArxweJ8TAwAAAAAAAAABBQYAAAAAAAAABAABAAAAAAAAAAmsAqwCyAFFgJ-ov_VK0D6VDmvOO1nl",
@@ -81,8 +81,8 @@ func TestTokenOfAnother(t *testing.T) {
 	}
 }
 
-// TestTokenBindingIsNotTheSeal: the short hash of bucket and key is there for
-// the message alone. Another key whose hash collides must still be refused.
+// The short hash of bucket and key only improves the error message. A token for another key must be rejected
+// even if that hash collides.
 func TestTokenBindingIsNotTheSeal(t *testing.T) {
 	ring := keyring(midEpoch)
 	b := unseal(t, ring.Seal(sampleToken(), "carts", "k"))
@@ -118,7 +118,7 @@ func TestTokenExpires(t *testing.T) {
 	}
 }
 
-// TestKeyringTurnsWithTheEpoch: one keyring lives through the change of keys.
+// One keyring keeps working while its signing keys rotate.
 func TestKeyringTurnsWithTheEpoch(t *testing.T) {
 	now := midEpoch
 	ring := NewKeyring([]byte("secret"), []byte("cluster"), func() time.Time { return now })
@@ -137,7 +137,7 @@ func TestKeyringTurnsWithTheEpoch(t *testing.T) {
 	if _, err := ring.Open(fresh, "b", "k"); err != nil {
 		t.Errorf("fresh: %v", err)
 	}
-	// The keys that it keeps at hand are not taken for those of later epochs.
+	// The keyring must not use a cached signing key for a later epoch.
 	startedNow := NewKeyring([]byte("secret"), []byte("cluster"), at(now))
 	if _, err := startedNow.Open(ring.Seal(sampleToken(), "b", "k"), "b", "k"); err != nil {
 		t.Errorf("another node refuses what is sealed in the third epoch: %v", err)
@@ -178,8 +178,8 @@ func TestTokenChanged(t *testing.T) {
 	refuse("too long", 0, strings.Repeat("A", tokenLimit+1))
 }
 
-// TestTokenRefusesNoncanonical seals bodies that no node would write: a token
-// of a node that is broken, not forged.
+// TestTokenRefusesNoncanonical checks that malformed bodies are rejected even with a valid MAC, as a faulty
+// node might produce them.
 func TestTokenRefusesNoncanonical(t *testing.T) {
 	ring := keyring(midEpoch)
 	entry := func(actor, seen, floor byte) []byte { return []byte{0, 0, 0, 0, 0, 0, 0, actor, seen, floor} }
@@ -205,8 +205,7 @@ func TestTokenRefusesNoncanonical(t *testing.T) {
 	}
 }
 
-// TestTokenOfManyActors: the clock of a key that outlived a thousand boots
-// still fits a header.
+// The token of a key that has survived a thousand restarts still fits into an HTTP header.
 func TestTokenOfManyActors(t *testing.T) {
 	c := make(Clock, 1000)
 	for i := range c {
@@ -219,8 +218,8 @@ func TestTokenOfManyActors(t *testing.T) {
 	}
 }
 
-// TestTokenLimit seals 4,912 entries of ten bytes, some of which take a byte more.
-// With four of these the text has 65,536 characters, which is the limit.
+// TestTokenLimit seals tokens with 4,912 entries of ten bytes, some of which take one byte more. With four
+// longer entries, the text has exactly the limit of 65,536 characters.
 func TestTokenLimit(t *testing.T) {
 	ring := keyring(midEpoch)
 	seal := func(longer int) string {
@@ -243,7 +242,7 @@ func TestTokenLimit(t *testing.T) {
 	}
 }
 
-// FuzzOpen: whatever opens is what Seal writes for what it opened to.
+// FuzzOpen checks that every accepted text equals the result of sealing its token again.
 func FuzzOpen(f *testing.F) {
 	ring := keyring(midEpoch)
 	for _, token := range []Token{{}, sampleToken(), {Floor: Clock{{1, 1}}}} {
@@ -263,7 +262,8 @@ func FuzzOpen(f *testing.F) {
 	})
 }
 
-// FuzzReadToken goes past the MAC: what is accepted is the one encoding.
+// FuzzReadToken fuzzes the decoder behind the MAC check. Every accepted input must be the canonical encoding
+// of its token.
 func FuzzReadToken(f *testing.F) {
 	for _, token := range []Token{{}, sampleToken(), {Seen: Clock{{1, 1}}}} {
 		f.Add(appendToken(nil, token))
@@ -289,7 +289,7 @@ func unseal(t *testing.T, text string) []byte {
 	return b
 }
 
-// While one secret takes the place of another, tokens of both are good, until they expire.
+// During a secret rotation, tokens signed with either secret are valid until they expire.
 func TestTokensOfTwoSecrets(t *testing.T) {
 	old, next, cluster := []byte("old"), []byte("next"), []byte("cluster")
 	now := midEpoch
