@@ -12,33 +12,33 @@ func (st *stage) balance() {
 	s := newSearch(st)
 	switch {
 	case !st.open:
-		s.exhaustDue(chains{moves: math.MaxInt})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
 	case st.first > 0:
-		s.exhaustDue(chains{})
-		s.exhaustDue(chains{moves: math.MaxInt, behind: true})
-		s.exhaustDue(chains{moves: math.MaxInt})
+		s.applyForUnbalanced(chainFilter{})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt, behind: true})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
 	default:
-		s.exhaust(chains{})
-		s.align(true)
-		s.align(false)
-		s.exhaustDue(chains{moves: 1})
-		s.exhaustDue(chains{moves: 1, loose: true})
-		s.exhaustDue(chains{moves: math.MaxInt})
+		s.applyAll(chainFilter{})
+		s.alignPositions(true)
+		s.alignPositions(false)
+		s.applyForUnbalanced(chainFilter{moves: 1})
+		s.applyForUnbalanced(chainFilter{moves: 1, loose: true})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
 	}
 }
 
 // slackOf returns by how many slots m may miss its quota before data is moved for it. The slack is under 2%,
 // well within the balance goal of 5%.
-func (st *stage) slack(m uint16) int { return st.quota[m] / 64 }
+func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
 
 // alignPositions prefers transfers in which the giver is over its quota at the slot's own position in the
 // owner list, so that balance also improves for n below three. If both is true, the receiver must also be
 // under its quota at that position.
-func (s *search) align(both bool) {
-	for pos, short := range s.short {
-		s.exhaustDue(chains{
+func (s *search) alignPositions(both bool) {
+	for pos, short := range s.deficit {
+		s.applyForUnbalanced(chainFilter{
 			moves: 1,
-			place: func(slot int) bool { return s.position(slot) == pos },
+			slot:  func(slot int) bool { return s.positionOf(slot) == pos },
 			from:  func(u uint16) bool { return short[u] < 0 },
 			to:    func(v uint16) bool { return short[v] > 0 || !both },
 		})
@@ -47,13 +47,13 @@ func (s *search) align(both bool) {
 
 // applyForUnbalanced applies the chains matching c that start or end at an unbalanced member. It begins with
 // the chains that do both.
-func (s *search) exhaustDue(c chains) {
+func (s *search) applyForUnbalanced(c chainFilter) {
 	from, to := c, c
-	from.from = func(u uint16) bool { return s.due[u] && c.starts(u) }
-	to.to = func(v uint16) bool { return s.due[v] && c.ends(v) }
+	from.from = func(u uint16) bool { return s.unbalanced[u] && c.canStart(u) }
+	to.to = func(v uint16) bool { return s.unbalanced[v] && c.canEnd(v) }
 	both := from
 	both.to = to.to
-	s.exhaust(both)
-	s.exhaust(from)
-	s.exhaust(to)
+	s.applyAll(both)
+	s.applyAll(from)
+	s.applyAll(to)
 }

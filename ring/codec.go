@@ -102,7 +102,7 @@ func decodeLayout(r *wire.Reader) (l Layout, err error) {
 	if err := checkHeader(&l); err != nil {
 		return l, err
 	}
-	l.width = min(MaxOwners, ownersOf(l.members))
+	l.width = min(MaxOwners, countOwners(l.members))
 	if want := 2 * l.partitions * l.width; r.Len() != want {
 		return l, fmt.Errorf("table of %d bytes, want %d: %w", r.Len(), want, wire.ErrBadValue)
 	}
@@ -151,8 +151,8 @@ func checkTable(l *Layout) error {
 }
 
 func readMembers(r *wire.Reader) []Member {
-	const least = 8 + 1 + 1 + 1 + 1 + 1 // encoded size of a member whose strings are empty
-	members := make([]Member, r.Count(least, MaxMembers))
+	const minSize = 8 + 1 + 1 + 1 + 1 + 1 // encoded size of a member whose strings are empty
+	members := make([]Member, r.Count(minSize, MaxMembers))
 	for i := range members {
 		members[i] = Member{
 			ID:      kv.NodeID(r.Uint64()),
@@ -174,8 +174,8 @@ func readWeight(r *wire.Reader) uint32 {
 	return uint32(w)
 }
 
-func readHashes(r *wire.Reader, most int) []Hash {
-	hashes := make([]Hash, r.Count(len(Hash{}), most))
+func readHashes(r *wire.Reader, limit int) []Hash {
+	hashes := make([]Hash, r.Count(len(Hash{}), limit))
 	for i := range hashes {
 		hashes[i] = Hash(read16(r))
 	}

@@ -31,9 +31,9 @@ func Compute(cluster ClusterID, version uint64, members []Member, partitions int
 		ancestors:  ancestorsAfter(prev),
 		members:    members,
 		partitions: partitions,
-		width:      min(MaxOwners, ownersOf(members)),
+		width:      min(MaxOwners, countOwners(members)),
 	}
-	l.slots = assign(&l, prev)
+	l.slots = computeTable(&l, prev)
 	return newLayout(l), nil
 }
 
@@ -45,21 +45,21 @@ func checkSuccession(cluster ClusterID, version uint64, partitions int, prev *La
 	case prev == nil:
 		return nil
 	case cluster != prev.cluster:
-		return invalid("cluster %s: the layout before it belongs to %s, and clusters never merge", cluster, prev.cluster)
+		return invalidError("cluster %s: the layout before it belongs to %s, and clusters never merge", cluster, prev.cluster)
 	case version <= prev.version:
-		return invalid("version %d: the layout before it has %d, use %d", version, prev.version, prev.version+1)
+		return invalidError("version %d: the layout before it has %d, use %d", version, prev.version, prev.version+1)
 	case partitions != prev.partitions:
-		return invalid("%d partitions: the cluster was made with %d, which never changes", partitions, prev.partitions)
+		return invalidError("%d partitions: the cluster was made with %d, which never changes", partitions, prev.partitions)
 	}
 	return nil
 }
 
 func checkIdentity(cluster ClusterID, version uint64) error {
 	if cluster == (ClusterID{}) {
-		return invalid("cluster id 0 stands for no cluster: draw a random one at bootstrap")
+		return invalidError("cluster id 0 stands for no cluster: draw a random one at bootstrap")
 	}
 	if version == 0 {
-		return invalid("version 0: the first layout of a cluster has version 1")
+		return invalidError("version 0: the first layout of a cluster has version 1")
 	}
 	return nil
 }
@@ -73,22 +73,22 @@ func ancestorsAfter(prev *Layout) []Hash {
 }
 
 // computeTable returns the owner table for l, changing as little as possible from prev.
-func assign(l, prev *Layout) []uint16 {
+func computeTable(l, prev *Layout) []uint16 {
 	pl := &placement{
 		population: newPopulation(l.members, l.partitions),
 		width:      l.width,
 		seeds:      make([]uint64, len(l.members)),
 	}
 	for i, m := range l.members {
-		pl.seeds[i] = mix(uint64(m.ID))
+		pl.seeds[i] = splitMix64(uint64(m.ID))
 	}
 	if prev != nil {
-		pl.old, pl.oldWidth = translate(prev, l.members), prev.width
+		pl.old, pl.oldWidth = translateTable(prev, l.members), prev.width
 		if samePlacement(l.members, prev.members) {
 			return pl.old
 		}
 	}
-	pl.place()
+	pl.fillTable()
 	return pl.table
 }
 
@@ -102,7 +102,7 @@ func samePlacement(members, before []Member) bool {
 
 // translateTable returns the owner table of prev with its entries converted to indexes into members. Owners
 // that have left or now have weight 0 become none.
-func translate(prev *Layout, members []Member) []uint16 {
+func translateTable(prev *Layout, members []Member) []uint16 {
 	now := make(map[kv.NodeID]uint16, len(members))
 	for i, m := range members {
 		if m.Weight > 0 {

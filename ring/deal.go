@@ -6,17 +6,17 @@ import "slices"
 // from a shuffled deck for each position, which holds each member once for every slot that the member lacks
 // there. If no card fits, it takes the eligible member with the least excess load, and balance corrects that
 // later.
-func (st *stage) deal(holes []int) {
-	holes = st.fillHoles(holes, st.returning)
+func (st *stage) assignHoles(holes []int) {
+	holes = st.fillHoles(holes, st.findPreviousOwner)
 	decks := make([]*deck, st.n-st.first)
 	for i := range decks {
-		decks[i] = newDeck(st.short[i], st.zoneOf, uint64(st.first+i))
+		decks[i] = newDeck(st.deficit[i], st.zoneOf, uint64(st.first+i))
 	}
 	holes = st.fillHoles(holes, func(slot int) uint16 {
 		row := st.rowOf(slot)[:st.n]
-		return decks[st.position(slot)].take(func(m uint16) bool { return st.over(m) < 0 && st.fits(row, m) })
+		return decks[st.positionOf(slot)].drawCard(func(m uint16) bool { return st.excessLoad(m) < 0 && st.canJoin(row, m) })
 	})
-	st.fillHoles(holes, st.leastOver)
+	st.fillHoles(holes, st.leastLoaded)
 }
 
 // fillHoles assigns each empty slot to the member that choose returns. It returns the slots for which choose
@@ -24,7 +24,7 @@ func (st *stage) deal(holes []int) {
 func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []int) {
 	for _, slot := range holes {
 		if m := choose(slot); m != none {
-			st.give(slot, m)
+			st.fillSlot(slot, m)
 		} else {
 			left = append(left, slot)
 		}
@@ -35,17 +35,17 @@ func (st *stage) fillHoles(holes []int, choose func(slot int) uint16) (left []in
 // findPreviousOwner returns a previous owner of the partition that can fill the empty slot, or none. A member
 // that was among the first n, and was displaced by an earlier stage, already has the data. A member from
 // further back in the list must copy data for this n like any other, but saves a copy for larger n.
-func (st *stage) returning(slot int) uint16 {
-	row, pos := st.rowOf(slot)[:st.n], st.position(slot)
+func (st *stage) findPreviousOwner(slot int) uint16 {
+	row, pos := st.rowOf(slot)[:st.n], st.positionOf(slot)
 	for i, m := range st.oldRow(slot / st.width) {
 		if m == none {
 			continue
 		}
-		wanted := st.over(m) < 0 && st.short[pos][m] > 0
+		wanted := st.excessLoad(m) < 0 && st.deficit[pos][m] > 0
 		if i < st.n {
-			wanted = st.over(m) < st.slack(m)
+			wanted = st.excessLoad(m) < st.slackOf(m)
 		}
-		if wanted && st.fits(row, m) {
+		if wanted && st.canJoin(row, m) {
 			return m
 		}
 	}
@@ -53,11 +53,11 @@ func (st *stage) returning(slot int) uint16 {
 }
 
 // leastLoaded returns the member that is eligible for the slot and has the lowest load relative to its quota.
-func (st *stage) leastOver(slot int) uint16 {
+func (st *stage) leastLoaded(slot int) uint16 {
 	row, best := st.rowOf(slot)[:st.n], none
 	for _, zone := range st.zones {
 		for _, m := range zone {
-			if (best == none || st.over(m) < st.over(best)) && st.fits(row, m) {
+			if (best == none || st.excessLoad(m) < st.excessLoad(best)) && st.canJoin(row, m) {
 				best = m
 			}
 		}
@@ -92,7 +92,7 @@ func newDeck(short, zoneOf []int, seed uint64) *deck {
 
 // drawCard removes and returns a card for which fits returns true, or none if there is no such card. It
 // prefers the zone with the most cards set aside, and otherwise draws from the pile.
-func (d *deck) take(fits func(uint16) bool) uint16 {
+func (d *deck) drawCard(fits func(uint16) bool) uint16 {
 	zone, card := -1, 0
 	for _, z := range d.zones {
 		cards := d.waiting[z]
@@ -104,7 +104,7 @@ func (d *deck) take(fits func(uint16) bool) uint16 {
 		}
 	}
 	if zone >= 0 {
-		return d.takeWaiting(zone, card)
+		return d.drawWaiting(zone, card)
 	}
 	for len(d.pile) > 0 {
 		m := d.pile[0]
@@ -112,12 +112,12 @@ func (d *deck) take(fits func(uint16) bool) uint16 {
 		if fits(m) {
 			return m
 		}
-		d.wait(m)
+		d.setAside(m)
 	}
 	return none
 }
 
-func (d *deck) wait(m uint16) {
+func (d *deck) setAside(m uint16) {
 	z := d.zoneOf[m]
 	if len(d.waiting[z]) == 0 {
 		d.zones = append(d.zones, z)
@@ -125,7 +125,7 @@ func (d *deck) wait(m uint16) {
 	d.waiting[z] = append(d.waiting[z], m)
 }
 
-func (d *deck) takeWaiting(zone, card int) uint16 {
+func (d *deck) drawWaiting(zone, card int) uint16 {
 	cards := d.waiting[zone]
 	m := cards[card]
 	cards[card] = cards[0]

@@ -44,7 +44,7 @@ func (id ClusterID) String() string { return hex.EncodeToString(id[:]) }
 func (id ClusterID) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, id[:]), nil }
 
 // UnmarshalText decodes the output of [ClusterID.MarshalText].
-func (id *ClusterID) UnmarshalText(b []byte) error { return unhex(id[:], b, "cluster id") }
+func (id *ClusterID) UnmarshalText(b []byte) error { return decodeHex(id[:], b, "cluster id") }
 
 // Hash identifies a layout by its content. It is the first 16 bytes of the SHA-256 of the layout's canonical
 // encoding.
@@ -57,9 +57,9 @@ func (h Hash) String() string { return hex.EncodeToString(h[:]) }
 func (h Hash) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, h[:]), nil }
 
 // UnmarshalText decodes the output of [Hash.MarshalText].
-func (h *Hash) UnmarshalText(b []byte) error { return unhex(h[:], b, "layout hash") }
+func (h *Hash) UnmarshalText(b []byte) error { return decodeHex(h[:], b, "layout hash") }
 
-func unhex(dst, text []byte, what string) error {
+func decodeHex(dst, text []byte, what string) error {
 	if len(text) != hex.EncodedLen(len(dst)) {
 		return fmt.Errorf("%s %q: want %d hexadecimal digits", what, text, hex.EncodedLen(len(dst)))
 	}

@@ -13,7 +13,7 @@ var testCluster = ClusterID{0: 0xc1, 15: 0x05}
 // member returns the i-th test member, whose id looks random.
 func member(i int, zone string, weight uint32) Member {
 	return Member{
-		ID:      kv.NodeID(mix(uint64(i))),
+		ID:      kv.NodeID(splitMix64(uint64(i))),
 		Name:    fmt.Sprintf("node-%d", i),
 		Address: fmt.Sprintf("10.0.0.1:%d", i+1),
 		Zone:    zone,
@@ -84,19 +84,19 @@ func quotasOf(l, was *Layout, n int) map[kv.NodeID]int {
 	n = min(n, l.width)
 	pop := newPopulation(l.members, l.partitions)
 	quota := make(map[kv.NodeID]int)
-	for i, q := range pop.quotas(n, pop.spread(n), load) {
+	for i, q := range pop.computeQuotas(n, pop.zoneRuleFor(n), load) {
 		quota[l.members[i].ID] = q
 	}
 	return quota
 }
 
 // peakOverMean returns the ratio of the largest load to the mean load.
-func peak(l *Layout, n int) float64 {
+func peakOverMean(l *Layout, n int) float64 {
 	most, sum := 0, 0
 	for _, load := range loads(l, n) {
 		most, sum = max(most, load), sum+load
 	}
-	return float64(most) * float64(ownersOf(l.members)) / float64(sum)
+	return float64(most) * float64(countOwners(l.members)) / float64(sum)
 }
 
 // peakOverQuota returns the largest ratio of a member's load to its quota, the fair share that weights and
@@ -112,7 +112,7 @@ func peakOverQuota(l *Layout, n int) float64 {
 
 // countMoved returns the number of partition replicas that must be copied when the layout changes, at
 // replication factor n.
-func moved(from, to *Layout, n int) int {
+func countMoved(from, to *Layout, n int) int {
 	sum := 0
 	for p := range to.Partitions() {
 		for _, id := range first(to, p, n) {

@@ -49,57 +49,57 @@ func compareID(m Member, id kv.NodeID) int { return cmp.Compare(m.ID, id) }
 
 func byID(a, b Member) int { return cmp.Compare(a.ID, b.ID) }
 
-func invalid(format string, args ...any) error {
+func invalidError(format string, args ...any) error {
 	return fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...)
 }
 
 // checkMembers validates a list of members, which must be sorted by id.
 func checkMembers(members []Member) error {
 	if len(members) == 0 {
-		return invalid("no members: name at least one")
+		return invalidError("no members: name at least one")
 	}
 	if len(members) > MaxMembers {
-		return invalid("%d members: at most %d are supported", len(members), MaxMembers)
+		return invalidError("%d members: at most %d are supported", len(members), MaxMembers)
 	}
 	names := make(map[string]kv.NodeID, len(members))
 	addresses := make(map[string]string, len(members))
 	for i, m := range members {
-		if err := m.check(); err != nil {
+		if err := m.validate(); err != nil {
 			return err
 		}
 		if i > 0 && m.ID == members[i-1].ID {
-			return invalid("members %q and %q have the same node id %s: give each node its own data directory", members[i-1].Name, m.Name, m.ID)
+			return invalidError("members %q and %q have the same node id %s: give each node its own data directory", members[i-1].Name, m.Name, m.ID)
 		}
 		if other, dup := names[m.Name]; dup {
-			return invalid("nodes %s and %s are both named %q: rename one, or remove the node that is gone", other, m.ID, m.Name)
+			return invalidError("nodes %s and %s are both named %q: rename one, or remove the node that is gone", other, m.ID, m.Name)
 		}
 		if other, dup := addresses[m.Address]; dup {
-			return invalid("members %q and %q have the same address %s: give each its own host or port", other, m.Name, m.Address)
+			return invalidError("members %q and %q have the same address %s: give each its own host or port", other, m.Name, m.Address)
 		}
 		names[m.Name], addresses[m.Address] = m.ID, m.Name
 	}
-	if ownersOf(members) == 0 {
-		return invalid("every member has weight 0, so nobody would own data: give at least one a weight of 1 or more")
+	if countOwners(members) == 0 {
+		return invalidError("every member has weight 0, so nobody would own data: give at least one a weight of 1 or more")
 	}
 	return nil
 }
 
 // validate checks the fields of one member, without comparing it to others.
-func (m Member) check() error {
+func (m Member) validate() error {
 	if m.Name == "" || !isName(m.Name) {
-		return invalid("node %s: name %q: use 1 to %d of A-Z a-z 0-9 . _ -", m.ID, m.Name, MaxNameLen)
+		return invalidError("node %s: name %q: use 1 to %d of A-Z a-z 0-9 . _ -", m.ID, m.Name, MaxNameLen)
 	}
 	if m.ID == 0 {
-		return invalid("member %q: node id 0 stands for no node: draw a random one", m.Name)
+		return invalidError("member %q: node id 0 stands for no node: draw a random one", m.Name)
 	}
 	if !isName(m.Zone) {
-		return invalid("member %q: zone %q: use at most %d of A-Z a-z 0-9 . _ -", m.Name, m.Zone, MaxNameLen)
+		return invalidError("member %q: zone %q: use at most %d of A-Z a-z 0-9 . _ -", m.Name, m.Zone, MaxNameLen)
 	}
 	if !isAddress(m.Address) {
-		return invalid("member %q: address %q: use host:port with a port from 1 to 65535, an IPv6 host in brackets", m.Name, m.Address)
+		return invalidError("member %q: address %q: use host:port with a port from 1 to 65535, an IPv6 host in brackets", m.Name, m.Address)
 	}
 	if m.State > StateDown {
-		return invalid("member %q: unknown state %d: use %d (active) or %d (down)", m.Name, m.State, StateActive, StateDown)
+		return invalidError("member %q: unknown state %d: use %d (active) or %d (down)", m.Name, m.State, StateActive, StateDown)
 	}
 	return nil
 }
@@ -144,7 +144,7 @@ func isAddress(s string) bool {
 }
 
 // countOwners returns the number of members with a nonzero weight.
-func ownersOf(members []Member) int {
+func countOwners(members []Member) int {
 	n := 0
 	for _, m := range members {
 		if m.Weight > 0 {
@@ -156,7 +156,7 @@ func ownersOf(members []Member) int {
 
 func checkPartitions(n int) error {
 	if n < 1 || n > MaxPartitions || n&(n-1) != 0 {
-		return invalid("%d partitions: use a power of two from 1 to %d, 64 or more for each node the cluster may grow to", n, MaxPartitions)
+		return invalidError("%d partitions: use a power of two from 1 to %d, 64 or more for each node the cluster may grow to", n, MaxPartitions)
 	}
 	return nil
 }

@@ -11,34 +11,34 @@ import (
 // table that has the loads in quota and obeys the zone rule. It returns -1 if there is no such table. It is a
 // slow but exact reference for Compute, and solves a minimum-cost flow from partitions through zones to
 // members.
-func optimum(from, to *Layout, n int, quota map[kv.NodeID]int) int {
+func optimalMoves(from, to *Layout, n int, quota map[kv.NodeID]int) int {
 	n = min(n, to.width)
 	pop := newPopulation(to.members, to.partitions)
-	rule := pop.spread(n)
+	rule := pop.zoneRuleFor(n)
 	zones := len(pop.zones)
 	var g flow
-	source, sink := g.vertex(1), g.vertex(1)
-	partition, zone, owner := g.vertex(to.partitions), g.vertex(to.partitions*zones), g.vertex(len(to.members))
+	source, sink := g.addVertices(1), g.addVertices(1)
+	partition, zone, owner := g.addVertices(to.partitions), g.addVertices(to.partitions*zones), g.addVertices(len(to.members))
 	forced := 0
 	for p := range to.partitions {
-		g.arc(source, partition+p, n, 0)
+		g.addArc(source, partition+p, n, 0)
 		for z, ms := range pop.zones {
 			pz := zone + p*zones + z
 			// A large negative cost forces the owners that the zone rule requires.
-			g.arc(partition+p, pz, rule.least[z], -demand)
-			g.arc(partition+p, pz, rule.most[z]-rule.least[z], 0)
+			g.addArc(partition+p, pz, rule.least[z], -demand)
+			g.addArc(partition+p, pz, rule.most[z]-rule.least[z], 0)
 			forced += rule.least[z]
 			for _, m := range ms {
 				cost := 1
 				if slices.Contains(first(from, p, n), to.members[m].ID) {
 					cost = 0
 				}
-				g.arc(pz, owner+int(m), 1, cost)
+				g.addArc(pz, owner+int(m), 1, cost)
 			}
 		}
 	}
 	for i, m := range to.members {
-		g.arc(owner+i, sink, quota[m.ID], 0)
+		g.addArc(owner+i, sink, quota[m.ID], 0)
 	}
 	total, cost := g.solve(source, sink)
 	if total != n*to.partitions || cost+demand*forced < 0 || cost+demand*forced >= demand {
@@ -55,16 +55,16 @@ type flow struct {
 	from [][]int // for each vertex, the indexes of its outgoing arcs
 }
 
-type arc struct{ to, room, cost int }
+type arc struct{ to, capacity, cost int }
 
 // addVertices adds count vertices and returns the index of the first.
-func (g *flow) vertex(count int) int {
+func (g *flow) addVertices(count int) int {
 	g.from = append(g.from, make([][]int, count)...)
 	return len(g.from) - count
 }
 
 // addArc adds an arc and, at the next index, its residual arc.
-func (g *flow) arc(from, to, room, cost int) {
+func (g *flow) addArc(from, to, room, cost int) {
 	g.from[from] = append(g.from[from], len(g.arcs))
 	g.from[to] = append(g.from[to], len(g.arcs)+1)
 	g.arcs = append(g.arcs, arc{to, room, cost}, arc{from, 0, -cost})
@@ -73,13 +73,13 @@ func (g *flow) arc(from, to, room, cost int) {
 // solve computes a minimum-cost maximum flow by sending one unit at a time along the cheapest path.
 func (g *flow) solve(source, sink int) (total, cost int) {
 	for {
-		price, via := g.cheapest(source)
+		price, via := g.cheapestPaths(source)
 		if price[sink] == math.MaxInt {
 			return total, cost
 		}
 		for v := sink; v != source; v = g.arcs[via[v]^1].to {
-			g.arcs[via[v]].room--
-			g.arcs[via[v]^1].room++
+			g.arcs[via[v]].capacity--
+			g.arcs[via[v]^1].capacity++
 		}
 		total++
 		cost += price[sink]
@@ -87,7 +87,7 @@ func (g *flow) solve(source, sink int) (total, cost int) {
 }
 
 // cheapestPaths runs the queue-based Bellman-Ford algorithm from source.
-func (g *flow) cheapest(source int) (price, via []int) {
+func (g *flow) cheapestPaths(source int) (price, via []int) {
 	price, via = make([]int, len(g.from)), make([]int, len(g.from))
 	queued := make([]bool, len(g.from))
 	for v := range price {
@@ -100,7 +100,7 @@ func (g *flow) cheapest(source int) (price, via []int) {
 		queued[u] = false
 		for _, i := range g.from[u] {
 			a := g.arcs[i]
-			if a.room == 0 || price[u]+a.cost >= price[a.to] {
+			if a.capacity == 0 || price[u]+a.cost >= price[a.to] {
 				continue
 			}
 			price[a.to], via[a.to] = price[u]+a.cost, i

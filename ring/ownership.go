@@ -40,15 +40,15 @@ func (v View) Owners(p Partition, n int) []kv.NodeID {
 	if int(p) >= v.Partitions() {
 		return nil
 	}
-	owners := v.active[0].first(p, n)
+	owners := v.active[0].firstOwners(p, n)
 	for _, l := range v.active[1:] {
-		for _, id := range l.first(p, n) {
+		for _, id := range l.firstOwners(p, n) {
 			if !slices.Contains(owners, id) {
 				owners = append(owners, id) // this copies, because a layout's owner slice has no spare capacity
 			}
 		}
 	}
-	return v.present(owners)
+	return v.withoutGone(owners)
 }
 
 // OwnersByLayout returns the first n owners of p in each active layout, newest layout first. The caller must
@@ -56,7 +56,7 @@ func (v View) Owners(p Partition, n int) []kv.NodeID {
 func (v View) OwnersByLayout(p Partition, n int) [][]kv.NodeID {
 	lists := make([][]kv.NodeID, len(v.active))
 	for i, l := range v.active {
-		lists[i] = v.present(l.first(p, n))
+		lists[i] = v.withoutGone(l.firstOwners(p, n))
 	}
 	return lists
 }
@@ -65,11 +65,11 @@ func (v View) OwnersByLayout(p Partition, n int) [][]kv.NodeID {
 // layout.
 func (v View) Owns(id kv.NodeID, p Partition, n int) bool {
 	return int(p) < v.Partitions() && !v.isGone(id) &&
-		slices.ContainsFunc(v.active, func(l *Layout) bool { return slices.Contains(l.first(p, n), id) })
+		slices.ContainsFunc(v.active, func(l *Layout) bool { return slices.Contains(l.firstOwners(p, n), id) })
 }
 
 // firstOwners returns the first n owners of p, or all owners if there are fewer.
-func (l *Layout) first(p Partition, n int) []kv.NodeID {
+func (l *Layout) firstOwners(p Partition, n int) []kv.NodeID {
 	n = min(n, l.width)
 	return l.Owners(p)[:n:n]
 }

@@ -62,7 +62,7 @@ func TestViewOwnership(t *testing.T) {
 }
 
 // Appending to the slice that View.Owners returns does not modify the layout.
-func TestOwnersHaveNoRoom(t *testing.T) {
+func TestViewOwnersAreCapped(t *testing.T) {
 	v := must(t, View{}.With, testLayouts(t, 1)[0])
 	before := slices.Clone(v.Newest().Owners(0))
 	_ = append(v.Owners(0, 1), 99)

@@ -23,37 +23,37 @@ type placement struct {
 // fillTable computes the table in stages. It chooses the first setSize owners as a set, then orders that set,
 // and then chooses the remaining owners one position at a time. Each stage keeps as much of the previous
 // table as it can.
-func (pl *placement) place() {
+func (pl *placement) fillTable() {
 	pl.table = slices.Repeat([]uint16{none}, pl.partitions*pl.width)
 	for p := range pl.partitions {
 		copy(pl.row(p), pl.oldRow(p))
 	}
 	set := min(setSize, pl.width)
-	pl.fill(0, set)
+	pl.chooseOwners(0, set)
 	for n := 1; n < set; n++ {
-		pl.order(n, set)
+		pl.orderOwners(n, set)
 	}
 	for n := set + 1; n <= pl.width; n++ {
-		pl.fill(n-1, n)
+		pl.chooseOwners(n-1, n)
 	}
 }
 
 // chooseOwners chooses the owners at positions first to n-1 of every partition.
-func (pl *placement) fill(first, n int) {
+func (pl *placement) chooseOwners(first, n int) {
 	st := pl.newStage(first, n)
 	st.open, st.limit = true, pl.width
-	holes := st.evict()
-	st.count()
-	st.deal(holes)
+	holes := st.evictInvalid()
+	st.countLoads()
+	st.assignHoles(holes)
 	st.balance()
 }
 
 // orderOwners chooses which of the owners at positions n-1 to set-1 takes position n-1.
-func (pl *placement) order(n, set int) {
+func (pl *placement) orderOwners(n, set int) {
 	st := pl.newStage(n-1, n)
 	st.limit = set
-	st.reorder()
-	st.count()
+	st.reorderForZones()
+	st.countLoads()
 	st.balance()
 }
 
@@ -65,13 +65,13 @@ func (pl *placement) oldRow(p int) []uint16   { return pl.old[p*pl.oldWidth:][:p
 // first n owners as often as its quota says. It does not change earlier positions.
 type stage struct {
 	*placement
-	rule     spread // zone constraints on the first n owners
+	rule     zoneRule // zone constraints on the first n owners
 	first, n int
 	limit    int  // members at positions n to limit-1 may be swapped into the stage's positions
 	open     bool // whether a member that is not in a row may be added to it
 
 	load, quota []int   // for each member, its actual and its target number of slots among the first n positions
-	short       [][]int // quota minus load, indexed by position (counted from first) and by member
+	deficit     [][]int // quota minus load, indexed by position (counted from first) and by member
 	slots       [][]int // for each member, the table indexes of its slots at positions first to n-1
 	index       []int   // for each table index, its index in the owner's list in slots
 	tally       []int   // scratch counter for each zone; zero between uses
@@ -80,7 +80,7 @@ type stage struct {
 func (pl *placement) newStage(first, n int) *stage {
 	return &stage{
 		placement: pl,
-		rule:      pl.spread(n),
+		rule:      pl.zoneRuleFor(n),
 		first:     first,
 		n:         n,
 		load:      make([]int, len(pl.weights)),
@@ -92,11 +92,11 @@ func (pl *placement) newStage(first, n int) *stage {
 
 // evictInvalid clears the slots at positions first to n-1 whose owner has left, appears twice in the row, or
 // breaks the zone rule. It returns all empty slots at those positions.
-func (st *stage) evict() (holes []int) {
+func (st *stage) evictInvalid() (holes []int) {
 	for p := range st.partitions {
 		row := st.row(p)
 		for pos := st.first; pos < st.n; pos++ {
-			if row[pos] == none || !st.fits(row[:pos], row[pos]) {
+			if row[pos] == none || !st.canJoin(row[:pos], row[pos]) {
 				row[pos] = none
 				holes = append(holes, p*st.width+pos)
 			}
@@ -108,11 +108,11 @@ func (st *stage) evict() (holes []int) {
 // reorderForZones swaps into position n-1 the first owner, from that position on, that the zone rule allows.
 // One always exists in the set: the first n-1 owners have too few members of some zone for the rule at n, and
 // the whole set has enough of them.
-func (st *stage) reorder() {
+func (st *stage) reorderForZones() {
 	for p := range st.partitions {
 		row := st.row(p)
 		next := st.n - 1
-		for !st.fits(row[:st.n-1], row[next]) {
+		for !st.canJoin(row[:st.n-1], row[next]) {
 			next++
 		}
 		row[st.n-1], row[next] = row[next], row[st.n-1]
@@ -121,7 +121,7 @@ func (st *stage) reorder() {
 
 // canJoin reports whether m can be added to owners, a partial list of a partition's first n owners, so that
 // the remaining slots can still be filled under the zone rule.
-func (st *stage) fits(owners []uint16, m uint16) bool {
+func (st *stage) canJoin(owners []uint16, m uint16) bool {
 	if slices.Contains(owners, m) {
 		return false
 	}
@@ -151,7 +151,7 @@ func (st *stage) clearTally(owners []uint16) {
 }
 
 // countLoads initializes each member's load, quota and list of slots.
-func (st *stage) count() {
+func (st *stage) countLoads() {
 	for p := range st.partitions {
 		for _, m := range st.row(p)[:st.first] {
 			st.load[m]++
@@ -159,7 +159,7 @@ func (st *stage) count() {
 	}
 	st.quota = slices.Clone(st.load)
 	for pos := st.first; pos < st.n; pos++ {
-		st.short = append(st.short, st.countPosition(pos))
+		st.deficit = append(st.deficit, st.countPosition(pos))
 	}
 	for m, slots := range st.slots {
 		shuffle(slots, st.seeds[m])
@@ -177,11 +177,11 @@ func (st *stage) countPosition(pos int) []int {
 		if m := st.table[slot]; m != none {
 			st.load[m]++
 			short[m]--
-			st.attach(slot, m)
+			st.attachSlot(slot, m)
 		}
 	}
 	before := st.quota
-	st.quota = st.quotas(pos+1, st.spread(pos+1), st.load)
+	st.quota = st.computeQuotas(pos+1, st.zoneRuleFor(pos+1), st.load)
 	for m := range short {
 		short[m] += st.quota[m] - before[m]
 	}
@@ -189,27 +189,27 @@ func (st *stage) countPosition(pos int) []int {
 }
 
 // positionOf returns the position of slot in its row, relative to the stage's first position.
-func (st *stage) position(slot int) int { return slot%st.width - st.first }
+func (st *stage) positionOf(slot int) int { return slot%st.width - st.first }
 
 // excessLoad returns the load of m minus its quota, which is negative if m has too few slots.
-func (st *stage) over(m uint16) int { return st.load[m] - st.quota[m] }
+func (st *stage) excessLoad(m uint16) int { return st.load[m] - st.quota[m] }
 
-func (st *stage) attach(slot int, m uint16) {
+func (st *stage) attachSlot(slot int, m uint16) {
 	st.table[slot] = m
 	st.index[slot] = len(st.slots[m])
 	st.slots[m] = append(st.slots[m], slot)
 }
 
 // fillSlot assigns an empty slot to m.
-func (st *stage) give(slot int, m uint16) {
-	st.attach(slot, m)
+func (st *stage) fillSlot(slot int, m uint16) {
+	st.attachSlot(slot, m)
 	st.load[m]++
-	st.short[st.position(slot)][m]--
+	st.deficit[st.positionOf(slot)][m]--
 }
 
 // transferSlot reassigns slot to v. If v appears later in the same row, it swaps positions with the slot's
 // previous owner.
-func (st *stage) replace(slot int, v uint16) {
+func (st *stage) transferSlot(slot int, v uint16) {
 	u := st.table[slot]
 	behind := st.rowOf(slot)[st.n:]
 	if i := slices.Index(behind, v); i >= 0 {
@@ -220,15 +220,15 @@ func (st *stage) replace(slot int, v uint16) {
 	places[i], st.index[last] = last, i
 	st.slots[u] = places[:len(places)-1]
 	st.load[u]--
-	st.short[st.position(slot)][u]++
-	st.give(slot, v)
+	st.deficit[st.positionOf(slot)][u]++
+	st.fillSlot(slot, v)
 }
 
 // shuffle permutes s pseudo-randomly, in the same way for the same seed (Durstenfeld, Algorithm 235, 1964).
 // It keeps assignments from following the order of members or partitions.
 func shuffle[T any](s []T, seed uint64) {
 	for i := len(s) - 1; i > 0; i-- {
-		seed = mix(seed)
+		seed = splitMix64(seed)
 		j := seed % uint64(i+1)
 		s[i], s[j] = s[j], s[i]
 	}
@@ -236,7 +236,7 @@ func shuffle[T any](s []T, seed uint64) {
 
 // splitMix64 is the SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number
 // generators", 2014).
-func mix(x uint64) uint64 {
+func splitMix64(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb

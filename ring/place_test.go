@@ -50,8 +50,8 @@ func change(t *rapid.T, ms []Member, next *int) []Member {
 
 // checkGuarantees verifies the properties of every table: complete lists of distinct, valid owners, and no
 // zone violations.
-func checkPromises(t *rapid.T, l *Layout) {
-	want := min(MaxOwners, ownersOf(l.Members()))
+func checkGuarantees(t *rapid.T, l *Layout) {
+	want := min(MaxOwners, countOwners(l.Members()))
 	for p := range l.Partitions() {
 		owners := l.Owners(Partition(p))
 		seen := make(map[kv.NodeID]bool)
@@ -81,7 +81,7 @@ func checkFair(t *rapid.T, l *Layout) {
 }
 
 // Any sequence of membership changes keeps the owners valid, the zone rule intact, and the loads balanced.
-func TestChangesKeepPromises(t *testing.T) {
+func TestChangesKeepGuarantees(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 24)
 		partitions := 1 << rapid.IntRange(0, 9).Draw(t, "log partitions")
@@ -95,7 +95,7 @@ func TestChangesKeepPromises(t *testing.T) {
 			if l, err = Compute(testCluster, uint64(step+1), ms, partitions, l); err != nil {
 				t.Fatal(err)
 			}
-			checkPromises(t, l)
+			checkGuarantees(t, l)
 			checkFair(t, l)
 		}
 	})
@@ -168,7 +168,7 @@ func checkNearOptimum(t *rapid.T, before, after []Member) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, least := moved(a, b, setSize), optimum(a, b, setSize, loads(b, setSize))
+	got, least := countMoved(a, b, setSize), optimalMoves(a, b, setSize, loads(b, setSize))
 	if least < 0 {
 		t.Fatal("the checker finds no table with these loads")
 	}
@@ -200,7 +200,7 @@ func TestFiftyChanges(t *testing.T) {
 			l := compute(t, ms, powerOfTwo(64*25), nil)
 			sumMoved, sumLeast := map[int]int{}, map[int]int{}
 			for range changes {
-				random = mix(random)
+				random = splitMix64(random)
 				i := int(random % uint64(len(ms)))
 				switch kind := random >> 32 % 3; {
 				case len(ms) < 16 || kind == 0 && len(ms) < 25:
@@ -214,7 +214,7 @@ func TestFiftyChanges(t *testing.T) {
 				}
 				to := compute(t, ms, l.Partitions(), l)
 				for _, n := range []int{1, 2, 3, 5} {
-					sumMoved[n] += moved(l, to, n)
+					sumMoved[n] += countMoved(l, to, n)
 					sumLeast[n] += leastMoved(l, to, n)
 				}
 				l = to
@@ -244,7 +244,7 @@ func TestReplacementMovesNothingElse(t *testing.T) {
 	ms[4].ID = 4711
 	after := compute(t, ms, 512, before)
 	for n := 1; n <= before.Width(); n++ {
-		got, want := moved(before, after, n), loads(before, n)[gone]
+		got, want := countMoved(before, after, n), loads(before, n)[gone]
 		if n <= setSize && got != want || float64(got) > 1.05*float64(want) {
 			t.Errorf("n=%d: moved %d places, the node that went had %d", n, got, want)
 		}

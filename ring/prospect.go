@@ -51,11 +51,11 @@ func (p Prospect) Merge(o Prospect) Prospect {
 	case o.Proposed != nil && o.Proposed.hash == p.Proposed.hash:
 		p.Pauses = max(p.Pauses, o.Pauses)
 	}
-	p.Gone, p.Few = union(p.Gone, o.Gone), mergeRemovals(p.Few, o.Few)
+	p.Gone, p.Few = unionIDs(p.Gone, o.Gone), mergeRemovals(p.Few, o.Few)
 	return p
 }
 
-func union(a, b []kv.NodeID) []kv.NodeID {
+func unionIDs(a, b []kv.NodeID) []kv.NodeID {
 	if len(b) == 0 {
 		return a
 	}
@@ -79,7 +79,7 @@ func (p Prospect) Digest() uint64 {
 	if p.Equal(Prospect{}) {
 		return 0
 	}
-	h := hashIn(p.Proposed)
+	h := hashOrZero(p.Proposed)
 	b := binary.BigEndian.AppendUint64(h[:], p.Pauses)
 	for _, id := range p.Gone {
 		b = binary.BigEndian.AppendUint64(b, uint64(id))
@@ -89,11 +89,11 @@ func (p Prospect) Digest() uint64 {
 
 // Equal reports whether p and o have the same content.
 func (p Prospect) Equal(o Prospect) bool {
-	return hashIn(p.Proposed) == hashIn(o.Proposed) && p.Pauses == o.Pauses && slices.Equal(p.Gone, o.Gone) &&
+	return hashOrZero(p.Proposed) == hashOrZero(o.Proposed) && p.Pauses == o.Pauses && slices.Equal(p.Gone, o.Gone) &&
 		slices.EqualFunc(p.Few, o.Few, Removal.equal)
 }
 
-func hashIn(l *Layout) Hash {
+func hashOrZero(l *Layout) Hash {
 	if l == nil {
 		return Hash{}
 	}
@@ -136,7 +136,7 @@ func (v View) Ahead(p Prospect) View {
 func (v View) Proposed() *Layout { return v.proposed }
 
 // withoutGone returns ids without the nodes that are gone. It does not modify ids, which may be shared.
-func (v View) present(ids []kv.NodeID) []kv.NodeID {
+func (v View) withoutGone(ids []kv.NodeID) []kv.NodeID {
 	if len(v.gone) == 0 {
 		return ids
 	}
@@ -203,7 +203,7 @@ func decodeProspect(r *wire.Reader) (p Prospect, err error) {
 	if err := r.Close(); err != nil {
 		return p, err
 	}
-	if !ascending(p.Gone) || len(p.Gone) > 0 && p.Gone[0] == 0 || p.Proposed == nil && p.Pauses > 0 {
+	if !isAscending(p.Gone) || len(p.Gone) > 0 && p.Gone[0] == 0 || p.Proposed == nil && p.Pauses > 0 {
 		return p, errors.Join(errors.New("ids out of order, or pauses of nothing"), wire.ErrBadValue)
 	}
 	return p, p.checkRemovals()

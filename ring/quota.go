@@ -44,13 +44,13 @@ func newPopulation(members []Member, partitions int) *population {
 // and each round takes one owner from every zone that still has a member. So zone z supplies between least[z]
 // and most[z] owners, and all zones together supply extra owners above their minimum. If n does not exceed
 // the number of zones, least is 0 and most is 1, so all owners are in different zones.
-type spread struct {
+type zoneRule struct {
 	least, most []int
 	extra       int
 }
 
-func (pop *population) spread(n int) spread {
-	s := spread{least: make([]int, len(pop.zones)), most: make([]int, len(pop.zones))}
+func (pop *population) zoneRuleFor(n int) zoneRule {
+	s := zoneRule{least: make([]int, len(pop.zones)), most: make([]int, len(pop.zones))}
 	for left := n; ; {
 		s.extra = left
 		for z, members := range pop.zones {
@@ -70,21 +70,21 @@ func (pop *population) spread(n int) spread {
 // owners. Quotas are proportional to weight within two bounds: a member appears at most once per partition,
 // and each zone obeys the rule s. The method is water-filling. Rounding remainders go first to members whose
 // current load already includes them.
-func (pop *population) quotas(n int, s spread, load []int) []int {
+func (pop *population) computeQuotas(n int, s zoneRule, load []int) []int {
 	zoneQuota := pop.zoneQuotas(n, s, load)
 	quota := make([]int, len(pop.weights))
 	for z, members := range pop.zones {
-		pop.fill(quota, members, zoneQuota[z], load)
+		pop.shareInZone(quota, members, zoneQuota[z], load)
 	}
 	return quota
 }
 
 // zoneQuotas divides the n slots of every partition among the zones, and returns each zone's total.
-func (pop *population) zoneQuotas(n int, s spread, load []int) []int {
+func (pop *population) zoneQuotas(n int, s zoneRule, load []int) []int {
 	at := func(level uint64, z int) int {
 		sum := 0
 		for _, m := range pop.zones[z] {
-			sum += pop.at(level, m)
+			sum += pop.loadAtLevel(level, m)
 		}
 		return min(max(sum, s.least[z]*pop.partitions), s.most[z]*pop.partitions)
 	}
@@ -95,7 +95,7 @@ func (pop *population) zoneQuotas(n int, s spread, load []int) []int {
 		}
 		return sum
 	}
-	level := pop.highest(n*pop.partitions, total)
+	level := pop.highestLevel(n*pop.partitions, total)
 	quota, room, carried := make([]int, len(pop.zones)), make([]int, len(pop.zones)), make([]int, len(pop.zones))
 	for z, members := range pop.zones {
 		quota[z] = at(level, z)
@@ -104,26 +104,26 @@ func (pop *population) zoneQuotas(n int, s spread, load []int) []int {
 			carried[z] += load[m]
 		}
 	}
-	share(n*pop.partitions, quota, room, carried)
+	distributeRemainder(n*pop.partitions, quota, room, carried)
 	return quota
 }
 
 // shareInZone divides total slots among the members of one zone, and stores their shares in quota.
-func (pop *population) fill(quota []int, members []uint16, total int, load []int) {
-	level := pop.highest(total, func(level uint64) int {
+func (pop *population) shareInZone(quota []int, members []uint16, total int, load []int) {
+	level := pop.highestLevel(total, func(level uint64) int {
 		sum := 0
 		for _, m := range members {
-			sum += pop.at(level, m)
+			sum += pop.loadAtLevel(level, m)
 		}
 		return sum
 	})
 	q, room, carried := make([]int, len(members)), make([]int, len(members)), make([]int, len(members))
 	for i, m := range members {
-		q[i] = pop.at(level, m)
-		room[i] = pop.at(level+1, m) - q[i]
+		q[i] = pop.loadAtLevel(level, m)
+		room[i] = pop.loadAtLevel(level+1, m) - q[i]
 		carried[i] = load[m]
 	}
-	share(total, q, room, carried)
+	distributeRemainder(total, q, room, carried)
 	for i, m := range members {
 		quota[m] = q[i]
 	}
@@ -131,14 +131,14 @@ func (pop *population) fill(quota []int, members []uint16, total int, load []int
 
 // loadAtLevel returns the load of member m at a water-filling level. The level is in units of 2^-32 slots per
 // unit of weight, so raising it by one adds at most one slot.
-func (pop *population) at(level uint64, m uint16) int {
+func (pop *population) loadAtLevel(level uint64, m uint16) int {
 	hi, lo := bits.Mul64(uint64(pop.weights[m]), level)
 	return int(min(hi<<32|lo>>32, uint64(pop.partitions)))
 }
 
 // highestLevel returns the highest water-filling level at which total does not exceed limit. The function
 // total must not decrease with the level. At the top level, every member is in every partition.
-func (pop *population) highest(limit int, total func(level uint64) int) uint64 {
+func (pop *population) highestLevel(limit int, total func(level uint64) int) uint64 {
 	low, top := uint64(0), uint64(pop.partitions)<<32
 	for low < top {
 		mid := low + (top-low+1)/2
@@ -153,7 +153,7 @@ func (pop *population) highest(limit int, total func(level uint64) int) uint64 {
 
 // distributeRemainder raises each quota[i] by at most room[i] until the quotas sum to total. It first raises
 // entries that already carry more than their quota, so that little data moves.
-func share(total int, quota, room, carried []int) {
+func distributeRemainder(total int, quota, room, carried []int) {
 	left := total
 	for _, q := range quota {
 		left -= q

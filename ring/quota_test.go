@@ -7,7 +7,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestSpread(t *testing.T) {
+func TestZoneRule(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
 		zones []int // number of members in each zone
@@ -28,7 +28,7 @@ func TestSpread(t *testing.T) {
 			for z, size := range tc.zones {
 				pop.zones[z] = make([]uint16, size)
 			}
-			got := pop.spread(tc.n)
+			got := pop.zoneRuleFor(tc.n)
 			if !equal(got.least, tc.least) || !equal(got.most, tc.most) || got.extra != tc.extra {
 				t.Errorf("got %+v, want least %v, most %v, extra %d", got, tc.least, tc.most, tc.extra)
 			}
@@ -76,7 +76,7 @@ func TestQuotas(t *testing.T) {
 				tc.load = make([]int, len(ms))
 			}
 			pop := newPopulation(ms, 64)
-			if got := pop.quotas(tc.n, pop.spread(tc.n), tc.load); !equal(got, tc.want) {
+			if got := pop.computeQuotas(tc.n, pop.zoneRuleFor(tc.n), tc.load); !equal(got, tc.want) {
 				t.Errorf("got %v, want %v", got, tc.want)
 			}
 		})
@@ -89,13 +89,13 @@ func TestQuotasAreFair(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ms := drawMembers(t, 20)
 		pop := newPopulation(ms, 1<<rapid.IntRange(0, 10).Draw(t, "log partitions"))
-		n := rapid.IntRange(1, min(MaxOwners, ownersOf(ms))).Draw(t, "n")
-		rule := pop.spread(n)
+		n := rapid.IntRange(1, min(MaxOwners, countOwners(ms))).Draw(t, "n")
+		rule := pop.zoneRuleFor(n)
 		load := make([]int, len(ms))
 		for i := range load {
 			load[i] = rapid.IntRange(0, pop.partitions).Draw(t, "load")
 		}
-		quota := pop.quotas(n, rule, load)
+		quota := pop.computeQuotas(n, rule, load)
 		zone, sum := make([]int, len(pop.zones)), 0
 		for i, q := range quota {
 			sum += q

@@ -43,13 +43,13 @@ func (p Prospect) Yields(teller kv.NodeID, by []kv.NodeID) bool {
 	if len(by) == 0 {
 		return true
 	}
-	own, took := p.against(union([]kv.NodeID{teller}, by))
-	return !took || len(own) > 0 && compareSides(own, by) > 0
+	own, removed := p.findRemovers(unionIDs([]kv.NodeID{teller}, by))
+	return !removed || len(own) > 0 && compareSides(own, by) > 0
 }
 
 // findRemovers reports whether any of the given nodes was removed, and by which members. A nil list means a
 // majority. If several were removed, by is the largest group that removed one.
-func (p Prospect) against(ids []kv.NodeID) (by []kv.NodeID, took bool) {
+func (p Prospect) findRemovers(ids []kv.NodeID) (by []kv.NodeID, removed bool) {
 	for _, id := range ids {
 		if !p.IsGone(id) {
 			continue
@@ -58,11 +58,11 @@ func (p Prospect) against(ids []kv.NodeID) (by []kv.NodeID, took bool) {
 		if len(removers) == 0 {
 			return nil, true
 		}
-		if !took || compareSides(removers, by) < 0 {
-			by, took = removers, true
+		if !removed || compareSides(removers, by) < 0 {
+			by, removed = removers, true
 		}
 	}
-	return by, took
+	return by, removed
 }
 
 // compareSides orders two sides of a network partition. The side that continues comes first.
@@ -92,8 +92,8 @@ func (p Prospect) Decided(v View, before Prospect, by []kv.NodeID) Prospect {
 // Disown returns a prospect in which teller and the members in by are gone. A node merges it into p when
 // those nodes have removed it and it does not yield. See [Prospect.Yields].
 func (p Prospect) Disown(teller kv.NodeID, by []kv.NodeID) Prospect {
-	next := Prospect{Gone: union([]kv.NodeID{teller}, by)}
-	if own, _ := p.against(next.Gone); len(own) > 0 {
+	next := Prospect{Gone: unionIDs([]kv.NodeID{teller}, by)}
+	if own, _ := p.findRemovers(next.Gone); len(own) > 0 {
 		for _, id := range next.Gone {
 			next.Few = append(next.Few, Removal{ID: id, By: own})
 		}
@@ -114,12 +114,12 @@ func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	}
 	return slices.ContainsFunc(other.active, func(l *Layout) bool {
 		_, named := l.Member(self)
-		return !named && !v.Knows(l.hash) && slices.ContainsFunc(l.members, func(m Member) bool { return p.IsGone(m.ID) }) && !p.most(v, l)
+		return !named && !v.Knows(l.hash) && slices.ContainsFunc(l.members, func(m Member) bool { return p.IsGone(m.ID) }) && !p.hasMostMembers(v, l)
 	})
 }
 
 // hasMostMembers reports whether l contains at least half of the members of v that are not gone.
-func (p Prospect) most(v View, l *Layout) bool {
+func (p Prospect) hasMostMembers(v View, l *Layout) bool {
 	in, out := 0, 0
 	for _, m := range v.Members() {
 		_, named := l.Member(m.ID)
@@ -197,13 +197,13 @@ var errRemovals = errors.New("removals out of order, by nobody, or of nodes that
 // that is not gone.
 func (p Prospect) checkRemovals() error {
 	for i, r := range p.Few {
-		if i > 0 && p.Few[i-1].ID >= r.ID || !p.IsGone(r.ID) || len(r.By) == 0 || !ascending(r.By) {
+		if i > 0 && p.Few[i-1].ID >= r.ID || !p.IsGone(r.ID) || len(r.By) == 0 || !isAscending(r.By) {
 			return errors.Join(errRemovals, wire.ErrBadValue)
 		}
 	}
 	return nil
 }
 
-func ascending(ids []kv.NodeID) bool {
+func isAscending(ids []kv.NodeID) bool {
 	return slices.IsSortedFunc(ids, func(a, b kv.NodeID) int { return cmp.Or(cmp.Compare(a, b), -1) })
 }

@@ -14,7 +14,7 @@ func ids(list ...kv.NodeID) []kv.NodeID { return list }
 
 // prospectAfterRemoval returns the prospect of the members in by after they have removed the nodes in gone.
 // If few is true, they were not a majority.
-func removing(by, gone []kv.NodeID, few bool) Prospect {
+func prospectAfterRemoval(by, gone []kv.NodeID, few bool) Prospect {
 	p := Prospect{Gone: gone}
 	for _, id := range gone {
 		if few {
@@ -32,15 +32,15 @@ func TestYields(t *testing.T) {
 		want bool
 	}{
 		{"more than half took it out", Prospect{}, nil, true},
-		{"more than half took it out, and few took out them", removing(ids(4, 5), ids(1, 2, 3), true), nil, true},
+		{"more than half took it out, and few took out them", prospectAfterRemoval(ids(4, 5), ids(1, 2, 3), true), nil, true},
 		{"its side took nobody out", Prospect{}, ids(4, 5), true},
-		{"its side took out somebody else", removing(ids(1, 2, 3), ids(9), false), ids(4, 5), true},
-		{"more than half took them out", removing(ids(1, 2, 3), ids(4, 5), false), ids(4, 5), false},
-		{"more than half took out one of them", removing(ids(1, 2, 3), ids(4), false), ids(4, 5), false},
-		{"the larger of two small sides", removing(ids(3, 4), ids(1, 5), true), ids(1), false},
-		{"the smaller of two small sides", removing(ids(1), ids(3, 4), true), ids(3, 4), true},
-		{"as many, with the smallest id", removing(ids(1, 4), ids(2, 3), true), ids(2, 3), false},
-		{"as many, without", removing(ids(2, 3), ids(1, 4), true), ids(1, 4), true},
+		{"its side took out somebody else", prospectAfterRemoval(ids(1, 2, 3), ids(9), false), ids(4, 5), true},
+		{"more than half took them out", prospectAfterRemoval(ids(1, 2, 3), ids(4, 5), false), ids(4, 5), false},
+		{"more than half took out one of them", prospectAfterRemoval(ids(1, 2, 3), ids(4), false), ids(4, 5), false},
+		{"the larger of two small sides", prospectAfterRemoval(ids(3, 4), ids(1, 5), true), ids(1), false},
+		{"the smaller of two small sides", prospectAfterRemoval(ids(1), ids(3, 4), true), ids(3, 4), true},
+		{"as many, with the smallest id", prospectAfterRemoval(ids(1, 4), ids(2, 3), true), ids(2, 3), false},
+		{"as many, without", prospectAfterRemoval(ids(2, 3), ids(1, 4), true), ids(1, 4), true},
 	} {
 		if got := c.own.Yields(8, c.by); got != c.want {
 			t.Errorf("%s: yields %t", c.name, got)
@@ -50,7 +50,7 @@ func TestYields(t *testing.T) {
 
 // Whichever removals two sides of a network partition decide, and whichever of their nodes meet, the two
 // never both yield.
-func TestNeverDoBothYield(t *testing.T) {
+func TestSidesNeverBothYield(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 100_000 {
 		members := 2 + rng.IntN(6)
@@ -67,7 +67,7 @@ func TestNeverDoBothYield(t *testing.T) {
 			for _, id := range sides[1-i] {
 				by := slices.Clone(own)[rng.IntN(len(own)):] // some members of the side were down
 				if rng.IntN(3) > 0 {
-					knows[i] = knows[i].Merge(removing(by, ids(id), 2*len(by) <= members))
+					knows[i] = knows[i].Merge(prospectAfterRemoval(by, ids(id), 2*len(by) <= members))
 				}
 			}
 		}
@@ -81,8 +81,8 @@ func TestNeverDoBothYield(t *testing.T) {
 	}
 }
 
-func TestRemovalsMergeAndTravel(t *testing.T) {
-	a, b := removing(ids(4), ids(1, 2), true), removing(ids(4, 5), ids(2, 3), true)
+func TestRemovalsMergeAndRoundTrip(t *testing.T) {
+	a, b := prospectAfterRemoval(ids(4), ids(1, 2), true), prospectAfterRemoval(ids(4, 5), ids(2, 3), true)
 	both := a.Merge(b)
 	if !both.Equal(b.Merge(a)) || !both.Equal(both.Merge(a)) {
 		t.Error("the order matters")
@@ -128,7 +128,7 @@ func TestForeign(t *testing.T) {
 }
 
 // A network partition separates {1,2,5}, which removed node 3, from {4}, which canceled the join of node 5.
-func TestLayoutOfWhoHasNotHeardOfARemoval(t *testing.T) {
+func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	old := layoutOf(t, 1, 2, 3, 4)
 	v := viewWith(t, old)
 	joined, err := v.Succeed(membersOf(1, 2, 3, 4, 5))

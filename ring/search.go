@@ -6,17 +6,17 @@ import "slices"
 // transfers: member u gives a slot to v, v gives one of its other slots to w, and so on. It leads from a
 // member over its quota to a member under its quota. A transfer moves data if the giver owned the partition
 // in the previous layout and the receiver did not.
-type chains struct {
+type chainFilter struct {
 	moves  int                 // maximum number of transfers in a chain that may move data
 	behind bool                // transfer only to members that appear later in the same row
 	loose  bool                // let balanced members give or take slots within their slack
-	place  func(slot int) bool // selects the slots that may be transferred; nil selects all
+	slot   func(slot int) bool // selects the slots that may be transferred; nil selects all
 	from   func(m uint16) bool // selects the members at which a chain may start; nil selects all
 	to     func(m uint16) bool // selects the members at which a chain may end; nil selects all
 }
 
-func (c *chains) starts(m uint16) bool { return c.from == nil || c.from(m) }
-func (c *chains) ends(m uint16) bool   { return c.to == nil || c.to(m) }
+func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m) }
+func (c *chainFilter) canEnd(m uint16) bool   { return c.to == nil || c.to(m) }
 
 // search applies chains of slot transfers, preferring those that move the least data and then the shortest.
 // It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
@@ -27,40 +27,40 @@ func (c *chains) ends(m uint16) bool   { return c.to == nil || c.to(m) }
 // move data lead to one new layer, from all layers added since the last such transfer.
 type search struct {
 	*stage
-	chains
-	due []bool // for each member, whether it missed its quota by more than the slack at the start
+	chainFilter
+	unbalanced []bool // for each member, whether it missed its quota by more than the slack at the start
 
-	layer  []int    // layer of each member; -1 if it is unreached or a dead end
-	layers []*crowd // members of each layer, without the dead ends
-	bases  []int    // layer 0, followed by the layers that are reached by transfers that move data
-	next   []int    // for each member, the index of the next of its slots to try
-	rows   []int    // partitions that the chain under construction changes
+	layer  []int        // layer of each member; -1 if it is unreached or a dead end
+	layers []*memberSet // members of each layer, without the dead ends
+	bases  []int        // layer 0, followed by the layers that are reached by transfers that move data
+	next   []int        // for each member, the index of the next of its slots to try
+	rows   []int        // partitions that the chain under construction changes
 }
 
 func newSearch(st *stage) *search {
 	members := len(st.weights)
-	s := &search{stage: st, due: make([]bool, members), layer: make([]int, members), next: make([]int, members)}
-	for m := range s.due {
-		over := st.over(uint16(m))
-		s.due[m] = max(over, -over) > st.slack(uint16(m))
+	s := &search{stage: st, unbalanced: make([]bool, members), layer: make([]int, members), next: make([]int, members)}
+	for m := range s.unbalanced {
+		over := st.excessLoad(uint16(m))
+		s.unbalanced[m] = max(over, -over) > st.slackOf(uint16(m))
 	}
 	return s
 }
 
 // applyAll applies chains that match c until none is left.
-func (s *search) exhaust(c chains) {
-	s.chains = c
+func (s *search) applyAll(c chainFilter) {
+	s.chainFilter = c
 	for again := true; again; {
 		again = s.findLayers() && s.applyChains()
 	}
 }
 
-func (s *search) gives(u uint16) bool { return s.over(u) > -s.leeway(u) && s.starts(u) }
-func (s *search) takes(v uint16) bool { return s.over(v) < s.leeway(v) && s.ends(v) }
+func (s *search) canGive(u uint16) bool { return s.excessLoad(u) > -s.toleranceOf(u) && s.canStart(u) }
+func (s *search) canTake(v uint16) bool { return s.excessLoad(v) < s.toleranceOf(v) && s.canEnd(v) }
 
-func (s *search) leeway(m uint16) int {
-	if s.loose && !s.due[m] {
-		return s.slack(m)
+func (s *search) toleranceOf(m uint16) int {
+	if s.loose && !s.unbalanced[m] {
+		return s.slackOf(m)
 	}
 	return 0
 }
@@ -68,7 +68,7 @@ func (s *search) leeway(m uint16) int {
 // findLayers builds layers until one contains a member that can take a slot. It reports whether it found such
 // a member.
 func (s *search) findLayers() bool {
-	rest, takers := s.start()
+	rest, takers := s.startLayers()
 	if takers == 0 {
 		return false
 	}
@@ -91,18 +91,18 @@ func (s *search) findLayers() bool {
 
 // startLayers builds layer 0 from the members that can give a slot. It returns the other members, and how
 // many of them can take a slot.
-func (s *search) start() (rest *crowd, takers int) {
-	givers, rest := s.newCrowd(), s.newCrowd()
+func (s *search) startLayers() (rest *memberSet, takers int) {
+	givers, rest := s.newMemberSet(), s.newMemberSet()
 	for z, members := range s.zones {
 		for _, m := range members {
 			s.layer[m], s.next[m] = -1, 0
-			if s.gives(m) {
+			if s.canGive(m) {
 				s.layer[m] = 0
 				givers.add(z, m)
 				continue
 			}
 			rest.add(z, m)
-			if s.takes(m) {
+			if s.canTake(m) {
 				takers++
 			}
 		}
@@ -113,22 +113,22 @@ func (s *search) start() (rest *crowd, takers int) {
 
 // addLayer builds the next layer from the members of rest that are one transfer away from the layers in from,
 // and removes them from rest. It reports whether one of them can take a slot.
-func (s *search) addLayer(from []*crowd, moving bool, rest *crowd) (found bool) {
-	layer := s.newCrowd()
-	reach := func(v uint16) verdict {
+func (s *search) addLayer(from []*memberSet, moving bool, rest *memberSet) (found bool) {
+	layer := s.newMemberSet()
+	reach := func(v uint16) offerResult {
 		if s.layer[v] < 0 {
 			s.layer[v] = len(s.layers)
 			layer.add(s.zoneOf[v], v)
-			found = found || s.takes(v)
+			found = found || s.canTake(v)
 		}
-		return drop
+		return offerDropped
 	}
 	for _, c := range from {
 		for _, z := range c.zones {
 			for _, u := range c.byZone[z] {
 				for _, slot := range s.slots[u] {
 					if len(rest.zones) > 0 && s.mayChange(slot) {
-						s.ask(slot, moving, -1, rest, reach)
+						s.offerSlot(slot, moving, -1, rest, reach)
 					}
 				}
 			}
@@ -143,7 +143,7 @@ func (s *search) addLayer(from []*crowd, moving bool, rest *crowd) (found bool) 
 func (s *search) applyChains() (applied bool) {
 	for _, z := range s.layers[0].zones {
 		for _, u := range s.layers[0].byZone[z] {
-			for s.gives(u) && s.giveOne(u) {
+			for s.canGive(u) && s.giveOne(u) {
 				applied = true
 			}
 		}
@@ -169,7 +169,7 @@ func (s *search) giveOne(u uint16) bool {
 			v = s.giveTo(slot, true, s.bases[base])
 		}
 		if v != none {
-			s.replace(slot, v)
+			s.transferSlot(slot, v)
 			return true
 		}
 	}
@@ -181,56 +181,56 @@ func (s *search) giveOne(u uint16) bool {
 func (s *search) giveTo(slot int, moving bool, layer int) uint16 {
 	s.rows = append(s.rows, slot/s.width)
 	defer func() { s.rows = s.rows[:len(s.rows)-1] }()
-	return s.ask(slot, moving, layer, s.layers[layer], func(v uint16) verdict {
+	return s.offerSlot(slot, moving, layer, s.layers[layer], func(v uint16) offerResult {
 		last := layer == len(s.layers)-1
-		if last && s.takes(v) || !last && s.giveOne(v) {
-			return stop
+		if last && s.canTake(v) || !last && s.giveOne(v) {
+			return offerAccepted
 		}
 		s.layer[v] = -1
-		return drop
+		return offerDropped
 	})
 }
 
 // mayChange reports whether slot may be transferred. A chain changes each row at most once, because two
 // changes together might break the zone rule.
 func (s *search) mayChange(slot int) bool {
-	return (s.place == nil || s.place(slot)) && !slices.Contains(s.rows, slot/s.width)
+	return (s.slot == nil || s.slot(slot)) && !slices.Contains(s.rows, slot/s.width)
 }
 
 // offerResult is a member's response when it is offered a slot.
-type verdict int
+type offerResult int
 
 const (
-	drop verdict = iota // the member is removed from the candidates; try the next
-	skip                // the member cannot be reached by this kind of transfer; try the next
-	stop                // the member takes the slot
+	offerDropped  offerResult = iota // the member is removed from the candidates; try the next
+	offerSkipped                     // the member cannot be reached by this kind of transfer; try the next
+	offerAccepted                    // the member takes the slot
 )
 
 // offerSlot offers slot to the members of a layer, which c holds, until one accepts. It returns that member,
 // or none. The argument moving selects transfers that move data or transfers that do not.
-func (s *search) ask(slot int, moving bool, layer int, c *crowd, answer func(uint16) verdict) uint16 {
-	row, before := s.rowOf(slot), s.before(slot)
+func (s *search) offerSlot(slot int, moving bool, layer int, c *memberSet, offer func(uint16) offerResult) uint16 {
+	row, before := s.rowOf(slot), s.previousOwners(slot)
 	had := slices.Contains(before, s.table[slot])
 	switch {
 	case moving && !had:
 		return none
 	case s.behind || !s.open:
-		return s.askSome(slot, row[s.n:s.limit], layer, func(v uint16) verdict {
+		return s.offerToMembers(slot, row[s.n:s.limit], layer, func(v uint16) offerResult {
 			if had && !moving && !slices.Contains(before, v) {
-				return skip
+				return offerSkipped
 			}
-			return answer(v)
+			return offer(v)
 		})
 	case had && !moving:
-		return s.askSome(slot, before, layer, answer)
+		return s.offerToMembers(slot, before, layer, offer)
 	}
 	owners, from := row[:s.n], s.zoneOf[s.table[slot]]
 	for i := 0; i < len(c.zones); i++ {
 		z := c.zones[i]
-		if !s.mayFollow(owners, from, z) {
+		if !s.zoneRuleAllows(owners, from, z) {
 			continue
 		}
-		if v := c.ask(z, owners, answer); v != none {
+		if v := c.offerInZone(z, owners, offer); v != none {
 			return v
 		}
 		if len(c.byZone[z]) == 0 {
@@ -242,19 +242,19 @@ func (s *search) ask(slot int, moving bool, layer int, c *crowd, answer func(uin
 }
 
 // previousOwners returns the first n owners of slot's partition in the previous layout.
-func (s *search) before(slot int) []uint16 {
+func (s *search) previousOwners(slot int) []uint16 {
 	return s.oldRow(slot / s.width)[:min(s.n, s.oldWidth)]
 }
 
 // offerToMembers offers slot to the listed members that are in the given layer, and returns the first that
 // accepts, or none.
-func (s *search) askSome(slot int, some []uint16, layer int, answer func(uint16) verdict) uint16 {
+func (s *search) offerToMembers(slot int, members []uint16, layer int, offer func(uint16) offerResult) uint16 {
 	owners, from := s.rowOf(slot)[:s.n], s.zoneOf[s.table[slot]]
-	for _, v := range some {
-		if v == none || s.layer[v] != layer || slices.Contains(owners, v) || !s.mayFollow(owners, from, s.zoneOf[v]) {
+	for _, v := range members {
+		if v == none || s.layer[v] != layer || slices.Contains(owners, v) || !s.zoneRuleAllows(owners, from, s.zoneOf[v]) {
 			continue
 		}
-		if answer(v) == stop {
+		if offer(v) == offerAccepted {
 			return v
 		}
 	}
@@ -263,12 +263,12 @@ func (s *search) askSome(slot int, some []uint16, layer int, answer func(uint16)
 
 // zoneRuleAllows reports whether a member of zone to may replace a member of zone from among owners, the
 // first n owners of a partition.
-func (s *search) mayFollow(owners []uint16, from, to int) bool {
+func (s *search) zoneRuleAllows(owners []uint16, from, to int) bool {
 	return from == to ||
-		s.inZone(owners, to) < s.rule.most[to] && s.inZone(owners, from) > s.rule.least[from]
+		s.countInZone(owners, to) < s.rule.most[to] && s.countInZone(owners, from) > s.rule.least[from]
 }
 
-func (s *search) inZone(owners []uint16, zone int) int {
+func (s *search) countInZone(owners []uint16, zone int) int {
 	n := 0
 	for _, o := range owners {
 		if s.zoneOf[o] == zone {
@@ -279,14 +279,14 @@ func (s *search) inZone(owners []uint16, zone int) int {
 }
 
 // memberSet is a set of member indexes, grouped by zone.
-type crowd struct {
+type memberSet struct {
 	byZone [][]uint16
 	zones  []int // zones that have members in the set
 }
 
-func (s *search) newCrowd() *crowd { return &crowd{byZone: make([][]uint16, len(s.zones))} }
+func (s *search) newMemberSet() *memberSet { return &memberSet{byZone: make([][]uint16, len(s.zones))} }
 
-func (c *crowd) add(z int, m uint16) {
+func (c *memberSet) add(z int, m uint16) {
 	if len(c.byZone[z]) == 0 {
 		c.zones = append(c.zones, z)
 	}
@@ -295,14 +295,14 @@ func (c *crowd) add(z int, m uint16) {
 
 // offerInZone offers a slot to the members of zone z that are not in owners. It removes the members that
 // decline from the set, and returns the first that accepts, or none.
-func (c *crowd) ask(z int, owners []uint16, answer func(uint16) verdict) uint16 {
+func (c *memberSet) offerInZone(z int, owners []uint16, offer func(uint16) offerResult) uint16 {
 	members := c.byZone[z]
 	for i := 0; i < len(members); {
 		v := members[i]
 		switch {
 		case slices.Contains(owners, v):
 			i++
-		case answer(v) == stop:
+		case offer(v) == offerAccepted:
 			c.byZone[z] = members
 			return v
 		default:

@@ -15,18 +15,18 @@ func (l *Layout) DescendsFrom(h Hash) bool { return slices.Contains(l.ancestors,
 // Heads returns the active layouts from which no other active layout descends. There are several if the
 // topology was changed concurrently on different nodes.
 func (v View) Heads() []*Layout {
-	return v.without(func(l, m *Layout) bool { return m.DescendsFrom(l.hash) })
+	return v.filterActive(func(l, m *Layout) bool { return m.DescendsFrom(l.hash) })
 }
 
 // Roots returns the active layouts that descend from no other active layout. Their owners had the complete
 // data before the current changes began.
 func (v View) Roots() []*Layout {
-	return v.without(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
+	return v.filterActive(func(l, m *Layout) bool { return l.DescendsFrom(m.hash) })
 }
 
 // filterActive returns the active layouts, except each l for which out(l, m) is true for some active layout
 // m.
-func (v View) without(out func(l, m *Layout) bool) []*Layout {
+func (v View) filterActive(out func(l, m *Layout) bool) []*Layout {
 	return slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool {
 		return slices.ContainsFunc(v.active, func(m *Layout) bool { return out(l, m) })
 	})
@@ -37,13 +37,13 @@ func (v View) without(out func(l, m *Layout) bool) []*Layout {
 func (v View) Succeed(members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
-		return nil, invalid("there is no layout to follow: bootstrap the cluster first")
+		return nil, invalidError("there is no layout to follow: bootstrap the cluster first")
 	}
 	next, err := Compute(v.cluster, newest.version+1, members, newest.partitions, newest)
 	if err != nil {
 		return nil, err
 	}
-	return v.following(*next), nil
+	return v.finishSuccessor(*next), nil
 }
 
 // Restore returns a layout that descends from all active layouts and has exactly the members and owners of
@@ -51,7 +51,7 @@ func (v View) Succeed(members []Member) (*Layout, error) {
 func (v View) Restore(old *Layout) *Layout {
 	next := *old
 	next.version = v.Newest().version + 1
-	return v.following(next)
+	return v.finishSuccessor(next)
 }
 
 // Replace is like [View.Succeed], but the new node by takes over the partitions of the member old. No other
@@ -59,24 +59,24 @@ func (v View) Restore(old *Layout) *Layout {
 func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 	newest := v.Newest()
 	if newest == nil {
-		return nil, invalid("there is no layout to follow: bootstrap the cluster first")
+		return nil, invalidError("there is no layout to follow: bootstrap the cluster first")
 	}
 	if _, ok := newest.Member(old); !ok {
-		return nil, invalid("node %s is no member: name one that is", old)
+		return nil, invalidError("node %s is no member: name one that is", old)
 	}
 	if _, ok := newest.Member(by); ok {
-		return nil, invalid("node %s is a member, and keeps its own place: name one that is none", by)
+		return nil, invalidError("node %s is a member, and keeps its own place: name one that is none", by)
 	}
-	next, err := Compute(v.cluster, newest.version+1, members, newest.partitions, newest.renamed(old, by))
+	next, err := Compute(v.cluster, newest.version+1, members, newest.partitions, newest.withReplacedID(old, by))
 	if err != nil {
 		return nil, err
 	}
-	return v.following(*next), nil
+	return v.finishSuccessor(*next), nil
 }
 
 // withReplacedID returns a copy of l in which the member old has the id by. Only its members and slots are
 // updated.
-func (l *Layout) renamed(old, by kv.NodeID) *Layout {
+func (l *Layout) withReplacedID(old, by kv.NodeID) *Layout {
 	as := *l
 	as.members = slices.Clone(l.members)
 	at, _ := slices.BinarySearchFunc(as.members, old, compareID)
@@ -96,7 +96,7 @@ func (l *Layout) renamed(old, by kv.NodeID) *Layout {
 
 // finishSuccessor completes l as a successor of v: its ancestors become all active layouts and their
 // ancestors.
-func (v View) following(l Layout) *Layout {
+func (v View) finishSuccessor(l Layout) *Layout {
 	l.ancestors = nil
 	add := func(h Hash) {
 		if !slices.Contains(l.ancestors, h) {
@@ -124,7 +124,7 @@ func (v View) following(l Layout) *Layout {
 func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 	count := make(map[kv.NodeID]int, len(l.members))
 	for p := range l.partitions {
-		for _, id := range l.first(Partition(p), n) {
+		for _, id := range l.firstOwners(Partition(p), n) {
 			count[id]++
 		}
 	}
@@ -136,8 +136,8 @@ func (l *Layout) Replicas(n int) map[kv.NodeID]int {
 func (l *Layout) Moved(next *Layout, n int) map[kv.NodeID]int {
 	moved := make(map[kv.NodeID]int)
 	for p := range l.partitions {
-		before := l.first(Partition(p), n)
-		for _, id := range next.first(Partition(p), n) {
+		before := l.firstOwners(Partition(p), n)
+		for _, id := range next.firstOwners(Partition(p), n) {
 			if !slices.Contains(before, id) {
 				moved[id]++
 			}

@@ -29,7 +29,7 @@ func TestTable(t *testing.T) {
 			}
 			r := measure(t, nodes, shares)
 			fmt.Fprintln(&out, r)
-			r.judge(t)
+			r.checkGoals(t)
 		}
 		t.Log(out.String())
 	}
@@ -64,20 +64,20 @@ func measure(t *testing.T, nodes int, shares []int) *row {
 	l := compute(t, ms, r.partitions, nil)
 	r.first = time.Since(start)
 	for i, n := range []int{1, 2, 3, 5} {
-		r.peak[i] = peak(l, n)
+		r.peak[i] = peakOverMean(l, n)
 	}
 	r.share, r.zones = peakOverQuota(l, setSize), zoneViolations(l)
 
 	start = time.Now()
 	joined := compute(t, all, r.partitions, l)
 	r.again = time.Since(start)
-	r.join = r.change(l, joined)
-	r.leave = r.change(l, compute(t, ms[1:], r.partitions, l))
+	r.join = r.measureChange(l, joined)
+	r.leave = r.measureChange(l, compute(t, ms[1:], r.partitions, l))
 	ms = slices.Clone(ms)
 	ms[1].Weight *= 2
-	r.double = r.change(l, compute(t, ms, r.partitions, l))
+	r.double = r.measureChange(l, compute(t, ms, r.partitions, l))
 	ms[1].Weight /= 4
-	r.half = r.change(l, compute(t, ms, r.partitions, l))
+	r.half = r.measureChange(l, compute(t, ms, r.partitions, l))
 
 	r.lookup, r.allocs = timeLookup(l)
 	return r
@@ -85,10 +85,10 @@ func measure(t *testing.T, nodes int, shares []int) *row {
 
 // measureChange returns the data moved by a change divided by the minimum, and updates the row's share and
 // zones.
-func (r *row) change(l, to *Layout) float64 {
+func (r *row) measureChange(l, to *Layout) float64 {
 	r.share = max(r.share, peakOverQuota(to, setSize))
 	r.zones += zoneViolations(to)
-	got, least := moved(l, to, setSize), leastMoved(l, to, setSize)
+	got, least := countMoved(l, to, setSize), leastMoved(l, to, setSize)
 	if least == 0 {
 		return float64(1 + got) // 1 if nothing moved, which is optimal
 	}
@@ -108,7 +108,7 @@ func timeLookup(l *Layout) (nanoseconds, allocs float64) {
 	return nanoseconds, allocs
 }
 
-func (r *row) judge(t *testing.T) {
+func (r *row) checkGoals(t *testing.T) {
 	t.Helper()
 	if r.share > 1.05 {
 		t.Errorf("%d nodes: a node has %.3f of its share, goal 1.05", r.nodes, r.share)

@@ -66,7 +66,7 @@ func newView(cluster ClusterID, known []*Layout, retired []Hash) (View, error) {
 		return View{}, fmt.Errorf("%w (%d active, %d retired)", ErrViewFull, len(known), len(retired))
 	}
 	v := View{cluster: cluster, active: slices.Clip(known), retired: slices.Clip(retired)}
-	v.digest = v.sum()
+	v.digest = v.computeDigest()
 	return v, nil
 }
 
@@ -79,7 +79,7 @@ func compareAge(a, b *Layout) int {
 }
 
 // computeDigest returns the hash of the view's content, or 0 for the zero View.
-func (v View) sum() uint64 {
+func (v View) computeDigest() uint64 {
 	if v.cluster == (ClusterID{}) {
 		return 0
 	}
@@ -163,7 +163,7 @@ func (v View) Contains(other View) bool {
 // layouts that it lacks, which it then merges into its own view.
 func (v View) Without(has func(Hash) bool) View {
 	v.active = slices.DeleteFunc(slices.Clone(v.active), func(l *Layout) bool { return has(l.hash) })
-	v.digest = v.sum()
+	v.digest = v.computeDigest()
 	return v
 }
 

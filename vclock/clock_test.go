@@ -141,7 +141,7 @@ func TestClockMergeLaws(t *testing.T) {
 }
 
 // Results may share storage with their operands, so no operation may modify an operand.
-func TestClockOperandsStay(t *testing.T) {
+func TestClockOperandsAreNotModified(t *testing.T) {
 	roomy := append(make(Clock, 0, 16), Dot{2, 1}, Dot{4, 1})
 	other := append(make(Clock, 0, 16), Dot{1, 1}, Dot{4, 2})
 	first := roomy.Merge(other)

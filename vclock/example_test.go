@@ -37,9 +37,9 @@ func ExampleSet_Write_shoppingCart() {
 	var server vclock.Set[cart]
 	add := func(name string, c *shopper, item string) {
 		c.cart = append(c.cart, item)
-		fmt.Println(name, "sends", c.cart, "having seen", short(c.seen...))
+		fmt.Println(name, "sends", c.cart, "having seen", formatDots(c.seen...))
 		server, _ = server.Write(c.seen, 'A', slices.Clone(c.cart))
-		fmt.Println("    server holds", picture(server))
+		fmt.Println("    server holds", formatSet(server))
 		c.read(server)
 	}
 	add("client 1", &client1, "milk")
@@ -73,16 +73,16 @@ func ExampleSet_Merge_threeNodes() {
 	node1 = node1.Merge(a)
 	node2 = node2.Merge(a).Merge(b)
 	node3 = node3.Merge(b).Merge(a)
-	fmt.Println("node 1:", picture(node1))
-	fmt.Println("node 2:", picture(node2))
-	fmt.Println("node 3:", picture(node3))
+	fmt.Println("node 1:", formatSet(node1))
+	fmt.Println("node 2:", formatSet(node2))
+	fmt.Println("node 3:", formatSet(node3))
 
 	node1 = node1.Merge(node3)
-	fmt.Println("node 1, repaired:", picture(node1))
+	fmt.Println("node 1, repaired:", formatSet(node1))
 
 	node2, _ = node2.Write(node2.Clock, 'A', cart{"by A", "by B"})
 	node1, node3 = node1.Merge(node2), node3.Merge(node2)
-	fmt.Println("resolved:", picture(node1), "/", picture(node2), "/", picture(node3))
+	fmt.Println("resolved:", formatSet(node1), "/", formatSet(node2), "/", formatSet(node3))
 	// Output:
 	// node 1: A1 [by A]
 	// node 2: A1 [by A] beside B1 [by B]
@@ -91,16 +91,16 @@ func ExampleSet_Merge_threeNodes() {
 	// resolved: A2 [by A, by B] / A2 [by A, by B] / A2 [by A, by B]
 }
 
-func picture(s vclock.Set[cart]) string {
+func formatSet(s vclock.Set[cart]) string {
 	parts := make([]string, len(s.Live))
 	for i, v := range s.Live {
-		parts[i] = short(v.Dot) + " " + v.Value.String()
+		parts[i] = formatDots(v.Dot) + " " + v.Value.String()
 	}
 	return strings.Join(parts, " beside ")
 }
 
 // formatDots formats dots whose actors are letters, such as "A1".
-func short(dots ...vclock.Dot) string {
+func formatDots(dots ...vclock.Dot) string {
 	if len(dots) == 0 {
 		return "nothing"
 	}

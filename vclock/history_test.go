@@ -23,33 +23,33 @@ func (h history) with(o history) history {
 }
 
 // replicaState is the state of a replica, both as a Set and in the reference model.
-type knowledge struct {
-	set  Set[event]
-	twin history
+type replicaState struct {
+	set   Set[event]
+	model history
 }
 
 // context is a client's causal context, both as a Clock and in the reference model.
 type context struct {
 	clock Clock
-	twin  history
+	model history
 }
 
 type world struct {
 	seen     []history // for each event, the events that its author had seen
 	dots     []Dot     // dot of each event
-	replicas []knowledge
+	replicas []replicaState
 	actors   []Actor // current actor of each replica
 	minted   Actor
 	// sent holds every state that a replica has sent or had on an old disk. Each may arrive at any time, in
 	// any order, repeatedly, or never.
-	sent     []knowledge
+	sent     []replicaState
 	contexts []context // every context that a client has read; the first is empty
 }
 
 func newWorld(replicas int) *world {
-	w := &world{contexts: []context{{nil, history{}}}, sent: []knowledge{{twin: history{}}}}
+	w := &world{contexts: []context{{nil, history{}}}, sent: []replicaState{{model: history{}}}}
 	for range replicas {
-		w.replicas = append(w.replicas, knowledge{twin: history{}})
+		w.replicas = append(w.replicas, replicaState{model: history{}})
 		w.actors = append(w.actors, 0)
 		w.reboot(len(w.actors) - 1)
 	}
@@ -71,12 +71,12 @@ func (w *world) write(t *rapid.T, i int, c context) {
 			t.Fatalf("events %d and %d were both given dot %v", other, e, dot)
 		}
 	}
-	w.seen, w.dots = append(w.seen, c.twin), append(w.dots, dot)
-	w.replicas[i] = knowledge{set, w.replicas[i].twin.with(c.twin).with(history{e: true})}
+	w.seen, w.dots = append(w.seen, c.model), append(w.dots, dot)
+	w.replicas[i] = replicaState{set, w.replicas[i].model.with(c.model).with(history{e: true})}
 }
 
-func (k knowledge) merge(o knowledge) knowledge {
-	return knowledge{k.set.Merge(o.set), k.twin.with(o.twin)}
+func (k replicaState) merge(o replicaState) replicaState {
+	return replicaState{k.set.Merge(o.set), k.model.with(o.model)}
 }
 
 // live returns the events of h that no other event of h has replaced.
@@ -91,7 +91,7 @@ func (w *world) live(h history) history {
 }
 
 // check compares the Set of k with its reference model.
-func (w *world) check(t *rapid.T, k knowledge) {
+func (w *world) check(t *rapid.T, k replicaState) {
 	live := history{}
 	for _, v := range k.set.Live {
 		live[v.Value] = true
@@ -99,7 +99,7 @@ func (w *world) check(t *rapid.T, k knowledge) {
 			t.Fatalf("event %d stands under dot %v in %v", v.Value, v.Dot, k.set)
 		}
 	}
-	if want := w.live(k.twin); !maps.Equal(live, want) {
+	if want := w.live(k.model); !maps.Equal(live, want) {
 		t.Fatalf("live: %v, want %v", live, want)
 	}
 	for a := range live {
@@ -110,8 +110,8 @@ func (w *world) check(t *rapid.T, k knowledge) {
 		}
 	}
 	for e, d := range w.dots {
-		if k.set.Clock.Covers(d) != k.twin[event(e)] {
-			t.Fatalf("clock %v covers %d: %v, want %v", k.set.Clock, e, !k.twin[event(e)], k.twin[event(e)])
+		if k.set.Clock.Covers(d) != k.model[event(e)] {
+			t.Fatalf("clock %v covers %d: %v, want %v", k.set.Clock, e, !k.model[event(e)], k.model[event(e)])
 		}
 	}
 }
@@ -123,9 +123,9 @@ func TestSetAgreesWithHistories(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(rapid.IntRange(1, 4).Draw(t, "replicas"))
 		replica := rapid.IntRange(0, len(w.replicas)-1)
-		anySent := func(t *rapid.T) knowledge { return rapid.SampledFrom(w.sent).Draw(t, "sent") }
+		anySent := func(t *rapid.T) replicaState { return rapid.SampledFrom(w.sent).Draw(t, "sent") }
 		anyContext := func(t *rapid.T) context { return rapid.SampledFrom(w.contexts).Draw(t, "context") }
-		read := func(i int) context { return context{w.replicas[i].set.Clock, w.replicas[i].twin} }
+		read := func(i int) context { return context{w.replicas[i].set.Clock, w.replicas[i].model} }
 
 		t.Repeat(map[string]func(*rapid.T){
 			"read": func(t *rapid.T) {
@@ -133,7 +133,7 @@ func TestSetAgreesWithHistories(t *testing.T) {
 			},
 			"unite contexts": func(t *rapid.T) {
 				a, b := anyContext(t), anyContext(t)
-				w.contexts = append(w.contexts, context{a.clock.Merge(b.clock), a.twin.with(b.twin)})
+				w.contexts = append(w.contexts, context{a.clock.Merge(b.clock), a.model.with(b.model)})
 			},
 			"write": func(t *rapid.T) {
 				w.write(t, replica.Draw(t, "at"), anyContext(t))
@@ -167,7 +167,7 @@ func TestSetAgreesWithHistories(t *testing.T) {
 			},
 		})
 		w.converge(t)
-		w.laws(t, anySent)
+		w.checkMergeLaws(t, anySent)
 	})
 }
 
@@ -190,7 +190,7 @@ func (w *world) converge(t *rapid.T) {
 }
 
 // checkMergeLaws checks the algebraic laws of Merge on three states that occurred in the run.
-func (w *world) laws(t *rapid.T, state func(*rapid.T) knowledge) {
+func (w *world) checkMergeLaws(t *rapid.T, state func(*rapid.T) replicaState) {
 	a, b, c := state(t), state(t), state(t)
 	w.check(t, a.merge(b).merge(c))
 	if !equal(a.set.Merge(b.set), b.set.Merge(a.set)) {

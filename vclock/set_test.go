@@ -126,7 +126,7 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 
 // tokenAfterWrite returns the [Token] that a client receives for a write. Floor always grows to cover the
 // whole set. Seen grows only if the client's own value is the only one.
-func answerToWrite(sent Token, s Set[int], dot Dot) Token {
+func tokenAfterWrite(sent Token, s Set[int], dot Dot) Token {
 	t := Token{Seen: sent.Seen, Floor: sent.Floor.Merge(s.Clock)}
 	if len(s.Live) == 1 && s.Holds(dot) {
 		t.Seen = s.Clock
@@ -142,7 +142,7 @@ func TestChainedWritesSpareTheUnseen(t *testing.T) {
 	var dot Dot
 	chain := func(v int, seen func(Token) Clock) {
 		s, dot = s.Write(seen(token), 1, v)
-		token = answerToWrite(token, s, dot)
+		token = tokenAfterWrite(token, s, dot)
 	}
 	seen := func(t Token) Clock { return t.Seen }
 	chain(1, seen)
@@ -189,7 +189,7 @@ func TestOnlyWhatWasShownIsReplaced(t *testing.T) {
 				writerHadSeen = append(writerHadSeen, maps.Clone(c.shown))
 				var dot Dot
 				replicas[at], dot = replicas[at].Write(c.token.Seen, Actor(at+1), v)
-				c.token = answerToWrite(c.token, replicas[at], dot)
+				c.token = tokenAfterWrite(c.token, replicas[at], dot)
 				c.shown[v] = true
 			},
 			"hear": func(t *rapid.T) {

@@ -86,7 +86,7 @@ func newSigningKey(epoch uint32, key []byte) *signingKey {
 }
 
 // computeMAC returns the MAC of a token's body, bound to the given bucket and key.
-func (k *signingKey) mac(body []byte, bucket, key string) (mac [macSize]byte) {
+func (k *signingKey) computeMAC(body []byte, bucket, key string) (mac [macSize]byte) {
 	s, _ := k.signers.Get().(*signer) // the pool holds only signers
 	defer k.signers.Put(s)
 	s.buf = append(wire.AppendString(wire.AppendString(s.buf[:0], bucket), key), body...)
@@ -117,21 +117,21 @@ func TokenExpiry(sealed time.Time) time.Time {
 var tokenText = base64.RawURLEncoding.Strict()
 
 // typicalTokenBytes is a buffer size that is enough for most tokens.
-const usualToken = 128
+const typicalTokenBytes = 128
 
 // Seal signs t and returns it as text. The token is valid only for the given bucket and key.
 func (k *Keyring) Seal(t Token, bucket, key string) string {
-	return string(k.AppendSeal(make([]byte, 0, 2*usualToken), t, bucket, key))
+	return string(k.AppendSeal(make([]byte, 0, 2*typicalTokenBytes), t, bucket, key))
 }
 
 // AppendSeal is like [Keyring.Seal], but appends the text to dst.
 func (k *Keyring) AppendSeal(dst []byte, t Token, bucket, key string) []byte {
-	epoch := k.epoch()
-	b := append(make([]byte, 0, usualToken), tokenVersion)
+	epoch := k.currentEpoch()
+	b := append(make([]byte, 0, typicalTokenBytes), tokenVersion)
 	b = binary.BigEndian.AppendUint32(b, epoch)
-	b = binary.BigEndian.AppendUint32(b, k.binding(bucket, key))
+	b = binary.BigEndian.AppendUint32(b, k.bindingHash(bucket, key))
 	b = appendToken(b, t)
-	mac := k.signingKey(epoch).mac(b, bucket, key)
+	mac := k.signingKey(epoch).computeMAC(b, bucket, key)
 	b = append(b, mac[:]...)
 	return tokenText.AppendEncode(dst, b)
 }
@@ -161,15 +161,15 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 		return Token{}, fmt.Errorf("%w: version %d is not known here", ErrTokenMalformed, v)
 	}
 	epoch := r.Uint32()
-	if r.Uint32() != k.binding(bucket, key) {
+	if r.Uint32() != k.bindingHash(bucket, key) {
 		return Token{}, ErrTokenForeign
 	}
-	if want := k.signingKey(epoch).mac(body, bucket, key); !hmac.Equal(mac, want[:]) {
+	if want := k.signingKey(epoch).computeMAC(body, bucket, key); !hmac.Equal(mac, want[:]) {
 		return Token{}, ErrTokenForged
 	}
 	// Only tokens from past epochs expire. A token from a future epoch comes from a node with a fast clock,
 	// and is authentic.
-	if now := k.epoch(); epoch < now && now-epoch > 1 {
+	if now := k.currentEpoch(); epoch < now && now-epoch > 1 {
 		return Token{}, ErrTokenExpired
 	}
 	t := readToken(r)
@@ -179,13 +179,13 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 	return t, nil
 }
 
-func (k *Keyring) epoch() uint32 { return epochAt(k.now()) }
+func (k *Keyring) currentEpoch() uint32 { return epochAt(k.now()) }
 
 func epochAt(t time.Time) uint32 { return uint32(max(0, t.Unix()) / int64(tokenEpoch/time.Second)) }
 
 // bindingHash returns a short hash of the cluster, bucket and key. It only serves to report a token for
 // another key as foreign rather than forged. Security rests on the MAC.
-func (k *Keyring) binding(bucket, key string) uint32 {
+func (k *Keyring) bindingHash(bucket, key string) uint32 {
 	var d xxhash.Digest
 	d.Reset()
 	_, _ = d.Write(k.cluster)
@@ -205,9 +205,9 @@ func (k *Keyring) signingKey(epoch uint32) *signingKey {
 	if err != nil {
 		panic(err) // fails only if the requested key is too long for SHA-256
 	}
-	made := newSigningKey(epoch, key)
-	recent.Store(made)
-	return made
+	created := newSigningKey(epoch, key)
+	recent.Store(created)
+	return created
 }
 
 // appendToken appends the encoding of t. Each actor of either clock is written once, followed by its counters

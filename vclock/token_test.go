@@ -57,7 +57,7 @@ func TestTokenRoundTrip(t *testing.T) {
 	})
 }
 
-func TestTokenOfAnother(t *testing.T) {
+func TestTokenIsBoundToKeyAndCluster(t *testing.T) {
 	text := keyring(midEpoch).Seal(sampleToken(), "carts", "k")
 	secret, cluster := []byte("a secret of the cluster"), []byte("cluster-1")
 	for _, tt := range []struct {
@@ -119,7 +119,7 @@ func TestTokenExpires(t *testing.T) {
 }
 
 // One keyring keeps working while its signing keys rotate.
-func TestKeyringTurnsWithTheEpoch(t *testing.T) {
+func TestKeyringRotatesKeys(t *testing.T) {
 	now := midEpoch
 	ring := NewKeyring([]byte("secret"), []byte("cluster"), func() time.Time { return now })
 	old := ring.Seal(sampleToken(), "b", "k")
@@ -144,7 +144,7 @@ func TestKeyringTurnsWithTheEpoch(t *testing.T) {
 	}
 }
 
-func TestTokenChanged(t *testing.T) {
+func TestTamperedTokenIsRejected(t *testing.T) {
 	ring := keyring(midEpoch)
 	text := ring.Seal(sampleToken(), "carts", "k")
 	sealed := unseal(t, text)
@@ -197,7 +197,7 @@ func TestTokenRefusesNoncanonical(t *testing.T) {
 	} {
 		sealed := unseal(t, ring.Seal(Token{}, "b", "k"))
 		b := append(bytes.Clone(sealed[:9]), body...)
-		mac := ring.signingKey(ring.epoch()).mac(b, "b", "k")
+		mac := ring.signingKey(ring.currentEpoch()).computeMAC(b, "b", "k")
 		b = append(b, mac[:]...)
 		if got, err := ring.Open(base64.RawURLEncoding.EncodeToString(b), "b", "k"); !errors.Is(err, ErrTokenMalformed) {
 			t.Errorf("%s: opened as %v, %v", name, got, err)
