@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The headers of the cluster's own.
+// Starling's own HTTP headers.
 const (
 	headerContext  = "X-Starling-Context"
 	headerWriteID  = "X-Starling-Write-Id"
@@ -25,69 +25,69 @@ const (
 
 const typeJSON = "application/json"
 
-// Value is what is stored under a key.
+// Value is the data stored under a key, with its content type and metadata.
 type Value struct {
 	Data        []byte
 	ContentType string
-	// Meta are fields of the writer's own; names are in lower case when read.
+	// Meta is user-defined metadata. Reads return the names in lower case.
 	Meta map[string]string
 }
 
-// Sibling is a value as a cluster returns it.
+// Sibling is one version of a key's value, as returned by a read.
 type Sibling struct {
 	Value
 
-	Dot      string    // names the write that stored it; empty where it is the only one
-	Checksum string    // xxh64:<16 hexadecimal digits> of Data
-	Modified time.Time // by the clock of the writing replica; zero where not told
-	Expires  time.Time // when the cluster stops showing it; zero where not told, or never
+	Dot      string    // identifies the write that stored the value; empty if the key has a single value
+	Checksum string    // checksum of Data, in the form xxh64:<16 hexadecimal digits>
+	Modified time.Time // time of the write, by the coordinating replica's clock; zero if not reported
+	Expires  time.Time // expiry time; zero if the value never expires or the time was not reported
 }
 
-// Object is all that a read returns of a key.
+// Object is the result of reading a key.
 type Object struct {
-	// Siblings is the value, or several if their writers had not seen one
-	// another. It is empty only where [Client.Update] shows a key without value.
+	// Siblings holds the key's value, or several values if they were written concurrently. It is empty only
+	// when [Client.Update] or an [Event] reports a key without a value.
 	Siblings []Sibling
-	// Context stands for what this read has seen, for a write that replaces it.
+	// Context is the causal context of this read. Pass it as [Write.Context] to replace exactly these values.
 	Context string
 	ETag    string
 }
 
-// Summary is what [Client.Head] returns of a key.
+// Summary describes a key without its data. It is the result of [Client.Head].
 type Summary struct {
 	Siblings int
-	// Length and what follows, up to Expires, are those of the only sibling;
-	// zero where there are several.
+	// Length and the following fields up to Expires describe the key's value. They are zero if the key has
+	// several siblings.
 	Length      int64
 	ContentType string
 	Meta        map[string]string
 	Checksum    string
 	Modified    time.Time
-	Expires     time.Time // when the cluster stops showing it; zero: never
+	Expires     time.Time // expiry time; zero if the value never expires
 	Context     string
 	ETag        string
 }
 
-// Written is what a successful write returns.
+// Written is the result of a successful write.
 type Written struct {
-	// Context stands for this write and what it replaced.
+	// Context is the causal context after the write, for the next read or write of the key.
 	Context string
-	// Siblings is the number of values that the key has now; more than one, or one
-	// after a delete, says that somebody else wrote at the same time.
+	// Siblings is the number of values that the key has now. More than one after a put, or any after a
+	// delete, means that another client wrote concurrently.
 	Siblings int
 	WriteID  kv.WriteID
 	ETag     string
 }
 
-// answer is a whole HTTP response.
+// response is an HTTP response whose body has been read completely.
 type answer struct {
 	status int
 	header http.Header
-	length int64 // as declared; -1 if it was not
+	length int64 // the declared Content-Length, or -1 if there was none
 	body   []byte
 }
 
-// failure returns what the answer says went wrong, or nil.
+// toError returns the error that the response reports, or nil if it reports success.
 func (a answer) failure() *kv.Error {
 	if a.status >= http.StatusOK && a.status <= http.StatusMultipleChoices {
 		return nil
@@ -108,7 +108,8 @@ func (a answer) isJSON() bool {
 	return err == nil && t == typeJSON
 }
 
-// text is the beginning of an answer that no node of ours wrote, or the status.
+// errorText describes an error response that did not come from a Starling node. It returns the status and the
+// start of the body.
 func (a answer) text() string {
 	const most = 200
 	line := strings.Join(strings.Fields(strings.ToValidUTF8(string(a.body[:min(most, len(a.body))]), "?")), " ")
@@ -118,7 +119,8 @@ func (a answer) text() string {
 	return fmt.Sprintf("status %d: %s", a.status, line)
 }
 
-// codeOf is the code of a bare status, as a HEAD or a proxy returns it.
+// codeOf maps an HTTP status to an error code, for responses without an error document, such as those to a
+// HEAD or from a proxy.
 func codeOf(status int) kv.Code {
 	switch status {
 	case http.StatusNotFound:
@@ -144,7 +146,7 @@ func codeOf(status int) kv.Code {
 	return kv.CodeBadRequest
 }
 
-// object reads the answer to a GET.
+// parseObject parses the response to a GET.
 func (a answer) object() (Object, error) {
 	o := Object{Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
 	if a.status != http.StatusMultipleChoices {
@@ -170,7 +172,7 @@ func (a answer) object() (Object, error) {
 	return o, nil
 }
 
-// siblingJSON is one entry of the body of a 300.
+// siblingJSON is one sibling in the body of a 300 Multiple Choices response.
 type siblingJSON struct {
 	Dot         string            `json:"dot"`
 	ContentType string            `json:"content_type"`
@@ -181,7 +183,7 @@ type siblingJSON struct {
 	Expires     time.Time         `json:"expires"`
 }
 
-// summary reads the answer to a HEAD.
+// parseSummary parses the response to a HEAD.
 func (a answer) summary() Summary {
 	s := Summary{Siblings: a.siblings(1), Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
 	if a.status != http.StatusMultipleChoices {
@@ -191,7 +193,7 @@ func (a answer) summary() Summary {
 	return s
 }
 
-// written reads the answer to a PUT or DELETE.
+// parseWritten parses the response to a PUT or DELETE.
 func (a answer) written(req request) Written {
 	usual := 1
 	if req.method == http.MethodDelete {
@@ -200,7 +202,8 @@ func (a answer) written(req request) Written {
 	return Written{Context: a.header.Get(headerContext), Siblings: a.siblings(usual), WriteID: req.write, ETag: a.header.Get("ETag")}
 }
 
-// siblings is the number that the answer declares, or the usual one.
+// siblingCount returns the number of siblings from the response's header, or fallback if the header is
+// missing.
 func (a answer) siblings(usual int) int {
 	if k, err := strconv.Atoi(a.header.Get(headerSiblings)); err == nil && k >= 0 {
 		return k

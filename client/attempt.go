@@ -16,32 +16,31 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Waits between attempts double from the first to the last, each shortened by a
-// random part of up to half. A node that asks to be left alone is asked again
-// after maxRetryAfter at the latest.
+// The delay between attempts doubles from firstWait up to maxWait, and jitter shortens each delay by up to
+// half. The delay that a node requests with Retry-After is capped at maxRetryAfter.
 const (
 	firstWait     = 50 * time.Millisecond
 	maxWait       = 2 * time.Second
 	maxRetryAfter = 30 * time.Second
 )
 
-// maxAnswer bounds the bytes of one answer: far above the largest object and
-// its encoding.
+// maxResponseBytes limits the size of a response body. It is far above the encoded size of the largest
+// object.
 const maxAnswer = 64 << 20
 
-// request is one request in all its attempts.
+// request is a request that may be sent several times.
 type request struct {
 	op       string
 	method   string
 	key      kv.Key
-	kind     string // of what stands under the key; empty: its value
-	path     string // if it is on no key
+	kind     string // data type in the URL path, such as "set"; empty for the key's value
+	path     string // URL path of a request that does not address a key
 	query    url.Values
 	header   http.Header
 	body     []byte
-	deadline time.Duration // of one attempt
-	write    kv.WriteID    // zero for a read
-	counted  bool          // the cluster is told which attempt it gets
+	deadline time.Duration // time limit for one attempt
+	write    kv.WriteID    // zero if the request is a read
+	counted  bool          // whether to send the attempt number in a header
 }
 
 func (r request) validate() error {
@@ -51,9 +50,9 @@ func (r request) validate() error {
 	return errors.Join(r.key.Validate(), validHeader(r.header))
 }
 
-// target returns the URL of the request at the endpoint base.
+// targetURL returns the URL of the request at the endpoint base.
 func (r request) target(base *url.URL) *url.URL {
-	query := strings.ReplaceAll(r.query.Encode(), "+", "%20") // nodes take a plus for itself
+	query := strings.ReplaceAll(r.query.Encode(), "+", "%20") // nodes read a plus sign literally, not as a space
 	if r.path == "" {
 		return target(base, cmp.Or(r.kind, "kv"), r.key, query)
 	}
@@ -64,7 +63,7 @@ func (r request) target(base *url.URL) *url.URL {
 
 func (r request) isWrite() bool { return !r.write.IsZero() }
 
-// course is how the failed attempts of a request went.
+// attemptLog records the failed attempts of one request.
 type course struct {
 	attempts int
 	tried    map[*endpoint]int
@@ -73,8 +72,8 @@ type course struct {
 	at       string // the endpoint of the last attempt
 }
 
-// do tries req until an attempt succeeds, none can do better, the attempts are
-// used up or ctx ends.
+// do sends req until an attempt succeeds, an error is not retryable, the attempts are used up, or ctx is
+// done.
 func (c *Client) do(ctx context.Context, req request) (answer, error) {
 	run := course{tried: map[*endpoint]int{}}
 	if err := req.validate(); err != nil {
@@ -103,8 +102,9 @@ func (c *Client) do(ctx context.Context, req request) (answer, error) {
 	}
 }
 
-// explain finds out why a HEAD failed at e. Its answer has no body to say so,
-// but that to a GET has; and if the GET succeeds, that answers the HEAD too.
+// explainHeadFailure repeats a failed HEAD as a GET at e, because a HEAD response has no body that could
+// explain the error. If the GET succeeds, its response also serves for the HEAD. For other requests it
+// returns the error failed unchanged.
 func (c *Client) explain(ctx context.Context, e *endpoint, req request, failed error) (answer, error) {
 	answered := kvError(failed)
 	if req.method != http.MethodHead || answered == nil {
@@ -122,7 +122,7 @@ func (c *Client) explain(ctx context.Context, e *endpoint, req request, failed e
 	return ans, err
 }
 
-// attempt sends req to e once and notes what that says of e.
+// tryEndpoint sends req to e once, and updates the health of e from the result.
 func (c *Client) attempt(ctx context.Context, e *endpoint, req request) (answer, error) {
 	ans, err := c.exchange(ctx, e, req)
 	if err != nil {
@@ -138,28 +138,28 @@ func (c *Client) attempt(ctx context.Context, e *endpoint, req request) (answer,
 	}
 	peace := min(failure.RetryAfter, maxRetryAfter)
 	switch {
-	case req.op == opList: // a node that cannot list its keys yet takes all other requests
+	case req.op == opList: // a node that cannot list its keys yet still serves all other requests
 		c.pool.answered(e, c.cfg.Now(), 0)
 	case failure.Code != kv.CodeNotReady:
 		c.pool.answered(e, c.cfg.Now(), peace)
-	case c.pool.turnedAway(e, c.cfg.Now(), peace): // it stops, has left the cluster, or is in none yet
+	case c.pool.turnedAway(e, c.cfg.Now(), peace): // the node is shutting down, has left the cluster, or has not joined one
 		c.lost()
 	}
 	return ans, failure
 }
 
-// exchange sends req to e and reads the whole answer.
+// sendWithTimeout sends req to e and reads the whole response, within the time limit for one attempt.
 func (c *Client) exchange(ctx context.Context, e *endpoint, req request) (answer, error) {
 	late := fmt.Errorf("no answer within %s: %w", req.deadline, context.DeadlineExceeded)
 	limited, cancel := context.WithTimeoutCause(e.context(ctx), req.deadline, late)
 	defer cancel()
 	ans, err := c.roundTrip(limited, req.target(e.base), req)
-	if wrapped, ok := errors.AsType[*url.Error](err); ok { // repeats method and address
+	if wrapped, ok := errors.AsType[*url.Error](err); ok { // unwrap it, because its text repeats the method and the URL
 		err = wrapped.Err
 	}
 	if err != nil && limited.Err() != nil {
 		err = context.Cause(limited)
-		if ctx.Err() == nil { // idle connections may lead to the same machine, which is gone
+		if ctx.Err() == nil { // the attempt timed out, and idle connections may lead to the same dead machine
 			c.http.CloseIdleConnections()
 		}
 	}
@@ -179,7 +179,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (answer
 	if err != nil {
 		return answer{}, err
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end, or given up
+	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer+1))
 	if err == nil && len(body) > maxAnswer {
 		err = fmt.Errorf("the answer is longer than %d bytes", maxAnswer)
@@ -187,8 +187,8 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (answer
 	return answer{status: resp.StatusCode, header: resp.Header, length: resp.ContentLength, body: body}, err
 }
 
-// backoff is the wait before the next attempt: none before the first, and none
-// when nobody was reached and the next endpoint is another.
+// backoffDelay returns the delay before the next attempt. There is none before the first attempt, and none
+// after a failed dial if a healthy endpoint is still untried.
 func (c *Client) backoff(run course) time.Duration {
 	if run.attempts == 0 || unsent(run.last) && c.pool.untried(c.cfg.Now(), run.tried) {
 		return 0
@@ -196,12 +196,13 @@ func (c *Client) backoff(run course) time.Duration {
 	return c.jitter(min(maxWait, firstWait<<min(run.attempts-1, 10)))
 }
 
-// jitter shortens wait by a random part of up to half.
+// addJitter shortens wait by a random amount of up to half.
 func (c *Client) jitter(wait time.Duration) time.Duration {
 	return wait - time.Duration(c.cfg.Random()%uint64(wait/2))
 }
 
-// sleep waits, or returns at once if ctx would end first.
+// sleep waits for the given duration or until ctx is done. It returns an error immediately if the deadline of
+// ctx would pass first.
 func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 	if deadline, ok := ctx.Deadline(); ok && wait > 0 && deadline.Sub(c.cfg.Now()) < wait {
 		return context.DeadlineExceeded
@@ -219,8 +220,8 @@ func (c *Client) sleep(ctx context.Context, wait time.Duration) error {
 	}
 }
 
-// note adds a failed attempt. Once one of them may have been applied, the
-// outcome stays unknown, whatever a later answer says of its own attempt.
+// recordFailure records a failed attempt. Once any attempt at a write may have been applied, the outcome
+// stays unknown, whatever later attempts report.
 func (r *course) note(req request, e *endpoint, status int, err error) {
 	r.attempts++
 	r.tried[e]++
@@ -236,7 +237,7 @@ func (r *course) note(req request, e *endpoint, status int, err error) {
 	}
 }
 
-// abandoned is the error of a request whose next attempt err forbids.
+// abortError returns the error for a request that cannot be retried because of the context error err.
 func (r *course) abandoned(err error) error {
 	if r.last == nil {
 		return err

@@ -20,22 +20,22 @@ import (
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// step is what a scripted transport does with one request.
+// step is the scripted reaction of a fake transport to one request.
 type step struct {
 	status int
-	header string // "Name: value"
+	header string // one response header, as "Name: value"
 	body   string
-	err    error // in place of an answer
-	hang   bool  // until the request is given up
+	err    error // returned instead of a response
+	hang   bool  // block until the request is canceled
 }
 
 var refusal = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
 
-// transport answers by script and notes what it was asked.
+// transport is a fake transport that responds from a script and records the requests.
 type transport struct {
 	steps  []step
 	asked  []asked
-	closed int // how often its idle connections were closed
+	closed int // number of calls to CloseIdleConnections
 }
 
 func (tr *transport) CloseIdleConnections() { tr.closed++ }
@@ -83,7 +83,7 @@ func (tr *transport) hosts() string {
 	return strings.Join(hosts, " ")
 }
 
-// scripted returns a client of endpoints a, b and c over the script.
+// newScriptedClient returns a client with the endpoints a, b and c, whose transport plays the given steps.
 func scripted(t *testing.T, steps ...step) (*Client, *transport) {
 	t.Helper()
 	tr := &transport{steps: steps}
@@ -95,8 +95,8 @@ func failure(outcome kv.Outcome) string {
 		"failed":[{"node":"n2","reason":"refused"}]}`, outcome)
 }
 
-// A write is repeated at the next endpoint under the same id, and the outcome of
-// all its attempts together is told.
+// A write is retried at the next endpoint with the same write id, and the error reports the combined outcome
+// of all attempts.
 func TestWriteAttempts(t *testing.T) {
 	ok := step{status: 204}
 	reset := step{err: errors.New("connection reset by peer")}
@@ -104,7 +104,7 @@ func TestWriteAttempts(t *testing.T) {
 		name    string
 		steps   []step
 		hosts   string
-		outcome kv.Outcome // "" for success
+		outcome kv.Outcome // expected outcome; empty if the write succeeds
 		code    kv.Code
 	}{
 		{"first", []step{ok}, "a", "", ""},
@@ -167,8 +167,8 @@ func TestReadAttempts(t *testing.T) {
 	})
 }
 
-// The waits double and are bounded; moving on from a refused connection costs
-// none until all endpoints are tried.
+// Retry delays double up to a limit. After a refused connection there is no delay until all endpoints have
+// been tried.
 func TestBackoff(t *testing.T) {
 	tests := []struct {
 		name string
@@ -237,8 +237,8 @@ func TestRetryAfter(t *testing.T) {
 	}
 }
 
-// A request whose time is too short for the next wait ends at once, with the
-// error of the attempt that it had.
+// If the context's deadline is too close for the next retry delay, the request fails immediately with the
+// error of its last attempt.
 func TestContextEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := scripted(t, step{status: 503, body: failure(kv.Unknown)})

@@ -11,51 +11,52 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The policies of buckets.
+// The conflict resolution policies of buckets.
 const (
-	PolicySiblings = "siblings" // values written at once all stay until a write that has seen them
-	PolicyLWW      = "lww"      // the latest value is shown, and writes need no context
+	PolicySiblings = "siblings" // concurrent writes are all kept until a later write replaces them
+	PolicyLWW      = "lww"      // last write wins; writes need no context
 )
 
-// Properties are what requests on the keys of a bucket go by where they choose nothing
-// themselves, and limits on them. What is zero is left to the cluster.
+// Properties are the defaults and limits for requests to a bucket. Options in a request override the
+// defaults. A zero field selects the cluster's default.
 type Properties struct {
-	// Policy is [PolicySiblings] or [PolicyLWW]. Empty, it is that which the bucket has, or
-	// for a new one the first. A bucket can become one of the second, and not go back.
+	// Policy is [PolicySiblings] or [PolicyLWW]. If it is empty, an existing bucket keeps its policy, and a
+	// new bucket gets PolicySiblings. A bucket can change to PolicyLWW, but not back.
 	Policy string
-	// N, R and W are as those of [Read] and [Write].
+	// N, R and W are the default replication factor and quorums. See [Read] and [Write].
 	N    int
 	R, W string
-	// TTL is that of values which are written without one.
+	// TTL is the time to live of values that are written without one.
 	TTL time.Duration
-	// MaxValue is the size of the largest value, in bytes, and MaxSiblings how many values
-	// a key has at most.
+	// MaxValue is the maximum size of a value in bytes, and MaxSiblings is the maximum number of siblings of
+	// a key.
 	MaxValue, MaxSiblings int
-	// Home has one owner decide about each key, its home. Then increments, conditions and
-	// exclusive writes are answered as one server would answer them. A bucket keeps its homes.
+	// Home makes the bucket linearizable: one replica of each key, its home, orders the key's writes.
+	// Increments, conditional writes and exclusive writes then behave as on a single server. Once set, Home
+	// cannot be turned off.
 	Home bool
 }
 
-// Bucket is a bucket that has properties.
+// Bucket describes a bucket that has properties of its own.
 type Bucket struct {
 	Properties
 
 	Name string
-	// Strict says that a read sees what was written before, where neither chooses more
-	// than the bucket does.
+	// Strict reports whether the bucket's default quorums guarantee that a read sees all earlier writes.
 	Strict bool
-	// NInUse are the numbers of replicas with which values may have been written, if there
-	// are several: requests that choose none count among the owners for each.
+	// NInUse lists the replication factors with which values may have been written, if there are several. A
+	// request that does not set N must then reach a quorum for each of them.
 	NInUse []int
-	// NPending are the nodes that have yet to bring their values to N. Then requests count
-	// among its owners alone.
+	// NPending lists the nodes that have not yet migrated their values to the replication factor N. When it
+	// is empty, requests need a quorum only for N.
 	NPending []string
 	Modified time.Time
-	// Unheard are nodes that have not heard of the change yet, which this is the answer to.
+	// Unheard lists the nodes that have not received the change yet. It is set in the result of
+	// [Client.PutBucket].
 	Unheard []string
 }
 
-// Buckets returns the buckets that have properties, by name.
+// Buckets returns the buckets that have properties of their own, sorted by name.
 func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
 	var answer struct{ Buckets []bucketJSON }
 	err := c.ofBucket(ctx, request{op: "list buckets", method: http.MethodGet, path: "/buckets"}, &answer)
@@ -66,16 +67,15 @@ func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
 	return all, err
 }
 
-// Bucket returns the properties of a bucket. If it has none of its own, the error is one
-// for which [IsNotFound] holds.
+// Bucket returns the properties of a bucket. If the bucket has none of its own, the error satisfies
+// [IsNotFound].
 func (c *Client) Bucket(ctx context.Context, name string) (Bucket, error) {
 	var answer bucketJSON
 	err := c.ofBucket(ctx, request{op: "get bucket", method: http.MethodGet, key: kv.Key{Bucket: name}}, &answer)
 	return answer.bucket(), err
 }
 
-// PutBucket creates a bucket, or changes all its properties. It returns once all nodes that
-// are alive know it.
+// PutBucket creates a bucket, or replaces all its properties. It returns once all live nodes have the change.
 func (c *Client) PutBucket(ctx context.Context, name string, p Properties) (Bucket, error) {
 	in := bucketJSON{
 		Policy: p.Policy, N: p.N, R: numberJSON(p.R), W: numberJSON(p.W), MaxValue: p.MaxValue, MaxSiblings: p.MaxSiblings, Home: p.Home,
@@ -92,9 +92,9 @@ func (c *Client) PutBucket(ctx context.Context, name string, p Properties) (Buck
 	return answer.bucket(), err
 }
 
-// DeleteBucket takes the properties of a bucket away. One that holds keys is only deleted
-// with keepKeys: they stay, under the defaults of the cluster. unheard are nodes that have
-// not heard of it yet.
+// DeleteBucket deletes the properties of a bucket. If the bucket contains keys, it fails unless keepKeys is
+// true. The keys then remain, and use the cluster's defaults. The result lists the nodes that have not
+// received the change yet.
 func (c *Client) DeleteBucket(ctx context.Context, name string, keepKeys bool) (unheard []string, err error) {
 	req := request{op: "delete bucket", method: http.MethodDelete, key: kv.Key{Bucket: name}}
 	if keepKeys {
@@ -105,14 +105,15 @@ func (c *Client) DeleteBucket(ctx context.Context, name string, keepKeys bool) (
 	return answer.Unheard, err
 }
 
-// bucketDeadline is the time of one attempt: all nodes are told of a change.
+// bucketTimeout is the time limit for one attempt at a bucket request. It is long because a change is sent to
+// all nodes.
 const bucketDeadline = 15 * time.Second
 
-// codeNoRoute is how a node answers to a path that its release does not serve.
+// codeNoRoute is the error code with which a node rejects a path that its release does not serve.
 const codeNoRoute kv.Code = "no_route"
 
-// ofBucket makes a request that is on no key. It may be repeated like a read: a change says
-// how the bucket is to be, and not what is to become of it.
+// doBucketRequest sends a request about buckets and decodes the JSON response. It needs no write id, because
+// a change states the desired properties and is therefore idempotent.
 func (c *Client) ofBucket(ctx context.Context, req request, into any) error {
 	if req.path == "" {
 		if err := (kv.Key{Bucket: req.key.Bucket, Name: "any"}).Validate(); err != nil {
@@ -134,7 +135,7 @@ func (c *Client) ofBucket(ctx context.Context, req request, into any) error {
 	return nil
 }
 
-// bucketJSON is the form in which nodes take and tell properties.
+// bucketJSON is the JSON form of a bucket's properties in requests and responses.
 type bucketJSON struct {
 	Bucket      string     `json:"bucket,omitempty"`
 	Policy      string     `json:"policy,omitempty"`
@@ -152,7 +153,7 @@ type bucketJSON struct {
 	Unheard     []string   `json:"unheard,omitempty"`
 }
 
-// numberJSON is a count of replicas, told as a number or as a word.
+// numberJSON is a quorum size, which JSON may hold as a number or as a word such as "quorum".
 type numberJSON string
 
 // UnmarshalJSON implements [json.Unmarshaler].
@@ -168,7 +169,7 @@ func (n *numberJSON) UnmarshalJSON(b []byte) error {
 func (b bucketJSON) bucket() Bucket {
 	ttl, err := time.ParseDuration(b.TTL)
 	if err != nil {
-		ttl = 0 // none
+		ttl = 0 // the bucket has no TTL
 	}
 	return Bucket{
 		Properties: Properties{

@@ -14,48 +14,51 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// Config are the choices of a [Client]. What is zero has a default.
+// Config configures a [Client]. The zero value of each field selects its default.
 type Config struct {
-	// Attempts bounds how often one request is tried, over all endpoints; 8 if 0.
+	// Attempts is the maximum number of attempts for one request, across all endpoints. The default is 8.
 	Attempts int
-	// OnRetry is told of every failed attempt that another one follows. It may
-	// be called by several goroutines at once.
+	// OnRetry, if set, is called with the error of every failed attempt that will be retried. It may be
+	// called concurrently.
 	OnRetry func(err error)
-	// Roots are what nodes are trusted by, as starling ca prints them, and have the client
-	// speak HTTPS alone. Default: endpoints of https are trusted by the authorities of the
-	// system.
+	// Roots holds the cluster's CA certificate, which "starling ca" prints. If it is set, the client uses
+	// only HTTPS and trusts only these roots. By default, https endpoints are verified with the system's
+	// roots.
 	Roots *x509.CertPool
-	// Token is the access token that requests show, as starling token create prints it.
-	// [Client.SetToken] changes it. To an endpoint of http on another machine it is shown only
-	// if that asks for one: a closed cluster takes none there, but a proxy may hide the rest of
-	// the way. Who could pose as the endpoint can ask too: give Roots, or endpoints of https,
-	// where that matters. Default: none.
+	// Token is the access token to send with requests, as printed by "starling token create".
+	// [Client.SetToken] changes it later.
+	//
+	// Over plain HTTP to another machine, the client sends the token only if the endpoint asks for it. A node
+	// with authentication on accepts no token on such a connection, but a proxy that encrypts the rest of the
+	// path may. An attacker who impersonates the endpoint can ask for the token too. Where that matters, set
+	// Roots or use https endpoints.
 	Token string
-	// Transport carries the requests; if nil, one of the client's own.
+	// Transport sends the HTTP requests. If it is nil, the client creates its own. It cannot be combined with
+	// Roots.
 	Transport http.RoundTripper
-	// Discovery says whether the client learns of nodes that it was not given.
-	// It does if nothing is said, Transport is nil, and no endpoint is of https unless
-	// Roots are given.
+	// Discovery controls whether the client uses nodes other than the given endpoints. By default, discovery
+	// is on unless Transport is set, or an endpoint uses https and Roots is not set.
 	Discovery Discovery
-	// Now is the clock, and Random 64 random bits, for write ids and jitter.
+	// Now returns the current time, and Random returns 64 random bits. They are used for write ids and for
+	// retry delays, and default to the system's clock and a random source.
 	Now    func() time.Time
 	Random func() uint64
 }
 
-// Discovery says whether a client learns of nodes that it was not given.
+// Discovery controls whether a client finds and uses nodes other than the endpoints that it was given.
 type Discovery string
 
-// The choices of discovery.
+// The settings for [Config.Discovery].
 const (
-	// DiscoveryOn is for clients with a [Config.Transport]. That must lead to the
-	// host of the URL: an address is checked before its first use, but only a
-	// transport of the client's own does so for every connection.
+	// DiscoveryOn enables discovery even where it is off by default, such as with a [Config.Transport]. That
+	// transport must connect to the host named in the URL. The client verifies a discovered address before
+	// its first use, but only the client's own transport repeats the check for every connection.
 	DiscoveryOn Discovery = "on"
-	// DiscoveryOff keeps a client to the endpoints that it is given.
+	// DiscoveryOff restricts the client to the endpoints that it was given.
 	DiscoveryOff Discovery = "off"
 )
 
-// The schemes of endpoints.
+// The URL schemes of endpoints.
 const (
 	schemePlain  = "http"
 	schemeSecure = "https"
@@ -68,20 +71,20 @@ const (
 	idlePerHost     = 64
 )
 
-// Client speaks to a cluster. It is safe for concurrent use.
+// Client sends requests to a cluster. It is safe for concurrent use.
 type Client struct {
 	cfg       Config
 	pool      *pool
 	http      *http.Client
 	names     *dialer
-	scheme    string // of endpoints that the cluster tells of
+	scheme    string // URL scheme for discovered endpoints
 	discovery rounds
 	token     *bearer.Token
 }
 
-// New returns a client of the cluster of which endpoints are some nodes, each as
-// host:port, http://host:port or https://host:port. Names are looked up again for every new
-// connection. Close the client to free its connections and to end its discovery.
+// New returns a client for the cluster that the endpoints belong to. Each endpoint is the address of a node,
+// in the form host:port, http://host:port or https://host:port. Host names are resolved again for every new
+// connection. Call [Client.Close] to release the client's connections and stop discovery.
 func New(endpoints []string, c Config) (*Client, error) {
 	if len(endpoints) == 0 {
 		return nil, errors.New("no endpoint is given: name at least one node, as host:port")
@@ -99,7 +102,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	}
 	scheme := schemePlain
 	if slices.ContainsFunc(given, func(e *endpoint) bool { return e.base.Scheme == schemeSecure }) {
-		scheme = schemeSecure // who asks for it must not get to a node without
+		scheme = schemeSecure // a program that asks for HTTPS must not reach discovered nodes without it
 	}
 	discover, err := c.discovers(scheme)
 	if err != nil {
@@ -123,7 +126,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	return cl, nil
 }
 
-// parse reads an endpoint, which is of https if the client has roots.
+// parseEndpoint parses an endpoint. If Roots is set, the scheme defaults to https, and http is an error.
 func (c Config) parse(s string) (*url.URL, error) {
 	base, err := ParseEndpoint(s)
 	switch {
@@ -136,8 +139,8 @@ func (c Config) parse(s string) (*url.URL, error) {
 	return base, nil
 }
 
-// discovers reports whether a client of endpoints of that scheme learns of others. What
-// answers by https may be a proxy, unless the program knows what nodes are trusted by.
+// discoveryEnabled reports whether a client whose endpoints use the given scheme discovers other nodes.
+// Without Roots, an https endpoint may be a proxy, so discovery is then off by default.
 func (c Config) discovers(scheme string) (bool, error) {
 	switch c.Discovery {
 	case DiscoveryOff, DiscoveryOn:
@@ -148,8 +151,8 @@ func (c Config) discovers(scheme string) (bool, error) {
 	return false, fmt.Errorf("discovery %q: choose %q or %q", c.Discovery, DiscoveryOn, DiscoveryOff)
 }
 
-// Close ends discovery and frees idle connections. Requests under way end by their
-// own deadlines.
+// Close stops discovery and closes idle connections. Requests in progress continue until they finish or time
+// out.
 func (c *Client) Close() {
 	c.stopDiscovery()
 	c.http.CloseIdleConnections()
@@ -176,10 +179,10 @@ func newTransport(d *dialer) *http.Transport {
 		Proxy:               proxy,
 		DialContext:         d.DialContext,
 		DialTLSContext:      d.DialTLSContext,
-		TLSClientConfig:     d.tls, // through a proxy
+		TLSClientConfig:     d.tls, // used only for connections through a proxy
 		TLSHandshakeTimeout: dialTimeout,
 		IdleConnTimeout:     idleTimeout,
 		MaxIdleConnsPerHost: idlePerHost,
-		DisableCompression:  true, // values are handed out as they are stored
+		DisableCompression:  true, // return values exactly as they are stored
 	}
 }

@@ -135,7 +135,7 @@ func TestQueries(t *testing.T) {
 	}
 }
 
-// A write without a context gets that of a read just before it.
+// A write without a context first reads the key and uses the context of that read.
 func TestWriteReadsItsContext(t *testing.T) {
 	put := func(c *Client, w Write) (Written, error) { return c.Put(t.Context(), key, Value{}, w) }
 	del := func(c *Client, w Write) (Written, error) { return c.Delete(t.Context(), key, w) }
@@ -198,7 +198,7 @@ func TestWriteReadsItsContext(t *testing.T) {
 	}
 }
 
-// The answer to a HEAD has no body, so a GET asks why it failed.
+// The response to a HEAD has no body, so the client sends a GET to learn why the HEAD failed.
 func TestReasons(t *testing.T) {
 	refused := step{status: 400, body: `{"code":"bad_request","message":"r=9 asks for too much"}`}
 	seen := step{status: 200, body: "milk", header: "X-Starling-Context: seen"}
@@ -230,7 +230,7 @@ func TestReasons(t *testing.T) {
 	}
 }
 
-// Whatever goes wrong, programs find an *Error without unwrapping.
+// Every failure is returned directly as an *Error, so programs need not unwrap it.
 func TestErrorIsOutermost(t *testing.T) {
 	ended, end := context.WithCancel(t.Context())
 	end()
@@ -274,7 +274,7 @@ func TestErrorIsOutermost(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				tr := &transport{steps: tt.steps}
 				err := tt.do(t.Context(), open(t, Config{Transport: tr, Attempts: 1}, "http://a"))
-				if e, ok := err.(*Error); !ok || e.Op != tt.op { //nolint:errorlint // nothing may be around it
+				if e, ok := err.(*Error); !ok || e.Op != tt.op { //nolint:errorlint // the error must not be wrapped
 					t.Errorf("%T: %v; want an *Error of %s", err, err, tt.op)
 				}
 				if errors.Is(err, context.Canceled) != (tt.name == "put too late") {
@@ -300,7 +300,7 @@ func TestPutSendsAll(t *testing.T) {
 	}
 }
 
-// An update changes what is there when its write is accepted, and stores once.
+// Update retries after a conflict, and stores only the result that was computed from the latest value.
 func TestUpdate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, tr := scripted(t,

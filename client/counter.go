@@ -5,36 +5,34 @@ import (
 	"time"
 )
 
-// Counter is the value of a key as a number. What clients add at the same moment all
-// counts. A [Client.Get] of the key returns the number as text.
+// Counter accesses the value of a key as a number. Concurrent increments from different clients all count.
+// [Client.Get] returns the same number as text.
 type Counter struct {
 	client *Client
 	key    Key
 }
 
-// Counter returns the counter under key, which need not be there yet.
+// Counter returns a handle for the counter under key. The key does not have to exist.
 func (c *Client) Counter(key Key) Counter { return Counter{c, key} }
 
-// Get returns the number, 0 if there is none.
+// Get returns the counter's value, or 0 if the counter does not exist.
 func (n Counter) Get(ctx context.Context, r Read) (Number, error) {
 	var answer struct{ Value Number }
 	err := n.client.look(ctx, kindCounter, "get", n.key, nil, r, &answer)
 	return answer.Value, err
 }
 
-// Add adds to the number and returns what it is then. Increments at the same moment may
-// return the same.
+// Add increments the counter and returns its new value. Concurrent increments may return the same value.
 func (n Counter) Add(ctx context.Context, by int64, w Write) (Number, error) {
 	return n.AddNumber(ctx, Number{Whole: by}, w)
 }
 
-// AddNumber is Add for fractions, such as Number{Fraction: 0.5}.
+// AddNumber is like [Counter.Add], but also accepts fractions, such as Number{Fraction: 0.5}.
 func (n Counter) AddNumber(ctx context.Context, by Number, w Write) (Number, error) {
 	return n.change(ctx, "add", changeJSON{Add: by}, w)
 }
 
-// Set puts a number in the place of what is there. What others add at the same moment
-// counts on top.
+// Set replaces the counter's value. Concurrent increments by other clients are added to the new value.
 func (n Counter) Set(ctx context.Context, to Number, w Write) error {
 	_, err := n.change(ctx, "set", changeJSON{Set: to}, w)
 	return err
@@ -46,13 +44,13 @@ func (n Counter) change(ctx context.Context, op string, body changeJSON, w Write
 	return answer.Value, err
 }
 
-// Delete removes the number and reports whether there was one.
+// Delete removes the counter and reports whether it existed.
 func (n Counter) Delete(ctx context.Context, w Write) (bool, error) {
 	removed, err := n.client.remove(ctx, kindCounter, n.key, w)
 	return removed > 0, err
 }
 
-// expires is when a key ends, in the form of the cluster.
+// expiryJSON is the JSON response that holds a key's expiry time.
 type expires struct{ Expires *time.Time }
 
 func (e expires) time() time.Time {
@@ -62,9 +60,9 @@ func (e expires) time() time.Time {
 	return *e.Expires
 }
 
-// Expire lets a key end after a time, with its value and all its items, and returns when
-// that is. Zero takes the end away. Where nothing stands under the key, the error is one
-// for which [IsNotFound] holds.
+// Expire makes a key, with its value and all its items, expire after the given duration, and returns the
+// expiry time. A duration of zero removes the expiry. If the key does not exist, the error satisfies
+// [IsNotFound].
 func (c *Client) Expire(ctx context.Context, key Key, after time.Duration, w Write) (time.Time, error) {
 	ttl := "never"
 	if after != 0 {
@@ -75,8 +73,8 @@ func (c *Client) Expire(ctx context.Context, key Key, after time.Duration, w Wri
 	return answer.time(), err
 }
 
-// Expires returns when a key ends; the zero time if it does not. Where nothing stands under
-// the key, the error is one for which [IsNotFound] holds.
+// Expires returns the expiry time of a key, or the zero time if the key does not expire. If the key does not
+// exist, the error satisfies [IsNotFound].
 func (c *Client) Expires(ctx context.Context, key Key, r Read) (time.Time, error) {
 	var answer expires
 	err := c.look(ctx, kindExpire, "get", key, nil, r, &answer)

@@ -15,12 +15,12 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
-// lookupPause is how long names that could not be looked up are not looked up
-// again, as long as their last addresses do.
+// lookupPause is how long the dialer skips DNS for a name after a failed lookup, as long as the name's last
+// known addresses still work.
 const lookupPause = 10 * time.Second
 
-// dialer connects to hosts by name. It looks a name up for every connection,
-// since hosts move; while that fails, it goes on with the last known addresses.
+// dialer connects to hosts by name. It resolves the name for every connection, because hosts can change their
+// addresses. While DNS fails, it uses the last known addresses.
 type dialer struct {
 	net.Dialer
 
@@ -31,10 +31,10 @@ type dialer struct {
 	names map[string]lookup
 }
 
-// lookup is what is known of a name.
+// lookup is the cached DNS state of one host name.
 type lookup struct {
-	addresses []net.IPAddr // of the last lookup that succeeded
-	failed    time.Time    // when one failed since; zero: none has
+	addresses []net.IPAddr // result of the last successful lookup
+	failed    time.Time    // time of the last failed lookup since then, or zero
 }
 
 func newDialer(roots *x509.CertPool, token *bearer.Token) *dialer {
@@ -44,25 +44,25 @@ func newDialer(roots *x509.CertPool, token *bearer.Token) *dialer {
 	}
 }
 
-// DialContext connects to address, which is host:port, and to the node that ctx
-// is for, if to any.
+// DialContext connects to address, which has the form host:port. If ctx names an expected node, it verifies
+// that the connection leads to that node.
 func (d *dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	return d.identified(ctx, network, address, d.connect)
 }
 
-// DialTLSContext is DialContext, and the handshake of TLS.
+// DialTLSContext is like DialContext, but also performs the TLS handshake.
 func (d *dialer) DialTLSContext(ctx context.Context, network, address string) (net.Conn, error) {
 	return d.identified(ctx, network, address, d.secure)
 }
 
-// secure connects, and trusts who answers for the host alone.
+// connectTLS connects to address and verifies that the server's certificate is valid for its host.
 func (d *dialer) secure(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := d.connect(ctx, network, address)
 	if err != nil {
 		return nil, err
 	}
 	cfg := d.tls.Clone()
-	cfg.ServerName, _, _ = net.SplitHostPort(address) // it was connected to
+	cfg.ServerName, _, _ = net.SplitHostPort(address) // the address is valid, because the connection succeeded
 	secured := tls.Client(conn, cfg)
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -73,7 +73,7 @@ func (d *dialer) secure(ctx context.Context, network, address string) (net.Conn,
 	return secured, nil
 }
 
-// identified connects by dial, to the node that ctx is for.
+// dialAndVerify connects with dial and, if ctx names an expected node, verifies the identity of the server.
 func (d *dialer) identified(
 	ctx context.Context, network, address string, dial func(ctx context.Context, network, address string) (net.Conn, error),
 ) (net.Conn, error) {
@@ -106,7 +106,7 @@ func (d *dialer) connect(ctx context.Context, network, address string) (net.Conn
 	return conn, err
 }
 
-// dialLast connects to the first of the last known addresses that answers.
+// dialLast connects to the first of the last known addresses that accepts the connection.
 func (d *dialer) dialLast(ctx context.Context, network string, last lookup, port string) (net.Conn, error) {
 	var failed error
 	for _, a := range last.addresses {
@@ -125,7 +125,7 @@ func (d *dialer) last(host string) lookup {
 	return d.names[host]
 }
 
-// leads reports whether the host:port from was last found at the address to.
+// resolvesTo reports whether the last lookup of from, a host:port, included the address to.
 func (d *dialer) leads(from, to string) bool {
 	host, port, err := net.SplitHostPort(from)
 	return err == nil && slices.ContainsFunc(d.last(host).addresses, func(a net.IPAddr) bool {
@@ -133,7 +133,7 @@ func (d *dialer) leads(from, to string) bool {
 	})
 }
 
-// note remembers how a lookup ended.
+// recordLookup caches the result of a DNS lookup.
 func (d *dialer) note(host string, i httptrace.DNSDoneInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -20,7 +20,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// names is a name server that knows one address for every name, or has gone.
+// fakeDNS is a DNS server that resolves every name to one address. It is unreachable while that address is
+// nil.
 type names struct {
 	address atomic.Pointer[net.IP]
 	asked   atomic.Int32
@@ -35,9 +36,9 @@ func (n *names) dial(context.Context, string, string) (net.Conn, error) {
 	return &lookupConn{ip: *ip}, nil
 }
 
-// lookupConn answers one question after the other, as DNS does over TCP.
+// lookupConn is a fake connection that responds to DNS queries in the TCP format.
 type lookupConn struct {
-	net.Conn // of which no other method is used
+	net.Conn // nil; only the methods defined below are called
 
 	ip     net.IP
 	answer bytes.Buffer
@@ -50,14 +51,14 @@ func (*lookupConn) Close() error { return nil }
 func (c *lookupConn) Read(p []byte) (int, error) { return c.answer.Read(p) }
 
 func (c *lookupConn) Write(p []byte) (int, error) {
-	query := p[2:] // after its length
+	query := p[2:] // skip the length prefix
 	end := 12
 	for query[end] != 0 {
 		end += int(query[end]) + 1
 	}
-	end += 5 // the empty label, type and class
+	end += 5 // skip the final empty label, the type and the class
 	reply := append([]byte{query[0], query[1], 0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0}, query[12:end]...)
-	if query[end-3] == 1 { // asks for IPv4
+	if query[end-3] == 1 { // a query for an IPv4 address
 		reply[7] = 1
 		reply = append(append(reply, 0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4), c.ip.To4()...)
 	}
@@ -65,13 +66,12 @@ func (c *lookupConn) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// A node moves to another address, as containers do; then names cannot be
-// looked up any more. The client goes on.
+// The client keeps working when a node moves to another address, as containers do, and when DNS then fails.
 func TestNodesMoveAndNamesAreLost(t *testing.T) {
 	serve := func(address, says string) *httptest.Server {
 		l, err := net.Listen("tcp", address)
 		if err != nil {
-			t.Skip(err) // a system with one loopback address
+			t.Skip(err) // this system has only one loopback address
 		}
 		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(says)) }))
 		_ = s.Listener.Close()
@@ -124,8 +124,8 @@ func TestNodesMoveAndNamesAreLost(t *testing.T) {
 	}
 }
 
-// What hangs may be a machine that is gone: no other request shall wait for it on
-// an idle connection.
+// A timeout closes the idle connections, because they may lead to the same dead machine and would make other
+// requests hang.
 func TestSilenceClosesIdleConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, tr := scripted(t, step{status: 503}, step{err: refusal}, step{hang: true}, step{status: 200})
@@ -135,7 +135,7 @@ func TestSilenceClosesIdleConnections(t *testing.T) {
 	})
 }
 
-// Who is not trusted gets no request.
+// The client sends no request to a server with an untrusted certificate.
 func TestUntrustedNode(t *testing.T) {
 	s := httptest.NewTLSServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("a request got there") }))
 	defer s.Close()

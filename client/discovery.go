@@ -9,38 +9,38 @@ import (
 	"weak"
 )
 
-// Waits between rounds of discovery, each shortened by a random part of up to
-// half: the longest while all is well, otherwise doubled from the first.
+// The delay between rounds of discovery is maxRoundDelay while all endpoints work. After a failure it starts
+// at minRoundDelay and doubles. Jitter shortens each delay by up to half.
 const (
 	firstRound = time.Second
 	laterRound = time.Minute
 )
 
-// Bounds of one round.
+// Limits on one round of discovery.
 const (
 	roundTime   = 10 * time.Second
-	rosterTime  = 3 * time.Second // for the answer of one node
-	maxAsked    = 16              // endpoints that failed, and candidates
-	maxSearches = 4               // candidates at a time
+	rosterTime  = 3 * time.Second // time limit for one node's response
+	maxAsked    = 16              // maximum number of failed endpoints to probe, and of candidates
+	maxSearches = 4               // maximum number of candidates probed concurrently
 )
 
-// rounds find nodes that can take the place of addresses that fail. Between two
-// rounds there is a timer and no goroutine, and a client that is dropped without
-// [Client.Close] has no further round.
+// discoveryState schedules the rounds of discovery, which find substitutes for failed endpoints. Between
+// rounds there is only a timer and no goroutine, so discovery also stops if a client is garbage-collected
+// without [Client.Close].
 type rounds struct {
 	mu      sync.Mutex
-	timer   *time.Timer        // begins the next round; nil if there is none to come
-	due     time.Time          // of the next round; zero if it is not known yet
-	pause   time.Duration      // before the round after that
-	cancel  context.CancelFunc // ends the round under way; nil between rounds
+	timer   *time.Timer        // starts the next round; nil if discovery is off or stopped
+	due     time.Time          // start time of the next round; zero if it is not scheduled yet
+	pause   time.Duration      // delay after the next round, if an endpoint is still failing
+	cancel  context.CancelFunc // cancels the running round; nil between rounds
 	running sync.WaitGroup
 
-	// told is the last list of nodes that was received in this round. Only lists of the
-	// cluster that answered first count: an address may belong to another cluster by now.
+	// lastRoster is the member list that was received last. Only lists from the cluster that responded first
+	// are accepted, because an address may since have been reused by another cluster.
 	told roster
 }
 
-// startDiscovery has the first round begin soon.
+// startDiscovery schedules the first round of discovery.
 func (c *Client) startDiscovery() {
 	d, self := &c.discovery, weak.Make(c)
 	wait := c.jitter(firstRound)
@@ -54,7 +54,7 @@ func (c *Client) startDiscovery() {
 	})
 }
 
-// stopDiscovery ends the round under way, and waits for that.
+// stopDiscovery cancels future rounds and the running round, and waits for that round to finish.
 func (c *Client) stopDiscovery() {
 	d := &c.discovery
 	d.mu.Lock()
@@ -69,8 +69,8 @@ func (c *Client) stopDiscovery() {
 	d.running.Wait()
 }
 
-// lost is told of each endpoint that has stopped to answer: the next round begins
-// soon, or at once if no other endpoint works.
+// onEndpointDown is called when an endpoint stops responding. It schedules a round of discovery soon, or
+// immediately if no other endpoint works.
 func (c *Client) lost() {
 	wait := time.Duration(0)
 	if c.pool.works() {
@@ -83,8 +83,7 @@ func (c *Client) lost() {
 	d.next(wait)
 }
 
-// next has a round begin after wait, if none does before. It is called with mu
-// held.
+// scheduleRound schedules a round after wait, unless one is due earlier. The caller must hold d.mu.
 func (d *rounds) next(wait time.Duration) {
 	if at := time.Now().Add(wait); d.due.IsZero() || at.Before(d.due) {
 		d.due = at
@@ -94,9 +93,9 @@ func (d *rounds) next(wait time.Duration) {
 	}
 }
 
-// round is one round, and sets the time of the next.
+// runDiscoveryRound runs one round of discovery and schedules the next.
 //
-//nolint:contextcheck,nolintlint // it belongs to the client, not to who made that; else callers of New are blamed
+//nolint:contextcheck,nolintlint // rounds outlive the call of New, whose callers the linter would blame
 func (c *Client) round() {
 	d := &c.discovery
 	d.mu.Lock()
@@ -123,8 +122,8 @@ func (c *Client) round() {
 	d.next(c.jitter(wait))
 }
 
-// discover asks one node who the others are, and all that failed whether they
-// are back; then it looks for substitutes of those that are not.
+// discoverNodes fetches the member list from one healthy endpoint, checks whether the failed endpoints have
+// recovered, and looks for substitutes for the rest.
 func (c *Client) discover(ctx context.Context) {
 	var asked sync.WaitGroup
 	defer asked.Wait()
@@ -148,7 +147,7 @@ func (c *Client) discover(ctx context.Context) {
 	}
 }
 
-// recheck finds out whether an endpoint that failed answers again.
+// recheckEndpoint probes a failed endpoint, and puts it back into use if it has recovered.
 func (c *Client) recheck(ctx context.Context, e *endpoint) {
 	ans, err := c.ask(ctx, e)
 	if err != nil || ans.status >= http.StatusInternalServerError {
@@ -159,7 +158,7 @@ func (c *Client) recheck(ctx context.Context, e *endpoint) {
 	}
 }
 
-// learn asks e who the nodes of its cluster are.
+// refreshRoster fetches the member list from e, and drops the substitutes that have left the cluster.
 func (c *Client) learn(ctx context.Context, e *endpoint) {
 	ans, err := c.ask(ctx, e)
 	r := rosterOf(ans)
@@ -175,7 +174,7 @@ func (c *Client) learn(ctx context.Context, e *endpoint) {
 	}
 }
 
-// sample returns at most so many elements of all, chosen by random.
+// pickRandom returns up to limit random elements of all. It reorders all.
 func sample[T any](all []T, most int, random func() uint64) []T {
 	most = min(most, len(all))
 	for i := range most {
@@ -185,9 +184,9 @@ func sample[T any](all []T, most int, random func() uint64) []T {
 	return all[:most]
 }
 
-// search makes candidates substitutes, as many as are needed, if they are found
-// where the cluster says. From elsewhere, as behind a proxy, an address may lead
-// to nobody, or to somebody else.
+// findSubstitutes probes candidates and uses them in place of failed endpoints, until no more are needed. It
+// verifies each candidate's identity, because an advertised address may be unreachable from the client, for
+// example behind a proxy, or may lead to another server.
 func (c *Client) search(ctx context.Context, candidates <-chan node) {
 	for n := range candidates {
 		e := n.endpoint(c.scheme)
@@ -204,7 +203,7 @@ func (c *Client) search(ctx context.Context, candidates <-chan node) {
 	}
 }
 
-// ask returns what the node at e says of its cluster.
+// fetchRoster requests the member list from the node at e.
 func (c *Client) ask(ctx context.Context, e *endpoint) (answer, error) {
 	ctx, cancel := context.WithTimeout(e.context(ctx), rosterTime)
 	defer cancel()

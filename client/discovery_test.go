@@ -16,21 +16,20 @@ import (
 	"weak"
 )
 
-// network is a transport with a host at some addresses. Elsewhere connections are
-// refused.
+// network is a fake transport with hosts at some addresses. It refuses connections to all other addresses.
 type network struct {
 	mu      sync.Mutex
 	hosts   map[string]*host
-	members map[string]string // of cluster c, as its nodes tell: addresses and names
-	keys    map[string]int    // requests on keys that each address was sent
-	asked   int               // requests for rosters
+	members map[string]string // member list that the nodes report, as a map from address to name
+	keys    map[string]int    // number of key requests sent to each address
+	asked   int               // number of requests for the member list
 }
 
-// host is what the client finds at an address.
+// host is the server at one address of the fake network.
 type host struct {
-	cluster, name string // of the node; without a name it is no node
-	status        int    // of all answers, if not 0
-	silent        bool   // packets vanish
+	cluster, name string // identity of the node; a host without a name is not a Starling node
+	status        int    // if not 0, the status of every response
+	silent        bool   // whether the host drops all packets
 }
 
 // newNetwork returns a network with nodes of one cluster.
@@ -51,14 +50,14 @@ func (n *network) join(address, name string) {
 	n.members[address] = name
 }
 
-// set puts h at an address; nil: nobody.
+// set puts h at an address. A nil h removes the host.
 func (n *network) set(address string, h *host) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.hosts[address] = h
 }
 
-// reached returns the addresses that requests on keys are sent to now.
+// addressesInUse sends key requests for a second, and returns the addresses that received them.
 func (n *network) reached(t *testing.T, c *Client) string {
 	t.Helper()
 	n.mu.Lock()
@@ -95,7 +94,7 @@ func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// roster is what h tells of its cluster.
+// roster returns the member list that h responds with.
 func (n *network) roster(h *host) string {
 	if h == nil || h.name == "" {
 		return "<html>"
@@ -111,7 +110,7 @@ func (n *network) roster(h *host) string {
 	return string(text)
 }
 
-// ask makes requests through c for a while, of which none may fail.
+// sendRequests sends requests through c for the given duration, and fails the test if one fails.
 func ask(t *testing.T, c *Client, while time.Duration) {
 	t.Helper()
 	for began := time.Now(); time.Since(began) < while; time.Sleep(100 * ms) {
@@ -121,7 +120,7 @@ func ask(t *testing.T, c *Client, while time.Duration) {
 	}
 }
 
-// Every node is replaced, under load or while the client is idle.
+// The client keeps working while every node is replaced, both under load and when idle.
 func TestReplacedNodes(t *testing.T) {
 	for name, use := range map[string]func(*testing.T, *Client){
 		"busy": func(t *testing.T, c *Client) { t.Helper(); ask(t, c, 20*time.Second) },
@@ -148,15 +147,14 @@ func TestReplacedNodes(t *testing.T) {
 	}
 }
 
-// What the cluster tells is used only in the place of a given address that fails,
-// and only where it leads to the node that is meant.
+// A discovered address is used only in place of a failed endpoint, and only if it leads to the expected node.
 func TestSubstitutes(t *testing.T) {
 	tests := []struct {
 		name  string
 		given string
-		then  map[string]*host // what changes
-		want  string           // who gets requests afterwards
-		back  string           // and once all is as it was
+		then  map[string]*host // hosts that change during the test
+		want  string           // addresses that receive requests after the change
+		back  string           // addresses that receive requests once the change is undone
 	}{
 		{"all is well", "a:1 b:1", nil, "a:1 b:1", "a:1 b:1"},
 		{"one that is gone", "a:1 b:1", map[string]*host{"a:1": nil}, "b:1 c:1", "a:1 b:1"},
@@ -193,7 +191,7 @@ func TestSubstitutes(t *testing.T) {
 	}
 }
 
-// Nothing waits for a round that gets no answer.
+// Close does not wait for a round of discovery whose requests hang.
 func TestCloseDuringARound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork("a:1")

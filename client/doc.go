@@ -1,37 +1,46 @@
-// Package client speaks to a Starling cluster over HTTP.
+// Package client is the Go client for a Starling cluster. It uses the HTTP API.
 //
-// Any node takes any request, so that a [Client] is given several endpoints and
-// moves to the next when one fails. What is repeated is safe to repeat: every
-// write carries a write id, under which the cluster knows a second attempt from
-// a second write.
+// # Reading and writing
 //
-// A few nodes are enough to name. The client asks them in the background who the
-// others are, at most once a minute while all is well, and where an address that
-// it was given fails, another node takes its place until it is back. So a program
-// outlives the replacement of every node that it was told of. The addresses are
-// those that nodes advertise: where they lead nowhere, or to somebody else, as
-// they may outside of a container network, they are not used. [Config.Discovery]
-// turns this off.
+// A read returns a causal context along with the value, and a write replaces exactly the values that its
+// context covers. Values that were written concurrently are all kept, as siblings.
 //
-// With [Config.Roots], which starling ca prints, the client speaks HTTPS and sends
-// nothing to who is no node of the cluster.
+//   - [Client.Update] reads, modifies and writes a value without losing concurrent updates.
+//   - [Client.Put] and [Client.Delete] overwrite. Unless they are given a context, they read a fresh one and
+//     replace whatever the key holds.
+//   - [Client.Get] returns all siblings of a key, and [Client.GetOne] expects a single value.
+//   - [Client.List] iterates over the keys of a bucket, and [Client.Watch] follows their changes.
+//   - [Client.PutBucket] sets the defaults and limits of a bucket.
 //
-// A closed cluster wants an access token: see [Config.Token]. Without one that allows a
-// request, its error has the code [kv.CodeNoAccess] or [kv.CodeLacksRole].
+// Counters, sets, hashes and sorted sets merge concurrent changes automatically, and can be changed without
+// reading them first. See [Client.Counter], [Client.Set], [Client.Hash] and [Client.ZSet].
 //
-// A read returns a causal context, and a write replaces exactly the values that its
-// context covers. Values that were written concurrently are kept as siblings. Use
-// [Client.Update] to read, modify and write a value without losing concurrent updates.
-// [Client.Put] and [Client.Delete] overwrite: unless they are given a context, they read a
-// fresh one and replace whatever the key holds. [Client.GetOne] is for
-// keys of which a program expects one value. [Client.List] goes over the keys of a bucket,
-// and [Client.PutBucket] gives it defaults and limits of its own.
+// # Retries and errors
 //
-// Counters, sets, hashes and sorted sets merge by themselves, and are changed without
-// reading: see [Client.Counter], [Client.Set], [Client.Hash] and [Client.ZSet].
+// Any node can serve any request, so a [Client] takes several endpoints and fails over to the next when one
+// fails. Retries are safe: every write carries a write id, by which the cluster tells a retry from a new
+// write.
 //
-// An error is an [*Error]. It wraps a [*kv.Error] when a node answered, says how
-// often the request was tried, and for a write whether it may have happened.
+// A failed request returns an [*Error]. It reports the number of attempts and, for a write, whether the write
+// may have been applied. If a node responded, it wraps a [*kv.Error].
 //
-// Package clienttest runs a node in memory, for tests of programs.
+// # Discovery
+//
+// It is enough to list a few nodes as endpoints. The client fetches the member list in the background, about
+// once a minute while all endpoints work. When an endpoint fails, another member takes its place until it
+// recovers, so a program keeps working even if every node that it was given is replaced. The client uses an
+// address that a member advertises only after verifying that it leads to that member, which may not be true
+// outside a container network. [Config.Discovery] turns discovery off.
+//
+// # Security
+//
+// With [Config.Roots] set to the CA certificate that "starling ca" prints, the client uses HTTPS and sends
+// requests only to nodes of the cluster.
+//
+// If the cluster has authentication on, set [Config.Token]. A request without a token that permits it fails
+// with the code [kv.CodeNoAccess] or [kv.CodeLacksRole].
+//
+// # Testing
+//
+// Package clienttest runs an in-memory node for the tests of programs that use this package.
 package client

@@ -8,40 +8,38 @@ import (
 	"time"
 )
 
-// Penalties of an endpoint that gave no answer: doubled with each failure in a
-// row, over as soon as it answers.
+// An endpoint that does not respond is avoided for a penalty time. The penalty doubles with each consecutive
+// failure, and ends when the endpoint responds.
 const (
 	firstPenalty = time.Second
 	maxPenalty   = 30 * time.Second
 )
 
-// endpoint is what is known of one node's address.
+// endpoint is the address of one node, with its health.
 type endpoint struct {
 	base *url.URL
-	// node is who was found there, if the cluster told of the address; nil if
-	// the program gave it.
+	// node is the member expected at a discovered address. It is nil for an endpoint that the program gave.
 	node *node
 
-	failures int       // in a row
-	suspect  time.Time // until then others are preferred
-	busy     time.Time // until then it asked to be left alone
+	failures int       // number of consecutive failures
+	suspect  time.Time // other endpoints are preferred until this time
+	busy     time.Time // the node has asked, with Retry-After, for no requests until this time
 }
 
-// pool chooses endpoints. It is safe for concurrent use.
+// pool chooses the endpoint for each attempt. It is safe for concurrent use.
 type pool struct {
 	mu    sync.Mutex
-	given []*endpoint // by the program
-	// endpoints are those that take requests: in the place of each given one
-	// either that, or a substitute that the cluster told of.
+	given []*endpoint // the endpoints passed to New
+	// endpoints are the endpoints in use. Element i is either given[i] or a discovered substitute for it.
 	endpoints []*endpoint
-	turn      int // of the endpoint whose turn it is
+	turn      int // index of the next endpoint in round-robin order
 }
 
 func newPool(given []*endpoint) *pool { return &pool{given: given, endpoints: slices.Clone(given)} }
 
-// pick returns the endpoint for the next attempt of a request that has tried
-// each endpoint so often, and how long to wait before it: the first in turn of
-// those that are neither suspect nor busy, the least tried before others.
+// pick returns the endpoint for the next attempt of a request, and how long to wait before using it. The map
+// tried counts the request's earlier attempts by endpoint. Endpoints that are neither suspect nor busy come
+// first, then the least tried, and then the next in round-robin order.
 func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -54,7 +52,7 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 	e := p.endpoints[best]
 	p.turn = (best + 1) % len(p.endpoints)
 	if e.failures > 0 {
-		e.suspect = now.Add(penalty(e.failures)) // one request finds out; others need not wait with it
+		e.suspect = now.Add(penalty(e.failures)) // let this request probe the endpoint while other requests keep avoiding it
 	}
 	return e, max(0, e.busy.Sub(now))
 }
@@ -68,7 +66,7 @@ func (p *pool) compare(i, j int, now time.Time, tried map[*endpoint]int) int {
 	)
 }
 
-// distance is how many turns away the endpoint i is.
+// turnsAway returns how many positions endpoint i is behind the next one in round-robin order.
 func (p *pool) distance(i int) int {
 	return (i - p.turn + len(p.endpoints)) % len(p.endpoints)
 }
@@ -80,14 +78,14 @@ func (e *endpoint) trouble(now time.Time) int {
 	return 0
 }
 
-// answered notes that e gave an answer, and for how long it wants no other.
+// markResponded records that e responded, and that it wants no requests for retryAfter.
 func (p *pool) answered(e *endpoint, now time.Time, retryAfter time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.failures, e.suspect, e.busy = 0, time.Time{}, now.Add(retryAfter)
 }
 
-// failed notes that e gave no answer, and reports whether it had answered before.
+// markFailed records that e did not respond. It reports whether e was healthy until now.
 func (p *pool) failed(e *endpoint, now time.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -96,8 +94,8 @@ func (p *pool) failed(e *endpoint, now time.Time) bool {
 	return e.failures == 1
 }
 
-// turnedAway notes that e takes no requests, as it said itself, and reports
-// whether it had answered before.
+// markNotReady records that e reported that it is not serving requests. It reports whether e was healthy
+// until now.
 func (p *pool) turnedAway(e *endpoint, now time.Time, retryAfter time.Duration) bool {
 	first := p.failed(e, now)
 	p.mu.Lock()
@@ -110,7 +108,8 @@ func penalty(failures int) time.Duration {
 	return min(maxPenalty, firstPenalty<<min(failures-1, 10))
 }
 
-// untried reports whether an endpoint without trouble was not yet tried.
+// hasUntried reports whether there is an endpoint that is neither suspect nor busy, and that the request has
+// not tried.
 func (p *pool) untried(now time.Time, tried map[*endpoint]int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// poolOf returns a pool of endpoints a, b, c … with their hosts as names.
+// poolOf returns a pool with one endpoint for each letter in names, which is its host name.
 func poolOf(t *testing.T, names string) *pool {
 	t.Helper()
 	var given []*endpoint
@@ -32,9 +32,8 @@ func (p *pool) named(name string) *endpoint {
 
 var storySteps = regexp.MustCompile(`[a-c][!.~]?|\+`)
 
-// TestPick tells stories: each step is a picked endpoint ("a"), a failure
-// ("a!"), an answer ("a."), an answer that asks for 3 s of peace ("a~"), or the
-// passing of a second ("+").
+// TestPick runs scripts in which each step is an expected pick ("a"), a failure ("a!"), a response ("a."), a
+// response with a Retry-After of 3 seconds ("a~"), or the passing of one second ("+").
 func TestPick(t *testing.T) {
 	tests := []struct{ name, endpoints, story string }{
 		{"in turn", "abc", "abcab"},
@@ -69,8 +68,8 @@ func TestPick(t *testing.T) {
 	}
 }
 
-// Within one request the endpoints that it tried come last, but before those
-// that are known to be in trouble.
+// A request prefers endpoints that it has not tried, but would rather repeat one than use an endpoint that is
+// known to fail.
 func TestPickPrefersUntried(t *testing.T) {
 	p, now := poolOf(t, "abc"), time.Unix(0, 0)
 	p.failed(p.named("c"), now)

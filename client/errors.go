@@ -10,23 +10,23 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Error says that a request failed, after all its attempts. It is what the
-// methods of [Client] return, with nothing around it.
+// Error reports that a request failed, after all its attempts. The methods of [Client] return it directly,
+// without wrapping it.
 type Error struct {
-	Op       string // "get", "head", "put", "delete", "list", or one on a bucket, such as "get bucket"
-	Key      kv.Key // without a name if it is on a bucket
-	Attempts int    // 0: the request makes no sense, or its time was over before it began
-	Endpoint string // of the last attempt
-	// Outcome is the truth about a write over all its attempts; empty for a
-	// read. One attempt that may have been applied makes all of it unknown.
+	Op       string // the operation, such as "get", "put", "list", "get bucket" or "counter add"
+	Key      kv.Key // the key; only Bucket is set for an operation on a bucket
+	Attempts int    // number of attempts; 0 if the request was invalid or its context was already done
+	Endpoint string // endpoint of the last attempt
+	// Outcome tells whether a write may have been applied, considering all its attempts. It is [kv.Unknown]
+	// if any attempt may have been applied, and empty for a read.
 	Outcome kv.Outcome
-	// WriteID is that of the write, under which it can be repeated.
+	// WriteID is the id of the write. Pass it as [Write.WriteID] to retry the write safely.
 	WriteID kv.WriteID
-	// Err is why the last attempt failed: a [*kv.Error] if a node answered.
+	// Err is the error of the last attempt. It is a [*kv.Error] if a node responded.
 	Err error
 }
 
-// Error returns one line.
+// Error describes the failure on one line.
 func (e *Error) Error() string {
 	of := " " + e.Key.String()
 	if e.Key.Name == "" {
@@ -48,10 +48,10 @@ func (e *Error) Error() string {
 // Unwrap returns Err.
 func (e *Error) Unwrap() error { return e.Err }
 
-// IsNotFound reports whether err says that a key holds no value.
+// IsNotFound reports whether err means that the requested key, item or bucket does not exist.
 func IsNotFound(err error) bool { return CodeOf(err) == kv.CodeNotFound }
 
-// CodeOf returns the code of the answer within err, or "" if no node answered.
+// CodeOf returns the error code that a node responded with, or "" if err contains no response from a node.
 func CodeOf(err error) kv.Code {
 	if e := kvError(err); e != nil {
 		return e.Code
@@ -59,8 +59,8 @@ func CodeOf(err error) kv.Code {
 	return ""
 }
 
-// OutcomeOf returns whether the write that ended with err may have happened. It
-// is NotApplied for an error that no write was sent with.
+// OutcomeOf tells whether the write that failed with err may have been applied. It returns [kv.NotApplied] if
+// err does not come from a write that was sent.
 func OutcomeOf(err error) kv.Outcome {
 	if e, ok := errors.AsType[*Error](err); ok && e.Outcome != "" {
 		return e.Outcome
@@ -68,8 +68,8 @@ func OutcomeOf(err error) kv.Outcome {
 	return kv.NotApplied
 }
 
-// ContextOf returns the context that came with the answer within err: that of a
-// key without a value, for a write that takes its place.
+// ContextOf returns the causal context that a node sent with the error, or "". A not-found error carries the
+// context of the missing key, for use in the write that creates it.
 func ContextOf(err error) string {
 	if e := kvError(err); e != nil {
 		return e.Context
@@ -82,16 +82,17 @@ func kvError(err error) *kv.Error {
 	return e
 }
 
-// opDial is the operation of an error that no connection was made.
+// opDial is the Op of a [net.OpError] for a connection that could not be established.
 const opDial = "dial"
 
-// unsent reports whether err, of a transport, says that no connection was made.
+// isDialError reports whether err means that no connection was established, so that the request was never
+// sent.
 func unsent(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == opDial
 }
 
-// attemptOutcome is what a failed attempt of a write may have done.
+// attemptOutcome returns the outcome of one failed attempt at a write.
 func attemptOutcome(status int, err error) kv.Outcome {
 	e := kvError(err)
 	switch {
@@ -107,8 +108,8 @@ func attemptOutcome(status int, err error) kv.Outcome {
 	return kv.NotApplied
 }
 
-// repeatable reports whether another attempt may do better. A write under one
-// id may be repeated as often as a read.
+// isRetryable reports whether another attempt may succeed. Writes are as safe to retry as reads, because all
+// attempts use the same write id.
 func repeatable(write bool, status int, err error) bool {
 	switch {
 	case kvError(err) == nil:

@@ -16,7 +16,7 @@ func ExampleClient_Counter() {
 	}
 	defer c.Close()
 
-	visits := c.Counter(client.Key{Bucket: "site", Name: "visits"}) //nolint:promlinter // no metric
+	visits := c.Counter(client.Key{Bucket: "site", Name: "visits"}) //nolint:promlinter // not a Prometheus counter
 	for range 3 {
 		if _, err := visits.Add(ctx, 5, client.Write{}); err != nil {
 			panic(err)
@@ -53,7 +53,8 @@ func ExampleClient_Set() {
 	// tea
 }
 
-// A lock has one holder, until that releases it or its time is over.
+// This example uses an exclusive write as a lock. The lock has one holder until the holder releases it or its
+// TTL expires.
 func ExampleWrite_exclusive() {
 	ctx := context.Background()
 	c, err := client.New(nodes, client.Config{})
@@ -68,7 +69,7 @@ func ExampleWrite_exclusive() {
 	_, err = c.Put(ctx, lock, client.Value{Data: []byte("n2")}, client.Write{Exclusive: true, TTL: time.Minute})
 	fmt.Println("second:", client.CodeOf(err))
 
-	// The context of its own write releases this holder's lock, and nobody else's.
+	// Deleting with the context of the acquiring write releases only this holder's lock.
 	_, err = c.Delete(ctx, lock, client.Write{Context: held.Context})
 	fmt.Println("released:", err == nil)
 	// Output:

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/client"
 )
 
-// nodes are some nodes of the cluster: those of starling dev.
+// nodes lists some nodes of the cluster. These are the addresses of "starling dev".
 var nodes = []string{"127.0.0.1:8701", "127.0.0.1:8702"}
 
 func Example() {

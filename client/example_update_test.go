@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/client"
 )
 
-// Items merges carts: it keeps what is in any of them.
+// items merges sibling carts by returning the union of their items.
 func items(carts []client.Sibling) []string {
 	all := map[string]bool{}
 	for _, cart := range carts {
@@ -23,8 +23,7 @@ func items(carts []client.Sibling) []string {
 	return slices.Sorted(maps.Keys(all))
 }
 
-// Two writers that have not seen each other leave two values. An update gets
-// both, and stores what it makes of them.
+// Two concurrent writes leave two siblings. Update receives both and stores the merged value.
 func ExampleClient_Update() {
 	ctx := context.Background()
 	c, err := client.New(nodes, client.Config{})
@@ -34,7 +33,7 @@ func ExampleClient_Update() {
 	defer c.Close()
 
 	cart := client.Key{Bucket: "carts", Name: "bob"}
-	for _, item := range []string{"milk", "eggs"} { // each as if by a writer who reads nothing
+	for _, item := range []string{"milk", "eggs"} { // blind writes simulate two clients that write concurrently
 		if _, err := c.Put(ctx, cart, client.Value{Data: []byte(item)}, client.Write{Blind: true}); err != nil {
 			panic(err)
 		}
@@ -53,7 +52,7 @@ func ExampleClient_Update() {
 	// Output: eggs milk flour
 }
 
-// A read that merges what concurrent writers have left.
+// This example merges the siblings of concurrent writes while reading.
 func ExampleClient_GetMerged() {
 	ctx := context.Background()
 	c, err := client.New(nodes, client.Config{})
@@ -79,7 +78,7 @@ func ExampleClient_GetMerged() {
 	// Output: eggs milk
 }
 
-// A file becomes a value, and a value is read like a file.
+// This example stores the content of an io.Reader as a value, and reads the value back as a stream.
 func ExampleReadValue() {
 	ctx := context.Background()
 	c, err := client.New(nodes, client.Config{})
@@ -88,7 +87,7 @@ func ExampleReadValue() {
 	}
 	defer c.Close()
 
-	poem, err := client.ReadValue(strings.NewReader("a flock without a leader\n")) // or an *os.File
+	poem, err := client.ReadValue(strings.NewReader("a flock without a leader\n")) // any io.Reader works, such as an *os.File
 	if err != nil {
 		panic(err)
 	}

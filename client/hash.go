@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/jsontext"
 )
 
-// Hash is the hash under a key: fields with values. Changes of different fields never meet,
-// and of one field the latest value is shown.
+// Hash accesses the hash under a key, which maps field names to values. Changes to different fields never
+// conflict. For concurrent changes to the same field, the last write wins.
 type Hash struct {
 	client *Client
 	key    Key
@@ -21,35 +21,35 @@ type Hash struct {
 // Field is a field of a hash.
 type Field struct{ Name, Value string }
 
-// HashChange is a change of a hash, in one step: of at most 1000 fields, each named once.
+// HashChange is an atomic change to a hash. It may name up to 1000 fields, each of them once.
 type HashChange struct {
 	Set    map[string]string
-	Add    map[string]Number // to fields that hold numbers, or are not there
+	Add    map[string]Number // amounts to add to numeric fields; a missing field counts as 0
 	Remove []string
 }
 
-// Hash returns the hash under key, which need not be there yet.
+// Hash returns a handle for the hash under key. The key does not have to exist.
 func (c *Client) Hash(key Key) Hash { return Hash{c, key} }
 
-// Set sets fields and returns how many of them were not there.
+// Set sets the given fields and returns how many of them are new.
 func (h Hash) Set(ctx context.Context, fields map[string]string, w Write) (added int, err error) {
 	done, err := h.Change(ctx, HashChange{Set: fields}, w)
 	return done.Added, err
 }
 
-// Add adds to the number in a field and returns what it is then.
+// Add increments the number in a field and returns its new value.
 func (h Hash) Add(ctx context.Context, field string, by int64, w Write) (Number, error) {
 	done, err := h.Change(ctx, HashChange{Add: map[string]Number{field: {Whole: by}}}, w)
 	return done.Values[field], err
 }
 
-// Remove removes fields and returns how many of them were there.
+// Remove removes the given fields and returns how many of them existed.
 func (h Hash) Remove(ctx context.Context, fields []string, w Write) (removed int, err error) {
 	done, err := h.Change(ctx, HashChange{Remove: fields}, w)
 	return done.Removed, err
 }
 
-// Change changes fields in one step.
+// Change sets, increments and removes fields atomically.
 func (h Hash) Change(ctx context.Context, change HashChange, w Write) (Changed, error) {
 	return h.client.changeItems(ctx, kindHash, "change", h.key, changeJSON{
 		Set: named(change.Set, func(v string) jsontext.Text { return jsontext.Text(v) }),
@@ -57,8 +57,7 @@ func (h Hash) Change(ctx context.Context, change HashChange, w Write) (Changed, 
 	}, w)
 }
 
-// Get returns the value of a field. If it is not there, the error is one for which
-// [IsNotFound] holds.
+// Get returns the value of a field. If the field does not exist, the error satisfies [IsNotFound].
 func (h Hash) Get(ctx context.Context, field string, r Read) (string, error) {
 	req := read("hash get", http.MethodGet, h.key, r)
 	req.kind = kindHash
@@ -67,12 +66,12 @@ func (h Hash) Get(ctx context.Context, field string, r Read) (string, error) {
 	return string(ans.body), err
 }
 
-// Fields returns those of some fields that are there.
+// Fields returns the values of the named fields. Fields that do not exist are omitted.
 func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]string, error) {
 	switch len(names) {
 	case 0:
 		return map[string]string{}, nil
-	case 1: // it would come without its name
+	case 1: // for a single name, the node would return the bare value instead of a map
 		names = []string{names[0], names[0]}
 	}
 	all, _, err := h.load(ctx, url.Values{"field": names}, r)
@@ -83,7 +82,7 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 	return out, err
 }
 
-// Items goes through the fields. An error ends it.
+// Items iterates over the fields in span, sorted by name. The iteration stops after an error.
 func (h Hash) Items(ctx context.Context, span Span, r Read) iter.Seq2[Field, error] {
 	return pages(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.load(ctx, page, r) })
 }
@@ -102,7 +101,7 @@ func (h Hash) load(ctx context.Context, query url.Values, r Read) ([]Field, json
 	return fields, answer.Next, err
 }
 
-// Count returns how many fields the hash has.
+// Count returns the number of fields in the hash.
 func (h Hash) Count(ctx context.Context, r Read) (int, error) {
 	return h.client.count(ctx, kindHash, h.key, r)
 }

@@ -15,11 +15,11 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// nodeKey is the key of the node that the requests of a context are for.
+// nodeKey is the context key for the node that a request expects to reach.
 type nodeKey struct{}
 
-// context returns ctx for requests to e. An address that the cluster told of may
-// have gone to somebody else since: connections are then to its node or fail.
+// withExpectedNode returns the context for requests to e. A discovered address may since have been reused by
+// another server, so the context tells the dialer which node to insist on.
 func (e *endpoint) context(ctx context.Context) context.Context {
 	if e.node == nil {
 		return ctx
@@ -27,22 +27,23 @@ func (e *endpoint) context(ctx context.Context) context.Context {
 	return context.WithValue(ctx, nodeKey{}, *e.node)
 }
 
-// meant returns the node that the requests of ctx are for, if only one will do.
+// expectedNode returns the node that requests with ctx must reach, if there is one.
 func meant(ctx context.Context) (node, bool) {
 	n, only := ctx.Value(nodeKey{}).(node)
 	return n, only
 }
 
-// proxy returns the proxy for r. The addresses of nodes are used directly or not
-// at all: nobody can tell where a proxy connects to.
+// proxyFor returns the HTTP proxy for r. Discovered addresses are never reached through a proxy, because the
+// client could not verify where the proxy connects.
 func proxy(r *http.Request) (*url.URL, error) {
 	if _, only := meant(r.Context()); only {
-		return nil, nil //nolint:nilnil // as net/http has it
+		return nil, nil //nolint:nilnil // net/http takes a nil URL to mean no proxy
 	}
 	return http.ProxyFromEnvironment(r)
 }
 
-// identify asks who is at the other end of conn, and fails if it is not n.
+// verifyIdentity asks the server at the other end of conn for its identity, and returns an error unless it is
+// n.
 func (n node) identify(ctx context.Context, conn net.Conn, token *bearer.Token) error {
 	giveUp := func() { _ = conn.SetDeadline(time.Unix(1, 0)) }
 	if err := conn.SetDeadline(time.Now().Add(rosterTime)); err != nil {
@@ -62,8 +63,9 @@ func (n node) identify(ctx context.Context, conn net.Conn, token *bearer.Token) 
 	return conn.SetDeadline(time.Time{})
 }
 
-// hides reports whether a token may be shown before it is known who is there. Elsewhere no
-// node takes one: by HTTP from another machine, a closed cluster refuses everybody.
+// safeForToken reports whether conn uses TLS or stays on this machine. Only then may the client send its
+// token before it has identified the node. On other connections a token is useless anyway, because a node
+// with authentication on rejects all requests there.
 func hides(conn net.Conn) bool {
 	if _, encrypted := conn.(*tls.Conn); encrypted {
 		return true
@@ -73,7 +75,7 @@ func hides(conn net.Conn) bool {
 	return ok && from != nil && (to.IP.IsLoopback() || to.IP.Equal(from.IP))
 }
 
-// tells returns the roster that host tells over conn, ready for another request.
+// requestRoster requests the member list over conn, and leaves conn ready for another request.
 func tells(ctx context.Context, conn net.Conn, host string, token *bearer.Token) (roster, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+host+rosterPath, http.NoBody)
 	if err != nil {
@@ -91,7 +93,7 @@ func tells(ctx context.Context, conn net.Conn, host string, token *bearer.Token)
 	if err != nil {
 		return roster{}, err
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end, or given up
+	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 	if err == nil && (resp.Close || in.Buffered() > 0) {
 		err = errors.New("it closes the connection after one answer")

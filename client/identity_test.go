@@ -11,13 +11,13 @@ import (
 	"time"
 )
 
-// An address that the cluster told of goes to somebody else. No data gets there.
+// If another server takes over a discovered address, the client sends it no data.
 func TestReusedAddress(t *testing.T) {
 	const meant = `{"cluster_id":"c","node":"n1"}`
 	tests := []struct {
 		name   string
-		answer string // to the question who is there
-		once   bool   // the connection is closed then
+		answer string // the server's response to the identity check
+		once   bool   // whether the server closes the connection after that response
 		served bool
 	}{
 		{"the node", meant, false, true},

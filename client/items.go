@@ -14,31 +14,32 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Under a key stand a value and, apart from it, the items of a set, a hash and a sorted
-// set. Items are any bytes. Changes of them merge: nothing has to be read before, and what
-// clients do at the same moment all counts. Of a [Write], the number of replicas, the
-// timeout, the durability and the write id apply to them, and of a [Read] all but Sloppy,
-// Monotonic and Context.
+// Besides its value, a key can hold a set, a hash and a sorted set. Their elements are called items, and item
+// names may contain any bytes. Changes to items merge automatically, so no read is needed first, and
+// concurrent changes all take effect.
+//
+// These operations use the replication factor, quorum, timeout, durability and write id of a [Write]. They
+// use all fields of a [Read] except Sloppy, Monotonic and Context.
 
-// Number is what counters hold: a whole number up to 2^59 either way, in Whole, or a sum
-// with fractions.
+// Number is the value of a counter. An integer of magnitude up to 2^59 is held in Whole. Other numbers equal
+// Whole + Fraction.
 type Number = kv.Number
 
-// Span chooses among the items of a collection, which are in bytewise order. The zero Span
-// is all of them.
+// Span selects a range of the items of a collection, which are sorted bytewise by name. The zero Span selects
+// all items.
 type Span struct {
-	After string // begin behind this name
-	Limit int    // end after so many; 0: at the last
+	After string // start after the item with this name
+	Limit int    // maximum number of items; 0 means no limit
 }
 
-// Changed is what a change of a collection did.
+// Changed is the result of a change to a collection.
 type Changed struct {
-	Added, Removed int // items that were not there before, and that were
-	// Values are the numbers to which something was added, as they are now.
+	Added, Removed int // number of items that were created, and of existing items that were removed
+	// Values holds the new values of the items that were incremented, by name.
 	Values map[string]Number
 }
 
-// The kinds of what stands under a key, as paths name them.
+// The first segment of the URL path for each data type, and for expiry.
 const (
 	kindCounter = "counter"
 	kindSet     = "set"
@@ -47,7 +48,7 @@ const (
 	kindExpire  = "expire"
 )
 
-// ofKind makes a request on what stands under a key, and reads the answer.
+// doTypedRequest sends a request for the given data type, and decodes the JSON response unless into is nil.
 func (c *Client) ofKind(ctx context.Context, kind string, req request, into any) error {
 	req.kind, req.op = kind, kind+" "+req.op
 	ans, err := c.do(ctx, req)
@@ -67,7 +68,7 @@ func (c *Client) ofKind(ctx context.Context, kind string, req request, into any)
 	return nil
 }
 
-// changeJSON is a change in the form of the cluster.
+// changeJSON is the request body of a change to a counter, a collection or an expiry.
 type changeJSON struct {
 	Set    any             `json:"set,omitempty"`
 	Add    any             `json:"add,omitempty"`
@@ -75,7 +76,7 @@ type changeJSON struct {
 	TTL    string          `json:"ttl,omitempty"`
 }
 
-// change sends a change.
+// sendChange posts body as a change to the given data type, and decodes the response.
 func (c *Client) change(ctx context.Context, kind, op string, key Key, body changeJSON, w Write, into any) error {
 	minted := w.WriteID.IsZero()
 	req := c.write(op, http.MethodPost, key, w)
@@ -88,14 +89,14 @@ func (c *Client) change(ctx context.Context, kind, op string, key Key, body chan
 	return c.ofKind(ctx, kind, req, into)
 }
 
-// changedJSON is the answer to a change of a collection.
+// changedJSON is the response to a change of a collection.
 type changedJSON struct {
 	Added   int
 	Removed int
 	Values  map[jsontext.Name]Number
 }
 
-// changeItems changes a collection.
+// changeItems sends a change to a collection and returns its result.
 func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body changeJSON, w Write) (Changed, error) {
 	var answer changedJSON
 	err := c.change(ctx, kind, op, key, body, w, &answer)
@@ -109,7 +110,8 @@ func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body
 	return out, err
 }
 
-// remove deletes all of a kind, however much that is.
+// deleteKind deletes all data of one type under key. The default timeout is long, because a collection may be
+// large.
 func (c *Client) remove(ctx context.Context, kind string, key Key, w Write) (removed int, err error) {
 	minted := w.WriteID.IsZero()
 	if w.Timeout == 0 {
@@ -122,21 +124,21 @@ func (c *Client) remove(ctx context.Context, kind string, key Key, w Write) (rem
 	return answer.Removed, err
 }
 
-// look reads what stands under a key.
+// queryKind reads data of the given type under key, and decodes the response.
 func (c *Client) look(ctx context.Context, kind, op string, key Key, more url.Values, r Read, into any) error {
 	req := read(op, http.MethodGet, key, r)
 	maps.Copy(req.query, more)
 	return c.ofKind(ctx, kind, req, into)
 }
 
-// count returns how many items of a kind are there, without reading them.
+// countItems returns the number of items of the given type, without reading them.
 func (c *Client) count(ctx context.Context, kind string, key Key, r Read) (int, error) {
 	var answer struct{ Count int }
 	err := c.look(ctx, kind, "count", key, url.Values{"count": {"true"}}, r, &answer)
 	return answer.Count, err
 }
 
-// texts are items as JSON has them.
+// toTexts converts item names to their JSON form, which can hold any bytes.
 func texts(items []string) []jsontext.Text {
 	out := make([]jsontext.Text, len(items))
 	for i, item := range items {
@@ -145,7 +147,7 @@ func texts(items []string) []jsontext.Text {
 	return out
 }
 
-// named are values under their names as JSON has them.
+// toJSONMap converts a map to its JSON form. It encodes the names, and converts each value with as.
 func named[V, J any](values map[string]V, as func(V) J) map[string]J {
 	out := make(map[string]J, len(values))
 	for name, v := range values {
@@ -156,11 +158,11 @@ func named[V, J any](values map[string]V, as func(V) J) map[string]J {
 
 func same[V any](v V) V { return v }
 
-// maxPage is how many items one answer has at most.
+// maxPage is the maximum number of items in one response.
 const maxPage = 1000
 
-// pages goes through a collection, page by page: load returns the items of one, and what
-// its answer names as next.
+// paginate iterates over the span s of a collection. The function load fetches one page, and returns its
+// items and the position at which the next page starts.
 func pages[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		page, left := url.Values{}, s.Limit

@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The cluster is told which attempt it gets, unless the program chose the write id: then
-// nobody here knows of the attempts before.
+// The client sends the attempt number only if it generated the write id. With the program's own id, there may
+// have been earlier attempts that the client does not know of.
 func TestAttemptsAreCounted(t *testing.T) {
 	var told []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -36,7 +36,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 	}
 }
 
-// An answer that cannot be read leaves open what became of a change, not of a read.
+// An unparsable response gives a change the outcome unknown, and ends an iteration with a single error.
 func TestAnswersThatAreNoItems(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) }))
 	defer server.Close()

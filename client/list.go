@@ -14,25 +14,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// List says which keys of a bucket are listed, and how. What is zero asks for all, or is
-// left to the bucket or the cluster.
+// List holds the options for [Client.List]. The zero List selects all keys and uses the defaults of the
+// bucket or the cluster.
 type List struct {
-	Prefix string // names begin with it
-	After  string // names come behind this one
-	// Siblings lists only keys with several values.
+	Prefix string // list only names with this prefix
+	After  string // list only names that sort after this one
+	// Siblings lists only keys that have more than one value.
 	Siblings bool
-	// N, R and Timeout are as those of [Read].
+	// N, R and Timeout have the same meaning as in [Read].
 	N       int
 	R       string
 	Timeout time.Duration
-	// Page is how many keys are asked for at once, 1000 at most.
+	// Page is the number of keys to fetch per request, up to 1000.
 	Page int
 }
 
-// List goes over the keys of a bucket in the bytewise order of their names. It asks for
-// more as the loop goes on: a key that is written or deleted meanwhile may be missed. An
-// error is the last that the loop is given; with the last key as [List.After] another
-// one goes on from there.
+// List iterates over the keys of a bucket, sorted bytewise by name. It fetches pages as the loop proceeds, so
+// it may not reflect keys that are written or deleted in the meantime. The iteration stops after an error. To
+// resume it, call List again with the name of the last key as [List.After].
 func (c *Client) List(ctx context.Context, bucket string, l List) iter.Seq2[Key, error] {
 	return func(yield func(Key, error) bool) {
 		for {
@@ -56,17 +55,18 @@ func (c *Client) List(ctx context.Context, bucket string, l List) iter.Seq2[Key,
 
 const opList = "list"
 
-// page is a part of the keys of a bucket.
+// keyPage is one page of the keys of a bucket.
 type page struct {
 	Keys []jsontext.Text `json:"keys"`
-	Next jsontext.Text   `json:"next"` // the others come behind it; empty: there are none
+	Next jsontext.Text   `json:"next"` // the next page starts after this name; empty on the last page
 }
 
 func (c *Client) page(ctx context.Context, bucket string, l List) (p page, err error) {
 	req := request{
 		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket, query: l.query(), deadline: deadline(l.Timeout),
 	}
-	if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil { // any name will do
+	// only the bucket name matters here, so any key name will do
+	if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil {
 		return page{}, &Error{Op: req.op, Key: req.key, Err: err}
 	}
 	ans, err := c.do(ctx, req)

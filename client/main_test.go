@@ -10,11 +10,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(withCluster{m}) }
 
-// withCluster runs the tests while the nodes of the examples are a cluster in
-// memory.
+// withCluster runs the tests with the examples' nodes pointing at an in-memory cluster.
 type withCluster struct{ *testing.M }
 
-// Run runs the tests.
+// Run starts the cluster and runs the tests.
 func (w withCluster) Run() int {
 	cluster := clienttest.Start()
 	defer cluster.Close()

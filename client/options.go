@@ -8,96 +8,97 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Read says how a key is read. What is zero is left to the bucket or the cluster.
+// Read holds the options for a read. A zero field selects the default of the bucket or the cluster.
 type Read struct {
-	// N is the number of replicas, of which R must answer: a number, "one",
-	// "quorum" or "all". "each_quorum" is a quorum in each zone, and
-	// "local_quorum" one in the zone of the node that takes the request. What is
-	// written so in one zone may be missed by reads in another: give the client
-	// endpoints in one zone then, and [DiscoveryOff].
+	// N is the replication factor, and R is how many of the N replicas must respond. R is a number, "one",
+	// "quorum", "all", "each_quorum" (a quorum in every zone), or "local_quorum" (a quorum in the zone of the
+	// node that receives the request).
+	//
+	// A "local_quorum" read may miss a "local_quorum" write that was made in another zone. To avoid that,
+	// give the client endpoints in a single zone and set [DiscoveryOff].
 	N int
 	R string
-	// Sloppy lets other nodes stand in for owners that cannot be reached.
+	// Sloppy allows a sloppy quorum, in which fallback nodes replace unreachable replicas.
 	Sloppy bool
-	// Timeout is the time that the cluster has for one attempt. The client gives
-	// up on an attempt 5 s later, to leave time for bytes on their way.
+	// Timeout is the cluster's time limit for one attempt. The client waits 5 seconds longer, to allow for
+	// network transfer.
 	Timeout time.Duration
-	// Hedge says when more replicas are asked than are needed: "auto", "off" or
-	// "all".
+	// Hedge controls when the read is sent to more replicas than R requires. It is "auto", "off" or "all".
 	Hedge string
-	// Monotonic holds the answer back until so many owners hold it that every
-	// later read with the same R reflects it. It waits for the fewest owners with
-	// R "quorum".
+	// Monotonic delays the response until enough replicas hold the result that every later read with the same
+	// R reflects it. It waits for the fewest replicas if R is "quorum".
 	Monotonic bool
-	// Exact has the home of the key answer, in a bucket that has homes: what it returns, no later
-	// answer contradicts.
+	// Exact requests a linearizable read, which no later read contradicts. The key's home replica serves it,
+	// so the bucket must have [Properties.Home] set.
 	Exact bool
-	// Context is what the answer must reflect at least, from an earlier answer
-	// for this key.
+	// Context is a causal context from an earlier response for this key. The read reflects at least the
+	// writes that it covers.
 	Context string
 }
 
-// Write says how a value is written or deleted. What is zero is left to the
-// bucket or the cluster.
+// Write holds the options for a write or a delete. A zero field selects the default of the bucket or the
+// cluster.
 type Write struct {
-	// N is the number of replicas, of which W must acknowledge: a number, "one",
-	// "quorum", "all", "each_quorum" or "local_quorum", as for [Read].
+	// N is the replication factor, and W is how many of the N replicas must acknowledge. W is a number,
+	// "one", "quorum", "all", "each_quorum" or "local_quorum", as described for [Read].
 	N int
 	W string
-	// Sloppy and Timeout are as those of [Read].
+	// Sloppy and Timeout have the same meaning as in [Read].
 	Sloppy  bool
 	Timeout time.Duration
-	// Durability says what a replica has done when it acknowledges.
+	// Durability controls whether replicas sync the write to disk before they acknowledge it.
 	Durability Durability
-	// Context is what the write replaces, from an earlier answer for this key.
-	// Without one, the client reads the key's context first.
+	// Context is a causal context from an earlier response for this key. The write replaces the values that
+	// it covers. If it is empty, the client reads the key's current context first.
 	Context string
-	// R is how many replicas answer that read; by default "local_quorum" if W is,
-	// so that the write needs no other zone.
+	// R is the quorum for the read that fetches a missing context. It defaults to "local_quorum" if W is
+	// "local_quorum", so that the write needs no other zone.
 	R string
-	// Blind writes without a context: the value becomes a sibling of what is
-	// there. A cluster refuses a blind delete.
+	// Blind writes without a context, so the value becomes a sibling of any existing values. The cluster
+	// rejects a blind delete.
 	Blind bool
-	// Overwrite replaces all that the replica holds which takes the write, read
-	// or not.
+	// Overwrite replaces all values that the coordinating replica holds, without reading them first.
 	Overwrite bool
-	// TTL is how long the value is shown, a second at least; zero: for ever. A
-	// delete has none.
+	// TTL is the value's time to live, and must be at least one second. With zero, the value expires only if
+	// its bucket has a TTL. It does not apply to deletes.
 	TTL time.Duration
-	// WriteID names this write over all attempts; zero lets the client choose.
-	// Choose when a program must repeat a write after its own restart.
+	// WriteID identifies the write across all its attempts. If it is zero, the client generates one. Set it
+	// if the program must be able to retry the write after a restart.
 	WriteID kv.WriteID
-	// Exclusive writes only where no value is: else the code of the error is
-	// [kv.CodePrecondition]. Of several such writes at once one succeeds, sometimes none;
-	// whoever is told that the outcome is unknown must take it for a no. With a TTL and a
-	// delete by the context of the answer this makes a lock. It is for [Client.Put].
+	// Exclusive makes [Client.Put] succeed only if the key has no value. Otherwise the error has the code
+	// [kv.CodePrecondition]. If several exclusive writes run concurrently, at most one succeeds. Treat an
+	// unknown outcome as a failure.
+	//
+	// To build a lock, acquire it with an exclusive write that has a TTL, and release it with a delete that
+	// passes the context of that write.
 	Exclusive bool
-	// Items has [Client.Delete] delete all that stands under the key: its value, read or
-	// not, and its items.
+	// Items makes [Client.Delete] remove the whole key without reading it first: its value, and the items of
+	// all its collections.
 	Items bool
-	// IfMatch and IfNoneMatch are entity tags, or "*", that must and must not
-	// be those of the key's values. They narrow races; they are no lock.
+	// IfMatch and IfNoneMatch make the write conditional. Each is an ETag or "*", which the key's values must
+	// or must not match. These conditions make races less likely, but are not a lock.
 	IfMatch, IfNoneMatch string
 }
 
-// Durability says what a replica has done with a write that it acknowledges.
+// Durability specifies how far a replica has persisted a write when it acknowledges it.
 type Durability string
 
-// The durabilities.
+// The durability levels.
 const (
-	Sync  Durability = "sync"  // synced to disk
-	Async Durability = "async" // handed to the operating system
+	Sync  Durability = "sync"  // the write is synced to disk
+	Async Durability = "async" // the write is handed to the operating system, but not synced
 )
 
 const localQuorum = "local_quorum"
 
 const (
-	defaultTimeout = 5 * time.Second // of a cluster that is told no other
-	longTimeout    = time.Minute     // for what takes many steps; the longest that a cluster takes
+	defaultTimeout = 5 * time.Second // the cluster's timeout for a request that sets none
+	longTimeout    = time.Minute     // for operations with many steps; the longest timeout that a cluster accepts
 	grace          = 5 * time.Second
 )
 
-// deadline is the time that one attempt may take of which the cluster has timeout.
+// attemptTimeout returns the client's time limit for one attempt, given the timeout that it sends to the
+// cluster.
 func deadline(timeout time.Duration) time.Duration {
 	if timeout > 0 {
 		return timeout + grace
@@ -105,7 +106,7 @@ func deadline(timeout time.Duration) time.Duration {
 	return defaultTimeout + grace
 }
 
-// reading is how w finds the context that it lacks.
+// readOptions returns the options for the read that fetches a context for w.
 func (w Write) reading() Read {
 	r := Read{N: w.N, R: w.R, Sloppy: w.Sloppy, Timeout: w.Timeout}
 	if r.R == "" && w.W == localQuorum {
@@ -137,7 +138,7 @@ func (w Write) query() url.Values {
 	return url.Values(q)
 }
 
-// query holds the parameters that are given.
+// query builds the query parameters of a request, omitting those that are not set.
 type query url.Values
 
 func (q query) set(name, value string, given bool) {

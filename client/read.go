@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Get returns the value of key, or all its siblings. A key without a value is
-// an error for which [IsNotFound] holds.
+// Get returns the value of key, or all its siblings if there are several. If the key has no value, the error
+// satisfies [IsNotFound].
 func (c *Client) Get(ctx context.Context, key kv.Key, r Read) (Object, error) {
 	ans, err := c.do(ctx, read("get", http.MethodGet, key, r))
 	if err != nil {
@@ -21,8 +21,8 @@ func (c *Client) Get(ctx context.Context, key kv.Key, r Read) (Object, error) {
 	return o, nil
 }
 
-// Head returns what is known of key without its value. A key without a value is
-// an error for which [IsNotFound] holds.
+// Head returns the metadata and context of key, without the data. If the key has no value, the error
+// satisfies [IsNotFound].
 func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) {
 	ans, err := c.do(ctx, read("head", http.MethodHead, key, r))
 	if err != nil {
@@ -33,7 +33,7 @@ func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) 
 
 func read(op, method string, key kv.Key, r Read) request {
 	header := http.Header{}
-	setHeader(header, "Accept", typeJSON) // of a list of siblings; a single value comes as it is
+	setHeader(header, "Accept", typeJSON) // applies only to a list of siblings; a single value is returned as stored
 	setHeader(header, headerContext, r.Context)
 	return request{op: op, method: method, key: key, query: r.query(), header: header, deadline: deadline(r.Timeout)}
 }

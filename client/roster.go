@@ -6,13 +6,13 @@ import (
 	"slices"
 )
 
-// rosterPath is where a node tells its roster.
+// rosterPath is the URL path at which a node serves its member list.
 const rosterPath = "/cluster"
 
-// roster is what a node tells of its cluster.
+// roster is the member list of a cluster, as reported by one node.
 type roster struct {
-	Cluster string       `json:"cluster_id"` // empty if the node is in none
-	Node    string       `json:"node"`       // who tells
+	Cluster string       `json:"cluster_id"` // empty if the node has not joined a cluster
+	Node    string       `json:"node"`       // name of the reporting node
 	Nodes   []rosterNode `json:"nodes"`
 }
 
@@ -21,13 +21,14 @@ type rosterNode struct {
 	ClientAddr string   `json:"client_addr"`
 	Alive      bool     `json:"alive"`
 	Member     bool     `json:"member"`
-	Problems   []string `json:"problems"` // why it is not ready, told by itself alone
+	Problems   []string `json:"problems"` // reasons why the node is not ready; set only for the reporting node
 }
 
-// node is a member of a cluster, at one address.
+// node identifies a member of a cluster, and the address at which it is expected.
 type node struct{ cluster, name, host string }
 
-// rosterOf reads the answer of a node. It is empty if something else answered.
+// parseRoster parses a response from rosterPath. It returns an empty roster if the server is not a Starling
+// node.
 func rosterOf(a answer) roster {
 	var r roster
 	if !a.isJSON() || json.Unmarshal(a.body, &r) != nil {
@@ -36,8 +37,8 @@ func rosterOf(a answer) roster {
 	return r
 }
 
-// members returns the nodes that own a part of the data, or those of them that
-// seem alive.
+// listMembers returns the members that advertise a client address. If alive is true, it returns only the
+// members that appear to be up.
 func (r roster) members(alive bool) []node {
 	var all []node
 	for _, n := range r.Nodes {
@@ -48,15 +49,15 @@ func (r roster) members(alive bool) []node {
 	return all
 }
 
-// isFrom reports whether it is n that tells.
+// isFrom reports whether n is the node that sent the roster.
 func (r roster) isFrom(n node) bool { return r.Cluster == n.cluster && r.Node == n.name }
 
-// ready reports whether the node that tells has no reason to turn requests away.
+// isReady reports whether the node that sent the roster is ready to serve requests.
 func (r roster) ready() bool {
 	return !slices.ContainsFunc(r.Nodes, func(n rosterNode) bool { return n.Name == r.Node && len(n.Problems) > 0 })
 }
 
-// endpoint returns the address of n for requests of a scheme, nil if it is none.
+// toEndpoint returns an endpoint for n with the given scheme, or nil if n's address is invalid.
 func (n node) endpoint(scheme string) *endpoint {
 	base, err := ParseEndpoint(scheme + "://" + n.host)
 	if err != nil {
@@ -65,6 +66,6 @@ func (n node) endpoint(scheme string) *endpoint {
 	return &endpoint{base: base, node: &n}
 }
 
-// rosterHeader asks for no more than the roster. Releases that tell more anyway
-// do not mind.
+// rosterHeader returns the headers that request a minimal member list. Older releases ignore them and send
+// the full document.
 func rosterHeader() http.Header { return http.Header{"Prefer": {"return=minimal"}} }

@@ -8,29 +8,29 @@ import (
 	"github.com/starling-kv/starling/internal/jsontext"
 )
 
-// Set is the set under a key. Of what one client removes and another adds at the same
-// moment, both have their way: only what was there is removed.
+// Set accesses the set under a key. A removal affects only the additions that it has seen, so if one client
+// removes an item while another adds it, the item remains.
 type Set struct {
 	client *Client
 	key    Key
 }
 
-// Set returns the set under key, which need not be there yet.
+// Set returns a handle for the set under key. The key does not have to exist.
 func (c *Client) Set(key Key) Set { return Set{c, key} }
 
-// Add adds items and returns how many of them were not there.
+// Add adds items to the set and returns how many of them are new.
 func (s Set) Add(ctx context.Context, items []string, w Write) (added int, err error) {
 	done, err := s.Change(ctx, items, nil, w)
 	return done.Added, err
 }
 
-// Remove removes items and returns how many of them were there.
+// Remove removes items from the set and returns how many of them existed.
 func (s Set) Remove(ctx context.Context, items []string, w Write) (removed int, err error) {
 	done, err := s.Change(ctx, nil, items, w)
 	return done.Removed, err
 }
 
-// Change adds and removes items in one step, at most 1000 together.
+// Change atomically adds and removes items, up to 1000 in total.
 func (s Set) Change(ctx context.Context, add, remove []string, w Write) (Changed, error) {
 	return s.client.changeItems(ctx, kindSet, "change", s.key, changeJSON{Add: texts(add), Remove: texts(remove)}, w)
 }
@@ -44,7 +44,7 @@ func (s Set) Has(ctx context.Context, item string, r Read) (bool, error) {
 	return err == nil, err
 }
 
-// Items goes through the set. An error ends it.
+// Items iterates over the items in span, in bytewise order. The iteration stops after an error.
 func (s Set) Items(ctx context.Context, span Span, r Read) iter.Seq2[string, error] {
 	return pages(span, func(page url.Values) ([]string, jsontext.Text, error) {
 		var answer struct {
@@ -60,7 +60,7 @@ func (s Set) Items(ctx context.Context, span Span, r Read) iter.Seq2[string, err
 	})
 }
 
-// Count returns how many items the set has.
+// Count returns the number of items in the set.
 func (s Set) Count(ctx context.Context, r Read) (int, error) {
 	return s.client.count(ctx, kindSet, s.key, r)
 }

@@ -6,15 +6,14 @@ import (
 	"time"
 )
 
-// works reports whether an endpoint answered when it was last asked.
+// hasHealthy reports whether any endpoint responded to its last request.
 func (p *pool) works() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures == 0 })
 }
 
-// working returns one of the endpoints that answered when they were last asked,
-// chosen by random; nil if there is none.
+// pickHealthy returns a random endpoint that responded to its last request, or nil if there is none.
 func (p *pool) working(random uint64) *endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -25,8 +24,8 @@ func (p *pool) working(random uint64) *endpoint {
 	return working[random%uint64(len(working))]
 }
 
-// failing returns the endpoints that gave no answer when they were last asked:
-// those in use, and those given whose place a substitute has.
+// failedEndpoints returns the endpoints in use that did not respond to their last request, and the given
+// endpoints that a substitute has replaced.
 func (p *pool) failing() []*endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -42,17 +41,17 @@ func (p *pool) failing() []*endpoint {
 	return all
 }
 
-// vacant reports whether there is a place for a substitute.
+// needsSubstitute reports whether an endpoint in use is failing.
 func (p *pool) vacant() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures > 0 })
 }
 
-// recovered notes that e answers again, as a node of cluster if that is not
-// empty. A given one takes its place back. An IP address may belong to somebody
-// else by now: while a substitute works, that must be of the same cluster. Names
-// lead where their owner wants.
+// markRecovered records that e responds again, as a node of the given cluster if that is not empty. A given
+// endpoint takes its place back from its substitute. The exception is an IP address that now reports a
+// different cluster while the substitute works, because the address may have been reassigned. Host names are
+// trusted to lead to the right cluster.
 func (p *pool) recovered(e *endpoint, cluster string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -67,7 +66,7 @@ func (p *pool) recovered(e *endpoint, cluster string, now time.Time) {
 	e.failures, e.suspect, e.busy = 0, time.Time{}, now
 }
 
-// substitute gives e the place of an endpoint that fails, if there is one.
+// addSubstitute puts e in the place of a failing endpoint, if there is one.
 func (p *pool) substitute(e *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -76,7 +75,7 @@ func (p *pool) substitute(e *endpoint) {
 	}
 }
 
-// keep gives the places of all substitutes but those among nodes back.
+// retainSubstitutes replaces each substitute that is not in nodes with the given endpoint that it stood for.
 func (p *pool) keep(nodes []node) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -87,8 +86,8 @@ func (p *pool) keep(nodes []node) {
 	}
 }
 
-// unused returns those of nodes at whose address no endpoint is. Leads tells
-// whether the host of an endpoint is a name of an address.
+// unusedNodes returns the nodes whose addresses are not already endpoints. The function resolvesTo reports
+// whether an endpoint's host name resolves to an address.
 func (p *pool) unused(nodes []node, leads func(host, address string) bool) []node {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -9,18 +9,18 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// learnt returns the endpoint of a node that the cluster c told of.
+// discoveredEndpoint returns the endpoint of a discovered node of the cluster "c".
 func learnt(host string) *endpoint {
 	return node{cluster: "c", name: "n", host: host}.endpoint(schemePlain)
 }
 
-// An endpoint that was given takes its place back from a substitute, unless that
-// works and the address may have gone to another cluster.
+// A recovered endpoint takes its place back from its substitute, unless the substitute works and the address
+// may now belong to another cluster.
 func TestRecovered(t *testing.T) {
 	tests := []struct {
 		name, given string
-		cluster     string // found there
-		failures    int    // of the substitute
+		cluster     string // cluster id that the recovered endpoint reports
+		failures    int    // consecutive failures of the substitute
 		back        bool
 	}{
 		{"the same cluster", "10.0.0.1:1", "c", 0, true},
@@ -49,7 +49,7 @@ func TestRecovered(t *testing.T) {
 	}
 }
 
-// A node is looked for only where no endpoint is, by address or by name.
+// A node is a candidate substitute only if no endpoint already points to it, by address or by name.
 func TestUnused(t *testing.T) {
 	p := poolOf(t, "abc")
 	p.failed(p.named("b"), time.Unix(0, 0))
@@ -58,13 +58,13 @@ func TestUnused(t *testing.T) {
 	names := map[string]string{"a": "10.0.0.1:1", "c": "10.0.0.3:1"}
 	leads := func(host, address string) bool { return names[host] == address }
 	nodes := []node{{host: "10.0.0.1:1"}, {host: "b"}, {host: "10.0.0.3:1"}, {host: "10.0.0.9:1"}, {host: "10.0.0.10:1"}}
-	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}} // c may have moved
+	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}} // c is failing, so its name may resolve to another address by now
 	if got := p.unused(nodes, leads); !slices.Equal(got, want) {
 		t.Errorf("unused are %v, want %v", got, want)
 	}
 }
 
-// Whose node is no member any more gives its place back.
+// A substitute whose node has left the cluster is replaced by the original endpoint.
 func TestKeep(t *testing.T) {
 	p := poolOf(t, "ab")
 	substitutes := []*endpoint{learnt("10.0.0.1:1"), learnt("10.0.0.2:1")}

@@ -14,9 +14,9 @@ import (
 
 const upperHex = "0123456789ABCDEF"
 
-// Escape percent-encodes a key's name for the path of a URL: all bytes but the
-// unreserved ones of RFC 3986 and '/'. Where a segment is empty, "." or "..", a
-// proxy might tidy it away, so that dots and slashes are encoded too.
+// Escape percent-encodes a key name for use in a URL path. It encodes all bytes except '/' and the unreserved
+// characters of RFC 3986. If a segment is empty, "." or "..", a proxy might normalize it away, so Escape then
+// encodes dots and slashes too.
 func Escape(name string) string {
 	tame := !slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool {
 		return s == "" || s == "." || s == ".."
@@ -36,16 +36,16 @@ func plain(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'
 }
 
-// fieldMarks are what names of header fields may hold besides letters and
-// digits (RFC 9110, section 5.6.2).
+// fieldMarks are the characters other than letters and digits that header names may contain (RFC 9110,
+// section 5.6.2).
 const fieldMarks = "!#$%&'*+-.^_`|~"
 
 func notToken(r rune) bool {
 	return r > unicode.MaxASCII || !plain(byte(r)) && !strings.ContainsRune(fieldMarks, r)
 }
 
-// target returns the URL of what stands under key in a kind, at the endpoint base. Path
-// and RawPath agree, so that net/http sends RawPath as it is.
+// keyURL returns the URL for the data of the given kind under key, at the endpoint base. It sets Path and
+// RawPath consistently, so that net/http sends RawPath unchanged.
 func target(base *url.URL, kind string, key kv.Key, query string) *url.URL {
 	prefix := "/" + kind + "/" + key.Bucket + "/"
 	u := *base
@@ -55,8 +55,8 @@ func target(base *url.URL, kind string, key kv.Key, query string) *url.URL {
 	return &u
 }
 
-// ParseEndpoint reads the address of a node, host:port or http://host:port, as
-// a URL of scheme and host alone.
+// ParseEndpoint parses a node address of the form host:port, http://host:port or https://host:port. The
+// returned URL has only a scheme and a host.
 func ParseEndpoint(s string) (*url.URL, error) {
 	text := s
 	if !strings.Contains(s, "://") {
@@ -72,8 +72,8 @@ func ParseEndpoint(s string) (*url.URL, error) {
 	return &url.URL{Scheme: u.Scheme, Host: u.Host}, nil
 }
 
-// validHeader reports a field that HTTP cannot carry, before an attempt is made
-// of it.
+// validateHeader returns an error if h has a name or value that HTTP cannot carry, so that the request fails
+// before any attempt.
 func validHeader(h http.Header) error {
 	for _, name := range slices.Sorted(maps.Keys(h)) {
 		if strings.ContainsFunc(name, notToken) {

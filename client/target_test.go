@@ -40,7 +40,7 @@ func TestEscape(t *testing.T) {
 	}
 }
 
-// An escaped name is the name, and no path cleaner has a reason to touch it.
+// An escaped name decodes to the original name, and has no segments that path normalization would change.
 func TestEscapeIsFaithful(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		name := string(rapid.SliceOfN(rapid.OneOf(rapid.Byte(), rapid.SampledFrom([]byte("./%"))), 1, 64).Draw(t, "name"))
@@ -57,7 +57,7 @@ func TestEscapeIsFaithful(t *testing.T) {
 	})
 }
 
-// What the server reads off the wire is what Escape made, byte for byte.
+// The server receives exactly the path that Escape produced.
 func TestTargetOnTheWire(t *testing.T) {
 	var got string
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { got = r.RequestURI }))
@@ -106,7 +106,7 @@ func TestEndpoints(t *testing.T) {
 	}
 }
 
-// What HTTP cannot carry is refused before anything is sent.
+// Headers that HTTP cannot carry, and invalid keys, are rejected before anything is sent.
 func TestUnsendable(t *testing.T) {
 	c := open(t, Config{}, "http://127.0.0.1:1")
 	for _, v := range []Value{
@@ -127,7 +127,7 @@ func TestUnsendable(t *testing.T) {
 	}
 }
 
-// open returns a client that is closed with the test.
+// newTestClient returns a client that is closed when the test ends.
 func open(t *testing.T, c Config, endpoints ...string) *Client {
 	t.Helper()
 	cl, err := New(endpoints, c)
@@ -138,7 +138,7 @@ func open(t *testing.T, c Config, endpoints ...string) *Client {
 	return cl
 }
 
-// refused returns the URL of a port where nobody listens.
+// closedPortURL returns the URL of a local port on which no server listens.
 func refused(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -1,4 +1,4 @@
 package client
 
-// SetToken has requests show another access token from now on, or none.
+// SetToken sets the access token for later requests. With an empty token, requests are sent without one.
 func (c *Client) SetToken(token string) { c.token.Set(token) }

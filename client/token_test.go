@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// Requests show the token of the moment, and so does the question who the nodes are.
+// Both ordinary requests and identity checks carry the client's current token.
 func TestToken(t *testing.T) {
 	var mu sync.Mutex
 	shown := map[string]string{}
@@ -28,7 +28,7 @@ func TestToken(t *testing.T) {
 		if _, err := c.Get(t.Context(), key, Read{}); err == nil {
 			t.Fatal("nobody was refused")
 		}
-		c.http.CloseIdleConnections() // the next one is asked who it leads to
+		c.http.CloseIdleConnections() // force a new connection, which triggers an identity check
 		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.endpoint(schemePlain)
 		if _, err := c.exchange(t.Context(), learnt, request{method: http.MethodGet, deadline: time.Minute}); err == nil {
 			t.Fatal("a stranger passed for a node")
@@ -47,13 +47,14 @@ func TestToken(t *testing.T) {
 	}
 }
 
-// distant is a connection to another machine.
+// remoteConn is a connection that appears to lead to another machine.
 type distant struct{ net.Conn }
 
 func (distant) LocalAddr() net.Addr  { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)} }
 func (distant) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
 
-// Who has got the address of a node since is not shown the token by HTTP.
+// The identity check sends no token over plain HTTP to another machine, which may have taken over a node's
+// address.
 func TestTokenIsForNodes(t *testing.T) {
 	here, there := net.Pipe()
 	defer here.Close()

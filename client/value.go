@@ -10,19 +10,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Key names a value: a bucket and, within it, any bytes.
+// Key identifies a value by its bucket and a name, which may contain any bytes.
 type Key = kv.Key
 
-// MaxValue is the size, in bytes, of the largest value that any cluster takes.
-// One takes 4 MiB unless it is told otherwise.
+// MaxValue is the size in bytes of the largest value that a cluster can be configured to accept. The default
+// limit is 4 MiB.
 const MaxValue = 16 << 20
 
-// ErrSiblings is wrapped by the error of [Client.GetOne] for a key with several
-// values.
+// ErrSiblings is wrapped by the error that [Client.GetOne] returns for a key with several values.
 var ErrSiblings = errors.New("writers that had not seen one another left several values: Get returns all, GetMerged and Update merge them")
 
-// GetOne returns the value of a key that has one. Several are an error that wraps
-// [ErrSiblings]; none is one for which [IsNotFound] holds.
+// GetOne returns the only value of key. If the key has several values, the error wraps [ErrSiblings]. If it
+// has none, the error satisfies [IsNotFound].
 func (c *Client) GetOne(ctx context.Context, key Key, r Read) (Sibling, error) {
 	o, err := c.Get(ctx, key, r)
 	switch {
@@ -34,9 +33,8 @@ func (c *Client) GetOne(ctx context.Context, key Key, r Read) (Sibling, error) {
 	return o.Siblings[0], nil
 }
 
-// GetMerged returns the value of key or, if there are several, what merge makes
-// of them. That is not stored: [Client.Update] does so. An error of merge is
-// returned as it is.
+// GetMerged returns the value of key. If the key has several values, it calls merge and returns its result
+// and error unchanged. The merged value is not stored; use [Client.Update] for that.
 func (c *Client) GetMerged(ctx context.Context, key Key, merge func([]Sibling) (Value, error), r Read) (Value, error) {
 	o, err := c.Get(ctx, key, r)
 	switch {
@@ -48,8 +46,8 @@ func (c *Client) GetMerged(ctx context.Context, key Key, merge func([]Sibling) (
 	return o.Siblings[0].Value, nil
 }
 
-// ReadValue reads a value from r to its end. All of it is kept in memory, so that
-// a write can be repeated; more than [MaxValue] bytes are an error.
+// ReadValue reads r to its end and returns the data as a Value. The data is held in memory, so that a write
+// can be retried. It returns an error if r has more than [MaxValue] bytes.
 func ReadValue(r io.Reader) (Value, error) {
 	data, err := io.ReadAll(io.LimitReader(r, MaxValue+1))
 	switch {
@@ -61,5 +59,5 @@ func ReadValue(r io.Reader) (Value, error) {
 	return Value{Data: data}, nil
 }
 
-// Reader reads the data of v.
+// Reader returns a reader for v.Data.
 func (v Value) Reader() *bytes.Reader { return bytes.NewReader(v.Data) }

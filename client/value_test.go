@@ -29,7 +29,7 @@ func TestGetMerged(t *testing.T) {
 	if v, err := c.GetMerged(t.Context(), key, merge, Read{}); err != nil || string(v.Data) != "milk" {
 		t.Errorf("one value: %+v, %v", v, err)
 	}
-	if v, err := c.GetMerged(t.Context(), key, merge, Read{}); err != enough || string(v.Data) != "milk" { //nolint:errorlint // as it is
+	if v, err := c.GetMerged(t.Context(), key, merge, Read{}); err != enough || string(v.Data) != "milk" { //nolint:errorlint // unwrapped
 		t.Errorf("two values: %+v, %v", v, err)
 	}
 	if _, err := c.GetMerged(t.Context(), key, merge, Read{}); !IsNotFound(err) {

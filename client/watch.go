@@ -14,43 +14,47 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Watch says what of a bucket is watched. The zero Watch asks for all keys, and begins with the keys that exist.
+// Watch holds the options for [Client.Watch]. The zero Watch selects all keys of the bucket, and begins with
+// an event for each existing key.
 type Watch struct {
-	Prefix string // of the names of the keys
-	// Cursor is that of the last event that the program has dealt with, of an earlier watch of the
-	// same bucket and prefix, through any node.
+	Prefix string // watch only keys whose names have this prefix
+	// Cursor resumes an earlier watch of the same bucket and prefix, which may have used any node. Set it to
+	// the Cursor of the last event that the program has processed.
 	Cursor string
-	// Now leaves out what is there already, if there is no Cursor.
+	// Now skips the existing keys and reports only later changes. It is ignored if Cursor is set.
 	Now bool
 }
 
-// Event says what a key is now.
+// Event reports the current state of a key.
 type Event struct {
-	// Object is what [Client.Get] would return. It has no siblings if the key has no value.
+	// Object is the result that [Client.Get] would return. It has no siblings if the key has no value.
 	Object
 
 	Key Key
-	// Holds lists the kinds of items that stand under the key, such as "set".
+	// Holds lists the types of the collections under the key, such as "set".
 	Holds []string
-	// Deleted says that nothing stands under the key any more.
+	// Deleted reports that the key has neither a value nor items left.
 	Deleted bool
 	// Expired is set together with Deleted if the key is gone because its TTL ran out.
 	Expired bool
-	// Reset says that what was told before is void: all that there is follows. There is no key then.
+	// Reset tells the program to discard the state from earlier events. Events for all existing keys follow.
+	// A reset event has no Key.
 	Reset bool
-	// Cursor is where another watch goes on behind this event. It may tell the last events again.
+	// Cursor is the position from which another watch can resume after this event. The resumed watch may
+	// repeat the most recent events.
 	Cursor string
 }
 
-// Watch goes over the keys of a bucket as they change. Each key that changes comes at least once after
-// its last change; changes in quick succession come as one, and there is no order between keys. It goes
-// on at other nodes when one fails, until ctx ends or the loop does. An error is the last that the loop
-// is given.
+// Watch iterates over the keys of a bucket as they change. Each changed key is reported at least once after
+// its last change. Changes in quick succession may be combined into one event, and there is no order between
+// keys. Watch fails over to other nodes, and runs until ctx is done or the loop exits. The iteration stops
+// after an error.
 //
-//nolint:gocognit // one loop, whose ends are many
+//nolint:gocognit // a single loop with many exits
 func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
-		if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil { // any name will do
+		// only the bucket name matters here, so any key name will do
+		if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil {
 			yield(Event{}, &Error{Op: opWatch, Key: kv.Key{Bucket: bucket}, Err: err})
 			return
 		}
@@ -81,10 +85,10 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 
 const (
 	opWatch   = "watch"
-	watchTime = 30 * time.Second // that a node may wait for a change
+	watchTime = 30 * time.Second // how long a node may hold a request while it waits for a change
 )
 
-// changesJSON are the next events, and the cursor behind them.
+// changesJSON is one page of events, with the cursor that follows them.
 type changesJSON struct {
 	Events []eventJSON `json:"events"`
 	Cursor string      `json:"cursor"`
@@ -99,7 +103,7 @@ type eventJSON struct {
 	Context string        `json:"context"`
 	Reset   bool          `json:"reset"`
 
-	object *Object // as it was read, if the event left out a value
+	object *Object // result of a separate read, if the event omitted a large value
 }
 
 type valueJSON struct {
@@ -129,8 +133,9 @@ func (c *Client) changes(ctx context.Context, bucket string, w Watch) (p changes
 	return p, nil
 }
 
-// fetchLargeValues reads the values that events leave out. Such a read may be newer than the rest of the page, so only the
-// last event of that key is kept. If the value is gone by now, the event is dropped: a later one says what became of the key.
+// fetchLargeValues reads the values that were too large to include in their events. Such a read may be newer
+// than the rest of the page, so only the last event of that key is kept. If the value is gone by now, the
+// event is dropped, because a later event will report the change.
 func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []eventJSON) ([]eventJSON, error) {
 	last := make(map[jsontext.Text]int, len(events))
 	for i := range events {
@@ -156,8 +161,8 @@ func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []e
 	return kept, nil
 }
 
-// getMonotonic reads a key so that no later event shows an older value. A key that was written with too few replicas for
-// such a read gets an ordinary one.
+// getMonotonic reads a key so that no later event shows an older value. It falls back to an ordinary read if
+// the key was written with too few replicas for a monotonic read.
 func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object, error) {
 	o, err := c.Get(ctx, key, Read{Context: seen, R: "quorum", Monotonic: true})
 	if e := kvError(err); e != nil && e.Code == kv.CodeStale {
@@ -166,7 +171,8 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 	return o, err
 }
 
-// event returns one of the events. All but the last come with the cursor from before them.
+// toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get
+// before, the cursor that preceded the page.
 func (p changesJSON) event(bucket, before string, i int) Event {
 	in := p.Events[i]
 	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}
@@ -190,13 +196,14 @@ func (p changesJSON) event(bucket, before string, i int) Event {
 	return e
 }
 
-// passes reports whether an error may pass by itself: the cluster cannot be reached, or is busy.
+// isTransient reports whether err may go away without intervention, because the cluster is unreachable or
+// busy.
 func passes(err error) bool {
 	e := kvError(err)
 	if e == nil {
 		return true
 	}
-	switch e.Code { //nolint:exhaustive // all others need somebody to do something
+	switch e.Code { //nolint:exhaustive // all other codes need intervention
 	case kv.CodeNotReady, kv.CodeOverloaded, kv.CodeQuorumUnreached, kv.CodeTimeout, kv.CodeInternal, kv.CodeStale:
 		return true
 	}

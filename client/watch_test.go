@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/client/clienttest"
 )
 
-// A program is told what there is, what changes, and goes on from a cursor.
+// A watch reports existing keys and later changes, and can resume from a cursor.
 func TestWatch(t *testing.T) {
 	c := clienttest.New(t).Client
 	put := func(name, data string) {
@@ -33,7 +33,8 @@ func TestWatch(t *testing.T) {
 	watched(t, c, client.Watch{Prefix: "a", Cursor: cursor}, "ann", nil)
 }
 
-// watched waits for the first event, and returns its cursor. Without data the key is to be gone.
+// expectEvent checks the first event of a watch and returns its cursor. A nil data means that the key must be
+// deleted.
 func watched(t *testing.T, c *client.Client, w client.Watch, name string, data []byte) string {
 	t.Helper()
 	for e, err := range c.Watch(t.Context(), "carts", w) {
@@ -48,7 +49,7 @@ func watched(t *testing.T, c *client.Client, w client.Watch, name string, data [
 	return ""
 }
 
-// The keys fill many pages, first in the listing and then as changes that the program has missed.
+// A watch delivers keys that fill many pages, both in the initial listing and as missed changes.
 func TestWatchManyKeys(t *testing.T) {
 	const keys = 1500
 	c, cursor := clienttest.New(t).Client, ""
@@ -71,7 +72,7 @@ func TestWatchManyKeys(t *testing.T) {
 	}
 }
 
-// The keys expire while the program is between two requests.
+// A watch reports keys that expire between two of the client's requests.
 func TestWatchReportsExpiry(t *testing.T) {
 	cluster := clienttest.New(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)

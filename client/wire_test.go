@@ -8,8 +8,7 @@ import (
 	"time"
 )
 
-// Over real sockets: a node that is gone, one that cuts its answer short, one
-// that hangs up, and one that answers.
+// The client fails over, on real sockets, past a closed port, a truncated response and a dropped connection.
 func TestRealFailures(t *testing.T) {
 	cut := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Length", "100")
@@ -36,7 +35,7 @@ func TestRealFailures(t *testing.T) {
 	}
 }
 
-// Whatever an endpoint answers, the client returns a value or an error.
+// FuzzResponse checks that any response is parsed into a valid result or an error.
 func FuzzAnswer(f *testing.F) {
 	f.Add(200, "text/plain", "c", "1", []byte("v"))
 	f.Add(300, "application/json", "c", "2", []byte(listOfTwo))

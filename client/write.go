@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// maxRounds bounds how often [Client.Update] reads again.
+// maxUpdateRounds limits how often [Client.Update] repeats its read and write.
 const maxRounds = 16
 
 // Put stores v under key. Without w.Context it overwrites the key: it reads the key
@@ -36,9 +36,9 @@ func (c *Client) put(ctx context.Context, key kv.Key, v Value, w Write) (Written
 	return c.send(ctx, req)
 }
 
-// Delete removes the values of key that w.Context covers. Without w.Context it reads the
-// key itself and removes every value that it finds, including values that the caller has
-// never seen. If that read finds none, it returns an error for which [IsNotFound] holds.
+// Delete removes the values of key that w.Context covers. Without w.Context it reads the key itself and
+// removes every value that it finds, including values that the caller has never seen. If that read finds no
+// value, the error satisfies [IsNotFound].
 func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, error) {
 	w, err := c.withContext(ctx, "delete", key, w)
 	if err != nil {
@@ -47,16 +47,16 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 	return c.send(ctx, c.write("delete", http.MethodDelete, key, w))
 }
 
-// Update reads key, calls change with what it holds and stores what that
-// returns in its place. If somebody else wrote in between, change is called
-// again with what is there then, so that of its results only the last is stored,
-// and once. The condition behind this narrows races, it does not lock: two
-// updates may still leave siblings, which the next call of change gets to merge.
+// Update reads key, calls change with the result, and stores the returned value in place of the values that
+// it read. If another client wrote in between, Update reads again and calls change again. Only the last
+// result of change is stored, and only once.
 //
-// The new value has only the content type and metadata that change returns, and the TTL
-// that w sets.
+// The check for concurrent writes is not a lock. Two concurrent updates may still leave siblings, which the
+// next call of change receives and should merge.
 //
-// An error of change ends the update and is returned as it is.
+// The new value has only the content type and metadata that change returns, and the TTL that w sets.
+//
+// If change returns an error, Update stops and returns that error unchanged.
 func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Value, error), w Write) (Written, error) {
 	w.Blind, w.Overwrite = false, false
 	for round := 1; ; round++ {
@@ -82,8 +82,9 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 	}
 }
 
-// withContext returns w, for the operation op, with the context that it lacks.
-// The error of a key that has no value comes with the context of its absence.
+// withContext returns w with a causal context, which it reads from the cluster if w needs one. If the key has
+// no value, it returns the context of the missing key along with the not-found error. Errors name the
+// operation op.
 func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write) (Write, error) {
 	if w.Context != "" || w.Blind || w.Overwrite || w.Exclusive || w.Items {
 		return w, nil
@@ -94,13 +95,14 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 		return w, nil
 	}
 	w.Context = ContextOf(err)
-	if failed, ok := errors.AsType[*Error](err); ok { // the caller asked for a write, and it was not sent
+	if failed, ok := errors.AsType[*Error](err); ok { // report the failed read as a write that was never sent
 		failed.Op, failed.Outcome, failed.WriteID = op, kv.NotApplied, w.WriteID
 	}
 	return w, err
 }
 
-// write makes a request of w, under the write id that stays with its attempts.
+// newWriteRequest builds the request for a write. It generates a write id unless w has one, and all attempts
+// use that id.
 func (c *Client) write(op, method string, key kv.Key, w Write) request {
 	minted := w.WriteID.IsZero()
 	if minted {

@@ -11,76 +11,75 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ZSet is the sorted set under a key: items with scores. What clients add to one score at
-// the same moment all counts.
+// ZSet accesses the sorted set under a key, in which each item has a score. Concurrent increments of one
+// score all count.
 type ZSet struct {
 	client *Client
 	key    Key
 }
 
-// Scored is an item of a sorted set.
+// Scored is an item of a sorted set, with its score.
 type Scored struct {
 	Item  string
 	Score float64
 }
 
-// ZSetChange is a change of a sorted set, in one step: of at most 1000 items, each named once.
+// ZSetChange is an atomic change to a sorted set. It may name up to 1000 items, each of them once.
 type ZSetChange struct {
 	Set    map[string]float64
-	Add    map[string]float64 // to the scores; those that are not there begin at 0
+	Add    map[string]float64 // amounts to add to scores; a missing item starts at 0
 	Remove []string
 }
 
-// Scores chooses items by their scores. The zero Scores are all, the lowest first.
+// Scores selects items of a sorted set by score. The zero Scores selects all items, lowest score first.
 type Scores struct {
-	From, To *float64 // both included; nil: no bound
-	Highest  bool     // the highest come first
-	Limit    int      // end after so many; 0: at the last
+	From, To *float64 // inclusive bounds on the score; nil means unbounded
+	Highest  bool     // return the highest scores first
+	Limit    int      // maximum number of items; 0 means no limit
 }
 
-// ZSet returns the sorted set under key, which need not be there yet.
+// ZSet returns a handle for the sorted set under key. The key does not have to exist.
 func (c *Client) ZSet(key Key) ZSet { return ZSet{c, key} }
 
-// Set sets scores and returns how many items were not there.
+// Set sets the scores of the given items and returns how many of the items are new.
 func (z ZSet) Set(ctx context.Context, scores map[string]float64, w Write) (added int, err error) {
 	done, err := z.Change(ctx, ZSetChange{Set: scores}, w)
 	return done.Added, err
 }
 
-// Add adds to the score of an item and returns what it is then.
+// Add increments the score of an item and returns the new score.
 func (z ZSet) Add(ctx context.Context, item string, by float64, w Write) (float64, error) {
 	done, err := z.Change(ctx, ZSetChange{Add: map[string]float64{item: by}}, w)
 	return done.Values[item].Float(), err
 }
 
-// Remove removes items and returns how many of them were there.
+// Remove removes items from the sorted set and returns how many of them existed.
 func (z ZSet) Remove(ctx context.Context, items []string, w Write) (removed int, err error) {
 	done, err := z.Change(ctx, ZSetChange{Remove: items}, w)
 	return done.Removed, err
 }
 
-// Change changes items in one step.
+// Change sets, increments and removes items atomically.
 func (z ZSet) Change(ctx context.Context, change ZSetChange, w Write) (Changed, error) {
 	return z.client.changeItems(ctx, kindZSet, "change", z.key, changeJSON{
 		Set: named(change.Set, kv.NumberOf), Add: named(change.Add, kv.NumberOf), Remove: texts(change.Remove),
 	}, w)
 }
 
-// Score returns the score of an item. If it is not there, the error is one for which
-// [IsNotFound] holds.
+// Score returns the score of an item. If the item does not exist, the error satisfies [IsNotFound].
 func (z ZSet) Score(ctx context.Context, item string, r Read) (float64, error) {
 	var score float64
 	err := z.client.look(ctx, kindZSet, "get", z.key, url.Values{"item": {item}}, r, &score)
 	return score, err
 }
 
-// Items goes through the set by the names of the items. An error ends it.
+// Items iterates over the items in span, sorted by name. The iteration stops after an error.
 func (z ZSet) Items(ctx context.Context, span Span, r Read) iter.Seq2[Scored, error] {
 	return pages(span, z.page(ctx, nil, r))
 }
 
-// ByScore goes through the set by scores, and by names where those are equal. An error
-// ends it.
+// ByScore iterates over the items that s selects, sorted by score and then by name. The iteration stops after
+// an error.
 func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, error] {
 	chosen := url.Values{"by": {"score"}}
 	for name, bound := range map[string]*float64{"from": s.From, "to": s.To} {
@@ -94,7 +93,7 @@ func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, e
 	return pages(Span{Limit: s.Limit}, z.page(ctx, chosen, r))
 }
 
-// page returns what loads a page of the items that are chosen.
+// pageLoader returns a function that loads one page of items, with the query parameters in chosen.
 func (z ZSet) page(ctx context.Context, chosen url.Values, r Read) func(url.Values) ([]Scored, jsontext.Text, error) {
 	return func(page url.Values) ([]Scored, jsontext.Text, error) {
 		maps.Copy(page, chosen)
@@ -114,7 +113,7 @@ func (z ZSet) page(ctx context.Context, chosen url.Values, r Read) func(url.Valu
 	}
 }
 
-// Count returns how many items the set has.
+// Count returns the number of items in the sorted set.
 func (z ZSet) Count(ctx context.Context, r Read) (int, error) {
 	return z.client.count(ctx, kindZSet, z.key, r)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/client/clienttest"
 )
 
-// TestBubble: programs test with virtual time, in more than one test.
+// A cluster works inside a synctest bubble, also when one process runs several bubbles.
 func TestBubble(t *testing.T) {
 	for range 2 {
 		synctest.Test(t, func(t *testing.T) {

@@ -14,19 +14,19 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Cluster is a cluster in memory. It is safe for concurrent use.
+// Cluster is an in-memory cluster of one node. It is safe for concurrent use.
 type Cluster struct {
-	URL    string         // where it listens, for programs that make their own client
-	Client *client.Client // a client of it
+	URL    string         // the node's address, for programs that create their own client
+	Client *client.Client // a client for the cluster
 
 	node  *node
-	ahead atomic.Int64 // of the clock of the machine, in nanoseconds
+	ahead atomic.Int64 // how far the cluster's clock is ahead of the system clock, in nanoseconds
 
 	mu     sync.Mutex
 	refuse func(method string, key kv.Key) *kv.Error
 }
 
-// New starts an empty cluster, which ends with the test.
+// New starts an empty cluster that is closed when the test ends.
 func New(tb testing.TB) *Cluster {
 	tb.Helper()
 	c := Start()
@@ -34,47 +34,49 @@ func New(tb testing.TB) *Cluster {
 	return c
 }
 
-// Start starts an empty cluster outside of a test. Close it.
+// Start starts an empty cluster where no [testing.TB] is available. The caller must close it.
 func Start() *Cluster {
 	c := &Cluster{}
 	var err error
 	if c.node, err = startNode(c.now, c.refusal); err != nil {
-		panic(err) // an empty store in memory opens
+		panic(err) // opening an empty in-memory store cannot fail
 	}
 	c.URL = "http://" + c.node.listener.Addr().String()
 	if c.Client, err = client.New([]string{c.URL}, client.Config{}); err != nil {
-		panic(err) // the URL of a server of ours is one
+		panic(err) // the listener's URL is always a valid endpoint
 	}
 	return c
 }
 
-// Close ends the cluster and what it holds.
+// Close stops the cluster and discards its data.
 func (c *Cluster) Close() {
 	c.Client.Close()
 	c.node.close()
 }
 
-// ServeHTTP answers as the cluster does at its URL.
+// ServeHTTP forwards a request to the cluster, so that a test can wrap the cluster in its own handlers.
 func (c *Cluster) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	to := &http.Transport{DisableKeepAlives: true, DisableCompression: true}
-	silent := log.New(io.Discard, "", 0) // a client that hangs up is no news
+	silent := log.New(io.Discard, "", 0) // do not log clients that disconnect
 	proxy := httputil.ReverseProxy{Transport: to, ErrorLog: silent, Rewrite: func(p *httputil.ProxyRequest) {
 		p.Out.URL.Scheme, p.Out.URL.Host = "http", c.node.listener.Addr().String()
 	}}
 	proxy.ServeHTTP(w, r)
 }
 
-// Refuse makes the cluster answer requests on keys with the errors that f
-// returns, in place of doing what they ask; nil lets one through. Method is that
-// of HTTP. A refused write is told as not applied unless the error has another
-// outcome. Clients repeat what may succeed later: see [kv.CodeQuorumUnreached].
+// Refuse injects errors. The cluster calls f with the HTTP method and the key of each request for a key. If f
+// returns an error, the cluster responds with it and does not execute the request. Refuse(nil) removes the
+// function.
+//
+// A refused write has the outcome [kv.NotApplied], unless the error sets another. Clients retry errors that
+// may be temporary, such as [kv.CodeQuorumUnreached].
 func (c *Cluster) Refuse(f func(method string, key kv.Key) *kv.Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.refuse = f
 }
 
-// refusal returns the error that the function given to Refuse has for a request, or nil.
+// injectedError returns the error that the function passed to Refuse has for a request, or nil.
 func (c *Cluster) refusal(method string, key kv.Key) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -90,20 +92,19 @@ func (c *Cluster) refusal(method string, key kv.Key) error {
 		e.Outcome = kv.NotApplied
 	}
 	if e.RetryAfter == 0 {
-		e.RetryAfter = -1 // 0 would make clients, and so tests, wait for a second
+		e.RetryAfter = -1 // with 0, the node would make clients, and so tests, wait for a second
 	}
 	return &e
 }
 
-// Advance sets the cluster's clock ahead, so that values expire while a test does
-// not wait.
+// Advance moves the cluster's clock forward by d, so that a test can expire values without waiting.
 func (c *Cluster) Advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	to := time.Duration(c.ahead.Load()) + d
-	c.node.clock.Agree(-to, nil) // clients issue write ids by the clock of the machine
+	c.node.clock.Agree(-to, nil) // keep the time of day at the system clock, which clients use for write ids
 	c.ahead.Store(int64(to))
 }
 
-// now returns the time by which values expire.
+// now returns the cluster's time, against which values expire.
 func (c *Cluster) now() time.Time { return time.Now().Add(time.Duration(c.ahead.Load())) }

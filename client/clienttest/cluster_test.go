@@ -24,8 +24,8 @@ var (
 	lock = client.Key{Bucket: "locks", Name: "job"}
 )
 
-// What a cluster does with values is told by the scenarios of internal/cli, which
-// ask a node as well.
+// TestCluster covers the features that are specific to clienttest. The scenarios in internal/cli compare its
+// handling of values with a real node's.
 func TestCluster(t *testing.T) {
 	c := clienttest.New(t)
 	if _, err := c.Client.Put(t.Context(), ann, client.Value{Data: []byte("milk")}, client.Write{TTL: time.Hour}); err != nil {
@@ -65,7 +65,7 @@ func TestCluster(t *testing.T) {
 	}
 }
 
-// TestHandler: programs put the cluster behind handlers of their own.
+// A test can put the cluster behind its own HTTP handler.
 func TestHandler(t *testing.T) {
 	c, asked := clienttest.New(t), 0
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

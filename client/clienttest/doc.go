@@ -1,5 +1,4 @@
-// Package clienttest is a cluster in memory, for tests of programs that use
-// package client:
+// Package clienttest provides an in-memory cluster for testing programs that use package client:
 //
 //	func TestCart(t *testing.T) {
 //		cluster := clienttest.New(t)
@@ -7,10 +6,11 @@
 //		...
 //	}
 //
-// A [Cluster] is one node, which runs the code of a real node and stores in memory. It
-// starts within milliseconds, and fails only where a test calls [Cluster.Refuse]. The node
-// accepts every n, r and w that a cluster of 16 nodes accepts, and stores one copy.
+// A [Cluster] is a single node that runs the same request code as a real node, and keeps its data in memory.
+// It starts within milliseconds, and fails requests only if a test calls [Cluster.Refuse]. It accepts every
+// n, r and w that a cluster of 16 nodes accepts, but stores one copy.
 //
-// A test inside a testing/synctest bubble starts its Cluster there, too. Values expire by
-// [Cluster.Advance]: the clock of a bubble stands still while a server listens.
+// A test that runs in a testing/synctest bubble must start its Cluster inside the bubble. Use
+// [Cluster.Advance] to expire values, because the bubble's clock does not advance while a server is
+// listening.
 package clienttest

@@ -10,16 +10,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// door passes requests on to the coordinator, unless the test refuses them. It implements
-// [api.KV].
+// interceptor passes requests on to the coordinator, unless the test refuses them. It implements [api.KV].
 type door struct {
 	coordinator *coordinator.Coordinator
 	buckets     *buckets
 	refusal     func(method string, key kv.Key) error
 }
 
-// enter returns the error with which the test refuses a request, or nil. It changes counts
-// up to n to one, because there is one replica. The coordinator refuses larger counts.
+// admit returns the error that the test injects for a request, or nil. It also lowers n, r and w to 1,
+// because there is only one replica. It leaves quorums above n unchanged, so that the coordinator rejects
+// them.
 func (d *door) enter(method string, key kv.Key, o *coordinator.Options) error {
 	of, _ := d.buckets.Table().Get(key.Bucket)
 	if n := cmp.Or(o.N, of.N, defaults.N); max(o.R.Of(n), o.W.Of(n)) <= n {

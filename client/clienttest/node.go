@@ -28,18 +28,18 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// self is the one member of the cluster.
+// self is the id of the cluster's only member.
 const self kv.NodeID = 1
 
-// defaults are those of a node.
+// defaults are the same request defaults as on a real node.
 var defaults = coordinator.Defaults{N: 3, Timeout: 5 * time.Second}
 
-// node has the parts of a real node that serve clients. Package node would bring the storage
-// engine and the gossip into every program that is tested.
+// node holds the components of a real node that serve clients. It does not use package node, which would add
+// the storage engine and gossip to the dependencies of every user's tests.
 type node struct {
 	clock       *kv.Clock
 	store       *storage.Store
-	peers       *peer.Client // reaches the node's own replica
+	peers       *peer.Client // connects only to the node's own replica
 	coordinator *coordinator.Coordinator
 	watches     *watch.Watches
 	api         *api.Server
@@ -47,7 +47,7 @@ type node struct {
 	serving     sync.WaitGroup
 }
 
-// startNode starts an empty node. It refuses a request if refusal returns an error.
+// startNode starts an empty node. The node refuses each request for which injectedError returns an error.
 func startNode(now func() time.Time, refusal func(method string, key kv.Key) error) (*node, error) {
 	layout, err := ring.Compute(ring.ClusterID{1}, 1, []ring.Member{{ID: self, Name: "n1", Address: "n1:1", Weight: 1}}, 1, nil)
 	if err != nil {
@@ -81,49 +81,49 @@ func startNode(now func() time.Time, refusal func(method string, key kv.Key) err
 	return n, n.serve(&door{n.coordinator, known, refusal}, now, log)
 }
 
-// serve answers clients on a port of this machine.
+// serve starts the HTTP API on a loopback port.
 func (n *node) serve(d *door, now func() time.Time, log *zap.Logger) (err error) {
-	type repairs = admin.Repairs // which has a method of its own name
+	type repairs = admin.Repairs // the alias renames the embedded field, which would otherwise hide the method Repairs
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
-		KV: d, Watch: n, Clock: kv.NewClock(now), // shows ends by the clock of the cluster, not by the time of day
+		KV: d, Watch: n, Clock: kv.NewClock(now), // report expiry times by the cluster's clock, not by the time of day
 		Buckets: d.buckets, Inspector: inspector{}, Defaults: defaults, Timeout: defaults.Timeout,
 		Keyring: func() *vclock.Keyring { return keyring }, Registry: prometheus.NewRegistry(), Log: log, Audit: audit.New(log),
 		Gate: access.NewGate(access.Config{
 			Table: func() (access.Table, access.Hearing) { return access.Table{}, access.Heard },
 			Admin: func(string) bool { return false }, Now: time.Now,
 		}),
-		// Only the admin port, which this node lacks, uses these.
+		// These are used only by the admin port, which this node does not have.
 		Repairs: struct{ repairs }{}, Orders: struct{ admin.Orders }{}, Backups: struct{ admin.Backups }{}, Access: struct{ admin.Access }{},
 		Overview: struct{ admin.Overview }{},
 	})
 	if err != nil {
 		return err
 	}
-	n.listener = httptest.NewUnstartedServer(nil).Listener // on any loopback that there is
-	n.serving.Go(func() { _ = n.api.Serve(n.listener) })   // until it is closed
+	n.listener = httptest.NewUnstartedServer(nil).Listener // httptest picks an IPv4 or IPv6 loopback address
+	n.serving.Go(func() { _ = n.api.Serve(n.listener) })   // returns when the server is closed
 	return nil
 }
 
-// close ends the node from the outside in.
+// close stops the node's components, from the API down to the store.
 func (n *node) close() {
 	n.watches.Close()
-	_ = n.api.Close(context.Background()) // which waits for all requests
+	_ = n.api.Close(context.Background()) // waits for all running requests
 	n.serving.Wait()
 	n.coordinator.Close()
 	n.peers.Wait()
-	_ = n.store.Close() // nothing is kept
+	_ = n.store.Close() // the data is discarded, so an error does not matter
 }
 
-// inspector lists no nodes, so that a client stays with the address that a test gives it.
-// It implements the methods of [api.Inspector] that clients need.
+// inspector reports an empty member list, so that a client keeps using the address that the test gave it. It
+// implements only the methods of [admin.Inspector] that clients need.
 type inspector struct{ admin.Inspector }
 
 func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
 func (inspector) Checks() []schema.Check  { return nil }
 
-// alone is a cluster of one member, which has never lost a record. It implements
-// [message.Cluster], [peer.Views] and [replica.Standing].
+// singleMember is the cluster state of one member that is always in sync. It implements [message.Cluster],
+// [peer.Views] and [replica.Standing].
 type alone struct{ view ring.View }
 
 func (a alone) View() ring.View                 { return a.view }

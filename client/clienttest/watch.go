@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// watched is the one node, for who watches it. It implements [watch.Nodes].
+// watchNodes presents the single node as the cluster that watches read from. It implements [watch.Nodes].
 type watched struct {
 	alone
 
