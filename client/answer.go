@@ -80,7 +80,7 @@ type Written struct {
 }
 
 // response is an HTTP response whose body has been read completely.
-type answer struct {
+type response struct {
 	status int
 	header http.Header
 	length int64 // the declared Content-Length, or -1 if there was none
@@ -88,13 +88,13 @@ type answer struct {
 }
 
 // toError returns the error that the response reports, or nil if it reports success.
-func (a answer) failure() *kv.Error {
+func (a response) toError() *kv.Error {
 	if a.status >= http.StatusOK && a.status <= http.StatusMultipleChoices {
 		return nil
 	}
 	e := &kv.Error{}
 	if !a.isJSON() || json.Unmarshal(a.body, e) != nil || e.Code == "" {
-		e = &kv.Error{Code: codeOf(a.status), Message: a.text()}
+		e = &kv.Error{Code: codeOf(a.status), Message: a.errorText()}
 	}
 	e.Context = a.header.Get(headerContext)
 	if s, err := strconv.Atoi(a.header.Get("Retry-After")); err == nil && s > 0 {
@@ -103,16 +103,16 @@ func (a answer) failure() *kv.Error {
 	return e
 }
 
-func (a answer) isJSON() bool {
+func (a response) isJSON() bool {
 	t, _, err := mime.ParseMediaType(a.header.Get("Content-Type"))
 	return err == nil && t == typeJSON
 }
 
 // errorText describes an error response that did not come from a Starling node. It returns the status and the
 // start of the body.
-func (a answer) text() string {
-	const most = 200
-	line := strings.Join(strings.Fields(strings.ToValidUTF8(string(a.body[:min(most, len(a.body))]), "?")), " ")
+func (a response) errorText() string {
+	const limit = 200
+	line := strings.Join(strings.Fields(strings.ToValidUTF8(string(a.body[:min(limit, len(a.body))]), "?")), " ")
 	if line == "" {
 		return fmt.Sprintf("status %d %s", a.status, http.StatusText(a.status))
 	}
@@ -147,13 +147,13 @@ func codeOf(status int) kv.Code {
 }
 
 // parseObject parses the response to a GET.
-func (a answer) object() (Object, error) {
+func (a response) parseObject() (Object, error) {
 	o := Object{Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
 	if a.status != http.StatusMultipleChoices {
 		o.Siblings = []Sibling{{
-			Value:    Value{Data: a.body, ContentType: a.header.Get("Content-Type"), Meta: a.meta()},
+			Value:    Value{Data: a.body, ContentType: a.header.Get("Content-Type"), Meta: a.parseMeta()},
 			Checksum: a.header.Get(headerChecksum),
-			Modified: a.modified(), Expires: a.expires(),
+			Modified: a.modifiedTime(), Expires: a.expiryTime(),
 		}}
 		return o, nil
 	}
@@ -184,34 +184,34 @@ type siblingJSON struct {
 }
 
 // parseSummary parses the response to a HEAD.
-func (a answer) summary() Summary {
-	s := Summary{Siblings: a.siblings(1), Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
+func (a response) parseSummary() Summary {
+	s := Summary{Siblings: a.siblingCount(1), Context: a.header.Get(headerContext), ETag: a.header.Get("ETag")}
 	if a.status != http.StatusMultipleChoices {
-		s.Length, s.ContentType, s.Meta = a.length, a.header.Get("Content-Type"), a.meta()
-		s.Checksum, s.Modified, s.Expires = a.header.Get(headerChecksum), a.modified(), a.expires()
+		s.Length, s.ContentType, s.Meta = a.length, a.header.Get("Content-Type"), a.parseMeta()
+		s.Checksum, s.Modified, s.Expires = a.header.Get(headerChecksum), a.modifiedTime(), a.expiryTime()
 	}
 	return s
 }
 
 // parseWritten parses the response to a PUT or DELETE.
-func (a answer) written(req request) Written {
-	usual := 1
+func (a response) parseWritten(req request) Written {
+	fallback := 1
 	if req.method == http.MethodDelete {
-		usual = 0
+		fallback = 0
 	}
-	return Written{Context: a.header.Get(headerContext), Siblings: a.siblings(usual), WriteID: req.write, ETag: a.header.Get("ETag")}
+	return Written{Context: a.header.Get(headerContext), Siblings: a.siblingCount(fallback), WriteID: req.writeID, ETag: a.header.Get("ETag")}
 }
 
 // siblingCount returns the number of siblings from the response's header, or fallback if the header is
 // missing.
-func (a answer) siblings(usual int) int {
+func (a response) siblingCount(fallback int) int {
 	if k, err := strconv.Atoi(a.header.Get(headerSiblings)); err == nil && k >= 0 {
 		return k
 	}
-	return usual
+	return fallback
 }
 
-func (a answer) meta() map[string]string {
+func (a response) parseMeta() map[string]string {
 	var meta map[string]string
 	for name, values := range a.header {
 		if !strings.HasPrefix(name, headerMeta) {
@@ -225,7 +225,7 @@ func (a answer) meta() map[string]string {
 	return meta
 }
 
-func (a answer) modified() time.Time {
+func (a response) modifiedTime() time.Time {
 	t, err := http.ParseTime(a.header.Get("Last-Modified"))
 	if err != nil {
 		return time.Time{}
@@ -233,7 +233,7 @@ func (a answer) modified() time.Time {
 	return t
 }
 
-func (a answer) expires() time.Time {
+func (a response) expiryTime() time.Time {
 	t, err := time.Parse(time.RFC3339, a.header.Get(headerExpires))
 	if err != nil {
 		return time.Time{}

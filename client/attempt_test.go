@@ -29,18 +29,18 @@ type step struct {
 	hang   bool  // block until the request is canceled
 }
 
-var refusal = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+var errRefused = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
 
 // transport is a fake transport that responds from a script and records the requests.
 type transport struct {
-	steps  []step
-	asked  []asked
-	closed int // number of calls to CloseIdleConnections
+	steps    []step
+	requests []sentRequest
+	closed   int // number of calls to CloseIdleConnections
 }
 
 func (tr *transport) CloseIdleConnections() { tr.closed++ }
 
-type asked struct {
+type sentRequest struct {
 	host, method, query, body string
 	header                    http.Header
 	at                        time.Time
@@ -52,11 +52,11 @@ func (tr *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	tr.asked = append(tr.asked, asked{r.URL.Host, r.Method, r.URL.RawQuery, string(body), r.Header, time.Now(), r.URL.Path})
-	if len(tr.asked) > len(tr.steps) {
-		return nil, fmt.Errorf("request %d is not in the script", len(tr.asked))
+	tr.requests = append(tr.requests, sentRequest{r.URL.Host, r.Method, r.URL.RawQuery, string(body), r.Header, time.Now(), r.URL.Path})
+	if len(tr.requests) > len(tr.steps) {
+		return nil, fmt.Errorf("request %d is not in the script", len(tr.requests))
 	}
-	s := tr.steps[len(tr.asked)-1]
+	s := tr.steps[len(tr.requests)-1]
 	switch {
 	case s.hang:
 		<-r.Context().Done()
@@ -76,21 +76,21 @@ func (tr *transport) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func (tr *transport) hosts() string {
-	hosts := make([]string, len(tr.asked))
-	for i, a := range tr.asked {
+	hosts := make([]string, len(tr.requests))
+	for i, a := range tr.requests {
 		hosts[i] = a.host
 	}
 	return strings.Join(hosts, " ")
 }
 
 // newScriptedClient returns a client with the endpoints a, b and c, whose transport plays the given steps.
-func scripted(t *testing.T, steps ...step) (*Client, *transport) {
+func newScriptedClient(t *testing.T, steps ...step) (*Client, *transport) {
 	t.Helper()
 	tr := &transport{steps: steps}
-	return open(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a", "http://b", "http://c"), tr
+	return newTestClient(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a", "http://b", "http://c"), tr
 }
 
-func failure(outcome kv.Outcome) string {
+func quorumErrorJSON(outcome kv.Outcome) string {
 	return fmt.Sprintf(`{"code":"quorum_unreached","message":"1 of 2","outcome":%q,"n":3,"w":2,"acked":["n1"],
 		"failed":[{"node":"n2","reason":"refused"}]}`, outcome)
 }
@@ -108,31 +108,31 @@ func TestWriteAttempts(t *testing.T) {
 		code    kv.Code
 	}{
 		{"first", []step{ok}, "a", "", ""},
-		{"refused connection", []step{{err: refusal}, ok}, "a b", "", ""},
+		{"refused connection", []step{{err: errRefused}, ok}, "a b", "", ""},
 		{"lost connection", []step{reset, ok}, "a b", "", ""},
-		{"unavailable", []step{{status: 503, body: failure(kv.NotApplied)}, ok}, "a b", "", ""},
-		{"late", []step{{status: 504, body: failure(kv.Unknown)}, ok}, "a b", "", ""},
+		{"unavailable", []step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}, ok}, "a b", "", ""},
+		{"late", []step{{status: 504, body: quorumErrorJSON(kv.Unknown)}, ok}, "a b", "", ""},
 		{"overloaded", []step{{status: 429}, {status: 429}, {status: 429}, ok}, "a b c a", "", ""},
 		{"bad gateway", []step{{status: 502, body: "<html>"}, ok}, "a b", "", ""},
-		{"unknown for another reason", []step{{status: 500, body: failure(kv.Unknown)}, ok}, "a b", "", ""},
+		{"unknown for another reason", []step{{status: 500, body: quorumErrorJSON(kv.Unknown)}, ok}, "a b", "", ""},
 		{"hanging", []step{{hang: true}, ok}, "a b", "", ""},
 
 		{"bad request", []step{{status: 400}}, "a", kv.NotApplied, kv.CodeBadRequest},
 		{"condition", []step{{status: 412}}, "a", kv.NotApplied, kv.CodePrecondition},
 		{"too large", []step{{status: 413}}, "a", kv.NotApplied, kv.CodeTooLarge},
 		{"disk full", []step{{status: 507, body: `{"code":"disk_full","outcome":"not_applied"}`}}, "a", kv.NotApplied, kv.CodeDiskFull},
-		{"fault that changed nothing", []step{{status: 500, body: failure(kv.NotApplied)}}, "a", kv.NotApplied, kv.CodeQuorumUnreached},
+		{"fault that changed nothing", []step{{status: 500, body: quorumErrorJSON(kv.NotApplied)}}, "a", kv.NotApplied, kv.CodeQuorumUnreached},
 		{"condition after an attempt that may have met it", []step{reset, {status: 412}}, "a b", kv.Unknown, kv.CodePrecondition},
 		{
-			"unknown stays unknown", slices.Concat([]step{{hang: true}}, slices.Repeat([]step{{status: 503, body: failure(kv.NotApplied)}}, 7)),
+			"unknown stays unknown", slices.Concat([]step{{hang: true}}, slices.Repeat([]step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}}, 7)),
 			"a b c b c b a c", kv.Unknown, kv.CodeQuorumUnreached,
 		},
-		{"nobody there", slices.Repeat([]step{{err: refusal}}, 8), "a b c a b c a b", kv.NotApplied, ""},
+		{"nobody there", slices.Repeat([]step{{err: errRefused}}, 8), "a b c a b c a b", kv.NotApplied, ""},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c, tr := scripted(t, tt.steps...)
+				c, tr := newScriptedClient(t, tt.steps...)
 				_, err := c.Put(t.Context(), key, Value{Data: []byte("v")}, Write{Blind: true})
 				if (err == nil) != (tt.outcome == "") || err != nil && OutcomeOf(err) != tt.outcome || CodeOf(err) != tt.code {
 					t.Errorf("put: %v; want outcome %q and code %q", err, tt.outcome, tt.code)
@@ -140,11 +140,11 @@ func TestWriteAttempts(t *testing.T) {
 				if got := tr.hosts(); got != tt.hosts {
 					t.Errorf("asked %s, want %s", got, tt.hosts)
 				}
-				id := tr.asked[0].header.Get("X-Starling-Write-Id")
+				id := tr.requests[0].header.Get("X-Starling-Write-Id")
 				if _, err := kv.ParseWriteID(id); err != nil {
 					t.Error(err)
 				}
-				for i, a := range tr.asked {
+				for i, a := range tr.requests {
 					if a.header.Get("X-Starling-Write-Id") != id || a.body != "v" || a.method != http.MethodPut {
 						t.Errorf("attempt %d is another request: %+v", i+1, a)
 					}
@@ -156,12 +156,12 @@ func TestWriteAttempts(t *testing.T) {
 
 func TestReadAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, tr := scripted(t, step{status: 500}, step{status: 504}, step{status: 200, body: "v"})
+		c, tr := newScriptedClient(t, step{status: 500}, step{status: 504}, step{status: 200, body: "v"})
 		if o, err := c.Get(t.Context(), key, Read{}); err != nil || string(o.Siblings[0].Data) != "v" || tr.hosts() != "a b c" {
 			t.Errorf("get: %+v, %v, asked %s", o, err, tr.hosts())
 		}
-		c, tr = scripted(t, step{status: 404})
-		if _, err := c.Get(t.Context(), key, Read{}); !IsNotFound(err) || len(tr.asked) != 1 {
+		c, tr = newScriptedClient(t, step{status: 404})
+		if _, err := c.Get(t.Context(), key, Read{}); !IsNotFound(err) || len(tr.requests) != 1 {
 			t.Errorf("get: %v, asked %s", err, tr.hosts())
 		}
 	})
@@ -176,7 +176,7 @@ func TestBackoff(t *testing.T) {
 		want []time.Duration
 	}{
 		{"answers", step{status: 503}, []time.Duration{50 * ms, 100 * ms, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
-		{"refusals", step{err: refusal}, []time.Duration{0, 0, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
+		{"refusals", step{err: errRefused}, []time.Duration{0, 0, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
 		{
 			"attempts without an answer",
 			step{hang: true},
@@ -186,13 +186,13 @@ func TestBackoff(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c, tr := scripted(t, slices.Repeat([]step{tt.step}, 8)...)
+				c, tr := newScriptedClient(t, slices.Repeat([]step{tt.step}, 8)...)
 				if _, err := c.Get(t.Context(), key, Read{}); err == nil {
 					t.Fatal("the script has no success")
 				}
 				var got []time.Duration
-				for i := 1; i < len(tr.asked); i++ {
-					got = append(got, tr.asked[i].at.Sub(tr.asked[i-1].at))
+				for i := 1; i < len(tr.requests); i++ {
+					got = append(got, tr.requests[i].at.Sub(tr.requests[i-1].at))
 				}
 				if !slices.Equal(got, tt.want) {
 					t.Errorf("waits %v, want %v", got, tt.want)
@@ -205,9 +205,9 @@ func TestBackoff(t *testing.T) {
 const ms = time.Millisecond
 
 func TestJitterTakesUpToHalf(t *testing.T) {
-	c := open(t, Config{}, "http://a")
+	c := newTestClient(t, Config{}, "http://a")
 	for range 1000 {
-		if wait := c.backoff(course{attempts: 3}); wait <= 100*ms || wait > 200*ms {
+		if wait := c.backoffDelay(attemptLog{attempts: 3}); wait <= 100*ms || wait > 200*ms {
 			t.Fatalf("wait %v, want within (100ms, 200ms]", wait)
 		}
 	}
@@ -226,11 +226,11 @@ func TestRetryAfter(t *testing.T) {
 	for _, tt := range tests {
 		synctest.Test(t, func(t *testing.T) {
 			tr := &transport{steps: []step{{status: 503, header: tt.header}, {status: 200}}}
-			c := open(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a")
+			c := newTestClient(t, Config{Transport: tr, Random: func() uint64 { return 0 }}, "http://a")
 			if _, err := c.Get(t.Context(), key, Read{}); err != nil {
 				t.Fatal(err)
 			}
-			if got := tr.asked[1].at.Sub(tr.asked[0].at); got != tt.want {
+			if got := tr.requests[1].at.Sub(tr.requests[0].at); got != tt.want {
 				t.Errorf("%s: waited %v, want %v", tt.header, got, tt.want)
 			}
 		})
@@ -241,7 +241,7 @@ func TestRetryAfter(t *testing.T) {
 // error of its last attempt.
 func TestContextEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, _ := scripted(t, step{status: 503, body: failure(kv.Unknown)})
+		c, _ := newScriptedClient(t, step{status: 503, body: quorumErrorJSON(kv.Unknown)})
 		ctx, cancel := context.WithTimeout(t.Context(), 20*ms)
 		defer cancel()
 		start := time.Now()
@@ -251,7 +251,7 @@ func TestContextEnds(t *testing.T) {
 			t.Errorf("after %v: %v", time.Since(start), err)
 		}
 
-		c, _ = scripted(t, step{hang: true})
+		c, _ = newScriptedClient(t, step{hang: true})
 		ctx, stop := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, stop)
 		start = time.Now()
@@ -260,10 +260,10 @@ func TestContextEnds(t *testing.T) {
 			t.Errorf("after %v: %v", time.Since(start), err)
 		}
 
-		c, tr := scripted(t)
+		c, tr := newScriptedClient(t)
 		_, err = c.Put(ctx, key, Value{}, Write{Blind: true})
-		if !errors.Is(err, context.Canceled) || OutcomeOf(err) != kv.NotApplied || len(tr.asked) != 0 {
-			t.Errorf("asked %d times: %v", len(tr.asked), err)
+		if !errors.Is(err, context.Canceled) || OutcomeOf(err) != kv.NotApplied || len(tr.requests) != 0 {
+			t.Errorf("asked %d times: %v", len(tr.requests), err)
 		}
 	})
 }
@@ -271,8 +271,8 @@ func TestContextEnds(t *testing.T) {
 func TestOnRetry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var retries atomic.Int32
-		tr := &transport{steps: []step{{status: 503}, {err: refusal}, {status: 204}}}
-		c := open(t, Config{Transport: tr, OnRetry: func(error) { retries.Add(1) }}, "http://a", "http://b")
+		tr := &transport{steps: []step{{status: 503}, {err: errRefused}, {status: 204}}}
+		c := newTestClient(t, Config{Transport: tr, OnRetry: func(error) { retries.Add(1) }}, "http://a", "http://b")
 		if _, err := c.Put(t.Context(), key, Value{}, Write{Blind: true}); err != nil || retries.Load() != 2 {
 			t.Errorf("%d retries told, %v; want 2", retries.Load(), err)
 		}
@@ -282,10 +282,10 @@ func TestOnRetry(t *testing.T) {
 func TestAttemptsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tr := &transport{steps: slices.Repeat([]step{{status: 503}}, 3)}
-		c := open(t, Config{Transport: tr, Attempts: 3}, "http://a")
+		c := newTestClient(t, Config{Transport: tr, Attempts: 3}, "http://a")
 		var failed *Error
-		if _, err := c.Get(t.Context(), key, Read{}); !errors.As(err, &failed) || failed.Attempts != 3 || len(tr.asked) != 3 {
-			t.Errorf("%d attempts: %v", len(tr.asked), err)
+		if _, err := c.Get(t.Context(), key, Read{}); !errors.As(err, &failed) || failed.Attempts != 3 || len(tr.requests) != 3 {
+			t.Errorf("%d attempts: %v", len(tr.requests), err)
 		}
 	})
 }
@@ -295,7 +295,7 @@ func TestErrorText(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	e := &Error{Op: "put", Key: key, Attempts: 1, Endpoint: "http://a", Outcome: kv.NotApplied, WriteID: id, Err: fmt.Errorf("a: %w", refusal)}
+	e := &Error{Op: "put", Key: key, Attempts: 1, Endpoint: "http://a", Outcome: kv.NotApplied, WriteID: id, Err: fmt.Errorf("a: %w", errRefused)}
 	if got, want := e.Error(), "put b/k: a: dial tcp: connection refused; outcome not_applied"; got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}

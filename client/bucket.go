@@ -58,11 +58,11 @@ type Bucket struct {
 
 // Buckets returns the buckets that have properties of their own, sorted by name.
 func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
-	var answer struct{ Buckets []bucketJSON }
-	err := c.ofBucket(ctx, request{op: "list buckets", method: http.MethodGet, path: "/buckets"}, &answer)
-	all := make([]Bucket, len(answer.Buckets))
-	for i, b := range answer.Buckets {
-		all[i] = b.bucket()
+	var result struct{ Buckets []bucketJSON }
+	err := c.doBucketRequest(ctx, request{op: "list buckets", method: http.MethodGet, path: "/buckets"}, &result)
+	all := make([]Bucket, len(result.Buckets))
+	for i, b := range result.Buckets {
+		all[i] = b.toBucket()
 	}
 	return all, err
 }
@@ -70,9 +70,9 @@ func (c *Client) Buckets(ctx context.Context) ([]Bucket, error) {
 // Bucket returns the properties of a bucket. If the bucket has none of its own, the error satisfies
 // [IsNotFound].
 func (c *Client) Bucket(ctx context.Context, name string) (Bucket, error) {
-	var answer bucketJSON
-	err := c.ofBucket(ctx, request{op: "get bucket", method: http.MethodGet, key: kv.Key{Bucket: name}}, &answer)
-	return answer.bucket(), err
+	var result bucketJSON
+	err := c.doBucketRequest(ctx, request{op: "get bucket", method: http.MethodGet, key: kv.Key{Bucket: name}}, &result)
+	return result.toBucket(), err
 }
 
 // PutBucket creates a bucket, or replaces all its properties. It returns once all live nodes have the change.
@@ -87,9 +87,9 @@ func (c *Client) PutBucket(ctx context.Context, name string, p Properties) (Buck
 	if err != nil {
 		return Bucket{}, err
 	}
-	var answer bucketJSON
-	err = c.ofBucket(ctx, request{op: "put bucket", method: http.MethodPut, key: kv.Key{Bucket: name}, body: body}, &answer)
-	return answer.bucket(), err
+	var result bucketJSON
+	err = c.doBucketRequest(ctx, request{op: "put bucket", method: http.MethodPut, key: kv.Key{Bucket: name}, body: body}, &result)
+	return result.toBucket(), err
 }
 
 // DeleteBucket deletes the properties of a bucket. If the bucket contains keys, it fails unless keepKeys is
@@ -100,36 +100,36 @@ func (c *Client) DeleteBucket(ctx context.Context, name string, keepKeys bool) (
 	if keepKeys {
 		req.query = url.Values{"keep_keys": {"true"}}
 	}
-	var answer bucketJSON
-	err = c.ofBucket(ctx, req, &answer)
-	return answer.Unheard, err
+	var result bucketJSON
+	err = c.doBucketRequest(ctx, req, &result)
+	return result.Unheard, err
 }
 
 // bucketTimeout is the time limit for one attempt at a bucket request. It is long because a change is sent to
 // all nodes.
-const bucketDeadline = 15 * time.Second
+const bucketTimeout = 15 * time.Second
 
 // codeNoRoute is the error code with which a node rejects a path that its release does not serve.
 const codeNoRoute kv.Code = "no_route"
 
 // doBucketRequest sends a request about buckets and decodes the JSON response. It needs no write id, because
 // a change states the desired properties and is therefore idempotent.
-func (c *Client) ofBucket(ctx context.Context, req request, into any) error {
+func (c *Client) doBucketRequest(ctx context.Context, req request, into any) error {
 	if req.path == "" {
 		if err := (kv.Key{Bucket: req.key.Bucket, Name: "any"}).Validate(); err != nil {
 			return &Error{Op: req.op, Key: req.key, Err: err}
 		}
 		req.path = "/buckets/" + req.key.Bucket
 	}
-	req.header, req.deadline = http.Header{}, bucketDeadline
-	ans, err := c.do(ctx, req)
+	req.header, req.timeout = http.Header{}, bucketTimeout
+	res, err := c.do(ctx, req)
 	if CodeOf(err) == codeNoRoute {
 		kvError(err).Message = "the node runs a release that knows no properties of buckets: upgrade it"
 	}
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(ans.body, into); err != nil {
+	if err := json.Unmarshal(res.body, into); err != nil {
 		return &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("the answer is no JSON document: %w", err)}
 	}
 	return nil
@@ -166,7 +166,7 @@ func (n *numberJSON) UnmarshalJSON(b []byte) error {
 	return json.Unmarshal(b, (*string)(n))
 }
 
-func (b bucketJSON) bucket() Bucket {
+func (b bucketJSON) toBucket() Bucket {
 	ttl, err := time.ParseDuration(b.TTL)
 	if err != nil {
 		ttl = 0 // the bucket has no TTL

@@ -18,7 +18,7 @@ func TestBuckets(t *testing.T) {
 		Name:       "carts", Strict: true, NInUse: []int{3, 5}, NPending: []string{"n1"},
 		Modified: time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC), Unheard: []string{"n3"},
 	}
-	c, tr := scripted(t, step{status: 503}, step{status: 200, body: carts}, step{status: 200, body: carts},
+	c, tr := newScriptedClient(t, step{status: 503}, step{status: 200, body: carts}, step{status: 200, body: carts},
 		step{status: 200, body: `{"buckets":[` + carts + `]}`}, step{status: 200, body: `{"bucket":"carts","deleted":true,"unheard":["n3"]}`})
 	if got, err := c.PutBucket(t.Context(), "carts", want.Properties); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("put: %+v, %v", got, err)
@@ -32,21 +32,21 @@ func TestBuckets(t *testing.T) {
 	if got, err := c.DeleteBucket(t.Context(), "carts", true); err != nil || !reflect.DeepEqual(got, want.Unheard) {
 		t.Errorf("delete: %+v, %v", got, err)
 	}
-	asked := make([]string, len(tr.asked))
-	for i, a := range tr.asked {
+	asked := make([]string, len(tr.requests))
+	for i, a := range tr.requests {
 		asked[i] = strings.TrimRight(a.method+" "+a.path+" "+a.query, " ")
 	}
 	wantAsked := []string{
 		"PUT /buckets/carts", "PUT /buckets/carts", "GET /buckets/carts", "GET /buckets", "DELETE /buckets/carts keep_keys=true",
 	}
 	const properties = `{"policy":"lww","n":5,"r":"quorum","w":"3","ttl":"36h0m0s","max_value":9,"max_siblings":8}`
-	if !slices.Equal(asked, wantAsked) || tr.asked[0].body != properties {
-		t.Errorf("asked %q, first with %s", asked, tr.asked[0].body)
+	if !slices.Equal(asked, wantAsked) || tr.requests[0].body != properties {
+		t.Errorf("asked %q, first with %s", asked, tr.requests[0].body)
 	}
 }
 
 func TestBucketErrors(t *testing.T) {
-	c, _ := scripted(t, step{status: 404, body: `{"code":"no_route","message":"nothing is served"}`, header: "Content-Type: application/json"})
+	c, _ := newScriptedClient(t, step{status: 404, body: `{"code":"no_route","message":"nothing is served"}`, header: "Content-Type: application/json"})
 	_, err := c.Buckets(t.Context())
 	if text := "list buckets: no_route: the node runs a release"; err == nil || !strings.HasPrefix(err.Error(), text) {
 		t.Errorf("%v, want %s", err, text)
@@ -54,7 +54,7 @@ func TestBucketErrors(t *testing.T) {
 	if _, err := c.Bucket(t.Context(), "a b"); err == nil || !strings.HasPrefix(err.Error(), `get bucket a b: bucket "a b": use letters`) {
 		t.Errorf("%v", err)
 	}
-	c, _ = scripted(t, step{status: 404, body: `{"code":"not_found"}`, header: "Content-Type: application/json"})
+	c, _ = newScriptedClient(t, step{status: 404, body: `{"code":"not_found"}`, header: "Content-Type: application/json"})
 	if _, err := c.Bucket(t.Context(), "carts"); !IsNotFound(err) || CodeOf(err) != kv.CodeNotFound {
 		t.Errorf("%v", err)
 	}

@@ -76,9 +76,9 @@ type Client struct {
 	cfg       Config
 	pool      *pool
 	http      *http.Client
-	names     *dialer
+	dialer    *dialer
 	scheme    string // URL scheme for discovered endpoints
-	discovery rounds
+	discovery discoveryState
 	token     *bearer.Token
 }
 
@@ -94,7 +94,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 	}
 	given := make([]*endpoint, len(endpoints))
 	for i, s := range endpoints {
-		base, err := c.parse(s)
+		base, err := c.parseEndpoint(s)
 		if err != nil {
 			return nil, err
 		}
@@ -104,21 +104,21 @@ func New(endpoints []string, c Config) (*Client, error) {
 	if slices.ContainsFunc(given, func(e *endpoint) bool { return e.base.Scheme == schemeSecure }) {
 		scheme = schemeSecure // a program that asks for HTTPS must not reach discovered nodes without it
 	}
-	discover, err := c.discovers(scheme)
+	discover, err := c.discoveryEnabled(scheme)
 	if err != nil {
 		return nil, err
 	}
 	c = c.withDefaults()
 	token := new(bearer.Token)
 	token.Set(c.Token)
-	names := newDialer(c.Roots, token)
+	d := newDialer(c.Roots, token)
 	if c.Transport == nil {
-		c.Transport = newTransport(names)
+		c.Transport = newTransport(d)
 	}
-	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	cl := &Client{
-		cfg: c, pool: newPool(given), names: names, scheme: scheme, token: token,
-		http: &http.Client{Transport: c.Transport, CheckRedirect: stay},
+		cfg: c, pool: newPool(given), dialer: d, scheme: scheme, token: token,
+		http: &http.Client{Transport: c.Transport, CheckRedirect: noRedirect},
 	}
 	if discover {
 		cl.startDiscovery()
@@ -127,7 +127,7 @@ func New(endpoints []string, c Config) (*Client, error) {
 }
 
 // parseEndpoint parses an endpoint. If Roots is set, the scheme defaults to https, and http is an error.
-func (c Config) parse(s string) (*url.URL, error) {
+func (c Config) parseEndpoint(s string) (*url.URL, error) {
 	base, err := ParseEndpoint(s)
 	switch {
 	case err != nil || c.Roots == nil || base.Scheme == schemeSecure:
@@ -141,7 +141,7 @@ func (c Config) parse(s string) (*url.URL, error) {
 
 // discoveryEnabled reports whether a client whose endpoints use the given scheme discovers other nodes.
 // Without Roots, an https endpoint may be a proxy, so discovery is then off by default.
-func (c Config) discovers(scheme string) (bool, error) {
+func (c Config) discoveryEnabled(scheme string) (bool, error) {
 	switch c.Discovery {
 	case DiscoveryOff, DiscoveryOn:
 		return c.Discovery == DiscoveryOn, nil
@@ -176,7 +176,7 @@ func (c Config) withDefaults() Config {
 
 func newTransport(d *dialer) *http.Transport {
 	return &http.Transport{
-		Proxy:               proxy,
+		Proxy:               proxyFor,
 		DialContext:         d.DialContext,
 		DialTLSContext:      d.DialTLSContext,
 		TLSClientConfig:     d.tls, // used only for connections through a proxy

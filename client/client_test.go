@@ -63,12 +63,12 @@ func TestGet(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			c, tr := scripted(t, tt.step)
+			c, tr := newScriptedClient(t, tt.step)
 			got, err := c.Get(t.Context(), key, Read{})
 			if err != nil || !reflect.DeepEqual(got, tt.want) {
 				t.Errorf("got  %+v, %v\nwant %+v", got, err, tt.want)
 			}
-			if tr.asked[0].header.Get("Accept") != "application/json" {
+			if tr.requests[0].header.Get("Accept") != "application/json" {
 				t.Error("did not ask for siblings as JSON")
 			}
 		})
@@ -76,7 +76,7 @@ func TestGet(t *testing.T) {
 }
 
 func TestHead(t *testing.T) {
-	c, tr := scripted(t,
+	c, tr := newScriptedClient(t,
 		step{status: 200, body: "milk", header: "X-Starling-Checksum: xxh64:0011223344556677"},
 		step{status: 300, header: "X-Starling-Siblings: 3"},
 		step{status: 404, header: "X-Starling-Context: c"},
@@ -92,15 +92,15 @@ func TestHead(t *testing.T) {
 	if _, err = c.Head(t.Context(), key, Read{}); !IsNotFound(err) || ContextOf(err) != "c" {
 		t.Errorf("no value: %v with context %q, want not_found with c", err, ContextOf(err))
 	}
-	if tr.asked[0].method != http.MethodHead {
-		t.Errorf("asked with %s", tr.asked[0].method)
+	if tr.requests[0].method != http.MethodHead {
+		t.Errorf("asked with %s", tr.requests[0].method)
 	}
 }
 
 func TestQueries(t *testing.T) {
 	read := Read{N: 5, R: "2", Sloppy: true, Timeout: 1500 * ms, Hedge: "off", Monotonic: true, Context: "c"}
 	write := Write{N: 5, W: "all", Sloppy: true, Timeout: 1500 * ms, Durability: Async, Overwrite: true, TTL: time.Minute, IfNoneMatch: "*"}
-	c, tr := scripted(t, step{status: 200}, step{status: 204}, step{status: 204}, step{status: 200})
+	c, tr := newScriptedClient(t, step{status: 200}, step{status: 204}, step{status: 204}, step{status: 200})
 	if _, err := c.Get(t.Context(), key, read); err != nil {
 		t.Fatal(err)
 	}
@@ -119,18 +119,18 @@ func TestQueries(t *testing.T) {
 		"sync=true",
 		"",
 	}
-	for i, a := range tr.asked {
+	for i, a := range tr.requests {
 		if a.query != want[i] {
 			t.Errorf("request %d: query %s, want %s", i+1, a.query, want[i])
 		}
 	}
-	if got := tr.asked[0].header.Get("X-Starling-Context"); got != "c" {
+	if got := tr.requests[0].header.Get("X-Starling-Context"); got != "c" {
 		t.Errorf("context of the read %q", got)
 	}
-	if got := tr.asked[1].header.Get("If-None-Match"); got != "*" {
+	if got := tr.requests[1].header.Get("If-None-Match"); got != "*" {
 		t.Errorf("If-None-Match %q", got)
 	}
-	if h := tr.asked[2].header; h.Get("If-Match") != `"e"` || h.Get("X-Starling-Context") != "c" {
+	if h := tr.requests[2].header; h.Get("If-Match") != `"e"` || h.Get("X-Starling-Context") != "c" {
 		t.Errorf("headers of the delete: %v", h)
 	}
 }
@@ -171,16 +171,16 @@ func TestWriteReadsItsContext(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			c, tr := scripted(t, append(tt.head, step{status: 204, header: "X-Starling-Context: after"})...)
+			c, tr := newScriptedClient(t, append(tt.head, step{status: 204, header: "X-Starling-Context: after"})...)
 			got, err := tt.do(c, tt.write)
 			var methods []string
-			for _, a := range tr.asked {
+			for _, a := range tr.requests {
 				methods = append(methods, a.method)
 			}
 			if !slices.Equal(methods, tt.methods) {
 				t.Fatalf("asked %v, want %v", methods, tt.methods)
 			}
-			last := tr.asked[len(tr.asked)-1]
+			last := tr.requests[len(tr.requests)-1]
 			if last.method == http.MethodHead || last.method == http.MethodGet {
 				if err == nil || OutcomeOf(err) != kv.NotApplied {
 					t.Errorf("error %v, want one that says not_applied", err)
@@ -199,7 +199,7 @@ func TestWriteReadsItsContext(t *testing.T) {
 }
 
 // The response to a HEAD has no body, so the client sends a GET to learn why the HEAD failed.
-func TestReasons(t *testing.T) {
+func TestHeadFailureIsExplained(t *testing.T) {
 	refused := step{status: 400, body: `{"code":"bad_request","message":"r=9 asks for too much"}`}
 	seen := step{status: 200, body: "milk", header: "X-Starling-Context: seen"}
 	operations := map[string]func(*Client) error{
@@ -208,23 +208,23 @@ func TestReasons(t *testing.T) {
 		"delete": func(c *Client) error { _, err := c.Delete(t.Context(), key, Write{}); return err },
 	}
 	for op, do := range operations {
-		c, _ := scripted(t, step{status: 400}, refused)
+		c, _ := newScriptedClient(t, step{status: 400}, refused)
 		if err, want := do(c), op+" b/k: bad_request: r=9 asks for too much"; err == nil || err.Error() != want {
 			t.Errorf("got  %v\nwant %s", err, want)
 		}
-		c, _ = scripted(t, step{status: 400}, step{err: errors.New("reset")})
+		c, _ = newScriptedClient(t, step{status: 400}, step{err: errors.New("reset")})
 		if err := do(c); CodeOf(err) != kv.CodeBadRequest {
 			t.Errorf("%s, when the GET gets no answer: %v", op, err)
 		}
-		c, tr := scripted(t, step{status: 400}, seen, step{status: 204})
+		c, tr := newScriptedClient(t, step{status: 400}, seen, step{status: 204})
 		if err := do(c); err != nil {
 			t.Errorf("%s, when the GET succeeds: %v", op, err)
 		}
-		if last := tr.asked[len(tr.asked)-1]; op != "head" && last.header.Get("X-Starling-Context") != "seen" {
+		if last := tr.requests[len(tr.requests)-1]; op != "head" && last.header.Get("X-Starling-Context") != "seen" {
 			t.Errorf("%s did not use the context of the GET", op)
 		}
 	}
-	c, _ := scripted(t, step{status: 404})
+	c, _ := newScriptedClient(t, step{status: 404})
 	if _, err := c.Delete(t.Context(), key, Write{}); err == nil || err.Error() != "delete b/k: not_found: the key has no value" {
 		t.Errorf("delete of nothing: %v", err)
 	}
@@ -235,7 +235,7 @@ func TestErrorIsOutermost(t *testing.T) {
 	ended, end := context.WithCancel(t.Context())
 	end()
 	nothing := func(Object) (Value, error) { return Value{}, nil }
-	fail := []step{{err: refusal}}
+	fail := []step{{err: errRefused}}
 	tests := []struct {
 		name  string
 		steps []step
@@ -273,7 +273,7 @@ func TestErrorIsOutermost(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				tr := &transport{steps: tt.steps}
-				err := tt.do(t.Context(), open(t, Config{Transport: tr, Attempts: 1}, "http://a"))
+				err := tt.do(t.Context(), newTestClient(t, Config{Transport: tr, Attempts: 1}, "http://a"))
 				if e, ok := err.(*Error); !ok || e.Op != tt.op { //nolint:errorlint // the error must not be wrapped
 					t.Errorf("%T: %v; want an *Error of %s", err, err, tt.op)
 				}
@@ -287,13 +287,13 @@ func TestErrorIsOutermost(t *testing.T) {
 
 func TestPutSendsAll(t *testing.T) {
 	id := kv.NewWriteID(time.UnixMilli(1), func() uint64 { return 7 })
-	c, tr := scripted(t, step{status: 204, header: "X-Starling-Siblings: 2"})
+	c, tr := newScriptedClient(t, step{status: 204, header: "X-Starling-Siblings: 2"})
 	v := Value{Data: []byte("milk"), ContentType: "text/plain", Meta: map[string]string{"author": "ann", "x.y!": "żółw"}}
 	got, err := c.Put(t.Context(), key, v, Write{Blind: true, WriteID: id})
 	if err != nil || got.Siblings != 2 || got.WriteID != id {
 		t.Errorf("got %+v, %v", got, err)
 	}
-	h := tr.asked[0].header
+	h := tr.requests[0].header
 	if h.Get("X-Starling-Write-Id") != id.String() || h.Get("Content-Type") != "text/plain" || h.Get("X-Starling-Meta-Author") != "ann" ||
 		h.Get("X-Starling-Meta-X.y!") != "żółw" {
 		t.Errorf("headers %v", h)
@@ -303,7 +303,7 @@ func TestPutSendsAll(t *testing.T) {
 // Update retries after a conflict, and stores only the result that was computed from the latest value.
 func TestUpdate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, tr := scripted(t,
+		c, tr := newScriptedClient(t,
 			step{status: 404, header: "X-Starling-Context: none"},
 			step{status: 412, body: `{"code":"precondition","outcome":"not_applied"}`},
 			step{status: 200, body: "eggs", header: "ETag: \"e\""},
@@ -321,7 +321,7 @@ func TestUpdate(t *testing.T) {
 		if err != nil || !slices.Equal(seen, []int{0, 1}) {
 			t.Fatalf("saw %v, %v", seen, err)
 		}
-		first, last := tr.asked[1], tr.asked[3]
+		first, last := tr.requests[1], tr.requests[3]
 		if first.header.Get("If-None-Match") != "*" || first.header.Get("X-Starling-Context") != "none" || first.body != "milk" {
 			t.Errorf("first write: %+v", first)
 		}
@@ -351,24 +351,24 @@ func TestUpdateEnds(t *testing.T) {
 			func(err error) bool { return OutcomeOf(err) == kv.Unknown },
 		},
 		{
-			"by too many collisions", slices.Repeat([]step{{status: 200}, {status: 412}}, maxRounds), nil,
+			"by too many collisions", slices.Repeat([]step{{status: 200}, {status: 412}}, maxUpdateRounds), nil,
 			func(err error) bool { return CodeOf(err) == kv.CodePrecondition },
 		},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c, tr := scripted(t, tt.steps...)
+				c, tr := newScriptedClient(t, tt.steps...)
 				_, err := c.Update(t.Context(), key, func(Object) (Value, error) { return Value{}, tt.change }, Write{})
-				if err == nil || !tt.want(err) || len(tr.asked) != len(tt.steps) {
-					t.Errorf("after %d requests: %v", len(tr.asked), err)
+				if err == nil || !tt.want(err) || len(tr.requests) != len(tt.steps) {
+					t.Errorf("after %d requests: %v", len(tr.requests), err)
 				}
 			})
 		})
 	}
 }
 
-func TestAnswersOfStrangers(t *testing.T) {
+func TestResponsesFromOtherServers(t *testing.T) {
 	tests := []struct {
 		step step
 		want string
@@ -381,14 +381,14 @@ func TestAnswersOfStrangers(t *testing.T) {
 		{step{status: 304}, "status 304 Not Modified", kv.CodeBadRequest},
 	}
 	for _, tt := range tests {
-		c, tr := scripted(t, tt.step)
+		c, tr := newScriptedClient(t, tt.step)
 		_, err := c.Get(t.Context(), key, Read{})
-		var answered *kv.Error
-		if !errors.As(err, &answered) || answered.Message != tt.want || answered.Code != tt.code || len(tr.asked) != 1 {
+		var nodeErr *kv.Error
+		if !errors.As(err, &nodeErr) || nodeErr.Message != tt.want || nodeErr.Code != tt.code || len(tr.requests) != 1 {
 			t.Errorf("%d: %v, want %q", tt.step.status, err, tt.want)
 		}
 	}
-	c, _ := scripted(t, step{status: 300, body: `{"siblings":`})
+	c, _ := newScriptedClient(t, step{status: 300, body: `{"siblings":`})
 	if _, err := c.Get(t.Context(), key, Read{}); err == nil {
 		t.Error("a cut list of siblings was accepted")
 	}

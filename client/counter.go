@@ -17,9 +17,9 @@ func (c *Client) Counter(key Key) Counter { return Counter{c, key} }
 
 // Get returns the counter's value, or 0 if the counter does not exist.
 func (n Counter) Get(ctx context.Context, r Read) (Number, error) {
-	var answer struct{ Value Number }
-	err := n.client.look(ctx, kindCounter, "get", n.key, nil, r, &answer)
-	return answer.Value, err
+	var result struct{ Value Number }
+	err := n.client.queryKind(ctx, kindCounter, "get", n.key, nil, r, &result)
+	return result.Value, err
 }
 
 // Add increments the counter and returns its new value. Concurrent increments may return the same value.
@@ -29,31 +29,31 @@ func (n Counter) Add(ctx context.Context, by int64, w Write) (Number, error) {
 
 // AddNumber is like [Counter.Add], but also accepts fractions, such as Number{Fraction: 0.5}.
 func (n Counter) AddNumber(ctx context.Context, by Number, w Write) (Number, error) {
-	return n.change(ctx, "add", changeJSON{Add: by}, w)
+	return n.applyChange(ctx, "add", changeJSON{Add: by}, w)
 }
 
 // Set replaces the counter's value. Concurrent increments by other clients are added to the new value.
 func (n Counter) Set(ctx context.Context, to Number, w Write) error {
-	_, err := n.change(ctx, "set", changeJSON{Set: to}, w)
+	_, err := n.applyChange(ctx, "set", changeJSON{Set: to}, w)
 	return err
 }
 
-func (n Counter) change(ctx context.Context, op string, body changeJSON, w Write) (Number, error) {
-	var answer struct{ Value Number }
-	err := n.client.change(ctx, kindCounter, op, n.key, body, w, &answer)
-	return answer.Value, err
+func (n Counter) applyChange(ctx context.Context, op string, body changeJSON, w Write) (Number, error) {
+	var result struct{ Value Number }
+	err := n.client.sendChange(ctx, kindCounter, op, n.key, body, w, &result)
+	return result.Value, err
 }
 
 // Delete removes the counter and reports whether it existed.
 func (n Counter) Delete(ctx context.Context, w Write) (bool, error) {
-	removed, err := n.client.remove(ctx, kindCounter, n.key, w)
+	removed, err := n.client.deleteKind(ctx, kindCounter, n.key, w)
 	return removed > 0, err
 }
 
 // expiryJSON is the JSON response that holds a key's expiry time.
-type expires struct{ Expires *time.Time }
+type expiryJSON struct{ Expires *time.Time }
 
-func (e expires) time() time.Time {
+func (e expiryJSON) toTime() time.Time {
 	if e.Expires == nil {
 		return time.Time{}
 	}
@@ -68,15 +68,15 @@ func (c *Client) Expire(ctx context.Context, key Key, after time.Duration, w Wri
 	if after != 0 {
 		ttl = after.String()
 	}
-	var answer expires
-	err := c.change(ctx, kindExpire, "set", key, changeJSON{TTL: ttl}, w, &answer)
-	return answer.time(), err
+	var result expiryJSON
+	err := c.sendChange(ctx, kindExpire, "set", key, changeJSON{TTL: ttl}, w, &result)
+	return result.toTime(), err
 }
 
 // Expires returns the expiry time of a key, or the zero time if the key does not expire. If the key does not
 // exist, the error satisfies [IsNotFound].
 func (c *Client) Expires(ctx context.Context, key Key, r Read) (time.Time, error) {
-	var answer expires
-	err := c.look(ctx, kindExpire, "get", key, nil, r, &answer)
-	return answer.time(), err
+	var result expiryJSON
+	err := c.queryKind(ctx, kindExpire, "get", key, nil, r, &result)
+	return result.toTime(), err
 }

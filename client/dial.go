@@ -47,17 +47,17 @@ func newDialer(roots *x509.CertPool, token *bearer.Token) *dialer {
 // DialContext connects to address, which has the form host:port. If ctx names an expected node, it verifies
 // that the connection leads to that node.
 func (d *dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
-	return d.identified(ctx, network, address, d.connect)
+	return d.dialAndVerify(ctx, network, address, d.connectTCP)
 }
 
 // DialTLSContext is like DialContext, but also performs the TLS handshake.
 func (d *dialer) DialTLSContext(ctx context.Context, network, address string) (net.Conn, error) {
-	return d.identified(ctx, network, address, d.secure)
+	return d.dialAndVerify(ctx, network, address, d.connectTLS)
 }
 
 // connectTLS connects to address and verifies that the server's certificate is valid for its host.
-func (d *dialer) secure(ctx context.Context, network, address string) (net.Conn, error) {
-	conn, err := d.connect(ctx, network, address)
+func (d *dialer) connectTLS(ctx context.Context, network, address string) (net.Conn, error) {
+	conn, err := d.connectTCP(ctx, network, address)
 	if err != nil {
 		return nil, err
 	}
@@ -74,12 +74,12 @@ func (d *dialer) secure(ctx context.Context, network, address string) (net.Conn,
 }
 
 // dialAndVerify connects with dial and, if ctx names an expected node, verifies the identity of the server.
-func (d *dialer) identified(
+func (d *dialer) dialAndVerify(
 	ctx context.Context, network, address string, dial func(ctx context.Context, network, address string) (net.Conn, error),
 ) (net.Conn, error) {
 	conn, err := dial(ctx, network, address)
-	if n, only := meant(ctx); only && err == nil {
-		if err := n.identify(ctx, conn, d.token); err != nil {
+	if n, expected := expectedNode(ctx); expected && err == nil {
+		if err := n.verifyIdentity(ctx, conn, d.token); err != nil {
 			_ = conn.Close()
 			return nil, &net.OpError{Op: opDial, Net: network, Addr: conn.RemoteAddr(), Err: err}
 		}
@@ -87,18 +87,18 @@ func (d *dialer) identified(
 	return conn, err
 }
 
-func (d *dialer) connect(ctx context.Context, network, address string) (net.Conn, error) {
+func (d *dialer) connectTCP(ctx context.Context, network, address string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
 		return nil, err
 	}
-	last := d.last(host)
+	last := d.lastLookup(host)
 	if !last.failed.IsZero() && time.Since(last.failed) < lookupPause {
 		if conn, err := d.dialLast(ctx, network, last, port); err == nil {
 			return conn, nil
 		}
 	}
-	trace := &httptrace.ClientTrace{DNSDone: func(i httptrace.DNSDoneInfo) { d.note(host, i) }}
+	trace := &httptrace.ClientTrace{DNSDone: func(i httptrace.DNSDoneInfo) { d.recordLookup(host, i) }}
 	conn, err := d.Dialer.DialContext(httptrace.WithClientTrace(ctx, trace), network, address)
 	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved && len(last.addresses) > 0 {
 		return d.dialLast(ctx, network, last, port)
@@ -119,22 +119,22 @@ func (d *dialer) dialLast(ctx context.Context, network string, last lookup, port
 	return nil, failed
 }
 
-func (d *dialer) last(host string) lookup {
+func (d *dialer) lastLookup(host string) lookup {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.names[host]
 }
 
 // resolvesTo reports whether the last lookup of from, a host:port, included the address to.
-func (d *dialer) leads(from, to string) bool {
+func (d *dialer) resolvesTo(from, to string) bool {
 	host, port, err := net.SplitHostPort(from)
-	return err == nil && slices.ContainsFunc(d.last(host).addresses, func(a net.IPAddr) bool {
+	return err == nil && slices.ContainsFunc(d.lastLookup(host).addresses, func(a net.IPAddr) bool {
 		return net.JoinHostPort(a.String(), port) == to
 	})
 }
 
 // recordLookup caches the result of a DNS lookup.
-func (d *dialer) note(host string, i httptrace.DNSDoneInfo) {
+func (d *dialer) recordLookup(host string, i httptrace.DNSDoneInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	switch known := d.names[host]; {

@@ -22,13 +22,13 @@ import (
 
 // fakeDNS is a DNS server that resolves every name to one address. It is unreachable while that address is
 // nil.
-type names struct {
+type fakeDNS struct {
 	address atomic.Pointer[net.IP]
-	asked   atomic.Int32
+	queries atomic.Int32
 }
 
-func (n *names) dial(context.Context, string, string) (net.Conn, error) {
-	n.asked.Add(1)
+func (n *fakeDNS) dial(context.Context, string, string) (net.Conn, error) {
+	n.queries.Add(1)
 	ip := n.address.Load()
 	if ip == nil {
 		return nil, errors.New("no name server is there")
@@ -67,7 +67,7 @@ func (c *lookupConn) Write(p []byte) (int, error) {
 }
 
 // The client keeps working when a node moves to another address, as containers do, and when DNS then fails.
-func TestNodesMoveAndNamesAreLost(t *testing.T) {
+func TestAddressChangeAndDNSFailure(t *testing.T) {
 	serve := func(address, says string) *httptest.Server {
 		l, err := net.Listen("tcp", address)
 		if err != nil {
@@ -87,10 +87,10 @@ func TestNodesMoveAndNamesAreLost(t *testing.T) {
 	}
 	moved := serve("127.0.0.2:"+port, "moved")
 
-	server, dialer := &names{}, newDialer(nil, new(bearer.Token))
+	server, dialer := &fakeDNS{}, newDialer(nil, new(bearer.Token))
 	transport := newTransport(dialer)
 	dialer.Resolver = &net.Resolver{PreferGo: true, Dial: server.dial}
-	c := open(t, Config{Transport: transport}, "node.test.:"+port)
+	c := newTestClient(t, Config{Transport: transport}, "node.test.:"+port)
 	reads := func(want string) {
 		t.Helper()
 		o, err := c.Get(t.Context(), key, Read{})
@@ -112,23 +112,23 @@ func TestNodesMoveAndNamesAreLost(t *testing.T) {
 	server.address.Store(nil)
 	c.Close()
 	reads("moved")
-	asked := server.asked.Load()
+	asked := server.queries.Load()
 	c.Close()
 	reads("moved")
-	if server.asked.Load() != asked {
+	if server.queries.Load() != asked {
 		t.Error("a name that was just not found was looked up again, although its last address answers")
 	}
 	moved.Close()
-	if _, err := open(t, Config{Transport: transport, Attempts: 1}, "node.test.:"+port).Get(t.Context(), key, Read{}); !unsent(err) {
+	if _, err := newTestClient(t, Config{Transport: transport, Attempts: 1}, "node.test.:"+port).Get(t.Context(), key, Read{}); !isDialError(err) {
 		t.Errorf("with nobody there: %v", err)
 	}
 }
 
 // A timeout closes the idle connections, because they may lead to the same dead machine and would make other
 // requests hang.
-func TestSilenceClosesIdleConnections(t *testing.T) {
+func TestTimeoutClosesIdleConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, tr := scripted(t, step{status: 503}, step{err: refusal}, step{hang: true}, step{status: 200})
+		c, tr := newScriptedClient(t, step{status: 503}, step{err: errRefused}, step{hang: true}, step{status: 200})
 		if _, err := c.Get(t.Context(), key, Read{}); err != nil || tr.closed != 1 {
 			t.Errorf("%v; idle connections were closed %d times, want once", err, tr.closed)
 		}
@@ -142,8 +142,8 @@ func TestUntrustedNode(t *testing.T) {
 	s.Config.ErrorLog = log.New(io.Discard, "", 0)
 	for name, roots := range map[string]*x509.CertPool{"by the system": nil, "by another cluster's authority": x509.NewCertPool()} {
 		t.Run(name, func(t *testing.T) {
-			_, err := open(t, Config{Roots: roots, Attempts: 1}, s.URL).Get(t.Context(), key, Read{})
-			if !unsent(err) || !strings.Contains(err.Error(), "starling ca") {
+			_, err := newTestClient(t, Config{Roots: roots, Attempts: 1}, s.URL).Get(t.Context(), key, Read{})
+			if !isDialError(err) || !strings.Contains(err.Error(), "starling ca") {
 				t.Errorf("error %v", err)
 			}
 		})

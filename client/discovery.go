@@ -12,22 +12,22 @@ import (
 // The delay between rounds of discovery is maxRoundDelay while all endpoints work. After a failure it starts
 // at minRoundDelay and doubles. Jitter shortens each delay by up to half.
 const (
-	firstRound = time.Second
-	laterRound = time.Minute
+	minRoundDelay = time.Second
+	maxRoundDelay = time.Minute
 )
 
 // Limits on one round of discovery.
 const (
-	roundTime   = 10 * time.Second
-	rosterTime  = 3 * time.Second // time limit for one node's response
-	maxAsked    = 16              // maximum number of failed endpoints to probe, and of candidates
-	maxSearches = 4               // maximum number of candidates probed concurrently
+	roundTimeout  = 10 * time.Second
+	rosterTimeout = 3 * time.Second // time limit for one node's response
+	maxProbes     = 16              // maximum number of failed endpoints to probe, and of candidates
+	maxSearches   = 4               // maximum number of candidates probed concurrently
 )
 
 // discoveryState schedules the rounds of discovery, which find substitutes for failed endpoints. Between
 // rounds there is only a timer and no goroutine, so discovery also stops if a client is garbage-collected
 // without [Client.Close].
-type rounds struct {
+type discoveryState struct {
 	mu      sync.Mutex
 	timer   *time.Timer        // starts the next round; nil if discovery is off or stopped
 	due     time.Time          // start time of the next round; zero if it is not scheduled yet
@@ -37,19 +37,19 @@ type rounds struct {
 
 	// lastRoster is the member list that was received last. Only lists from the cluster that responded first
 	// are accepted, because an address may since have been reused by another cluster.
-	told roster
+	lastRoster roster
 }
 
 // startDiscovery schedules the first round of discovery.
 func (c *Client) startDiscovery() {
 	d, self := &c.discovery, weak.Make(c)
-	wait := c.jitter(firstRound)
+	wait := c.addJitter(minRoundDelay)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.pause, d.due = firstRound, time.Now().Add(wait)
+	d.pause, d.due = minRoundDelay, time.Now().Add(wait)
 	d.timer = time.AfterFunc(wait, func() {
 		if c := self.Value(); c != nil {
-			c.round()
+			c.runDiscoveryRound()
 		}
 	})
 }
@@ -71,20 +71,20 @@ func (c *Client) stopDiscovery() {
 
 // onEndpointDown is called when an endpoint stops responding. It schedules a round of discovery soon, or
 // immediately if no other endpoint works.
-func (c *Client) lost() {
+func (c *Client) onEndpointDown() {
 	wait := time.Duration(0)
-	if c.pool.works() {
-		wait = c.jitter(firstRound)
+	if c.pool.hasHealthy() {
+		wait = c.addJitter(minRoundDelay)
 	}
 	d := &c.discovery
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.pause = firstRound
-	d.next(wait)
+	d.pause = minRoundDelay
+	d.scheduleRound(wait)
 }
 
 // scheduleRound schedules a round after wait, unless one is due earlier. The caller must hold d.mu.
-func (d *rounds) next(wait time.Duration) {
+func (d *discoveryState) scheduleRound(wait time.Duration) {
 	if at := time.Now().Add(wait); d.due.IsZero() || at.Before(d.due) {
 		d.due = at
 	}
@@ -96,116 +96,116 @@ func (d *rounds) next(wait time.Duration) {
 // runDiscoveryRound runs one round of discovery and schedules the next.
 //
 //nolint:contextcheck,nolintlint // rounds outlive the call of New, whose callers the linter would blame
-func (c *Client) round() {
+func (c *Client) runDiscoveryRound() {
 	d := &c.discovery
 	d.mu.Lock()
 	if d.timer == nil || d.cancel != nil {
 		d.mu.Unlock()
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), roundTime)
+	ctx, cancel := context.WithTimeout(context.Background(), roundTimeout)
 	defer cancel()
 	d.cancel, d.due = cancel, time.Time{}
 	d.running.Add(1)
 	defer d.running.Done()
 	d.mu.Unlock()
 
-	c.discover(ctx)
+	c.discoverNodes(ctx)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.cancel = nil
 	wait := d.pause
-	if d.pause = min(2*d.pause, laterRound); len(c.pool.failing()) == 0 {
-		wait = laterRound
+	if d.pause = min(2*d.pause, maxRoundDelay); len(c.pool.failedEndpoints()) == 0 {
+		wait = maxRoundDelay
 	}
-	d.next(c.jitter(wait))
+	d.scheduleRound(c.addJitter(wait))
 }
 
 // discoverNodes fetches the member list from one healthy endpoint, checks whether the failed endpoints have
 // recovered, and looks for substitutes for the rest.
-func (c *Client) discover(ctx context.Context) {
-	var asked sync.WaitGroup
-	defer asked.Wait()
-	for _, e := range sample(c.pool.failing(), maxAsked, c.cfg.Random) {
-		asked.Go(func() { c.recheck(ctx, e) })
+func (c *Client) discoverNodes(ctx context.Context) {
+	var probes sync.WaitGroup
+	defer probes.Wait()
+	for _, e := range pickRandom(c.pool.failedEndpoints(), maxProbes, c.cfg.Random) {
+		probes.Go(func() { c.recheckEndpoint(ctx, e) })
 	}
-	if e := c.pool.working(c.cfg.Random()); e != nil {
-		c.learn(ctx, e)
+	if e := c.pool.pickHealthy(c.cfg.Random()); e != nil {
+		c.refreshRoster(ctx, e)
 	}
-	if !c.pool.vacant() {
+	if !c.pool.needsSubstitute() {
 		return
 	}
-	unused := c.pool.unused(c.discovery.told.members(true), c.names.leads)
-	candidates := make(chan node, maxAsked)
-	for _, n := range sample(unused, maxAsked, c.cfg.Random) {
+	unused := c.pool.unusedNodes(c.discovery.lastRoster.listMembers(true), c.dialer.resolvesTo)
+	candidates := make(chan node, maxProbes)
+	for _, n := range pickRandom(unused, maxProbes, c.cfg.Random) {
 		candidates <- n
 	}
 	close(candidates)
 	for range maxSearches {
-		asked.Go(func() { c.search(ctx, candidates) })
+		probes.Go(func() { c.findSubstitutes(ctx, candidates) })
 	}
 }
 
 // recheckEndpoint probes a failed endpoint, and puts it back into use if it has recovered.
-func (c *Client) recheck(ctx context.Context, e *endpoint) {
-	ans, err := c.ask(ctx, e)
-	if err != nil || ans.status >= http.StatusInternalServerError {
+func (c *Client) recheckEndpoint(ctx context.Context, e *endpoint) {
+	res, err := c.fetchRoster(ctx, e)
+	if err != nil || res.status >= http.StatusInternalServerError {
 		return
 	}
-	if r := rosterOf(ans); r.ready() && (e.node == nil || r.isFrom(*e.node)) {
-		c.pool.recovered(e, r.Cluster, c.cfg.Now())
+	if r := parseRoster(res); r.isReady() && (e.node == nil || r.isFrom(*e.node)) {
+		c.pool.markRecovered(e, r.Cluster, c.cfg.Now())
 	}
 }
 
 // refreshRoster fetches the member list from e, and drops the substitutes that have left the cluster.
-func (c *Client) learn(ctx context.Context, e *endpoint) {
-	ans, err := c.ask(ctx, e)
-	r := rosterOf(ans)
+func (c *Client) refreshRoster(ctx context.Context, e *endpoint) {
+	res, err := c.fetchRoster(ctx, e)
+	r := parseRoster(res)
 	switch {
 	case ctx.Err() != nil:
 	case err != nil, e.node != nil && !r.isFrom(*e.node):
-		if c.pool.failed(e, c.cfg.Now()) {
-			c.lost()
+		if c.pool.markFailed(e, c.cfg.Now()) {
+			c.onEndpointDown()
 		}
-	case r.Cluster != "" && (c.discovery.told.Cluster == "" || c.discovery.told.Cluster == r.Cluster):
-		c.discovery.told = r
-		c.pool.keep(r.members(false))
+	case r.Cluster != "" && (c.discovery.lastRoster.Cluster == "" || c.discovery.lastRoster.Cluster == r.Cluster):
+		c.discovery.lastRoster = r
+		c.pool.retainSubstitutes(r.listMembers(false))
 	}
 }
 
 // pickRandom returns up to limit random elements of all. It reorders all.
-func sample[T any](all []T, most int, random func() uint64) []T {
-	most = min(most, len(all))
-	for i := range most {
+func pickRandom[T any](all []T, limit int, random func() uint64) []T {
+	limit = min(limit, len(all))
+	for i := range limit {
 		j := i + int(random()%uint64(len(all)-i))
 		all[i], all[j] = all[j], all[i]
 	}
-	return all[:most]
+	return all[:limit]
 }
 
 // findSubstitutes probes candidates and uses them in place of failed endpoints, until no more are needed. It
 // verifies each candidate's identity, because an advertised address may be unreachable from the client, for
 // example behind a proxy, or may lead to another server.
-func (c *Client) search(ctx context.Context, candidates <-chan node) {
+func (c *Client) findSubstitutes(ctx context.Context, candidates <-chan node) {
 	for n := range candidates {
-		e := n.endpoint(c.scheme)
+		e := n.toEndpoint(c.scheme)
 		if e == nil {
 			continue
 		}
-		if !c.pool.vacant() {
+		if !c.pool.needsSubstitute() {
 			return
 		}
-		ans, err := c.ask(ctx, e)
-		if r := rosterOf(ans); err == nil && r.isFrom(n) && (r.ready() || !c.pool.works()) {
-			c.pool.substitute(e)
+		res, err := c.fetchRoster(ctx, e)
+		if r := parseRoster(res); err == nil && r.isFrom(n) && (r.isReady() || !c.pool.hasHealthy()) {
+			c.pool.addSubstitute(e)
 		}
 	}
 }
 
 // fetchRoster requests the member list from the node at e.
-func (c *Client) ask(ctx context.Context, e *endpoint) (answer, error) {
-	ctx, cancel := context.WithTimeout(e.context(ctx), rosterTime)
+func (c *Client) fetchRoster(ctx context.Context, e *endpoint) (response, error) {
+	ctx, cancel := context.WithTimeout(e.withExpectedNode(ctx), rosterTimeout)
 	defer cancel()
 	u := &url.URL{Scheme: e.base.Scheme, Host: e.base.Host, Path: rosterPath}
 	return c.roundTrip(ctx, u, request{method: http.MethodGet, header: rosterHeader()})

@@ -18,11 +18,11 @@ import (
 
 // network is a fake transport with hosts at some addresses. It refuses connections to all other addresses.
 type network struct {
-	mu      sync.Mutex
-	hosts   map[string]*host
-	members map[string]string // member list that the nodes report, as a map from address to name
-	keys    map[string]int    // number of key requests sent to each address
-	asked   int               // number of requests for the member list
+	mu             sync.Mutex
+	hosts          map[string]*host
+	members        map[string]string // member list that the nodes report, as a map from address to name
+	keys           map[string]int    // number of key requests sent to each address
+	rosterRequests int               // number of requests for the member list
 }
 
 // host is the server at one address of the fake network.
@@ -58,12 +58,12 @@ func (n *network) set(address string, h *host) {
 }
 
 // addressesInUse sends key requests for a second, and returns the addresses that received them.
-func (n *network) reached(t *testing.T, c *Client) string {
+func (n *network) addressesInUse(t *testing.T, c *Client) string {
 	t.Helper()
 	n.mu.Lock()
 	clear(n.keys)
 	n.mu.Unlock()
-	ask(t, c, time.Second)
+	sendRequests(t, c, time.Second)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return strings.Join(slices.Sorted(maps.Keys(n.keys)), " ")
@@ -73,7 +73,7 @@ func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 	n.mu.Lock()
 	h, body := n.hosts[r.URL.Host], ""
 	if r.URL.Path == "/cluster" {
-		n.asked++
+		n.rosterRequests++
 		body = n.roster(h)
 	} else {
 		n.keys[r.URL.Host]++
@@ -81,7 +81,7 @@ func (n *network) RoundTrip(r *http.Request) (*http.Response, error) {
 	n.mu.Unlock()
 	switch {
 	case h == nil:
-		return nil, refusal
+		return nil, errRefused
 	case h.silent:
 		<-r.Context().Done()
 		return nil, r.Context().Err()
@@ -111,7 +111,7 @@ func (n *network) roster(h *host) string {
 }
 
 // sendRequests sends requests through c for the given duration, and fails the test if one fails.
-func ask(t *testing.T, c *Client, while time.Duration) {
+func sendRequests(t *testing.T, c *Client, while time.Duration) {
 	t.Helper()
 	for began := time.Now(); time.Since(began) < while; time.Sleep(100 * ms) {
 		if _, err := c.Get(t.Context(), key, Read{}); err != nil {
@@ -123,13 +123,13 @@ func ask(t *testing.T, c *Client, while time.Duration) {
 // The client keeps working while every node is replaced, both under load and when idle.
 func TestReplacedNodes(t *testing.T) {
 	for name, use := range map[string]func(*testing.T, *Client){
-		"busy": func(t *testing.T, c *Client) { t.Helper(); ask(t, c, 20*time.Second) },
+		"busy": func(t *testing.T, c *Client) { t.Helper(); sendRequests(t, c, 20*time.Second) },
 		"idle": func(*testing.T, *Client) { time.Sleep(6 * time.Minute) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork("a:1", "b:1", "c:1")
-				c := open(t, Config{Transport: n, Discovery: DiscoveryOn}, "a:1", "b:1", "c:1")
+				c := newTestClient(t, Config{Transport: n, Discovery: DiscoveryOn}, "a:1", "b:1", "c:1")
 				for i, old := range []string{"a:1", "b:1", "c:1"} {
 					use(t, c)
 					n.set(old, nil)
@@ -138,8 +138,8 @@ func TestReplacedNodes(t *testing.T) {
 					n.join(later, "node-"+old)
 				}
 				use(t, c)
-				ask(t, c, 10*time.Second)
-				if got := n.reached(t, c); got != "d:1 e:1 f:1" {
+				sendRequests(t, c, 10*time.Second)
+				if got := n.addressesInUse(t, c); got != "d:1 e:1 f:1" {
 					t.Errorf("requests went to %s", got)
 				}
 			})
@@ -169,21 +169,21 @@ func TestSubstitutes(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork("a:1", "b:1", "c:1")
-				c := open(t, Config{Transport: n, Discovery: DiscoveryOn}, strings.Fields(tt.given)...)
-				ask(t, c, 10*time.Second)
+				c := newTestClient(t, Config{Transport: n, Discovery: DiscoveryOn}, strings.Fields(tt.given)...)
+				sendRequests(t, c, 10*time.Second)
 				before := maps.Clone(n.hosts)
 				for address, h := range tt.then {
 					n.set(address, h)
 				}
-				ask(t, c, 10*time.Second)
-				if got := n.reached(t, c); got != tt.want {
+				sendRequests(t, c, 10*time.Second)
+				if got := n.addressesInUse(t, c); got != tt.want {
 					t.Errorf("requests went to %s, want %s", got, tt.want)
 				}
 				for address, h := range before {
 					n.set(address, h)
 				}
-				ask(t, c, time.Minute)
-				if got := n.reached(t, c); got != tt.back {
+				sendRequests(t, c, time.Minute)
+				if got := n.addressesInUse(t, c); got != tt.back {
 					t.Errorf("later, requests went to %s, want %s", got, tt.back)
 				}
 			})
@@ -196,17 +196,17 @@ func TestCloseDuringARound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork("a:1")
 		n.set("a:1", &host{silent: true})
-		c := open(t, Config{Transport: n, Discovery: DiscoveryOn}, "a:1")
-		time.Sleep(firstRound)
+		c := newTestClient(t, Config{Transport: n, Discovery: DiscoveryOn}, "a:1")
+		time.Sleep(minRoundDelay)
 		began := time.Now()
 		c.Close()
-		if took := time.Since(began); n.asked == 0 || took > 0 {
-			t.Errorf("%d nodes were asked, and closing took %v", n.asked, took)
+		if took := time.Since(began); n.rosterRequests == 0 || took > 0 {
+			t.Errorf("%d nodes were asked, and closing took %v", n.rosterRequests, took)
 		}
 	})
 }
 
-func TestWhoDiscovers(t *testing.T) {
+func TestDiscoveryDefaults(t *testing.T) {
 	tests := []struct {
 		name     string
 		endpoint string
@@ -243,7 +243,7 @@ func TestWhoDiscovers(t *testing.T) {
 }
 
 func TestDroppedClient(t *testing.T) {
-	c, err := New([]string{refused(t)}, Config{})
+	c, err := New([]string{closedPortURL(t)}, Config{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -52,7 +52,7 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 	e := p.endpoints[best]
 	p.turn = (best + 1) % len(p.endpoints)
 	if e.failures > 0 {
-		e.suspect = now.Add(penalty(e.failures)) // let this request probe the endpoint while other requests keep avoiding it
+		e.suspect = now.Add(penaltyFor(e.failures)) // let this request probe the endpoint while other requests keep avoiding it
 	}
 	return e, max(0, e.busy.Sub(now))
 }
@@ -60,18 +60,18 @@ func (p *pool) pick(now time.Time, tried map[*endpoint]int) (*endpoint, time.Dur
 func (p *pool) compare(i, j int, now time.Time, tried map[*endpoint]int) int {
 	a, b := p.endpoints[i], p.endpoints[j]
 	return cmp.Or(
-		cmp.Compare(a.trouble(now), b.trouble(now)),
+		cmp.Compare(a.troubleRank(now), b.troubleRank(now)),
 		cmp.Compare(tried[a], tried[b]),
-		cmp.Compare(p.distance(i), p.distance(j)),
+		cmp.Compare(p.turnsAway(i), p.turnsAway(j)),
 	)
 }
 
 // turnsAway returns how many positions endpoint i is behind the next one in round-robin order.
-func (p *pool) distance(i int) int {
+func (p *pool) turnsAway(i int) int {
 	return (i - p.turn + len(p.endpoints)) % len(p.endpoints)
 }
 
-func (e *endpoint) trouble(now time.Time) int {
+func (e *endpoint) troubleRank(now time.Time) int {
 	if e.suspect.After(now) || e.busy.After(now) {
 		return 1
 	}
@@ -79,39 +79,39 @@ func (e *endpoint) trouble(now time.Time) int {
 }
 
 // markResponded records that e responded, and that it wants no requests for retryAfter.
-func (p *pool) answered(e *endpoint, now time.Time, retryAfter time.Duration) {
+func (p *pool) markResponded(e *endpoint, now time.Time, retryAfter time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.failures, e.suspect, e.busy = 0, time.Time{}, now.Add(retryAfter)
 }
 
 // markFailed records that e did not respond. It reports whether e was healthy until now.
-func (p *pool) failed(e *endpoint, now time.Time) bool {
+func (p *pool) markFailed(e *endpoint, now time.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.failures++
-	e.suspect = now.Add(penalty(e.failures))
+	e.suspect = now.Add(penaltyFor(e.failures))
 	return e.failures == 1
 }
 
 // markNotReady records that e reported that it is not serving requests. It reports whether e was healthy
 // until now.
-func (p *pool) turnedAway(e *endpoint, now time.Time, retryAfter time.Duration) bool {
-	first := p.failed(e, now)
+func (p *pool) markNotReady(e *endpoint, now time.Time, retryAfter time.Duration) bool {
+	first := p.markFailed(e, now)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	e.busy = now.Add(retryAfter)
 	return first
 }
 
-func penalty(failures int) time.Duration {
+func penaltyFor(failures int) time.Duration {
 	return min(maxPenalty, firstPenalty<<min(failures-1, 10))
 }
 
 // hasUntried reports whether there is an endpoint that is neither suspect nor busy, and that the request has
 // not tried.
-func (p *pool) untried(now time.Time, tried map[*endpoint]int) bool {
+func (p *pool) hasUntried(now time.Time, tried map[*endpoint]int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return tried[e] == 0 && e.trouble(now) == 0 })
+	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return tried[e] == 0 && e.troubleRank(now) == 0 })
 }

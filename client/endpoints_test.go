@@ -30,7 +30,7 @@ func (p *pool) named(name string) *endpoint {
 	return nil
 }
 
-var storySteps = regexp.MustCompile(`[a-c][!.~]?|\+`)
+var scriptSteps = regexp.MustCompile(`[a-c][!.~]?|\+`)
 
 // TestPick runs scripts in which each step is an expected pick ("a"), a failure ("a!"), a response ("a."), a
 // response with a Retry-After of 3 seconds ("a~"), or the passing of one second ("+").
@@ -48,16 +48,16 @@ func TestPick(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			p, now := poolOf(t, tt.endpoints), time.Unix(0, 0)
-			for i, step := range storySteps.FindAllString(tt.story, -1) {
+			for i, step := range scriptSteps.FindAllString(tt.story, -1) {
 				switch e := p.named(step[:1]); {
 				case step == "+":
 					now = now.Add(time.Second)
 				case strings.HasSuffix(step, "!"):
-					p.failed(e, now)
+					p.markFailed(e, now)
 				case strings.HasSuffix(step, "."):
-					p.answered(e, now, 0)
+					p.markResponded(e, now, 0)
 				case strings.HasSuffix(step, "~"):
-					p.answered(e, now, 3*time.Second)
+					p.markResponded(e, now, 3*time.Second)
 				default:
 					if got, _ := p.pick(now, nil); got != e {
 						t.Fatalf("step %d: picked %s, want %s", i, got.base.Host, step)
@@ -72,7 +72,7 @@ func TestPick(t *testing.T) {
 // known to fail.
 func TestPickPrefersUntried(t *testing.T) {
 	p, now := poolOf(t, "abc"), time.Unix(0, 0)
-	p.failed(p.named("c"), now)
+	p.markFailed(p.named("c"), now)
 	tried := map[*endpoint]int{p.named("a"): 1}
 	for _, want := range []string{"b", "a", "b", "a"} {
 		got, _ := p.pick(now, tried)
@@ -81,14 +81,14 @@ func TestPickPrefersUntried(t *testing.T) {
 		}
 		tried[got]++
 	}
-	if p.untried(now, tried) {
+	if p.hasUntried(now, tried) {
 		t.Error("an endpoint in trouble counts as untried")
 	}
 }
 
 func TestPickWaitsForABusyEndpoint(t *testing.T) {
 	p, now := poolOf(t, "a"), time.Unix(0, 0)
-	p.answered(p.named("a"), now, 3*time.Second)
+	p.markResponded(p.named("a"), now, 3*time.Second)
 	if _, wait := p.pick(now.Add(time.Second), nil); wait != 2*time.Second {
 		t.Errorf("wait %v, want 2s", wait)
 	}
@@ -97,7 +97,7 @@ func TestPickWaitsForABusyEndpoint(t *testing.T) {
 func TestPenaltyIsBounded(t *testing.T) {
 	tests := map[int]time.Duration{1: time.Second, 2: 2 * time.Second, 5: 16 * time.Second, 6: maxPenalty, 1000: maxPenalty}
 	for failures, want := range tests {
-		if got := penalty(failures); got != want {
+		if got := penaltyFor(failures); got != want {
 			t.Errorf("penalty after %d failures %v, want %v", failures, got, want)
 		}
 	}

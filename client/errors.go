@@ -87,7 +87,7 @@ const opDial = "dial"
 
 // isDialError reports whether err means that no connection was established, so that the request was never
 // sent.
-func unsent(err error) bool {
+func isDialError(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == opDial
 }
@@ -96,7 +96,7 @@ func unsent(err error) bool {
 func attemptOutcome(status int, err error) kv.Outcome {
 	e := kvError(err)
 	switch {
-	case e == nil && unsent(err):
+	case e == nil && isDialError(err):
 		return kv.NotApplied
 	case e == nil:
 		return kv.Unknown
@@ -110,7 +110,7 @@ func attemptOutcome(status int, err error) kv.Outcome {
 
 // isRetryable reports whether another attempt may succeed. Writes are as safe to retry as reads, because all
 // attempts use the same write id.
-func repeatable(write bool, status int, err error) bool {
+func isRetryable(write bool, status int, err error) bool {
 	switch {
 	case kvError(err) == nil:
 		return true

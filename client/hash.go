@@ -52,18 +52,18 @@ func (h Hash) Remove(ctx context.Context, fields []string, w Write) (removed int
 // Change sets, increments and removes fields atomically.
 func (h Hash) Change(ctx context.Context, change HashChange, w Write) (Changed, error) {
 	return h.client.changeItems(ctx, kindHash, "change", h.key, changeJSON{
-		Set: named(change.Set, func(v string) jsontext.Text { return jsontext.Text(v) }),
-		Add: named(change.Add, same), Remove: texts(change.Remove),
+		Set: toJSONMap(change.Set, func(v string) jsontext.Text { return jsontext.Text(v) }),
+		Add: toJSONMap(change.Add, identity), Remove: toTexts(change.Remove),
 	}, w)
 }
 
 // Get returns the value of a field. If the field does not exist, the error satisfies [IsNotFound].
 func (h Hash) Get(ctx context.Context, field string, r Read) (string, error) {
-	req := read("hash get", http.MethodGet, h.key, r)
+	req := newReadRequest("hash get", http.MethodGet, h.key, r)
 	req.kind = kindHash
 	req.query.Set("field", field)
-	ans, err := h.client.do(ctx, req)
-	return string(ans.body), err
+	res, err := h.client.do(ctx, req)
+	return string(res.body), err
 }
 
 // Fields returns the values of the named fields. Fields that do not exist are omitted.
@@ -74,7 +74,7 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 	case 1: // for a single name, the node would return the bare value instead of a map
 		names = []string{names[0], names[0]}
 	}
-	all, _, err := h.load(ctx, url.Values{"field": names}, r)
+	all, _, err := h.loadPage(ctx, url.Values{"field": names}, r)
 	out := make(map[string]string, len(all))
 	for _, f := range all {
 		out[f.Name] = f.Value
@@ -84,29 +84,29 @@ func (h Hash) Fields(ctx context.Context, names []string, r Read) (map[string]st
 
 // Items iterates over the fields in span, sorted by name. The iteration stops after an error.
 func (h Hash) Items(ctx context.Context, span Span, r Read) iter.Seq2[Field, error] {
-	return pages(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.load(ctx, page, r) })
+	return paginate(span, func(page url.Values) ([]Field, jsontext.Text, error) { return h.loadPage(ctx, page, r) })
 }
 
-func (h Hash) load(ctx context.Context, query url.Values, r Read) ([]Field, jsontext.Text, error) {
-	var answer struct {
+func (h Hash) loadPage(ctx context.Context, query url.Values, r Read) ([]Field, jsontext.Text, error) {
+	var result struct {
 		Items map[jsontext.Name]jsontext.Text
 		Next  jsontext.Text
 	}
-	err := h.client.look(ctx, kindHash, "list", h.key, query, r, &answer)
-	fields := make([]Field, 0, len(answer.Items))
-	for name, value := range answer.Items {
+	err := h.client.queryKind(ctx, kindHash, "list", h.key, query, r, &result)
+	fields := make([]Field, 0, len(result.Items))
+	for name, value := range result.Items {
 		fields = append(fields, Field{string(name), string(value)})
 	}
 	slices.SortFunc(fields, func(a, b Field) int { return cmp.Compare(a.Name, b.Name) })
-	return fields, answer.Next, err
+	return fields, result.Next, err
 }
 
 // Count returns the number of fields in the hash.
 func (h Hash) Count(ctx context.Context, r Read) (int, error) {
-	return h.client.count(ctx, kindHash, h.key, r)
+	return h.client.countItems(ctx, kindHash, h.key, r)
 }
 
 // Delete removes the whole hash and returns how many fields it had.
 func (h Hash) Delete(ctx context.Context, w Write) (removed int, err error) {
-	return h.client.remove(ctx, kindHash, h.key, w)
+	return h.client.deleteKind(ctx, kindHash, h.key, w)
 }

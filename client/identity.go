@@ -20,7 +20,7 @@ type nodeKey struct{}
 
 // withExpectedNode returns the context for requests to e. A discovered address may since have been reused by
 // another server, so the context tells the dialer which node to insist on.
-func (e *endpoint) context(ctx context.Context) context.Context {
+func (e *endpoint) withExpectedNode(ctx context.Context) context.Context {
 	if e.node == nil {
 		return ctx
 	}
@@ -28,15 +28,15 @@ func (e *endpoint) context(ctx context.Context) context.Context {
 }
 
 // expectedNode returns the node that requests with ctx must reach, if there is one.
-func meant(ctx context.Context) (node, bool) {
-	n, only := ctx.Value(nodeKey{}).(node)
-	return n, only
+func expectedNode(ctx context.Context) (node, bool) {
+	n, expected := ctx.Value(nodeKey{}).(node)
+	return n, expected
 }
 
 // proxyFor returns the HTTP proxy for r. Discovered addresses are never reached through a proxy, because the
 // client could not verify where the proxy connects.
-func proxy(r *http.Request) (*url.URL, error) {
-	if _, only := meant(r.Context()); only {
+func proxyFor(r *http.Request) (*url.URL, error) {
+	if _, expected := expectedNode(r.Context()); expected {
 		return nil, nil //nolint:nilnil // net/http takes a nil URL to mean no proxy
 	}
 	return http.ProxyFromEnvironment(r)
@@ -44,14 +44,14 @@ func proxy(r *http.Request) (*url.URL, error) {
 
 // verifyIdentity asks the server at the other end of conn for its identity, and returns an error unless it is
 // n.
-func (n node) identify(ctx context.Context, conn net.Conn, token *bearer.Token) error {
+func (n node) verifyIdentity(ctx context.Context, conn net.Conn, token *bearer.Token) error {
 	giveUp := func() { _ = conn.SetDeadline(time.Unix(1, 0)) }
-	if err := conn.SetDeadline(time.Now().Add(rosterTime)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(rosterTimeout)); err != nil {
 		return err
 	}
 	stop := context.AfterFunc(ctx, giveUp)
 	defer stop()
-	found, err := tells(ctx, conn, n.host, token)
+	found, err := requestRoster(ctx, conn, n.host, token)
 	switch {
 	case err != nil:
 		return err
@@ -66,7 +66,7 @@ func (n node) identify(ctx context.Context, conn net.Conn, token *bearer.Token) 
 // safeForToken reports whether conn uses TLS or stays on this machine. Only then may the client send its
 // token before it has identified the node. On other connections a token is useless anyway, because a node
 // with authentication on rejects all requests there.
-func hides(conn net.Conn) bool {
+func safeForToken(conn net.Conn) bool {
 	if _, encrypted := conn.(*tls.Conn); encrypted {
 		return true
 	}
@@ -76,13 +76,13 @@ func hides(conn net.Conn) bool {
 }
 
 // requestRoster requests the member list over conn, and leaves conn ready for another request.
-func tells(ctx context.Context, conn net.Conn, host string, token *bearer.Token) (roster, error) {
+func requestRoster(ctx context.Context, conn net.Conn, host string, token *bearer.Token) (roster, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+host+rosterPath, http.NoBody)
 	if err != nil {
 		return roster{}, err
 	}
 	r.Header = rosterHeader()
-	if hides(conn) {
+	if safeForToken(conn) {
 		token.Show(r.Header)
 	}
 	if err := r.Write(conn); err != nil {
@@ -94,9 +94,9 @@ func tells(ctx context.Context, conn net.Conn, host string, token *bearer.Token)
 		return roster{}, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
 	if err == nil && (resp.Close || in.Buffered() > 0) {
 		err = errors.New("it closes the connection after one answer")
 	}
-	return rosterOf(answer{header: resp.Header, body: body}), err
+	return parseRoster(response{header: resp.Header, body: body}), err
 }

@@ -16,7 +16,7 @@ func TestReusedAddress(t *testing.T) {
 	const meant = `{"cluster_id":"c","node":"n1"}`
 	tests := []struct {
 		name   string
-		answer string // the server's response to the identity check
+		result string // the server's response to the identity check
 		once   bool   // whether the server closes the connection after that response
 		served bool
 	}{
@@ -41,10 +41,10 @@ func TestReusedAddress(t *testing.T) {
 				if tt.once {
 					w.Header().Set("Connection", "close")
 				}
-				_, _ = fmt.Fprint(w, tt.answer)
+				_, _ = fmt.Fprint(w, tt.result)
 			}))
 			defer s.Close()
-			cfg, given := Config{Discovery: DiscoveryOff}, refused(t)
+			cfg, given := Config{Discovery: DiscoveryOff}, closedPortURL(t)
 			if scheme == schemePlain {
 				s.Start()
 			} else {
@@ -53,11 +53,11 @@ func TestReusedAddress(t *testing.T) {
 				cfg.Roots.AddCert(s.Certificate())
 				given = strings.Replace(given, schemePlain, schemeSecure, 1)
 			}
-			c := open(t, cfg, given)
-			e := node{cluster: "c", name: "n1", host: s.Listener.Addr().String()}.endpoint(scheme)
-			req := request{method: http.MethodPut, deadline: 10 * time.Second}
-			_, err := c.exchange(t.Context(), e, req)
-			if served := requests.Load() == 1; served != tt.served || served != (err == nil) || !served && !unsent(err) {
+			c := newTestClient(t, cfg, given)
+			e := node{cluster: "c", name: "n1", host: s.Listener.Addr().String()}.toEndpoint(scheme)
+			req := request{method: http.MethodPut, timeout: 10 * time.Second}
+			_, err := c.sendWithTimeout(t.Context(), e, req)
+			if served := requests.Load() == 1; served != tt.served || served != (err == nil) || !served && !isDialError(err) {
 				t.Errorf("%d requests arrived, %v", requests.Load(), err)
 			}
 		})

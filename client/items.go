@@ -49,17 +49,17 @@ const (
 )
 
 // doTypedRequest sends a request for the given data type, and decodes the JSON response unless into is nil.
-func (c *Client) ofKind(ctx context.Context, kind string, req request, into any) error {
+func (c *Client) doTypedRequest(ctx context.Context, kind string, req request, into any) error {
 	req.kind, req.op = kind, kind+" "+req.op
-	ans, err := c.do(ctx, req)
+	res, err := c.do(ctx, req)
 	if CodeOf(err) == codeNoRoute {
 		kvError(err).Message = "the node runs a release that knows values alone: upgrade it"
 	}
 	if err != nil || into == nil {
 		return err
 	}
-	if err := json.Unmarshal(ans.body, into); err != nil {
-		failed := &Error{Op: req.op, Key: req.key, Attempts: 1, WriteID: req.write, Err: fmt.Errorf("the answer is not as it should be: %w", err)}
+	if err := json.Unmarshal(res.body, into); err != nil {
+		failed := &Error{Op: req.op, Key: req.key, Attempts: 1, WriteID: req.writeID, Err: fmt.Errorf("the answer is not as it should be: %w", err)}
 		if req.isWrite() {
 			failed.Outcome = kv.Unknown
 		}
@@ -77,16 +77,16 @@ type changeJSON struct {
 }
 
 // sendChange posts body as a change to the given data type, and decodes the response.
-func (c *Client) change(ctx context.Context, kind, op string, key Key, body changeJSON, w Write, into any) error {
-	minted := w.WriteID.IsZero()
-	req := c.write(op, http.MethodPost, key, w)
+func (c *Client) sendChange(ctx context.Context, kind, op string, key Key, body changeJSON, w Write, into any) error {
+	generated := w.WriteID.IsZero()
+	req := c.newWriteRequest(op, http.MethodPost, key, w)
 	var err error
 	if req.body, err = json.Marshal(body); err != nil {
 		return &Error{Op: kind + " " + op, Key: key, Outcome: kv.NotApplied, Err: err}
 	}
-	req.counted = minted
+	req.sendAttempt = generated
 	req.header.Set("Content-Type", typeJSON)
-	return c.ofKind(ctx, kind, req, into)
+	return c.doTypedRequest(ctx, kind, req, into)
 }
 
 // changedJSON is the response to a change of a collection.
@@ -98,13 +98,13 @@ type changedJSON struct {
 
 // changeItems sends a change to a collection and returns its result.
 func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body changeJSON, w Write) (Changed, error) {
-	var answer changedJSON
-	err := c.change(ctx, kind, op, key, body, w, &answer)
-	out := Changed{Added: answer.Added, Removed: answer.Removed}
-	if len(answer.Values) > 0 {
-		out.Values = make(map[string]Number, len(answer.Values))
+	var result changedJSON
+	err := c.sendChange(ctx, kind, op, key, body, w, &result)
+	out := Changed{Added: result.Added, Removed: result.Removed}
+	if len(result.Values) > 0 {
+		out.Values = make(map[string]Number, len(result.Values))
 	}
-	for name, n := range answer.Values {
+	for name, n := range result.Values {
 		out.Values[string(name)] = n
 	}
 	return out, err
@@ -112,34 +112,34 @@ func (c *Client) changeItems(ctx context.Context, kind, op string, key Key, body
 
 // deleteKind deletes all data of one type under key. The default timeout is long, because a collection may be
 // large.
-func (c *Client) remove(ctx context.Context, kind string, key Key, w Write) (removed int, err error) {
-	minted := w.WriteID.IsZero()
+func (c *Client) deleteKind(ctx context.Context, kind string, key Key, w Write) (removed int, err error) {
+	generated := w.WriteID.IsZero()
 	if w.Timeout == 0 {
 		w.Timeout = longTimeout
 	}
-	req := c.write("delete", http.MethodDelete, key, w)
-	req.counted = minted
-	var answer struct{ Removed int }
-	err = c.ofKind(ctx, kind, req, &answer)
-	return answer.Removed, err
+	req := c.newWriteRequest("delete", http.MethodDelete, key, w)
+	req.sendAttempt = generated
+	var result struct{ Removed int }
+	err = c.doTypedRequest(ctx, kind, req, &result)
+	return result.Removed, err
 }
 
 // queryKind reads data of the given type under key, and decodes the response.
-func (c *Client) look(ctx context.Context, kind, op string, key Key, more url.Values, r Read, into any) error {
-	req := read(op, http.MethodGet, key, r)
+func (c *Client) queryKind(ctx context.Context, kind, op string, key Key, more url.Values, r Read, into any) error {
+	req := newReadRequest(op, http.MethodGet, key, r)
 	maps.Copy(req.query, more)
-	return c.ofKind(ctx, kind, req, into)
+	return c.doTypedRequest(ctx, kind, req, into)
 }
 
 // countItems returns the number of items of the given type, without reading them.
-func (c *Client) count(ctx context.Context, kind string, key Key, r Read) (int, error) {
-	var answer struct{ Count int }
-	err := c.look(ctx, kind, "count", key, url.Values{"count": {"true"}}, r, &answer)
-	return answer.Count, err
+func (c *Client) countItems(ctx context.Context, kind string, key Key, r Read) (int, error) {
+	var result struct{ Count int }
+	err := c.queryKind(ctx, kind, "count", key, url.Values{"count": {"true"}}, r, &result)
+	return result.Count, err
 }
 
 // toTexts converts item names to their JSON form, which can hold any bytes.
-func texts(items []string) []jsontext.Text {
+func toTexts(items []string) []jsontext.Text {
 	out := make([]jsontext.Text, len(items))
 	for i, item := range items {
 		out[i] = jsontext.Text(item)
@@ -148,7 +148,7 @@ func texts(items []string) []jsontext.Text {
 }
 
 // toJSONMap converts a map to its JSON form. It encodes the names, and converts each value with as.
-func named[V, J any](values map[string]V, as func(V) J) map[string]J {
+func toJSONMap[V, J any](values map[string]V, as func(V) J) map[string]J {
 	out := make(map[string]J, len(values))
 	for name, v := range values {
 		out[jsontext.Name(name).JSON()] = as(v)
@@ -156,14 +156,14 @@ func named[V, J any](values map[string]V, as func(V) J) map[string]J {
 	return out
 }
 
-func same[V any](v V) V { return v }
+func identity[V any](v V) V { return v }
 
 // maxPage is the maximum number of items in one response.
 const maxPage = 1000
 
 // paginate iterates over the span s of a collection. The function load fetches one page, and returns its
 // items and the position at which the next page starts.
-func pages[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
+func paginate[T any](s Span, load func(url.Values) (items []T, next jsontext.Text, err error)) iter.Seq2[T, error] {
 	return func(yield func(T, error) bool) {
 		page, left := url.Values{}, s.Limit
 		if s.After != "" {

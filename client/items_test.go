@@ -22,7 +22,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 		_, _ = w.Write([]byte(`{"value": 5}`))
 	}))
 	defer server.Close()
-	c := open(t, Config{}, server.URL)
+	c := newTestClient(t, Config{}, server.URL)
 	for _, id := range []kv.WriteID{{}, kv.NewWriteID(time.Now(), func() uint64 { return 1 })} {
 		if n, err := c.Counter(key).Add(t.Context(), 5, Write{WriteID: id}); err != nil || n.Whole != 5 {
 			t.Errorf("%v, %v", n, err)
@@ -37,10 +37,10 @@ func TestAttemptsAreCounted(t *testing.T) {
 }
 
 // An unparsable response gives a change the outcome unknown, and ends an iteration with a single error.
-func TestAnswersThatAreNoItems(t *testing.T) {
+func TestUnparsableResponses(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) }))
 	defer server.Close()
-	c := open(t, Config{}, server.URL)
+	c := newTestClient(t, Config{}, server.URL)
 	if _, err := c.Counter(key).Add(t.Context(), 5, Write{}); err == nil || OutcomeOf(err) != kv.Unknown {
 		t.Errorf("a change: %v", err)
 	}

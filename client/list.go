@@ -35,7 +35,7 @@ type List struct {
 func (c *Client) List(ctx context.Context, bucket string, l List) iter.Seq2[Key, error] {
 	return func(yield func(Key, error) bool) {
 		for {
-			page, err := c.page(ctx, bucket, l)
+			page, err := c.fetchKeyPage(ctx, bucket, l)
 			if err != nil {
 				yield(Key{}, err)
 				return
@@ -56,35 +56,35 @@ func (c *Client) List(ctx context.Context, bucket string, l List) iter.Seq2[Key,
 const opList = "list"
 
 // keyPage is one page of the keys of a bucket.
-type page struct {
+type keyPage struct {
 	Keys []jsontext.Text `json:"keys"`
 	Next jsontext.Text   `json:"next"` // the next page starts after this name; empty on the last page
 }
 
-func (c *Client) page(ctx context.Context, bucket string, l List) (p page, err error) {
+func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List) (p keyPage, err error) {
 	req := request{
-		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket, query: l.query(), deadline: deadline(l.Timeout),
+		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket, query: l.queryParams(), timeout: attemptTimeout(l.Timeout),
 	}
 	// only the bucket name matters here, so any key name will do
 	if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil {
-		return page{}, &Error{Op: req.op, Key: req.key, Err: err}
+		return keyPage{}, &Error{Op: req.op, Key: req.key, Err: err}
 	}
-	ans, err := c.do(ctx, req)
+	res, err := c.do(ctx, req)
 	if err != nil {
-		return page{}, err
+		return keyPage{}, err
 	}
-	if err = json.Unmarshal(ans.body, &p); err == nil && p.Next != "" && string(p.Next) <= l.After {
+	if err = json.Unmarshal(res.body, &p); err == nil && p.Next != "" && string(p.Next) <= l.After {
 		err = fmt.Errorf("the list does not go on behind %q", l.After)
 	}
 	if err != nil {
-		return page{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}
+		return keyPage{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}
 	}
 	return p, nil
 }
 
-func (l List) query() url.Values {
+func (l List) queryParams() url.Values {
 	q := query{}
-	q.common(l.N, false, l.Timeout)
+	q.setCommon(l.N, false, l.Timeout)
 	q.set("r", l.R, l.R != "")
 	q.set("prefix", l.Prefix, l.Prefix != "")
 	q.set("after", l.After, l.After != "")

@@ -99,7 +99,7 @@ const (
 
 // attemptTimeout returns the client's time limit for one attempt, given the timeout that it sends to the
 // cluster.
-func deadline(timeout time.Duration) time.Duration {
+func attemptTimeout(timeout time.Duration) time.Duration {
 	if timeout > 0 {
 		return timeout + grace
 	}
@@ -107,7 +107,7 @@ func deadline(timeout time.Duration) time.Duration {
 }
 
 // readOptions returns the options for the read that fetches a context for w.
-func (w Write) reading() Read {
+func (w Write) readOptions() Read {
 	r := Read{N: w.N, R: w.R, Sloppy: w.Sloppy, Timeout: w.Timeout}
 	if r.R == "" && w.W == localQuorum {
 		r.R = localQuorum
@@ -115,9 +115,9 @@ func (w Write) reading() Read {
 	return r
 }
 
-func (r Read) query() url.Values {
+func (r Read) queryParams() url.Values {
 	q := query{}
-	q.common(r.N, r.Sloppy, r.Timeout)
+	q.setCommon(r.N, r.Sloppy, r.Timeout)
 	q.set("r", r.R, r.R != "")
 	q.set("hedge", r.Hedge, r.Hedge != "")
 	q.set("monotonic", "true", r.Monotonic)
@@ -125,9 +125,9 @@ func (r Read) query() url.Values {
 	return url.Values(q)
 }
 
-func (w Write) query() url.Values {
+func (w Write) queryParams() url.Values {
 	q := query{}
-	q.common(w.N, w.Sloppy, w.Timeout)
+	q.setCommon(w.N, w.Sloppy, w.Timeout)
 	q.set("w", w.W, w.W != "")
 	q.set("r", w.R, w.R != "")
 	q.set("sync", strconv.FormatBool(w.Durability == Sync), w.Durability != "")
@@ -147,7 +147,7 @@ func (q query) set(name, value string, given bool) {
 	}
 }
 
-func (q query) common(n int, sloppy bool, timeout time.Duration) {
+func (q query) setCommon(n int, sloppy bool, timeout time.Duration) {
 	q.set("n", strconv.Itoa(n), n != 0)
 	q.set("sloppy", "true", sloppy)
 	q.set("timeout", timeout.String(), timeout != 0)

@@ -10,11 +10,11 @@ import (
 // Get returns the value of key, or all its siblings if there are several. If the key has no value, the error
 // satisfies [IsNotFound].
 func (c *Client) Get(ctx context.Context, key kv.Key, r Read) (Object, error) {
-	ans, err := c.do(ctx, read("get", http.MethodGet, key, r))
+	res, err := c.do(ctx, newReadRequest("get", http.MethodGet, key, r))
 	if err != nil {
 		return Object{}, err
 	}
-	o, err := ans.object()
+	o, err := res.parseObject()
 	if err != nil {
 		return Object{}, &Error{Op: "get", Key: key, Attempts: 1, Err: err}
 	}
@@ -24,16 +24,16 @@ func (c *Client) Get(ctx context.Context, key kv.Key, r Read) (Object, error) {
 // Head returns the metadata and context of key, without the data. If the key has no value, the error
 // satisfies [IsNotFound].
 func (c *Client) Head(ctx context.Context, key kv.Key, r Read) (Summary, error) {
-	ans, err := c.do(ctx, read("head", http.MethodHead, key, r))
+	res, err := c.do(ctx, newReadRequest("head", http.MethodHead, key, r))
 	if err != nil {
 		return Summary{}, err
 	}
-	return ans.summary(), nil
+	return res.parseSummary(), nil
 }
 
-func read(op, method string, key kv.Key, r Read) request {
+func newReadRequest(op, method string, key kv.Key, r Read) request {
 	header := http.Header{}
 	setHeader(header, "Accept", typeJSON) // applies only to a list of siblings; a single value is returned as stored
 	setHeader(header, headerContext, r.Context)
-	return request{op: op, method: method, key: key, query: r.query(), header: header, deadline: deadline(r.Timeout)}
+	return request{op: op, method: method, key: key, query: r.queryParams(), header: header, timeout: attemptTimeout(r.Timeout)}
 }

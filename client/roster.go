@@ -29,7 +29,7 @@ type node struct{ cluster, name, host string }
 
 // parseRoster parses a response from rosterPath. It returns an empty roster if the server is not a Starling
 // node.
-func rosterOf(a answer) roster {
+func parseRoster(a response) roster {
 	var r roster
 	if !a.isJSON() || json.Unmarshal(a.body, &r) != nil {
 		return roster{}
@@ -39,7 +39,7 @@ func rosterOf(a answer) roster {
 
 // listMembers returns the members that advertise a client address. If alive is true, it returns only the
 // members that appear to be up.
-func (r roster) members(alive bool) []node {
+func (r roster) listMembers(alive bool) []node {
 	var all []node
 	for _, n := range r.Nodes {
 		if n.Member && n.ClientAddr != "" && r.Cluster != "" && (n.Alive || !alive) {
@@ -53,12 +53,12 @@ func (r roster) members(alive bool) []node {
 func (r roster) isFrom(n node) bool { return r.Cluster == n.cluster && r.Node == n.name }
 
 // isReady reports whether the node that sent the roster is ready to serve requests.
-func (r roster) ready() bool {
+func (r roster) isReady() bool {
 	return !slices.ContainsFunc(r.Nodes, func(n rosterNode) bool { return n.Name == r.Node && len(n.Problems) > 0 })
 }
 
 // toEndpoint returns an endpoint for n with the given scheme, or nil if n's address is invalid.
-func (n node) endpoint(scheme string) *endpoint {
+func (n node) toEndpoint(scheme string) *endpoint {
 	base, err := ParseEndpoint(scheme + "://" + n.host)
 	if err != nil {
 		return nil

@@ -28,15 +28,15 @@ func TestRoster(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			r := rosterOf(answer{header: http.Header{"Content-Type": {tt.kind}}, body: []byte(tt.body)})
-			if got := r.members(false); !slices.Equal(got, tt.members) {
+			r := parseRoster(response{header: http.Header{"Content-Type": {tt.kind}}, body: []byte(tt.body)})
+			if got := r.listMembers(false); !slices.Equal(got, tt.members) {
 				t.Errorf("members %v, want %v", got, tt.members)
 			}
-			if got := r.members(true); !slices.Equal(got, tt.alive) {
+			if got := r.listMembers(true); !slices.Equal(got, tt.alive) {
 				t.Errorf("alive %v, want %v", got, tt.alive)
 			}
-			if r.ready() != tt.ready {
-				t.Errorf("ready: %v", r.ready())
+			if r.isReady() != tt.ready {
+				t.Errorf("ready: %v", r.isReady())
 			}
 		})
 	}

@@ -32,12 +32,12 @@ func (s Set) Remove(ctx context.Context, items []string, w Write) (removed int, 
 
 // Change atomically adds and removes items, up to 1000 in total.
 func (s Set) Change(ctx context.Context, add, remove []string, w Write) (Changed, error) {
-	return s.client.changeItems(ctx, kindSet, "change", s.key, changeJSON{Add: texts(add), Remove: texts(remove)}, w)
+	return s.client.changeItems(ctx, kindSet, "change", s.key, changeJSON{Add: toTexts(add), Remove: toTexts(remove)}, w)
 }
 
 // Has reports whether an item is in the set.
 func (s Set) Has(ctx context.Context, item string, r Read) (bool, error) {
-	err := s.client.look(ctx, kindSet, "get", s.key, url.Values{"item": {item}}, r, nil)
+	err := s.client.queryKind(ctx, kindSet, "get", s.key, url.Values{"item": {item}}, r, nil)
 	if IsNotFound(err) {
 		return false, nil
 	}
@@ -46,26 +46,26 @@ func (s Set) Has(ctx context.Context, item string, r Read) (bool, error) {
 
 // Items iterates over the items in span, in bytewise order. The iteration stops after an error.
 func (s Set) Items(ctx context.Context, span Span, r Read) iter.Seq2[string, error] {
-	return pages(span, func(page url.Values) ([]string, jsontext.Text, error) {
-		var answer struct {
+	return paginate(span, func(page url.Values) ([]string, jsontext.Text, error) {
+		var result struct {
 			Items []jsontext.Text
 			Next  jsontext.Text
 		}
-		err := s.client.look(ctx, kindSet, "list", s.key, page, r, &answer)
-		items := make([]string, len(answer.Items))
-		for i, item := range answer.Items {
+		err := s.client.queryKind(ctx, kindSet, "list", s.key, page, r, &result)
+		items := make([]string, len(result.Items))
+		for i, item := range result.Items {
 			items[i] = string(item)
 		}
-		return items, answer.Next, err
+		return items, result.Next, err
 	})
 }
 
 // Count returns the number of items in the set.
 func (s Set) Count(ctx context.Context, r Read) (int, error) {
-	return s.client.count(ctx, kindSet, s.key, r)
+	return s.client.countItems(ctx, kindSet, s.key, r)
 }
 
 // Delete removes the whole set and returns how many items it had.
 func (s Set) Delete(ctx context.Context, w Write) (removed int, err error) {
-	return s.client.remove(ctx, kindSet, s.key, w)
+	return s.client.deleteKind(ctx, kindSet, s.key, w)
 }

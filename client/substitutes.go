@@ -7,14 +7,14 @@ import (
 )
 
 // hasHealthy reports whether any endpoint responded to its last request.
-func (p *pool) works() bool {
+func (p *pool) hasHealthy() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures == 0 })
 }
 
 // pickHealthy returns a random endpoint that responded to its last request, or nil if there is none.
-func (p *pool) working(random uint64) *endpoint {
+func (p *pool) pickHealthy(random uint64) *endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	working := slices.DeleteFunc(slices.Clone(p.endpoints), func(e *endpoint) bool { return e.failures > 0 })
@@ -26,7 +26,7 @@ func (p *pool) working(random uint64) *endpoint {
 
 // failedEndpoints returns the endpoints in use that did not respond to their last request, and the given
 // endpoints that a substitute has replaced.
-func (p *pool) failing() []*endpoint {
+func (p *pool) failedEndpoints() []*endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var all []*endpoint
@@ -42,7 +42,7 @@ func (p *pool) failing() []*endpoint {
 }
 
 // needsSubstitute reports whether an endpoint in use is failing.
-func (p *pool) vacant() bool {
+func (p *pool) needsSubstitute() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.ContainsFunc(p.endpoints, func(e *endpoint) bool { return e.failures > 0 })
@@ -52,7 +52,7 @@ func (p *pool) vacant() bool {
 // endpoint takes its place back from its substitute. The exception is an IP address that now reports a
 // different cluster while the substitute works, because the address may have been reassigned. Host names are
 // trusted to lead to the right cluster.
-func (p *pool) recovered(e *endpoint, cluster string, now time.Time) {
+func (p *pool) markRecovered(e *endpoint, cluster string, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	i := slices.Index(p.given, e)
@@ -67,7 +67,7 @@ func (p *pool) recovered(e *endpoint, cluster string, now time.Time) {
 }
 
 // addSubstitute puts e in the place of a failing endpoint, if there is one.
-func (p *pool) substitute(e *endpoint) {
+func (p *pool) addSubstitute(e *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if i := slices.IndexFunc(p.endpoints, func(old *endpoint) bool { return old.failures > 0 }); i >= 0 {
@@ -76,7 +76,7 @@ func (p *pool) substitute(e *endpoint) {
 }
 
 // retainSubstitutes replaces each substitute that is not in nodes with the given endpoint that it stood for.
-func (p *pool) keep(nodes []node) {
+func (p *pool) retainSubstitutes(nodes []node) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for i, e := range p.endpoints {
@@ -88,11 +88,13 @@ func (p *pool) keep(nodes []node) {
 
 // unusedNodes returns the nodes whose addresses are not already endpoints. The function resolvesTo reports
 // whether an endpoint's host name resolves to an address.
-func (p *pool) unused(nodes []node, leads func(host, address string) bool) []node {
+func (p *pool) unusedNodes(nodes []node, resolvesTo func(host, address string) bool) []node {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.DeleteFunc(nodes, func(n node) bool {
-		at := func(e *endpoint) bool { return e.base.Host == n.host || e.failures == 0 && leads(e.base.Host, n.host) }
+		at := func(e *endpoint) bool {
+			return e.base.Host == n.host || e.failures == 0 && resolvesTo(e.base.Host, n.host)
+		}
 		return slices.ContainsFunc(p.given, at) || slices.ContainsFunc(p.endpoints, at)
 	})
 }

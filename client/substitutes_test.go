@@ -10,13 +10,13 @@ import (
 )
 
 // discoveredEndpoint returns the endpoint of a discovered node of the cluster "c".
-func learnt(host string) *endpoint {
-	return node{cluster: "c", name: "n", host: host}.endpoint(schemePlain)
+func discoveredEndpoint(host string) *endpoint {
+	return node{cluster: "c", name: "n", host: host}.toEndpoint(schemePlain)
 }
 
 // A recovered endpoint takes its place back from its substitute, unless the substitute works and the address
 // may now belong to another cluster.
-func TestRecovered(t *testing.T) {
+func TestMarkRecovered(t *testing.T) {
 	tests := []struct {
 		name, given string
 		cluster     string // cluster id that the recovered endpoint reports
@@ -37,11 +37,11 @@ func TestRecovered(t *testing.T) {
 			}
 			given, now := &endpoint{base: base}, time.Unix(0, 0)
 			p := newPool([]*endpoint{given})
-			p.failed(given, now)
-			other := learnt("10.0.0.9:1")
-			p.substitute(other)
+			p.markFailed(given, now)
+			other := discoveredEndpoint("10.0.0.9:1")
+			p.addSubstitute(other)
 			other.failures = tt.failures
-			p.recovered(given, tt.cluster, now)
+			p.markRecovered(given, tt.cluster, now)
 			if back := p.endpoints[0] == given; back != tt.back {
 				t.Errorf("it has its place back: %v", back)
 			}
@@ -50,39 +50,39 @@ func TestRecovered(t *testing.T) {
 }
 
 // A node is a candidate substitute only if no endpoint already points to it, by address or by name.
-func TestUnused(t *testing.T) {
+func TestUnusedNodes(t *testing.T) {
 	p := poolOf(t, "abc")
-	p.failed(p.named("b"), time.Unix(0, 0))
-	p.substitute(learnt("10.0.0.9:1"))
-	p.failed(p.named("c"), time.Unix(0, 0))
+	p.markFailed(p.named("b"), time.Unix(0, 0))
+	p.addSubstitute(discoveredEndpoint("10.0.0.9:1"))
+	p.markFailed(p.named("c"), time.Unix(0, 0))
 	names := map[string]string{"a": "10.0.0.1:1", "c": "10.0.0.3:1"}
 	leads := func(host, address string) bool { return names[host] == address }
 	nodes := []node{{host: "10.0.0.1:1"}, {host: "b"}, {host: "10.0.0.3:1"}, {host: "10.0.0.9:1"}, {host: "10.0.0.10:1"}}
 	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}} // c is failing, so its name may resolve to another address by now
-	if got := p.unused(nodes, leads); !slices.Equal(got, want) {
+	if got := p.unusedNodes(nodes, leads); !slices.Equal(got, want) {
 		t.Errorf("unused are %v, want %v", got, want)
 	}
 }
 
 // A substitute whose node has left the cluster is replaced by the original endpoint.
-func TestKeep(t *testing.T) {
+func TestRetainSubstitutes(t *testing.T) {
 	p := poolOf(t, "ab")
-	substitutes := []*endpoint{learnt("10.0.0.1:1"), learnt("10.0.0.2:1")}
+	substitutes := []*endpoint{discoveredEndpoint("10.0.0.1:1"), discoveredEndpoint("10.0.0.2:1")}
 	for i, e := range substitutes {
-		p.failed(p.given[i], time.Unix(0, 0))
-		p.substitute(e)
+		p.markFailed(p.given[i], time.Unix(0, 0))
+		p.addSubstitute(e)
 	}
-	p.keep([]node{*substitutes[1].node})
+	p.retainSubstitutes([]node{*substitutes[1].node})
 	if p.endpoints[0] != p.given[0] || p.endpoints[1] != substitutes[1] {
 		t.Errorf("kept are %v", p.endpoints)
 	}
 }
 
-func TestLeads(t *testing.T) {
+func TestResolvesTo(t *testing.T) {
 	d := newDialer(nil, new(bearer.Token))
 	d.names["n1"] = lookup{addresses: []net.IPAddr{{IP: net.IPv4(10, 0, 0, 1)}}}
 	for to, want := range map[string]bool{"10.0.0.1:1": true, "10.0.0.1:2": false, "10.0.0.2:1": false} {
-		if d.leads("n1:1", to) != want {
+		if d.resolvesTo("n1:1", to) != want {
 			t.Errorf("n1:1 leads to %s: want %v", to, want)
 		}
 	}

@@ -18,12 +18,12 @@ const upperHex = "0123456789ABCDEF"
 // characters of RFC 3986. If a segment is empty, "." or "..", a proxy might normalize it away, so Escape then
 // encodes dots and slashes too.
 func Escape(name string) string {
-	tame := !slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool {
+	safe := !slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool {
 		return s == "" || s == "." || s == ".."
 	})
 	var b strings.Builder
 	for _, c := range []byte(name) {
-		if plain(c) || tame && (c == '.' || c == '/') {
+		if isUnreserved(c) || safe && (c == '.' || c == '/') {
 			b.WriteByte(c)
 			continue
 		}
@@ -32,7 +32,7 @@ func Escape(name string) string {
 	return b.String()
 }
 
-func plain(c byte) bool {
+func isUnreserved(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'
 }
 
@@ -41,12 +41,12 @@ func plain(c byte) bool {
 const fieldMarks = "!#$%&'*+-.^_`|~"
 
 func notToken(r rune) bool {
-	return r > unicode.MaxASCII || !plain(byte(r)) && !strings.ContainsRune(fieldMarks, r)
+	return r > unicode.MaxASCII || !isUnreserved(byte(r)) && !strings.ContainsRune(fieldMarks, r)
 }
 
 // keyURL returns the URL for the data of the given kind under key, at the endpoint base. It sets Path and
 // RawPath consistently, so that net/http sends RawPath unchanged.
-func target(base *url.URL, kind string, key kv.Key, query string) *url.URL {
+func keyURL(base *url.URL, kind string, key kv.Key, query string) *url.URL {
 	prefix := "/" + kind + "/" + key.Bucket + "/"
 	u := *base
 	u.Path = prefix + key.Name
@@ -74,7 +74,7 @@ func ParseEndpoint(s string) (*url.URL, error) {
 
 // validateHeader returns an error if h has a name or value that HTTP cannot carry, so that the request fails
 // before any attempt.
-func validHeader(h http.Header) error {
+func validateHeader(h http.Header) error {
 	for _, name := range slices.Sorted(maps.Keys(h)) {
 		if strings.ContainsFunc(name, notToken) {
 			return fmt.Errorf("header field %q: use letters, digits and %s in names", name, fieldMarks)

@@ -62,7 +62,7 @@ func TestTargetOnTheWire(t *testing.T) {
 	var got string
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { got = r.RequestURI }))
 	defer server.Close()
-	c := open(t, Config{}, server.URL)
+	c := newTestClient(t, Config{}, server.URL)
 	names := []string{
 		"..", ".", "a//b", "/", "//", "../../cluster", "\x00", "a\r\nb", "\xff/é", "?n=1", "#", "%2e%2e", strings.Repeat("/", 2048),
 	}
@@ -108,7 +108,7 @@ func TestEndpoints(t *testing.T) {
 
 // Headers that HTTP cannot carry, and invalid keys, are rejected before anything is sent.
 func TestUnsendable(t *testing.T) {
-	c := open(t, Config{}, "http://127.0.0.1:1")
+	c := newTestClient(t, Config{}, "http://127.0.0.1:1")
 	for _, v := range []Value{
 		{Meta: map[string]string{"two words": "x"}},
 		{Meta: map[string]string{"naïve": "x"}},
@@ -128,7 +128,7 @@ func TestUnsendable(t *testing.T) {
 }
 
 // newTestClient returns a client that is closed when the test ends.
-func open(t *testing.T, c Config, endpoints ...string) *Client {
+func newTestClient(t *testing.T, c Config, endpoints ...string) *Client {
 	t.Helper()
 	cl, err := New(endpoints, c)
 	if err != nil {
@@ -139,7 +139,7 @@ func open(t *testing.T, c Config, endpoints ...string) *Client {
 }
 
 // closedPortURL returns the URL of a local port on which no server listens.
-func refused(t *testing.T) string {
+func closedPortURL(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -23,14 +23,14 @@ func TestToken(t *testing.T) {
 		w.WriteHeader(http.StatusUnauthorized)
 	}))
 	defer s.Close()
-	c := open(t, Config{Token: "st_1", Discovery: DiscoveryOff, Attempts: 1}, s.URL)
+	c := newTestClient(t, Config{Token: "st_1", Discovery: DiscoveryOff, Attempts: 1}, s.URL)
 	for _, want := range []string{"Bearer st_1", "Bearer st_2", ""} {
 		if _, err := c.Get(t.Context(), key, Read{}); err == nil {
 			t.Fatal("nobody was refused")
 		}
 		c.http.CloseIdleConnections() // force a new connection, which triggers an identity check
-		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.endpoint(schemePlain)
-		if _, err := c.exchange(t.Context(), learnt, request{method: http.MethodGet, deadline: time.Minute}); err == nil {
+		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.toEndpoint(schemePlain)
+		if _, err := c.sendWithTimeout(t.Context(), learnt, request{method: http.MethodGet, timeout: time.Minute}); err == nil {
 			t.Fatal("a stranger passed for a node")
 		}
 		mu.Lock()
@@ -48,14 +48,14 @@ func TestToken(t *testing.T) {
 }
 
 // remoteConn is a connection that appears to lead to another machine.
-type distant struct{ net.Conn }
+type remoteConn struct{ net.Conn }
 
-func (distant) LocalAddr() net.Addr  { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)} }
-func (distant) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
+func (remoteConn) LocalAddr() net.Addr  { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)} }
+func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
 
 // The identity check sends no token over plain HTTP to another machine, which may have taken over a node's
 // address.
-func TestTokenIsForNodes(t *testing.T) {
+func TestNoTokenBeforeIdentityCheck(t *testing.T) {
 	here, there := net.Pipe()
 	defer here.Close()
 	shown := make(chan string, 1)
@@ -68,7 +68,7 @@ func TestTokenIsForNodes(t *testing.T) {
 	}()
 	token := new(bearer.Token)
 	token.Set("st_1")
-	if err := (node{cluster: "c", name: "n", host: "192.0.2.2:80"}).identify(t.Context(), distant{here}, token); err == nil {
+	if err := (node{cluster: "c", name: "n", host: "192.0.2.2:80"}).verifyIdentity(t.Context(), remoteConn{here}, token); err == nil {
 		t.Error("a stranger passed for a node")
 	}
 	if got, asked := <-shown; got != "" || !asked {

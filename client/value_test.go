@@ -9,7 +9,7 @@ import (
 )
 
 func TestGetOne(t *testing.T) {
-	c, _ := scripted(t, step{status: 200, body: "milk"}, step{status: 300, body: listOfTwo}, step{status: 404})
+	c, _ := newScriptedClient(t, step{status: 200, body: "milk"}, step{status: 300, body: listOfTwo}, step{status: 404})
 	if v, err := c.GetOne(t.Context(), key, Read{}); err != nil || string(v.Data) != "milk" {
 		t.Errorf("one value: %+v, %v", v, err)
 	}
@@ -24,7 +24,7 @@ func TestGetOne(t *testing.T) {
 
 func TestGetMerged(t *testing.T) {
 	enough := errors.New("enough")
-	c, _ := scripted(t, step{status: 200, body: "milk"}, step{status: 300, body: listOfTwo}, step{status: 404})
+	c, _ := newScriptedClient(t, step{status: 200, body: "milk"}, step{status: 300, body: listOfTwo}, step{status: 404})
 	merge := func(all []Sibling) (Value, error) { return all[0].Value, enough }
 	if v, err := c.GetMerged(t.Context(), key, merge, Read{}); err != nil || string(v.Data) != "milk" {
 		t.Errorf("one value: %+v, %v", v, err)

@@ -59,13 +59,13 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 			return
 		}
 		for {
-			page, err := c.changes(ctx, bucket, w)
+			page, err := c.pollChanges(ctx, bucket, w)
 			if err == nil {
 				page.Events, err = c.fetchLargeValues(ctx, bucket, page.Events)
 			}
-			if err != nil && ctx.Err() == nil && passes(err) {
+			if err != nil && ctx.Err() == nil && isTransient(err) {
 				c.cfg.OnRetry(err)
-				if c.sleep(ctx, c.jitter(maxWait)) == nil {
+				if c.sleep(ctx, c.addJitter(maxWait)) == nil {
 					continue
 				}
 			}
@@ -74,7 +74,7 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 				return
 			}
 			for i := range page.Events {
-				if !yield(page.event(bucket, w.Cursor, i), nil) {
+				if !yield(page.toEvent(bucket, w.Cursor, i), nil) {
 					return
 				}
 			}
@@ -84,8 +84,8 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 }
 
 const (
-	opWatch   = "watch"
-	watchTime = 30 * time.Second // how long a node may hold a request while it waits for a change
+	opWatch     = "watch"
+	pollTimeout = 30 * time.Second // how long a node may hold a request while it waits for a change
 )
 
 // changesJSON is one page of events, with the cursor that follows them.
@@ -113,21 +113,21 @@ type valueJSON struct {
 	Expires     time.Time         `json:"expires"`
 }
 
-func (c *Client) changes(ctx context.Context, bucket string, w Watch) (p changesJSON, err error) {
+func (c *Client) pollChanges(ctx context.Context, bucket string, w Watch) (p changesJSON, err error) {
 	q := query{}
-	q.set("wait", watchTime.String(), true)
+	q.set("wait", pollTimeout.String(), true)
 	q.set("prefix", w.Prefix, w.Prefix != "")
 	q.set("since", w.Cursor, w.Cursor != "")
 	q.set("from", "now", w.Now && w.Cursor == "")
 	req := request{
 		op: opWatch, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/watch/" + bucket, query: url.Values(q),
-		deadline: deadline(watchTime),
+		timeout: attemptTimeout(pollTimeout),
 	}
-	ans, err := c.do(ctx, req)
+	res, err := c.do(ctx, req)
 	if err != nil {
 		return p, err
 	}
-	if err := json.Unmarshal(ans.body, &p); err != nil {
+	if err := json.Unmarshal(res.body, &p); err != nil {
 		return p, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the events: %w", err)}
 	}
 	return p, nil
@@ -173,7 +173,7 @@ func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object
 
 // toEvent converts the i-th event of the page. Only the last event gets the page's cursor. The others get
 // before, the cursor that preceded the page.
-func (p changesJSON) event(bucket, before string, i int) Event {
+func (p changesJSON) toEvent(bucket, before string, i int) Event {
 	in := p.Events[i]
 	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}
 	if i == len(p.Events)-1 {
@@ -198,7 +198,7 @@ func (p changesJSON) event(bucket, before string, i int) Event {
 
 // isTransient reports whether err may go away without intervention, because the cluster is unreachable or
 // busy.
-func passes(err error) bool {
+func isTransient(err error) bool {
 	e := kvError(err)
 	if e == nil {
 		return true

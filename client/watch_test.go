@@ -22,20 +22,20 @@ func TestWatch(t *testing.T) {
 	}
 	put("ann", "milk")
 	put("bob", "tea")
-	cursor := watched(t, c, client.Watch{Prefix: "a"}, "ann", []byte("milk"))
+	cursor := expectEvent(t, c, client.Watch{Prefix: "a"}, "ann", []byte("milk"))
 	large := bytes.Repeat([]byte("x"), 10_000)
 	put("bob", "coffee")
 	put("ann", string(large))
-	cursor = watched(t, c, client.Watch{Prefix: "a", Cursor: cursor}, "ann", large)
+	cursor = expectEvent(t, c, client.Watch{Prefix: "a", Cursor: cursor}, "ann", large)
 	if _, err := c.Delete(t.Context(), client.Key{Bucket: "carts", Name: "ann"}, client.Write{}); err != nil {
 		t.Fatal(err)
 	}
-	watched(t, c, client.Watch{Prefix: "a", Cursor: cursor}, "ann", nil)
+	expectEvent(t, c, client.Watch{Prefix: "a", Cursor: cursor}, "ann", nil)
 }
 
 // expectEvent checks the first event of a watch and returns its cursor. A nil data means that the key must be
 // deleted.
-func watched(t *testing.T, c *client.Client, w client.Watch, name string, data []byte) string {
+func expectEvent(t *testing.T, c *client.Client, w client.Watch, name string, data []byte) string {
 	t.Helper()
 	for e, err := range c.Watch(t.Context(), "carts", w) {
 		if err != nil {

@@ -24,22 +24,22 @@ func TestRealFailures(t *testing.T) {
 	}))
 	defer good.Close()
 
-	gone := refused(t)
-	c := open(t, Config{}, gone, cut.URL, hangup.URL, good.URL)
+	gone := closedPortURL(t)
+	c := newTestClient(t, Config{}, gone, cut.URL, hangup.URL, good.URL)
 	o, err := c.Get(t.Context(), key, Read{})
 	if err != nil || string(o.Siblings[0].Data) != "whole" || served.Load() != 1 {
 		t.Fatalf("got %+v, %v", o, err)
 	}
-	if _, err := open(t, Config{Attempts: 2}, gone).Get(t.Context(), key, Read{}); !unsent(err) {
+	if _, err := newTestClient(t, Config{Attempts: 2}, gone).Get(t.Context(), key, Read{}); !isDialError(err) {
 		t.Errorf("%v is not told as a refused connection", err)
 	}
 }
 
 // FuzzResponse checks that any response is parsed into a valid result or an error.
-func FuzzAnswer(f *testing.F) {
+func FuzzResponse(f *testing.F) {
 	f.Add(200, "text/plain", "c", "1", []byte("v"))
 	f.Add(300, "application/json", "c", "2", []byte(listOfTwo))
-	f.Add(503, "application/json", "", "-1", []byte(failure("unknown")))
+	f.Add(503, "application/json", "", "-1", []byte(quorumErrorJSON("unknown")))
 	f.Add(404, "text/html; charset=\xff", "", "x", []byte("\xff"))
 	f.Fuzz(func(t *testing.T, status int, contentType, context, number string, body []byte) {
 		h := http.Header{}
@@ -48,17 +48,17 @@ func FuzzAnswer(f *testing.F) {
 		} {
 			h.Set(name, value)
 		}
-		a := answer{status: status, header: h, length: int64(len(body)), body: body}
-		if e := a.failure(); e != nil {
+		a := response{status: status, header: h, length: int64(len(body)), body: body}
+		if e := a.toError(); e != nil {
 			if e.Code == "" || e.Message == "" && !a.isJSON() || e.RetryAfter < 0 || e.RetryAfter > time.Minute {
 				t.Fatalf("failure %+v", e)
 			}
 			return
 		}
-		if s := a.summary(); s.Siblings < 0 {
+		if s := a.parseSummary(); s.Siblings < 0 {
 			t.Fatalf("summary %+v", s)
 		}
-		if o, err := a.object(); err == nil && o.Context != context {
+		if o, err := a.parseObject(); err == nil && o.Context != context {
 			t.Fatalf("object %+v", o)
 		}
 	})

@@ -9,7 +9,7 @@ import (
 )
 
 // maxUpdateRounds limits how often [Client.Update] repeats its read and write.
-const maxRounds = 16
+const maxUpdateRounds = 16
 
 // Put stores v under key. Without w.Context it overwrites the key: it reads the key
 // itself and replaces every value that it finds, including values that the caller has
@@ -23,17 +23,17 @@ func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written
 	if err != nil && !IsNotFound(err) {
 		return Written{}, err
 	}
-	return c.put(ctx, key, v, w)
+	return c.sendPut(ctx, key, v, w)
 }
 
-func (c *Client) put(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
-	req := c.write("put", http.MethodPut, key, w)
+func (c *Client) sendPut(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
+	req := c.newWriteRequest("put", http.MethodPut, key, w)
 	req.body = v.Data
 	setHeader(req.header, "Content-Type", v.ContentType)
 	for name, value := range v.Meta {
 		req.header.Set(headerMeta+name, value)
 	}
-	return c.send(ctx, req)
+	return c.sendWrite(ctx, req)
 }
 
 // Delete removes the values of key that w.Context covers. Without w.Context it reads the key itself and
@@ -44,7 +44,7 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 	if err != nil {
 		return Written{}, err
 	}
-	return c.send(ctx, c.write("delete", http.MethodDelete, key, w))
+	return c.sendWrite(ctx, c.newWriteRequest("delete", http.MethodDelete, key, w))
 }
 
 // Update reads key, calls change with the result, and stores the returned value in place of the values that
@@ -60,7 +60,7 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Value, error), w Write) (Written, error) {
 	w.Blind, w.Overwrite = false, false
 	for round := 1; ; round++ {
-		o, err := c.Get(ctx, key, w.reading())
+		o, err := c.Get(ctx, key, w.readOptions())
 		if err != nil && !IsNotFound(err) {
 			return Written{}, err
 		}
@@ -72,11 +72,11 @@ func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Va
 		if err != nil {
 			return Written{}, err
 		}
-		done, err := c.put(ctx, key, v, w)
-		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxRounds {
+		done, err := c.sendPut(ctx, key, v, w)
+		if CodeOf(err) != kv.CodePrecondition || OutcomeOf(err) != kv.NotApplied || round == maxUpdateRounds {
 			return done, err
 		}
-		if err := c.sleep(ctx, c.backoff(course{attempts: round})); err != nil {
+		if err := c.sleep(ctx, c.backoffDelay(attemptLog{attempts: round})); err != nil {
 			return Written{}, &Error{Op: "put", Key: key, Outcome: kv.NotApplied, Err: err}
 		}
 	}
@@ -89,7 +89,7 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 	if w.Context != "" || w.Blind || w.Overwrite || w.Exclusive || w.Items {
 		return w, nil
 	}
-	s, err := c.Head(ctx, key, w.reading())
+	s, err := c.Head(ctx, key, w.readOptions())
 	if err == nil {
 		w.Context = s.Context
 		return w, nil
@@ -103,9 +103,9 @@ func (c *Client) withContext(ctx context.Context, op string, key kv.Key, w Write
 
 // newWriteRequest builds the request for a write. It generates a write id unless w has one, and all attempts
 // use that id.
-func (c *Client) write(op, method string, key kv.Key, w Write) request {
-	minted := w.WriteID.IsZero()
-	if minted {
+func (c *Client) newWriteRequest(op, method string, key kv.Key, w Write) request {
+	generated := w.WriteID.IsZero()
+	if generated {
 		w.WriteID = kv.NewWriteID(c.cfg.Now(), c.cfg.Random)
 	}
 	if w.Items && w.Timeout == 0 {
@@ -117,17 +117,17 @@ func (c *Client) write(op, method string, key kv.Key, w Write) request {
 	setHeader(header, "If-Match", w.IfMatch)
 	setHeader(header, "If-None-Match", w.IfNoneMatch)
 	return request{
-		op: op, method: method, key: key, query: w.query(), header: header,
-		deadline: deadline(w.Timeout), write: w.WriteID, counted: minted && (w.Exclusive || w.Items),
+		op: op, method: method, key: key, query: w.queryParams(), header: header,
+		timeout: attemptTimeout(w.Timeout), writeID: w.WriteID, sendAttempt: generated && (w.Exclusive || w.Items),
 	}
 }
 
-func (c *Client) send(ctx context.Context, req request) (Written, error) {
-	ans, err := c.do(ctx, req)
+func (c *Client) sendWrite(ctx context.Context, req request) (Written, error) {
+	res, err := c.do(ctx, req)
 	if err != nil {
 		return Written{}, err
 	}
-	return ans.written(req), nil
+	return res.parseWritten(req), nil
 }
 
 func setHeader(h http.Header, name, value string) {

@@ -62,20 +62,20 @@ func (z ZSet) Remove(ctx context.Context, items []string, w Write) (removed int,
 // Change sets, increments and removes items atomically.
 func (z ZSet) Change(ctx context.Context, change ZSetChange, w Write) (Changed, error) {
 	return z.client.changeItems(ctx, kindZSet, "change", z.key, changeJSON{
-		Set: named(change.Set, kv.NumberOf), Add: named(change.Add, kv.NumberOf), Remove: texts(change.Remove),
+		Set: toJSONMap(change.Set, kv.NumberOf), Add: toJSONMap(change.Add, kv.NumberOf), Remove: toTexts(change.Remove),
 	}, w)
 }
 
 // Score returns the score of an item. If the item does not exist, the error satisfies [IsNotFound].
 func (z ZSet) Score(ctx context.Context, item string, r Read) (float64, error) {
 	var score float64
-	err := z.client.look(ctx, kindZSet, "get", z.key, url.Values{"item": {item}}, r, &score)
+	err := z.client.queryKind(ctx, kindZSet, "get", z.key, url.Values{"item": {item}}, r, &score)
 	return score, err
 }
 
 // Items iterates over the items in span, sorted by name. The iteration stops after an error.
 func (z ZSet) Items(ctx context.Context, span Span, r Read) iter.Seq2[Scored, error] {
-	return pages(span, z.page(ctx, nil, r))
+	return paginate(span, z.pageLoader(ctx, nil, r))
 }
 
 // ByScore iterates over the items that s selects, sorted by score and then by name. The iteration stops after
@@ -90,35 +90,35 @@ func (z ZSet) ByScore(ctx context.Context, s Scores, r Read) iter.Seq2[Scored, e
 	if s.Highest {
 		chosen.Set("order", "desc")
 	}
-	return pages(Span{Limit: s.Limit}, z.page(ctx, chosen, r))
+	return paginate(Span{Limit: s.Limit}, z.pageLoader(ctx, chosen, r))
 }
 
 // pageLoader returns a function that loads one page of items, with the query parameters in chosen.
-func (z ZSet) page(ctx context.Context, chosen url.Values, r Read) func(url.Values) ([]Scored, jsontext.Text, error) {
+func (z ZSet) pageLoader(ctx context.Context, chosen url.Values, r Read) func(url.Values) ([]Scored, jsontext.Text, error) {
 	return func(page url.Values) ([]Scored, jsontext.Text, error) {
 		maps.Copy(page, chosen)
-		var answer struct {
+		var result struct {
 			Items []struct {
 				Item  jsontext.Text
 				Score float64
 			}
 			Next jsontext.Text
 		}
-		err := z.client.look(ctx, kindZSet, "list", z.key, page, r, &answer)
-		items := make([]Scored, len(answer.Items))
-		for i, item := range answer.Items {
+		err := z.client.queryKind(ctx, kindZSet, "list", z.key, page, r, &result)
+		items := make([]Scored, len(result.Items))
+		for i, item := range result.Items {
 			items[i] = Scored{string(item.Item), item.Score}
 		}
-		return items, answer.Next, err
+		return items, result.Next, err
 	}
 }
 
 // Count returns the number of items in the sorted set.
 func (z ZSet) Count(ctx context.Context, r Read) (int, error) {
-	return z.client.count(ctx, kindZSet, z.key, r)
+	return z.client.countItems(ctx, kindZSet, z.key, r)
 }
 
 // Delete removes the whole set and returns how many items it had.
 func (z ZSet) Delete(ctx context.Context, w Write) (removed int, err error) {
-	return z.client.remove(ctx, kindZSet, z.key, w)
+	return z.client.deleteKind(ctx, kindZSet, z.key, w)
 }

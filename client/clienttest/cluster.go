@@ -38,7 +38,7 @@ func New(tb testing.TB) *Cluster {
 func Start() *Cluster {
 	c := &Cluster{}
 	var err error
-	if c.node, err = startNode(c.now, c.refusal); err != nil {
+	if c.node, err = startNode(c.now, c.injectedError); err != nil {
 		panic(err) // opening an empty in-memory store cannot fail
 	}
 	c.URL = "http://" + c.node.listener.Addr().String()
@@ -77,7 +77,7 @@ func (c *Cluster) Refuse(f func(method string, key kv.Key) *kv.Error) {
 }
 
 // injectedError returns the error that the function passed to Refuse has for a request, or nil.
-func (c *Cluster) refusal(method string, key kv.Key) error {
+func (c *Cluster) injectedError(method string, key kv.Key) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.refuse == nil {

@@ -11,93 +11,93 @@ import (
 )
 
 // interceptor passes requests on to the coordinator, unless the test refuses them. It implements [api.KV].
-type door struct {
-	coordinator *coordinator.Coordinator
-	buckets     *buckets
-	refusal     func(method string, key kv.Key) error
+type interceptor struct {
+	coordinator   *coordinator.Coordinator
+	buckets       *buckets
+	injectedError func(method string, key kv.Key) error
 }
 
 // admit returns the error that the test injects for a request, or nil. It also lowers n, r and w to 1,
 // because there is only one replica. It leaves quorums above n unchanged, so that the coordinator rejects
 // them.
-func (d *door) enter(method string, key kv.Key, o *coordinator.Options) error {
+func (d *interceptor) admit(method string, key kv.Key, o *coordinator.Options) error {
 	of, _ := d.buckets.Table().Get(key.Bucket)
 	if n := cmp.Or(o.N, of.N, defaults.N); max(o.R.Of(n), o.W.Of(n)) <= n {
 		o.N, o.R, o.W = 1, coordinator.One, coordinator.One
 	}
-	return d.refusal(method, key)
+	return d.injectedError(method, key)
 }
 
-func (d *door) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
+func (d *interceptor) Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error) {
 	method := http.MethodGet
 	if g.NoValues {
 		method = http.MethodHead
 	}
-	if err := d.enter(method, g.Key, &g.Options); err != nil {
+	if err := d.admit(method, g.Key, &g.Options); err != nil {
 		return coordinator.Got{}, err
 	}
 	return d.coordinator.Get(ctx, g)
 }
 
-func (d *door) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (d *interceptor) Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	method := http.MethodPut
 	if p.Tombstone {
 		method = http.MethodDelete
 	}
-	if err := d.enter(method, p.Key, &p.Options); err != nil {
+	if err := d.admit(method, p.Key, &p.Options); err != nil {
 		return coordinator.PutDone{}, err
 	}
 	return d.coordinator.Put(ctx, p)
 }
 
-func (d *door) Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+func (d *interceptor) Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error) {
 	method := http.MethodPost
 	if e.Ops[0].Exclusive {
 		method = http.MethodPut
 	}
-	if err := d.enter(method, e.Key, &e.Options); err != nil {
+	if err := d.admit(method, e.Key, &e.Options); err != nil {
 		return coordinator.Edited{}, err
 	}
 	return d.coordinator.Edit(ctx, e)
 }
 
-func (d *door) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	if err := d.enter(http.MethodDelete, e.Key, &e.Options); err != nil {
+func (d *interceptor) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+	if err := d.admit(http.MethodDelete, e.Key, &e.Options); err != nil {
 		return 0, err
 	}
 	return d.coordinator.Clear(ctx, e, kinds...)
 }
 
-func (d *door) Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
-	if err := d.enter(http.MethodPost, e.Key, &e.Options); err != nil {
+func (d *interceptor) Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error) {
+	if err := d.admit(http.MethodPost, e.Key, &e.Options); err != nil {
 		return 0, err
 	}
 	return d.coordinator.Expire(ctx, e, after)
 }
 
-func (d *door) Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error) {
-	if err := d.enter(http.MethodGet, l.Key, &l.Options); err != nil {
+func (d *interceptor) Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error) {
+	if err := d.admit(http.MethodGet, l.Key, &l.Options); err != nil {
 		return coordinator.Looked{}, err
 	}
 	return d.coordinator.Look(ctx, l)
 }
 
-func (d *door) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
-	if err := d.enter(http.MethodGet, q.Key, &q.Options); err != nil {
+func (d *interceptor) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
+	if err := d.admit(http.MethodGet, q.Key, &q.Options); err != nil {
 		return nil, false, err
 	}
 	return d.coordinator.ByScore(ctx, q)
 }
 
-func (d *door) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
-	if err := d.enter(http.MethodGet, key, &o); err != nil {
+func (d *interceptor) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
+	if err := d.admit(http.MethodGet, key, &o); err != nil {
 		return 0, err
 	}
 	return d.coordinator.Count(ctx, o, key, kind)
 }
 
-func (d *door) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
-	if err := d.enter(http.MethodGet, kv.Key{Bucket: l.Bucket}, &l.Options); err != nil {
+func (d *interceptor) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+	if err := d.admit(http.MethodGet, kv.Key{Bucket: l.Bucket}, &l.Options); err != nil {
 		return coordinator.Listed{}, err
 	}
 	return d.coordinator.List(ctx, l)

@@ -48,13 +48,13 @@ type node struct {
 }
 
 // startNode starts an empty node. The node refuses each request for which injectedError returns an error.
-func startNode(now func() time.Time, refusal func(method string, key kv.Key) error) (*node, error) {
+func startNode(now func() time.Time, injectedError func(method string, key kv.Key) error) (*node, error) {
 	layout, err := ring.Compute(ring.ClusterID{1}, 1, []ring.Member{{ID: self, Name: "n1", Address: "n1:1", Weight: 1}}, 1, nil)
 	if err != nil {
 		return nil, err
 	}
-	var in alone
-	if in.view, err = in.view.With(layout); err != nil {
+	var member singleMember
+	if member.view, err = member.view.With(layout); err != nil {
 		return nil, err
 	}
 	n := &node{clock: kv.NewClock(now)}
@@ -64,25 +64,25 @@ func startNode(now func() time.Time, refusal func(method string, key kv.Key) err
 	}
 	log := zap.NewNop()
 	own, err := replica.New(replica.Config{
-		Self: self, Store: n.store, View: in.View, Ahead: in.View, Standing: in, Suspect: in.Doubt,
+		Self: self, Store: n.store, View: member.View, Ahead: member.View, Standing: member, Suspect: member.Doubt,
 		Clock: n.clock, Log: log,
 	})
 	if err != nil {
 		return nil, err
 	}
-	n.peers = peer.NewClient(peer.Config{Self: self, Local: own, Merger: own, Views: in})
+	n.peers = peer.NewClient(peer.Config{Self: self, Local: own, Merger: own, Views: member})
 	known := &buckets{now: now}
 	n.coordinator = coordinator.New(coordinator.Config{
-		Self: self, Cluster: in, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get,
+		Self: self, Cluster: member, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get,
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
 	}, nil)
 	known.coordinator = n.coordinator
-	n.watches = watch.New(watched{in, n}, n.coordinator, own, new(watch.PendingLogs), nil)
-	return n, n.serve(&door{n.coordinator, known, refusal}, now, log)
+	n.watches = watch.New(watchNodes{member, n}, n.coordinator, own, new(watch.PendingLogs), nil)
+	return n, n.serve(&interceptor{n.coordinator, known, injectedError}, now, log)
 }
 
 // serve starts the HTTP API on a loopback port.
-func (n *node) serve(d *door, now func() time.Time, log *zap.Logger) (err error) {
+func (n *node) serve(d *interceptor, now func() time.Time, log *zap.Logger) (err error) {
 	type repairs = admin.Repairs // the alias renames the embedded field, which would otherwise hide the method Repairs
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
@@ -124,17 +124,17 @@ func (inspector) Checks() []schema.Check  { return nil }
 
 // singleMember is the cluster state of one member that is always in sync. It implements [message.Cluster],
 // [peer.Views] and [replica.Standing].
-type alone struct{ view ring.View }
+type singleMember struct{ view ring.View }
 
-func (a alone) View() ring.View                 { return a.view }
-func (alone) Learn(ring.View) error             { return nil }
-func (alone) Alive(kv.NodeID) bool              { return true }
-func (alone) Registered() bool                  { return true }
-func (alone) Standing(uint16, []kv.NodeID) bool { return true }
-func (alone) Doubted(uint16, uint8) bool        { return false }
-func (alone) Doubts() int                       { return 0 }
-func (alone) Doubt(uint16, uint8)               {}
-func (alone) BeforeUnsynced() error             { return nil }
+func (a singleMember) View() ring.View                 { return a.view }
+func (singleMember) Learn(ring.View) error             { return nil }
+func (singleMember) Alive(kv.NodeID) bool              { return true }
+func (singleMember) Registered() bool                  { return true }
+func (singleMember) Standing(uint16, []kv.NodeID) bool { return true }
+func (singleMember) Doubted(uint16, uint8) bool        { return false }
+func (singleMember) Doubts() int                       { return 0 }
+func (singleMember) Doubt(uint16, uint8)               {}
+func (singleMember) BeforeUnsynced() error             { return nil }
 
 // buckets holds the properties of buckets. It implements [api.Buckets].
 type buckets struct {

@@ -8,22 +8,22 @@ import (
 )
 
 // watchNodes presents the single node as the cluster that watches read from. It implements [watch.Nodes].
-type watched struct {
-	alone
+type watchNodes struct {
+	singleMember
 
 	node *node
 }
 
-func (watched) Members() []kv.NodeID              { return []kv.NodeID{self} }
-func (w watched) Partitions() int                 { return w.view.Partitions() }
-func (w watched) Partition(key kv.Key) uint16     { return uint16(w.view.Partition(key.Hash())) }
-func (watched) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
+func (watchNodes) Members() []kv.NodeID              { return []kv.NodeID{self} }
+func (w watchNodes) Partitions() int                 { return w.view.Partitions() }
+func (w watchNodes) Partition(key kv.Key) uint16     { return uint16(w.view.Partition(key.Hash())) }
+func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
 
-func (w watched) News(ctx context.Context, _ kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
+func (w watchNodes) News(ctx context.Context, _ kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	return w.node.watches.News(ctx, req)
 }
 
-func (w watched) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
+func (w watchNodes) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	return w.node.watches.Scan(ctx, req)
 }
 
