@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// cluster is what the keys of a cluster hold, by digests.
+// cluster models a cluster as a map from keys to digests.
 type cluster map[kv.Key]uint64
 
 func (c cluster) looks(space backup.Space) []backup.Look {
@@ -32,7 +32,7 @@ func (c cluster) looks(space backup.Space) []backup.Look {
 	return out
 }
 
-// backUp returns the index after a backup, and how many records it wrote.
+// backUp runs a backup, and returns the new index and the number of records written.
 func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x backup.Index, written int) {
 	u := backup.NewUpdate(old, space, c.looks(space))
 	var read []kv.Key
@@ -64,8 +64,8 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 	return x, written
 }
 
-// TestIndexFollowsCluster: after each backup the index has just what the cluster does, and
-// what did not change was not written again, save what wears out.
+// After each backup the index matches the cluster exactly, and unchanged records were written again only if
+// their pack was stale.
 func TestIndexFollowsCluster(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		space := backup.Space(1 << rapid.IntRange(0, 4).Draw(t, "space"))
@@ -104,7 +104,7 @@ func TestIndexFollowsCluster(t *testing.T) {
 	})
 }
 
-// TestSent: what nodes send is taken as it is.
+// Records in the format that nodes send are passed through without being parsed.
 func TestSent(t *testing.T) {
 	var sent []byte
 	keys := []kv.Key{{Bucket: "b", Name: "k"}, {Bucket: "b", Name: "a b/\xff", Kind: kv.ItemSet, Item: " "}}
@@ -166,7 +166,7 @@ func TestOver(t *testing.T) {
 	}
 }
 
-// TestThen: the numbers of another cluster say nothing.
+// The reap numbers in a backup do not apply to another cluster.
 func TestThen(t *testing.T) {
 	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
 	if m.Then("a", 1) != 7 || m.Then("b", 1) != 0 || m.Then("a", 9) != 0 {

@@ -1,9 +1,9 @@
-// Package backup is what a backup of a cluster is made of, and the decisions about it:
-// which records changed since the last one, what of the old packs is worn out, and what
-// it all says when it is read again. It touches no disk; package vault does.
+// Package backup defines the backup format and the decisions that need no I/O: which records have changed
+// since the last backup, which packs should be rewritten, and in which order records are restored. Package
+// repository reads and writes the files.
 //
-// A backup keeps each record as a line of JSON, followed by the bytes of its values, in
-// packs compressed by zstd. An index says in which pack each record of some partitions
-// is; a manifest names the indexes. Packs and indexes are named by their SHA-256 and
-// never change, so that the next backup refers to whatever is still right.
+// A record is stored as a line of JSON followed by the bytes of its values. Records are collected in packs,
+// which are compressed with zstd. An index lists the pack of every record in a span (a range of partitions),
+// and a manifest lists the indexes of one backup. Packs and indexes are named by their SHA-256 and never
+// change, so an incremental backup can refer to all files that are still current.
 package backup

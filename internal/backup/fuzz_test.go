@@ -38,7 +38,7 @@ func FuzzFiles(f *testing.F) {
 		wiretest.Decoder(func(b []byte) (backup.Record, error) {
 			return backup.NewReader(bytes.NewReader(b)).NextSent()
 		}, backup.AppendSent(nil, key, 1, pack)),
-		// A restored record goes to other owners, so their decoder must accept it.
+		// A restored record is sent to other replicas, so their decoder must accept it.
 		wiretest.Of(func(b []byte) (kv.Record, error) {
 			if r, err := backup.NewReader(bytes.NewReader(b)).Next(); err == nil {
 				return r.Record, nil

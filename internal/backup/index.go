@@ -18,24 +18,24 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Index says where the records of some partitions are.
+// Index lists the pack that holds each record of a range of partitions.
 type Index struct {
 	Packs   []Pack
 	Entries []Entry
 }
 
-// Pack is a file of records.
+// Pack describes a file of records.
 type Pack struct {
 	Name    string `json:"name"`
-	Records int    `json:"records"` // that it holds, those included that were replaced since
+	Records int    `json:"records"` // number of records in the file, including superseded ones
 	Bytes   uint64 `json:"bytes"`
 }
 
-// Entry says where a record is, and what it was.
+// Entry holds the key and digest of a record, and the pack that contains it.
 type Entry struct {
 	Key    kv.Key
 	Digest uint64
-	Pack   int // the place among the packs of the index
+	Pack   int // position in Index.Packs
 }
 
 // Space is the number of partitions of a cluster, a power of two.
@@ -43,17 +43,17 @@ type Space int
 
 // Partition returns the partition of a key.
 func (s Space) Partition(k kv.Key) int {
-	return int(k.Hash() >> (64 - bits.TrailingZeros(uint(s)))) // a shift by 64 leaves 0
+	return int(k.Hash() >> (64 - bits.TrailingZeros(uint(s)))) // with one partition, the shift by 64 yields 0
 }
 
-// indexHead is the first line of an index.
+// indexHeader is the first line of an index.
 type indexHead struct {
 	Packs []Pack `json:"packs"`
 }
 
-// Encode writes the index as text, for people and programs that know no Starling: a line
-// of JSON with the packs, then a line for each record: digest, number of the pack from 0,
-// bucket and key and, of an item, its kind and name.
+// Encode returns the index as text that can be read without Starling. The first line is JSON and lists the
+// packs. Each further line describes a record: its digest, the zero-based number of its pack, its bucket and
+// key and, for a collection item, its kind and name.
 func (x Index) Encode() ([]byte, error) {
 	var out bytes.Buffer
 	head, err := json.Marshal(indexHead{x.Packs})
@@ -78,8 +78,8 @@ func appendEntry(dst []byte, e Entry) []byte {
 	return append(dst, '\n')
 }
 
-// ReadIndex reads what [Index.Encode] writes. fileSize is the size of the compressed file: the
-// memory that ReadIndex takes is at most proportional to it.
+// ReadIndex parses the output of [Index.Encode]. fileSize is the size of the compressed file, and ReadIndex
+// allocates at most a fixed multiple of it.
 func ReadIndex(text io.Reader, fileSize int) (Index, error) {
 	var x Index
 	lines := bufio.NewScanner(text)
@@ -145,7 +145,7 @@ func parseEntry(line string) (e Entry, err error) {
 	return e, e.Key.Validate()
 }
 
-// Of returns the entries by partition, those of the partitions from first to last.
+// ByPartition groups the entries of the partitions first to last by partition.
 func (x Index) Of(space Space, first, last int) map[int][]Entry {
 	out := make(map[int][]Entry)
 	for _, e := range x.Entries {
@@ -171,7 +171,8 @@ func (x Index) ByPack(keep func(kv.Key) bool) []map[kv.Key]Entry {
 	return out
 }
 
-// TreeOf returns the hash tree that a node has of records, all of one partition.
+// TreeOf returns the Merkle tree that a node would have for the entries, which must all belong to one
+// partition.
 func TreeOf(entries []Entry) (t merkle.Tree) {
 	for _, e := range entries {
 		t.Apply(merkle.Added(merkle.ID{}, e.Key.Leaf(), e.Digest))
@@ -179,8 +180,7 @@ func TreeOf(entries []Entry) (t merkle.Tree) {
 	return t
 }
 
-// Tidy returns x without packs that it does not need, its entries in the order of their
-// keys: so they compress best.
+// Compact returns x without unreferenced packs, and with its entries sorted by key, which compresses best.
 func (x Index) Tidy() Index {
 	used := x.used()
 	place := make([]int, len(x.Packs))
@@ -198,7 +198,7 @@ func (x Index) Tidy() Index {
 	return out
 }
 
-// Bytes returns the size of all packs.
+// Bytes returns the total size of the packs.
 func (x Index) Bytes() (n uint64) {
 	for _, p := range x.Packs {
 		n += p.Bytes
@@ -206,7 +206,7 @@ func (x Index) Bytes() (n uint64) {
 	return n
 }
 
-// Join returns an index of what both have.
+// Join returns an index with the packs and entries of both x and o.
 func (x Index) Join(o Index) Index {
 	out := Index{Packs: slices.Concat(x.Packs, o.Packs), Entries: slices.Clone(x.Entries)}
 	for _, e := range o.Entries {
@@ -216,7 +216,7 @@ func (x Index) Join(o Index) Index {
 	return out
 }
 
-// used counts the entries of each pack.
+// entriesPerPack counts the entries that refer to each pack.
 func (x Index) used() []int {
 	n := make([]int, len(x.Packs))
 	for _, e := range x.Entries {
@@ -225,20 +225,19 @@ func (x Index) used() []int {
 	return n
 }
 
-// Packs wear out: what was replaced since still takes room, and many small ones make a
-// restore slow.
+// Thresholds for merging packs. Many small packs make a restore slow.
 const (
-	manyPacks = 16 // of an index
-	mergeAt   = 2  // packs that are written anew at once where there are more
+	manyPacks = 16 // number of packs in an index above which some are merged
+	mergeAt   = 2  // number of packs that one backup rewrites in that case
 )
 
-// Renew returns x without the records of packs that are worn out: those that hold more old
-// records than present ones and, where there are many packs, the smallest. The next backup
-// writes their records again.
+// WithoutStalePacks returns x without the entries of the packs that should be rewritten, so that the next
+// backup writes those records again. These are the packs in which most records are superseded and, if there
+// are many packs, the smallest ones.
 func (x Index) Renew() Index {
 	used := x.used()
 	worn := make([]bool, len(x.Packs))
-	order := make([]int, 0, len(x.Packs)) // of the others, the smallest first
+	order := make([]int, 0, len(x.Packs)) // positions of the packs that are at least half current
 	for i, p := range x.Packs {
 		if worn[i] = 2*used[i] < p.Records; !worn[i] {
 			order = append(order, i)

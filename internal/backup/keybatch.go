@@ -27,13 +27,13 @@ type KeyBatch struct {
 	Kinds uint8 `json:"kinds"`
 	// Expires is when the key expires, in Unix milliseconds, or 0 if it does not.
 	Expires int64 `json:"expires,omitempty"`
-	// ChainBegun and ChainUnfinished report that the key's list or stream also has records in an
-	// earlier batch, or in a later one.
+	// ListBegun and ListUnfinished report that the key's list or stream also has records in an earlier batch,
+	// or in a later one.
 	ChainBegun      bool `json:"chain_begun,omitempty"`
 	ChainUnfinished bool `json:"chain_unfinished,omitempty"`
 }
 
-// Held reports whether the key held data of the given kind.
+// HasKind reports whether the key held data of the given kind.
 func (b *KeyBatch) Held(kind kv.ItemKind) bool { return b.Kinds&(1<<kind) != 0 }
 
 // Bytes returns the size of the batch's records in a request.
@@ -44,7 +44,7 @@ func (b *KeyBatch) Bytes() (n int) {
 	return n
 }
 
-// IsChain reports whether a record is part of a list or a stream.
+// IsListOrStream reports whether a record is part of a list or a stream.
 func IsChain(key kv.Key) bool { return key.Kind == kv.ItemList || key.Kind == kv.ItemStream }
 
 // SplitKey divides all records of one key into batches, which must be restored in order. It

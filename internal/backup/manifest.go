@@ -11,70 +11,70 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Hashes is the version of the digests that this release makes.
+// HashVersion is the version of the digests that this release computes.
 const Hashes = merkle.HashVersion
 
-// The format of a manifest, and of all that it refers to. A backup gets the lowest one that can hold its records, so that
-// release 0.3 can restore it if possible.
+// Format versions of a manifest and the files that it refers to. A backup uses the lowest version that can
+// hold its records, so that release 0.3 can restore it if possible.
 const (
 	formatVersion   = 1
-	formatLongNames = 2 // there may be items with long names: see [kv.StoredName]
+	formatLongNames = 2 // items may have long names: see [kv.StoredName]
 )
 
-// Manifest is one backup: what there was at a time, and where it is.
+// Manifest describes one backup: the state of the cluster, and the indexes that locate its records.
 type Manifest struct {
 	Format  int       `json:"format"`
 	ID      string    `json:"id"`
-	Time    time.Time `json:"time"` // when it began
+	Time    time.Time `json:"time"` // when the backup began
 	Cluster string    `json:"cluster_id"`
 	Release string    `json:"release"`
-	// Hashes is the [merkle.HashVersion] of the trees.
+	// Hashes is the [merkle.HashVersion] of the Merkle trees.
 	Hashes int    `json:"hash_version"`
 	Parts  []Part `json:"partitions"`
 	Spans  []Span `json:"spans"`
-	// Buckets are the properties of buckets, as GET /buckets shows them, and Deletes how
-	// often each bucket had been deleted.
+	// Buckets holds the properties of the buckets, as GET /buckets returns them. Deletes counts how often
+	// each bucket had been deleted.
 	Buckets []json.RawMessage `json:"buckets,omitempty"`
 	Deletes map[string]uint64 `json:"deletes,omitempty"`
-	// Keys counts the keys, and Records what they consist of: each item is a record.
+	// Keys and Records count the keys and their records. Each item of a collection is a record of its own.
 	Keys    uint64 `json:"keys"`
 	Records uint64 `json:"records"`
-	Bytes   uint64 `json:"bytes"` // of all that it refers to, as it is stored
-	New     uint64 `json:"new"`   // of these, what was written for it
-	// Away are the owners that could not be asked, and of how many partitions.
+	Bytes   uint64 `json:"bytes"` // stored size of all files that the backup refers to
+	New     uint64 `json:"new"`   // the part of Bytes that this backup wrote
+	// Unreachable maps each replica that could not be reached to the number of partitions affected.
 	Away map[string]int `json:"away,omitempty"`
 }
 
-// Part is one partition.
+// Part summarizes one partition in a manifest.
 type Part struct {
-	Reap    uint64      `json:"reap,omitempty"` // its reap number before it was read
-	Root    merkle.Node `json:"root,omitempty"` // the hash of its records
+	Reap    uint64      `json:"reap,omitempty"` // reap number (round of tombstone garbage collection) before the partition was read
+	Root    merkle.Node `json:"root,omitempty"` // root of the Merkle tree of its records
 	Records uint64      `json:"records,omitempty"`
-	Items   uint64      `json:"items,omitempty"` // of these, those beyond the first of each key
+	Items   uint64      `json:"items,omitempty"` // number of records minus number of keys
 }
 
-// Span is a row of partitions that have one index.
+// Span is a range of consecutive partitions that share one index.
 type Span struct {
 	First int    `json:"first"`
 	Last  int    `json:"last"`
-	Index string `json:"index,omitempty"` // none if there are no records
-	Bytes uint64 `json:"bytes,omitempty"` // of the index and its packs
+	Index string `json:"index,omitempty"` // file name of the index; empty if the span has no records
+	Bytes uint64 `json:"bytes,omitempty"` // size of the index and its packs
 }
 
-// NoteKey raises the format of the backup if a record needs that.
+// NoteKey raises the format version of the backup if the key requires it.
 func (m *Manifest) NoteKey(key kv.Key) {
 	if key.HasLongName() {
 		m.Format = formatLongNames
 	}
 }
 
-// Encode writes the manifest.
+// Encode sets the version fields of the manifest and returns it as JSON.
 func (m *Manifest) Encode() ([]byte, error) {
 	m.Format, m.Hashes = max(m.Format, formatVersion), merkle.HashVersion
 	return json.Marshal(m)
 }
 
-// DecodeManifest reads what [Manifest.Encode] writes.
+// DecodeManifest parses and validates the output of [Manifest.Encode].
 func DecodeManifest(b []byte) (*Manifest, error) {
 	if err := checkElements(b, maxManifestElements); err != nil {
 		return nil, err
@@ -103,12 +103,12 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 	return &m, nil
 }
 
-// Space returns the number of its partitions.
+// Space returns the number of partitions of the cluster that was backed up.
 func (m *Manifest) Space() Space { return Space(len(m.Parts)) }
 
-// Then returns the reap number of a partition with which a cluster compares its own: the
-// one that the records were read under or, in another cluster than theirs, the one that
-// its partitions began with.
+// ReapNumber returns the reap number (round of tombstone garbage collection) that a restoring cluster
+// compares with its own. For the cluster that was backed up, this is the partition's number when it was read.
+// For any other cluster it is the initial number, 0.
 func (m *Manifest) Then(cluster string, partition int) uint64 {
 	if m.Cluster != cluster || partition < 0 || partition >= len(m.Parts) {
 		return 0
@@ -116,8 +116,8 @@ func (m *Manifest) Then(cluster string, partition int) uint64 {
 	return m.Parts[partition].Reap
 }
 
-// Over returns the partitions that have records of those from first to last of another
-// number of partitions.
+// MapRange returns the range of partitions in the other space that overlaps the partitions first to last of
+// s.
 func (s Space) Over(first, last int, other Space) (from, to int) {
 	if other >= s {
 		wide := int(other / s)
@@ -127,12 +127,12 @@ func (s Space) Over(first, last int, other Space) (from, to int) {
 	return first / wide, last / wide
 }
 
-// spanRecords is about how many records one index has.
+// spanRecords is the approximate number of records in one index.
 const spanRecords = 1 << 14
 
-// Cut deals the partitions to spans, for about so many records. It keeps the spans of
-// the backup before, if there is one, as long as these do: of a span that is the same
-// nothing is written.
+// DivideSpans divides the partitions into spans of about spanRecords records. It keeps the boundaries of the
+// previous backup's spans while their number is within a factor of four of the ideal, because an unchanged
+// span need not be written again.
 func Cut(space Space, records uint64, before []Span) []Span {
 	want := 1 << bits.Len64(records/spanRecords)
 	want = min(want, int(space))

@@ -10,9 +10,10 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// In a bucket with homes, a committed write may exist only as a pending write in its group's log record. A restore needs
-// nothing but that record, because the next home applies the write. A large pending value is an attachment of the log record.
-// Packs hold attachments in the line of JSON, where release 0.3 ignores them and can still read the records that follow.
+// In a bucket with homes (where one replica orders the writes of a key), a committed write may exist only as
+// a pending write in the log record of its key group. A restore needs nothing but that record, because the
+// next home applies the write. A large pending value is an attachment of the log record. Packs hold
+// attachments in the line of JSON, where release 0.3 ignores them and can still read the records that follow.
 
 // addAttachments copies the contents of the attachments of r from values into j.
 func addAttachments(j *kvjson.Record, r kv.Record, values [][]byte) {

@@ -7,43 +7,44 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Look is what an owner of a partition holds of it, after it has merged what the others
-// do.
+// Summary describes the data that one replica holds of a partition, after it has merged the data of the other
+// replicas.
 type Look struct {
 	Partition int
-	Reap      uint64 // its reap number before
+	Reap      uint64 // reap number (round of tombstone garbage collection) before the merge
 	Tree      merkle.Tree
-	Away      []string // members that it did not reach
-	// Before names the owners that come first in the partition's list of owners. Writes that
-	// only these owners have are missing in this Look.
+	Away      []string // replicas that could not be reached
+	// Preceding names the replicas that come before this one in the partition's preference list. Writes that
+	// only they have are missing from this Summary.
 	Before []string
-	// Snapshot is the id of the owner's snapshot that Tree describes, or 0 if there is none.
+	// Snapshot is the ID of the replica's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
-	// Unsettled says that the snapshot may hold only a part of an atomic change, because the owner
-	// kept receiving writes from another home, or because of NoQuorum.
+	// Unsettled means that the snapshot may hold only part of an atomic change, either because the replica
+	// kept receiving writes from another home (the node that orders a key's writes), or because of NoQuorum.
 	Unsettled bool
-	// NoQuorum says that the owner has merged too few replicas to have every acknowledged write to a bucket with homes.
+	// NoQuorum means that too few replicas were merged to guarantee every acknowledged write to a
+	// linearizable bucket.
 	NoQuorum bool
 }
 
-// Want names leaves of a partition whose records are to be read.
+// Want names the Merkle leaves of a partition whose records a backup must read.
 type Want struct {
 	Partition int
 	Leaves    []uint8
-	Snapshot  uint64 // from [Look]; 0 reads the present records
+	Snapshot  uint64 // snapshot ID from [Summary]; 0 reads the current records
 }
 
-// Update makes the index of a span follow what a cluster holds: the records of leaves that
-// differ are read, and written where they are not what the last backup has.
+// Update brings the index of a span up to date with the cluster. The caller reads the records of the Merkle
+// leaves that differ (Wants), and writes the records that the last backup lacks.
 type Update struct {
 	Wants []Want
 
 	index Index
-	known map[kv.Key]Entry // of the leaves that are read
+	known map[kv.Key]Entry // the last backup's entries in the leaves that are being read
 }
 
-// NewUpdate begins with the index of the last backup, an empty one if there is none, and
-// with what the owners of its partitions told.
+// NewUpdate starts an update from the index of the last backup, which may be empty, and the current summaries
+// of the span's partitions.
 func NewUpdate(old Index, space Space, looks []Look) *Update {
 	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
 	if len(looks) == 0 {
@@ -68,8 +69,8 @@ func NewUpdate(old Index, space Space, looks []Look) *Update {
 	return u
 }
 
-// Take notes a record of a leaf that was wanted, and reports whether it is to be written:
-// then it will be in the next pack that is [Update.Packed].
+// AddRecord adds a record of a wanted leaf to the index, and reports whether the caller must write it. If so,
+// it must be in the next pack passed to [Update.AddPack].
 func (u *Update) Take(r Record) (write bool) {
 	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
 		u.index.Entries = append(u.index.Entries, e)
@@ -79,16 +80,16 @@ func (u *Update) Take(r Record) (write bool) {
 	return true
 }
 
-// Packed says in which pack the records are that were written since the last one.
+// AddPack registers the pack that holds the records written since the previous pack.
 func (u *Update) Packed(p Pack) { u.index.Packs = append(u.index.Packs, p) }
 
-// Index returns what the span holds now. All that was written must be packed.
+// Index returns the updated index. All written records must have been covered by AddPack.
 func (u *Update) Index() Index { return u.index.Tidy() }
 
-// Same reports whether a partition is as the last backup has it.
+// Matches reports whether the partition is unchanged since p was recorded.
 func (p Part) Same(l Look) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
 
-// PartOf returns what a manifest says of a partition.
+// PartOf returns the manifest's entry for a partition with the given summary and records.
 func PartOf(l Look, entries []Entry) Part {
 	tree, keys := TreeOf(entries), make(map[kv.Key]struct{}, len(entries))
 	for _, e := range entries {

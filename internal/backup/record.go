@@ -13,22 +13,22 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// ErrDamaged is matched by the errors of what reads something that no backup holds.
+// ErrDamaged is wrapped by all errors about corrupt or malformed backup data.
 var ErrDamaged = errors.New("the backup is damaged")
 
 // Record is a record in a backup.
 type Record struct {
 	Key       kv.Key
-	Partition int // in the cluster that it was saved from
+	Partition int // partition in the cluster that was backed up
 	Record    kv.Record
-	Blobs     []kv.Blob // its external values
-	Digest    uint64    // as [kv.Digest] makes it
-	Raw       []byte    // as it stands in the pack; valid until the next one is read
+	Blobs     []kv.Blob // values that are stored outside the record
+	Digest    uint64    // computed by [kv.Digest]
+	Raw       []byte    // encoding in the pack; valid until the next record is read
 }
 
-// AppendRecord appends a record as packs hold it: a line of JSON, the bytes of its values
-// in the order of its siblings, and the end of a line. values has an element for each
-// sibling; only those of values, name tails and attachments are used.
+// AppendRecord appends a record in pack format: a line of JSON, the bytes of its values in sibling order, and
+// a newline. values has one element per sibling, of which only those of values, name tails and attachments
+// are used.
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
 	j := kvjson.New(key, partition, r).Complete(r)
 	addAttachments(j, r, values)
@@ -45,15 +45,14 @@ func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][
 	return append(dst, '\n'), nil
 }
 
-// AppendSent appends a record as nodes send it: a line as that of an index, with the length
-// of the record in the place of the pack; then the record. So who keeps it need not look
-// into it.
+// AppendSent appends a record in the format that nodes send: an index line with the record's length in place
+// of the pack number, followed by the record. The receiver can thus store the record without parsing it.
 func AppendSent(dst []byte, key kv.Key, digest uint64, record []byte) []byte {
 	return append(appendEntry(dst, Entry{Key: key, Digest: digest, Pack: len(record)}), record...)
 }
 
-// NextSent returns the next record of what [AppendSent] has written: its key, its digest
-// and its raw form. Its error is that of [Reader.Next].
+// NextSent reads the next record written by [AppendSent], and fills in only its Key, Digest and Raw. It
+// returns the same errors as [Reader.Next].
 func (r *Reader) NextSent() (Record, error) {
 	r.raw.Reset()
 	if err := r.line(); err != nil {
@@ -70,17 +69,17 @@ func (r *Reader) NextSent() (Record, error) {
 	return Record{Key: e.Key, Digest: e.Digest, Raw: r.raw.Bytes()}, nil
 }
 
-// Reader reads records one after the other.
+// Reader reads a sequence of records.
 type Reader struct {
 	in  *bufio.Reader
 	raw bytes.Buffer
 }
 
-// NewReader returns a reader of what [AppendRecord] has written.
+// NewReader returns a reader for records written by [AppendRecord] or [AppendSent].
 func NewReader(in io.Reader) *Reader { return &Reader{in: bufio.NewReaderSize(in, 64<<10)} }
 
-// Next returns the next record; its error is io.EOF after the last one, and matches
-// [ErrDamaged] if what follows is none. Each record is checked against its hash.
+// Next returns the next record after checking it against its hash. The error is io.EOF after the last record,
+// and wraps [ErrDamaged] if the input is not a valid record.
 func (r *Reader) Next() (Record, error) {
 	r.raw.Reset()
 	if err := r.line(); err != nil {
@@ -109,7 +108,7 @@ func (r *Reader) Next() (Record, error) {
 	if out.Key, err = j.ParseKey(); err != nil {
 		return Record{}, damaged(err)
 	}
-	// The values are copied: who keeps the record keeps no buffer.
+	// Copy the values, so that the record does not refer to the reader's buffer.
 	if out.Record, out.Blobs, err = j.Parse(bytes.Clone(raw[head : len(raw)-1])); err != nil {
 		return Record{}, damaged(err)
 	}
@@ -122,7 +121,7 @@ func (r *Reader) Next() (Record, error) {
 	return out, nil
 }
 
-// line reads one line into raw.
+// readLine reads one line into r.raw.
 func (r *Reader) line() error {
 	for {
 		part, err := r.in.ReadSlice('\n')
@@ -140,7 +139,7 @@ func (r *Reader) line() error {
 	}
 }
 
-// cut is the error of a stream that ends within a record.
+// unexpectedEOF converts io.EOF in the middle of a record to io.ErrUnexpectedEOF.
 func (*Reader) cut(err error) error {
 	if errors.Is(err, io.EOF) {
 		err = io.ErrUnexpectedEOF

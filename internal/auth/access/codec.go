@@ -12,18 +12,19 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// tableVersion is the first byte of a table. Later releases add fields at the end of tokens,
-// which this one keeps as they are: another version is one that it must not read.
+// tableVersion is the first byte of an encoded table. Later releases may append fields to a token without
+// changing the version, and this release preserves such fields. A table with a different version must not be
+// read.
 const tableVersion = 1
 
-// Bounds of decoded tables: beyond them is damage.
+// Limits on decoded tables. A table that exceeds them is corrupt.
 const (
 	maxEntries    = 1 << 20
 	maxEntryBytes = 64 << 10
-	leastEntry    = len(Hash{}) + 1 // bytes
+	leastEntry    = len(Hash{}) + 1 // smallest size of an encoded entry
 )
 
-// Append appends the encoding of t. Equal tables have equal ones.
+// Append appends the encoding of t to dst. Equal tables have equal encodings.
 func (t Table) Append(dst []byte) []byte {
 	dst = wire.AppendBool(append(dst, tableVersion), t.order.Closed)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, uint64(t.order.At)), uint64(t.order.By))
@@ -37,7 +38,7 @@ func (t Table) Append(dst []byte) []byte {
 	return dst
 }
 
-// Decode reads what [Table.Append] writes. Nothing stands for the zero Table.
+// Decode parses the output of [Table.Append]. Empty input yields the zero Table.
 func Decode(b []byte) (Table, error) {
 	if len(b) == 0 {
 		return Table{}, nil
@@ -87,7 +88,7 @@ func readToken(b []byte) (Token, error) {
 	return t, rd.Err()
 }
 
-// appendTime appends milliseconds of Unix time; zero stands for the zero time.
+// appendTime appends a time in Unix milliseconds. The zero time is encoded as 0.
 func appendTime(dst []byte, at time.Time) []byte {
 	if at.IsZero() {
 		return binary.AppendUvarint(dst, 0)

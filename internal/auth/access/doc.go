@@ -1,22 +1,22 @@
-// Package access says who may do what. It knows neither HTTP nor sockets, so that every
-// port of a node asks it in the same way.
+// Package access decides which clients may do what. It knows nothing of HTTP or sockets, so that every port
+// of a node checks access in the same way.
 //
-// A cluster is open, and asks nobody, or closed: then whoever wants something shows an
-// access token, or that of an admin, which derives from the cluster's secret. Both stand in
-// a [Table], which merges: nodes that have exchanged theirs hold the same. Of tokens it
-// holds hashes alone. A token that was revoked somewhere is revoked, whoever has not heard
-// of it; of two orders to open and to close the later one counts.
+// Authentication is either off (the cluster is "open") or on ("closed"). When it is on, a client presents an
+// access token, or the admin token that is derived from the cluster secret. The mode and the access tokens
+// are stored in a [Table]. Tables merge, so two nodes that have exchanged their tables hold the same one. A
+// table stores only the hashes of tokens. A revocation always wins a merge, and of two changes of the mode
+// the later one wins.
 //
-// # How a port asks
+// # Checking a request
 //
-// A node has one [Gate], and each connection a [Visitor] of it:
+// A node has one [Gate], and each connection has a [Session] of that gate:
 //
-//	visitor := gate.Visitor()
-//	visitor.Show(token)                         // whenever the client names one: Authorization, AUTH
-//	err := visitor.Known()                      // is it any good? what AUTH answers by
-//	err := visitor.May(access.Write, "carts")   // before each command; "" for what is in no one bucket
+//	session := gate.NewSession()
+//	session.SetToken(token)                         // whenever the client sends one: Authorization, AUTH
+//	err := session.Authenticate()                   // is the token valid? This decides the reply to AUTH.
+//	err := session.Authorize(access.Write, "carts") // before each command; "" means all buckets
 //
-// The error is nil, or a [*RefusedError]. In an open cluster all of them return nil, at a node
-// that has heard that it is open. A visitor that repeats its token is not hashed again, and
-// sees at once that it was revoked, that it has expired, and that the cluster was closed.
+// The error is nil or a [*RefusedError]. When authentication is off, the checks succeed on every node that
+// has learned so. A session hashes a repeated token only once, but still notices immediately when the token
+// is revoked or expires, or when authentication is turned on.
 package access

@@ -8,56 +8,57 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Gate judges those who come to the ports of a node. It is safe for concurrent use.
+// Gate authenticates and authorizes the clients on all ports of a node. It is safe for concurrent use.
 type Gate struct {
 	cfg Config
 
 	mu    sync.Mutex
-	rates map[Hash]*rate.Limiter // of tokens that have a rate and were shown
+	rates map[Hash]*rate.Limiter // limiters of the rate-limited tokens that clients have used
 }
 
-// Config says what a [Gate] goes by. All fields are needed.
+// Config holds the dependencies of a [Gate]. All fields are required.
 type Config struct {
-	// Table returns the table of the moment, and whether the others may know of changes to it.
+	// Table returns the current token table, and whether it is in sync with the other nodes.
 	Table func() (Table, Hearing)
-	// Admin reports whether a token derives from the cluster's secret.
+	// Admin reports whether a token is derived from the cluster secret.
 	Admin func(token string) bool
 	Now   func() time.Time
 }
 
-// Hearing says how a node that has started stands to what the others know.
+// SyncState says whether a node has synchronized its token table with the cluster since it started.
 type Hearing uint8
 
 const (
-	// Unheard is a node that has not heard yet what became of the table while it was away: only
-	// admins by the secret get in.
+	// Unsynced means that the node may have missed changes to the table while it was down. It accepts only
+	// the admin token that is derived from the cluster secret.
 	Unheard Hearing = iota
-	// Apart is one that belongs to no cluster yet: it tells of itself alone, unless it is closed.
+	// Standalone means that the node belongs to no cluster yet. If authentication is off, it serves its own
+	// status and metrics to anyone.
 	Apart
-	// Heard is one that goes by its table.
+	// Synced means that the node's table is up to date and decides all requests.
 	Heard
 )
 
-// NewGate returns the gate of a node.
+// NewGate returns the gate for a node.
 func NewGate(c Config) *Gate { return &Gate{cfg: c, rates: make(map[Hash]*rate.Limiter)} }
 
-// Closed reports whether the cluster asks for tokens, as far as this node knows.
+// AuthRequired reports whether authentication is on, as far as this node knows.
 func (g *Gate) Closed() bool {
 	t, _ := g.cfg.Table()
 	return t.Closed()
 }
 
-// LetsAll reports whether everybody may do what needs a role: the cluster is open, and the
-// node would know if it were not.
+// AllowsAll reports whether requests that need the given role are allowed without a token. That requires
+// authentication to be off, and the node to be sure of it.
 func (g *Gate) LetsAll(needs Role) bool {
 	t, heard := g.cfg.Table()
 	return !t.Closed() && (heard == Heard || heard == Apart && (needs == Any || needs == Metrics))
 }
 
-// Visitor returns who has just come, and has shown nothing yet.
+// NewSession returns the session of a new connection, which has presented no token yet.
 func (g *Gate) Visitor() Visitor { return Visitor{gate: g} }
 
-// limiter returns what counts the requests with a token on this node.
+// limiter returns this node's rate limiter for a token, and creates it if necessary.
 func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -74,31 +75,34 @@ func (g *Gate) limiter(hash Hash, t Table, perSecond uint32) *rate.Limiter {
 	return l
 }
 
-// Visitor is who is at the other end of a connection. One goroutine uses it at a time; a
-// copy can be used by another.
+// Session is the authentication state of one connection. Only one goroutine may use it at a time, but another
+// goroutine may use a copy.
 type Visitor struct {
-	gate  *Gate
-	shown []byte // a copy goes on with it, so it is replaced and never changed
+	gate *Gate
+	// The token that the client presented. Copies of the session share the slice, so it is replaced and never
+	// modified.
+	shown []byte
 
 	hash    Hash
 	hashed  bool
-	token   Token // of the hash, in the table with the digest that follows
+	token   Token // cached table entry for hash; valid while the table's digest equals digest
 	known   bool
 	digest  uint64
 	limiter *rate.Limiter
 }
 
-// Show has the visitor show a token from now on, or none.
+// SetToken sets the token for later requests. An empty token clears it.
 func (v *Visitor) Show(token []byte) {
 	if !bytes.Equal(token, v.shown) {
 		*v = Visitor{gate: v.gate, shown: bytes.Clone(token)}
 	}
 }
 
-// Shows reports whether the visitor shows anything.
+// HasToken reports whether the client has presented a token.
 func (v *Visitor) Shows() bool { return len(v.shown) > 0 }
 
-// Name says who the visitor claims to be, for logs: how its token begins, or "secret".
+// Name returns the identity that the client claims, for logs: the public prefix of its token, or "secret" for
+// the admin token.
 func (v *Visitor) Name() string {
 	switch text := string(v.shown); {
 	case text == "":
@@ -111,21 +115,21 @@ func (v *Visitor) Name() string {
 	return "unknown"
 }
 
-// May returns nil if the visitor may do what needs a role in a bucket, or, if that is empty,
-// in all of them; otherwise a [*RefusedError]. It counts as a request.
+// Authorize returns nil if the client has the needed role in bucket, and a [*RefusedError] otherwise. An
+// empty bucket means all buckets. The call counts against the token's rate limit.
 func (v *Visitor) May(needs Role, bucket string) error {
 	if v.gate.LetsAll(needs) {
 		return nil
 	}
 	err := v.Proves(needs, bucket)
-	if err != nil && v.gate.LetsAll(needs) { // the node has just heard so
+	if err != nil && v.gate.LetsAll(needs) { // the node has just learned that authentication is off
 		return nil
 	}
 	return err
 }
 
-// Sees reports whether the visitor may read a bucket. It counts as no request: lists leave
-// out what it may not read.
+// CanRead reports whether the client may read a bucket. Listings use it to omit the other buckets, so it does
+// not count against the rate limit.
 func (v *Visitor) Sees(bucket string) bool {
 	if v.gate.LetsAll(Any) {
 		return true
@@ -134,8 +138,8 @@ func (v *Visitor) Sees(bucket string) bool {
 	return admin || err == nil && v.token.May(Read, bucket)
 }
 
-// Proves is like May, but demands a token in an open cluster, too. It guards the making of
-// tokens: they would stay valid after the cluster is closed.
+// RequireToken is like Authorize, but requires a token even when authentication is off. It guards the
+// creation of tokens, because they stay valid after authentication is turned on.
 func (v *Visitor) Proves(needs Role, bucket string) error {
 	admin, err := v.identify()
 	if admin || err != nil {
@@ -147,7 +151,7 @@ func (v *Visitor) Proves(needs Role, bucket string) error {
 	return v.count()
 }
 
-// Known returns nil if the token that the visitor shows is in force; otherwise a [*RefusedError].
+// Authenticate returns nil if the client's token is valid or none is needed, and a [*RefusedError] otherwise.
 func (v *Visitor) Known() error {
 	if v.gate.LetsAll(Any) {
 		return nil
@@ -159,7 +163,8 @@ func (v *Visitor) Known() error {
 	return err
 }
 
-// identify finds the token that the visitor shows, unless that is an admin's by the secret.
+// identify reports whether the client presented the admin token of the cluster secret. Otherwise it looks the
+// token up in the table, and returns an error unless the token is valid.
 func (v *Visitor) identify() (admin bool, err error) {
 	t, heard := v.gate.cfg.Table()
 	switch {
@@ -186,7 +191,7 @@ func (v *Visitor) identify() (admin bool, err error) {
 	return false, nil
 }
 
-// count refuses a request that is one too many.
+// checkRate counts a request, and refuses it if it exceeds the token's rate limit.
 func (v *Visitor) count() error {
 	if v.token.Rate == 0 {
 		return nil

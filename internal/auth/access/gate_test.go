@@ -12,7 +12,7 @@ func TestJudgement(t *testing.T) {
 	for _, c := range []struct {
 		grant  Grant
 		bucket string
-		may    string // of these roles, in their order
+		may    string // one character per role in all; a space means denied
 	}{
 		{Grant{Role: Read}, "carts", "r   *"},
 		{Grant{Role: Write}, "carts", "rw  *"},
@@ -37,7 +37,7 @@ func TestJudgement(t *testing.T) {
 	}
 }
 
-// world is a gate with its table and its clock.
+// fixture is a gate whose table and clock the test controls.
 type world struct {
 	*Gate
 	table Table
@@ -115,8 +115,8 @@ func TestVisitors(t *testing.T) {
 	refused(t, v.Proves(Admin, ""), Unknown)
 }
 
-// A node that has just started takes nobody by what it knew before, open or closed, but
-// admins by the secret. One that belongs to no cluster tells of itself.
+// A node that has just started does not trust its stored table, whether authentication is on or off, and
+// accepts only the admin token of the secret. A node without a cluster still serves its own status.
 func TestUnheard(t *testing.T) {
 	w := newWorld(t)
 	text := w.create(t, 1, Grant{Role: Admin})
@@ -167,7 +167,7 @@ func TestRate(t *testing.T) {
 	}
 }
 
-// BenchmarkMay is what a request costs whose connection repeats its token.
+// BenchmarkAuthorize measures the check of a request whose connection repeats the same token.
 func BenchmarkMay(b *testing.B) {
 	text, hash := made(1)
 	table, err := Table{}.SetByDefault().Create(hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts"}}, begin)
@@ -187,7 +187,7 @@ func BenchmarkMay(b *testing.B) {
 	}
 }
 
-// A node that hears that the cluster is open while it judges somebody refuses nobody.
+// If a node learns in the middle of a check that authentication is off, it allows the request.
 func TestOpenedMeanwhile(t *testing.T) {
 	for says, judge := range map[string]func(*Visitor) error{
 		"may":   func(v *Visitor) error { return v.May(Write, "b") },

@@ -10,26 +10,26 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Role is what a token allows, and what a request needs.
+// Role is a level of access that a token grants or a request needs.
 type Role uint8
 
-// The roles. Their numbers are stored: they are never reused. Each of the first three
-// allows what those before it do.
+// The roles. Their numbers are stored on disk and must never be reused. Write includes Read, and Admin
+// includes both.
 const (
-	Read    Role = 1 // to read keys
-	Write   Role = 2 // to change them, too
-	Admin   Role = 3 // to do all that operators do; of some buckets: to change their properties
-	Metrics Role = 4 // to read the metrics of nodes, and nothing else
+	Read    Role = 1 // read keys
+	Write   Role = 2 // read and write keys
+	Admin   Role = 3 // administer the cluster or, if limited to buckets, change their properties
+	Metrics Role = 4 // read the metrics of nodes, and nothing else
 
-	// None and Any are no roles: the first is needed by what everybody may do, the second by
-	// what every token allows.
+	// None and Any are requirements that cannot be granted. None marks a request that needs no token, and Any
+	// a request that every valid token allows.
 	None Role = 254
 	Any  Role = 255
 )
 
 var roleNames = map[Role]string{Read: "read", Write: "write", Admin: "admin", Metrics: "metrics"}
 
-// ParseRole reads the name of a role.
+// ParseRole returns the role with the given name.
 func ParseRole(s string) (Role, error) {
 	for role, name := range roleNames {
 		if s == name {
@@ -47,27 +47,27 @@ func (r Role) String() string {
 	return fmt.Sprintf("role %d", uint8(r))
 }
 
-// Bounds of grants.
+// Limits on grants.
 const (
 	MaxPatterns = 64
 	MaxRate     = 1_000_000
-	// MaxLife is the longest life of a token that ends.
+	// MaxLife is the longest lifetime of a token that expires.
 	MaxLife = 100 * 365 * 24 * time.Hour
 )
 
-// Grant is what a token allows, and for how long.
+// Grant describes what a token allows, and for how long.
 type Grant struct {
 	Role Role
-	// Buckets are names of buckets, with groups of keys or without, or beginnings of names that end in *.
-	// None: all.
+	// Buckets lists bucket names, with or without key groups, and name prefixes that end in *. An empty list
+	// means all buckets.
 	Buckets []string
-	// Until is when it ends. Zero: never.
+	// Until is when the grant expires. The zero time means never.
 	Until time.Time
-	// Rate is how many requests a second each node takes. Zero: any number.
+	// Rate is the number of requests per second that each node accepts. Zero means no limit.
 	Rate uint32
 }
 
-// Checked returns the grant in the form in which it is kept, or what is wrong with it.
+// Normalize validates the grant and returns it in the form in which it is stored.
 func (g Grant) Checked(now time.Time) (Grant, error) {
 	if _, err := ParseRole(g.Role.String()); err != nil {
 		return g, err
@@ -94,12 +94,11 @@ func (g Grant) Checked(now time.Time) (Grant, error) {
 	case !g.Until.IsZero() && g.Until.Sub(now) > MaxLife:
 		return g, errors.New("the token would live for more than 100 years: leave the time out for one that never ends")
 	}
-	g.Until = g.Until.Truncate(time.Millisecond) // as it is stored
+	g.Until = g.Until.Truncate(time.Millisecond) // the precision of the encoding
 	return g, nil
 }
 
-// May is the judgement: it reports whether who has the grant may do what needs a role in a
-// bucket, or, if that is empty, in all.
+// Allows reports whether the grant includes the needed role in bucket. An empty bucket means all buckets.
 func (g Grant) May(needs Role, bucket string) bool {
 	switch needs {
 	case None, Any:
@@ -109,7 +108,7 @@ func (g Grant) May(needs Role, bucket string) bool {
 	case Read, Write, Admin:
 		return g.Role >= needs && g.Role <= Admin && g.covers(bucket)
 	}
-	return false // nobody said what it needs
+	return false // the request declared no valid requirement
 }
 
 func (g Grant) covers(bucket string) bool {
@@ -122,7 +121,7 @@ func (g Grant) covers(bucket string) bool {
 	})
 }
 
-// String says what the grant allows, such as "write carts, sessions-*".
+// String describes the grant, for example "write carts, sessions-*".
 func (g Grant) String() string {
 	switch {
 	case len(g.Buckets) > 0:

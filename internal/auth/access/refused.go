@@ -6,29 +6,29 @@ import (
 	"time"
 )
 
-// Why is why somebody was refused.
+// Reason is the reason why a request was refused.
 type Why uint8
 
-// The reasons.
+// The reasons for a refusal.
 const (
-	ShowsNone Why = iota + 1 // no token was shown
-	Unknown                  // it is none, or was revoked
+	ShowsNone Why = iota + 1 // the client presented no token
+	Unknown                  // the token does not exist or was revoked
 	Expired
-	Lacks    // it does not allow what was asked for
-	TooMany  // requests with it
-	NotHeard // the node has just started, and does not know yet who has access
+	Lacks    // the token does not allow the request
+	TooMany  // the token's rate limit was exceeded
+	NotHeard // the node has just started and has not synchronized its token table
 )
 
-// RefusedError says why a visitor may not do what it wants to, and what would help.
+// RefusedError explains why a request was refused, and what the client can do about it.
 type RefusedError struct {
 	Why    Why
-	Needs  Role          // with Lacks
-	Bucket string        // with Lacks; empty: all
-	Token  Token         // that was shown, if it is known
-	After  time.Duration // when to try again, if that may help
+	Needs  Role          // the missing role, if the reason is Forbidden
+	Bucket string        // the bucket in which the role is missing; empty means all buckets
+	Token  Token         // the presented token, if it is in the table
+	After  time.Duration // when to retry; zero if a retry would not help
 }
 
-// Error returns one line, without the token.
+// Error returns a one-line message, which never contains the full token.
 func (r *RefusedError) Error() string {
 	switch r.Why {
 	case ShowsNone:
@@ -48,8 +48,8 @@ func (r *RefusedError) Error() string {
 	return "refused"
 }
 
-// Passes reports whether somebody was refused only because the node has just started: that
-// says nothing of who it was.
+// IsTransient reports whether a request was refused only because the node has just started. Such a refusal
+// says nothing about the client's token.
 func Passes(err error) bool {
 	r, ok := errors.AsType[*RefusedError](err)
 	return ok && r.Why == NotHeard

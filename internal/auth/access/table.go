@@ -14,28 +14,28 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of what is created. Tables merge without one, so that all nodes end alike. A token
-// that was revoked stays in the table until it would have ended: a node that was away may
-// still have it in force, and would bring it back to who has forgotten it.
+// Limits on the creation of tokens. Merges ignore them, so that all nodes converge. A revoked token stays in
+// the table until it would have expired. Otherwise a node that was down during the revocation could bring the
+// token back.
 const (
-	// MaxTokens is how many tokens can be in force at once.
+	// MaxTokens is the number of tokens that can be valid at the same time.
 	MaxTokens = 10_000
-	// MaxBytes is how large a table may be for another token to enter it: a quarter of what
-	// nodes can tell one another at once.
+	// MaxBytes is the encoded size at which a table accepts no new token. It is a quarter of the largest
+	// message between nodes.
 	MaxBytes = 8 << 20
-	// lasting is how long a token may live that enters a table of which half is full, so that
-	// revoked ones cannot fill it for ever.
+	// maxLifeWhenHalfFull limits the lifetime of new tokens once the table is half full, so that revoked
+	// tokens cannot fill it permanently.
 	lasting = 366 * 24 * time.Hour
-	// keepEnded is for how long a token that has ended stays in the table: clocks differ, and
-	// who still uses it is told when it ended.
+	// expiredRetention is how long an expired token stays in the table. This tolerates clock skew, and lets a
+	// node tell a client when its token expired.
 	keepEnded = 24 * time.Hour
 )
 
-// Errors of changes.
+// Errors returned by changes to a table.
 var (
-	// ErrUnknown says that there is no such token.
+	// ErrUnknown means that no valid token has the given name.
 	ErrUnknown = errors.New("no token in force has that name: see starling token list")
-	// ErrRefused is matched by those that make sense, but cannot be made now.
+	// ErrRefused is wrapped by the errors of changes that are valid but cannot be made now.
 	ErrRefused = errors.New("nothing was changed")
 	errFull    = fmt.Errorf("%w: %d tokens are in force: revoke some, or give programs of one kind a common one", ErrRefused, MaxTokens)
 	errLarge   = fmt.Errorf("%w: the tokens fill their table, where those that were revoked stay until they would have ended: make fewer, "+
@@ -44,17 +44,18 @@ var (
 		"give this one an end within a year, such as --ttl 720h", ErrRefused)
 )
 
-// Order is the last order to open or to close the cluster.
+// Mode records the latest command that turned authentication on or off.
 type Order struct {
 	Closed bool
-	At     kv.HLC // zero: nobody has ordered anything
+	At     kv.HLC // time of the command; zero if the mode was never set
 	By     kv.NodeID
 }
 
-// bySetting is the time of the order that is a node's own setting: any other is later.
+// defaultModeTime is the timestamp of a mode that comes from a node's configuration. Every explicit command
+// is later, and so overrides it.
 const bySetting kv.HLC = 1
 
-// BySetting reports whether a node was started with it, and nobody has ordered anything since.
+// IsDefault reports whether the mode comes from a node's configuration and no command has changed it since.
 func (o Order) BySetting() bool { return o.At == bySetting }
 
 func (o Order) compare(p Order) int {
@@ -67,13 +68,13 @@ func (o Order) compare(p Order) int {
 	return cmp.Or(cmp.Compare(o.At, p.At), cmp.Compare(o.By, p.By), cmp.Compare(closed(o), closed(p)))
 }
 
-// Table says which tokens there are, and whether the cluster asks for them. It is a value:
-// changes return a new one. The zero Table is that of an open cluster without tokens.
+// Table holds the access tokens of a cluster and its authentication mode. It is immutable: changes return a
+// new Table. The zero Table has no tokens, and authentication is off.
 type Table struct {
 	order  Order
-	tokens map[Hash]Token // never changed
+	tokens map[Hash]Token // never modified after construction
 	digest uint64
-	size   int // of the encoding, in bytes
+	size   int // size of the encoding in bytes
 }
 
 func newTable(order Order, tokens map[Hash]Token) Table {
@@ -85,22 +86,22 @@ func newTable(order Order, tokens map[Hash]Token) Table {
 	return t
 }
 
-// Digest identifies the content of the table.
+// Digest returns a hash of the table's contents.
 func (t Table) Digest() uint64 { return t.digest }
 
-// Order returns the last order to open or to close the cluster.
+// Mode returns the latest command that turned authentication on or off.
 func (t Table) Order() Order { return t.order }
 
-// Closed reports whether the cluster asks for tokens.
+// AuthRequired reports whether authentication is on.
 func (t Table) Closed() bool { return t.order.Closed }
 
-// Get returns the token of a hash, in force or not.
+// Get returns the token with the given hash, even if it is revoked or expired.
 func (t Table) Get(hash Hash) (Token, bool) {
 	token, known := t.tokens[hash]
 	return token, known
 }
 
-// Tokens returns the tokens in force, by their names.
+// Tokens returns the valid tokens, sorted by name.
 func (t Table) Tokens(now time.Time) []Token {
 	all := slices.DeleteFunc(slices.Collect(maps.Values(t.tokens)), func(k Token) bool { return k.Revoked || k.ended(now, 0) })
 	slices.SortFunc(all, func(a, b Token) int {
@@ -109,8 +110,7 @@ func (t Table) Tokens(now time.Time) []Token {
 	return all
 }
 
-// Merge returns what a node knows that has heard of both tables. It is commutative,
-// associative and idempotent.
+// Merge returns a table that combines t and o. It is commutative, associative and idempotent.
 func (t Table) Merge(o Table) Table {
 	switch {
 	case t.digest == o.digest || o.digest == 0:
@@ -132,8 +132,8 @@ func (t Table) Merge(o Table) Table {
 	return newTable(order, merged)
 }
 
-// Tidied returns the table without tokens that ended long ago. All nodes leave them out by
-// themselves, of what they hold and of what they hear.
+// Tidied returns the table without the tokens that expired more than expiredRetention ago. Every node does
+// this independently, to its own table and to the tables that it receives.
 func (t Table) Tidied(now time.Time) Table {
 	over := func(_ Hash, k Token) bool { return k.ended(now, keepEnded) }
 	for hash, token := range t.tokens {
@@ -146,7 +146,7 @@ func (t Table) Tidied(now time.Time) Table {
 	return t
 }
 
-// Create adds a token, which is known by its hash and named by how its text begins.
+// Create returns the table with a new token, given the hash of the token's text and its name (see [NameOf]).
 func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, error) {
 	g, err := g.Checked(now)
 	if err != nil {
@@ -168,7 +168,7 @@ func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, er
 	return t.with(hash, Token{Grant: g, Name: name, Made: now.Truncate(time.Millisecond)}), nil
 }
 
-// Revoke takes the token of a name out of force, for good.
+// Revoke returns the table with the named token permanently revoked.
 func (t Table) Revoke(name string, now time.Time) (Table, error) {
 	found := false
 	for hash, token := range t.tokens {
@@ -182,12 +182,12 @@ func (t Table) Revoke(name string, now time.Time) (Table, error) {
 	return t.Tidied(now), nil
 }
 
-// Set opens or closes the cluster. by is the node that does so.
+// Set returns the table with authentication turned on or off. by is the node that received the command.
 func (t Table) Set(closed bool, by kv.NodeID, now time.Time) Table {
 	return newTable(Order{Closed: closed, At: t.order.At.Next(now), By: by}, t.tokens)
 }
 
-// SetByDefault closes the cluster, unless somebody has ordered anything.
+// SetByDefault returns the table with authentication turned on, unless the mode has already been set.
 func (t Table) SetByDefault() Table {
 	if t.order != (Order{}) {
 		return t

@@ -15,7 +15,7 @@ import (
 
 var begin = time.UnixMilli(1_700_000_000_000)
 
-// made returns the text of the token of a number, and its hash.
+// testToken returns the text and the hash of the i-th test token.
 func made(i int) (text string, hash Hash) {
 	text = NewText([RandomBytes]byte{byte(i)})
 	return text, HashOf([]byte(text))
@@ -48,7 +48,7 @@ func TestMergeLaws(t *testing.T) {
 	})
 }
 
-// step is one thing that a node does to its table.
+// applyRandomChange returns the table of node i after one random operation.
 func step(t *rapid.T, tables []Table, i int) Table {
 	now := begin.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
 	token := rapid.IntRange(0, 4).Draw(t, "token")
@@ -60,12 +60,12 @@ func step(t *rapid.T, tables []Table, i int) Table {
 	case 1:
 		next = next.Merge(tables[rapid.IntRange(0, 2).Draw(t, "from")])
 	case 2:
-		next = next.Set(rapid.Bool().Draw(t, "closed"), kv.NodeID(i%2), now) // two of them are copies of one disk
+		next = next.Set(rapid.Bool().Draw(t, "closed"), kv.NodeID(i%2), now) // two nodes share an ID, as if a disk had been copied
 	case 3:
 		next = next.SetByDefault()
 	default:
 		g := Grant{Role: Read}
-		if token > 0 { // one text is one token: it is made once, so that its life is always the same
+		if token > 0 { // a real token is created only once, so the same text always gets the same expiry
 			g.Until = begin.Add(time.Duration(token) * time.Second)
 		}
 		if !next.tokens[hash].Revoked {
@@ -84,10 +84,10 @@ func same(t *rapid.T, law string, got, want Table) {
 	}
 }
 
-// golden pins the bytes of version 1: nodes of other releases read them.
-const golden = "01" + "01" + "018bcfe5687b0000" + "0000000000000007" + "01" + // closed by node 7; one token
+// golden pins the encoding of version 1, which nodes of other releases must be able to read.
+const golden = "01" + "01" + "018bcfe5687b0000" + "0000000000000007" + "01" + // authentication turned on by node 7; one token
 	"137cc6dc19c923b8e2f972e6d982f0a50bcd8c0d8ee9075e44813a5a9ac2b093" + "23" +
-	"0b73745f3032303030303030" + "00" + "02" + "80d095ffbc31" + "80adf180bd31" + "64" + // name, revoked, role, made, until, rate
+	"0b73745f3032303030303030" + "00" + "02" + "80d095ffbc31" + "80adf180bd31" + "64" + // name, revoked, role, creation, expiry, rate
 	"01" + "06" + "63617274732a" // buckets
 
 func example(t *testing.T) Table {
@@ -131,7 +131,7 @@ func TestDecodeRefusesDamage(t *testing.T) {
 	}
 }
 
-// What a later release adds to tokens goes through this one unharmed.
+// Token fields that a later release adds survive decoding and encoding.
 func TestLaterFieldsStay(t *testing.T) {
 	_, hash := made(2)
 	token := example(t).tokens[hash]
@@ -142,7 +142,7 @@ func TestLaterFieldsStay(t *testing.T) {
 	}
 }
 
-// A node's setting counts as long as nobody has ordered anything.
+// A node's configured mode applies only until a command sets the mode.
 func TestOrders(t *testing.T) {
 	closed := Table{}.SetByDefault()
 	if !closed.Closed() || !closed.Order().BySetting() {
@@ -181,7 +181,7 @@ func TestBadGrants(t *testing.T) {
 	}
 }
 
-// The table has a bound, and revoked tokens that never end cannot fill it for good.
+// The table's size is limited, and revoked tokens without an expiry cannot fill it permanently.
 func TestFull(t *testing.T) {
 	filled := func(entries int, k Token) Table {
 		tokens := make(map[Hash]Token, entries)

@@ -1,5 +1,5 @@
-// Package audit logs who did what that only operators may do, and who was refused: one line
-// each, under one name. No line holds a secret.
+// Package audit logs administrative actions and refused requests, one line each, under the logger name
+// "audit". No line contains a secret.
 package audit
 
 import (
@@ -14,20 +14,19 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// name is that of the logger.
 const name = "audit"
 
-// Bounds of lines for refusals, a second and at once: anybody can cause them.
+// Rate limit for logging refusals, which any client can cause.
 const (
 	refusalsPerSecond = 1
 	refusalsAtOnce    = 20
 )
 
-// token matches tokens, and the beginnings by which people name them: somebody may write one
-// where its name belongs.
+// tokenPattern matches a full token and captures its public name. A user may pass a token where only its name
+// is expected.
 var token = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+`)
 
-// longest bounds what a line says that somebody did, in bytes: anybody may ask for anything.
+// maxActionBytes limits the length of a logged action, because the client controls that text.
 const longest = 1 << 10
 
 func told(what string) string {
@@ -37,28 +36,27 @@ func told(what string) string {
 	return token.ReplaceAllString(what, "$1...")
 }
 
-// Log takes the lines of one node. It is safe for concurrent use.
+// Log is the audit log of one node. It is safe for concurrent use.
 type Log struct {
 	log      *zap.Logger
 	refusals *rate.Limiter
-	left     atomic.Uint64 // refusals without a line since the last one
+	left     atomic.Uint64 // number of refusals dropped since the last logged one
 
 	mu    sync.Mutex
-	last  string // what was done, and by whom
+	last  string // client, action and result of the last logged action
 	since time.Time
 }
 
-// repeats is for how long what is done again and again has one line: a backup is restored
-// in many requests.
+// repeatWindow is how long repetitions of an action share one log line. Restoring a backup, for example,
+// takes many identical requests.
 const repeats = time.Minute
 
-// New returns a log that writes to the node's.
+// New returns an audit log that writes to the node's logger.
 func New(to *zap.Logger) *Log {
 	return &Log{log: to.Named(name), refusals: rate.NewLimiter(refusalsPerSecond, refusalsAtOnce)}
 }
 
-// Done notes what somebody has ordered, and how that ended. What repeats the line before has
-// none.
+// Done logs an administrative action and its result, unless it repeats the previous line.
 func (l *Log) Done(who string, from net.Addr, what string, err error) {
 	what = told(what)
 	if l.repeated(who + " " + what + fmt.Sprint(err)) {
@@ -81,8 +79,8 @@ func (l *Log) repeated(line string) bool {
 	return false
 }
 
-// Refused notes what somebody may not do. Of many refusals some have no line; the next one
-// counts them.
+// Refused logs a refused request. Refusals above the rate limit are dropped, and the next line reports their
+// number.
 func (l *Log) Refused(who string, from net.Addr, what string, why error) {
 	if !l.refusals.Allow() {
 		l.left.Add(1)

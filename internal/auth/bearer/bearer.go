@@ -1,4 +1,5 @@
-// Package bearer has requests show an access token, and hides it from who reads along.
+// Package bearer adds an access token to HTTP requests, and avoids sending it where an eavesdropper could
+// read it.
 package bearer
 
 import (
@@ -12,23 +13,24 @@ import (
 	"sync/atomic"
 )
 
-// field is the header field of a token, and scheme what stands before it there.
+// The HTTP header that carries a token, and the prefix of its value.
 const (
 	field  = "Authorization"
 	scheme = "Bearer "
 )
 
-// Token is an access token as requests show it. Where it would travel in clear to another
-// machine, it is shown only to who has asked for one: a node of a closed cluster takes no
-// token there, and one of an open cluster needs none. Who asks stands behind something that
-// hides the rest of the way, as a proxy on the node's machine does. The zero value and nil are
-// no token. It is safe for concurrent use.
+// Token adds an access token to requests. Over plain HTTP to another machine, it sends the token only after
+// that host has replied with 401. A node itself never does so: with authentication on it accepts no token on
+// such a connection, and with authentication off it needs none. A 401 therefore comes through something that
+// protects the rest of the path, such as a proxy on the node's machine.
+//
+// The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {
-	value atomic.Pointer[string] // of the field
-	asked sync.Map               // hosts, as URLs name them
+	value atomic.Pointer[string] // value of the Authorization header
+	asked sync.Map               // set of URL hosts that have replied with 401
 }
 
-// Set has requests show another token from now on, or none.
+// Set sets the token for later requests. An empty token clears it.
 func (t *Token) Set(token string) {
 	if token == "" {
 		t.value.Store(nil)
@@ -38,14 +40,14 @@ func (t *Token) Set(token string) {
 	t.value.Store(&value)
 }
 
-// Show adds the token to the fields of a request that hides it.
+// AddHeader adds the token to h. The caller must know that the connection is safe for it.
 func (t *Token) Show(h http.Header) {
 	if value := t.value.Load(); value != nil {
 		h.Set(field, *value)
 	}
 }
 
-// Do sends a request by send, again with the token if it is asked for.
+// Do sends r with send. If it withheld the token and the reply is 401, it sends r again with the token.
 func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Request) (*http.Response, error) {
 	if t == nil {
 		return send(r)
@@ -59,7 +61,7 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 	if err != nil || answer.StatusCode != http.StatusUnauthorized {
 		return answer, err
 	}
-	_, _ = io.Copy(io.Discard, io.LimitReader(answer.Body, 64<<10)) // so that the connection serves again
+	_, _ = io.Copy(io.Discard, io.LimitReader(answer.Body, 64<<10)) // drain the body, so that the connection can be reused
 	_ = answer.Body.Close()
 	if r.GetBody != nil {
 		if r.Body, err = r.GetBody(); err != nil {
@@ -76,13 +78,13 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 
 type exposedKey struct{}
 
-// OnExposure returns a context whose requests have tell called with the host, once, that is
-// the first to be shown a token in clear.
+// OnExposure returns a context for requests. When such a request is the first to send the token to a host
+// unencrypted, notify is called with that host.
 func OnExposure(ctx context.Context, tell func(host string)) context.Context {
 	return context.WithValue(ctx, exposedKey{}, tell)
 }
 
-// hides reports whether nobody on another machine can read what is sent to a URL.
+// isSafeForToken reports whether requests to u use TLS or stay on this machine.
 func hides(u *url.URL) bool {
 	host := strings.ToLower(u.Hostname())
 	if u.Scheme == "https" || host == "localhost" || strings.HasSuffix(host, ".localhost") {

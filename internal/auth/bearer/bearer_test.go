@@ -11,14 +11,14 @@ import (
 	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
-// A token goes in clear to another machine only if it is asked for there, and the request is
-// sent whole again.
+// A token travels unencrypted to another machine only after a 401 from there, and the retry carries the whole
+// body.
 func TestWhoIsShownTheToken(t *testing.T) {
 	const token, none = "Bearer st_1", ""
 	for _, c := range []struct {
 		url    string
 		asks   bool
-		shown  []string // by two requests
+		shown  []string // Authorization headers sent in the course of two requests
 		status int
 		told   string
 	}{
@@ -64,7 +64,7 @@ func TestWhoIsShownTheToken(t *testing.T) {
 	}
 }
 
-// What cannot be sent twice shows the token at once.
+// A request whose body cannot be replayed carries the token on the first attempt.
 func TestStreams(t *testing.T) {
 	var of bearer.Token
 	of.Set("st_1")

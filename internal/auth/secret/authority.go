@@ -16,27 +16,26 @@ import (
 	"time"
 )
 
-// Authority is the certificate authority of a cluster. It derives from a secret, so that
-// every node has the same one, and whoever knows the secret can trust it without being
-// given a certificate.
+// Authority is the certificate authority (CA) of a cluster. It is derived from a secret, so every node has
+// the same CA, and a client that knows the secret needs no CA file.
 type Authority struct {
 	Certificate *x509.Certificate
 
 	key *ecdsa.PrivateKey
 }
 
-// The authority is valid for ever: it ends with its secret.
+// The CA certificate never expires. It is retired together with its secret.
 var (
 	authorityFrom  = time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
-	authorityUntil = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC) // none (RFC 5280, 4.1.2.5)
+	authorityUntil = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC) // means no expiry (RFC 5280, 4.1.2.5)
 )
 
-// Fingerprint names a secret and tells nothing of it.
+// Fingerprint returns a short identifier of a secret that reveals nothing about it.
 func Fingerprint(secret []byte) string {
 	return hex.EncodeToString(Key(secret, "starling secret fingerprint v1")[:4])
 }
 
-// NewAuthority derives the authority of a secret: the same bytes on every node.
+// NewAuthority derives the CA from a secret. The certificate is byte for byte the same on every node.
 func NewAuthority(secret []byte) (*Authority, error) {
 	key := authorityKey(secret)
 	name, err := x509.MarshalPKIXPublicKey(key.Public())
@@ -50,7 +49,7 @@ func NewAuthority(secret []byte) (*Authority, error) {
 		NotBefore:    authorityFrom, NotAfter: authorityUntil,
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 		IsCA:     true, BasicConstraintsValid: true, MaxPathLenZero: true,
-		SubjectKeyId: keyID[:20], // else releases of Go disagree on it
+		SubjectKeyId: keyID[:20], // set explicitly, because the default differs between Go releases
 	}
 	// Without a source of randomness the signature is deterministic (RFC 6979).
 	signed, err := x509.CreateCertificate(nil, template, template, key.Public(), key)
@@ -61,13 +60,13 @@ func NewAuthority(secret []byte) (*Authority, error) {
 	return &Authority{Certificate: certificate, key: key}, err
 }
 
-// authorityKey derives a private key. One in four billion results is no number below the
-// order of the curve, and is passed over.
+// authorityKey derives the CA's private key. About one result in four billion is not below the order of the
+// curve, and is skipped.
 func authorityKey(secret []byte) *ecdsa.PrivateKey {
 	for try := 0; ; try++ {
 		b, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("starling certificate authority v1 %d", try), sha256.Size)
 		if err != nil {
-			panic(err) // only for a length that SHA-256 cannot give
+			panic(err) // happens only for a length that HKDF-SHA256 cannot produce
 		}
 		if key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), b); err == nil {
 			return key
@@ -75,16 +74,16 @@ func authorityKey(secret []byte) *ecdsa.PrivateKey {
 	}
 }
 
-// Leaf says what a certificate of a node is for.
+// Leaf describes the certificate of a node.
 type Leaf struct {
-	Serial      *big.Int // no other certificate has it
-	Name        string   // of the node
-	Hosts       []string // under which it is reached
+	Serial      *big.Int // must be unique among certificates
+	Name        string   // name of the node
+	Hosts       []string // host names under which the node is reached
 	Addresses   []netip.Addr
 	From, Until time.Time
 }
 
-// Sign returns the certificate for a server's key.
+// Sign returns a DER-encoded server certificate for the given public key.
 func (a *Authority) Sign(l Leaf, key crypto.PublicKey) ([]byte, error) {
 	template := &x509.Certificate{
 		SerialNumber: l.Serial,
@@ -99,7 +98,7 @@ func (a *Authority) Sign(l Leaf, key crypto.PublicKey) ([]byte, error) {
 	return x509.CreateCertificate(nil, template, a.Certificate, key, a.key)
 }
 
-// Authorities returns those of all secrets, in their order.
+// Authorities returns the CA of each secret, in the order of the set.
 func (s Set) Authorities() ([]*Authority, error) {
 	all := make([]*Authority, len(s))
 	for i, one := range s {
@@ -111,7 +110,7 @@ func (s Set) Authorities() ([]*Authority, error) {
 	return all, nil
 }
 
-// Roots returns what trusts the nodes that know one of the secrets.
+// Roots returns a certificate pool that trusts the nodes that know any of the secrets.
 func (s Set) Roots() (*x509.CertPool, error) {
 	all, err := s.Authorities()
 	if err != nil {
@@ -124,7 +123,7 @@ func (s Set) Roots() (*x509.CertPool, error) {
 	return pool, nil
 }
 
-// PEM returns the authorities of all secrets as clients read them.
+// PEM returns the CA certificates of all secrets in PEM format.
 func (s Set) PEM() ([]byte, error) {
 	all, err := s.Authorities()
 	if err != nil {

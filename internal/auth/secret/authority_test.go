@@ -19,7 +19,7 @@ var (
 	theirs = bytes.Repeat([]byte{8}, secret.Least)
 )
 
-// Nodes never send one another the authority: each must derive the same.
+// Nodes never exchange the CA, so each must derive the same one.
 func TestEveryNodeDerivesTheSameAuthority(t *testing.T) {
 	one, err := secret.Set{ours, theirs}.PEM()
 	if err != nil {

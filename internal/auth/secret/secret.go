@@ -1,5 +1,9 @@
-// Package secret is what the nodes of a cluster share, and what derives from it. Whoever
-// knows a secret of the cluster is admin: it can make all that is derived here.
+// Package secret parses the secret that the nodes of a cluster share, and derives keys, the admin token and a
+// certificate authority from it. Anyone who knows the secret can derive all of these, and so is an
+// administrator.
+//
+// Every node, in every release, must derive the same bytes, so the labels that go into the derivations must
+// never change.
 package secret
 
 import (
@@ -13,23 +17,22 @@ import (
 	"strings"
 )
 
-// Least is the least length of a secret, in bytes: whoever records a handshake can try
-// secrets at leisure.
+// MinBytes is the minimum length of a secret. An attacker who records a handshake can guess secrets offline.
 const Least = 32
 
-// Set holds the secrets of a cluster while one takes the place of another: the first is
-// used, and all are accepted.
+// Set holds the secrets of a cluster, of which there are several during a rotation. A node uses the first and
+// accepts all of them.
 type Set [][]byte
 
-// ErrNone says that a text holds no secret.
+// ErrNone means that a text contains no secret.
 var ErrNone = errors.New("there is no secret: make one with openssl rand -hex 32")
 
-// Parse reads secrets in hex or any common base64. Each in hex has a line of its own. One
-// in base64 may be wrapped, as openssl does, so that an empty line, or one that begins with
-// #, is what ends it. No error tells anything of a secret.
+// Parse reads secrets in hex or any common base64 variant. A hex secret takes one line. A base64 secret may
+// be wrapped, as openssl does, and ends at an empty line or a line that begins with #. Errors never reveal
+// any part of a secret.
 func Parse(text string) (Set, error) {
 	var s Set
-	var lines []string // since the last that ended a secret
+	var lines []string // lines since the last empty line or comment
 	for line := range strings.SplitSeq(text+"\n\n", "\n") {
 		if line = strings.TrimSpace(line); line != "" && !strings.HasPrefix(line, "#") {
 			lines = append(lines, line)
@@ -57,8 +60,8 @@ func parseLines(lines []string) (Set, error) {
 	if len(each) == len(lines) {
 		return each, nil
 	}
-	// Base64 passes over line ends, and hex does not: earlier releases, too, have read hex
-	// that was wrapped as base64.
+	// The base64 decoders skip newlines and the hex decoder does not, so wrapped hex is read as base64.
+	// Existing clusters depend on that.
 	whole, err := decode(strings.Join(lines, "\n"))
 	if err == nil {
 		return Set{whole}, nil
@@ -92,28 +95,27 @@ func decode(text string) ([]byte, error) {
 	return nil, errors.New("the secret is neither hex nor base64: make one with openssl rand -hex 32")
 }
 
-// Key derives a key of 32 bytes for one purpose from a secret (HKDF, RFC 5869).
+// Key derives a 32-byte key for one purpose from a secret (HKDF, RFC 5869).
 func Key(secret []byte, purpose string) []byte {
 	key, err := hkdf.Key(sha256.New, secret, nil, purpose, sha256.Size)
 	if err != nil {
-		panic(err) // only for a length that SHA-256 cannot give
+		panic(err) // happens only for a length that HKDF-SHA256 cannot produce
 	}
 	return key
 }
 
-// adminPrefix tells the token of an admin from the access tokens that a cluster gives.
+// adminPrefix distinguishes the admin token from the access tokens that a cluster issues.
 const adminPrefix = "sa_"
 
-// AdminToken returns what whoever knows a secret shows as a bearer token. It tells nothing
-// of the secret.
+// AdminToken returns the bearer token that proves knowledge of a secret. It reveals nothing about the secret.
 func AdminToken(secret []byte) string {
 	return adminPrefix + hex.EncodeToString(Key(secret, "starling admin token v1"))
 }
 
-// Admins are the tokens of admins by the secrets of a set.
+// Admins holds the admin token of each secret in a set.
 type Admins []string
 
-// Admins derives the tokens, which takes about as long as a request.
+// Admins derives the admin tokens. That costs about as much as serving a request, so keep the result.
 func (s Set) Admins() Admins {
 	tokens := make(Admins, len(s))
 	for i, one := range s {
@@ -122,14 +124,14 @@ func (s Set) Admins() Admins {
 	return tokens
 }
 
-// Token returns what is good at every node that knows one of the secrets: while one takes the
-// place of another, a node may know either.
+// Token joins the admin tokens into one bearer token, which every node that knows any of the secrets accepts.
+// During a rotation, a node may know only the old or only the new secret.
 func (a Admins) Token() string { return strings.Join(a, ".") }
 
-// maxAdmins bounds the tokens that are looked for in one.
+// maxAdmins limits the number of parts into which a joined bearer token is split.
 const maxAdmins = 8
 
-// Has reports whether a bearer token is one of them, or has one of them.
+// Has reports whether a bearer token, or any part of a joined one, is among the admin tokens.
 func (a Admins) Has(token string) bool {
 	is := 0
 	for _, shown := range strings.SplitN(token, ".", maxAdmins) {

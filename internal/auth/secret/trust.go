@@ -6,12 +6,11 @@ import (
 	"fmt"
 )
 
-// Protocol is offered in TLS handshakes (ALPN) by clients that trust nodes by the secret. A node
-// shows them the certificate that the secret signs, even if an operator gave it another one.
+// Protocol is the ALPN name offered by TLS clients that trust the CA derived from the secret. A node presents
+// them the certificate signed by that CA, even if the operator has configured another one.
 const Protocol = "starling-secret"
 
-// Untrusted adds to the error of a TLS handshake why the certificate of the node does not fit,
-// and what helps.
+// ExplainTLSError adds a remedy to the error of a TLS handshake in which the node's certificate was rejected.
 func Untrusted(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)

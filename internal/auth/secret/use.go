@@ -6,17 +6,17 @@ import (
 	"time"
 )
 
-// Use says which secret a node uses, by fingerprints. A secret is used once all nodes know
-// it: what it signs, they must accept.
+// Use records which secret a node uses, by fingerprint. A node switches to a new secret only once all nodes
+// know it, because they must accept what it signs.
 type Use struct {
-	Now string `json:"now"` // empty: none so far
-	// Ended are the times at which the node stopped to use others.
+	Now string `json:"now"` // fingerprint of the secret in use; empty before the first use
+	// Ended maps the fingerprints of earlier secrets to the time at which the node stopped using them.
 	Ended map[string]time.Time `json:"ended,omitempty"`
 }
 
-// Order returns the secrets of a file in the order in which the node goes by them. One that
-// it uses comes first for as long as the file has it. A node that has used none takes the
-// last, which the others have known for longest.
+// Order returns the secrets of a file with the one to use first. That is the secret already in use, as long
+// as the file contains it. A node that has never used one takes the last, which the other nodes have known
+// longest.
 func (u Use) Order(file Set) Set {
 	used := slices.IndexFunc(file, func(one []byte) bool { return Fingerprint(one) == u.Now })
 	switch {
@@ -28,8 +28,8 @@ func (u Use) Order(file Set) Set {
 	return slices.Concat(file[used:used+1], file[:used], file[used+1:])
 }
 
-// Next returns the use from now on: of the first secret of the file, if all nodes know
-// that, or of the one that Order puts first.
+// Next returns the state after switching to the file's first secret if all nodes know it (known is true), and
+// otherwise to the secret that Order puts first.
 func (u Use) Next(file Set, known bool, now time.Time) Use {
 	next := Fingerprint(u.Order(file)[0])
 	if known {
@@ -50,5 +50,5 @@ func (u Use) Next(file Set, known bool, now time.Time) Use {
 	return Use{Now: next, Ended: ended}
 }
 
-// Equal reports whether both have the same secrets in the same order.
+// Equal reports whether both sets have the same secrets in the same order.
 func (s Set) Equal(other Set) bool { return slices.EqualFunc(s, other, bytes.Equal) }

@@ -7,14 +7,14 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
-// One secret takes the place of another, as a node sees it.
+// TestRotation follows one node through the rotation of a secret.
 func TestRotation(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	var use secret.Use
 	for _, step := range []struct {
 		what  string
 		file  secret.Set
-		known bool // all nodes know the first
+		known bool // whether all nodes know the first secret of the file
 		want  secret.Set
 	}{
 		{"the first start", secret.Set{theirs}, false, secret.Set{theirs}},
@@ -36,7 +36,7 @@ func TestRotation(t *testing.T) {
 	}
 }
 
-// A newcomer starts with the secret that the others have known for longest.
+// A new node starts with the secret that the other nodes have known longest.
 func TestNewcomerDuringRotation(t *testing.T) {
 	if got := (secret.Use{}).Order(secret.Set{ours, theirs}); !got.Equal(secret.Set{theirs, ours}) {
 		t.Errorf("%x", got)

@@ -13,72 +13,73 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// Source is a cluster that is saved. Its methods are safe for concurrent use.
+// Source is a cluster to back up. Its methods are safe for concurrent use.
 type Source interface {
-	// Look has an owner of each partition from first to last merge what the others hold,
-	// and returns what it has then.
+	// Summarize makes one replica of each partition from first to last merge the data of the other replicas,
+	// and returns summaries of the result.
 	Look(ctx context.Context, first, last int) ([]backup.Look, error)
-	// Snapshot is like Look, but Read then returns the records as they were at that moment,
-	// until release is called.
+	// Snapshot is like Summarize, but also makes Read return the records as of that time, until release is
+	// called.
 	Snapshot(ctx context.Context, first, last int) (looks []backup.Look, release func(), err error)
-	// Read calls fn with all records of the leaves that are wanted, one after the other. After
-	// fn has failed, it calls fn no more and returns that error.
+	// Read calls fn sequentially with every record of the wanted leaves. It stops at the first error from fn
+	// and returns it.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
 }
 
-// ErrAgain is matched by the errors of a [Source] that ask for another look: what it told
-// before does not hold any more.
+// ErrAgain is wrapped by a [Source] whose earlier summaries are out of date. The caller should request new
+// ones.
 var ErrAgain = errors.New("the cluster is to be looked at again")
 
-// Creation says what is saved.
+// CreateOptions describes a backup to create.
 type Creation struct {
-	// Manifest has what the backup says of the cluster as a whole: its id, the release, and
-	// the properties of buckets.
+	// Manifest holds the cluster-wide fields of the backup: the cluster ID, the release and the bucket
+	// properties.
 	backup.Manifest
 
 	Space backup.Space
-	// Full has everything written anew: files of the last backup may be damaged.
+	// Full rewrites all records, for when files of the last backup may be damaged.
 	Full bool
-	// Done is called whenever partitions are done, perhaps by several goroutines.
+	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
 }
 
 const (
-	packBytes   = 8 << 20 // of records, about, before they are compressed
+	packBytes   = 8 << 20 // approximate size of a pack before compression
 	spansAtOnce = 2
-	spanTries   = 10 // of one span, while what was looked at changes hands
-	// noteEvery is how often it is noted how far a backup came.
+	spanTries   = 10 // attempts per span, while its partitions move between nodes
+	// checkpointInterval is how often the progress of a backup is saved.
 	noteEvery = 5 * time.Second
-	// lastNote is how long that may take after a failure, perhaps of the place itself.
+	// finalCheckpointTimeout limits the time for saving progress after a failure, which may be a failure of
+	// the storage itself.
 	lastNote = 10 * time.Second
 )
 
-// ErrOtherCluster says that a place has the backups of another cluster.
+// ErrOtherCluster means that the repository holds the backups of another cluster.
 var ErrOtherCluster = errors.New("these are backups of another cluster: choose another place for this one")
 
-// ErrPlain says that a place has backups that are not encrypted.
+// ErrPlain means that a key was given for a repository whose backups are not encrypted.
 var ErrPlain = errors.New("the backups here are not encrypted: choose another place for encrypted ones")
 
 var errPruned = errors.New("the backup before was removed meanwhile, and with it files that this one needs: make it again")
 
-// creation is a backup that is being made.
+// creation is the state of a backup in progress.
 type creation struct {
 	*Vault
 	Creation
 
 	source Source
-	base   *backup.Manifest // the last backup, or how far one came that was interrupted; nil: none
-	after  string           // the id of the last backup, whose files this one refers to
+	base   *backup.Manifest // the last backup, or the checkpoint of an interrupted one; nil if there is neither
+	after  string           // ID of the last backup, whose files this one refers to
 
 	mu    sync.Mutex
 	noted time.Time
 }
 
-// Create saves what a cluster holds: what the last backup lacks of it is written. One that
-// was interrupted goes on.
+// Create backs up a cluster. It writes only the records that the last backup lacks, and resumes an
+// interrupted backup.
 func (v *Vault) Create(ctx context.Context, source Source, c Creation) (*backup.Manifest, error) {
 	b := &creation{Vault: v, Creation: c, source: source, noted: time.Now()}
-	if _, _, err := v.Key.seal(nil); err != nil { // before anything is read
+	if _, _, err := v.Key.seal(nil); err != nil { // detect an unusable key before reading any data
 		return nil, err
 	}
 	if err := b.begin(ctx); err != nil {
@@ -100,7 +101,7 @@ func (v *Vault) Create(ctx context.Context, source Source, c Creation) (*backup.
 	return b.end(ctx)
 }
 
-// begin finds out what there is already.
+// prepare chooses the base of the backup and divides the partitions into spans.
 func (b *creation) begin(ctx context.Context) error {
 	goesOn, err := b.choose(ctx)
 	if err == nil {
@@ -118,15 +119,14 @@ func (b *creation) begin(ctx context.Context) error {
 	}
 	b.Parts = make([]backup.Part, b.Space)
 	b.Spans, b.New, b.Away = backup.Cut(b.Space, records, before), 0, make(map[string]int)
-	if goesOn || len(b.Spans) == len(before) { // what was interrupted does not know how many records there are
+	if goesOn || len(b.Spans) == len(before) { // a checkpoint has no record count, so keep its spans
 		b.Spans = slices.Clone(before)
-		copy(b.Parts, b.base.Parts) // which are what the indexes of these spans have
+		copy(b.Parts, b.base.Parts) // the parts describe the contents of these spans' indexes
 	}
 	return nil
 }
 
-// choose finds the backup on which this one builds, and reports whether it goes on with one
-// that was interrupted.
+// chooseBase finds the backup on which this one builds, and reports whether it resumes an interrupted backup.
 func (b *creation) choose(ctx context.Context) (goesOn bool, err error) {
 	last, err := b.last(ctx)
 	if err != nil && !errors.Is(err, ErrNoBackup) {
@@ -151,8 +151,8 @@ func (b *creation) choose(ctx context.Context) (goesOn bool, err error) {
 	return goesOn, nil
 }
 
-// estimate returns about how many records there are. Hashes spread them evenly: some
-// partitions tell.
+// estimateRecords extrapolates the number of records from a few partitions. Hashing spreads the records
+// evenly.
 func (b *creation) estimate(ctx context.Context) (records uint64, err error) {
 	some := min(int(b.Space), sample)
 	looks, err := b.source.Look(ctx, 0, some-1)
@@ -162,7 +162,7 @@ func (b *creation) estimate(ctx context.Context) (records uint64, err error) {
 	return records, err
 }
 
-// sample is how many partitions are looked at before the first backup.
+// samplePartitions is the number of partitions from which the size of a first backup is estimated.
 const sample = 16
 
 func (v *Vault) unfinishedName() string {
@@ -172,7 +172,7 @@ func (v *Vault) unfinishedName() string {
 	return unfinished + compressed
 }
 
-// interrupted returns how far a backup came that was interrupted.
+// loadCheckpoint returns the partial manifest of an interrupted backup.
 func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
 	name := v.unfinishedName()
 	data, err := v.Get(ctx, name)
@@ -185,7 +185,7 @@ func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
 	return expandManifest(name, data)
 }
 
-// span brings the index of some partitions up to date.
+// backUpSpan brings the index of span i up to date, and saves a checkpoint if one is due.
 func (b *creation) span(ctx context.Context, i int) (err error) {
 	s := b.Spans[i]
 	for try := 1; ; try++ {
@@ -220,7 +220,8 @@ func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
 	return b.update(ctx, i, looks)
 }
 
-// update reads what changed in a span since the last backup, and writes it.
+// updateSpan reads the records of a span that changed since the last backup, and writes them with a new
+// index.
 func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error {
 	s := b.Spans[i]
 	if !slices.ContainsFunc(looks, func(l backup.Look) bool { return !b.Parts[l.Partition].Same(l) }) {
@@ -266,8 +267,8 @@ func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error
 	return nil
 }
 
-// before returns the index that the last backup has of the partitions of a span. What of it
-// is damaged is written again.
+// baseIndex returns the last backup's index for the partitions of a span. It skips damaged index files, so
+// that their records are written again.
 func (b *creation) before(ctx context.Context, s backup.Span) (x backup.Index, err error) {
 	if b.base == nil {
 		return x, nil
@@ -288,8 +289,8 @@ func (b *creation) before(ctx context.Context, s backup.Span) (x backup.Index, e
 	return x, nil
 }
 
-// finish notes that a span is done. entries are those of its partitions, nil if they are
-// as they were.
+// finishSpan records a finished span in the manifest. entries holds its index entries by partition, or is nil
+// if nothing changed.
 func (b *creation) finish(i int, s backup.Span, looks []backup.Look, entries map[int][]backup.Entry, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -306,7 +307,7 @@ func (b *creation) finish(i int, s backup.Span, looks []backup.Look, entries map
 	}
 }
 
-// note stores how far the backup came, so that it can go on from there.
+// saveCheckpoint stores the partial manifest, so that an interrupted backup can resume.
 func (b *creation) note(ctx context.Context) error {
 	b.mu.Lock()
 	text, err := b.Encode()
@@ -321,7 +322,7 @@ func (b *creation) note(ctx context.Context) error {
 	return b.Put(ctx, b.unfinishedName(), sealed)
 }
 
-// end writes the manifest, which makes it a backup.
+// commit writes the manifest, which makes the backup visible.
 func (b *creation) end(ctx context.Context) (*backup.Manifest, error) {
 	b.Keys, b.Records, b.Bytes = 0, 0, 0
 	for _, p := range b.Parts {
@@ -345,8 +346,8 @@ func (b *creation) end(ctx context.Context) (*backup.Manifest, error) {
 	if _, _, err := b.store(ctx, manifests, b.ID+"_", compress(text)); err != nil {
 		return nil, err
 	}
-	// The backup is there, whether or not the credentials allow to delete. The next one
-	// takes no notice of a note that is as old as this one.
+	// The backup is complete even if the credentials do not allow deletes. The next backup ignores a
+	// checkpoint that is no newer than this backup.
 	_ = b.Remove(ctx, b.unfinishedName())
 	return &b.Manifest, nil
 }

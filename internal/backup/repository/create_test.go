@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// TestInterruptedInOtherSpans: a backup of a cluster that has shrunk deals its partitions
-// anew. If it is interrupted then, the next one still has everything.
+// After a cluster has shrunk, a backup divides its partitions into new spans. If that backup is interrupted,
+// the next one is still complete.
 func TestInterruptedInOtherSpans(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := newCluster("one")
@@ -46,7 +46,7 @@ func TestInterruptedInOtherSpans(t *testing.T) {
 	}
 }
 
-// TestOrder: more than nine backups of one minute keep their order.
+// More than nine backups within one minute keep their order.
 func TestOrder(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := newCluster("one")
@@ -68,7 +68,7 @@ func TestOrder(t *testing.T) {
 	}
 }
 
-// TestDamagedManifest: the next backup builds on the one before it.
+// If the latest manifest is damaged, the next backup builds on the one before it.
 func TestDamagedManifest(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
@@ -88,7 +88,7 @@ func TestDamagedManifest(t *testing.T) {
 	}
 }
 
-// TestPlainStaysPlain: who gives a key is not left with files that anybody can read.
+// An encrypted backup must not build on unencrypted files, which anyone could read.
 func TestPlainStaysPlain(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := filled()
@@ -105,8 +105,8 @@ func TestPlainStaysPlain(t *testing.T) {
 	}
 }
 
-// TestMixedKeys: age encrypts nothing with classic and post-quantum keys together. A file with
-// both still opens what was encrypted with either.
+// age cannot encrypt to classic and post-quantum keys together. A key file with both still decrypts backups
+// made with either.
 func TestMixedKeys(t *testing.T) {
 	classic, err := age.GenerateX25519Identity()
 	if err != nil {
@@ -135,7 +135,7 @@ func TestMixedKeys(t *testing.T) {
 	same(t, other, c)
 }
 
-// TestPrunedMeanwhile: a backup does not end without the files of the one that it builds on.
+// A backup fails if the backup that it builds on is pruned in the meantime.
 func TestPrunedMeanwhile(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := filled()
@@ -143,7 +143,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 	creation := c.creation()
 	var once sync.Once
 	creation.Done = func(int) {
-		once.Do(func() { // another one is made, and only that one kept
+		once.Do(func() { // create another backup, and prune all earlier ones
 			for i := range 100 {
 				c.put(key(i), "again")
 			}
@@ -163,7 +163,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 	}
 }
 
-// TestNamesStayInside: a manifest names no file outside its place.
+// A manifest cannot refer to a file outside the repository.
 func TestNamesStayInside(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "place"))}
@@ -179,8 +179,7 @@ func TestNamesStayInside(t *testing.T) {
 	}
 }
 
-// TestInterruptedFilesGo: what a run has left half written goes with a later backup, and
-// nothing else does.
+// A later backup removes old temporary files of interrupted writes, and nothing else.
 func TestInterruptedFilesGo(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "a", "b"))}

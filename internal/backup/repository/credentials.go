@@ -17,7 +17,7 @@ import (
 	"gopkg.in/ini.v1"
 )
 
-// Variables that say where credentials are.
+// Environment variables that locate credentials.
 const (
 	varProfile     = "AWS_PROFILE"
 	varConfig      = "AWS_CONFIG_FILE"
@@ -27,27 +27,28 @@ const (
 	varSecret      = "AWS_SECRET_ACCESS_KEY" //nolint:gosec // a name
 )
 
-// roles are the variables by which a container is told where its role has credentials.
+// roleVars lists the environment variables that tell a container where to get the credentials of its IAM
+// role.
 var roles = []string{"AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_WEB_IDENTITY_TOKEN_FILE"}
 
-// credentialError says why there are no credentials.
+// credentialError explains why no credentials were found.
 type credentialError struct{ err error }
 
 func (e *credentialError) Error() string { return "no credentials: " + e.err.Error() }
 
 func (e *credentialError) Unwrap() error { return e.err }
 
-// chain takes credentials from the first source that has some. Its methods are called by
-// one goroutine at a time.
+// credentialChain takes credentials from the first provider that has any. Its methods are not called
+// concurrently.
 type chain struct {
-	files []credentials.Provider // and variables
-	// role asks the container or the machine. It is nil if nobody is to be asked, and named if
-	// a variable says whom.
+	files []credentials.Provider // providers that read files or environment variables
+	// role queries the metadata service of the container or machine. It is nil if that is disabled. roleVar
+	// is the environment variable that names the role, if any.
 	role  credentials.Provider
 	named string
 
 	asked bool
-	found credentials.Provider // nil: the store is asked without credentials
+	found credentials.Provider // the provider that succeeded; nil means anonymous access
 }
 
 func newChain(getenv func(string) string) *chain {
@@ -65,8 +66,8 @@ func newChain(getenv func(string) string) *chain {
 	return c
 }
 
-// RetrieveWithCredContext implements [credentials.Provider]. If the profile fails, only
-// other files and variables may take its place: a role could be that of somebody else.
+// RetrieveWithCredContext implements [credentials.Provider]. If the profile fails, it falls back to other
+// files and variables but not to an IAM role, which could be a different identity.
 func (c *chain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	c.asked = true
 	var failed error
@@ -79,7 +80,7 @@ func (c *chain) RetrieveWithCredContext(cc *credentials.CredContext) (credential
 		case value.AccessKeyID != "" || value.SecretAccessKey != "":
 			err = &credentialError{errors.New("an access key and its secret belong together, and one of them is not set")}
 		}
-		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil { // else there is no such file
+		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil { // other errors mean that the file does not exist
 			failed = wrong
 		}
 	}
@@ -107,7 +108,7 @@ func (c *chain) Retrieve() (credentials.Value, error) { return c.RetrieveWithCre
 // IsExpired implements [credentials.Provider].
 func (c *chain) IsExpired() bool { return !c.asked || c.found != nil && c.found.IsExpired() }
 
-// profile is the profile of the AWS tools that AWS_PROFILE names.
+// profileProvider reads the AWS profile that AWS_PROFILE names.
 type profile struct {
 	getenv func(string) string
 	found  credentials.Provider
@@ -117,7 +118,7 @@ type profile struct {
 func (p *profile) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {
-		home = "" // then the variables name both files, or there are none
+		home = "" // the files can then be found only through the variables
 	}
 	config := cmp.Or(p.getenv(varConfig), filepath.Join(home, ".aws", "config"))
 	keys := cmp.Or(p.getenv(varCredentials), filepath.Join(home, ".aws", "credentials"))
@@ -156,8 +157,8 @@ func (p *profile) Retrieve() (credentials.Value, error) { return p.RetrieveWithC
 // IsExpired implements [credentials.Provider].
 func (p *profile) IsExpired() bool { return p.found == nil || p.found.IsExpired() }
 
-// process takes credentials from a program, as credential_process of a profile says. That
-// of the client takes no program without arguments.
+// processProvider gets credentials by running the credential_process of a profile. The S3 client's own
+// provider rejects a command without arguments.
 type process struct {
 	credentials.Expiry
 
@@ -166,7 +167,7 @@ type process struct {
 
 const (
 	longestProcess = time.Minute
-	// keptFor is how long credentials are used that do not say when they end.
+	// defaultCredentialTTL is how long credentials without an expiry are cached.
 	keptFor = time.Hour
 )
 
@@ -188,7 +189,8 @@ func (p *process) RetrieveWithCredContext(*credentials.CredContext) (credentials
 		Expiration      time.Time `json:"Expiration"`      //nolint:tagliatelle // as AWS writes it
 	}
 	if err := json.Unmarshal(out, &got); err != nil || got.AccessKeyID == "" || got.SecretAccessKey == "" {
-		return credentials.Value{}, fmt.Errorf("credential_process %s: it printed no credentials", p.command) // nor are they shown
+		// omit the output, which may contain secrets
+		return credentials.Value{}, fmt.Errorf("credential_process %s: it printed no credentials", p.command)
 	}
 	if got.Expiration.IsZero() {
 		got.Expiration = time.Now().Add(keptFor)

@@ -15,8 +15,8 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
-// withoutKeys empties the environment of credentials, and of all that names some. No
-// metadata of a machine are asked.
+// clearCredentials removes all sources of credentials from the environment, and disables the machine's
+// metadata service. It returns the new home directory.
 func withoutKeys(t *testing.T) (home string) {
 	t.Helper()
 	for _, assignment := range os.Environ() {
@@ -41,8 +41,7 @@ func write(t *testing.T, path, text string, mode os.FileMode) {
 	}
 }
 
-// TestCredentials: they are found where the usual tools look, and an error names what is
-// wrong.
+// Credentials are found where the AWS tools look for them, and errors name the faulty source.
 func TestCredentials(t *testing.T) {
 	const answer = `{"Version": 1, "AccessKeyId": "ann", "SecretAccessKey": "milk", "Token": "t"}`
 	container := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -97,8 +96,7 @@ func TestCredentials(t *testing.T) {
 	}
 }
 
-// TestAuthority: a store whose certificate comes from an authority of its own is trusted
-// once a variable names that.
+// A store with a certificate from a private CA is trusted once AWS_CA_BUNDLE names that CA.
 func TestAuthority(t *testing.T) {
 	home := withoutKeys(t)
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -130,7 +128,7 @@ func TestAuthority(t *testing.T) {
 	}
 }
 
-// TestAddressing: the bucket is named where the store expects it.
+// The addressing style decides whether the bucket is part of the host name.
 func TestAddressing(t *testing.T) {
 	withoutKeys(t)
 	t.Setenv(varEndpoint, "http://store.test")
@@ -139,7 +137,7 @@ func TestAddressing(t *testing.T) {
 		var asked string
 		place, err := Open("s3://backups/shop", Options{
 			Getenv: os.Getenv, Addressing: style, Waits: func(string) {},
-			dial: func(_ context.Context, _, address string) (net.Conn, error) { // no name is looked up
+			dial: func(_ context.Context, _, address string) (net.Conn, error) { // avoids a real DNS lookup
 				asked = address
 				return nil, &net.DNSError{Err: "no such host", Name: address, IsNotFound: true}
 			},

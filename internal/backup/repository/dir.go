@@ -14,13 +14,13 @@ import (
 	"time"
 )
 
-// Dir is a directory with backups. Only its owner can read them.
+// Dir is a [Backend] in a local directory. Only the owner can read its files.
 type Dir string
 
-// partial ends the names of files that are being written. Backups have none of them.
+// partialSuffix ends the names of temporary files. No backup refers to such a file.
 const partial = ".partial"
 
-// Put implements [Place].
+// Put implements [Backend].
 func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -29,7 +29,7 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 	if err := makeDir(filepath.Dir(path)); err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), "*"+partial) // which nobody else may read
+	f, err := os.CreateTemp(filepath.Dir(path), "*"+partial) // created with mode 0600
 	if err != nil {
 		return err
 	}
@@ -42,13 +42,13 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {
-		_ = os.Remove(f.Name()) // else a later backup does
+		_ = os.Remove(f.Name()) // if this fails, a later backup removes the file
 		return noRoom(err)
 	}
 	return syncDir(filepath.Dir(path))
 }
 
-// noRoom says what to do about a full disk.
+// explainDiskFull adds a remedy to err if the disk is full.
 func noRoom(err error) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		return fmt.Errorf("%w: make room there, perhaps with starling backup prune; the same command goes on from here", err)
@@ -56,7 +56,7 @@ func noRoom(err error) error {
 	return err
 }
 
-// makeDir makes a directory with its parents, durably.
+// makeDir creates a directory and its parents durably.
 func makeDir(path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -71,8 +71,8 @@ func makeDir(path string) error {
 	return syncDir(parent)
 }
 
-// syncDir makes the names of new files durable. Some file systems, as CIFS, sync no directories
-// and say so: they leave that to the server.
+// syncDir makes the entries of a directory durable. It ignores the error of file systems such as CIFS, which
+// cannot sync directories and leave that to the server.
 func syncDir(path string) error {
 	dir, err := os.Open(path)
 	if err != nil {
@@ -85,7 +85,7 @@ func syncDir(path string) error {
 	return errors.Join(err, dir.Close())
 }
 
-// Tidy implements [Place].
+// RemovePartial implements [Backend].
 func (d Dir) Tidy(before time.Time) error {
 	var errs []error
 	for _, folder := range []string{"", packs, indexes, manifests} {
@@ -104,7 +104,7 @@ func (d Dir) Tidy(before time.Time) error {
 	return errors.Join(errs...)
 }
 
-// Get implements [Place].
+// Get implements [Backend].
 func (d Dir) Get(ctx context.Context, name string) ([]byte, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ func (d Dir) Get(ctx context.Context, name string) ([]byte, error) {
 	return b, err
 }
 
-// List implements [Place].
+// List implements [Backend].
 func (d Dir) List(ctx context.Context, prefix string) ([]File, error) {
 	var out []File
 	root := d.path(prefix[:strings.LastIndexByte(prefix, '/')+1])
@@ -125,7 +125,7 @@ func (d Dir) List(ctx context.Context, prefix string) ([]File, error) {
 		case errors.Is(err, fs.ErrNotExist):
 			return nil
 		case errors.Is(err, fs.ErrPermission) && path != root:
-			return fs.SkipDir // a folder of another program: there are none of ours in these
+			return fs.SkipDir // another program's directory, which holds no backup files
 		case err != nil:
 			return err
 		case ctx.Err() != nil:
@@ -154,7 +154,7 @@ func (d Dir) List(ctx context.Context, prefix string) ([]File, error) {
 	return out, err
 }
 
-// Remove implements [Place].
+// Remove implements [Backend].
 func (d Dir) Remove(_ context.Context, name string) error {
 	err := os.Remove(d.path(name))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -165,5 +165,5 @@ func (d Dir) Remove(_ context.Context, name string) error {
 
 func (d Dir) path(name string) string { return filepath.Join(string(d), filepath.FromSlash(name)) }
 
-// String implements [Place].
+// String implements [Backend].
 func (d Dir) String() string { return string(d) }

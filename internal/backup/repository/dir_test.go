@@ -7,8 +7,7 @@ import (
 	"testing"
 )
 
-// TestFoldersNeedNoSync: a file system that syncs no directories keeps backups all the same.
-// The file system under /proc refuses a sync as CIFS does.
+// Backups work on a file system that cannot sync directories. /proc refuses a sync in the same way as CIFS.
 func TestFoldersNeedNoSync(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("/proc is needed")

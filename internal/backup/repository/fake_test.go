@@ -22,22 +22,21 @@ import (
 
 const space = 16
 
-// cluster is one in memory, as one owner of everything sees it. It implements
-// [vault.Target].
+// cluster is an in-memory cluster with a single replica. It implements [repository.Target].
 type cluster struct {
 	mu      sync.Mutex
 	id      string
 	space   backup.Space
-	offered int // records that were to be restored
+	offered int // number of records passed to Restore
 	records map[kv.Key]kv.Record
 	values  map[vclock.Dot][]byte
 	reap    uint64
 	actors  uint64
-	read    int   // records that were read for backups
-	fail    error // of reading, once allowed records were read
+	read    int   // number of records read by backups
+	fail    error // returned by Read once read has reached allowed
 	allowed int
 
-	then *backup.Manifest // that is restored
+	then *backup.Manifest // the backup that is being restored
 
 	batches []backup.KeyBatch
 	failing kv.Key
@@ -61,7 +60,7 @@ func (c *cluster) put(key kv.Key, value string) {
 	c.write(kv.Sibling{Kind: kv.KindValue}, key, []byte(value))
 }
 
-// remove deletes a key, and has that reaped.
+// remove deletes a key and garbage-collects its tombstone.
 func (c *cluster) remove(key kv.Key) {
 	delete(c.records, key)
 	c.reap++
@@ -152,7 +151,7 @@ func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repos
 	return out, nil
 }
 
-// Undelete only records its batches. It fails those that contain the record failing.
+// Undelete only records its batches. It fails the batches that contain the key c.failing.
 func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out repository.Restored, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -200,7 +199,7 @@ func (c *cluster) restore(t *testing.T, v *repository.Vault) repository.Restored
 	return got
 }
 
-// same reports whether two clusters hold the same.
+// checkSameData fails the test unless both clusters hold the same records and values.
 func same(t *testing.T, got, want *cluster) {
 	t.Helper()
 	if len(got.records) != len(want.records) {

@@ -10,11 +10,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// errFound ends the reading of a pack.
+// errFound stops reading a pack early.
 var errFound = errors.New("found")
 
-// Find returns what a backup has of a key, its own record first, then its items; nothing if
-// it has none. The records include the pending writes of the key.
+// Find returns the records of a key in a backup, with its pending writes applied: first the key's own record,
+// then its items. The result is empty if the backup does not contain the key.
 func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
@@ -41,7 +41,7 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 	return out, nil
 }
 
-// take returns the wanted records of a pack, and removes them from wanted.
+// extractRecords returns the wanted records of a pack, and removes them from wanted.
 func (v *Vault) take(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
 	if len(wanted) == 0 {
 		return nil, nil

@@ -12,24 +12,24 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// Key encrypts backups in the format of age (age-encryption.org), so that its own program
-// can decrypt them too. A nil Key leaves them as they are.
+// Key encrypts backups in the age format (age-encryption.org), so the age tool can decrypt them too. A nil
+// Key does not encrypt.
 type Key struct {
 	to   []age.Recipient
-	from []age.Identity // none: it can only write
+	from []age.Identity // private keys; empty if the Key can only encrypt
 }
 
 const encrypted = ".age"
 
-// ErrKey is matched by the errors that say that a backup cannot be read without its key.
+// ErrKey is wrapped by the errors that mean that the right key is needed to read a backup.
 var ErrKey = errors.New("the backup is encrypted")
 
-// ErrMixedKeys is matched by the errors of keys that cannot encrypt a file together. Each can
-// still decrypt.
+// ErrMixedKeys means that the keys in a file cannot be used together for encryption. Each of them can still
+// decrypt.
 var ErrMixedKeys = errors.New("--key-file has keys that age does not use together: make backups with a file that has one kind of them")
 
-// ParseKey reads a file with age identities, as age-keygen writes them, or with recipients,
-// which can make backups but not read them.
+// ParseKey parses a file of age identities, as written by age-keygen, or of recipients (public keys), which
+// can create backups but not read them.
 func ParseKey(file []byte) (*Key, error) {
 	if identities, err := age.ParseIdentities(bytes.NewReader(file)); err == nil {
 		k := &Key{from: identities}

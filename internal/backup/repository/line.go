@@ -20,8 +20,8 @@ type dialer func(ctx context.Context, network, address string) (net.Conn, error)
 
 const dialTimeout = 10 * time.Second
 
-// transportTo returns a transport on which no request waits for ever. It trusts the
-// authorities of a file, too, if authority names one.
+// newTransport returns an HTTP transport on which no request can hang forever. If caFile is not empty, the
+// transport also trusts the CA certificates in that file.
 func transportTo(secure bool, authority string, dial dialer) (*http.Transport, error) {
 	t, err := minio.DefaultTransport(secure)
 	if err != nil {
@@ -42,12 +42,12 @@ func transportTo(secure bool, authority string, dial dialer) (*http.Transport, e
 		}
 		return &line{Conn: c}, nil
 	}
-	t.TLSHandshakeTimeout, t.ResponseHeaderTimeout = 0, 0 // a line has its own
-	t.IdleConnTimeout = longestSilence / 2                // before the line ends it
+	t.TLSHandshakeTimeout, t.ResponseHeaderTimeout = 0, 0 // timeoutConn enforces its own deadline
+	t.IdleConnTimeout = longestSilence / 2                // close idle connections before timeoutConn fails them
 	return t, nil
 }
 
-// trust adds the certificates of a file to those that a client trusts.
+// addRootCAs adds the certificates in a file to the roots that c trusts.
 func trust(c *tls.Config, file string) error {
 	certificates, err := os.ReadFile(file)
 	if err != nil {
@@ -65,23 +65,23 @@ func trust(c *tls.Config, file string) error {
 }
 
 const (
-	// longestSilence is how long a store may send nothing while something is due.
+	// silenceTimeout is how long the object store may send nothing while a response is expected.
 	longestSilence = 40 * time.Second
-	// The system takes up to about so many bytes at once, and sends them at the pace of the
-	// line: of so many a second at least.
+	// The kernel buffers up to about maxSendBuffer bytes, and the network is assumed to carry at least
+	// minBytesPerSecond. The deadline is extended by the time that buffered data may need.
 	mostBuffered = 4 << 20
 	slowestLine  = 128 << 10
 )
 
 var errSilent = fmt.Errorf("no answer for %v", longestSilence)
 
-// line is a connection to a store that fails once the store is silent for too long, be it
-// in the middle of a file.
+// timeoutConn is a connection that fails when the object store is silent for too long, even in the middle of
+// a file.
 type line struct {
 	net.Conn
 
-	sent  atomic.Int64 // bytes since the store sent some
-	given sync.Mutex   // the time: a Read and a Write may give some at once
+	sent  atomic.Int64 // bytes written since the last read returned
+	given sync.Mutex   // serializes deadline updates by concurrent Read and Write calls
 }
 
 func (l *line) Read(p []byte) (int, error) {
@@ -98,12 +98,12 @@ func (l *line) Write(p []byte) (int, error) {
 	return n, silent(err)
 }
 
-// wait gives the store time from now on. It holds for a Read that is under way, too.
+// extendDeadline restarts the timeout. This also affects a Read that is in progress.
 func (l *line) wait() {
 	l.given.Lock()
 	defer l.given.Unlock()
 	underWay := time.Duration(min(l.sent.Load(), mostBuffered)) * time.Second / slowestLine
-	_ = l.SetDeadline(time.Now().Add(longestSilence + underWay)) // of a closed connection Read and Write fail themselves
+	_ = l.SetDeadline(time.Now().Add(longestSilence + underWay)) // on a closed connection, Read and Write report the error
 }
 
 func silent(err error) error {

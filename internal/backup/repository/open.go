@@ -7,21 +7,20 @@ import (
 	"strings"
 )
 
-// Options say how an object store is reached.
+// Options configures access to an object store.
 type Options struct {
-	// Getenv returns the variables that the tools of object stores know.
+	// Getenv looks up the standard AWS environment variables.
 	Getenv func(string) string
-	// Addressing says how a request names the bucket: path, in its path, or virtual, in the
-	// name of the host. Else that depends on the store.
+	// Addressing selects how a request names the bucket: "path" puts it in the URL path, and "virtual" in the
+	// host name. With any other value, the choice depends on the store.
 	Addressing string
-	// Waits is called with what a call to the store waits for, perhaps by several
-	// goroutines.
+	// OnWait receives a progress message when a request is slow or is retried. It may be called concurrently.
 	Waits func(what string)
 
-	dial dialer // nil: by TCP
+	dial dialer // set by tests; nil dials TCP
 }
 
-// Open returns the place of a name: a directory, or s3://bucket/prefix.
+// Open returns the backend for a directory or for s3://bucket/prefix.
 func Open(name string, o Options) (Place, error) {
 	switch {
 	case name == "":

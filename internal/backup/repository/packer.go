@@ -9,14 +9,14 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// packer gathers records in packs.
+// packer collects records into packs and stores them.
 type packer struct {
 	*creation
 
 	update  *backup.Update
 	out     bytes.Buffer
 	zstd    *zstd.Encoder
-	raw     int // bytes of the records in the present pack
+	raw     int // uncompressed size of the current pack
 	records int
 	written uint64
 }
@@ -40,7 +40,7 @@ func (p *packer) add(ctx context.Context, r backup.Record) (err error) {
 	return p.flush(ctx)
 }
 
-// flush stores the present pack, if there is anything in it.
+// flush stores the current pack, unless it is empty.
 func (p *packer) flush(ctx context.Context) error {
 	if p.records == 0 {
 		return nil
@@ -61,6 +61,6 @@ func (p *packer) flush(ctx context.Context) error {
 
 func (p *packer) close() {
 	if p.zstd != nil {
-		_ = p.zstd.Close() // what is left in it is of no use
+		_ = p.zstd.Close() // unflushed data is discarded
 	}
 }

@@ -18,25 +18,25 @@ import (
 )
 
 const (
-	// longestTrouble is how long a call is repeated after its first failure.
+	// retryWindow is how long a request is retried after its first failure.
 	longestTrouble = 5 * time.Minute
 	firstPause     = 500 * time.Millisecond
 	longestPause   = 30 * time.Second
-	// silences is how often a store may leave one call without an answer.
+	// maxTimeouts is the number of timed-out attempts after which a request is given up.
 	silences = 2
-	// shownAfter is how long a call may take before it is shown as waited for.
+	// slowRequest is how long a request may take before it is reported as waiting.
 	shownAfter = 10 * time.Second
 )
 
-// patience decides how long a call to an object store is repeated.
+// backoff decides whether and when a request to an object store is retried.
 type patience struct {
-	since  time.Time // when the call failed first
-	tries  int       // that failed
-	silent int       // of these, those without an answer
+	since  time.Time // time of the first failure
+	tries  int       // number of failed attempts
+	silent int       // number of attempts that timed out
 }
 
-// next returns the pause after an attempt that failed. again is false if there is to be no
-// other attempt.
+// nextDelay records a failed attempt, and returns the pause before the next one. again is false if the
+// request should be given up.
 func (p *patience) next(now time.Time, err error) (pause time.Duration, again bool) {
 	if p.tries == 0 {
 		p.since = now
@@ -46,14 +46,14 @@ func (p *patience) next(now time.Time, err error) (pause time.Duration, again bo
 		p.silent++
 	}
 	if told, _ := errors.AsType[minio.ErrorResponse](err); told.Region != "" && p.tries == 1 {
-		return 0, true // the client has noted the region, and sends the next request there
+		return 0, true // the client has learned the bucket's region, and sends the retry there
 	}
 	pause = min(firstPause<<min(p.tries-1, 10), longestPause)
 	return pause, passing(err) && p.silent < silences && now.Add(pause).Sub(p.since) <= longestTrouble
 }
 
-// passing reports whether the next attempt may succeed where one failed so: the network or
-// the store had a bad moment.
+// isTransient reports whether err is a temporary failure of the network or the store, so that a retry may
+// succeed.
 func passing(err error) bool {
 	if told, ok := errors.AsType[minio.ErrorResponse](err); ok {
 		switch told.StatusCode {
@@ -72,18 +72,17 @@ func passing(err error) bool {
 		return !name.IsNotFound
 	}
 	if broken, ok := errors.AsType[*net.OpError](err); ok {
-		return broken.Op != "remote error" // the store refuses to speak TLS with this program
+		return broken.Op != "remote error" // a TLS alert: the store rejects the handshake
 	}
 	_, unanswered := errors.AsType[*url.Error](err)
 	return unanswered || errors.Is(err, errSilent) || errors.Is(err, io.ErrUnexpectedEOF)
 }
 
-// errNoStore is matched by the errors of calls that were given up, although the store may
-// answer them later.
+// errUnavailable is wrapped by the errors of requests that were given up after transient failures.
 var errNoStore = errors.New("the same command may succeed later")
 
-// ask makes a call to the store, and repeats it while the store has a bad moment. does says
-// what the call does.
+// withRetries runs a request to the object store, and retries it after transient failures. action describes
+// the request in messages.
 func (b *Bucket) ask(ctx context.Context, does string, call func() error) error {
 	for p := (patience{}); ; {
 		late := time.AfterFunc(shownAfter, func() { b.waits(fmt.Sprintf("waiting for the store %s to %s", b.host(), does)) })
@@ -111,8 +110,8 @@ func (b *Bucket) ask(ctx context.Context, does string, call func() error) error 
 	}
 }
 
-// reason returns an error with the code of the store, and without the address that was
-// asked: its query is long, and the name of the store stands beside it.
+// shortenError adds the store's error code to err, and removes the request URL, which is long and repeats the
+// store's name.
 func reason(err error) error {
 	if _, ok := errors.AsType[*credentialError](err); ok {
 		return err

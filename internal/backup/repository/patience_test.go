@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// mood is how an object store in memory answers one request.
+// responder is the way a fake object store handles one request.
 type mood func(c net.Conn)
 
 const (
@@ -26,7 +26,7 @@ const (
 
 func says(text string) mood { return func(c net.Conn) { _, _ = io.WriteString(c, text) } }
 
-// hangs says a text, and nothing more until the client goes away.
+// hangAfter sends text, and then nothing more until the client disconnects.
 func hangs(text string) mood {
 	return func(c net.Conn) {
 		_, _ = io.WriteString(c, text)
@@ -46,8 +46,8 @@ func refuses(status int, code string) mood {
 	return says(fmt.Sprintf("HTTP/1.1 %d Odd\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", status, len(body), body))
 }
 
-// moody returns a place at a store with these moods, of which the last one stays, and what
-// it waited for.
+// newFakeStore returns a backend whose requests are handled by the responders in turn, with the last one
+// repeating. waited returns the progress messages so far.
 func moody(t *testing.T, moods ...mood) (place Place, waited func() []string) {
 	t.Helper()
 	var mu sync.Mutex
@@ -88,8 +88,7 @@ func moody(t *testing.T, moods ...mood) (place Place, waited func() []string) {
 	}
 }
 
-// TestBadMoments: a call gets over minutes of trouble, and ends with the reason where there
-// is no end of it.
+// A request survives minutes of transient failures, and reports the cause if they do not end.
 func TestBadMoments(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "ann")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "milk")
@@ -98,7 +97,7 @@ func TestBadMoments(t *testing.T) {
 	for _, c := range []struct {
 		name        string
 		moods       []mood
-		fails       string // with this; empty: it succeeds
+		fails       string // expected part of the error; empty if the request succeeds
 		least, most time.Duration
 	}{
 		{"in order", []mood{well}, "", 0, 0},
@@ -137,7 +136,7 @@ func TestBadMoments(t *testing.T) {
 	}
 }
 
-// TestSlowLine: what the system has taken of a large file may be on its way for long.
+// The timeout allows for the time that the kernel needs to send a large buffered upload.
 func TestSlowLine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		place, _ := moody(t, slow(time.Minute), hangs(""))
@@ -151,7 +150,7 @@ func TestSlowLine(t *testing.T) {
 	})
 }
 
-// TestInterruptedWait: a command that is interrupted does not wait for a store.
+// A canceled command does not wait for the store.
 func TestInterruptedWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, m := range []mood{hangs(""), refuses(http.StatusServiceUnavailable, "SlowDown")} {

@@ -9,18 +9,18 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// Pruned is what was removed.
+// PruneResult reports what Prune removed.
 type Pruned struct {
 	Backups []string `json:"backups"`
 	Files   int      `json:"files"`
 	Bytes   uint64   `json:"bytes"`
 }
 
-// strayAge is how old a file must be that no backup names before it is removed: a backup
-// may be under way that will.
+// orphanAge is the age at which a file that no backup refers to is removed. A younger file may belong to a
+// backup in progress.
 const strayAge = 24 * time.Hour
 
-// Prune removes all backups but the latest ones, and the files that only those needed.
+// Prune removes all but the latest keep backups, and the files that only the removed backups needed.
 func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned, err error) {
 	all, err := v.List(ctx)
 	if err != nil {
@@ -29,7 +29,7 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned,
 	goes := max(0, len(all)-keep)
 	needed, old := make(map[string]bool), make(map[string]bool)
 	for _, s := range all[:goes] {
-		// Packs of a backup that cannot be read stay, and go later, as strays do.
+		// The packs of an unreadable backup stay for now, and are removed later as orphans.
 		if err := v.mark(ctx, s.Manifest, old); errors.Is(err, errNoStore) {
 			return out, err
 		}
@@ -37,7 +37,7 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned,
 	if err := v.markNeeded(ctx, all[goes:], needed); err != nil {
 		return out, err
 	}
-	for _, s := range all[:goes] { // first, so that none is left that lacks something
+	for _, s := range all[:goes] { // manifests go first, so that no remaining backup lacks a file
 		if err := v.Remove(ctx, s.File); err != nil {
 			return out, err
 		}
@@ -63,7 +63,7 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned,
 	return out, nil
 }
 
-// markNeeded notes the files that some backups need, and one that was interrupted.
+// markNeeded adds to needed the files of the backups that are kept, and those of an interrupted backup.
 func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]bool) error {
 	for _, s := range stay {
 		if err := errors.Join(s.Err, v.mark(ctx, s.Manifest, needed)); err != nil {
@@ -73,7 +73,7 @@ func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]
 	interrupted, err := v.interrupted(ctx)
 	switch {
 	case err == nil && len(stay) > 0 && !interrupted.Time.After(stay[len(stay)-1].Time):
-		return v.Remove(ctx, v.unfinishedName()) // it came to its end, with credentials that could not delete
+		return v.Remove(ctx, v.unfinishedName()) // that backup finished, but its credentials could not delete the checkpoint
 	case err == nil:
 		err = v.mark(ctx, interrupted, needed)
 	}
@@ -83,7 +83,7 @@ func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]
 	return nil
 }
 
-// mark notes the files that a backup needs.
+// markFiles adds the indexes and packs of a backup to needed.
 func (v *Vault) mark(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
 	if m == nil {
 		return nil

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// TestForeignFiles: files of other programs are no backups, and stay where they are.
+// Files of other programs are not taken for backups, and are not removed.
 func TestForeignFiles(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
@@ -51,13 +51,13 @@ func TestForeignFiles(t *testing.T) {
 	}
 }
 
-// keeper is a place whose credentials may not delete.
+// appendOnlyBackend is a backend whose credentials do not allow deletes.
 type keeper struct{ repository.Place }
 
 func (keeper) Remove(context.Context, string) error { return errors.New("access denied") }
 
-// TestMayNotDelete: credentials that may only add make whole backups, and what they leave
-// behind keeps no old files from being pruned.
+// Append-only credentials can create complete backups, and the checkpoint that they leave behind does not
+// prevent pruning.
 func TestMayNotDelete(t *testing.T) {
 	place := repository.Dir(t.TempDir())
 	adds, prunes := &repository.Vault{Place: keeper{place}}, &repository.Vault{Place: place}
@@ -82,7 +82,7 @@ func TestMayNotDelete(t *testing.T) {
 	}
 }
 
-// TestForeignFolder: a folder of another program is left alone, and need not be readable.
+// A directory of another program is left alone, and need not be readable.
 func TestForeignFolder(t *testing.T) {
 	if os.Geteuid() == 0 {
 		t.Skip("root may read all folders")

@@ -14,32 +14,32 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Target is a cluster to which a backup is restored. Its methods are safe for concurrent
-// use.
+// Target is a cluster to which a backup is restored. Its methods are safe for concurrent use.
 type Target interface {
 	Source
 
-	// Restore has the owners of some records judge and merge them, given the reap numbers
-	// that their partitions had.
+	// Restore sends records to their replicas, which merge them unless they may have been deleted since. The
+	// replicas decide that from the reap numbers (rounds of tombstone garbage collection) in the backup.
 	Restore(ctx context.Context, records []backup.Record) (Restored, error)
 	// Undelete is like Restore, but also writes the records that were deleted since the backup.
 	Undelete(ctx context.Context, batches []backup.KeyBatch) (Restored, error)
 }
 
-// Restored counts what became of records.
+// RestoreResult reports the outcome of a restore for its records.
 type Restored struct {
 	Restored uint64 `json:"restored"`
 	There    uint64 `json:"there_already"`
 	Expired  uint64 `json:"expired,omitempty"`
-	// Changed are records that were skipped because newer data has taken their place.
+	// Changed lists the records that were skipped because newer data has replaced them.
 	Changed []kv.Key `json:"-"`
-	// Deleted are records that are not there, and may have been deleted since.
+	// Deleted lists the records that the cluster lacks, but that were skipped because they may have been
+	// deleted since the backup.
 	Deleted []kv.Key `json:"-"`
-	// Failed are those that were not restored, with the reason.
+	// Failed lists the records that could not be restored, with the reason.
 	Failed []Failure `json:"-"`
 }
 
-// Failure is a record that was not restored.
+// Failure is a record that could not be restored or verified.
 type Failure struct {
 	Key kv.Key
 	Err error
@@ -54,25 +54,26 @@ func (r *Restored) add(o Restored) {
 	r.Failed = append(r.Failed, o.Failed...)
 }
 
-// restoredAtOnce is how many spans are restored at once: their owners mostly wait for disks.
+// restoreConcurrency is the number of spans that are restored concurrently. It is high because the replicas
+// mostly wait for their disks.
 const restoredAtOnce = 8
 
-// Restoration says what is restored.
+// RestoreOptions describes a restore.
 type Restoration struct {
 	*backup.Manifest
 
 	Target Target
-	Into   backup.Space // the partitions of the target
-	// Deleted asks to restore data that was deleted since the backup too.
+	Into   backup.Space // number of partitions of the target
+	// Deleted also restores data that was deleted since the backup.
 	Deleted bool
-	// Now is the time by which collections are judged to have expired.
+	// Now is the time against which the expiry of collections is checked.
 	Now time.Time
-	// Done is called whenever partitions are done, perhaps by several goroutines.
+	// Done reports progress with the number of partitions just finished. It may be called concurrently.
 	Done func(partitions int)
 }
 
-// Restore brings to a cluster what it lacks of a backup. It goes on after damage: the
-// records that are lost by it are among those that failed.
+// Restore sends a cluster the records of a backup that it lacks. It continues past damaged files, and reports
+// their records as failed.
 func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
 	parts := make([]Restored, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
@@ -122,19 +123,20 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 	return out, err
 }
 
-// lacking returns the records of a span that the cluster may lack, by their packs, and how
-// many it has for sure.
+// findMissing returns the records of a span that the cluster may lack, grouped by pack, and the number of
+// records that it certainly has.
 func (m Restoration) lacking(ctx context.Context, s backup.Span, x backup.Index) (
 	wanted []map[kv.Key]backup.Entry, there uint64, err error,
 ) {
-	// What the cluster merges first, it does not take for deleted.
+	// Summarize makes the replicas merge first, so that a record that only some of them have is not mistaken
+	// for a deleted one.
 	from, to := m.Space().Over(s.First, s.Last, m.Into)
 	looks, err := m.Target.Look(ctx, from, to)
 	if err != nil {
 		return nil, 0, err
 	}
 	if first, last := m.Into.Over(from, to, m.Space()); m.Hashes != backup.Hashes || first < s.First || last > s.Last {
-		looks = nil // they tell of more than the span has
+		looks = nil // the trees are not comparable: they use another hash, or cover more than the span
 	}
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
 	entries := x.Of(m.Into, from, to)
@@ -154,7 +156,8 @@ func (m Restoration) lacking(ctx context.Context, s backup.Span, x backup.Index)
 	return wanted, there, nil
 }
 
-// differing returns the leaves of a partition whose records are not the same in the cluster.
+// differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the entries.
+// Without a summary of the partition, it returns all leaves.
 func differing(entries []backup.Entry, looks []backup.Look, partition int) (out [256]bool) {
 	for _, l := range looks {
 		if l.Partition == partition {
@@ -171,10 +174,10 @@ func differing(entries []backup.Entry, looks []backup.Look, partition int) (out 
 	return out
 }
 
-// Lost reports whether an error says that a part of a backup is gone or damaged.
+// IsLost reports whether err means that part of a backup is missing or damaged.
 func Lost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
-// restorePack restores the records that are wanted of a pack.
+// restorePack restores the wanted records of a pack.
 func (v *Vault) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out Restored, err error) {
 	var batch []backup.Record
 	size := 0
@@ -251,8 +254,8 @@ func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Tim
 	return nil
 }
 
-// readPack calls fn with the records of a pack. Of a damaged one it goes as far as it can,
-// and the error matches [backup.ErrDamaged].
+// readPack calls fn with each record of a pack. It reads a damaged pack as far as possible, and then returns
+// an error that wraps [backup.ErrDamaged].
 func (v *Vault) readPack(ctx context.Context, name string, fn func(backup.Record) error) error {
 	data, damage := v.load(ctx, name)
 	if damage != nil && (!errors.Is(damage, backup.ErrDamaged) || v.Key != nil) {

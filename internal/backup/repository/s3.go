@@ -16,7 +16,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
-// Bucket is a part of a bucket of an object store that speaks S3.
+// Bucket is a [Backend] under a prefix in an S3-compatible bucket.
 type Bucket struct {
 	client minio.Core
 	keys   *credentials.Credentials
@@ -25,7 +25,7 @@ type Bucket struct {
 	waits  func(what string)
 }
 
-// Variables that the tools of object stores know.
+// Standard AWS environment variables that locate the object store.
 const (
 	varEndpointS3 = "AWS_ENDPOINT_URL_S3"
 	varEndpoint   = "AWS_ENDPOINT_URL"
@@ -34,13 +34,13 @@ const (
 	varAuthority  = "AWS_CA_BUNDLE"
 )
 
-// lookups are the ways to name a bucket in a request, by [Options.Addressing].
+// addressingStyles maps the values of [Options.Addressing] to the S3 client's settings.
 var lookups = map[string]minio.BucketLookupType{"path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
 
 const publicEndpoint = "https://s3.amazonaws.com"
 
-// openBucket returns the place s3://bucket/prefix. Store, region and credentials come from
-// where the usual tools look: variables, then files, then the machine's own role.
+// openBucket returns the backend for s3://bucket/prefix. Like the AWS tools, it takes the endpoint, region
+// and credentials from the environment, then from files, then from the machine's IAM role.
 func openBucket(place string, o Options) (*Bucket, error) {
 	name, prefix, _ := strings.Cut(strings.TrimPrefix(place, "s3://"), "/")
 	if name == "" {
@@ -60,7 +60,7 @@ func openBucket(place string, o Options) (*Bucket, error) {
 	}
 	u, err := url.Parse(endpoint)
 	if err != nil || u.Host == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.Scheme != "http" && u.Scheme != "https" {
-		// It is not repeated: some write a password into it.
+		// Do not print the endpoint, because it may contain a password.
 		return nil, fmt.Errorf("%s is no address of an object store, which has a host alone, such as https://s3.example.com", varEndpoint)
 	}
 	secure := u.Scheme == "https"
@@ -71,7 +71,7 @@ func openBucket(place string, o Options) (*Bucket, error) {
 	keys := credentials.New(newChain(o.Getenv))
 	client, err := minio.NewCore(u.Host, &minio.Options{
 		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: lookups[o.Addressing],
-		Transport: transport, MaxRetries: 1, // ask repeats calls
+		Transport: transport, MaxRetries: 1, // withRetries does the retrying
 	})
 	if err != nil {
 		return nil, err
@@ -82,18 +82,18 @@ func openBucket(place string, o Options) (*Bucket, error) {
 	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, waits: o.Waits}, nil
 }
 
-// Put implements [Place].
+// Put implements [Backend].
 func (b *Bucket) Put(ctx context.Context, name string, data []byte) error {
 	return b.ask(ctx, "write "+name, func() error {
 		_, err := b.client.Client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), minio.PutObjectOptions{
-			// Not every store knows the checksums that the client sends otherwise.
+			// Send an MD5, because not every store supports the client's default checksums.
 			SendContentMd5: true, DisableMultipart: true, ContentType: "application/octet-stream",
 		})
 		return err
 	})
 }
 
-// Get implements [Place].
+// Get implements [Backend].
 func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) {
 	err = b.ask(ctx, "read "+name, func() error {
 		object, _, _, err := b.client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
@@ -110,7 +110,7 @@ func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) 
 	return data, err
 }
 
-// List implements [Place].
+// List implements [Backend].
 func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error) {
 	err = b.ask(ctx, "list "+prefix, func() error {
 		out = nil
@@ -125,17 +125,18 @@ func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error
 	return out, err
 }
 
-// Remove implements [Place].
+// Remove implements [Backend].
 func (b *Bucket) Remove(ctx context.Context, name string) error {
 	return b.ask(ctx, "delete "+name, func() error {
 		return b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
 	})
 }
 
-// Tidy implements [Place]. An object is stored by one request, and so leaves no parts.
+// RemovePartial implements [Backend]. It has nothing to do, because each object is stored by a single
+// request.
 func (*Bucket) Tidy(time.Time) error { return nil }
 
-// explain says what to do about an error that no other attempt would mend.
+// explainError adds a remedy to an error that a retry would not fix.
 func (b *Bucket) explain(does string, err error) error {
 	told, answered := errors.AsType[minio.ErrorResponse](err)
 	_, noKeys := errors.AsType[*credentialError](err)
@@ -162,7 +163,7 @@ func (b *Bucket) explain(does string, err error) error {
 	return fmt.Errorf("%v: the store did not %s: %w", b, does, reason(err))
 }
 
-// anonymous reports whether the store is asked without credentials.
+// isAnonymous reports whether requests are sent without credentials.
 func (b *Bucket) anonymous() bool {
 	value, err := b.keys.GetWithContext(nil)
 	return err == nil && value.SignerType.IsAnonymous()
@@ -171,5 +172,5 @@ func (b *Bucket) anonymous() bool {
 // host returns the address of the store.
 func (b *Bucket) host() string { return b.client.EndpointURL().Host }
 
-// String implements [Place].
+// String implements [Backend].
 func (b *Bucket) String() string { return "s3://" + b.name + "/" + b.prefix }

@@ -54,7 +54,7 @@ func TestPlacesRefused(t *testing.T) {
 	}
 }
 
-// TestStoreRefuses: who has credentials that the store does not take is told which it needs.
+// When the store rejects the credentials, the error says how to supply others.
 func TestStoreRefuses(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusForbidden)

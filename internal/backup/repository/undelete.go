@@ -18,11 +18,11 @@ type undeleter struct {
 	now    kv.HLC
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
-	partial map[kv.Key][]backup.Record // the records of those keys that have been read
-	logs    map[kv.Key]backup.Record   // by key, the log record that lists pending writes of it
+	partial map[kv.Key][]backup.Record // by key, the records read so far of keys that are still incomplete
+	logs    map[kv.Key]backup.Record   // by key, the log record that lists the key's pending writes
 
 	queue          []backup.KeyBatch
-	records, bytes int // in the queue
+	records, bytes int // number and size of the records in the queue
 
 	out Restored
 }
@@ -74,7 +74,7 @@ func (v *Vault) findPendingWrites(ctx context.Context, u *undeleter, x backup.In
 	return nil
 }
 
-// noteLog remembers a record for each key of which it lists a pending write.
+// noteLog remembers r as the log record of every key for which it lists a pending write.
 func (u *undeleter) noteLog(r backup.Record) error {
 	for _, due := range r.Record.Pending() {
 		u.logs[due.Of(r.Key).Own()] = r
@@ -96,7 +96,7 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 	return u.restoreKey(ctx, records)
 }
 
-// add takes a record, and restores its key if this was the last record.
+// addRecord buffers a record, and restores its key if this was the key's last record.
 func (u *undeleter) add(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
 	if !kv.Grouped(key.Bucket) { // the key's own record is its log record
@@ -160,7 +160,7 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) err
 	return nil
 }
 
-// fail reports the records of batches that are not sent.
+// failBatches reports the records of unsent batches as failed.
 func (u *undeleter) fail(batches []backup.KeyBatch, cause error) {
 	for _, b := range batches {
 		for i := range b.Records {

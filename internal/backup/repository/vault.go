@@ -22,7 +22,8 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 )
 
-// The folders of a place, and the file that says how far an interrupted backup came.
+// The directories of a repository, the checkpoint file of an interrupted backup, and the suffix of compressed
+// files.
 const (
 	packs      = "packs/"
 	indexes    = "index/"
@@ -31,23 +32,24 @@ const (
 	compressed = ".zst"
 )
 
-// Vault is a place with backups of one cluster.
+// Repository holds the backups of one cluster.
 type Vault struct {
 	Place
 
-	// Key encrypts what is written and decrypts what is read, if it is not nil.
+	// Key, if not nil, encrypts and decrypts the files.
 	Key *Key
 }
 
-// ErrNoBackup says that there is none.
+// ErrNoBackup means that the requested backup does not exist.
 var ErrNoBackup = errors.New("there is no backup")
 
-// Misused reports whether an error asks for another place, or another key.
+// IsUsageError reports whether err means that the user must choose another repository or another key.
 func Misused(err error) bool {
 	return errors.Is(err, ErrKey) || errors.Is(err, ErrMixedKeys) || errors.Is(err, ErrPlain) || errors.Is(err, ErrOtherCluster)
 }
 
-// store stores a file under its SHA-256 and returns its name and size.
+// storeFile encrypts data if there is a key, stores it under its SHA-256, and returns the file's name and
+// size.
 func (v *Vault) store(ctx context.Context, folder, before string, data []byte) (name string, size uint64, err error) {
 	data, ending, err := v.Key.seal(data)
 	if err != nil {
@@ -58,10 +60,10 @@ func (v *Vault) store(ctx context.Context, folder, before string, data []byte) (
 	return name, uint64(len(data)), v.Put(ctx, name, data)
 }
 
-// load returns the content of a file that store has stored. The error matches
-// [backup.ErrDamaged] if it is not what it was.
+// loadFile returns the contents of a file written by storeFile. The error wraps [backup.ErrDamaged] if the
+// checksum does not match.
 func (v *Vault) load(ctx context.Context, name string) ([]byte, error) {
-	if !fs.ValidPath(name) { // manifests and indexes name files, and none outside the place
+	if !fs.ValidPath(name) { // names come from manifests and indexes, and must not escape the repository
 		return nil, fmt.Errorf("%w: %q is no name of its files", backup.ErrDamaged, name)
 	}
 	data, err := v.Get(ctx, name)
@@ -74,7 +76,7 @@ func (v *Vault) load(ctx context.Context, name string) ([]byte, error) {
 	return v.Key.open(name, data)
 }
 
-// check compares a file with its name.
+// verifyChecksum compares the SHA-256 of data with the one in the file's name.
 func check(name string, data []byte) error {
 	sum := sha256.Sum256(data)
 	base, _, _ := strings.Cut(path.Base(name), ".")
@@ -84,11 +86,11 @@ func check(name string, data []byte) error {
 	return nil
 }
 
-// stored matches the names that store gives to files, without their folder.
+// storedName matches the file names that storeFile generates, without their directory.
 var stored = regexp.MustCompile(`^(?:[^/]+_)?[0-9a-f]{64}\.zst(?:\.age)?$`)
 
-// files returns the files that store has stored in a folder. Other programs leave files
-// there, such as .DS_Store: these are no backups, and not to be removed.
+// listFiles returns the files that storeFile wrote to a directory. It omits the files of other programs, such
+// as .DS_Store, which must not be read or removed.
 func (v *Vault) files(ctx context.Context, folder string) ([]File, error) {
 	all, err := v.Place.List(ctx, folder)
 	return slices.DeleteFunc(all, func(f File) bool { return !stored.MatchString(strings.TrimPrefix(f.Name, folder)) }), err
@@ -97,7 +99,7 @@ func (v *Vault) files(ctx context.Context, folder string) ([]File, error) {
 func compress(data []byte) []byte {
 	w, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1))
 	if err != nil {
-		panic(err) // of the options alone
+		panic(err) // only invalid options cause an error
 	}
 	defer w.Close() //nolint:errcheck // nothing is written by it
 	return w.EncodeAll(data, nil)
@@ -107,7 +109,7 @@ func compress(data []byte) []byte {
 // compressed with a window of 8 MiB.
 const maxWindow = 32 << 20
 
-// decompress returns a reader of what compress made, to be closed.
+// decompress returns a reader for the output of compress. The caller must close it.
 func decompress(data []byte) (io.ReadCloser, error) {
 	r, err := zstd.NewReader(bytes.NewReader(data), zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(maxWindow))
 	if err != nil {
@@ -133,7 +135,7 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 	return backup.DecodeManifest(text)
 }
 
-// index returns the index of a span.
+// loadIndex reads the index of a span.
 func (v *Vault) index(ctx context.Context, s backup.Span) (backup.Index, error) {
 	if s.Index == "" {
 		return backup.Index{}, nil
@@ -154,7 +156,7 @@ func (v *Vault) index(ctx context.Context, s backup.Span) (backup.Index, error) 
 	return x, nil
 }
 
-// Saved is a backup in the list of them. Err says why it cannot be read.
+// ListEntry is a backup as returned by List. If Err is set, its manifest could not be read.
 type Saved struct {
 	*backup.Manifest
 
@@ -189,22 +191,22 @@ func idOf(file string) string {
 	return base[:max(0, strings.LastIndexByte(base, '_'))]
 }
 
-// compareIDs orders backups by time, and those of one minute by their numbers.
+// compareIDs orders backup IDs by time and, within one minute, by their numeric suffix.
 func compareIDs(a, b string) int {
 	minute := func(id string) string { return id[:min(len(id), len(idFormat))] }
 	return cmp.Or(cmp.Compare(minute(a), minute(b)), cmp.Compare(len(a), len(b)), cmp.Compare(a, b))
 }
 
-// idFormat is that of the time in an id.
+// idFormat is the layout of the time in a backup ID.
 const idFormat = "2006-01-02T1504"
 
-// nextID returns the id of a backup that began at a time. It comes after all of that minute,
-// some of which may have been pruned.
+// nextID returns the ID for a backup that began at the given time. The ID sorts after all existing IDs of
+// that minute, even if some in between were pruned.
 func nextID(all []File, began time.Time) string {
 	minute, last := began.UTC().Format(idFormat), 0
 	for _, f := range all {
 		if number, same := strings.CutPrefix(idOf(f.Name), minute); same {
-			n, _ := strconv.Atoi(strings.TrimPrefix(number, "-")) // the first has none
+			n, _ := strconv.Atoi(strings.TrimPrefix(number, "-")) // the first backup of a minute has no number
 			last = max(last, n, 1)
 		}
 	}
@@ -214,14 +216,14 @@ func nextID(all []File, began time.Time) string {
 	return fmt.Sprintf("%s-%d", minute, last+1)
 }
 
-// manifests returns the files of all manifests, the oldest first.
+// listManifests returns the manifest files, oldest first.
 func (v *Vault) manifests(ctx context.Context) ([]File, error) {
 	all, err := v.files(ctx, manifests)
 	slices.SortFunc(all, func(a, b File) int { return compareIDs(idOf(a.Name), idOf(b.Name)) })
 	return all, err
 }
 
-// last returns the latest backup that is not damaged, on which the next one builds.
+// latestIntact returns the latest undamaged manifest, on which the next backup builds.
 func (v *Vault) last(ctx context.Context) (*backup.Manifest, error) {
 	all, err := v.manifests(ctx)
 	if err != nil {
@@ -246,10 +248,10 @@ func (v *Vault) manifest(ctx context.Context, name string) (*backup.Manifest, er
 	return expandManifest(name, data)
 }
 
-// Unfinished is the id of a backup that was interrupted, for who has no other.
+// Unfinished is the ID that selects an interrupted backup, as a last resort when no complete one exists.
 const Unfinished = unfinished
 
-// Choose returns the backup of an id, the latest one if that is empty.
+// Choose returns the backup with the given ID, or the latest one if id is empty.
 func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error) {
 	if id == Unfinished {
 		m, err := v.interrupted(ctx)
@@ -278,7 +280,7 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 	return nil, v.nothing(ctx)
 }
 
-// nothing says why a place has no backup, and what may be had of it all the same.
+// noBackupError explains why the repository has no backup, and what can still be recovered.
 func (v *Vault) nothing(ctx context.Context) error {
 	if _, err := v.interrupted(ctx); err == nil {
 		return fmt.Errorf("%w at %v that came to its end: --at %s has what the first one had got to", ErrNoBackup, v, Unfinished)

@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// filled returns a cluster with some of everything.
+// newFilledCluster returns a cluster with small values, large values and set items.
 func filled() *cluster {
 	c := newCluster("one")
 	for i := range 100 {
@@ -32,8 +32,7 @@ func filled() *cluster {
 	return c
 }
 
-// TestRestoreGoesOn: what a restore has brought to a cluster is not sent again, whatever the
-// number of its partitions.
+// A second restore does not send the records again, whatever the target's number of partitions.
 func TestRestoreGoesOn(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := filled()
@@ -102,12 +101,12 @@ func TestBackupComesBack(t *testing.T) {
 	}
 }
 
-// TestWeeksLate: what was deleted since stays so, what was written stays, too.
+// Restoring an old backup neither undoes later deletes nor overwrites later writes.
 func TestWeeksLate(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := filled()
 	c.create(t, v)
-	delete(c.records, key(1)) // it was lost, not deleted
+	delete(c.records, key(1)) // simulates data loss, not a delete
 	c.put(key(2), "newer")
 	if got := c.restore(t, v); got.Restored != 1 || len(got.Deleted) > 0 {
 		t.Errorf("%+v", got)
@@ -127,12 +126,12 @@ func TestWeeksLate(t *testing.T) {
 	}
 }
 
-// TestInterrupted: what was written before is not written again.
+// A resumed backup does not write the finished spans again.
 func TestInterrupted(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
 	c := newCluster("one")
-	for i := range 40_000 { // of several spans
+	for i := range 40_000 { // enough for several spans
 		c.put(key(i), "v")
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -157,7 +156,7 @@ func TestInterrupted(t *testing.T) {
 	same(t, other, c)
 }
 
-// TestFlippedBits: every bit counts, wherever it is.
+// A single flipped bit in any file is detected.
 func TestFlippedBits(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
@@ -197,8 +196,8 @@ func TestFlippedBits(t *testing.T) {
 	}
 }
 
-// TestDamagedPack: the keys that are lost are named, and the rest comes back. A full
-// backup writes them again.
+// With a damaged pack, a restore names the lost keys and restores the rest. A full backup writes the lost
+// records again.
 func TestDamagedPack(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
@@ -276,7 +275,7 @@ func TestPrune(t *testing.T) {
 	}
 }
 
-// TestOwnerOnly: nobody else can read a backup.
+// Only the owner can read the files of a backup.
 func TestOwnerOnly(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "new")
 	filled().create(t, &repository.Vault{Place: repository.Dir(dir)})

@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Verify reads all that a backup refers to, and returns what is lost of it: records by
-// their keys. An empty key stands for several, whose names are lost too.
+// Verify reads all files of a backup, and returns the records that are lost. A Failure with an empty key
+// stands for several records whose keys are lost too.
 func (v *Vault) Verify(ctx context.Context, m *backup.Manifest, done func(partitions int)) ([]Failure, error) {
 	parts := make([][]Failure, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
@@ -64,7 +64,7 @@ func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Spa
 	return failed, nil
 }
 
-// unnamed are the records of a span whose index is lost.
+// lostIndexFailures returns one failure for each non-empty partition of a span whose index is lost.
 func unnamed(m *backup.Manifest, s backup.Span, why error) (out []Failure) {
 	for p := s.First; p <= s.Last; p++ {
 		if n := m.Parts[p].Records; n > 0 {
@@ -74,7 +74,7 @@ func unnamed(m *backup.Manifest, s backup.Span, why error) (out []Failure) {
 	return out
 }
 
-// missing are the records that a pack should have, and does not have any more.
+// lostRecordFailures returns a failure for each wanted record that was not found in a pack.
 func missing(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
 	if damage == nil && len(wanted) > 0 {
 		damage = fmt.Errorf("%w: %s lacks records that its index names", backup.ErrDamaged, p.Name)
