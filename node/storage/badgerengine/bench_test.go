@@ -43,7 +43,8 @@ func benchSlot(n uint64) kv.Slot {
 	return kv.Slot{Partition: uint16(k.Hash() >> 54), Key: k}
 }
 
-// overwrite replaces what is there, as a client with a token does.
+// overwriteWith returns an update function that replaces a key's current value, like a client write with an
+// up-to-date context token.
 func overwrite(value []byte, mint func() vclock.Actor) func(kv.Record, uint64) (storage.Change, error) {
 	return func(old kv.Record, session uint64) (storage.Change, error) {
 		s := kv.Sibling{Kind: kv.KindValue, N: 3, Length: uint64(len(value)), Inline: value}
@@ -52,7 +53,7 @@ func overwrite(value []byte, mint func() vclock.Actor) func(kv.Record, uint64) (
 	}
 }
 
-// BenchmarkUpdate has 64 submitters, each with one update under way.
+// BenchmarkUpdate measures 64 concurrent writers, each with one update in flight.
 func BenchmarkUpdate(b *testing.B) {
 	for _, size := range []int{100, 1024} {
 		for _, sync := range []bool{false, true} {
@@ -72,13 +73,14 @@ func BenchmarkUpdate(b *testing.B) {
 	}
 }
 
-// update submits n updates of random keys.
+// submitUpdates submits n updates of random keys and waits for them.
 func update(b *testing.B, s *storage.Store, n, size int, sync bool) {
 	b.Helper()
 	updateFor(b, s, 0, n, size, sync)
 }
 
-// updateFor does so with records that are held for target, 0 for the node's own.
+// submitUpdatesFor is like submitUpdates, but writes fallback records for the node target. A target of 0
+// writes the node's own records.
 func updateFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sync bool) {
 	b.Helper()
 	var actor atomic.Uint64
@@ -105,10 +107,9 @@ func updateFor(b *testing.B, s *storage.Store, target kv.NodeID, n, size int, sy
 	})
 }
 
-// BenchmarkTrees compares updates of the node's own records, which trees follow,
-// with updates of hints, which are the same but for the trees: turn by turn, on
-// a store each. The ratios are of throughput and of CPU time, own to hints, in
-// percent.
+// BenchmarkTrees measures the cost of maintaining Merkle trees. It alternates between two stores: one updates
+// the node's own records, which the trees cover, and the other updates fallback records, which they do not.
+// It reports the throughput and CPU time of the first as a percentage of the second.
 func BenchmarkTrees(b *testing.B) {
 	const turn = 20_000
 	for _, sync := range []bool{false, true} {
@@ -134,8 +135,7 @@ func BenchmarkTrees(b *testing.B) {
 	}
 }
 
-// BenchmarkMissed notes, 1,000 at a time, that a node misses writes of ever new
-// keys.
+// BenchmarkMissed measures storing hints for distinct keys, in batches of 1,000.
 func BenchmarkMissed(b *testing.B) {
 	const batch = 1000
 	s, n := benchStore(b), uint64(0)
@@ -162,11 +162,11 @@ func BenchmarkMissed(b *testing.B) {
 	b.ReportMetric(float64((cpuTime(b)-before).Nanoseconds())/float64(b.N), "cpu-ns/op")
 }
 
-// million is how many keys of 100 B a store holds whose start is measured.
+// million is the number of 100-byte values in the store that the startup benchmarks open.
 const million = 1_000_000
 
-// newMillion returns the disk of a node that ended after a million keys without
-// a last checkpoint, as if killed.
+// newMillionKeyDisk returns the disk of a node that stored a million keys and then stopped without a final
+// checkpoint, as if it had been killed.
 func newMillion(b *testing.B) *disk {
 	b.Helper()
 	d := newDisk(b)
@@ -191,8 +191,8 @@ func newMillion(b *testing.B) *disk {
 	return d
 }
 
-// BenchmarkStart opens the store of a node that was killed. Engine is what badger
-// takes.
+// BenchmarkStart measures opening the store of a killed node. It reports the time for badger and for the
+// store separately.
 func BenchmarkStart(b *testing.B) {
 	d := newMillion(b)
 	var engine, store time.Duration
@@ -211,8 +211,7 @@ func BenchmarkStart(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
 }
 
-// BenchmarkWarm measures how a cache is filled after a start, and what share of
-// the reads then find their record in it.
+// BenchmarkWarm measures warming up the record cache after a start, and the hit rate afterwards.
 func BenchmarkWarm(b *testing.B) {
 	const reads = 100_000
 	d := newMillion(b)
@@ -251,8 +250,8 @@ func BenchmarkWarm(b *testing.B) {
 	}
 }
 
-// awaitWarm waits until nothing was added to the cache for a second, and returns
-// how much was, and when the last of it.
+// awaitWarm waits until the cache has not grown for a second. It returns the number of records loaded, and
+// when the last one was loaded.
 func awaitWarm(s *storage.Store) (warmed uint64, last time.Time) {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
@@ -264,16 +263,17 @@ func awaitWarm(s *storage.Store) (warmed uint64, last time.Time) {
 	return warmed, last
 }
 
-// abandon closes the engine of a store before the store.
+// abandonStore simulates a kill by closing the engine first, so that the store cannot write a final
+// checkpoint.
 func abandon(b *testing.B, d *disk, s *storage.Store) {
 	b.Helper()
 	if err := d.live.Close(); err != nil {
 		b.Fatal(err)
 	}
-	_ = s.Close() // it finds the engine closed
+	_ = s.Close() // fails because the engine is closed
 }
 
-// reopen opens a store and says when its engine was open.
+// openStoreTimed opens a store, and also returns the time at which its engine finished opening.
 func reopen(b *testing.B, d *disk, o storage.Options) (*storage.Store, time.Time) {
 	b.Helper()
 	e, err := d.open(Options{})
@@ -289,7 +289,7 @@ func reopen(b *testing.B, d *disk, o storage.Options) (*storage.Store, time.Time
 	return s, opened
 }
 
-// each runs fn in 64 goroutines; next returns true n times in all.
+// runWorkers runs fn in 64 goroutines. Their next function returns true n times in total.
 func each(n int, fn func(random *rand.Rand, next func() bool)) {
 	var left atomic.Int64
 	left.Store(int64(n))
@@ -302,8 +302,8 @@ func each(n int, fn func(random *rand.Rand, next func() bool)) {
 	wg.Wait()
 }
 
-// cpuTime returns what the process has used, background work of badger's
-// included. It says more than the clock on a machine with other work.
+// cpuTime returns the CPU time that the process has used, including badger's background work. On a busy
+// machine it is more reliable than elapsed time.
 func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u unix.Rusage
@@ -313,7 +313,7 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkGet has 64 readers of keys that were overwritten a few times.
+// BenchmarkGet measures 64 concurrent readers of keys that have been overwritten a few times.
 func BenchmarkGet(b *testing.B) {
 	for _, size := range []int{100, 1024} {
 		b.Run(fmt.Sprintf("%dB", size), func(b *testing.B) {

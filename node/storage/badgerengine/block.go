@@ -10,31 +10,31 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// How badger writes a table that is neither compressed nor encrypted
-// (table/builder.go). Every byte is under a checksum:
+// These constants describe badger's table format (table/builder.go) without compression or encryption. A
+// checksum covers every byte:
 //
-//	table: block ..., index, its length u32, seal of the index
-//	block: entry ..., the offset of each u32, their number u32, seal of all that
-//	entry: bytes of its key shared with the first one u16, length of the rest u16, rest, value
-//	value: meta u8, user meta u8, expiry varint, what was stored
-//	seal:  CRC-32C as a protobuf message, its length u32
+//	table:   block ..., index, index length u32, trailer of the index
+//	block:   entry ..., offset of each entry u32, entry count u32, trailer of the block
+//	entry:   length of the prefix shared with the block's first key u16, suffix length u16, suffix, value
+//	value:   meta u8, user meta u8, expiry varint, stored bytes
+//	trailer: CRC-32C as a protobuf message, message length u32
 //
-// Keys end in a version. Offsets and the head of an entry are little endian, all
-// else is big endian.
+// Every key ends in a version. Entry offsets and entry headers are little endian, and everything else is big
+// endian.
 
 const (
-	maxSum       = 6 // bytes of the message, without its length
+	maxSum       = 6 // largest size of a trailer's protobuf message, in bytes
 	entryHead    = 4
 	versionBytes = 8
 
-	metaDelete = 1 << 0 // badger's bitDelete
-	metaTxn    = 1 << 6 // badger's bitTxn
-	metaTxnEnd = 1 << 7 // badger's bitFinTxn, in logs alone
+	metaDelete = 1 << 0 // badger's bitDelete flag: the entry deletes its key
+	metaTxn    = 1 << 6 // badger's bitTxn flag: the entry is part of a transaction
+	metaTxnEnd = 1 << 7 // badger's bitFinTxn flag: the log entry ends a transaction
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// appendSeal appends what follows data with that checksum.
+// appendTrailer appends to dst the trailer that badger writes after data with the checksum sum.
 func appendSeal(dst []byte, sum uint32) []byte {
 	start := len(dst)
 	if sum != 0 {
@@ -43,7 +43,7 @@ func appendSeal(dst []byte, sum uint32) []byte {
 	return binary.BigEndian.AppendUint32(dst, uint32(len(dst)-start))
 }
 
-// intact reports whether b, which ends in a seal, is as it was written.
+// isIntact reports whether b, which ends in a checksum trailer, matches that checksum.
 func intact(b []byte) bool {
 	if len(b) < 4 {
 		return false
@@ -55,14 +55,15 @@ func intact(b []byte) bool {
 	return sealed(b[:end], b[end:])
 }
 
-// sealed reports whether seal is that of data.
+// matchesTrailer reports whether trailer holds the checksum of data.
 func sealed(data, seal []byte) bool {
 	var want [4 + maxSum]byte
 	return bytes.Equal(appendSeal(want[:0], crc32.Checksum(data, castagnoli)), seal)
 }
 
-// flippedBit finds the one bit that makes b intact if it is flipped back. A
-// CRC-32C tells any single bit from all others, and from any two.
+// findFlippedBit returns the position of the single bit that must be flipped for b to match its checksum
+// trailer. The answer is unique, because a CRC-32C distinguishes each one-bit error from all other one-bit
+// and two-bit errors.
 func flippedBit(b []byte) (bit int, ok bool) {
 	for n := range maxSum + 1 {
 		end := len(b) - 4 - n
@@ -84,7 +85,8 @@ func flippedBit(b []byte) (bit int, ok bool) {
 	return 0, false
 }
 
-// differentBit returns where a and b differ, if that is one bit.
+// findDifferingBit returns the position of the bit in which a and b differ. It returns false unless they
+// differ in exactly one bit.
 func differentBit(a, b []byte) (bit int, ok bool) {
 	if len(a) != len(b) {
 		return 0, false
@@ -99,9 +101,9 @@ func differentBit(a, b []byte) (bit int, ok bool) {
 	return bit, count == 1
 }
 
-// bitOf returns which of so many bits, if it is flipped, changes their CRC-32C by
-// difference: the last one by the polynomial, each one before it by what a further
-// step of the checksum makes of that.
+// locateBitByCRC returns the position of the bit, in a message of size bits, whose flip would XOR the
+// message's CRC-32C with difference. Flipping the last bit changes the CRC by the polynomial. For each
+// earlier bit, that change passes through one more step of the CRC's shift register.
 func bitOf(difference uint32, size int) (bit int, ok bool) {
 	change := uint32(crc32.Castagnoli)
 	for bit := size - 1; bit >= 0; bit-- {
@@ -113,18 +115,18 @@ func bitOf(difference uint32, size int) (bit int, ok bool) {
 	return 0, false
 }
 
-// entry is one version of a key in a block.
+// blockEntry is one version of a key in a table block.
 type entry struct{ key, value []byte }
 
-// user is the key without its version.
+// userKey returns the entry's key without its version suffix.
 func (e entry) user() []byte { return e.key[:len(e.key)-versionBytes] }
 
-// salvage returns the entries of a damaged block that are surely as they were
-// written, their versions apart, which nothing but the checksum of the block
-// covers. first is the key of its first entry, which the index knows.
+// salvageEntries returns the entries of a damaged block that pass their own integrity checks. Their versions
+// cannot be verified, because only the block's checksum covers them. first is the block's first key, taken
+// from the table's index.
 func salvage(block, first []byte) []entry {
 	var out []entry
-	for n := range maxSum + 1 { // the length of the seal may be what is damaged
+	for n := range maxSum + 1 { // try every trailer length, since the stored one may be damaged
 		if found := salvageUpTo(block, len(block)-4-n, first); len(found) > len(out) {
 			out = found
 		}
@@ -132,7 +134,7 @@ func salvage(block, first []byte) []entry {
 	return out
 }
 
-// salvageUpTo does so for a block whose seal begins at end.
+// salvageUpTo is like salvageEntries, but assumes that the block's trailer begins at offset end.
 func salvageUpTo(block []byte, end int, first []byte) []entry {
 	if end < 4 {
 		return nil
@@ -180,7 +182,7 @@ func readEntry(b, first []byte) (entry, bool) {
 	return entry{}, false
 }
 
-// compareKeys orders keys with versions as badger does.
+// compareKeys compares two versioned keys in badger's sort order.
 func compareKeys(a, b []byte) int {
 	i, j := len(a)-versionBytes, len(b)-versionBytes
 	if c := bytes.Compare(a[:i], b[:j]); c != 0 {
@@ -189,9 +191,9 @@ func compareKeys(a, b []byte) int {
 	return bytes.Compare(a[i:], b[j:])
 }
 
-// rebuild returns an intact block of that size with the entries, or as many of them
-// as there is room for beside a filler, or nil. first is the key of the first entry
-// that the block had. The filler deletes a version of a key that is older than any.
+// rebuildBlock returns a valid block of exactly size bytes that holds as many of entries as fit, or nil if it
+// cannot build one. first is the first key of the original block. The block is padded with a filler entry,
+// which has no effect because it deletes a version of a key that is older than any real version.
 func rebuild(size int, entries []entry, first []byte) []byte {
 	for {
 		if len(entries) > 0 {
@@ -214,8 +216,9 @@ func rebuild(size int, entries []entry, first []byte) []byte {
 	}
 }
 
-// sealAs returns a block of that size, which is that of a seal of full length. A
-// few checksums make a shorter one: then a byte that means nothing is changed.
+// encodeToSize encodes entries and a trailer as a block of size bytes, or returns nil. size assumes a trailer
+// of the maximum length, but some checksums have a shorter encoding. In that case encodeToSize changes the
+// meaningless byte *unused to get another checksum, and tries again.
 func sealAs(size int, entries []entry, idle *byte) []byte {
 	for range 256 {
 		b := layOut(entries)
@@ -227,7 +230,7 @@ func sealAs(size int, entries []entry, idle *byte) []byte {
 	return nil
 }
 
-// layOut returns a block without its seal.
+// encodeEntries encodes entries as a table block, without the checksum trailer.
 func layOut(entries []entry) []byte {
 	var b, offsets []byte
 	for _, e := range entries {

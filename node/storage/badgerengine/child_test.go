@@ -24,14 +24,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The tests of kills and power cuts run a store in a child process, this test
-// binary again, and hear from it on a pipe which writes were acknowledged.
+// childEnv is the environment variable that makes this test binary run as a child process. The tests of kills
+// and power failures run a store in such a child, which prints the writes that were acknowledged.
 
 const childEnv = "STARLING_TEST_CHILD"
 
 func isChild() bool { return os.Getenv(childEnv) != "" }
 
-// childMain runs what the environment names in the directory that it names.
+// childMain runs the workload named in childEnv, in the directory named there, and returns an exit code.
 func childMain() int {
 	mode, path, _ := strings.Cut(os.Getenv(childEnv), " ")
 	run := map[string]func(*storage.Store) error{
@@ -60,7 +60,8 @@ func testOptions() storage.Options {
 	return storage.Options{Random: random.Uint64, Now: time.Now, JournalLen: 64}
 }
 
-// startChild starts a child and returns the lines that it prints.
+// startChild starts a child process that runs the workload mode in path. It returns the process and a scanner
+// of its output.
 func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
 	t.Helper()
 	child := enginetest.SelfCommand()
@@ -76,7 +77,7 @@ func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
 	return child, bufio.NewScanner(out)
 }
 
-// killChild kills a child and returns the whole lines that were still unread.
+// killChild kills a child process and returns its unread output lines.
 func killChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) []string {
 	t.Helper()
 	if err := child.Process.Kill(); err != nil {
@@ -90,7 +91,8 @@ func killChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) []string {
 	return rest
 }
 
-// testValue is what write n stores: mostly small, sometimes in chunks.
+// testValue returns the value that write number n stores. Every 50th value is large enough to be stored in
+// pieces.
 func testValue(n uint64) []byte {
 	size := 100 + n%900
 	if n%50 == 0 {
@@ -102,14 +104,14 @@ func testValue(n uint64) []byte {
 	return b
 }
 
-// testPartitions is how many partitions the records of the tests are in.
+// testPartitions is the number of partitions over which the test records are spread.
 const testPartitions = 7
 
 func testSlot(n uint64) kv.Slot {
 	return kv.Slot{Partition: uint16(n % testPartitions), Key: kv.Key{Bucket: "b", Name: strconv.FormatUint(n, 10)}}
 }
 
-// testUpdate is write n.
+// testUpdate returns the update that performs write number n.
 func testUpdate(n uint64, sync bool, done func(error)) storage.Update {
 	value := testValue(n)
 	u := storage.Update{Slot: testSlot(n), Sync: sync, Size: len(value), Done: done}
@@ -132,7 +134,7 @@ func submit(s *storage.Store, n uint64, sync bool) error {
 	return <-done
 }
 
-// readBack returns what is wrong with write n, if anything.
+// readBack returns an error unless the store holds the value of write number n.
 func readBack(s *storage.Store, n uint64) error {
 	r, err := s.Get(testSlot(n))
 	if err != nil {
@@ -154,8 +156,8 @@ func readBack(s *storage.Store, n uint64) error {
 	return nil
 }
 
-// childWrite has 32 writers, every other write with sync. A line is a write
-// that was acknowledged.
+// childWrite runs 32 concurrent writers and syncs every second write. It prints the number of each
+// acknowledged write.
 func childWrite(s *storage.Store) error {
 	var next atomic.Uint64
 	next.Store(s.Starts() << 32)
@@ -175,11 +177,12 @@ func childWrite(s *storage.Store) error {
 	return <-failed
 }
 
-// rotateStep makes every fifth write of childRotate a large one.
+// rotateStep is the distance between the write numbers of childRotate. It makes every fifth value a large
+// one.
 const rotateStep = 10
 
-// childRotate writes much without sync, then once with: by then the memtable
-// has changed several times. A line says that all writes up to it are durable.
+// childRotate repeatedly makes enough unsynced writes to rotate the log several times, followed by one synced
+// write. It prints the number of each synced write, which means that all writes up to it are durable.
 func childRotate(s *storage.Store) error {
 	from := s.Starts() << 32
 	for i := uint64(0); ; i++ {
@@ -193,7 +196,7 @@ func childRotate(s *storage.Store) error {
 	}
 }
 
-// childAsync writes without sync. A line is a write that was acknowledged.
+// childAsync writes without syncing, and prints the number of each acknowledged write.
 func childAsync(s *storage.Store) error {
 	for n := s.Starts() << 32; ; n++ {
 		if err := submit(s, n, false); err != nil {
@@ -203,10 +206,10 @@ func childAsync(s *storage.Store) error {
 	}
 }
 
-// childHold says that it is open and does nothing.
+// childHold prints a line to show that the store is open, and then blocks.
 func childHold(*storage.Store) error {
 	printLine(0)
-	select {} // until killed
+	select {} // wait to be killed
 }
 
 var printing sync.Mutex

@@ -21,11 +21,12 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// A compaction trusts what it reads: damage that hides a record would be made
-// good, with checksums that are right, and a damaged length ends the process. So
-// tables are checked before. Badger says what it is going to compact in a trace,
-// in the goroutine that will do it (levels.go, doCompact), and nowhere else. A
-// badger that words it otherwise fails TestCompactionsReadNoDamage.
+// These names identify the OpenTelemetry span and attribute with which badger announces a compaction.
+//
+// The engine must verify a compaction's input tables first, because badger trusts them. It would rewrite
+// damaged data with valid checksums, and a damaged length would crash the process. The trace is the only
+// place where badger says which tables it is about to compact, and it is emitted on the compacting goroutine
+// (levels.go, doCompact). TestCompactionsReadNoDamage fails if a new version of badger changes the trace.
 const (
 	compactionSpan      = "Badger.Compaction"
 	compactionAttribute = "Compaction"
@@ -34,15 +35,15 @@ const (
 var compaction = regexp.MustCompile(`^\{compactorId:\d+ t:\{baseLevel:(\d+) .* p:\{level:(\d+) .*` +
 	` thisRange:\{left:\[([0-9 ]*)\] right:\[([0-9 ]*)\] inf:(true|false) .* nextRange:\{left:\[([0-9 ]*)\] right:\[([0-9 ]*)\] inf:`)
 
-// traced are the engines whose compactions are traced: traces do not say whose
-// they are.
+// tracedEngines is the set of open engines in this process. A compaction trace does not identify its
+// database, so every engine handles every trace.
 var traced struct {
 	once sync.Once
 	mu   sync.Mutex
 	open map[*engine]struct{}
 }
 
-// trace has the tables of e checked before each compaction, until untrace.
+// registerTracing makes e verify its tables before each compaction, until unregisterTracing is called.
 func (e *engine) trace() {
 	traced.once.Do(func() {
 		traced.open = make(map[*engine]struct{})
@@ -77,17 +78,18 @@ func (t compactionTracer) Start(ctx context.Context, name string, o ...trace.Spa
 type compactionTrace struct {
 	noop.Span
 
-	ends []func() // see [Options.Compacting]
+	ends []func() // functions returned by [Options.Compacting]
 }
 
-// End is called after a compaction, whatever became of it.
+// End is called by badger after a compaction, whether it succeeded or failed.
 func (t *compactionTrace) End(...trace.SpanEndOption) {
 	for _, end := range t.ends {
 		end()
 	}
 }
 
-// SetAttributes is called before a compaction reads, and after it.
+// SetAttributes is called by badger before and after a compaction. The first call verifies the compaction's
+// input tables.
 func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 	for _, a := range attributes {
 		if a.Key != compactionAttribute {
@@ -108,21 +110,21 @@ func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 				continue
 			}
 			e.inspector.log.Error("the tables of a compaction are not all in order", zap.Error(err))
-			if errors.Is(err, errUnreadable) && len(open) == 1 { // so it is this engine that compacts
+			if errors.Is(err, errUnreadable) && len(open) == 1 { // with one engine open, the compaction must be its own
 				e.alarm.raise(fmt.Errorf("%w: %s", err, kv.KeepDirectory))
-				runtime.Goexit() // the compactor: badger has no other way to give up
+				runtime.Goexit() // ending the compactor's goroutine is the only way to abort a compaction
 			}
 		}
 	}
 }
 
-// errUnreadable is a table that is damaged and cannot be repaired: to compact it could
-// end the process.
+// errUnreadable means that a table is damaged beyond repair. Compacting it could crash the process.
 var errUnreadable = errors.New("a table cannot be compacted")
 
-// beforeCompaction checks the tables that a compaction is going to read.
+// checkCompactionInputs verifies and repairs the tables that a compaction is about to read. description is
+// the text of badger's trace attribute.
 func (e *engine) beforeCompaction(what string) error {
-	e.shortages.wait() // or the files could not be looked into
+	e.shortages.wait() // checking a table needs a file descriptor
 	tables, err := e.inspector.tables()
 	if err != nil {
 		return err
@@ -140,7 +142,8 @@ func (e *engine) beforeCompaction(what string) error {
 	return errors.Join(errs...)
 }
 
-// compacted returns those of the tables that a compaction may read.
+// compactionInputs returns the tables that the described compaction may read. If it cannot parse the
+// description, it returns all tables.
 func compacted(what string, tables []tableInfo) []tableInfo {
 	m := compaction.FindStringSubmatch(what)
 	if m == nil {
@@ -161,14 +164,15 @@ func compacted(what string, tables []tableInfo) []tableInfo {
 	return out
 }
 
-// overlaps reports whether a table may have keys from one to another, as they are
-// said.
+// overlapsPrinted reports whether a table's key range may overlap [from, to]. The bounds are versioned keys
+// as badger prints them in a trace.
 func overlaps(keys keyRange, from, to string) bool {
 	left, right := saidKey(from), saidKey(to)
 	return len(left) < versionBytes || len(right) < versionBytes || keys.overlaps(user(left), append(user(right), 0))
 }
 
-// saidKey reads bytes that were printed as decimal numbers.
+// parsePrintedKey parses a key that was printed as space-separated decimal bytes. It returns nil if the text
+// is malformed.
 func saidKey(said string) []byte {
 	var key []byte
 	for number := range strings.FieldsSeq(said) {

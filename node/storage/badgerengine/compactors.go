@@ -8,24 +8,23 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// restAfter is how long compactors go on after the last full memtable, which has
-// to be written to the disk first.
+// compactorIdleTimeout is how long the compactors keep running after a memtable fills up. It leaves time for
+// that memtable to be flushed to disk.
 const restAfter = 10 * time.Second
 
-// shift has badger's compactors work only while there may be something to
-// compact: from when a memtable is full until all levels are within their sizes.
-// Each of them looks twenty times a second for something to do, and on an idle
-// node that takes more of the processor than all else.
+// compactorSwitch runs badger's compactors only while they may have work: it starts them when a memtable
+// fills up, and stops them once no level exceeds its target size. Each compactor polls for work twenty times
+// a second, which would otherwise be most of an idle node's CPU use.
 type shift struct {
 	db     *badger.DB
 	pace   *pace
-	needed <-chan struct{} // gets something when a memtable is full
-	after  time.Duration   // the last such moment, compactors may rest
+	needed <-chan struct{} // signaled whenever a memtable fills up
+	after  time.Duration   // minimum time between that signal and stopping the compactors
 	ending chan struct{}
 	ended  chan struct{}
 }
 
-// startShift begins with a database that was just opened, whose compactors work.
+// startCompactorSwitch starts a compactorSwitch for a newly opened database, whose compactors are running.
 func startShift(db *badger.DB, pace *pace, needed <-chan struct{}, after time.Duration) *shift {
 	s := &shift{db: db, pace: pace, needed: needed, after: after, ending: make(chan struct{}), ended: make(chan struct{})}
 	go s.run()
@@ -54,9 +53,9 @@ func (s *shift) run() {
 	}
 }
 
-// idle reports whether there is nothing to compact. What a compaction under way reads
-// does not count for the size of its level; to stop compactors then would be to wait for
-// the end of it, while new tables pile up and writes wait for them.
+// isIdle reports whether there is nothing to compact and no compaction has been active recently. Level sizes
+// are not enough to tell, because they exclude the input of a running compaction. Stopping the compactors
+// would wait for that compaction, while new tables pile up and stall writes.
 func (s *shift) idle() bool {
 	return s.pace.quiet() >= s.after && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
 }

@@ -19,8 +19,8 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Compactors rest while there is nothing to compact, work when there is, and rest
-// again. A database whose compactors rest can be closed.
+// The compactors stop while there is nothing to compact, restart when there is, and stop again. The database
+// can be closed while they are stopped.
 func TestCompactorsRest(t *testing.T) {
 	alarm, pace := newAlarm(), newPace()
 	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
@@ -54,8 +54,8 @@ func TestCompactorsRest(t *testing.T) {
 	}
 }
 
-// Writes that come the moment that compactors go to rest, again and again, do not wait
-// for good behind flushed tables that nobody compacts.
+// Writes that arrive just as the compactors are being stopped must restart them. Otherwise level 0 would fill
+// up and stall the writes forever.
 func TestWritesWakeCompactors(t *testing.T) {
 	alarm, pace := newAlarm(), newPace()
 	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
@@ -139,7 +139,8 @@ func readSource(t *testing.T, dir string) string {
 	return source.String()
 }
 
-// Each compaction that is announced is also told to have ended: else a node would keep its spare threads.
+// Every call of Options.Compacting is followed by a call of the function that it returns. Otherwise a node
+// would keep the extra threads that it uses during compactions.
 func TestCompactionsAreAnnounced(t *testing.T) {
 	var begun, ended atomic.Int64
 	o := small

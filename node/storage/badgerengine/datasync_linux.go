@@ -7,8 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// datasync makes what was written to a file durable, and of its metadata what is
-// needed to read that.
+// datasync makes the contents of f durable, along with the metadata needed to read them.
 func datasync(f *os.File) error {
 	for {
 		err := unix.Fdatasync(int(f.Fd()))
@@ -18,12 +17,13 @@ func datasync(f *os.File) error {
 	}
 }
 
-// beginWriting has the kernel write what it keeps of a file, and does not wait for it. What
-// goes wrong is told by the next datasync.
+// startWriteback asks the kernel to start writing the dirty pages of f, and does not wait. The next datasync
+// reports any error.
 func beginWriting(f *os.File) { _ = unix.SyncFileRange(int(f.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) }
 
-// allocate gives a sparse file its first blocks. Without them a write through a memory map ends the process with
-// SIGBUS when another program fills the disk. If allocate fails, the store's check of free space is the only guard.
+// preallocate reserves disk blocks for the first bytes of a sparse file. Without them, a write through a
+// memory map kills the process with SIGBUS if another program fills the disk. If preallocate fails, the
+// store's free space check is the only protection.
 func allocate(f *os.File, bytes int64) {
 	_ = unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, 0, bytes)
 }

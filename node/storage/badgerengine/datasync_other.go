@@ -4,12 +4,13 @@ package badgerengine
 
 import "os"
 
-// datasync makes what was written to a file durable. On macOS Go has the drive
-// empty its own cache too, which a plain fsync there does not.
+// datasync makes the contents of f durable. On macOS, Go also flushes the drive's cache, which a plain fsync
+// does not.
 func datasync(f *os.File) error { return f.Sync() }
 
-// beginWriting does nothing: only Linux writes a part of a file without waiting.
+// startWriteback does nothing, because only Linux can start writing a file without waiting for it.
 func beginWriting(*os.File) {}
 
-// allocate does nothing: the store's check of free space is the only guard against a full disk.
+// preallocate does nothing on this platform. The store's free space check is the only protection against a
+// full disk.
 func allocate(*os.File, int64) {}

@@ -21,7 +21,7 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// mountTmpfs mounts a small file system, or skips the test.
+// mountTmpfs mounts a tmpfs of the given size and returns its path. It skips the test if mounting fails.
 func mountTmpfs(t *testing.T, bytes int) string {
 	t.Helper()
 	path := t.TempDir()
@@ -36,9 +36,8 @@ func mountTmpfs(t *testing.T, bytes int) string {
 	return path
 }
 
-// A disk runs full under load: by the store's own writes, while something else
-// holds a part of it. The process must live, reads must go on, and writes must
-// be taken again when the other goes.
+// The store's own writes fill a disk that also holds another file. The process must survive, reads must
+// continue, and writes must resume once the other file is removed.
 func TestDiskFull(t *testing.T) {
 	const size = 640 << 20
 	path := mountTmpfs(t, size)
@@ -76,7 +75,8 @@ func TestDiskFull(t *testing.T) {
 	readAll()
 }
 
-// Another program takes all free space at once. Writes go on in the log until the store notices.
+// Another program suddenly takes all free space. Writes to the preallocated log continue until the store
+// notices.
 func TestDiskFillsAtOnce(t *testing.T) {
 	path := mountTmpfs(t, 64<<20)
 	d := &disk{path: filepath.Join(path, "data")}
@@ -113,7 +113,7 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 	defer closeStore(t, s)
 	other, editions := filepath.Join(path, "other"), 2*(size-o.LowWater)/uint64(len(edition(key, 0)))
 	for n := range editions {
-		if n%(editions/8) == 0 { // the disk runs full at different points between two compactions
+		if n%(editions/8) == 0 { // fill the disk at different points of the compaction cycle
 			if err := os.WriteFile(other, make([]byte, size-o.LowWater), 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -132,8 +132,8 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 	}
 }
 
-// fillUntilFull writes until the store refuses, large values mostly, and
-// returns the writes that it took.
+// fillUntilFull writes until the store reports a full disk, and returns the numbers of the accepted writes.
+// Large values make up most of the bytes.
 func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint64) {
 	t.Helper()
 	for n := uint64(0); s.Stats().Bytes < size; n += 25 {
@@ -150,8 +150,8 @@ func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint6
 	return nil
 }
 
-// writeOnceThereIsSpace writes as soon as the store has looked again, and
-// compactions under way have left the space that they will.
+// writeOnceThereIsSpace retries write number n while the store reports a full disk. The store needs time to
+// recheck the free space, and running compactions need time to release theirs.
 func writeOnceThereIsSpace(t *testing.T, s *storage.Store, n uint64) {
 	t.Helper()
 	tick := time.NewTicker(20 * time.Millisecond)
@@ -168,7 +168,7 @@ func writeOnceThereIsSpace(t *testing.T, s *storage.Store, n uint64) {
 	}
 }
 
-// A disk that is too full to open refuses; with space it opens.
+// Opening fails with ErrDiskFull on a nearly full disk, and succeeds once space is freed.
 func TestOpenOnAFullDisk(t *testing.T) {
 	path := mountTmpfs(t, 64<<20)
 	d := &disk{path: filepath.Join(path, "data")}
@@ -194,7 +194,7 @@ func TestOpenOnAFullDisk(t *testing.T) {
 	closeStore(t, s)
 }
 
-// loop is an ext4 file system in a file, whose power can be cut.
+// loopDisk is an ext4 file system on a loop device, on which a test can simulate a power failure.
 type loop struct{ image, path string }
 
 func newLoop(t *testing.T) loop {
@@ -218,11 +218,11 @@ func (l loop) mount(t *testing.T) {
 	}
 }
 
-// cut ends all writing to the disk at once, as ext4 and XFS offer for tests:
-// what is only in the page cache is lost.
+// cutPower stops all writes to the disk immediately, so that data in the page cache is lost. It uses the
+// shutdown ioctl that ext4 and XFS provide for testing.
 func (l loop) cut(t *testing.T) {
 	t.Helper()
-	const shutdown, noLogFlush = 0x8004587d, 2 // _IOR('X', 125, __u32)
+	const shutdown, noLogFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN is _IOR('X', 125, __u32)
 	f, err := os.Open(l.path)
 	if err != nil {
 		t.Fatal(err)
@@ -240,9 +240,8 @@ func (l loop) restart(t *testing.T) {
 	l.mount(t)
 }
 
-// The power is cut after a write with sync that follows many without, over
-// several changes of the memtable and its log. All of them must be there: the
-// sync of a write makes those before it durable.
+// The power fails after a synced write that follows many unsynced writes and several log rotations. All of
+// these writes must survive, because a sync also makes earlier writes durable.
 func TestPowerCut(t *testing.T) {
 	l := newLoop(t)
 	d := &disk{path: filepath.Join(l.path, "data")}
@@ -278,8 +277,8 @@ func TestPowerCut(t *testing.T) {
 	}
 }
 
-// waitChild waits for a child whose disk failed to notice, to close its store
-// and to end, which a store must do in bounded time.
+// waitChild waits for a child whose disk has failed to notice the failure, close its store and exit. It fails
+// the test if that takes more than 30 seconds.
 func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
 	t.Helper()
 	stuck := time.AfterFunc(30*time.Second, func() { _ = child.Process.Kill() })
@@ -294,8 +293,8 @@ func waitChild(t *testing.T, child *exec.Cmd, lines *bufio.Scanner) {
 	}
 }
 
-// What a killed process left in the page cache counts as synced once the next
-// one has opened the engine.
+// Opening the engine syncs the data that a killed process left in the page cache, so that data survives a
+// later power failure.
 func TestPowerCutAfterAKill(t *testing.T) {
 	l := newLoop(t)
 	d := &disk{path: filepath.Join(l.path, "data")}
@@ -326,8 +325,8 @@ func TestPowerCutAfterAKill(t *testing.T) {
 	closeStore(t, s)
 }
 
-// Without a power cut: a sync leaves no older log that is not known to be
-// durable, and holds no file that badger has deleted.
+// A sync must cover the logs from before a rotation, and the engine must close the logs that badger has
+// deleted. Unlike TestPowerCut, this test checks the engine's bookkeeping and needs no special privileges.
 func TestSyncCoversOlderLogs(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
@@ -370,8 +369,8 @@ func commit(t *testing.T, e storageengine.Engine, i int, sync bool) {
 	}
 }
 
-// Old versions go, or the disk fills with them; but not while a scan under way
-// still needs them.
+// Compactions must discard old versions, or the disk would fill up, but must keep the versions that a running
+// scan needs.
 func TestOldVersions(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
@@ -413,7 +412,7 @@ func TestOldVersions(t *testing.T) {
 	}
 }
 
-// waitForCompaction waits until the tables are no larger.
+// waitForCompaction waits until the total size of the tables is at most limit bytes.
 func (d *disk) waitForCompaction(t *testing.T, most int64) {
 	t.Helper()
 	tick := time.NewTicker(10 * time.Millisecond)
@@ -427,7 +426,7 @@ func (d *disk) waitForCompaction(t *testing.T, most int64) {
 	t.Errorf("%d bytes of tables, want %d at most", d.size(t, tableSuffix), most)
 }
 
-// size returns the bytes of the files whose names end in suffix.
+// totalSize returns the total size of the engine's files whose names end in suffix.
 func (d *disk) size(tb testing.TB, suffix string) int64 {
 	tb.Helper()
 	paths, err := glob(filepath.Dir(d.file("x")), suffix)
@@ -438,7 +437,7 @@ func (d *disk) size(tb testing.TB, suffix string) int64 {
 	for _, path := range paths {
 		st, err := os.Stat(path)
 		switch {
-		case errors.Is(err, fs.ErrNotExist): // compacted meanwhile
+		case errors.Is(err, fs.ErrNotExist): // a compaction has deleted the file
 		case err != nil:
 			tb.Fatal(err)
 		default:

@@ -1,7 +1,18 @@
-// Package badgerengine is a storage engine on badger: an LSM tree on a local
-// file system. It gives badger the durability, the limits and the manners that
-// the engine contract asks for; the package storage seals what is stored, so
-// that damage which badger does not see is noticed there.
+// Package badgerengine implements [engine.Engine] with badger, an LSM tree on a local file system.
+//
+// Badger by itself does not meet the engine contract, so this package adds the following guarantees:
+//
+//   - A synced commit makes all earlier commits durable, even across a rotation of the write-ahead log
+//     (wal.go).
+//   - Reads see only finished commits, and do not wait for a commit in progress (readers.go).
+//   - Tables are verified and repaired before a compaction reads them, and periodically (inspector.go,
+//     table.go).
+//   - Damaged files and a failing disk cause errors instead of panics or endless retries (prepare.go,
+//     logger.go).
+//   - A shortage of file descriptors delays writes instead of losing data (shortage.go).
+//
+// Package storage adds its own checksum to every stored value, which catches the damage that gets past these
+// checks. node/storage/DESIGN.md lists the problems found in badger and how each is handled.
 package badgerengine
 
 import (
@@ -21,9 +32,8 @@ import (
 
 const kind = "badger"
 
-// Open opens the engine in a data directory. The error is
-// [storage.ErrDiskFull] if there is too little space to open, and
-// [storage.ErrCorrupt] or [datadir.ErrIncomplete] if the files cannot be right.
+// Open opens the engine in a data directory. The error wraps [engine.ErrDiskFull] if there is too little free
+// space, [engine.ErrCorrupt] if a file is damaged, and [datadir.ErrIncomplete] if data is missing.
 func Open(dir *datadir.Dir, o Options) (storageengine.Engine, error) {
 	path, err := dir.EnginePath(kind, badger.ManifestFilename)
 	if err != nil {
@@ -82,18 +92,20 @@ func open(path string, o Options) (*engine, error) {
 	return e, nil
 }
 
-// openBadger turns a panic of badger, and the signal that a memory-mapped file
-// raises on a full or failing disk, into an error.
+// openBadger opens the database. It returns an error if badger panics, or faults on a memory-mapped file
+// because the disk is full or failing.
 func openBadger(o badger.Options) (db *badger.DB, err error) {
 	defer guard(&err)()
 	return badger.OpenManaged(o)
 }
 
-// guard is for functions that call into badger: the function it returns is
-// deferred and turns a panic into [storage.ErrCorrupt]. Badger trusts the
-// lengths in its files and slices beyond the bounds if a bit of them flipped;
-// and a memory-mapped page that cannot be read raises a signal, which would
-// end the process.
+// recoverFaults protects a call into badger. Use it as
+//
+//	defer recoverFaults(&err)()
+//
+// to turn a panic or a memory fault into [engine.ErrCorrupt]. Badger trusts the lengths in its files, so a
+// flipped bit can make it slice out of bounds. An unreadable memory-mapped page raises a signal that would
+// otherwise kill the process.
 func guard(err *error) func() {
 	before := debug.SetPanicOnFault(true)
 	return func() {
@@ -104,7 +116,7 @@ func guard(err *error) func() {
 	}
 }
 
-// engine implements [storageengine.Engine].
+// badgerEngine implements [engine.Engine].
 type engine struct {
 	path      string
 	db        *badger.DB
@@ -118,18 +130,18 @@ type engine struct {
 
 	compacting func() (ended func())
 
-	// Of the committing goroutine, and of Close after it:
-	version uint64 // of the last commit, done or not
+	// The remaining fields are used only by the committing goroutine, and afterwards by Close.
+	version uint64 // version of the latest commit, which may be unfinished
 	logs    *logs
-	failed  bool // a commit or sync failed
-	// unlooked is how many bytes were committed since it was last looked whether there
-	// are open files for more: a fraction of a memtable.
+	failed  bool // whether a commit or a sync has failed
+	// uncheckedBytes is the number of bytes committed since the last check for free file descriptors. It
+	// stays a fraction of a memtable's size.
 	unlooked int
 }
 
 var _ storageengine.Sized = (*engine)(nil)
 
-// Size implements [storageengine.Sized]. What is still in memory is left out.
+// Size implements [engine.Sizer]. It does not count data that is still in a memtable.
 func (e *engine) Size() (bytes uint64) {
 	for _, l := range e.db.Levels() {
 		bytes += uint64(l.Size)
@@ -137,7 +149,7 @@ func (e *engine) Size() (bytes uint64) {
 	return bytes
 }
 
-// Tables implements [storageengine.Sized].
+// Tables implements [engine.Sizer].
 func (e *engine) Tables() (count int) {
 	for _, l := range e.db.Levels() {
 		count += l.NumTables
@@ -154,7 +166,7 @@ func (e *engine) Get(key []byte) ([]byte, error) {
 	return e.getAt(version, key)
 }
 
-// getAt reads a key at a version that the caller has entered.
+// getAt reads key at the given version. The caller must have registered the read with e.readers.
 func (e *engine) getAt(version uint64, key []byte) ([]byte, error) {
 	value, err := get(e.db, version, key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
@@ -166,8 +178,8 @@ func (e *engine) getAt(version uint64, key []byte) ([]byte, error) {
 	return value, nil
 }
 
-// explain names the cause of a failed read. A badger whose background work
-// failed may panic in reads too; then it is not what is stored that is damaged.
+// wrapReadError returns the error to report for a failed read. After its background work has failed, badger
+// may panic in reads although the stored data is intact, so the background failure takes precedence over err.
 func (e *engine) explain(err error) error {
 	if cause := e.alarm.err(); cause != nil {
 		return fmt.Errorf("%w: badger: %w", storage.ErrFailed, cause)
@@ -186,8 +198,8 @@ func get(db *badger.DB, version uint64, key []byte) (value []byte, err error) {
 	return item.ValueCopy(nil)
 }
 
-// Commit shows b to reads once it is done, with sync once it is durable. After
-// an error b may turn up when the database is opened again.
+// Commit implements [engine.Engine]. The batch becomes visible to reads once it is written or, with sync,
+// once it is durable. After an error, the batch may still appear when the database is reopened.
 func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	version, ok := e.readers.enter()
 	if !ok {
@@ -210,7 +222,8 @@ func (e *engine) commit(b *storageengine.Batch, sync bool) error {
 	if err := e.alarm.err(); err != nil {
 		return err
 	}
-	// A shortage is best met here: where badger makes its next log, reads wait too.
+	// Try to detect a file descriptor shortage here, where only writes wait. If it is detected later, while
+	// badger rotates its log, reads wait too.
 	if e.unlooked += b.Size(); e.unlooked > e.maxBatch {
 		e.shortages.wait()
 		e.unlooked = 0
@@ -233,7 +246,7 @@ func (e *engine) commit(b *storageengine.Batch, sync bool) error {
 	return nil
 }
 
-// BeginSync implements [storageengine.Syncer].
+// BeginSync implements [engine.Syncer].
 func (e *engine) BeginSync() func() error {
 	sync := e.logs.begin()
 	return func() error {
@@ -244,7 +257,7 @@ func (e *engine) BeginSync() func() error {
 	}
 }
 
-// write hands b to the operating system as one transaction.
+// writeTxn writes b to the operating system as one badger transaction, without syncing it.
 func (e *engine) write(b *storageengine.Batch) (err error) {
 	defer guard(&err)()
 	txn := e.db.NewTransactionAt(e.version-1, true)
@@ -261,7 +274,7 @@ func (e *engine) write(b *storageengine.Batch) (err error) {
 	select {
 	case err := <-done:
 		return err
-	case <-e.alarm.raised: // it may never be done
+	case <-e.alarm.raised: // after a background failure, the commit may never finish
 		return e.alarm.cause
 	}
 }
@@ -275,9 +288,9 @@ func set(txn *badger.Txn, op storageengine.Op) error {
 
 func (e *engine) MaxBatch() int { return e.maxBatch }
 
-// Close leaves badger as it is if the disk failed: it would try to flush its
-// memtable for ever. What it holds in memory is gone with the process, which is
-// to be restarted anyway, and what was synced is in the logs.
+// Close implements [engine.Engine]. If the disk has failed, Close leaves badger open, because badger would
+// retry flushing its memtable forever. The process must be restarted in that case anyway, and all synced data
+// is in the write-ahead logs.
 func (e *engine) Close() error {
 	if !e.readers.close() {
 		return nil
@@ -291,7 +304,7 @@ func (e *engine) Close() error {
 	}
 	select {
 	case <-e.shift.ended:
-	case <-e.alarm.raised: // it may wait for a compaction for ever
+	case <-e.alarm.raised: // the switch may be waiting for a compaction that never ends
 	}
 	err = closeBadger(e.db, e.alarm)
 	if err == nil {
@@ -303,8 +316,8 @@ func (e *engine) Close() error {
 	return nil
 }
 
-// closeBadger gives up once badger's background work fails: badger would try to
-// flush its memtable for ever, until the process ends.
+// closeBadger closes db, but stops waiting if badger's background work fails, because badger would retry
+// flushing its memtable forever.
 func closeBadger(db *badger.DB, a *alarm) error {
 	done := make(chan error, 1)
 	go func() {

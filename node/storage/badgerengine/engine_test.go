@@ -22,17 +22,17 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// small options let tests see memtables change, flush and compact.
+// smallOptions use the smallest memtables, so that tests soon cause log rotations, flushes and compactions.
 var small = Options{MemTableSize: minMemTable}
 
-// disk is a data directory whose engine can be killed, by going on with a copy
-// of its files as they are in the page cache.
+// disk is a data directory for tests. It simulates a kill by continuing with a copy of the files, taken while
+// the engine is open.
 type disk struct {
 	path string
 	live *owned
 }
 
-// owned closes the directory with its engine.
+// engineWithDir is an engine whose Close also closes its data directory.
 type owned struct {
 	storageengine.Checker
 	dir *datadir.Dir
@@ -54,7 +54,7 @@ func (d *disk) Open(tb testing.TB) storageengine.Engine {
 	return e
 }
 
-// engine returns the inside of the engine that was opened last.
+// lastEngine returns the concrete engine that was most recently opened on d.
 func (d *disk) engine(tb testing.TB) *engine {
 	tb.Helper()
 	e, ok := d.live.Checker.(*engine)
@@ -94,8 +94,8 @@ func (d *disk) Kill(tb testing.TB) {
 	d.path = snapshot
 }
 
-// waitForFlush waits until badger has flushed the logs that it found when it was
-// opened, so that a copy of its files is of one moment.
+// waitForFlush waits until badger has flushed the logs that it found at startup, so that the files do not
+// change while they are being copied.
 func (d *disk) waitForFlush(tb testing.TB) {
 	tb.Helper()
 	tick := time.NewTicker(5 * time.Millisecond)
@@ -109,7 +109,7 @@ func (d *disk) waitForFlush(tb testing.TB) {
 	tb.Fatal("badger does not flush its logs")
 }
 
-// file returns the path of a file of the engine.
+// enginePath returns the path of the named file in the engine's directory.
 func (d *disk) file(name string) string { return filepath.Join(d.path, "engine", name) }
 
 func TestEngine(t *testing.T) {

@@ -35,7 +35,7 @@ func closeStore(tb testing.TB, s *storage.Store) {
 	}
 }
 
-// fill stores writes from to to-1, the last one with sync.
+// fillStore performs the writes numbered [from, to), and syncs the last one.
 func fill(tb testing.TB, s *storage.Store, from, to uint64) {
 	tb.Helper()
 	for n := from; n < to; n++ {
@@ -54,7 +54,7 @@ func verify(tb testing.TB, s *storage.Store, writes uint64) {
 	}
 }
 
-// A process that is killed loses nothing that it acknowledged, synced or not.
+// A killed process loses no acknowledged write, whether or not it was synced.
 func TestKillNine(t *testing.T) {
 	d := newDisk(t)
 	for round := range 3 {
@@ -107,7 +107,7 @@ func TestFilesOfNoLength(t *testing.T) {
 	closeStore(t, s)
 }
 
-// waitForLock returns once nobody has badger's lock on a directory.
+// waitForLock blocks until badger's lock on dir is released.
 func waitForLock(t *testing.T, dir string) {
 	t.Helper()
 	f, err := os.Open(dir)
@@ -119,7 +119,7 @@ func waitForLock(t *testing.T, dir string) {
 	}
 }
 
-// What a killed process had in memory is there for one with smaller memtables.
+// The unflushed writes of a killed process survive a restart with smaller memtables.
 func TestSmallerMemtablesAfterAKill(t *testing.T) {
 	d := newDisk(t)
 	e, err := d.open(Options{MemTableSize: 4 * minMemTable})
@@ -130,19 +130,19 @@ func TestSmallerMemtablesAfterAKill(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const writes = 1500 // 10 MiB
+	const writes = 1500 // about 10 MiB in total
 	fill(t, s, 0, writes)
 	d.Kill(t)
 	closeStore(t, s)
-	for range 2 { // the second time there is nothing out of the ordinary
+	for range 2 { // the second open finds no oversized log
 		s = openStore(t, d)
 		verify(t, s, writes)
 		closeStore(t, s)
 	}
 }
 
-// A disk that fails while the engine is closed holds up nobody: badger would try
-// again for ever. What was committed is in its logs.
+// Close must return if the disk fails, although badger would retry its flush forever. The committed writes
+// survive in the write-ahead logs.
 func TestCloseOnAFailingDisk(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
@@ -157,13 +157,13 @@ func TestCloseOnAFailingDisk(t *testing.T) {
 	if err := os.Rename(away, inside); err != nil {
 		t.Fatal(err)
 	}
-	waitForLock(t, inside) // until badger, which tries again, is done
+	waitForLock(t, inside) // the abandoned badger holds its lock until its retry succeeds
 	s = openStore(t, d)
 	verify(t, s, 100)
 	closeStore(t, s)
 }
 
-// filled returns a disk whose engine was closed with several tables in it.
+// newFilledDisk returns a cleanly closed disk that holds 600 writes in several tables.
 func filled(t *testing.T) *disk {
 	t.Helper()
 	d := newDisk(t)
@@ -252,8 +252,8 @@ func TestManifestCutOrChanged(t *testing.T) {
 	closeStore(t, s)
 }
 
-// After a crash nothing says how long the manifest was. Without any table in
-// it, badger would delete them all.
+// After a crash, there is no record of the manifest's size. The engine must still reject a manifest that
+// lists no tables, because badger would delete them all.
 func TestManifestCutAfterAKill(t *testing.T) {
 	d := filled(t)
 	s := openStore(t, d)
@@ -302,8 +302,8 @@ func overwriteTail(path string, b byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// A page of a table that the disk cannot return raises a signal where it is
-// read; so does one beyond the end of a file that was cut under the engine.
+// Reading a mapped page that the disk cannot return raises a signal, which must become an error. The test
+// provokes the same signal by truncating a table while the engine is open.
 func TestUnreadablePages(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)

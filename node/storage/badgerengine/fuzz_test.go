@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// FuzzDamagedBlock mends any bytes as a block of a table. The result must pass
-// badger's checksum and keep its size, because the index holds the offsets.
+// FuzzDamagedBlock repairs arbitrary bytes as a table block. The result must pass badger's checksum and keep
+// its size, because the index holds the offsets.
 func FuzzDamagedBlock(f *testing.F) {
 	first := []byte("key-a\x00\x00\x00\x00\x00\x00\x00\x01")
 	whole := layOut([]entry{{first, []byte("\x00\x00\x00one")}, {[]byte("key-b\x00\x00\x00\x00\x00\x00\x00\x01"), []byte("\x01\x00\x00")}})
@@ -26,7 +26,8 @@ func FuzzDamagedBlock(f *testing.F) {
 	})
 }
 
-// FuzzDamagedLog mends any bytes as a log. A second start must find nothing more to mend.
+// FuzzDamagedLog repairs arbitrary bytes as a write-ahead log. A second repair must find nothing more to
+// correct.
 func FuzzDamagedLog(f *testing.F) {
 	log := append(make([]byte, logHead), metaTxn, 0, 11, 2, 0)
 	log = append(log, "key\x00\x00\x00\x00\x00\x00\x00\x01v1"...)

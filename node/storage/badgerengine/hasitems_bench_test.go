@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// BenchmarkHasItems looks for items of keys that have none, as rounds of reaping do
-// for each delete, beside as many keys that have one.
+// BenchmarkHasItems looks up collection items of keys that have none, as tombstone garbage collection does
+// for each deleted key. The store holds an equal number of keys that have one item.
 func BenchmarkHasItems(b *testing.B) {
 	s := benchStore(b)
 	rec, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})

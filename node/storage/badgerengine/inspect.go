@@ -18,44 +18,45 @@ import (
 )
 
 const (
-	// startInspection is how long a start may be spent on reading tables, the
-	// newest levels first: what is damaged there may show an older version of a key
-	// that lies below. The first patrols read the others.
+	// startupCheckTime limits the time spent verifying tables at startup. The newest levels go first, because
+	// damage there can expose an older version of a key in a lower level. The first calls of Patrol verify
+	// the remaining tables.
 	startInspection = time.Second
-	// patrolBytes is how much one patrol reads, one table more at most.
+	// patrolBytes is the number of bytes that one call of Patrol verifies. The call may exceed it by one
+	// table.
 	patrolBytes = 32 << 20
 )
 
-// inspector finds damage in the tables of a database by their checksums, which
-// badger does not compare: one that is wrong would hide all keys of a block, and
-// make a compaction drop the rest of its table. It repairs what it finds, and
-// knows what was lost. Its methods are safe for concurrent use.
+// inspector verifies the checksums of a database's tables, repairs the damage that it finds, and records
+// which key ranges were lost. Badger's own verification is turned off, because there a bad checksum hides all
+// keys of a block and makes a compaction drop the rest of the table. The methods are safe for concurrent use.
 type inspector struct {
 	dir    string
 	log    *zap.Logger
 	opened time.Time
 
 	mu   sync.Mutex
-	keys map[uint64]keyRange // of the tables that were opened once
-	// The tables by the manifest as it was when it was last read: it only grows, or is
-	// replaced.
+	keys map[uint64]keyRange // cached key ranges, by table id
+	// cachedTables is the list of tables from the last read of the manifest, and manifest describes the file
+	// at that time. The file is only appended to or replaced, so its identity and size show whether the list
+	// is current.
 	manifest fs.FileInfo
 	list     []tableInfo
-	read     map[uint64]time.Time // when tables were last read whole
+	read     map[uint64]time.Time // when each table was last verified completely, by id
 	damage   storageengine.Damage
 	lost     []storageengine.Range
-	end      storageengine.End // of the logs that were found
+	end      storageengine.End // worst state of the write-ahead logs found at startup
 }
 
 func newInspector(dir string, log *zap.Logger) *inspector {
 	return &inspector{dir: dir, log: log, opened: time.Now(), keys: make(map[uint64]keyRange), read: make(map[uint64]time.Time)}
 }
 
-// indexAlone is a part of a table that holds none of its keys.
+// indexOnly is an empty key range. Checking it verifies a table's index but none of its blocks.
 var indexAlone = storageengine.Range{From: []byte{}, To: []byte{}}
 
-// check repairs the part of a table that may hold keys of a range. It is not an error
-// if a compaction deletes the table before or during the check.
+// checkTable verifies and repairs a table's index and the blocks that may hold keys in part. It is not an
+// error if a compaction deletes the table before or during the check.
 func (in *inspector) check(id uint64, part storageengine.Range) error {
 	path := table.NewFilename(id, in.dir)
 	f, err := checkFile(path, part)
@@ -91,7 +92,8 @@ func (in *inspector) isDeleted(id uint64) bool {
 	return err == nil && !listed
 }
 
-// start checks the tables of a database that is to be opened, for some time.
+// checkAtStartup runs before badger opens the database. It verifies whole tables for up to startupCheckTime,
+// and only the index and key range of the remaining ones.
 func (in *inspector) start(manifest badger.Manifest) error {
 	ids := make([]uint64, 0, len(manifest.Tables))
 	for id := range manifest.Tables {
@@ -105,7 +107,7 @@ func (in *inspector) start(manifest badger.Manifest) error {
 		if time.Since(in.opened) < startInspection {
 			err = in.check(id, storageengine.Range{})
 		} else {
-			in.read[id] = time.Time{} // the first patrols do
+			in.read[id] = time.Time{} // mark the table as overdue, so that Patrol verifies it soon
 		}
 		if err == nil {
 			_, err = in.keysOf(id)
@@ -117,7 +119,8 @@ func (in *inspector) start(manifest badger.Manifest) error {
 	return nil
 }
 
-// patrol reads some of the tables that were last read longer ago than that.
+// checkOverdue verifies about patrolBytes of the tables that have not been verified within the interval
+// every.
 func (in *inspector) patrol(tables []tableInfo, every time.Duration) error {
 	var errs []error
 	budget := int64(patrolBytes)
@@ -133,8 +136,9 @@ func (in *inspector) patrol(tables []tableInfo, every time.Duration) error {
 	return errors.Join(errs...)
 }
 
-// due returns the tables to read by now, and forgets those that are gone. A table that
-// was written since the start counts as read when it was written.
+// overdueTables returns the ids of the tables that have not been verified within the interval every, most
+// overdue first. It also forgets deleted tables. A table written since startup counts as verified when it is
+// first listed here.
 func (in *inspector) due(tables []tableInfo, every time.Duration, now time.Time) []uint64 {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -154,7 +158,7 @@ func (in *inspector) due(tables []tableInfo, every time.Duration, now time.Time)
 	return due
 }
 
-// within checks what tables hold of a range.
+// checkRange verifies and repairs the blocks of all tables that may hold keys in part.
 func (in *inspector) within(tables []tableInfo, part storageengine.Range) error {
 	var errs []error
 	for _, t := range tables {
@@ -165,14 +169,14 @@ func (in *inspector) within(tables []tableInfo, part storageengine.Range) error 
 	return errors.Join(errs...)
 }
 
-// found returns what was found so far.
+// damageFound returns the counts of the damage found so far.
 func (in *inspector) found() storageengine.Damage {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.damage
 }
 
-// takeLost returns where entries were lost since it was last called.
+// takeLost returns the key ranges in which entries were lost since the previous call.
 func (in *inspector) takeLost() []storageengine.Range {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -183,14 +187,14 @@ func (in *inspector) takeLost() []storageengine.Range {
 
 var _ storageengine.Checker = (*engine)(nil)
 
-// Check implements [storage.Checker].
+// Check implements [engine.Checker].
 func (e *engine) Check(from, to []byte) error {
 	return e.inspect(func(tables []tableInfo) error {
 		return e.inspector.within(tables, storageengine.Range{From: from, To: to})
 	})
 }
 
-// Patrol implements [storage.Checker].
+// Patrol implements [engine.Checker].
 func (e *engine) Patrol(every time.Duration) error {
 	return e.inspect(func(tables []tableInfo) error { return e.inspector.patrol(tables, every) })
 }
@@ -208,8 +212,8 @@ func (e *engine) inspect(fn func([]tableInfo) error) error {
 	return fn(tables)
 }
 
-// Damage implements [storage.Checker].
+// Damage implements [engine.Checker].
 func (e *engine) Damage() storageengine.Damage { return e.inspector.found() }
 
-// Lost implements [storage.Checker].
+// Lost implements [engine.Checker].
 func (e *engine) Lost() []storageengine.Range { return e.inspector.takeLost() }

@@ -29,7 +29,7 @@ var inspections = map[string]func(*engine) error{
 	},
 }
 
-// deletionStages are the states through which badger takes the file of a table that it deletes.
+// deletionStages reproduce the states that a table's file goes through while badger deletes it.
 var deletionStages = map[string]func(path string) error{
 	"truncated": func(path string) error { return os.WriteFile(path, nil, 0o600) },
 	"removed":   os.RemoveAll,
@@ -81,7 +81,7 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 	}
 }
 
-// The same states of a file are damage if the database still needs the table.
+// A truncated or removed file counts as damage if the manifest still lists the table.
 func TestLiveTableEmptiedOrRemoved(t *testing.T) {
 	original := readFiles(t, filled(t).path)
 	want := map[string]error{"truncated": storageengine.ErrCorrupt, "removed": datadir.ErrIncomplete}
@@ -104,7 +104,7 @@ func TestLiveTableEmptiedOrRemoved(t *testing.T) {
 	}
 }
 
-// A read of the manifest that fails is repeated only if badger appended to the file meanwhile.
+// A failed read of the manifest is retried only if the file has grown in the meantime.
 func TestManifestGrowsWhileRead(t *testing.T) {
 	f, err := os.Create(filepath.Join(t.TempDir(), "manifest"))
 	if err != nil {

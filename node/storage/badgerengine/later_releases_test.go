@@ -12,8 +12,8 @@ import (
 )
 
 // TestLaterReleasesOpen opens data directories that releases 0.2 and 0.3 wrote. Both hold values, siblings,
-// large values, tombstones, TTLs, counters and collections. That of 0.3 also holds lists and streams, in buckets
-// with homes and groups.
+// large values, tombstones, TTLs, counters and collections. The 0.3 directory also holds lists and streams,
+// in linearizable buckets.
 func TestLaterReleasesOpen(t *testing.T) {
 	t.Run("0.2", func(t *testing.T) { checkReleaseData(t, "testdata/release-6999e0b") })
 	t.Run("0.3", func(t *testing.T) { checkReleaseData(t, "testdata/release-3ea77b2") })

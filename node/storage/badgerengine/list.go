@@ -17,28 +17,27 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// tableInfo is a table of a database, on one of its levels.
+// tableInfo describes one table file of the LSM tree.
 type tableInfo struct {
 	id    uint64
 	level int
 	keys  keyRange
 }
 
-// keyRange is from the first to the last key of a table, without their versions.
-// The zero keyRange is that of a table whose keys cannot be read: it may hold any.
+// keyRange holds the first and last key of a table, without their versions. The zero value stands for a table
+// whose keys cannot be read, and overlaps every range.
 type keyRange struct{ first, last []byte }
 
-// overlaps reports whether there may be a key from <= key < to; a nil to is the end
-// of all keys.
+// overlaps reports whether k may contain a key in [from, to). A nil to means no upper bound.
 func (k keyRange) overlaps(from, to []byte) bool {
 	return k.last == nil || bytes.Compare(k.last, from) >= 0 && (to == nil || bytes.Compare(k.first, to) < 0)
 }
 
-// tables lists the tables of a database that is open. Badger has a list too
-// (DB.Tables), but reads the index of every table for it, with the lock of a level
-// held: where the disk cannot return one, the process ends, or that lock is kept for
-// ever. So this list is made of the manifest, which names a table before badger uses
-// it, and of the keys that were read when a table was first seen.
+// listTables returns the tables of an open database. It builds the list from the manifest, which names a
+// table before badger uses it, and from the key range that was read when each table was first seen.
+//
+// Badger's DB.Tables is not safe to use. It reads every table's index while holding a level's lock, so an
+// unreadable index either crashes the process or leaves the lock held forever.
 func (in *inspector) tables() ([]tableInfo, error) {
 	now, err := os.Stat(filepath.Join(in.dir, badger.ManifestFilename))
 	if err != nil {
@@ -72,7 +71,7 @@ func (in *inspector) tables() ([]tableInfo, error) {
 	return list, nil
 }
 
-// keysOf returns the first and the last key of a table, which never change.
+// keyRangeOf returns the first and last key of a table. Tables are immutable, so the result is cached.
 func (in *inspector) keysOf(id uint64) (keyRange, error) {
 	in.mu.Lock()
 	keys, known := in.keys[id]
@@ -93,8 +92,9 @@ func (in *inspector) keysOf(id uint64) (keyRange, error) {
 	return keys, nil
 }
 
-// readKeys opens a table as badger does, whose index is intact. Badger opens tables in
-// goroutines of its own, where a panic ends the process.
+// readKeyRange opens a table the way badger does and returns its key range. The table's index must be intact.
+// A panic here becomes an error, whereas badger opens tables on its own goroutines, where a panic crashes the
+// process.
 func readKeys(path string) (keys keyRange, err error) {
 	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	if err != nil {

@@ -11,14 +11,16 @@ import (
 	"go.uber.org/zap"
 )
 
-// logger gives badger's messages to zap. What badger thinks worth an info is of
-// no use to an operator, so it is one level lower here.
+// logger forwards badger's log messages to zap. Info messages become debug messages, because they are of no
+// use to an operator.
 //
-// Some of the messages are all that badger says about a failing disk: it tries
-// a flush or a compaction that failed again for ever, and meanwhile a commit
-// that waits for either waits for ever too. Others are all that it says about a
-// change of its write-ahead logs. Both go to alarm as well. Others again come
-// where a compaction can be made to rest, which pace does.
+// The logger also acts on events that badger reports only in its log:
+//
+//   - A flush or compaction has failed. Badger retries it forever, which can block a commit forever, so the
+//     logger raises the alarm.
+//   - A memtable is full, and the write-ahead log is about to be rotated. The logger notes this in the
+//     alarm's fields.
+//   - A compaction has finished an output table. The logger lets the throttle pause the compaction.
 type logger struct {
 	log       *zap.SugaredLogger
 	alarm     *alarm
@@ -26,17 +28,17 @@ type logger struct {
 	shortages *shortages
 }
 
-// fatal are the beginnings of the messages that end all writing.
+// fatalPrefixes are the prefixes of the badger messages that make the engine stop all writes.
 var fatal = []string{
-	"error flushing memtable to disk", // db.go, flushMemtable
-	"While running doCompact",         // levels.go, runCompactor
-	"cannot start subcompaction",      // levels.go, compactBuildTables
+	"error flushing memtable to disk", // logged by flushMemtable in badger's db.go
+	"While running doCompact",         // logged by runCompactor in badger's levels.go
+	"cannot start subcompaction",      // logged by compactBuildTables in badger's levels.go
 }
 
-// memtableFull begins the message that badger gives when a memtable is full, before it
-// makes the next one and its log (db.go, ensureRoomForWrite). It is why
-// [logs.follow] misses none; a badger that words it otherwise fails
-// TestSyncCoversOlderLogs.
+// memtableFullPrefix begins the message that badger logs when a memtable is full, just before it creates the
+// next memtable and its write-ahead log (db.go, ensureRoomForWrite). The engine relies on it to call
+// [walSyncer.followRotation] for every new log. TestSyncCoversOlderLogs fails if a new version of badger
+// changes the text.
 const memtableFull = "Flushing memtable, "
 
 func newLogger(l *zap.Logger, a *alarm, p *pace) logger {
@@ -57,7 +59,8 @@ func (l logger) Infof(format string, args ...any) {
 	l.log.Debugf(strings.TrimSpace(format), args...)
 }
 
-// Debugf drops badger's own debug messages, which come for each transaction.
+// Debugf watches for the messages about full memtables and finished tables. It logs nothing, because badger
+// emits debug messages for every transaction.
 func (l logger) Debugf(format string, args ...any) {
 	if strings.HasPrefix(format, memtableFull) {
 		l.alarm.full.Store(true)
@@ -73,11 +76,11 @@ func (l logger) Debugf(format string, args ...any) {
 	}
 }
 
-// harmless are parts of fatal messages of which nothing is lost if the cause
-// passes: what could not be made is made again, from the same input.
+// retryableFailures identify the fatal messages that are harmless when a resource shortage caused them.
+// Badger retries these operations from the same input, so no data is lost.
 var harmless = []string{
-	"error while creating table",    // db.go, handleMemTableFlush
-	"while running compactions for", // levels.go, compactBuildTables
+	"error while creating table",    // from handleMemTableFlush in badger's db.go
+	"while running compactions for", // from compactBuildTables in badger's levels.go
 }
 
 func (l logger) judge(format string, args []any) {
@@ -87,7 +90,7 @@ func (l logger) judge(format string, args []any) {
 			if isPassing(errors.New(message)) && slices.ContainsFunc(harmless, func(part string) bool { return strings.Contains(message, part) }) {
 				return
 			}
-			// The cause comes last, after pages about the compaction.
+			// Keep only the cause, which follows a very long description of the compaction.
 			if i := strings.LastIndex(message, "err: "); i >= 0 {
 				message = beginning + ": " + message[i+len("err: "):]
 			}
@@ -96,14 +99,15 @@ func (l logger) judge(format string, args []any) {
 	}
 }
 
-// alarm is raised once, when badger's background work fails.
+// alarm carries events from badger's log to the engine. It is raised at most once, when badger's background
+// work fails.
 type alarm struct {
 	once   sync.Once
 	raised chan struct{}
-	cause  error // readable once raised
+	cause  error // may be read once raised is closed
 
-	full     atomic.Bool   // a memtable was, since this was last reset
-	flushing chan struct{} // gets something whenever a memtable is full
+	full     atomic.Bool   // set when a memtable fills up; the next commit clears it
+	flushing chan struct{} // signaled whenever a memtable fills up
 }
 
 func newAlarm() *alarm { return &alarm{raised: make(chan struct{}), flushing: make(chan struct{}, 1)} }
@@ -115,7 +119,7 @@ func (a *alarm) raise(cause error) {
 	})
 }
 
-// err returns why the alarm was raised, nil if it was not.
+// err returns the cause of the alarm, or nil if it has not been raised.
 func (a *alarm) err() error {
 	select {
 	case <-a.raised:

@@ -15,42 +15,40 @@ import (
 
 const logSuffix = ".mem"
 
-// logs makes badger's write-ahead logs durable.
+// walSyncer makes badger's write-ahead logs durable.
 //
-// Each memtable has a log of its own, %05d.mem, written through a memory map.
-// Badger starts a new memtable, and so a new log, at the beginning of a
-// transaction when the old one is full (db.go, ensureRoomForWrite), and leaves
-// the old log as it is until the memtable has become a synced table file that
-// the manifest names (handleMemTableFlush); then the log is deleted. What badger
-// syncs on request (db.go, Sync) is the newest log only. A transaction committed
-// before the change of logs would stay unsynced after a sync that came later,
-// and a power cut could take it and leave what was built upon it.
+// Each memtable has its own log, %05d.mem, which is written through a memory map. When a transaction finds
+// the memtable full, badger starts a new memtable and a new log (db.go, ensureRoomForWrite). The old log
+// stays unsynced until its memtable has become a synced table in the manifest (handleMemTableFlush), and is
+// then deleted. DB.Sync syncs only the newest log. So a power failure could lose a transaction from before
+// the rotation, yet keep a later, synced transaction that depends on it.
 //
-// So logs follows each change, and syncs all that are not known to be durable,
-// oldest first. fdatasync writes pages that were changed through a memory map
-// too; msync with MS_SYNC is the same call within Linux (mm/msync.c). It is done
-// on files of our own, so that no lock of badger's, which readers need, is held
-// meanwhile. Logs are used by one goroutine at a time, but for what begin returns.
+// walSyncer therefore follows every rotation, and syncs all logs that are not known to be durable, oldest
+// first. It calls fdatasync, which also writes pages that were modified through a memory map: in Linux, msync
+// with MS_SYNC runs the same code (mm/msync.c). It uses its own file descriptors, so a sync holds none of the
+// badger locks that readers need.
+//
+// A walSyncer is not safe for concurrent use, except for the function that beginSync returns.
 type logs struct {
 	dir     string
-	folder  *os.File // open all the time: a sync must not need another descriptor
-	size    int64    // of a full log
-	number  int      // of the newest log
+	folder  *os.File // kept open so that a sync never needs a new file descriptor
+	size    int64    // size of a full log, in bytes
+	number  int      // file number of the newest log
 	newest  *os.File
-	older   []*os.File // not known to be durable, oldest first
-	created bool       // the directory does not yet name newest durably
-	behind  int        // bytes, about, since the disk was last told to write
+	older   []*os.File // earlier logs that are not known to be durable, oldest first
+	created bool       // whether the newest log's directory entry still needs a sync
+	behind  int        // approximate bytes written since the last writeback or sync
 
-	aside  sync.WaitGroup // a sync that begin returned
-	failed error          // of such a sync; read after aside
+	aside  sync.WaitGroup // tracks the pending sync returned by beginSync
+	failed error          // first error of such a sync; read it only after syncing.Wait
 }
 
-// writeBytes is how much may wait in memory before the disk is told to write it. A sync
-// holds up all writes of the node, and takes as long as the disk needs for what is left.
+// writebackBytes is how many bytes may accumulate in the page cache before the kernel is asked to start
+// writing them. This keeps syncs short, which matters because a sync delays all writes on the node.
 const writeBytes = 1 << 20
 
-// openLogs finds the newest log of a database that was just opened. All others
-// were synced before that, by prepare.
+// newWALSyncer returns a walSyncer for a newly opened database. It opens only the newest log, because
+// prepareDir has synced all others.
 func openLogs(dir string, size int64) (*logs, error) {
 	numbers, err := logNumbers(dir)
 	if err != nil {
@@ -70,7 +68,7 @@ func openLogs(dir string, size int64) (*logs, error) {
 	return l, nil
 }
 
-// logNumbers returns the numbers of the logs in dir, ascending.
+// logNumbers returns the file numbers of the write-ahead logs in dir, in ascending order.
 func logNumbers(dir string) ([]int, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -96,8 +94,8 @@ func (l *logs) name(number int) string {
 	return filepath.Join(l.dir, fmt.Sprintf("%05d%s", number, logSuffix))
 }
 
-// follow takes up the new log after a transaction that filled a memtable, which
-// can make one at most.
+// followRotation switches to the new log after a transaction has made badger rotate it. A transaction causes
+// at most one rotation.
 func (l *logs) follow() error {
 	f, err := os.OpenFile(l.name(l.number+1), os.O_RDWR, 0)
 	if err != nil {
@@ -109,10 +107,9 @@ func (l *logs) follow() error {
 	return l.forget()
 }
 
-// forget closes the older logs that badger has deleted, whose content is
-// durable elsewhere.
+// closeDeleted closes the older logs that badger has deleted. Their contents are already durable in tables.
 func (l *logs) forget() error {
-	l.aside.Wait() // it may use them; a new log is rare
+	l.aside.Wait() // a pending sync may be using them; rotations are rare, so waiting is cheap
 	var errs []error
 	l.older = slices.DeleteFunc(l.older, func(f *os.File) bool {
 		var st unix.Stat_t
@@ -125,8 +122,8 @@ func (l *logs) forget() error {
 	return errors.Join(errs...)
 }
 
-// wrote notes a transaction that need not be durable yet, and has the disk begin with what
-// has come together. Nobody waits for it.
+// noteWrite records an unsynced transaction of the given size. Once writebackBytes have accumulated, it
+// starts writing them to disk without waiting.
 func (l *logs) wrote(bytes int) {
 	if l.behind += bytes; l.behind >= writeBytes {
 		l.behind = 0
@@ -134,11 +131,11 @@ func (l *logs) wrote(bytes int) {
 	}
 }
 
-// sync makes all transactions so far durable.
+// sync makes all transactions committed so far durable.
 func (l *logs) sync() error { return l.begin()() }
 
-// begin returns what makes all transactions so far durable, also beside later ones. It is
-// called once.
+// beginSync returns a function that makes all transactions committed so far durable. The function may run
+// concurrently with later commits, and must be called exactly once.
 func (l *logs) begin() (sync func() error) {
 	l.aside.Wait()
 	created, older, newest := l.created, l.older, l.newest
@@ -153,8 +150,8 @@ func (l *logs) begin() (sync func() error) {
 	}
 }
 
-// write makes logs durable, the folder first if it has to name the newest one, and closes
-// the older ones.
+// syncFiles syncs the directory if dirDirty is set, then the older logs, which it also closes, and finally
+// the newest log.
 func (l *logs) write(created bool, older []*os.File, newest *os.File) error {
 	if created {
 		if err := l.folder.Sync(); err != nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// BenchmarkNewKeys stores keys that are new, in batches, until there are about 16 in each
-// leaf: 64 partitions and a quarter of a million keys have as many as 1,024 and four millions.
+// BenchmarkNewKeys inserts new keys until each Merkle leaf holds about 16. A quarter of a million keys in 64
+// partitions have the same density as four million keys in 1,024 partitions.
 func BenchmarkNewKeys(b *testing.B) {
 	const keys, underWay = 1 << 18, 256
 	var actor atomic.Uint64

@@ -10,19 +10,20 @@ import (
 	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
-// Options size an engine. The zero Options are the defaults.
+// Options configure an engine. The zero value selects the defaults.
 type Options struct {
-	// MemTableSize is the size in bytes of the table in memory that is filled
-	// before it goes to disk as one file, 32 MiB by default and 4 to 64 MiB.
-	// A transaction takes 15% of it. A larger one means fewer, larger flushes
-	// and more memory: about 1.3 times this for each of up to four tables.
+	// MemTableSize is the size in bytes of a memtable, the in-memory table that collects writes until it is
+	// flushed to a file. The default is 32 MiB, and the value is clamped to between 4 and 64 MiB. A
+	// transaction may take up to 15% of it. Larger memtables mean fewer flushes but more memory: up to four
+	// exist at a time, and each takes about 1.3 times this size.
 	MemTableSize int64
-	// Logger takes what badger has to say; nil: nobody.
+	// Logger receives the messages of the engine and of badger. Nil discards them.
 	Logger *zap.Logger
-	// Compacting is called when a compaction begins, and what it returns when that has ended. Nil: nothing is.
+	// Compacting, if not nil, is called when a compaction begins. The function that it returns is called when
+	// the compaction ends.
 	Compacting func() (ended func())
 
-	stored uint64 // bytes of the tables that are there
+	stored uint64 // total size of the existing tables
 	disk   uint64 // size of the file system in bytes, 0 if unknown
 }
 
@@ -31,48 +32,47 @@ const (
 	minMemTable     = 4 << 20
 	maxMemTable     = 64 << 20
 
-	// memTables is how many full tables may wait for the disk beside the one
-	// that is written to.
+	// maxFullMemTables is the number of full memtables that may wait to be flushed, in addition to the active
+	// one.
 	memTables = 3
-	// levelZero is how many flushed tables start a compaction; a read that the
-	// record cache does not answer looks into each of them. At stallZero flushing
-	// waits for compaction.
+	// l0CompactionTrigger is the number of level 0 tables that starts a compaction. A read that misses the
+	// record cache searches each of them. At l0StallTrigger tables, flushes wait for the compaction.
 	levelZero = 16
 	stallZero = 24
-	// firstLevel is the size of the first level below them, in bytes: about theirs,
-	// as a node has them. A smaller one is written anew as often, and moves down all
-	// the time.
+	// baseLevelSize is the target size in bytes of the first level below level 0. With a node's memtable
+	// size, it is about the size of a full level 0. A smaller level would be rewritten just as often, and
+	// would also spill into the next level constantly.
 	firstLevel = 128 << 20
-	// tableSize is the least size of a table that a compaction writes. It can rest
-	// only between two tables, and each of up to ten parts of compactions holds a
-	// buffer of twice this and more: with large ones the collector never rests.
+	// minTableSize is the smallest target size of the tables that a compaction writes. It is small for two
+	// reasons. A compaction can pause only between tables. And each of up to ten subcompactions holds a
+	// buffer of at least twice this size, so large tables keep the garbage collector constantly busy.
 	tableSize = 2 << 20
-	// manyTables is from how many tables on a store gets larger ones, up to maxTable:
-	// each is an open file.
+	// manyTables is the table count above which a store uses larger tables, up to maxTableSize, because each
+	// table needs a file descriptor.
 	manyTables  = 2000
 	maxTable    = 16 << 20
 	compactors  = 2
 	valueLog    = 1 << 20
 	maxValue    = 1 << 20
-	txnFraction = 15 // per cent of a memtable, badger's own
+	txnFraction = 15 // badger limits a transaction to this percentage of a memtable
 
-	// Also badger's own: how many levels there are below the flushed tables, and how
-	// many times larger each is than the one above.
+	// These are badger's defaults for the number of levels below level 0, and for the size ratio between
+	// adjacent levels.
 	levels      = 6
 	levelGrowth = 10
 )
 
-// Reserve returns how many bytes of a disk of so many the engine may need beyond what it holds, all at once: the
-// logs of the memtables, the tables that these are flushed to, and the output of compactions before their input is
-// deleted. A low watermark under it lets the disk run full, which kills the process.
+// Reserve returns how many bytes the engine may need temporarily, beyond its stored data, on a disk of the
+// given size. That covers the write-ahead logs, the tables being flushed, and the output of compactions whose
+// input is not yet deleted. A low watermark below this value lets the disk fill up, which kills the process.
 func (o Options) Reserve(disk uint64) uint64 {
 	table := uint64(o.memTable()) * (100 + txnFraction) / 100
 	logs := (memTables + 1) * table
 	flushes := memTables * table
 	atOnce := logs + flushes + 4*valueLog
-	// One of the two compactors takes the flushed tables first, and writes them and
-	// all of the first level anew. It writes no more than there is: what a small disk
-	// may hold leaves as much free.
+	// One compactor rewrites all of level 0 and the base level, while the other may be compacting into the
+	// last level. They cannot write more than is stored, so on a small disk, half of the remaining space is
+	// enough.
 	compactions := stallZero*table + firstLevel + deepest(disk, tableFor(disk, heapLimit()))
 	return atOnce + min(compactions, (disk-min(disk, atOnce))/2)
 }
@@ -88,10 +88,10 @@ func (o Options) compactionTrigger() int {
 	return int(min(max(available/4/uint64(o.memTable()), 2), levelZero))
 }
 
-// tableFor returns the size of tables of the first level for a store of so many
-// bytes. They are larger where there would be many, and where a heap of the given
-// limit has room for the buffers of a compaction into the last level: two for each
-// of four parts, half of the heap at most.
+// baseTableSize returns the table size in the base level, for a store of the given size in bytes. It grows
+// beyond minTableSize if the store would otherwise have more than manyTables tables. It is limited so that
+// the buffers of a compaction into the last level, two for each of four subcompactions, fit into half of the
+// heap limit.
 func tableFor(stored uint64, heap int64) uint64 {
 	size := uint64(tableSize)
 	for size < maxTable && tablesOf(stored, size) > manyTables && 8*lastTable(stored, 2*size) <= uint64(heap)/2 {
@@ -100,12 +100,12 @@ func tableFor(stored uint64, heap int64) uint64 {
 	return size
 }
 
-// heapLimit is what the garbage collector aims at, in bytes.
+// heapLimit returns the Go runtime's soft memory limit, in bytes.
 func heapLimit() int64 { return debug.SetMemoryLimit(-1) }
 
-// lastTable returns the size of tables of the last level of a store of so many bytes.
-// Each level holds levelGrowth times as much as the one above it, in tables of twice
-// the size (badger's levels.go, levelTargets).
+// lastLevelTableSize returns the table size in the last level, given the store's size and the table size in
+// its base level. Each level holds levelGrowth times as much as the level above, in tables of twice the size
+// (badger's levels.go, levelTargets).
 func lastTable(stored, first uint64) uint64 {
 	size := 2 * first
 	for level := stored / levelGrowth; level > firstLevel && size < first<<(levels-1); level /= levelGrowth {
@@ -114,7 +114,8 @@ func lastTable(stored, first uint64) uint64 {
 	return size
 }
 
-// tablesOf returns about how many tables such a store has.
+// estimateTables returns the approximate number of tables in a store, given its size and the table size in
+// its base level.
 func tablesOf(stored, first uint64) uint64 {
 	var tables uint64
 	size := lastTable(stored, first)
@@ -124,8 +125,8 @@ func tablesOf(stored, first uint64) uint64 {
 	return tables
 }
 
-// deepest returns what a compaction into the last level writes, of a database
-// that fills the disk: one table of the level above, and what this overlaps there.
+// lastLevelOutput returns how many bytes one compaction into the last level writes if the database fills the
+// disk. That is one table of the level above, plus the tables that it overlaps.
 func deepest(disk, first uint64) uint64 { return (1 + levelGrowth) * lastTable(disk, first) / 2 }
 
 func (o Options) memTable() int64 {
@@ -135,11 +136,10 @@ func (o Options) memTable() int64 {
 	return min(max(o.MemTableSize, minMemTable), maxMemTable)
 }
 
-// maxTxn is what badger allows a transaction, in bytes.
+// maxTxn returns badger's limit on the size of a transaction, in bytes.
 func (o Options) maxTxn() int64 { return txnFraction * o.memTable() / 100 }
 
-// badger returns badger's options for a database in path. DESIGN.md says why each
-// is as it is.
+// badgerOptions returns badger's options for a database in path. node/storage/DESIGN.md explains the choices.
 func (o Options) badger(path string, log badger.Logger) badger.Options {
 	return badger.DefaultOptions(path).
 		WithLogger(log).

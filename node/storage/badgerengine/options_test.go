@@ -2,8 +2,8 @@ package badgerengine
 
 import "testing"
 
-// The tables of the last level grow with the database, and with them what a
-// compaction writes before its input goes.
+// The tables of the last level grow with the database, and so does the temporary space that a compaction into
+// that level needs.
 func TestDeepest(t *testing.T) {
 	for disk, want := range map[uint64]uint64{
 		320 << 20: 22, 1 << 30: 22, 30 << 30: 88, 1 << 40: 176,
@@ -14,7 +14,8 @@ func TestDeepest(t *testing.T) {
 	}
 }
 
-// A compaction writes no more than is stored: a small disk can hold something.
+// The reserve must leave room for data on a small disk. That is safe, because a compaction writes no more
+// than is stored.
 func TestReserve(t *testing.T) {
 	o := Options{MemTableSize: 8 << 20}
 	for _, disk := range []uint64{100 << 20, 400 << 20, 1 << 30, 100 << 30} {
@@ -25,7 +26,7 @@ func TestReserve(t *testing.T) {
 	}
 }
 
-// Only a small disk compacts sooner than usual, because that costs more writes.
+// Only small disks start compactions earlier than usual, because doing so increases write amplification.
 func TestCompactionTrigger(t *testing.T) {
 	for disk, want := range map[uint64]int{0: 16, 100 << 20: 2, 400 << 20: 2, 640 << 20: 6, 2 << 30: 16, 1 << 40: 16} {
 		if got := (Options{MemTableSize: 8 << 20, disk: disk}).compactionTrigger(); got != want {
@@ -34,8 +35,8 @@ func TestCompactionTrigger(t *testing.T) {
 	}
 }
 
-// Tables are as small as they can be until there are many, and grow with the store
-// as far as the heap allows.
+// Tables have the minimum size until there are too many of them. They then grow with the store, as far as the
+// heap limit allows.
 func TestTableFor(t *testing.T) {
 	const gib = 1 << 30
 	for _, tt := range []struct {

@@ -9,38 +9,37 @@ import (
 )
 
 const (
-	// tableMade begins the message that badger gives in the goroutine of a
-	// compaction between two of the tables that it writes, without a lock; the last
-	// argument is how long the table took (levels.go, subcompact). A badger that
-	// words it otherwise fails TestCompactionsRest.
+	// tableWrittenPrefix begins the message that badger logs after a compaction has built an output table
+	// (levels.go, subcompact). It is logged on the compaction's goroutine with no lock held, and its last
+	// argument is the time that the table took. TestCompactionsPause fails if a new version of badger changes
+	// the text.
 	tableMade = "[%d] LOG Compact. Added"
 
-	// restShare is how many times as long as they compute compactions rest, and
-	// longestRest how long at a time. So they take a quarter of a processor, where
-	// they would take all that there are.
+	// A compaction pauses for pauseFactor times as long as it has worked, but at most for maxPause at a time.
+	// This limits compactions to a quarter of one CPU, where they would otherwise use all CPUs.
 	restShare   = 3
 	longestRest = time.Second
-	// hurryZero is how many flushed tables make a compaction go on without a rest:
-	// they fill up faster than it goes.
+	// l0UrgentTrigger is the number of level 0 tables at which compactions stop pausing, because tables are
+	// being flushed faster than they are compacted.
 	hurryZero = levelZero + 1
 )
 
-// pace makes compactions rest between two tables, so that requests are not kept
-// waiting for a second at a time: nobody waits for a compaction as long as the
-// flushed tables are few.
+// throttle pauses compactions between output tables, so that they do not take the CPU from requests for a
+// second at a time. Slow compactions delay nothing as long as level 0 has few tables.
 type pace struct {
-	db     atomic.Pointer[badger.DB] // set once it is open
-	ended  chan struct{}             // closed when the database is to be closed
-	rested atomic.Int64              // rests that were taken
+	db     atomic.Pointer[badger.DB] // nil until the database is open
+	ended  chan struct{}             // closed when the database begins to close
+	rested atomic.Int64              // number of pauses so far
 
 	mu    sync.Mutex
-	next  time.Time // when all compactions have rested for what they computed
-	heard time.Time // when one last said something
+	next  time.Time // end of the latest pause that was assigned
+	heard time.Time // when a compaction last reported progress
 }
 
 func newPace() *pace { return &pace{ended: make(chan struct{})} }
 
-// heed takes what badger says after tableMade, and returns when it may go on.
+// pauseAfterTable pauses the calling compaction. args are the arguments of badger's tableWrittenPrefix
+// message.
 func (p *pace) heed(args []any) {
 	if len(args) == 0 {
 		return
@@ -50,7 +49,7 @@ func (p *pace) heed(args []any) {
 	}
 }
 
-// pause returns when a compaction that computed for a time may go on.
+// pauseAfter blocks a compaction that has just worked for the duration took, until it may continue.
 func (p *pace) pause(took time.Duration) {
 	p.mu.Lock()
 	p.heard = time.Now()
@@ -67,9 +66,8 @@ func (p *pace) pause(took time.Duration) {
 	}
 }
 
-// rest returns how long to rest after computing for a time. The parts of
-// compactions that are under way side by side rest one after the other. What is
-// beyond the longest rest is forgotten: later compactions do not owe it.
+// reservePause returns how long a compaction must pause after working for the duration took. The pauses of
+// concurrent subcompactions add up. Time beyond maxPause is dropped, and not charged to later compactions.
 func (p *pace) rest(now time.Time, took time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -81,7 +79,7 @@ func (p *pace) rest(now time.Time, took time.Duration) time.Duration {
 	return rest
 }
 
-// quiet returns how long ago a compaction was last under way, as far as is known.
+// idleTime returns the time since a compaction last reported progress.
 func (p *pace) quiet() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -9,10 +9,10 @@ func TestRests(t *testing.T) {
 	p, now := newPace(), time.Unix(1, 0)
 	steps := []struct{ after, took, want time.Duration }{
 		{0, 50 * time.Millisecond, 150 * time.Millisecond},
-		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // side by side with the one before
+		{0, 50 * time.Millisecond, 300 * time.Millisecond}, // concurrent with the previous step, so the pauses add up
 		{300 * time.Millisecond, 10 * time.Millisecond, 30 * time.Millisecond},
 		{0, time.Minute, longestRest},
-		{longestRest, 10 * time.Millisecond, 30 * time.Millisecond}, // nothing is owed
+		{longestRest, 10 * time.Millisecond, 30 * time.Millisecond}, // the excess of the previous step is not carried over
 	}
 	for i, s := range steps {
 		now = now.Add(s.after)
@@ -22,7 +22,7 @@ func TestRests(t *testing.T) {
 	}
 }
 
-// Badger gives the message at which compactions rest.
+// Badger still logs the message that the throttle relies on to pause compactions.
 func TestCompactionsRest(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)

@@ -20,18 +20,17 @@ import (
 const (
 	tableSuffix    = ".sst"
 	valueLogSuffix = ".vlog"
-	// closedName is the file that says how the manifest was when the engine was
-	// closed in good order. It is gone while an engine is open.
+	// closedName is the name of the file that records the manifest's size and hash after a clean shutdown.
+	// The file does not exist while the engine is open.
 	closedName = "CLOSED"
-	// damagedName is the file that says how the logs ended, if it was not in good order,
-	// from before badger cuts them until the store has made up for it.
+	// damagedName is the name of the file that records that the write-ahead logs were not intact. It is
+	// written before badger truncates the logs, and removed once the store has handled the loss.
 	damagedName = "DAMAGED"
 )
 
-// prepare judges and tidies what is in dir before badger sees it, which would
-// delete the tables that the manifest does not name, start empty without a
-// manifest, and die of some damaged files instead of refusing them. Everything
-// in dir is durable afterwards.
+// prepareDir validates and repairs the files in dir before badger opens them. Badger itself would delete the
+// tables that the manifest does not list, start empty if the manifest is missing, and crash on some damaged
+// files. When prepareDir succeeds, everything in dir is durable.
 func prepare(dir string, o Options, in *inspector) error {
 	if err := enoughSpace(dir, o); err != nil {
 		return err
@@ -52,7 +51,7 @@ func prepare(dir string, o Options, in *inspector) error {
 	return syncLogs(dir)
 }
 
-// glob returns the paths of the files in dir whose names end in suffix.
+// filesWithSuffix returns the paths of the files in dir whose names end in suffix.
 func glob(dir, suffix string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	var paths []string
@@ -64,9 +63,9 @@ func glob(dir, suffix string) ([]string, error) {
 	return paths, err
 }
 
-// enoughSpace refuses to open on a disk so full that opening would end in the
-// signal that a memory-mapped file raises when it cannot grow: the logs found
-// are flushed to tables, and a new log and value log are made.
+// checkFreeSpace returns an error if the disk has too little space to open the database. Opening flushes the
+// existing write-ahead logs to tables, and creates a new log and a value log. These files are memory-mapped,
+// so running out of space would raise a fatal signal.
 func enoughSpace(dir string, o Options) error {
 	need := uint64(o.maxTxn() + 4*valueLog)
 	logs, err := glob(dir, logSuffix)
@@ -90,9 +89,9 @@ func enoughSpace(dir string, o Options) error {
 	return nil
 }
 
-// removeEmptyLogs removes the logs of no length that a killed process leaves
-// between creating and sizing them, or between emptying and removing them, and
-// that badger refuses to open (badger#2207).
+// removeEmptyLogs removes zero-length write-ahead logs, which badger refuses to open (badger#2207). A process
+// leaves one behind if it is killed between creating a log and sizing it, or between truncating a log and
+// removing it.
 func removeEmptyLogs(dir string) error {
 	paths, err := glob(dir, logSuffix)
 	if err != nil {
@@ -110,7 +109,7 @@ func removeEmptyLogs(dir string) error {
 	return nil
 }
 
-// syncLogs makes durable what an earlier process wrote and did not sync.
+// syncLogs makes the write-ahead logs in dir durable, since the previous process may not have synced them.
 func syncLogs(dir string) error {
 	paths, err := glob(dir, logSuffix)
 	if err != nil {
@@ -128,9 +127,9 @@ func syncLogs(dir string) error {
 	return datadir.SyncDir(dir)
 }
 
-// flushOutgrown makes tables of the logs in dir if a memtable of today may not
-// hold one of them: they are of a process that was killed and had larger ones.
-// Badger replays each log into a memtable, and ends the process when that is full.
+// flushOversizedLogs converts the write-ahead logs in dir to tables if one of them may not fit into a
+// memtable of the configured size. A killed process with larger memtables leaves such logs. Badger replays
+// each log into one memtable, and exits the process if the memtable overflows.
 func flushOutgrown(dir string, o Options) error {
 	outgrown, err := hasOutgrown(dir, o.memTable())
 	if err != nil || !outgrown {
@@ -138,7 +137,7 @@ func flushOutgrown(dir string, o Options) error {
 	}
 	o.MemTableSize = maxMemTable
 	alarm, pace := newAlarm(), newPace()
-	close(pace.ended) // nobody is served yet: compactions need not rest
+	close(pace.ended) // no requests are being served yet, so compactions need not pause
 	db, err := openBadger(o.badger(dir, newLogger(o.Logger, alarm, pace)))
 	if err != nil {
 		return err
@@ -146,9 +145,9 @@ func flushOutgrown(dir string, o Options) error {
 	return closeBadger(db, alarm)
 }
 
-// hasOutgrown reports whether a log in dir may hold more than a memtable of size
-// does. A log has twice the length of its memtable from the start; one that was
-// replayed is cut to what it holds, which takes up to a third more room there.
+// hasOversizedLog reports whether a write-ahead log in dir may not fit into a memtable of the given size. A
+// log is created with twice the size of its memtable. A replay truncates the log to its contents, which take
+// up to a third more space in a memtable.
 func hasOutgrown(dir string, size int64) (bool, error) {
 	logs, err := glob(dir, logSuffix)
 	if err != nil {
@@ -166,8 +165,8 @@ func hasOutgrown(dir string, size int64) (bool, error) {
 	return false, nil
 }
 
-// checkManifest refuses a manifest that is gone, that was cut or changed since
-// the engine was closed, or that names none of the tables although there are some.
+// checkManifest reads the manifest in dir. It returns an error if the manifest is missing, has changed since
+// a clean shutdown, or lists no tables although several exist.
 func checkManifest(dir string) (badger.Manifest, error) {
 	tables, err := glob(dir, tableSuffix)
 	if err != nil {
@@ -187,8 +186,8 @@ func checkManifest(dir string) (badger.Manifest, error) {
 	if err := checkClosed(dir); err != nil {
 		return badger.Manifest{}, err
 	}
-	// A crash can leave the one table of a flush that was not recorded yet. The
-	// tables of a compaction come only after some are recorded.
+	// After a crash, the table of the first flush may exist without being listed. A second table cannot,
+	// because flushes are sequential and compactions need listed tables.
 	if len(manifest.Tables) == 0 && len(tables) > 1 {
 		return badger.Manifest{}, fmt.Errorf("%w: %s names none of %d tables",
 			datadir.ErrIncomplete, badger.ManifestFilename, len(tables))
@@ -237,7 +236,7 @@ func retryIfGrown(f *os.File, read func() error) error {
 	}
 }
 
-// writeClosed records how the manifest is after a close in good order.
+// writeClosed records the manifest's size and hash after a clean shutdown.
 func writeClosed(dir string) error {
 	text, err := describeManifest(dir)
 	if err != nil {
@@ -246,8 +245,8 @@ func writeClosed(dir string) error {
 	return datadir.ReplaceFile(filepath.Join(dir, closedName), []byte(text))
 }
 
-// checkClosed compares the manifest with the record of the last close. There is
-// none if the engine was not closed in good order.
+// checkClosed returns an error if the manifest has changed since writeClosed ran. After an unclean shutdown
+// there is no record to compare with, and it returns nil.
 func checkClosed(dir string) error {
 	want, err := os.ReadFile(filepath.Join(dir, closedName))
 	if errors.Is(err, fs.ErrNotExist) {

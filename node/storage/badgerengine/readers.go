@@ -2,28 +2,28 @@ package badgerengine
 
 import "sync"
 
-// readers knows what reads may see and who is reading, so that a commit shows
-// only when it is done, compaction keeps the versions that a read under way
-// needs, and the database closes after the last read: it unmaps its files then.
+// readTracker tracks the visible version of the database and the reads in progress. It ensures that a commit
+// becomes visible only when it has finished, that compactions keep the versions that reads still need, and
+// that the database unmaps its files only after the last read.
 //
-// Versions are badger's timestamps, here a count of commits. They are kept here
-// and not by badger because badger makes every new read wait for the commit
-// under way, and with it for a stalled disk (txn.go, readTs).
+// A version is a badger timestamp, which here counts commits. The engine manages versions itself, because
+// badger would make every new read wait for the commit in progress, and thus for a stalled disk (txn.go,
+// readTs).
 type readers struct {
 	mu      sync.Mutex
-	visible uint64             // reads see commits up to this one
-	active  map[uint64]int     // reads under way, by what they see
-	pinned  map[*snapshot]bool // snapshots that are not released; close does not wait for them
+	visible uint64             // latest version that new reads see
+	active  map[uint64]int     // number of reads in progress, by version
+	pinned  map[*snapshot]bool // unreleased snapshots; close does not wait for them
 	closed  bool
-	idle    chan struct{} // made by close, closed when nobody reads
+	idle    chan struct{} // created by close, and closed when the last read ends
 }
 
 func newReaders(visible uint64) *readers {
 	return &readers{visible: visible, active: map[uint64]int{}, pinned: map[*snapshot]bool{}}
 }
 
-// enter returns what a new read sees, or false after close. Each enter that
-// returned true is followed by one leave.
+// beginRead registers a read and returns the version that it must use, or false after close. Each successful
+// call must be paired with a call of endRead.
 func (r *readers) enter() (version uint64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -34,7 +34,8 @@ func (r *readers) enter() (version uint64, ok bool) {
 	return r.visible, true
 }
 
-// pin gives s the visible version, and keeps that version until unpin. It returns false after close.
+// pinSnapshot assigns the visible version to s, and protects that version from compaction until
+// unpinSnapshot. It returns false after close.
 func (r *readers) pin(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -50,7 +51,8 @@ func (r *readers) unpin(s *snapshot) {
 	delete(r.pinned, s)
 }
 
-// enterPinned is enter for a read of a snapshot. It also returns false after unpin.
+// beginSnapshotRead is like beginRead, but reads at the version of s. It also returns false if s has been
+// released.
 func (r *readers) enterPinned(s *snapshot) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -72,8 +74,8 @@ func (r *readers) leave(version uint64) {
 	}
 }
 
-// show makes the commits up to version visible and returns the oldest version
-// that a read may still need.
+// publishVersion makes all commits up to version visible. It returns the oldest version that a read or
+// snapshot may still need.
 func (r *readers) show(version uint64) (oldest uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -88,8 +90,7 @@ func (r *readers) show(version uint64) (oldest uint64) {
 	return oldest
 }
 
-// close lets no read begin any more and waits for those under way. It reports
-// whether this call was the first.
+// close rejects new reads and waits for the reads in progress. It reports whether this was the first call.
 func (r *readers) close() bool {
 	r.mu.Lock()
 	if r.closed {

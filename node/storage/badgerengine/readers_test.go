@@ -35,7 +35,7 @@ func TestReadersClose(t *testing.T) {
 	version, _ := r.enter()
 	closed := make(chan bool)
 	go func() { closed <- r.close() }()
-	for ok := true; ok; { // until close has begun
+	for ok := true; ok; { // loop until close starts rejecting reads
 		var v uint64
 		if v, ok = r.enter(); ok {
 			r.leave(v)

@@ -17,9 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
-// TestReleaseOpens opens a data directory that the first release has written, and
-// compares what is in it with what that release read there: every record by its
-// digest, and every tree by its root.
+// TestReleaseOpens opens a data directory that release 0.1 wrote. It compares the digest of every record and
+// the root of every Merkle tree with the values that the release itself read.
 func TestReleaseOpens(t *testing.T) {
 	path := t.TempDir()
 	unpack(t, "testdata/release-4f30ae9.tar.gz", path)
@@ -50,7 +49,7 @@ func TestReleaseOpens(t *testing.T) {
 	}
 }
 
-// contents lists the records and trees of the sixteen partitions of a store.
+// dumpStore returns a text listing of the records and Merkle trees in the first sixteen partitions of s.
 func contents(t *testing.T, s *storage.Store) string {
 	t.Helper()
 	var b strings.Builder
@@ -77,7 +76,7 @@ func contents(t *testing.T, s *storage.Store) string {
 	return b.String()
 }
 
-// unpack writes the files of an archive, all of them small.
+// unpackArchive extracts a .tar.gz archive of small files into the directory to.
 func unpack(t *testing.T, archive, to string) {
 	t.Helper()
 	f, err := os.Open(archive)

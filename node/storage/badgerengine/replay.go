@@ -15,24 +15,25 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// How badger writes a log (memtable.go, encodeEntry), after a head that names the
-// key of an encryption, which there is none: meta u8, user meta u8, the lengths of
-// key and value and the expiry as varints, key, value, CRC-32C u32. Zeros follow
-// the last one.
+// These constants describe badger's write-ahead log (memtable.go, encodeEntry). The file's header names an
+// encryption key, which is zero here. Each entry after it has the form
+//
+//	meta u8, user meta u8, key length varint, value length varint, expiry varint, key, value, CRC-32C u32
+//
+// The rest of the file is zeros.
 const (
 	logHead      = 20
-	longestEntry = 22 // bytes before the key, at most
+	longestEntry = 22 // largest number of bytes before an entry's key
 )
 
-// transactionEnd begins the key of the entry that makes those before it count. Its
-// lengths take a byte each.
+// txnEndKey is the key prefix of the log entry that commits a transaction. That entry's varints take one byte
+// each, so its key begins at txnEndKeyOffset.
 var transactionEnd = []byte("!badger!txn")
 
 const beforeTransactionEnd = 5
 
-// mendLogs repairs the logs of a process that was killed. Badger takes the first
-// damaged entry for the end: if more of it is damaged than one bit, what follows is
-// lost.
+// repairLogs repairs the write-ahead logs that a killed process left behind. Badger treats the first damaged
+// entry as the end of a log. So if more than one bit of an entry is damaged, all later entries are lost.
 func (in *inspector) mendLogs() error {
 	logs, err := glob(in.dir, logSuffix)
 	for _, path := range logs {
@@ -60,10 +61,10 @@ func (in *inspector) mendLogs() error {
 
 var _ storageengine.Replayer = (*engine)(nil)
 
-// End implements [storage.Replayer].
+// LogState implements [engine.Replayer].
 func (e *engine) End() storageengine.End { return e.inspector.end }
 
-// ForgetEnd implements [storage.Replayer].
+// ClearLogState implements [engine.Replayer].
 func (e *engine) ForgetEnd() error {
 	if e.inspector.end == storageengine.EndWhole {
 		return nil
@@ -71,8 +72,8 @@ func (e *engine) ForgetEnd() error {
 	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
 }
 
-// keepEnd makes durable how the logs ended. What an earlier start found still counts,
-// unless ForgetEnd was called since.
+// saveLogState durably records the state of the write-ahead logs, unless they are intact. A worse state from
+// an earlier start takes precedence until ClearLogState is called.
 func (in *inspector) keepEnd() error {
 	path := filepath.Join(in.dir, damagedName)
 	text, err := os.ReadFile(path)
@@ -88,13 +89,13 @@ func (in *inspector) keepEnd() error {
 	return datadir.ReplaceFile(path, []byte{'0' + byte(in.end)})
 }
 
-// mendLog flips back what single bits of entries were flipped, and says how the log
-// ends.
+// repairLog corrects single-bit errors in the entries of a write-ahead log, in place. It returns the number
+// of corrections and the state of the log.
 func mendLog(log []byte) (mended int, end storageengine.End) {
 	if len(log) < logHead {
 		return 0, storageengine.EndWhole
 	}
-	if bytes.Count(log[:8], []byte{0}) != 8 { // no encryption
+	if bytes.Count(log[:8], []byte{0}) != 8 { // the encryption key id must be zero
 		clear(log[:8])
 		mended++
 	}
@@ -114,8 +115,9 @@ func mendLog(log []byte) (mended int, end storageengine.End) {
 	return mended, storageengine.EndWhole
 }
 
-// endAt judges the first entry of a log that cannot be read. The rest of a new log is
-// zeros, and so is what never reached the disk: whole sectors, or what was added to one.
+// classifyLogEnd returns the state of a log whose first unreadable entry is at offset at. It tells a crash
+// from disk damage by looking for zeros. A new log is all zeros, so data that never reached the disk reads as
+// zeros, either in whole sectors or at the end of a sector.
 func endAt(log []byte, at int) storageengine.End {
 	switch {
 	case !unwritten(log, at):
@@ -126,20 +128,20 @@ func endAt(log []byte, at int) storageengine.End {
 	return storageengine.EndWhole
 }
 
-// unwritten reports whether a part of the entry at a place was never written: then
-// zeros precede the end of a sector, or stand for the checksum.
+// isPartlyWritten reports whether some part of the log entry at offset at was never written. The signs are a
+// run of zeros at the end of a sector, or zeros in place of the checksum.
 func unwritten(log []byte, at int) bool {
 	const sector, run, checksum = 512, 16, 4
 	if log[at]&^(metaDelete|metaTxn|metaTxnEnd) != 0 || at+1 < len(log) && log[at+1] != 0 {
-		return false // no entry begins like this
+		return false // invalid meta bytes, so the entry is damaged
 	}
 	if log[at] == 0 {
-		// Each entry begins with a mark of its transaction. The copy into the log may put the
-		// first bytes in place last, so that a killed process leaves others without them.
+		// A complete entry begins with a nonzero transaction flag. The copy into the log may store the first
+		// bytes last, so a killed process can leave the later bytes without them.
 		return true
 	}
 	size := entryEnd(log[at:]) + checksum
-	if size == checksum { // its lengths say nothing
+	if size == checksum { // the entry's lengths are invalid
 		size = longestEntry
 	}
 	end := min(at+size, len(log))
@@ -157,7 +159,7 @@ func unwritten(log []byte, at int) bool {
 	return false
 }
 
-// holdsTransaction reports whether a transaction ends somewhere in b.
+// containsTxnEnd reports whether b contains an intact log entry that commits a transaction.
 func holdsTransaction(b []byte) bool {
 	for {
 		at := bytes.Index(b, transactionEnd)
@@ -171,8 +173,7 @@ func holdsTransaction(b []byte) bool {
 	}
 }
 
-// entrySize returns the size of the entry that b begins with, 0 if it is damaged or
-// there is none.
+// logEntrySize returns the size of the log entry at the start of b, or 0 if that entry is damaged or missing.
 func entrySize(b []byte) int {
 	end := entryEnd(b)
 	if end == 0 || crc32.Checksum(b[:end], castagnoli) != binary.BigEndian.Uint32(b[end:]) {
@@ -181,7 +182,8 @@ func entrySize(b []byte) int {
 	return end + 4
 }
 
-// entryEnd returns where the checksum of an entry is, as its lengths say, or 0.
+// logChecksumOffset returns the offset of the checksum of the log entry at the start of b, computed from the
+// lengths in its header. It returns 0 if the lengths are invalid.
 func entryEnd(b []byte) int {
 	end := uint64(2)
 	var lengths uint64
@@ -204,12 +206,12 @@ func entryEnd(b []byte) int {
 	return int(end)
 }
 
-// flippedInEntry finds the one bit that makes an entry intact if it is flipped
-// back.
+// findFlippedBitInEntry returns the position of the single bit that must be flipped for the log entry at the
+// start of b to match its checksum.
 func flippedInEntry(b []byte) (bit int, ok bool) {
 	if end := entryEnd(b); end > 0 {
 		difference := crc32.Checksum(b[:end], castagnoli) ^ binary.BigEndian.Uint32(b[end:])
-		if difference&(difference-1) == 0 { // in the checksum
+		if difference&(difference-1) == 0 { // the flipped bit is in the checksum itself
 			var d [4]byte
 			binary.BigEndian.PutUint32(d[:], difference)
 			bit, _ := differentBit(d[:], make([]byte, 4))
@@ -219,7 +221,7 @@ func flippedInEntry(b []byte) (bit int, ok bool) {
 			return bit, true
 		}
 	}
-	for bit := range min(longestEntry, len(b)) * 8 { // it may be in a length
+	for bit := range min(longestEntry, len(b)) * 8 { // the flipped bit may be in a length: try each header bit
 		b[bit/8] ^= 1 << (bit % 8)
 		size := entrySize(b)
 		b[bit/8] ^= 1 << (bit % 8)
@@ -230,9 +232,8 @@ func flippedInEntry(b []byte) (bit int, ok bool) {
 	return 0, false
 }
 
-// renewIdle removes files that badger makes anew and that hold nothing: values are
-// never in a value log, and there are no keys. Damaged, they would keep it from
-// opening.
+// removeUnusedFiles removes the value logs, their discard statistics and the encryption key registry. These
+// files hold no data here, and badger recreates them, but it would fail to open if one were damaged.
 func renewIdle(dir string) error {
 	paths, err := glob(dir, valueLogSuffix)
 	if err != nil {

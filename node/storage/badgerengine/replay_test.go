@@ -8,8 +8,8 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// What a kill or a power cut leaves of a log is told from what the disk damaged
-// there.
+// Log repair distinguishes a log that was cut short by a kill or a power failure from a log that the disk has
+// damaged.
 func TestEndOfALog(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
@@ -54,14 +54,14 @@ func TestEndOfALog(t *testing.T) {
 			t.Errorf("%s: end %d, want %d", c.what, got, c.want)
 		}
 	}
-	for at := 512; at < used; at += 512 { // a process is killed where it touches a new page
+	for at := 512; at < used; at += 512 { // a killed process typically stops at a page boundary
 		log := bytes.Clone(text)
 		clear(log[at:])
 		if _, got := mendLog(log); got != storageengine.EndWhole {
 			t.Errorf("killed at byte %d: end %d", at, got)
 		}
 	}
-	for _, at := range starts { // a copy of many bytes puts the first ones, up to a multiple of 32, in place last
+	for _, at := range starts { // a large memory copy stores the bytes before the first 32-byte boundary last
 		log := bytes.Clone(text)
 		clear(log[at+entrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
@@ -82,7 +82,7 @@ func TestEndOfALog(t *testing.T) {
 	if err := os.WriteFile(path, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	// It is told again until somebody has made up for it.
+	// Every start reports the damage until ClearLogState is called.
 	for start, want := range []storageengine.End{storageengine.EndLost, storageengine.EndLost, storageengine.EndWhole} {
 		s = openStore(t, d)
 		e := d.engine(t)

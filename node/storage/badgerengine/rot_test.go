@@ -28,7 +28,7 @@ var rotFlag = flag.Int("rot", 0, "how many times a disk is damaged in TestRot (d
 
 const rotKeys = 150
 
-// edition is the n-th value of a key, some of them too large for its record.
+// revisionValue returns the n-th revision of a key's value. Some values are too large to be stored inline.
 func edition(key, n uint64) []byte {
 	text := fmt.Sprintf("key %d, edition %d. ", key, n)
 	return []byte(strings.Repeat(text, 1+int(key*7%40)*int(key%9/8*20+1)))
@@ -51,7 +51,7 @@ func writeEdition(s *storage.Store, key, n uint64, mend bool) error {
 	return <-done
 }
 
-// files are the content of a data directory.
+// dirContents holds the files of a data directory, by relative path.
 type files map[string][]byte
 
 func readFiles(tb testing.TB, dir string) files {
@@ -81,8 +81,9 @@ func (f files) write(tb testing.TB, dir string) {
 	}
 }
 
-// worn returns directories with several editions of each key in tables of several
-// levels: one that was closed, and one of a killed process, with a log.
+// newUsedDirs returns two data directories that hold several revisions of the keys, spread over several
+// tables. The first was copied while open, as if killed, so it has a write-ahead log. The second was closed
+// cleanly.
 func worn(t *testing.T) []files {
 	t.Helper()
 	d := newDisk(t)
@@ -90,7 +91,7 @@ func worn(t *testing.T) []files {
 	for n := range uint64(4) {
 		s := openStore(t, d)
 		for key := range uint64(rotKeys) {
-			if n == 0 || key%4 >= n { // some stay in deeper tables
+			if n == 0 || key%4 >= n { // leave the latest revision of some keys in older tables
 				if err := writeEdition(s, key, n, false); err != nil {
 					t.Fatal(err)
 				}
@@ -104,13 +105,12 @@ func worn(t *testing.T) []files {
 	return append(out, readFiles(t, d.path))
 }
 
-// newest is the last edition of a key that worn wrote.
+// latestRevision returns the last revision of key that newUsedDirs writes.
 func newest(key uint64) uint64 { return key % 4 }
 
-// Any file of a disk is damaged somewhere: the node does not start, and says what
-// to do, or it returns what was written, or knows that it does not. What it lacks
-// it takes from another owner; after that nothing is wrong, and a restart finds
-// nothing.
+// TestRot damages a random file of the engine. The store must then either refuse to open, with advice for the
+// operator, or return correct data for every key that it does not know to be damaged. After a repair from
+// another replica, all data must be correct, and a restart must find no damage.
 func TestRot(t *testing.T) {
 	rounds := *rotFlag
 	switch {
@@ -139,8 +139,8 @@ func TestRot(t *testing.T) {
 	t.Logf("%d rounds: %v", rounds, seen)
 }
 
-// damage flips one bit of one file of the engine, or overwrites some bytes of a table, and says
-// where.
+// damageFile flips one bit in a random file of the engine, or overwrites a few bytes of a table. It returns a
+// description of the damage.
 func damage(t *testing.T, dir string, random *rand.Rand) string {
 	t.Helper()
 	all := readFiles(t, filepath.Join(dir, "engine"))
@@ -171,7 +171,7 @@ func damage(t *testing.T, dir string, random *rand.Rand) string {
 	return fmt.Sprintf("%s, some bytes from %d of %d", name, at, len(text))
 }
 
-// good is what another owner holds of a key.
+// replicaCopy is an undamaged replica's copy of a key.
 type good struct {
 	record kv.Record
 	blobs  []kv.Blob
@@ -195,8 +195,8 @@ func readGood(t *testing.T, from files) []good {
 	return all
 }
 
-// survives opens a damaged disk, reads everything, has it healed as the exchanges
-// do it, and says what became of it.
+// checkRecovery opens a damaged disk, reads all keys, repairs them as anti-entropy would, and verifies the
+// result. It returns a label for the outcome.
 func survives(t *testing.T, d *disk, others []good, what string) (outcome string) {
 	t.Helper()
 	e, err := d.open(small)
@@ -240,8 +240,8 @@ func survives(t *testing.T, d *disk, others []good, what string) (outcome string
 	return found
 }
 
-// checkIndex checks that the store lists all keys. If the files have lost a part of the
-// index, it is made anew first.
+// checkIndex checks that the store lists all keys. If part of the key index was lost, it waits for the store
+// to rebuild the index.
 func (h *healing) checkIndex() {
 	h.t.Helper()
 	for {
@@ -257,13 +257,13 @@ func (h *healing) checkIndex() {
 	}
 }
 
-// place is a leaf of a partition.
+// leafID identifies a leaf of a partition's Merkle tree.
 type place struct {
 	partition uint16
 	leaf      uint8
 }
 
-// healing does with a store what the exchanges of a node do.
+// repairer repairs a store from undamaged copies, as a node's anti-entropy would.
 type healing struct {
 	t       *testing.T
 	s       *storage.Store
@@ -273,7 +273,7 @@ type healing struct {
 
 func (h *healing) doubt(partition uint16, leaf uint8) { h.doubted[place{partition, leaf}] = true }
 
-// wrong says what is wrong with what is read of a key, if anything.
+// checkKey returns an error unless the store holds the latest revision of key.
 func (h *healing) wrong(key uint64) error {
 	r, err := h.s.Get(testSlot(key))
 	if err != nil {
@@ -295,8 +295,8 @@ func (h *healing) wrong(key uint64) error {
 	return nil
 }
 
-// readAll reads every key. One that is not as it was written must be damaged, or in
-// a leaf that is known to lack something.
+// readAll reads every key. Each key must be correct, cause an error that reveals the damage, or belong to a
+// Merkle leaf that is known to be suspect.
 func (h *healing) readAll() (outcome string) {
 	outcome = "as it was"
 	for key := range uint64(rotKeys) {
@@ -316,8 +316,8 @@ func (h *healing) readAll() (outcome string) {
 	return outcome
 }
 
-// heal merges into each leaf that is not in order what the others hold of it, and
-// fetches the values that are gone.
+// repairAll rebuilds the suspect Merkle leaves, and restores each incorrect key and its large value from the
+// undamaged copies.
 func (h *healing) heal() {
 	for partition := range uint16(testPartitions) {
 		for leaf := range 256 {

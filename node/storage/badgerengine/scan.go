@@ -13,7 +13,7 @@ func (e *engine) Scan(from, to []byte, fn func(key, value []byte) error) error {
 	return e.scan(false, from, stopAt(to, fn))
 }
 
-// stopAt returns a function that calls fn, but ends an ascending scan at the key to.
+// stopAt wraps fn so that an ascending scan ends just before the key to. A nil to means no upper bound.
 func stopAt(to []byte, fn func(key, value []byte) error) func(key, value []byte) error {
 	return func(key, value []byte) error {
 		if to != nil && bytes.Compare(key, to) >= 0 {
@@ -28,21 +28,21 @@ func (e *engine) ScanBack(from, to []byte, fn func(key, value []byte) error) err
 		switch {
 		case bytes.Compare(key, from) < 0:
 			return errEnd
-		case bytes.Equal(key, to): // the iterator begins with it
+		case bytes.Equal(key, to): // a reverse seek includes the upper bound, which the range excludes
 			return nil
 		}
 		return fn(key, value)
 	})
 }
 
-// View implements [storage.Viewer]. An iterator reuses its buffers from one value to the next.
+// View implements [engine.Viewer]. It uses one iterator, which reuses its buffers for every value.
 func (e *engine) View(prefix []byte, fn func(value []byte) bool) {
 	version, ok := e.readers.enter()
 	if !ok {
 		return
 	}
 	defer e.readers.leave(version)
-	var ignored error // the caller's Get meets the same damage, and reports it
+	var ignored error // the caller falls back to Get, which reports the same damage
 	defer guard(&ignored)()
 	it := e.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{Prefix: prefix})
 	defer closeIterator(it)
@@ -60,7 +60,8 @@ func (e *engine) View(prefix []byte, fn func(value []byte) bool) {
 
 var errEnd = errors.New("end of the range")
 
-// scan calls fn with each key from one on, in either direction, until it returns an error.
+// scanLatest calls fn for each key of the visible version, starting at first, in descending order if back is
+// set. It stops when fn returns an error.
 func (e *engine) scan(back bool, first []byte, fn func(key, value []byte) error) error {
 	version, ok := e.readers.enter()
 	if !ok {
@@ -70,7 +71,8 @@ func (e *engine) scan(back bool, first []byte, fn func(key, value []byte) error)
 	return e.scanAt(version, back, first, fn)
 }
 
-// scanAt is scan at a version that the caller has entered.
+// scanAt is like scanLatest, but reads the given version. The caller must have registered the read with
+// e.readers.
 func (e *engine) scanAt(version uint64, back bool, first []byte, fn func(key, value []byte) error) error {
 	it, err := newIterator(e.db, version, back)
 	if err != nil {
@@ -97,12 +99,12 @@ func (e *engine) scanAt(version uint64, back bool, first []byte, fn func(key, va
 	}
 }
 
-// newIterator makes no use of its transaction but for the version: with
-// versions from outside a transaction that only reads has nothing to discard.
+// newIterator returns an iterator over the given version. Its transaction need not be discarded, because a
+// read-only transaction holds no resources in badger's managed mode.
 func newIterator(db *badger.DB, version uint64, back bool) (it *badger.Iterator, err error) {
 	defer guard(&err)()
 	o := badger.DefaultIteratorOptions
-	o.PrefetchValues = false // values lie beside their keys
+	o.PrefetchValues = false // values are stored next to their keys, so prefetching gains nothing
 	o.Reverse = back
 	return db.NewTransactionAt(version, false).NewIterator(o), nil
 }
@@ -114,13 +116,13 @@ func seek(it *badger.Iterator, from []byte) (err error) {
 }
 
 func closeIterator(it *badger.Iterator) {
-	var err error // of no use: everything was read, or an error returned
+	var err error // ignored, because the scan has already finished or failed
 	defer guard(&err)()
 	it.Close()
 }
 
-// next returns copies of what it stands on and moves it on; after the end the
-// key is nil.
+// readAndAdvance returns copies of the iterator's current key and value, and advances it. The key is nil at
+// the end of the iteration.
 func next(it *badger.Iterator) (key, value []byte, err error) {
 	defer guard(&err)()
 	if !it.Valid() {

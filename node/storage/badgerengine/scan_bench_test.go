@@ -10,8 +10,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// BenchmarkScanOutlines reads a set of as many items, as comparing replicas of it does. The time is
-// that of one item.
+// BenchmarkScanOutlines scans a set of b.N items, as anti-entropy does. The reported time is per item.
 func BenchmarkScanOutlines(b *testing.B) {
 	s := benchStore(b)
 	item := kv.Sibling{Kind: kv.KindValue, N: 3, WriteID: kv.WriteID{1}}

@@ -15,33 +15,34 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// A process that has no file descriptor left, or no room for a map, has both again
-// once others have let go of theirs. Badger takes it for the end: where it cannot
-// make its next log it has lost its table in memory, and with it all reads; and of
-// a compaction it forgets the tables that it could not make, and deletes their
-// input (see DESIGN.md). So it is held up before it makes a file, until it can.
+// Running out of file descriptors or memory maps is temporary, but badger treats it as fatal. If it cannot
+// create its next write-ahead log, it loses its memtable and fails all reads. If a compaction cannot create
+// an output table, badger still deletes the input (see node/storage/DESIGN.md). So the engine blocks badger
+// just before it creates a file, until the resources are available.
 
-// passing are the errors of such a shortage, which end without a restart. An error
-// of a sync is never one of them: what was not written then is lost.
+// shortageErrnos are the errors of a resource shortage, which can end without a restart. A failed sync never
+// counts as a shortage, because its unwritten data is lost.
 var passing = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
 
 func isPassing(err error) bool { return datadir.Caused(err, passing...) }
 
 const (
-	// spareFiles is how many files can be opened before badger goes on: both
-	// compactions make up to five tables at a time, beside a flush and a log.
+	// spareFiles is the number of file descriptors that must be free before badger may continue. Each of the
+	// two compactions writes up to five tables at a time, and a flush and a new log need one each.
 	spareFiles = 12
-	// spareMap is what can be mapped then, in bytes: the log of a memtable.
+	// spareMapBytes is how much memory must be mappable before badger may continue: enough for one
+	// write-ahead log.
 	spareMap = 16 << 20
-	// shortagePause is how long to wait before looking again.
+	// shortagePollInterval is the time between checks for the end of a shortage.
 	shortagePause = 20 * time.Millisecond
-	// filesBeside is how many files a node uses beside its tables: some clients and
-	// nodes, logs, and the output of compactions.
+	// nonTableFiles estimates the file descriptors that a node needs in addition to its tables: for some
+	// client and peer connections, logs, and compaction output.
 	filesBeside = 256
 )
 
-// measure returns how many bytes the tables of a database have. Each table is an open
-// file: it warns if few others can be opened, and refuses what cannot be opened at all.
+// measureTables returns the total size of the tables in dir. Each table needs a file descriptor, so
+// measureTables fails if the tables would exhaust the open file limit, and warns if they would leave few
+// descriptors free.
 func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 	tables, err := glob(dir, tableSuffix)
 	if err != nil {
@@ -68,19 +69,21 @@ func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 	return stored, nil
 }
 
-// shortages waits for the end of shortages.
+// shortageWaiter blocks its callers while the process is out of file descriptors or memory maps.
 type shortages struct {
 	log     *zap.Logger
-	ending  <-chan struct{} // closed when the database is to be closed
+	ending  <-chan struct{} // closed when the database begins to close
 	alarm   *alarm
-	waiting atomic.Int32 // how many calls do
+	waiting atomic.Int32 // number of callers that are currently blocked
 }
 
-// wait returns once what badger is about to make can be made.
-func (s *shortages) wait() { _ = s.outlast(tryFiles) } // another error is badger's to meet
+// awaitResources blocks until there are enough file descriptors and memory maps for badger to create its next
+// files.
+func (s *shortages) wait() { _ = s.outlast(tryFiles) } // badger will run into any other error itself
 
-// outlast calls fn until it returns no error of a shortage. A database that is to be
-// closed meanwhile is given up: what it holds in memory is in its logs.
+// retryDuringShortage calls fn repeatedly until its result is not a shortage error. If the database begins to
+// close meanwhile, it raises the alarm, so that Close abandons badger instead of waiting. The write-ahead
+// logs hold the unflushed data.
 func (s *shortages) outlast(fn func() error) error {
 	err := fn()
 	if !isPassing(err) {
@@ -103,7 +106,7 @@ func (s *shortages) outlast(fn func() error) error {
 	return err
 }
 
-// Short implements [storage.Waiter].
+// Shortage implements [engine.Waiter].
 func (e *engine) Short() error {
 	if e.shortages.waiting.Load() > 0 {
 		return storageengine.ErrShort
@@ -111,7 +114,8 @@ func (e *engine) Short() error {
 	return nil
 }
 
-// tryFiles opens some files, and maps memory.
+// probeResources checks that the process can open spareFiles files and map spareMapBytes of memory. It
+// releases them again.
 func tryFiles() (err error) {
 	files := make([]*os.File, 0, spareFiles)
 	defer func() {

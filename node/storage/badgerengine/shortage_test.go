@@ -12,8 +12,8 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// useUpFiles opens files until the process may open no more, under a limit that
-// is near, and returns what closes them again.
+// useUpFiles lowers the open file limit and opens files until the limit is reached. It returns a function
+// that closes them and restores the limit.
 func useUpFiles(t *testing.T) (release func()) {
 	t.Helper()
 	var before unix.Rlimit
@@ -53,9 +53,9 @@ func useUpFiles(t *testing.T) (release func()) {
 	}
 }
 
-// All descriptors are used up while the store needs new files for logs, tables and
-// compactions: again and again, for a moment. Writes wait and succeed, the store
-// says why, and nothing is lost.
+// The process repeatedly runs out of file descriptors while the store needs new files for logs, tables and
+// compactions. Writes must wait and then succeed, the engine must report the shortage, and no data may be
+// lost.
 func TestOutlastsShortageOfFiles(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
@@ -72,7 +72,7 @@ func TestOutlastsShortageOfFiles(t *testing.T) {
 		select {
 		case err := <-done:
 			done <- err
-		case <-time.After(waits): // so long is the shortage
+		case <-time.After(waits): // the shortage lasts this long
 			if errors.Is(waiter.Short(), storageengine.ErrShort) {
 				short++
 				if reads(t, s, waits) {
@@ -95,7 +95,8 @@ func TestOutlastsShortageOfFiles(t *testing.T) {
 	closeStore(t, s)
 }
 
-// reads reports whether a read is answered in time. It is not where badger itself waits.
+// canRead reports whether a read completes within the given time. Reads block if the shortage has stopped
+// badger in the middle of a log rotation.
 func reads(t *testing.T, s *storage.Store, within time.Duration) bool {
 	t.Helper()
 	done := make(chan error, 1)
@@ -111,7 +112,7 @@ func reads(t *testing.T, s *storage.Store, within time.Duration) bool {
 	}
 }
 
-// A store opens, and closes, where few files may be open beside its tables.
+// A store can open and close even if the open file limit leaves few descriptors besides its tables.
 func TestFewOpenFiles(t *testing.T) {
 	d := filled(t)
 	var before unix.Rlimit
@@ -137,7 +138,7 @@ func TestFewOpenFiles(t *testing.T) {
 	closeStore(t, s)
 }
 
-// write stores writes from to to-1.
+// writeRange performs the writes numbered [from, to).
 func write(s *storage.Store, from, to uint64) error {
 	for n := from; n < to; n++ {
 		if err := submit(s, n, n%16 == 0); err != nil {

@@ -2,7 +2,7 @@ package badgerengine
 
 import storageengine "github.com/starling-kv/starling/node/storage/engine"
 
-// snapshot implements [storage.EngineSnapshot]. It is a version that compaction must keep.
+// snapshot implements [engine.Snapshot] by pinning a version, which compactions must then keep.
 type snapshot struct {
 	engine  *engine
 	version uint64

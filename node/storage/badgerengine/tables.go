@@ -18,28 +18,28 @@ import (
 	"github.com/starling-kv/starling/node/storage/keys"
 )
 
-// tableFile is a table whose checksums are looked after. Badger has its file mapped
-// and sees at once what is written to it.
+// tableFile is a table file that is being verified. Badger has the same file memory-mapped, so it sees
+// repairs immediately.
 type tableFile struct {
 	path string
-	data []byte // mapped
+	data []byte // read-only memory map of the file
 }
 
-// found is what a check of a table has come to.
+// checkResult describes the damage found while verifying a table.
 type found struct {
-	mended int                   // single bits that were flipped back
-	lost   []storageengine.Range // where entries were lost
+	mended int                   // number of single-bit errors that were corrected
+	lost   []storageengine.Range // key ranges in which entries were lost
 }
 
-// checkFile checks the blocks of a table that may hold keys of a range, and its
-// index, and repairs them in place. The error is [storage.ErrCorrupt] if something
-// cannot be repaired, and [storage.ErrIncomplete] if the file is missing.
+// checkFile verifies a table's index and the blocks that may hold keys in the given range, and repairs them
+// in place. The error wraps [engine.ErrCorrupt] if the damage cannot be repaired, and [datadir.ErrIncomplete]
+// if the file is missing.
 func checkFile(path string, in storageengine.Range) (f found, err error) {
 	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return found{}, fmt.Errorf("%w: the file %s is missing", datadir.ErrIncomplete, path)
-	case errors.Is(err, unix.EINVAL): // nothing to map
+	case errors.Is(err, unix.EINVAL): // mmap rejects an empty file
 		return found{}, fmt.Errorf("%w: the file is empty", storageengine.ErrCorrupt)
 	case err != nil:
 		return found{}, err
@@ -74,16 +74,16 @@ func (t tableFile) check(in storageengine.Range, f *found) (err error) {
 	return nil
 }
 
-// user is a key without its version.
+// userKey returns key without its version suffix.
 func user(key []byte) []byte { return key[:len(key)-versionBytes] }
 
-// blockAt is where a block is, and the first key in it.
+// blockHandle holds a block's byte range in the table file, and its first key.
 type blockAt struct {
 	from, to int
 	first    []byte
 }
 
-// blocksOf returns the blocks that an index lists, which is intact.
+// parseIndex returns the blocks that a table's index lists. The index must be intact.
 func blocksOf(index []byte) []blockAt {
 	list := fb.GetRootAsTableIndex(index, 0)
 	blocks := make([]blockAt, list.OffsetsLength())
@@ -95,8 +95,8 @@ func blocksOf(index []byte) []blockAt {
 	return blocks
 }
 
-// mend makes a damaged block as it was, or saves what can be read of it. next is
-// where the keys of the block behind it begin.
+// repairBlock corrects a single-bit error in a block, or else rebuilds the block from its intact entries and
+// records its key range as lost. next is the first key of the following block, or nil if there is none.
 func (t tableFile) mend(b blockAt, next []byte, f *found) error {
 	old := t.data[b.from:b.to]
 	if bit, ok := flippedBit(old); ok {
@@ -125,8 +125,8 @@ func (t tableFile) write(at int, b []byte) error {
 	return errors.Join(err, file.Sync(), file.Close())
 }
 
-// index returns the index of the table, repaired if one bit of it or of what
-// follows it was flipped.
+// loadIndex returns the table's index. It first corrects a single-bit error in the index, its length or its
+// trailer.
 func (t tableFile) index(f *found) ([]byte, error) {
 	if at, ok := intactIndex(t.data); ok {
 		return at, nil
@@ -147,7 +147,7 @@ func (t tableFile) index(f *found) ([]byte, error) {
 	return nil, fmt.Errorf("%w: the index of %s", storageengine.ErrCorrupt, t.path)
 }
 
-// intactIndex returns the index of a table if it is as it was written.
+// intactIndex returns a table's index, and reports whether the index matches its checksum.
 func intactIndex(table []byte) ([]byte, bool) {
 	if len(table) < 8 {
 		return nil, false
@@ -164,8 +164,8 @@ func intactIndex(table []byte) ([]byte, bool) {
 	return index, sealed(index, table[end+4:])
 }
 
-// flippedInIndex finds the one bit that makes the index, its length or its seal
-// intact, if the index ends at end.
+// findFlippedBitInIndex returns the position of a single flipped bit in a table's index, the index's length
+// or its trailer. It assumes that the index ends at offset end.
 func flippedInIndex(table []byte, end int) (bit int, ok bool) {
 	if end < 0 {
 		return 0, false

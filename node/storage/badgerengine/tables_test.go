@@ -21,7 +21,7 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Any one bit of a table is flipped back.
+// A single flipped bit anywhere in a table is corrected.
 func TestOneBitOfATable(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
@@ -42,7 +42,7 @@ func TestOneBitOfATable(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for i := range flips {
 		bit := random.IntN(len(text) * 8)
-		if i%3 == 0 { // what follows the index
+		if i%3 == 0 { // target the end of the file, which holds the index's length and trailer
 			bit = len(text)*8 - 1 - i
 		}
 		flipped := bytes.Clone(text)
@@ -60,7 +60,7 @@ func TestOneBitOfATable(t *testing.T) {
 	}
 }
 
-// spoil flips one bit of a file in place, as a disk does.
+// flipBit flips one bit of a file in place, as a faulty disk would.
 func spoil(tb testing.TB, path string, bit int) {
 	tb.Helper()
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
@@ -78,7 +78,8 @@ func spoil(tb testing.TB, path string, bit int) {
 	}
 }
 
-// overheard notes what badger says of its compactions, and passes it on.
+// These tracing types record badger's descriptions of its compactions, and forward them to the engine's
+// tracer.
 type (
 	overheard struct {
 		compactionTracers
@@ -111,7 +112,7 @@ func (o overheardTrace) SetAttributes(attributes ...attribute.KeyValue) {
 	o.compactionTrace.SetAttributes(attributes...)
 }
 
-// What is damaged while the engine runs is found before a compaction reads it.
+// Damage that occurs while the engine is open is repaired before a compaction reads it.
 func TestCompactionsReadNoDamage(t *testing.T) {
 	d := filled(t)
 	s := openStore(t, d)
@@ -124,11 +125,12 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 		t.Fatal(paths, err)
 	}
 	for i, path := range paths {
-		for at := range 3 { // in three blocks
+		for at := range 3 { // damage three different blocks
 			spoil(t, path, (at*20_000+i*100+77)*8+i%8)
 		}
 	}
-	// This compacts all flushed tables, and takes the count of starts along.
+	// DropPrefix compacts all level 0 tables. It also deletes the store's start counter, which this test does
+	// not need.
 	if err := e.db.DropPrefix([]byte("sstarts")); err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +148,7 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 	closeStore(t, s)
 }
 
-// A table that cannot be read, nor repaired, ends writes and not the process.
+// A table that is damaged beyond repair stops writes, but does not crash the process.
 func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	d := filled(t)
 	s := openStore(t, d)
@@ -155,7 +157,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 		t.Fatal(err)
 	}
 	ended := make(chan struct{})
-	go func() { // as a compactor of badger's does, before it reads
+	go func() { // imitate a badger compactor that is about to read its input
 		defer close(ended)
 		new(compactionTrace).SetAttributes(attribute.String(compactionAttribute, "all tables"))
 		t.Error("the compaction goes on")
@@ -167,7 +169,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	if err := s.Close(); err == nil {
 		t.Error("closed in good order")
 	}
-	if err := closeBadger(e.db, newAlarm()); err != nil { // which a process leaves as it is
+	if err := closeBadger(e.db, newAlarm()); err != nil { // the engine's Close left badger open
 		t.Error(err)
 	}
 }

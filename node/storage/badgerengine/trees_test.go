@@ -8,8 +8,7 @@ import (
 	"github.com/starling-kv/starling/node/storage"
 )
 
-// checkTrees compares the hash trees of a store with the records that the tests
-// have written.
+// checkTrees checks that the store's Merkle trees match its records.
 func checkTrees(tb testing.TB, s *storage.Store) {
 	tb.Helper()
 	for partition := range uint16(testPartitions) {
@@ -27,8 +26,8 @@ func checkTrees(tb testing.TB, s *storage.Store) {
 	}
 }
 
-// Random overwrites, removals and kills: no start reads records for its trees,
-// and they are right.
+// After overwrites, removals and kills, the Merkle trees are correct, and no start has to rebuild them from
+// the records.
 func TestTreesSurviveKills(t *testing.T) {
 	d := newDisk(t)
 	for start := range uint64(4) {
@@ -66,15 +65,14 @@ func removeRecord(t *testing.T, s *storage.Store, n uint64) {
 	}
 }
 
-// closeOrKill goes on with a copy of the files as they were before the store
-// was closed, or with what that left.
+// closeOrKill closes the store cleanly if start is odd, and simulates a kill otherwise.
 func closeOrKill(t *testing.T, s *storage.Store, d *disk, start uint64) {
 	t.Helper()
 	if start%2 == 1 {
 		closeStore(t, s)
 		return
 	}
-	d.Kill(t) // closes the engine
+	d.Kill(t) // Kill also closes the engine
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -150,7 +150,7 @@ func testSnapshots(t *testing.T, d Disk) {
 	if _, err := released.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Release: %v", err)
 	}
-	closeEngine(t, e) // must not wait for the snapshot
+	closeEngine(t, e) // Close must not wait for the unreleased snapshot
 	if _, err := kept.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Close: %v", err)
 	}
@@ -196,7 +196,7 @@ func testLargeBatch(t *testing.T, d Disk) {
 	closeEngine(t, e)
 }
 
-// fill commits one batch as large as allowed, of values of size bytes.
+// commitLargestBatch commits the largest allowed batch of values of the given size, and returns its keys.
 func fill(t *testing.T, e engine.Engine, prefix string, size int) (keys []string) {
 	t.Helper()
 	var b engine.Batch

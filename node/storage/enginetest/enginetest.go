@@ -1,4 +1,5 @@
-// Package enginetest is what every storage engine must do, as tests.
+// Package enginetest is the conformance test suite for implementations of [engine.Engine]. Every engine must
+// pass [Run], so that tests on the memory engine also hold for the engine on disk.
 package enginetest
 
 import (
@@ -8,22 +9,22 @@ import (
 	"github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Disk is where engines under test keep their data.
+// Disk holds the data of the engine under test, and outlives that engine.
 type Disk interface {
-	// Open opens an engine on what earlier engines left. The suite closes it,
-	// unless it kills it.
+	// Open opens an engine on the data that earlier engines left. The suite closes the engine, unless it
+	// simulates a kill or a crash.
 	Open(t testing.TB) engine.Engine
 }
 
-// Killer is a Disk whose engine can be ended as kill -9 ends a process.
+// Killer is a Disk that can simulate kill -9 of the engine's process.
 type Killer interface{ Kill(t testing.TB) }
 
-// Crasher is a Disk whose power can be cut. Seed chooses what is lost.
+// Crasher is a Disk that can simulate a power failure. The seed determines which unsynced commits are lost.
 type Crasher interface {
 	Crash(t testing.TB, seed uint64)
 }
 
-// Run runs the suite, each test on a disk of its own.
+// Run runs the conformance suite. Each test gets a new disk.
 func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 	t.Helper()
 	tests := []struct {
@@ -52,7 +53,7 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 	t.Run("like a map", func(t *testing.T) { testModel(t, newDisk) })
 }
 
-// Commit commits pairs of keys and values and fails the test on an error.
+// Commit commits one batch of alternating keys and values, and fails the test on an error.
 func Commit(tb testing.TB, e engine.Engine, sync bool, pairs ...string) {
 	tb.Helper()
 	var b engine.Batch
@@ -64,7 +65,7 @@ func Commit(tb testing.TB, e engine.Engine, sync bool, pairs ...string) {
 	}
 }
 
-// none is what get and want say of a key that is not there.
+// missing is the value that getString returns, and expectValue accepts, for a key that does not exist.
 const none = "<none>"
 
 func get(tb testing.TB, e engine.Engine, key string) string {
@@ -86,13 +87,13 @@ func want(tb testing.TB, e engine.Engine, key, value string) {
 	}
 }
 
-// pairs returns what a scan sees as key=value.
+// scanPairs returns the result of an ascending scan as key=value strings.
 func pairs(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
 	return scanned(tb, e.Scan, from, to)
 }
 
-// pairsBack returns what a scan back sees as key=value.
+// scanPairsBack returns the result of a descending scan as key=value strings.
 func pairsBack(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
 	return scanned(tb, e.ScanBack, from, to)

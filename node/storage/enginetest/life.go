@@ -77,8 +77,8 @@ func testReopen(t *testing.T, d Disk) {
 	}
 }
 
-// testAtomicReads writes one number to all of several keys, again and again. A
-// scan must see one number only, and a later scan no smaller one.
+// testAtomicReads repeatedly writes an increasing number to several keys in one batch. Every scan must see
+// the same number in all keys, and the number must never decrease.
 func testAtomicReads(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
@@ -136,8 +136,8 @@ func testKill(t *testing.T, d Disk) {
 	}
 }
 
-// testCrash commits batches of two keys. After a crash a batch is there wholly
-// or not at all, and all up to the last synced one are there.
+// testCrash commits batches of two keys and then cuts the power. Each batch must survive completely or not at
+// all, and all batches up to the last synced one must survive.
 func testCrash(t *testing.T, d Disk) {
 	t.Helper()
 	crasher, ok := d.(Crasher)
@@ -169,7 +169,7 @@ func testCrash(t *testing.T, d Disk) {
 	}
 }
 
-// testModel compares the engine with a map through random commits and reopens.
+// testModel checks that the engine behaves like a map across random commits and reopens.
 func testModel(t *testing.T, newDisk func(testing.TB) Disk) {
 	t.Helper()
 	for seed := range uint64(4) {
@@ -192,7 +192,7 @@ func testModel(t *testing.T, newDisk func(testing.TB) Disk) {
 	}
 }
 
-// randomBatch returns a batch and does to model what it does.
+// randomBatch returns a random batch, and applies the same operations to model.
 func randomBatch(random *rand.Rand, model map[string]string) *engine.Batch {
 	var b engine.Batch
 	for range random.IntN(8) {

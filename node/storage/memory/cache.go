@@ -7,8 +7,8 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// Cache is a [storage.Cache] that forgets nothing by itself, for tests and the
-// simulation. The zero Cache is empty.
+// Cache is an [engine.Cache] that never evicts entries, for tests and the simulation. The zero value is an
+// empty cache.
 type Cache struct {
 	mu      sync.Mutex
 	entries map[string][]byte
@@ -16,7 +16,7 @@ type Cache struct {
 
 var _ storageengine.Cache = (*Cache)(nil)
 
-// HasGet implements [storage.Cache].
+// HasGet implements [engine.Cache].
 func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -24,7 +24,7 @@ func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return append(dst, value...), ok
 }
 
-// Set implements [storage.Cache].
+// Set implements [engine.Cache].
 func (c *Cache) Set(key, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -34,14 +34,14 @@ func (c *Cache) Set(key, value []byte) {
 	c.entries[string(key)] = bytes.Clone(value)
 }
 
-// Del implements [storage.Cache].
+// Del implements [engine.Cache].
 func (c *Cache) Del(key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.entries, string(key))
 }
 
-// Reset implements [storage.Cache].
+// Reset implements [engine.Cache].
 func (c *Cache) Reset() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

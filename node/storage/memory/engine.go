@@ -9,7 +9,8 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// engine is one process's view of a disk.
+// memEngine implements [engine.Engine] on a [Disk]. It stands for one process, and stops working when the
+// disk crashes or is opened again.
 type engine struct {
 	disk    *Disk
 	opening int
@@ -78,7 +79,7 @@ func (e *engine) Snapshot() (storageengine.EngineSnapshot, error) {
 	return &snapshot{engine: e, table: table{entries: entries}}, nil
 }
 
-// snapshot implements [storage.EngineSnapshot] with a copy of the table.
+// snapshot implements [engine.Snapshot] with a copy of the table.
 type snapshot struct {
 	engine   *engine
 	table    table
@@ -133,8 +134,8 @@ func (e *engine) MaxBatch() int {
 	return maxBatch
 }
 
-// maxBatch is less than a node's engine takes, so that what works here works
-// there.
+// maxBatch is the default batch size limit. It is lower than the limit of a real node's engine, so a batch
+// that fits here also fits there.
 const maxBatch = 900 << 10
 
 func (e *engine) Close() error {
@@ -149,8 +150,8 @@ func (e *engine) Close() error {
 	return e.disk.trySync()
 }
 
-// table is an ordered map of byte strings, small enough to keep sorted. Its
-// slices are never written to, so that copies of the entries are snapshots.
+// table is an ordered map of byte strings, kept as a sorted slice. The bytes of keys and values are never
+// modified, so a shallow copy of the entries is a snapshot.
 type table struct {
 	entries []entry
 	bytes   int

@@ -1,7 +1,8 @@
-// Package memory is an engine without a disk, for tests and simulations. A
-// [Disk] outlives the engines that are opened on it; it can crash, fail and run
-// full at chosen moments. Given the same calls it does the same every time: it
-// has no goroutine, no clock and no randomness, and works in testing/synctest.
+// Package memory implements an in-memory storage engine for tests and the simulation.
+//
+// A [Disk] outlives the engines that are opened on it, and can be made to crash, fail or fill up at chosen
+// points. The package is deterministic: it uses no goroutines, clocks or randomness, and works in
+// testing/synctest.
 package memory
 
 import (
@@ -14,22 +15,22 @@ import (
 	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
-// writeback is how many unsynced bytes a disk keeps apart. Beyond it the oldest
-// commits become durable by themselves, as an operating system's would.
+// maxUnsyncedBytes limits the unsynced data on a disk. Beyond it, the oldest commits become durable without a
+// sync, as with an operating system's writeback.
 const writeback = 16 << 20
 
-// Disk holds what engines commit. The zero Disk is empty, boundless and without
-// faults. It is safe for concurrent use.
+// Disk is a simulated disk that holds an engine's commits. The zero value is an empty disk with unlimited
+// capacity and no faults. It is safe for concurrent use.
 type Disk struct {
 	mu       sync.Mutex
-	current  table    // what reads see
-	durable  table    // what a crash leaves
-	unsynced []commit // done to current and not to durable, oldest first
-	pending  int      // bytes of them
-	capacity int      // in bytes, 0 for no bound
+	current  table    // data that reads see
+	durable  table    // data that is certain to survive a crash
+	unsynced []commit // commits applied to current but not to durable, oldest first
+	pending  int      // total size of the unsynced commits
+	capacity int      // size limit in bytes; 0 means unlimited
 	maxBatch int
 	faults   []fault
-	opened   int // counts the engines opened; only the last one is alive
+	opened   int // incremented by Open and Crash, which invalidates earlier engines
 }
 
 type commit struct {
@@ -40,28 +41,28 @@ type commit struct {
 // New returns an empty disk.
 func New() *Disk { return &Disk{} }
 
-// Open returns an engine on the disk. The engine opened before is dead, as if
-// its process had been killed: what it committed is there, synced or not.
+// Open returns a new engine on the disk. The previous engine stops working, as if its process had been
+// killed, but all its commits survive, synced or not.
 func (d *Disk) Open() storageengine.Engine {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.opened++
-	d.sync() // what an engine finds counts as synced
+	d.sync() // the engine contract counts data found at open as synced
 	return &engine{disk: d, opening: d.opened}
 }
 
-// Loss chooses which commits that were not synced a crash takes, by their
-// places from 0, the oldest, to n-1.
+// Loss decides whether a crash loses an unsynced commit. The n unsynced commits are indexed from 0, the
+// oldest, to n-1.
 type Loss func(place, n int) (lost bool)
 
-// LoseAll takes all of them.
+// LoseAll is a [Loss] that loses every unsynced commit.
 func LoseAll(int, int) bool { return true }
 
-// LoseFrom takes the k-th and all after it.
+// LoseFrom returns a [Loss] that loses the unsynced commits from index k on.
 func LoseFrom(k int) Loss { return func(place, _ int) bool { return place >= k } }
 
-// LoseSome takes about half of them, chosen by seed: earlier ones may go while
-// later ones stay, as when a log is written to two files.
+// LoseSome returns a [Loss] that loses about half of the unsynced commits, chosen by seed. It may lose a
+// commit and keep a later one, as can happen when a log spans two files.
 func LoseSome(seed uint64) Loss {
 	return func(place, _ int) bool {
 		x := seed + uint64(place+1)*0x9e3779b97f4a7c15
@@ -71,8 +72,8 @@ func LoseSome(seed uint64) Loss {
 	}
 }
 
-// Crash cuts the power: the engine is dead, and of the commits that were not
-// synced those are gone that loss takes. Faults that were planned are forgotten.
+// Crash simulates a power failure. The current engine stops working, the unsynced commits that loss selects
+// are lost, and scheduled faults are canceled.
 func (d *Disk) Crash(loss Loss) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -86,30 +87,30 @@ func (d *Disk) Crash(loss Loss) {
 	d.current = d.durable.clone()
 }
 
-// Clone returns a disk of its own that holds what a crash would leave of this
-// one, as a backup does. Capacity and planned faults are not copied.
+// Clone returns an independent disk with a copy of the durable data, like a backup. It does not copy the
+// capacity or scheduled faults.
 func (d *Disk) Clone() *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return &Disk{current: d.durable.clone(), durable: d.durable.clone(), maxBatch: d.maxBatch}
 }
 
-// SetCapacity bounds the bytes of keys and values. A commit that would exceed
-// them is refused with [storage.ErrDiskFull]; 0 is no bound.
+// SetCapacity limits the total size of keys and values to n bytes, or removes the limit if n is 0. A commit
+// that would exceed the limit fails with [engine.ErrDiskFull].
 func (d *Disk) SetCapacity(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.capacity = n
 }
 
-// SetMaxBatch sets what engines return as MaxBatch, by default 900 KiB.
+// SetMaxBatch sets the MaxBatch of the disk's engines. The default is 900 KiB.
 func (d *Disk) SetMaxBatch(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.maxBatch = n
 }
 
-// Free returns the bytes left of the capacity.
+// Free returns the unused capacity in bytes.
 func (d *Disk) Free() (uint64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -119,24 +120,22 @@ func (d *Disk) Free() (uint64, error) {
 	return uint64(max(0, d.capacity-d.current.bytes)), nil
 }
 
-// fault fails one commit or sync.
+// fault is a scheduled failure of one commit or sync.
 type fault struct {
 	sync bool
-	in   int // calls to let pass
+	in   int // calls left until the failure, including the failing call
 	err  error
 }
 
-// FailCommit makes the k-th commit from now, counted from 1, fail with err and
-// change nothing.
+// FailCommit makes the k-th commit from now fail with err and change nothing. The next commit has k = 1.
 func (d *Disk) FailCommit(k int, err error) { d.plan(fault{in: k, err: err}) }
 
-// FailSync makes the k-th sync from now, counted from 1, fail with err. What it
-// was to make durable stays visible, and a crash takes it even after a later
-// sync that succeeds: so do operating systems that drop what they could not
-// write.
+// FailSync makes the k-th sync from now fail with err. The next sync has k = 1. The unsynced commits stay
+// visible, but a crash loses them even after a later successful sync. This mimics operating systems that drop
+// the pages that they failed to write.
 func (d *Disk) FailSync(k int, err error) { d.plan(fault{sync: true, in: k, err: err}) }
 
-// Heal forgets the faults that are planned.
+// Heal cancels all scheduled faults.
 func (d *Disk) Heal() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -149,7 +148,7 @@ func (d *Disk) plan(f fault) {
 	d.faults = append(d.faults, f)
 }
 
-// due counts a commit or sync and returns the error that is planned for it.
+// nextFault counts one commit or sync, and returns the error scheduled for it, if any.
 func (d *Disk) due(sync bool) error {
 	var err error
 	d.faults = slices.DeleteFunc(d.faults, func(f fault) bool { return f.in == 0 })
@@ -165,9 +164,8 @@ func (d *Disk) due(sync bool) error {
 	return err
 }
 
-// Flip flips one bit of the value stored under the n-th key that begins with
-// prefix, in the order of keys, and reports whether there is one: damage that no
-// error announces.
+// Flip simulates silent corruption by flipping one bit in the value of the n-th key that begins with prefix.
+// Keys are counted from 0 in sorted order. It reports whether that key exists.
 func (d *Disk) Flip(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -185,8 +183,8 @@ func (d *Disk) Flip(prefix string, n, bit int) bool {
 	return true
 }
 
-// Misplace flips one bit of the n-th key that begins with prefix, and leaves its
-// value there, which no error announces either. It reports whether there is one.
+// Misplace is like [Disk.Flip], but flips a bit of the key after its prefix, so that the value ends up under
+// the wrong key.
 func (d *Disk) Misplace(prefix string, n, bit int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -229,7 +227,7 @@ func (d *Disk) commit(opening int, b *storageengine.Batch, sync bool) error {
 	return d.trySync()
 }
 
-// trySync is a sync that may fail as planned.
+// trySync syncs the disk, unless a fault is scheduled for this sync.
 func (d *Disk) trySync() error {
 	if err := d.due(true); err != nil {
 		d.unsynced, d.pending = nil, 0
@@ -255,7 +253,8 @@ func (d *Disk) sync() {
 	d.unsynced, d.pending = nil, 0
 }
 
-// alive returns why the engine of the given opening may not use the disk.
+// checkAlive returns an error if the disk has crashed or been reopened since the engine of the given
+// generation was opened.
 func (d *Disk) alive(opening int) error {
 	if opening != d.opened {
 		return fmt.Errorf("memory engine: its process is dead: %w", storageengine.ErrClosed)

@@ -11,12 +11,12 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
-// disk lets the suite end engines in every way.
+// disk adapts a memory.Disk to the Disk, Killer and Crasher interfaces of enginetest.
 type disk struct{ *memory.Disk }
 
 func (d disk) Open(testing.TB) engine.Engine { return d.Disk.Open() }
 
-func (disk) Kill(testing.TB) {} // the next Open ends the engine before
+func (disk) Kill(testing.TB) {} // the next Open kills the previous engine
 
 func (d disk) Crash(_ testing.TB, seed uint64) { d.Disk.Crash(memory.LoseSome(seed)) }
 
@@ -105,7 +105,7 @@ func TestFailedCommitChangesNothing(t *testing.T) {
 	}
 }
 
-// What a failed sync was to write is lost for good, however well the next goes.
+// The commits covered by a failed sync never become durable, even if a later sync succeeds.
 func TestFailedSyncIsVisibleAndNeverDurable(t *testing.T) {
 	d := memory.New()
 	e := d.Open()

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// BenchmarkHasGet looks up any of a million records, in memory that has filled.
+// BenchmarkHasGet looks up random keys out of a million, in a cache that is full.
 func BenchmarkHasGet(b *testing.B) {
 	const keys = 1 << 20
 	c := newCache(b, 224<<20)

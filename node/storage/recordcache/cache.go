@@ -1,8 +1,10 @@
-// Package recordcache keeps encoded records in memory outside the heap, where a
-// million of them cost the garbage collector nothing. A value that takes as much
-// room as the one before is written over it, so that what is updated again and
-// again takes its room once. Values that have grown leave gaps, which are closed.
-// The oldest values are forgotten first.
+// Package recordcache caches encoded records outside the Go heap, where they add no work for the garbage
+// collector.
+//
+// The cache has a fixed size and is split into shards, each with a lock, a hash index and a ring buffer. The
+// oldest entries are evicted first. A new value that fits into the space of the old one overwrites it in
+// place, so frequent updates of a key do not evict other keys. Values that grow leave gaps, which are
+// reclaimed by moving other entries.
 package recordcache
 
 import (
@@ -16,16 +18,16 @@ import (
 	"github.com/starling-kv/starling/internal/hugepage"
 )
 
-// Cache keeps values under their keys. It implements storage.Cache and is safe
-// for concurrent use.
+// Cache maps keys to values within a fixed amount of memory. It implements the Cache interface of package
+// engine, and is safe for concurrent use.
 type Cache struct {
 	memory  []byte
 	shards  []shard
-	crowded atomic.Int64 // values for which others had to go
+	crowded atomic.Int64 // number of calls of Set that found their shard full
 }
 
-// New returns a cache that takes size bytes of memory, rounded down to half a
-// MiB, and at least that; the index is part of it. Memory is taken as it fills.
+// New returns a cache that uses size bytes of memory, including its index. The size is rounded down to a
+// multiple of 512 KiB, and is at least 512 KiB. Physical memory is allocated only as the cache fills.
 func New(size int) (*Cache, error) {
 	n := max(1, size/shardSize)
 	memory, err := unix.Mmap(-1, 0, n*shardSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
@@ -35,19 +37,19 @@ func New(size int) (*Cache, error) {
 	c := &Cache{memory: memory, shards: make([]shard, n)}
 	for i := range c.shards {
 		c.shards[i].memory = memory[i*shardSize:][:shardSize:shardSize]
-		c.shards[i].begin() // mapped memory is zero
+		c.shards[i].begin() // newly mapped memory is zero, so the index is empty
 	}
-	runtime.AddCleanup(c, func(memory []byte) { _ = unix.Munmap(memory) }, memory) // it was mapped: there is no other error
+	runtime.AddCleanup(c, func(memory []byte) { _ = unix.Munmap(memory) }, memory) // unmapping a valid mapping cannot fail
 	return c, nil
 }
 
-// of returns where a key belongs, and its tag there.
+// shardFor returns the shard that holds key, and the key's tag, which is 16 bits of its hash.
 func (c *Cache) of(key []byte) (s *shard, tag uint16) {
 	hash := xxhash.Sum64(key)
 	return &c.shards[hash>>16%uint64(len(c.shards))], uint16(hash)
 }
 
-// HasGet appends what is kept under key to dst.
+// HasGet appends the value cached under key to dst, and reports whether there is one.
 func (c *Cache) HasGet(dst, key []byte) (value []byte, ok bool) {
 	s, tag := c.of(key)
 	s.mu.Lock()
@@ -59,8 +61,8 @@ func (c *Cache) HasGet(dst, key []byte) (value []byte, ok bool) {
 	return append(dst, e.value()...), true
 }
 
-// Set keeps a copy of value under key. Keys of no bytes, and pairs of more than
-// [MaxPair] bytes, are forgotten at once.
+// Set caches a copy of value under key. If the key is empty, or the key and value together exceed [MaxPair]
+// bytes, Set only removes the previous value.
 func (c *Cache) Set(key, value []byte) {
 	s, tag := c.of(key)
 	s.mu.Lock()
@@ -71,20 +73,21 @@ func (c *Cache) Set(key, value []byte) {
 	}
 }
 
-// enlargeEvery is how many values for which others had to go come before the next
-// large page. The kernel takes 0.7 ms for one, and several in a virtual machine,
-// in which nothing is committed.
+// enlargeEvery is the number of insertions into full shards between two conversions to huge pages.
+// Conversions are spread out because each blocks commits for 0.7 ms, or for several milliseconds in a virtual
+// machine.
 const enlargeEvery = 1024
 
-// enlargePages makes the pages large, one after the other, of memory that has filled.
+// enlargePages counts an insertion into a full shard. After every enlargeEvery of these, it converts the next
+// part of the cache's memory to a huge page.
 func (c *Cache) enlargePages() {
 	n := c.crowded.Add(1)
 	if at := n / enlargeEvery * hugepage.Size; n%enlargeEvery == 0 && at < int64(len(c.memory)) {
-		hugepage.Make(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // there is a whole one in it, wherever it begins
+		hugepage.Make(c.memory[at:min(at+2*hugepage.Size, int64(len(c.memory)))]) // twice the page size contains a whole aligned page
 	}
 }
 
-// Del forgets what is kept under key.
+// Del removes key from the cache.
 func (c *Cache) Del(key []byte) {
 	s, tag := c.of(key)
 	s.mu.Lock()
@@ -94,14 +97,14 @@ func (c *Cache) Del(key []byte) {
 	}
 }
 
-// Reset forgets everything and gives the memory back.
+// Reset removes all entries and returns their memory to the operating system.
 func (c *Cache) Reset() {
 	for i := range c.shards {
 		s := &c.shards[i]
 		s.mu.Lock()
 		clear(s.memory[:ringStart])
 		s.begin()
-		_ = unix.Madvise(s.memory, unix.MADV_DONTNEED) // or it is kept, which does no harm
+		_ = unix.Madvise(s.memory, unix.MADV_DONTNEED) // on failure the memory stays allocated, which is harmless
 		s.mu.Unlock()
 	}
 }

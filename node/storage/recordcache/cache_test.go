@@ -21,9 +21,9 @@ func newCache(tb testing.TB, size int) *Cache {
 	return c
 }
 
-// TestLikeAMap compares the cache with a map: what it returns is what was set
-// last. Keys are few and pairs large, so that the ring goes round many times, and
-// tags are chosen, so that searches go over its end and slots move.
+// TestLikeAMap compares a shard with a map: a lookup must miss or return the latest value. A few keys with
+// large values make the ring wrap many times. The tags are chosen to collide, so that probes wrap around the
+// end of the index and slots get shifted.
 func TestLikeAMap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &shard{memory: make([]byte, shardSize)}
@@ -60,7 +60,8 @@ func TestLikeAMap(t *testing.T) {
 	})
 }
 
-// check walks the ring: entries follow one another, and each has its slot.
+// checkInvariants walks the ring, and checks that each live entry is in the index and that the shard's
+// counters are correct.
 func (s *shard) check(t *rapid.T) {
 	entries, taken, gaps := 0, 0, 0
 	for at := s.first; taken < shardSize-ringStart-s.free; at = around(at) {
@@ -81,11 +82,11 @@ func (s *shard) check(t *rapid.T) {
 	}
 }
 
-// TestUpdatesTakeNoRoom is what the cache is for: keys that fit stay, however
-// often they are updated, and also if their values grow a little now and then.
+// TestUpdatesTakeNoRoom checks the cache's main property: keys that fit stay cached, no matter how often they
+// are updated, even if their values occasionally grow a little.
 func TestUpdatesTakeNoRoom(t *testing.T) {
 	c := newCache(t, 16<<20)
-	const keys = 60_000 // of 200 bytes: 12 MB
+	const keys = 60_000 // about 200 bytes each, 12 MB in total
 	for round := range 20 {
 		for i := range keys {
 			c.Set(fmt.Appendf(nil, "key %06d", i), fmt.Appendf(nil, "%0*d", 180+round/7*9, round))
@@ -102,12 +103,11 @@ func TestUpdatesTakeNoRoom(t *testing.T) {
 	}
 }
 
-// TestGrownValuesStay fills most of the cache, and has all values grow, each after
-// it was looked up. They still fit, so their gaps must not cost other keys their
-// place.
+// TestGrownValuesStay fills most of the cache, then looks up each value and replaces it with a larger one.
+// The new values still fit, so the gaps left by the old ones must not cause evictions.
 func TestGrownValuesStay(t *testing.T) {
 	c := newCache(t, 16<<20)
-	const keys = 65_000 // of 216 bytes in the end: nine tenths of the cache
+	const keys = 65_000 // at their final 216 bytes, these fill nine tenths of the cache
 	random, missed := rand.New(rand.NewPCG(1, 2)), 0
 	for round, size := range []int{170, 182, 194} {
 		for _, i := range random.Perm(keys) {
@@ -141,7 +141,7 @@ func TestBounds(t *testing.T) {
 	if _, ok := c.HasGet(nil, []byte("k")); ok {
 		t.Error("what was replaced by a pair that is too large is still there")
 	}
-	// Many tiny pairs fill the index before the ring.
+	// With many tiny entries, the index fills up before the ring does.
 	for i := range 3 * slots {
 		c.Set(fmt.Appendf(nil, "%d", i), nil)
 	}
@@ -157,8 +157,8 @@ func TestBounds(t *testing.T) {
 	}
 }
 
-// TestTogether gives the race detector something to see, and looks for torn
-// values.
+// TestConcurrentUse checks that concurrent calls never return a torn value. It is also meant for the race
+// detector.
 func TestTogether(t *testing.T) {
 	c := newCache(t, 1<<20)
 	var all sync.WaitGroup

@@ -6,49 +6,51 @@ import (
 	"sync"
 )
 
-// A shard has an index and a ring behind it. Entries stand in the ring in the
-// order in which they came, and are found by the index: a hash table with linear
-// probing, whose slots hold the place of an entry and 16 bits of its key's hash,
-// of which the first also say where the search begins. So a slot can be moved, and
-// a key that is not there is as a rule not looked for in the ring.
+// A shard's memory holds an index, followed by a ring buffer of entries in insertion order.
+//
+// The index is a hash table with linear probing. Each slot holds an entry's offset and its tag, which is 16
+// bits of the key's hash. The tag's high bits select the slot where probing starts. So a slot can be moved
+// without reading the entry, and a lookup of a missing key rarely touches the ring.
 const (
-	unit      = 8              // what places and sizes of entries are counted in, bytes
-	shardSize = 1 << 16 * unit // so that 16 bits hold a place
-	slots     = 1 << 13        // of the index
-	mostUsed  = slots * 3 / 4  // slots, or searches would become long
-	slotSize  = 4              // the tag, then the place; 0: free
+	unit      = 8              // granularity of entry offsets and sizes, in bytes
+	shardSize = 1 << 16 * unit // the largest size for which an offset fits into 16 bits
+	slots     = 1 << 13        // number of slots in a shard's index
+	mostUsed  = slots * 3 / 4  // load limit of the index, which keeps probe sequences short
+	slotSize  = 4              // bytes per slot: a tag and an offset, or 0 if the slot is free
 	ringStart = slots * slotSize
 
-	// An entry: its size in units, the lengths of key and value, the tag; key, value.
-	// An entry that was forgotten has no key.
+	// headerSize is the size of an entry's header, which has four 16-bit fields: the entry's size in units,
+	// the key length, the value length and the tag. The key and the value follow. A deleted entry has an
+	// empty key.
 	headSize = 8
 
-	// From manyGaps bytes of forgotten entries on, entries in use are moved to reach the gaps: 16 for each that is
-	// freed, if they are spread evenly. The moves cost less than to look for one record in the engine.
+	// manyGaps is the number of bytes in deleted entries at which a shard starts moving live entries to
+	// reclaim the gaps, instead of evicting them. If gaps are spread evenly, this moves 16 entries for each
+	// one reclaimed, which costs less than one lookup in the engine.
 	manyGaps  = (shardSize - ringStart) / 16
-	mostMoves = 32 // for one new entry
+	mostMoves = 32 // most entries moved to make room for one insertion
 
-	// MaxPair is the most that a key and its value may have together, in bytes.
+	// MaxPair is the largest combined size of a key and its value that is cached, in bytes.
 	MaxPair = 32 << 10
 )
 
 type shard struct {
 	mu     sync.Mutex
 	memory []byte
-	// Entries reach from first to next, around the end of the ring. What is not free
-	// is taken by entries, forgotten ones included.
+	// first is the offset of the oldest entry, and next is where the next entry goes. The entries in between,
+	// including deleted ones, are contiguous and wrap around the end of the ring.
 	first, next int
-	free        int // bytes
-	gaps        int // bytes of forgotten entries
-	used        int // slots
+	free        int // unused bytes between next and first
+	gaps        int // bytes taken by deleted entries
+	used        int // number of occupied index slots
 }
 
-// begin is for an empty index.
+// resetRing marks the ring as empty. The index must already be zeroed.
 func (s *shard) begin() {
 	s.first, s.next, s.free, s.gaps, s.used = ringStart, ringStart, shardSize-ringStart, 0, 0
 }
 
-// entry is the bytes of the ring from an entry on.
+// entry is a slice of the ring that begins with an entry's header. It may extend beyond the entry.
 type entry []byte
 
 func (e entry) size() int     { return int(binary.LittleEndian.Uint16(e)) * unit }
@@ -67,7 +69,8 @@ func (e entry) put(size int, tag uint16, key, value []byte) {
 	copy(e[headSize+len(key):], value)
 }
 
-// set reports whether the ring was full.
+// set stores value under key, and reports whether the shard was full, so that entries had to be moved or
+// evicted.
 func (s *shard) set(tag uint16, key, value []byte) (full bool) {
 	size := headSize + len(key) + len(value)
 	if slot, e, ok := s.find(tag, key); ok {
@@ -88,8 +91,8 @@ func (s *shard) set(tag uint16, key, value []byte) (full bool) {
 	return full
 }
 
-// makeRoom makes room for an entry at s.next, and in the index. It reports whether
-// the ring was full.
+// makeRoom frees size contiguous bytes at s.next, and one index slot. It reports whether it had to move or
+// evict entries.
 func (s *shard) makeRoom(size int) (full bool) {
 	for moves := 0; ; {
 		rest := shardSize - s.next
@@ -110,14 +113,15 @@ func (s *shard) makeRoom(size int) (full bool) {
 	}
 }
 
-// skip leaves the rest of the ring before its end empty: no entry reaches over it.
+// padToEnd fills the last rest bytes of the ring with a deleted entry, because an entry cannot wrap around
+// the end.
 func (s *shard) skip(rest int) {
 	entry(s.memory[s.next:]).put(rest, 0, nil, nil)
 	s.gaps += rest
 	s.took(rest)
 }
 
-// drop frees the room of the first entry.
+// evictOldest frees the space of e, which must be the oldest entry.
 func (s *shard) drop(e entry) {
 	if e.keyLen() > 0 {
 		s.unlink(s.slotOf(e.tag(), s.first))
@@ -128,8 +132,8 @@ func (s *shard) drop(e entry) {
 	s.first = around(s.first + e.size())
 }
 
-// move makes the first entry the last one, so that the gaps behind it can be freed
-// before records in use. There is room: what is free ends where the entry begins.
+// moveOldest moves e, the oldest entry, to the newest position, so that the gaps after it can be reclaimed
+// without evicting it. There is always room, because the free space ends where e begins.
 func (s *shard) move(e entry) {
 	size, tag := e.size(), e.tag()
 	if rest := shardSize - s.next; rest < size {
@@ -140,7 +144,7 @@ func (s *shard) move(e entry) {
 	s.first, s.next = around(s.first+size), around(s.next+size)
 }
 
-// took moves s.next behind what was put there.
+// advanceNext moves s.next past the size bytes that were just written there.
 func (s *shard) took(size int) {
 	s.free -= size
 	s.next = around(s.next + size)
@@ -153,7 +157,7 @@ func around(place int) int {
 	return place
 }
 
-// forget makes an entry a gap, which is free once all before it have gone.
+// deleteEntry turns e into a gap. Its space is reclaimed when it becomes the oldest entry.
 func (s *shard) forget(slot int, e entry) {
 	s.unlink(slot)
 	e.put(e.size(), 0, nil, nil)
@@ -163,7 +167,7 @@ func (s *shard) forget(slot int, e entry) {
 func (s *shard) slot(i int) uint32       { return binary.LittleEndian.Uint32(s.memory[i*slotSize:]) }
 func (s *shard) setSlot(i int, v uint32) { binary.LittleEndian.PutUint32(s.memory[i*slotSize:], v) }
 
-// home is where the search for a tag begins.
+// homeSlot returns the index slot at which probing for tag starts.
 func home(tag uint16) int { return int(tag) * slots >> 16 }
 
 func after(slot int) int { return (slot + 1) % slots }
@@ -185,7 +189,7 @@ func (s *shard) find(tag uint16, key []byte) (slot int, e entry, ok bool) {
 	}
 }
 
-// slotOf returns the slot of the entry at a place, which must have one.
+// slotOf returns the index slot that points to the entry at offset. That entry must not be deleted.
 func (s *shard) slotOf(tag uint16, place int) int {
 	i, want := home(tag), slotValue(tag, place)
 	for s.slot(i) != want {
@@ -203,8 +207,8 @@ func (s *shard) link(tag uint16, place int) {
 	s.used++
 }
 
-// unlink frees a slot. Those behind it that a search would no longer reach move
-// up (Knuth, The Art of Computer Programming, volume 3, 6.4, algorithm R).
+// removeSlot frees an index slot, and shifts back the following slots that probing could otherwise not reach
+// (Knuth, The Art of Computer Programming, volume 3, 6.4, algorithm R).
 func (s *shard) unlink(gap int) {
 	for i := after(gap); s.slot(i) != 0; i = after(i) {
 		v := s.slot(i)
