@@ -7,17 +7,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// memberlist tells nodes apart by their names, and two nodes may have one: a member, and
-// the node that is to take its place. That one is announced under an alias: its name, a
-// point, and its id.
+// Memberlist identifies nodes by name, but a member and the node that is replacing it may have the same name.
+// The replacement therefore gossips under an alias of the form name.id. A node's gossip name is its alias if
+// it uses one, and its plain name otherwise.
 
-// MaxShared is the longest name that two nodes may have.
+// MaxSharedNameLen is the length of the longest name that a member can share with its replacement. It leaves
+// room for the id in the replacement's alias.
 const MaxShared = ring.MaxNameLen - 1 - 16
 
 func aliasOf(name string, id kv.NodeID) string { return name + "." + id.String() }
 
-// nameOf returns the name of the node that is announced as handle, and whether that is
-// an alias.
+// parseGossipName returns the plain name of the node with the given gossip name and id, and reports whether
+// the gossip name is an alias.
 func nameOf(handle string, id kv.NodeID) (name string, alias bool) {
 	name, alias = strings.CutSuffix(handle, "."+id.String())
 	if !alias || name == "" {
@@ -26,7 +27,7 @@ func nameOf(handle string, id kv.NodeID) (name string, alias bool) {
 	return name, true
 }
 
-// handle is what this node is announced as.
+// gossipName returns the name under which memberlist knows this node.
 func (c *Config) handle() string {
 	if c.Shared {
 		return aliasOf(c.Name, c.ID)

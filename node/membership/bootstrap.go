@@ -12,20 +12,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// stableTime is how long the same nodes must have been alive before a cluster
-// is made of them, so that news of another node that was told to make one has
-// arrived.
+// stableTime is how long the set of live nodes must stay unchanged before they form a cluster. The delay
+// gives this node time to learn of a second node that is also bootstrapping.
 const stableTime = time.Second
 
-// founders decides of which nodes to make a cluster, at a node that was told to
-// and knows no layout, from the nodes that are alive, itself included. Without
-// an answer it says what it waits for.
+// chooseFounders selects the members of a new cluster from the live nodes, which include this one. It runs on
+// the bootstrapping node while that node knows no layout. If the cluster cannot be created yet, it returns no
+// members and a description of what it is waiting for.
 //
-// To all others the cluster exists from when its first layout is durable here:
-// nobody is told of a layout sooner. So a node that crashed before that goes
-// on, under the id that it was bound to, and there is no second layout 1 of one
-// cluster. A node whose layout was lost with its disk must not go on; it sees
-// by the others, which are bound, that the layout was out.
+// No other node learns of the first layout until it is durable here. So a node that crashed before that point
+// can safely continue with the cluster id that it was bound to, and a cluster never has two first layouts. A
+// node that lost the layout along with its disk must not continue. It detects that case because other nodes
+// are already bound to a cluster.
 func founders(self identity, expect int, live []Peer) (members []Peer, waits string) {
 	ids := make(map[kv.NodeID]bool)
 	for _, p := range live {
@@ -46,11 +44,12 @@ func founders(self identity, expect int, live []Peer) (members []Peer, waits str
 	return live, ""
 }
 
-// makeCluster runs until this node knows a layout, of its own making or not.
+// runBootstrap tries to create the cluster. It returns once this node knows a layout, whether it created that
+// layout or learned it.
 func (g *Gossip) makeCluster() {
 	tick := time.NewTicker(stableTime / 4)
 	defer tick.Stop()
-	alone := g.cfg.Expect == 1 && len(g.cfg.Seeds) == 0 // nobody to hear from
+	alone := g.cfg.Expect == 1 && len(g.cfg.Seeds) == 0 // a single-node cluster need not wait for stableTime
 	var seen []binding
 	var since time.Time
 	var trouble trouble
@@ -76,8 +75,8 @@ func (g *Gossip) makeCluster() {
 	}
 }
 
-// makeLayout makes the first layout. The cluster's id is durable before the
-// layout that bears it, and the layout before anybody is told of it.
+// createFirstLayout creates the cluster's first layout from peers. The cluster id becomes durable first, then
+// the layout, and only then is the layout announced.
 func (g *Gossip) makeLayout(peers []Peer) error {
 	cluster, bound := g.views.Cluster()
 	if !bound {

@@ -79,7 +79,7 @@ func TestTwoBootstrapsRefuseEachOther(t *testing.T) {
 		if _, bound := c.views.Cluster(); bound {
 			t.Error("a cluster was made")
 		}
-		// The remedy.
+		// Follow the advice in the message: restart one node without Bootstrap.
 		b.kill()
 		b.cfg.Bootstrap = false
 		b.start()
@@ -97,14 +97,13 @@ func TestLateBootstrapJoins(t *testing.T) {
 	})
 }
 
-// A bootstrap that fails at any of its steps, by a fault that leaves each thing
-// that is kept in either state, goes on after a restart, and all nodes end in
-// one cluster with one layout.
+// Bootstrap resumes after a disk failure and a restart at any of its steps, whether or not the failed write
+// reached the disk. All nodes end up in one cluster with one layout.
 func TestBootstrapGoesOnAfterACrash(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		fault membershiptest.Fault
-		bound bool // after the crash
+		bound bool // whether the node is bound to a cluster after the crash
 	}{
 		{name: "before the cluster is bound", fault: membershiptest.BeforeBind},
 		{name: "before the layout is committed", fault: membershiptest.BeforeView, bound: true},
@@ -147,8 +146,8 @@ func TestBootstrapGoesOnAfterACrash(t *testing.T) {
 	}
 }
 
-// A node that made the cluster and lost its disk makes no second layout: the
-// others are bound.
+// The node that created the cluster loses its disk. It must not create a second first layout, because the
+// other nodes are already bound to the cluster.
 func TestBootstrapWithALostDisk(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
@@ -156,7 +155,7 @@ func TestBootstrapWithALostDisk(t *testing.T) {
 		first.kill()
 		first.disk = new(membershiptest.Disk)
 		first.cfg.Peers = first.disk
-		first.cfg.ID = 0xff // an empty directory has a new id
+		first.cfg.ID = 0xff // an empty data directory gets a new node id
 		first.start()
 		w.within(10*time.Second, "it stops", func() bool { ready, _ := first.Ready(); return !ready && first.logged("must stop") })
 		if id := fatalOf(first); id == nil || id.Name != "n1" || id.HeldBy != 0xa1 {
@@ -184,7 +183,7 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 			w.within(10*time.Second, "there is a cluster", func() bool { return agree(sides[s]...) })
 		}
 		x, y := sides[0], sides[1]
-		// A node of each comes back with a seed of the other.
+		// Restart one node of each cluster with a seed from the other cluster.
 		for _, n := range []*node{x[2], y[2]} {
 			n.kill()
 		}
@@ -221,8 +220,8 @@ func TestTwoClustersNeverMerge(t *testing.T) {
 	})
 }
 
-// A node that is in no cluster yet, and finds two, joins one of them and does
-// not join them to each other.
+// A new node with seeds in two different clusters joins one of them, and does not connect the clusters to
+// each other.
 func TestUnboundNodeBetweenTwoClusters(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var sides [2]*node

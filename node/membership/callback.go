@@ -12,24 +12,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The one message that nodes send each other through memberlist, a call back:
+// A callback is the only user message that nodes send through memberlist. Its encoding is:
 //
-//	byte      version of the encoding, 1
-//	8 bytes   token of who asked for it
+//	byte     encoding version, 1
+//	8 bytes  token chosen by the node that requested the callback
 const (
 	callBackEncoding = 1
 	callBackLen      = 1 + 8
 )
 
-// callsBack are the tokens that others were asked to send to this node. They are
-// safe for concurrent use.
+// callbackRegistry holds the tokens that this node has asked other nodes to send back to it. It is safe for
+// concurrent use.
 type callsBack struct {
 	mu       sync.Mutex
-	expected map[uint64]chan struct{} // closed when the token arrives
+	expected map[uint64]chan struct{} // by token; the channel is closed when the token arrives
 }
 
-// ExpectCall returns a channel that is closed when another node has sent token
-// to this one's gossip: see [Gossip.CallBack]. Call forget in the end.
+// ExpectCall returns a channel that is closed when another node sends token to this node's gossip address
+// with [Gossip.CallBack]. The caller must call forget when it stops waiting.
 func (g *Gossip) ExpectCall(token uint64) (called <-chan struct{}, forget func()) {
 	c, arrived := &g.calls, make(chan struct{})
 	c.mu.Lock()
@@ -45,8 +45,8 @@ func (g *Gossip) ExpectCall(token uint64) (called <-chan struct{}, forget func()
 	}
 }
 
-// arrived takes in what another node sent. Anything else than a call that is
-// expected is ignored.
+// handleMessage processes a user message from another node. It ignores everything except an expected
+// callback.
 func (c *callsBack) arrived(msg []byte) {
 	if len(msg) != callBackLen || msg[0] != callBackEncoding {
 		return
@@ -60,9 +60,9 @@ func (c *callsBack) arrived(msg []byte) {
 	}
 }
 
-// CallBack sends token to the gossip address that a node advertises, over a
-// stream, as memberlist's own last attempt at a node does. That it returns nil
-// says that somebody took it; the node itself knows whether it was that node.
+// CallBack sends token to a node's advertised gossip address, to test that address. It uses TCP, like
+// memberlist's fallback probe. A nil error only means that some process accepted the message. Only the target
+// node can tell whether the token reached it.
 func (g *Gossip) CallBack(to kv.NodeID, token uint64) error {
 	p, ok := g.table.roster().identified(to)
 	if !ok {

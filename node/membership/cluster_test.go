@@ -23,13 +23,13 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// memberlist's Shutdown does not wait for the probe under way.
+	// Memberlist's Shutdown does not wait for a probe in progress.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
 var shared = secret.Set{[]byte("thirty-two bytes, known to every node")}
 
-// world is a set of nodes in virtual time.
+// world is a set of nodes on an in-memory network, running in virtual time.
 type world struct {
 	t   *testing.T
 	net *membershiptest.Network
@@ -39,13 +39,13 @@ type world struct {
 	nodes []*node
 }
 
-// inWorld runs a test in a bubble, over a network with a latency of 1 to 3 ms.
+// inWorld runs f in a synctest bubble, with a network whose latency is 1 to 3 ms.
 func inWorld(t *testing.T, f func(w *world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{t: t, net: new(membershiptest.Network), rng: rand.New(rand.NewPCG(1, 2))}
 		w.net.Latency = func(_, _ string) time.Duration { return time.Millisecond + time.Duration(w.random()%2e6) }
-		t.Cleanup(func() { time.Sleep(time.Minute) }) // after all shutdowns: what memberlist has begun ends
+		t.Cleanup(func() { time.Sleep(time.Minute) }) // runs last, to let memberlist's leftover goroutines finish
 		f(w)
 	})
 }
@@ -56,7 +56,7 @@ func (w *world) random() uint64 {
 	return w.rng.Uint64()
 }
 
-// node is a directory, an address, and the process that uses them, if any.
+// node is a test node: a disk, an address, and the Gossip of its latest start, if any.
 type node struct {
 	*membership.Gossip
 	w     *world
@@ -68,7 +68,7 @@ type node struct {
 	logs  *observer.ObservedLogs
 }
 
-// add makes a node with an empty disk. It is not started.
+// addNode creates node number i with an empty disk and the given nodes as seeds. It does not start the node.
 func (w *world) add(i int, seeds ...int) *node {
 	n := &node{w: w, addr: addr(i), disk: new(membershiptest.Disk)}
 	n.cfg = membership.Config{
@@ -90,7 +90,7 @@ func (w *world) add(i int, seeds ...int) *node {
 
 func addr(i int) string { return fmt.Sprintf("10.0.0.%d:7946", i) }
 
-// tryStart starts a process on the node's directory.
+// tryStart starts the node on its existing disk, like a new process.
 func (n *node) tryStart() error {
 	core, logs := observer.New(zapcore.InfoLevel)
 	n.logs = logs
@@ -118,7 +118,7 @@ func (n *node) start() *node {
 	return n
 }
 
-// kill ends the process without a word.
+// kill stops the node without notifying the others.
 func (n *node) kill() {
 	n.end.Shutdown()
 	n.Close()
@@ -135,8 +135,8 @@ func (n *node) logged(text string) bool {
 	return false
 }
 
-// cluster starts count nodes, of which the first bootstraps, each with seeds
-// that lead to the first, and waits until all have the layout.
+// startCluster starts count nodes, the first of which bootstraps the cluster. It waits until all have the
+// layout and see each other alive.
 func (w *world) cluster(count int) []*node {
 	w.t.Helper()
 	nodes := make([]*node, count)
@@ -152,7 +152,7 @@ func (w *world) cluster(count int) []*node {
 	return nodes
 }
 
-// agree reports whether all nodes are ready and have the same view.
+// allAgree reports whether all nodes are ready and have the same durable view.
 func agree(nodes ...*node) bool {
 	for _, n := range nodes {
 		if ready, _ := n.Ready(); !ready || n.views.Durable().Digest() != nodes[0].views.Durable().Digest() {
@@ -162,7 +162,7 @@ func agree(nodes ...*node) bool {
 	return true
 }
 
-// allAlive reports whether each node sees each alive.
+// allAlive reports whether every node considers every other node alive.
 func allAlive(nodes ...*node) bool {
 	for _, n := range nodes {
 		for _, m := range nodes {
@@ -174,7 +174,7 @@ func allAlive(nodes ...*node) bool {
 	return true
 }
 
-// nobodySees reports whether none of the nodes sees n alive.
+// nobodySees reports whether none of the others considers n alive.
 func nobodySees(n *node, others ...*node) bool {
 	for _, o := range others {
 		if o.Alive(n.cfg.ID) {
@@ -184,10 +184,10 @@ func nobodySees(n *node, others ...*node) bool {
 	return true
 }
 
-// pass lets virtual time pass.
+// sleep advances virtual time by d.
 func (w *world) pass(d time.Duration) { time.Sleep(d) }
 
-// within waits in virtual time until cond holds.
+// waitFor waits until cond is true, and returns the virtual time that this took. It fails the test after d.
 func (w *world) within(d time.Duration, what string, cond func() bool) time.Duration {
 	w.t.Helper()
 	began := time.Now()
@@ -201,7 +201,7 @@ func (w *world) within(d time.Duration, what string, cond func() bool) time.Dura
 	return time.Since(began)
 }
 
-// dump logs what each node believes.
+// dumpState logs each node's readiness and peer list.
 func (w *world) dump() {
 	for _, n := range w.nodes {
 		ready, why := n.Ready()
@@ -212,7 +212,7 @@ func (w *world) dump() {
 	}
 }
 
-// peerOf returns what n knows of another node.
+// peerOf returns n's entry for the node other.
 func peerOf(n, other *node) membership.Peer {
 	n.w.t.Helper()
 	for _, p := range n.Peers() {
@@ -224,7 +224,7 @@ func peerOf(n, other *node) membership.Peer {
 	return membership.Peer{}
 }
 
-// knowStart reports whether all know n by its present start.
+// allKnowStart reports whether all the others know the current start number of n.
 func knowStart(n *node, others ...*node) bool {
 	for _, o := range others {
 		if peerOf(o, n).Start != n.cfg.Start {

@@ -57,7 +57,7 @@ func TestMetadataSurvives(t *testing.T) {
 	})
 }
 
-// The bytes are spoken between versions: a change of them is a new version.
+// Different releases exchange these bytes, so changing them requires a new encoding version.
 func TestMetadataBytes(t *testing.T) {
 	m := metadata{
 		id: 0xa1, start: 7, cluster: ring.ClusterID{1, 2}, digest: 9, weight: 3,
@@ -197,7 +197,7 @@ func TestPeersSurvive(t *testing.T) {
 			t.Fatalf("decoded %+v, %v; want %+v", got, err, peers)
 		}
 		for i, want := range peers {
-			// Of what changes all the time nothing is kept.
+			// Volatile fields are not stored.
 			want.State, want.ViewDigest, want.bootstraps = Dead, 0, false
 			if got[i] != want {
 				t.Fatalf("decoded %+v, want %+v", got[i], want)

@@ -15,80 +15,79 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Config says who a node is and how it gossips. Fields without a stated
-// default must be set.
+// Config holds a node's identity and gossip settings. Fields without a documented default are required.
 type Config struct {
-	Name  string    // the operator's name for the node: [A-Za-z0-9._-]{1,64}
-	ID    kv.NodeID // of the data directory
-	Start uint64    // the start of the process, counted durably
+	Name  string    // node name chosen by the operator: [A-Za-z0-9._-]{1,64}
+	ID    kv.NodeID // node id stored in the data directory
+	Start uint64    // start number: a durable counter that increases with each process start
 
-	// Bind is where gossip listens, for packets and streams: an IP address and a
-	// port, 0 for any. It is not used if Transport is set.
+	// Bind is the IP address and port on which gossip listens for UDP and TCP. Port 0 picks a free port. Bind
+	// is ignored if Transport is set.
 	Bind string
-	// Advertise is where other nodes reach Bind. Default: Bind itself, or a
-	// private address of this host if Bind is unspecified; port 0 is Bind's.
+	// Advertise is the address at which other nodes reach Bind. The default is Bind or, if Bind's IP address
+	// is unspecified, a private address of this host. Port 0 means the port of Bind.
 	Advertise string
-	// PeerAddress is where other nodes reach this one's peer transport, and
-	// ClientURL where clients do; ClientURL may be empty.
+	// PeerAddress is the address of this node's peer transport, and ClientURL is the URL for clients.
+	// ClientURL may be empty.
 	PeerAddress, ClientURL string
-	// Zone and Weight go into the first layout, if this node is part of it. A
-	// node of weight 0 owns nothing.
+	// Zone and Weight are used if this node becomes a member of the cluster's first layout. A node with
+	// weight 0 owns no partitions.
 	Zone   string
 	Weight uint32
 
-	// Seeds are addresses, host:port, at which members may be found at first. A
-	// node that knows none waits to be found.
+	// Seeds are the gossip addresses (host:port) at which this node first looks for members. A node that
+	// knows no addresses waits for others to contact it.
 	Seeds []string
-	// Secrets are shared by all nodes of the cluster: the first encrypts what this node
-	// says, until [Gossip.Use] is given others.
+	// Secrets are the cluster secrets, which all nodes share. The first one encrypts outgoing gossip.
+	// [Gossip.SetSecrets] replaces them.
 	Secrets secret.Set
-	// Random returns uniform numbers. It must be safe for concurrent use.
+	// Random returns uniformly distributed numbers. It must be safe for concurrent use.
 	Random func() uint64
-	// Peers keeps the addresses of all nodes ever seen over restarts.
+	// Peers stores the addresses of the other nodes across restarts.
 	Peers PeerStore
 
-	// Gone reports, at once, whether a node never comes back under its id. Names that
-	// such nodes had are free. Default: nobody is gone.
+	// IsGone reports whether a node id has been permanently removed from the cluster, which frees that node's
+	// name. It must not block. By default, no id is gone.
 	Gone func(kv.NodeID) bool
 
-	// Shared says that a member has the name, too, and this node is to take its place.
-	// The name must not be longer than [MaxShared].
+	// SharesName means that this node is replacing a member with the same name. The name must not be longer
+	// than [MaxSharedNameLen].
 	Shared bool
-	// Curious has a node whose name a member has learn the layout before it ends for
-	// that: started again, it knows whose place it may take.
+	// LearnLayoutFirst applies if this node's name belongs to a member. The node then stores the layout
+	// before it stops because of the conflict, so that its next start knows which member it may replace.
 	Curious bool
 
-	// Bootstrap makes this node, unless it has a layout, make the cluster and its
-	// first layout of the given number of partitions, once Expect nodes are
-	// alive, itself included. Exactly one node of a cluster is ever given it.
+	// Bootstrap makes this node create a new cluster, unless it already knows a layout. It waits until Expect
+	// nodes are alive, including itself, and creates a first layout with Partitions partitions. Bootstrap
+	// must be set on exactly one node of a cluster.
 	Bootstrap  bool
 	Expect     int
 	Partitions int
 
-	// Transport carries the gossip. Default: sockets at Bind. Start takes it
-	// over, also if it fails.
+	// Transport carries the gossip. The default is UDP and TCP sockets on Bind. Start takes ownership of it,
+	// even if Start fails.
 	Transport memberlist.NodeAwareTransport
-	// Log default: none.
+	// Log receives log messages. By default they are discarded.
 	Log *zap.Logger
 }
 
-// PeerStore keeps one small blob. What it loses costs time, not safety: the
-// node finds the others by its seeds again.
+// PeerStore persists the encoded list of known peers. Losing the list is safe, because the node can find the
+// others again through its seeds.
 type PeerStore interface {
-	LoadPeers() ([]byte, error) // nil if there is none
+	LoadPeers() ([]byte, error) // returns nil if nothing has been saved
 	SavePeers(b []byte) error
 }
 
-// ConfigError says what is wrong with a configuration, and what would be right.
+// ConfigError reports an invalid [Config]. Its message says how to correct it.
 type ConfigError struct{ Err error }
 
-// Error returns what Err says.
+// Error returns the message of e.Err.
 func (e *ConfigError) Error() string { return e.Err.Error() }
 
 // Unwrap returns Err.
 func (e *ConfigError) Unwrap() error { return e.Err }
 
-// validate completes the configuration or says what is wrong with it.
+// validate fills in defaults, and returns a [*ConfigError] if the configuration is invalid.
 func (c *Config) validate() error {
 	if err := c.complete(); err != nil {
 		return &ConfigError{err}
@@ -139,8 +138,8 @@ func (c *Config) validateAddresses() error {
 	return nil
 }
 
-// validateSelf checks what others will be told, by the rules of the layout that
-// it may become part of.
+// validateSelf checks the values that this node announces. They must satisfy the rules for layout members,
+// because the node may become one.
 func (c *Config) validateSelf() error {
 	probe := ring.ClusterID{1}
 	partitions := 1
@@ -160,7 +159,7 @@ func (c *Config) validateSelf() error {
 	return nil
 }
 
-// metadata returns what the node says of itself before it knows anything.
+// initialMetadata returns the part of this node's announced metadata that comes from its configuration.
 func (c *Config) metadata() metadata {
 	return metadata{
 		id:          c.ID,
@@ -172,22 +171,22 @@ func (c *Config) metadata() metadata {
 	}
 }
 
-// protocolLabel stands before every packet and stream, so that the gossip of
-// other programs, and of an incompatible Starling, is told apart.
+// protocolLabel prefixes every gossip packet and stream, so that memberlist rejects traffic from other
+// programs and from incompatible versions of Starling.
 const protocolLabel = "starling/1"
 
-// Bounds of time that are not memberlist's own.
+// These timeouts replace memberlist's defaults.
 const (
-	// connectTimeout bounds the making of a connection. It is short so that an
-	// attempt that began just before a partition healed does not hold up the next.
+	// connectTimeout limits the time to establish a connection. It is short so that an attempt that began
+	// just before a network partition healed does not delay the next attempt.
 	connectTimeout = time.Second
-	// streamTimeout bounds each direction of an exchange of states.
+	// streamTimeout limits each direction of a state exchange with another node.
 	streamTimeout = 5 * time.Second
 )
 
-// listConfig is memberlist's configuration. What it does not set is memberlist's
-// default for a local network: a probe each second, and a node that does not
-// answer is declared dead after some 5 to 8 s, faults of the prober considered.
+// memberlistConfig returns the configuration for memberlist, based on its LAN defaults. With these, a node
+// sends one probe a second, and an unresponsive node is declared dead after about 5 to 8 seconds, allowing
+// for problems at the probing node.
 func (c *Config) listConfig() (*memberlist.Config, error) {
 	keys := gossipKeys(c.Secrets)
 	ring, err := memberlist.NewKeyring(keys, keys[0])
@@ -199,22 +198,21 @@ func (c *Config) listConfig() (*memberlist.Config, error) {
 	lc.Keyring = ring
 	lc.Label = protocolLabel
 	lc.TCPTimeout = streamTimeout
-	// States are sent seldom, and what is never compressed need not expand.
+	// State exchanges are rare, so compression would gain little, and received data need not be decompressed.
 	lc.EnableCompression = false
-	// Fewer others to confirm a suspicion than three, as in the smaller part of a
-	// cut, then only double the time to a verdict, instead of six times.
+	// A suspicion that fewer than three nodes confirm, as on the minority side of a network partition, takes
+	// at most twice the minimum timeout. The default is six times.
 	lc.SuspicionMaxTimeoutMult = 2
-	// Sent four times, as by default, the news of 4 of 4,000 restarts in a cluster
-	// of five missed a node, until the next exchange of states; sent six times,
-	// that of none.
+	// In a test of 4,000 restarts in a five-node cluster, the default of 4 left some node unaware of a
+	// restart four times, until the next state exchange. With 6, that never happened.
 	lc.RetransmitMult = 6
-	// A node that comes back with another address is let in as soon as the old
-	// one is dead; that it is the same node, its id says.
+	// Accept a node at a new address as soon as its old address is declared dead. The node id shows whether
+	// it is the same node.
 	lc.DeadNodeReclaimTime = time.Millisecond
 	return lc, nil
 }
 
-// sockets opens the real transport, and completes lc by its address.
+// openSockets opens the UDP and TCP sockets for gossip, and sets the bind and advertise addresses in lc.
 func (c *Config) sockets(lc *memberlist.Config) (*memberlist.NetTransport, error) {
 	bind := netip.MustParseAddrPort(c.Bind)
 	nc := &memberlist.NetTransportConfig{
@@ -223,7 +221,7 @@ func (c *Config) sockets(lc *memberlist.Config) (*memberlist.NetTransport, error
 		Logger:    lc.Logger,
 	}
 	t, err := memberlist.NewNetTransport(nc)
-	// A port that is free for streams may be taken for packets.
+	// An automatically chosen TCP port may be in use for UDP, so try again.
 	for try := 1; err != nil && bind.Port() == 0 && try < 10; try++ {
 		t, err = memberlist.NewNetTransport(nc)
 	}

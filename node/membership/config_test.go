@@ -31,7 +31,7 @@ func TestConfigIsValidated(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		change func(*Config)
-		want   string // part of the error; empty: none
+		want   string // substring of the expected error; empty if the configuration is valid
 	}{
 		{"as it is", func(*Config) {}, ""},
 		{"no randomness", func(c *Config) { c.Random = nil }, "Random"},
@@ -75,7 +75,8 @@ func TestGossipKeys(t *testing.T) {
 	}
 }
 
-// Whatever the ring held, it has the wanted keys in their order, while others read it.
+// replaceKeys leaves exactly the wanted keys in order, whatever the keyring held before, and does not modify
+// a key slice that a reader still holds.
 func TestRekey(t *testing.T) {
 	all := gossipKeys(secret.Set{[]byte("a"), []byte("b"), []byte("c"), []byte("d")})
 	ring, err := memberlist.NewKeyring(all[:1], all[0])

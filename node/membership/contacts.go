@@ -11,17 +11,16 @@ import (
 	"go.uber.org/zap"
 )
 
-// contacts keeps this node in touch with all others: it exchanges states with
-// those that memberlist has given up, those whose view differs, those of which
-// it is in doubt, and with the seeds. memberlist alone forgets a node for good
-// after half a minute.
+// contactLoop keeps this node in touch with all others, because memberlist forgets a dead node for good after
+// 30 seconds. It starts state exchanges with the seeds, with nodes that are not alive, with nodes whose view
+// of the layouts differs, and with nodes for which either side's information may be stale.
 type contacts struct {
 	*Gossip
 	agenda  *agenda
-	reached map[string]bool // seeds that have answered
+	reached map[string]bool // seeds that have replied at least once
 	ended   chan contactEnd
 	busy    int
-	started bool // all that was known at the start has been planned
+	started bool // whether the addresses known at startup have been scheduled
 	alone   trouble
 }
 
@@ -30,7 +29,8 @@ type contactEnd struct {
 	err     error
 }
 
-// Causes of a contact that are no digest.
+// These are the fixed values of [contactRequest.cause]. For a node whose view differs, the cause is derived
+// from the two view digests.
 const (
 	causeMissing = 0
 	causeDoubt   = 1
@@ -67,7 +67,7 @@ func (g *Gossip) keepContact() {
 	}
 }
 
-// wants returns every address that should be contacted now, each once.
+// wantedContacts returns the addresses that need a state exchange, without duplicates.
 func (c *contacts) wants() []want {
 	roster, digest := c.table.roster(), c.views.Durable().Digest()
 	live := roster.live()
@@ -122,19 +122,20 @@ func (c *contacts) finish(end contactEnd) {
 	}
 }
 
-// isolated says in words for the operator why this node stays alone.
+// explainIsolation returns a message that tells the operator why this node cannot reach any other, given the
+// error of its last attempt.
 func isolated(address string, err error) string {
 	text := err.Error()
 	if strings.Contains(text, "no installed keys could decrypt") {
 		return fmt.Sprintf("the node at %s has another cluster secret: give all nodes of a cluster the same one", address)
 	}
-	if _, first, many := strings.Cut(text, "* "); many { // memberlist makes a list of even one error
+	if _, first, many := strings.Cut(text, "* "); many { // memberlist formats even a single error as a list
 		text, _, _ = strings.Cut(first, "\n")
 	}
 	return fmt.Sprintf("no member could be reached or the cluster secret differs; the last attempt, at %s: %s", address, text)
 }
 
-// contact exchanges states with the node at address.
+// exchangeState performs a memberlist state exchange (push/pull) with the node at address.
 func (g *Gossip) contact(address string) error {
 	g.stats.contacts.Add(1)
 	found, err := g.resolve(address)
@@ -147,8 +148,8 @@ func (g *Gossip) contact(address string) error {
 	return err
 }
 
-// resolve looks an address up within connectTimeout. memberlist would do it
-// without any bound.
+// lookupAddress resolves the host name in address, taking at most connectTimeout. Memberlist's own lookup has
+// no timeout.
 func (g *Gossip) resolve(address string) ([]string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil || net.ParseIP(host) != nil {
@@ -163,21 +164,21 @@ func (g *Gossip) resolve(address string) ([]string, error) {
 	return found, err
 }
 
-// doubts are the nodes of which this one does not know whether both have the
-// same picture of each other. They are safe for concurrent use.
+// staleTracker records the live nodes for which gossip information may be out of date, either here or on that
+// node. A direct state exchange corrects this. It is safe for concurrent use.
 type doubts struct {
 	mu       sync.Mutex
-	newer    map[string]announcement // heard of, and perhaps passed over by memberlist; by handle
-	unlisted map[string]bool         // nodes that do not list this one as it is; by handle
+	newer    map[string]announcement // restarts that memberlist may have ignored, by gossip name
+	unlisted map[string]bool         // gossip names of the nodes that do not list this process as alive
 }
 
-// announcement is one start of a node, and where it is.
+// announcement holds the start number and gossip address that a node has announced.
 type announcement struct {
 	start   uint64
 	address string
 }
 
-// heard says that the named node has been announced.
+// noteAnnouncement records that the named node has announced a restart.
 func (d *doubts) heard(name string, l announcement) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -187,7 +188,7 @@ func (d *doubts) heard(name string, l announcement) {
 	d.newer[name] = l
 }
 
-// listed says whether the named node lists this one as it is.
+// noteListing records whether the named node lists this process as alive.
 func (d *doubts) listed(name string, yes bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -201,7 +202,8 @@ func (d *doubts) listed(name string, yes bool) {
 	}
 }
 
-// about returns where to find out about a live node, if there is doubt.
+// staleAddress reports whether information about the live node p, or p's information about this node, may be
+// stale. If so, it also returns the address to contact.
 func (d *doubts) about(p Peer) (address string, doubtful bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// delegate is what memberlist calls. NotifyAlive and the events come under its
-// lock: they must neither wait nor call it back.
+// delegate implements memberlist's callback interfaces. Memberlist holds its lock while it calls NotifyAlive
+// and the event methods, so these must not block or call into memberlist.
 type delegate struct{ *Gossip }
 
 var (
@@ -24,7 +24,7 @@ var (
 	_ memberlist.EventDelegate = delegate{}
 )
 
-// NodeMeta returns what this node says of itself.
+// NodeMeta returns this node's encoded metadata, and records it as announced.
 func (d delegate) NodeMeta(int) []byte {
 	b := d.metadata().encode()
 	s := string(b)
@@ -32,14 +32,14 @@ func (d delegate) NodeMeta(int) []byte {
 	return b
 }
 
-// NotifyMsg takes in what another node sent to this one alone.
+// NotifyMsg handles a user message that another node sent directly to this one.
 func (d delegate) NotifyMsg(b []byte) { d.calls.arrived(b) }
 
-// GetBroadcasts returns nothing to send.
+// GetBroadcasts returns nil, because this package broadcasts no user messages.
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }
 
-// NotifyAlive refuses a node that does not fit: every announcement of one, at
-// first or second hand, passes here.
+// NotifyAlive returns an error if the announced node must not be admitted. Memberlist calls it for every
+// announcement, whether it comes from the node itself or is relayed.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, err := decodeMetadata(n.Meta)
 	if err == nil {
@@ -51,9 +51,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		return r
 	}
 	if n.Name == d.cfg.handle() && m.id != d.cfg.ID && n.Address() == d.address {
-		// Whoever had the name here before has ended. memberlist outbids what it last
-		// announced, which the others would go by for ever: the answers to their probes
-		// come from here.
+		// This announcement is from an earlier node that had our name and address. Accepting it makes
+		// memberlist refute it with a higher incarnation number. Otherwise the other nodes would consider the
+		// earlier node alive forever, because we answer their probes.
 		return nil
 	}
 	roster := d.table.roster()
@@ -61,9 +61,8 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.refused(r)
 		return r
 	}
-	// memberlist starts to count announcements anew with each start of a node, and
-	// may pass over this one for an old one of that number. If it does, the node
-	// itself can tell it better.
+	// Memberlist's incarnation numbers restart with each process, so it may discard this announcement of a
+	// restart as a duplicate of an old one. Schedule a state exchange with the node in case that happens.
 	if before, ok := roster.named(n.Name); ok && before.State == Alive && before.Start < m.start {
 		d.doubts.heard(n.Name, announcement{m.start, n.Address()})
 		notify.Set(d.contactsChanged)
@@ -71,7 +70,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	return nil
 }
 
-// checkAddress refuses an address that cannot be one node's.
+// checkAddress returns an error unless n has a unicast IP address and a port.
 func checkAddress(n *memberlist.Node) error {
 	ip, ok := netip.AddrFromSlice(n.Addr)
 	if !ok || ip.IsUnspecified() || ip.IsMulticast() || n.Port == 0 {
@@ -80,9 +79,8 @@ func checkAddress(n *memberlist.Node) error {
 	return nil
 }
 
-// NotifyMerge refuses everything that another node brings if it is of another
-// cluster, what it says of dead nodes included: their names may be those of
-// nodes of this cluster.
+// NotifyMerge rejects a whole state exchange if it lists a live node of another cluster. Even its entries for
+// dead nodes must not be merged, because their names may match nodes of this cluster.
 func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 	for _, n := range nodes {
 		if n.State != memberlist.StateAlive {
@@ -90,7 +88,7 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 		}
 		m, err := decodeMetadata(n.Meta)
 		if err != nil {
-			continue // NotifyAlive refuses it
+			continue // NotifyAlive rejects this node later
 		}
 		if r := d.identity().judgeCluster(n.Name, m.cluster, d.table.roster()); r != nil {
 			d.refused(r)
@@ -100,16 +98,16 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 	return nil
 }
 
-// NotifyJoin takes in a node that is alive, for the first time or again.
+// NotifyJoin records a node that is new or has come back.
 func (d delegate) NotifyJoin(n *memberlist.Node) { d.take(n) }
 
-// NotifyUpdate takes in what a node newly says of itself.
+// NotifyUpdate records a node's changed metadata.
 func (d delegate) NotifyUpdate(n *memberlist.Node) { d.take(n) }
 
 func (d delegate) take(n *memberlist.Node) {
 	m, err := decodeMetadata(n.Meta)
 	if err != nil || n.Name == d.cfg.handle() {
-		return // NotifyAlive let none such in; this node keeps its own entry
+		return // NotifyAlive has rejected bad metadata, and refreshSelf maintains our own entry
 	}
 	p := newPeer(n.Name, n.Address(), m)
 	if before, ok := d.table.roster().named(n.Name); !ok || before.State != Alive {
@@ -122,7 +120,7 @@ func (d delegate) take(n *memberlist.Node) {
 	notify.Set(d.peersChanged)
 }
 
-// NotifyLeave takes notice that a node has left or does not answer.
+// NotifyLeave records that a node has left or has stopped responding.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if n.Name == d.cfg.handle() {
 		return
@@ -134,15 +132,14 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	notify.Set(d.contactsChanged)
 }
 
-// encodedView is a view's encoding, kept because it is handed out often.
+// encodedView caches the encoding of a view, which many state exchanges send.
 type encodedView struct {
 	digest uint64
 	bytes  []byte
 }
 
-// LocalState returns what this node shares with one that it meets: the whole view only if
-// somebody may lack some of it, who meets this node for the first time or says that it has
-// another one.
+// LocalState returns this node's half of a state exchange. It includes the whole view only if the receiver
+// may need it: during a join, or while some live node announces a different view digest.
 func (d delegate) LocalState(join bool) []byte {
 	view, live := d.views.Durable(), d.table.roster().live()
 	s := sharedState{sender: d.self(), digest: view.Digest(), live: bindings(live)}
@@ -153,8 +150,8 @@ func (d delegate) LocalState(join bool) []byte {
 	return s.encode()
 }
 
-// encodeView returns the encoded view, or nothing if it is too large to be
-// shared: it then spreads by the requests that are refused for want of it.
+// encodeView returns the encoded view, or nil if it is too large for gossip. Such a view still spreads,
+// because a replica returns its view when it rejects a request that was made with a different one.
 func (d delegate) encodeView(view ring.View) []byte {
 	if e := d.encoded.Load(); e != nil && e.digest == view.Digest() {
 		return e.bytes
@@ -171,7 +168,8 @@ func (d delegate) encodeView(view ring.View) []byte {
 	return e.bytes
 }
 
-// MergeRemoteState takes in what a node shared that this one met.
+// MergeRemoteState handles the other node's half of a state exchange. It checks for conflicts over this
+// node's name or id, and queues any new layouts for learning.
 func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	s, err := decodeState(b)
 	if err != nil {
@@ -187,7 +185,7 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 		return
 	}
 	if own.isGone(s.sender.id) {
-		d.refused(refuseGone(s.sender.name, s.sender.id)) // what it knows of layouts may be its own alone
+		d.refused(refuseGone(s.sender.name, s.sender.id)) // a removed node may have created layouts on its own
 		return
 	}
 	view, merged := d.newerView(s)
@@ -202,7 +200,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	if view.Newest() == nil {
 		return
 	}
-	// A member learns who took its place, so that it knows that it is gone.
+	// Stop without learning a view that gives our name or id to another node. A member does learn it, so that
+	// it knows that it has been replaced.
 	if err := own.under(merged).deposed(); err != nil && !own.isMember() && !d.cfg.Curious {
 		d.fail(err)
 		return
@@ -210,8 +209,8 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	d.arrived.put(view)
 }
 
-// newerView returns the view that a node shared, if it may be learnt and differs from this
-// node's, and what both come to. Else the views are empty.
+// newerView returns the view in s, and the result of merging it with this node's view. Both are empty if s
+// has no view, has the same view as this node, or has one that must not be learned.
 func (d delegate) newerView(s sharedState) (view, merged ring.View) {
 	if len(s.view) == 0 || s.digest == d.views.Durable().Digest() {
 		return ring.View{}, ring.View{}
@@ -235,15 +234,16 @@ func (d delegate) newerView(s sharedState) (view, merged ring.View) {
 	return view, merged
 }
 
-// inbox holds the views that have arrived, merged into one: what comes faster
-// than it can be stored takes no more room.
+// viewInbox holds the received views that are waiting to be stored. It merges them into one, so its size
+// stays bounded even if views arrive faster than the disk stores them.
 type inbox struct {
 	mu      sync.Mutex
 	view    ring.View
 	changed chan struct{}
 }
 
-// put adds a view. One that cannot be merged is left out: it comes again.
+// addView merges v into the inbox. It drops a view that cannot be merged, because gossip will deliver it
+// again.
 func (i *inbox) put(v ring.View) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -261,8 +261,8 @@ func (i *inbox) take() ring.View {
 	return v
 }
 
-// learn makes the views that arrive this node's own. It may wait for the disk,
-// which memberlist's goroutines may not.
+// learnViews stores the views that arrive in the inbox, until Close. It runs on its own goroutine, because
+// memberlist's goroutines must not wait for the disk.
 func (g *Gossip) learn() {
 	for {
 		select {

@@ -19,27 +19,27 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Gossip is one node's part in the gossip of its cluster. It is safe for
-// concurrent use; what reads it never waits for the network or the disk.
+// Gossip runs the gossip protocol for one node. It is safe for concurrent use, and its query methods never
+// wait for the network or the disk.
 type Gossip struct {
 	cfg     Config
 	log     *zap.Logger
 	views   *Views
-	table   *table // all nodes ever seen, this one included
+	table   *table // every node seen so far, including this one
 	list    *memberlist.Memberlist
 	guard   *guard
 	keys    *memberlist.Keyring
-	address string // of gossip, as advertised
+	address string // advertised gossip address, host:port
 
 	fatal     chan error
-	failure   atomic.Pointer[error]  // the first fatal one
-	isolation atomic.Pointer[string] // why no other node is in reach
-	waiting   atomic.Pointer[string] // what bootstrap waits for
+	failure   atomic.Pointer[error]  // first fatal error, or nil
+	isolation atomic.Pointer[string] // explains why no other node is reachable, or nil
+	waiting   atomic.Pointer[string] // explains what bootstrap is waiting for
 	leaving   atomic.Bool
 
-	announced atomic.Pointer[string] // metadata that memberlist has been given
+	announced atomic.Pointer[string] // encoded metadata that was last given to memberlist
 	encoded   atomic.Pointer[encodedView]
-	arrived   inbox // views to be learnt
+	arrived   inbox // received views that are waiting to be stored
 	doubts    doubts
 	refusals  ledger
 	stats     counters
@@ -48,16 +48,16 @@ type Gossip struct {
 
 	metadataChanged, contactsChanged, peersChanged chan struct{}
 
-	ctx     context.Context // of everything that Close ends
+	ctx     context.Context // canceled by Close to stop the background goroutines
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 	closing atomic.Bool
 	closed  chan struct{}
 }
 
-// Start joins the gossip and returns without waiting for others. It fails if
-// the configuration makes no sense, the address is in use, or the layout says
-// that this node is not who it claims to be ([*IdentityError]).
+// Start starts gossiping, and returns without waiting for other nodes. It fails if the configuration is
+// invalid or the address is in use. It returns an [*IdentityError] if the stored layout assigns this node's
+// name or id to another node.
 func Start(cfg Config, views *Views) (*Gossip, error) {
 	g, err := newGossip(cfg, views)
 	if err != nil {
@@ -105,7 +105,7 @@ func newGossip(cfg Config, views *Views) (*Gossip, error) {
 	return g, nil
 }
 
-// listen starts memberlist over the transport.
+// startMemberlist sets up the transport and starts memberlist on it.
 func (g *Gossip) listen() error {
 	lc, err := g.cfg.listConfig()
 	if err != nil {
@@ -133,18 +133,18 @@ func (g *Gossip) listen() error {
 	return nil
 }
 
-// Address returns where others reach this node's gossip, host:port.
+// Address returns this node's advertised gossip address, as host:port.
 func (g *Gossip) Address() string { return g.address }
 
-// Alive reports whether a node seems alive; this one is. It is a belief: a
-// suspicion alone is no reason not to try.
+// Alive reports whether gossip considers a node alive. This node itself counts as alive. The result may be
+// wrong, so callers should not give up on a node only because it is false.
 func (g *Gossip) Alive(id kv.NodeID) bool {
 	p, ok := g.table.roster().identified(id)
 	return ok && p.State == Alive
 }
 
-// Peers returns all nodes ever seen, this one included, by name. One that was seen under
-// an alias, too, is there once.
+// Peers returns every node seen so far, including this one, sorted by name. A node that has gossiped under an
+// alias and later under its plain name is listed once.
 func (g *Gossip) Peers() []Peer {
 	r := g.table.roster()
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool {
@@ -153,9 +153,9 @@ func (g *Gossip) Peers() []Peer {
 	})
 }
 
-// Resolve returns where the peer transport of a node was last heard to listen,
-// host:port: by gossip or, for a node never met, by the newest layout that has
-// it. It returns false if neither knows the node.
+// Resolve returns the address (host:port) of a node's peer transport. It uses the node's latest announcement
+// or, if gossip has never seen the node, the newest layout that contains it. It returns false if the node is
+// unknown.
 func (g *Gossip) Resolve(id kv.NodeID) (address string, ok bool) {
 	if p, ok := g.table.roster().identified(id); ok {
 		return p.PeerAddress, true
@@ -164,9 +164,8 @@ func (g *Gossip) Resolve(id kv.NodeID) (address string, ok bool) {
 	return m.Address, ok
 }
 
-// Ready reports whether this node can take requests, as a member of the layout
-// or not: whether it is in a cluster and knows a layout, durably. If not, it
-// says why.
+// Ready reports whether this node can serve requests, and gives the reason if it cannot. The node must belong
+// to a cluster and have durably stored a layout, but need not be a member of that layout.
 func (g *Gossip) Ready() (ready bool, reason string) {
 	if err := g.failure.Load(); err != nil {
 		return false, (*err).Error()
@@ -195,19 +194,20 @@ func (g *Gossip) Alone() bool { return g.alone() }
 
 func (g *Gossip) alone() bool { return len(g.table.roster().live()) == 1 }
 
-// Fatal returns a channel that receives an error, once, if this node must stop:
-// an [*IdentityError].
+// Fatal returns a channel that receives one error if this node must stop. The error is an [*IdentityError],
+// or the error passed to [Gossip.Yield].
 func (g *Gossip) Fatal() <-chan error { return g.fatal }
 
-// fail stops this node from serving, for the first reason that comes.
+// reportFatal marks this node as not ready, and sends err to the Fatal channel. Only the first call has an
+// effect.
 func (g *Gossip) fail(err error) {
 	if g.failure.CompareAndSwap(nil, &err) {
-		g.log.Info("this node must stop", zap.Error(err)) // whoever started it decides what that means
+		g.log.Info("this node must stop", zap.Error(err)) // the receiver of Fatal decides how severe this is
 		g.fatal <- err
 	}
 }
 
-// identity returns who this node is by now.
+// currentIdentity returns this node's identity, with its current cluster and layouts.
 func (g *Gossip) identity() identity {
 	i := identity{name: g.cfg.Name, shared: g.cfg.Shared, id: g.cfg.ID, gone: g.cfg.Gone}.under(g.views.Current())
 	i.cluster, _ = g.views.Cluster()
@@ -221,8 +221,9 @@ func newest(v ring.View) *ring.Layout {
 	return nil
 }
 
-// metadata returns what this node says of itself by now. The view is read
-// first: where it is not empty, the node is bound.
+// currentMetadata returns the metadata that this node should announce. It reads the view before the cluster
+// id. A node is bound to a cluster before it stores a view, so the result never has a view digest without a
+// cluster id.
 func (g *Gossip) metadata() metadata {
 	m := g.cfg.metadata()
 	m.digest = g.views.Durable().Digest()
@@ -233,7 +234,8 @@ func (g *Gossip) metadata() metadata {
 	return m
 }
 
-// viewChanged takes notice of a view that has grown.
+// viewChanged reacts to a new durable view. It checks this node's identity against the view, and wakes the
+// goroutines that announce and spread the view.
 func (g *Gossip) viewChanged() {
 	if err := g.identity().deposed(); err != nil {
 		g.fail(err)
@@ -243,7 +245,7 @@ func (g *Gossip) viewChanged() {
 	notify.Set(g.contactsChanged)
 }
 
-// self returns this start of this node.
+// selfBinding returns the gossip name, id and start number of this process.
 func (g *Gossip) self() binding {
 	return binding{name: g.cfg.handle(), id: g.cfg.ID, start: g.cfg.Start}
 }
@@ -252,11 +254,11 @@ func (g *Gossip) refreshSelf() {
 	g.table.refresh(g.cfg.handle(), func() Peer { return newPeer(g.cfg.handle(), g.address, g.metadata()) })
 }
 
-// announceTimeout bounds how long memberlist is given to send an announcement
-// on its way; it stays queued after that.
+// announceTimeout limits the wait for memberlist to broadcast an announcement. After the timeout, the
+// announcement stays queued.
 const announceTimeout = time.Second
 
-// announce tells the others what this node says of itself whenever it changes.
+// runAnnouncer broadcasts this node's metadata whenever it changes, until Close.
 func (g *Gossip) announce() {
 	for {
 		select {
@@ -279,17 +281,18 @@ func (g *Gossip) update(timeout time.Duration) {
 	}
 }
 
-// Bounds of the stages of Close that wait for the network.
+// These timeouts limit the two steps of Close that wait for the network.
 const (
 	sayLeaving = 500 * time.Millisecond
 	sayGone    = time.Second
 )
 
-// Close tells the others that this node leaves on purpose, which takes nothing
-// from it: it remains a member of the layout. Then it ends all that Start
-// began, within some four seconds, unless the disk takes longer to store a view.
-// It is idempotent, and returns when all has ended, save a last probe of
-// memberlist's, which ends by itself within seconds and reaches nobody.
+// Close announces that this node is shutting down, and stops gossiping. The node remains a member of the
+// layout. Close takes at most about four seconds, unless the disk is slow to store a view. It may be called
+// more than once.
+//
+// When Close returns, all goroutines have ended, except possibly a final memberlist probe. That probe reaches
+// no other node, and ends within seconds.
 func (g *Gossip) Close() error {
 	if !g.closing.CompareAndSwap(false, true) {
 		<-g.closed
@@ -297,9 +300,9 @@ func (g *Gossip) Close() error {
 	}
 	defer close(g.closed)
 	g.cancel()
-	// A node that goes by another one's name says nothing: the others would take
-	// it for that one's word. An alias is nobody else's, and who is gone for good had its
-	// name until now.
+	// A node that is stopping because another node has its name must leave silently, or the others would
+	// think that the other node had left. Announcing is safe under an alias, which is unique, and for a
+	// removed node, which held the name rightfully until its removal.
 	if g.failure.Load() == nil || g.cfg.Shared || g.identity().isGone(g.cfg.ID) {
 		g.leaving.Store(true)
 		g.update(sayLeaving)

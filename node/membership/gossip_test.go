@@ -27,7 +27,7 @@ func TestOneWayCutHeals(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
 		for _, n := range nodes[1:] {
-			w.net.Cut(nodes[0].addr, n.addr) // it hears all, and is not heard
+			w.net.Cut(nodes[0].addr, n.addr) // node 0 can receive, but cannot send
 		}
 		w.within(30*time.Second, "it is taken for dead", func() bool { return nobodySees(nodes[0], nodes[1:]...) })
 		w.pass(3 * time.Minute)
@@ -58,7 +58,7 @@ func TestNodeThatLeavesIsNoticedAtOnce(t *testing.T) {
 		nodes := w.cluster(5)
 		leaver, rest := nodes[4], nodes[:4]
 		began := time.Now()
-		for range 2 { // the second time does nothing
+		for range 2 { // the second Close must do nothing
 			if err := leaver.Close(); err != nil {
 				t.Fatal(err)
 			}
@@ -95,7 +95,7 @@ func TestCloseIsBoundedUnderACut(t *testing.T) {
 func TestKilledNodeReturns(t *testing.T) {
 	for _, c := range []struct {
 		name  string
-		leave bool // without being killed
+		leave bool // shut down gracefully instead of being killed
 		away  time.Duration
 		move  bool
 	}{
@@ -121,7 +121,7 @@ func TestKilledNodeReturns(t *testing.T) {
 				if c.move {
 					back.addr, back.cfg.PeerAddress = addr(50), "10.0.0.50:7947"
 				}
-				back.cfg.Seeds = nil // it remembers the others
+				back.cfg.Seeds = nil // the node must rely on its stored peers
 				back.start()
 				took := w.within(15*time.Second, "all see this start of it", func() bool {
 					return allAlive(nodes...) && knowStart(back, nodes...)
@@ -145,7 +145,7 @@ func TestAllKilledReturn(t *testing.T) {
 			n.kill()
 		}
 		for _, n := range nodes {
-			n.start() // the first one with Bootstrap again
+			n.start() // the first node still has Bootstrap set
 		}
 		w.within(10*time.Second, "all see all alive", func() bool { return allAlive(nodes...) })
 		if !agree(nodes...) || nodes[0].views.Durable().Digest() != layout {
@@ -218,7 +218,7 @@ func TestResolve(t *testing.T) {
 		if at, ok := n.Resolve(0xdead); ok {
 			t.Errorf("a node that nobody knows is resolved to %s", at)
 		}
-		// The layout has a member that gossip has never met.
+		// Add a layout member that gossip has never seen.
 		next := nextLayout(t, n.views.Current(), func(members []ring.Member) []ring.Member {
 			return append(members, ring.Member{ID: 0xb1, Name: "stranger", Address: "10.0.0.77:7947", Weight: 1})
 		})

@@ -11,18 +11,17 @@ import (
 	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
-// maxStreams bounds the streams that others have open to this node. Beyond them those of
-// strangers end. memberlist has no such bound, and buffers up to 20 MiB of a stream before it
-// can tell whether its sender knows the secret.
+// maxStreams limits the incoming gossip connections. At the limit, connections from unknown addresses are
+// closed to make room. Memberlist has no such limit, and buffers up to 20 MiB per connection before it can
+// tell whether the sender knows the cluster secret.
 const maxStreams = 64
 
-// guard stands between memberlist and its transport. It bounds the streams of
-// others, bounds the time to connect, and ends all streams at Shutdown, so that
-// whoever waits for one does not wait longer.
+// guardedTransport wraps memberlist's transport. It limits the number of incoming connections and the time to
+// dial. Its Shutdown closes all connections, which unblocks the goroutines that are using them.
 type guard struct {
 	memberlist.NodeAwareTransport
 	incoming chan net.Conn
-	known    preauth.Known // where this node finds others
+	known    preauth.Known // addresses that this node has dialed successfully
 	lobby    *preauth.Lobby
 
 	done    chan struct{}
@@ -45,7 +44,7 @@ func newGuard(inner memberlist.NodeAwareTransport) *guard {
 	return g
 }
 
-// relay passes on the streams of others.
+// relayStreams forwards incoming connections to memberlist, until Shutdown.
 func (g *guard) relay() {
 	for {
 		select {
@@ -77,17 +76,17 @@ func (g *guard) admit(c *guardedConn) bool {
 	return !g.closed
 }
 
-// StreamCh returns the streams that others opened, within the bounds.
+// StreamCh returns the channel of admitted incoming connections.
 func (g *guard) StreamCh() <-chan net.Conn { return g.incoming }
 
-// DialTimeout opens a stream to addr; see DialAddressTimeout.
+// DialTimeout is like DialAddressTimeout, but takes a plain address.
 func (g *guard) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	return g.DialAddressTimeout(memberlist.Address{Addr: addr}, timeout)
 }
 
 var errClosed = errors.New("gossip is closed")
 
-// DialAddressTimeout opens a stream within connectTimeout, if not sooner.
+// DialAddressTimeout connects to addr. It waits for the shorter of timeout and connectTimeout.
 func (g *guard) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	c, err := g.NodeAwareTransport.DialAddressTimeout(addr, min(timeout, connectTimeout))
 	if err != nil {
@@ -102,7 +101,7 @@ func (g *guard) DialAddressTimeout(addr memberlist.Address, timeout time.Duratio
 	return guardedConn, nil
 }
 
-// Shutdown ends the transport and all its streams. It may be called again.
+// Shutdown closes the transport and all its connections. It may be called more than once.
 func (g *guard) Shutdown() error {
 	g.mu.Lock()
 	if g.closed {
@@ -116,20 +115,20 @@ func (g *guard) Shutdown() error {
 	}
 	g.mu.Unlock()
 	for _, c := range open {
-		_ = c.Close() // whatever becomes of them, they are at an end
+		_ = c.Close() // the connection is unusable afterwards, even if Close fails
 	}
-	// The listeners may wait for relay to take a last stream, so it ends last.
+	// Stop relayStreams last, because the listeners may be blocked handing it a connection.
 	err := g.NodeAwareTransport.Shutdown()
 	close(g.done)
 	g.relayed.Wait()
 	return err
 }
 
-// guardedConn is a stream that the guard knows of until it is closed.
+// guardedConn is a connection that a guardedTransport tracks until it is closed.
 type guardedConn struct {
 	net.Conn
 	guard *guard
-	guest *preauth.Guest // nil: this node has opened it
+	guest *preauth.Guest // nil for an outgoing connection
 }
 
 func (c *guardedConn) Close() error {

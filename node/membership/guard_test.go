@@ -11,11 +11,11 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// pipes is a transport whose streams a test makes.
+// pipeTransport is a fake transport whose connections are in-memory pipes.
 type pipes struct {
 	memberlist.NodeAwareTransport
 	streams chan net.Conn
-	dialled time.Duration // timeout of the last dial
+	dialled time.Duration // timeout passed to the most recent dial
 	far     net.Conn
 	shut    int
 }
@@ -31,7 +31,7 @@ func (p *pipes) DialAddressTimeout(_ memberlist.Address, timeout time.Duration) 
 
 func (p *pipes) Shutdown() error { p.shut++; return nil }
 
-// A stream that is one too many takes the place of another one that has not ended.
+// A connection beyond the limit evicts an open connection. Closed connections do not count toward the limit.
 func TestGuardBoundsStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipes{streams: make(chan net.Conn)}
@@ -46,7 +46,7 @@ func TestGuardBoundsStreams(t *testing.T) {
 		for range maxStreams - 1 {
 			open()
 		}
-		for range 2 { // closing it twice frees one place
+		for range 2 { // closing a connection twice must free only one slot
 			first.Close()
 		}
 		second, _ := open()
@@ -72,7 +72,7 @@ func TestGuardEndsStreams(t *testing.T) {
 		p := &pipes{streams: make(chan net.Conn)}
 		g := newGuard(p)
 		near, far := net.Pipe()
-		p.streams <- far // relayed to nobody
+		p.streams <- far // memberlist never accepts this connection
 		own, err := g.DialTimeout("x", time.Minute)
 		if err != nil {
 			t.Fatal(err)

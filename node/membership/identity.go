@@ -9,30 +9,30 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Reason says why another node is refused.
+// Reason identifies why gossip refused another node.
 type Reason uint8
 
-// The reasons of a refusal.
+// The reasons for refusing a node.
 const (
-	BadMetadata    Reason = iota // what came is nothing that a node of this generation says
-	ForeignCluster               // it belongs to another cluster
-	TakenName                    // its name belongs to another node
-	TakenID                      // its id belongs to another node: a copied directory
-	TooMany                      // more nodes than are supported
-	Gone                         // its id is gone for good
+	BadMetadata    Reason = iota // the node's metadata or state is malformed, or has an unknown version
+	ForeignCluster               // the node belongs to another cluster
+	TakenName                    // the node's name belongs to another node
+	TakenID                      // the node's id belongs to another node, so its data directory is a copy
+	TooMany                      // the limit on known nodes has been reached
+	Gone                         // the node's id was permanently removed from the cluster
 	reasons
 )
 
 var reasonNames = [reasons]string{"bad_metadata", "foreign_cluster", "taken_name", "taken_id", "too_many", "gone"}
 
-// String returns the reason as the label of a metric.
+// String returns the reason in the form used as a metric label.
 func (r Reason) String() string { return reasonNames[r] }
 
-// refusal is the error for a node that is not let in. Its text says how it
-// would be, to people on either side.
+// refusal is the error for a node that gossip does not admit. Its text explains the remedy, and makes sense
+// to the operator of either node.
 type refusal struct {
 	reason Reason
-	name   string // of the refused node, as it says
+	name   string // name that the refused node announced
 	text   string
 }
 
@@ -42,15 +42,15 @@ func refuse(reason Reason, name, format string, args ...any) *refusal {
 	return &refusal{reason: reason, name: name, text: fmt.Sprintf(format, args...)}
 }
 
-// IdentityError says that this node goes by a name or an id that belongs to
-// another one. It must stop, and never serve: the other one has the data.
+// IdentityError means that this node's name or id belongs to another node. This node must stop without
+// serving requests, because the other node has the data.
 type IdentityError struct {
-	Name   string    // that this node goes by
-	ID     kv.NodeID // that this node goes by
-	Holder string    // name of the other node: Name, or one that has the same id
-	HeldBy kv.NodeID // id of the other node: ID, or one that has the same name
-	Source string    // who says so: "the layout" or a node
-	Alive  bool      // a node says so that counts the other node as alive
+	Name   string    // this node's name
+	ID     kv.NodeID // this node's id
+	Holder string    // the other node's name; differs from Name if the conflict is over the id
+	HeldBy kv.NodeID // the other node's id; differs from ID if the conflict is over the name
+	Source string    // source of the information: "the layout" or "node NAME"
+	Alive  bool      // whether the source is a node that considers the other node alive
 }
 
 func (e *IdentityError) Error() string {
@@ -67,24 +67,24 @@ func (e *IdentityError) Error() string {
 		"start this one with an empty directory and --rejoin-empty", e.Name, e.HeldBy, e.Source, e.ID)
 }
 
-// Yield stops this node from serving, since another process, or another data
-// directory, is the node that it goes by. It leaves without a word: a farewell
-// would be taken for the other one's. why comes out of [Gossip.Fatal].
+// Yield stops this node from serving, because another process or data directory has taken over its identity.
+// [Gossip.Fatal] receives why. A later Close does not announce the shutdown, since the others would attribute
+// it to the other process.
 func (g *Gossip) Yield(why error) { g.fail(why) }
 
-// identity is who this node is and what it goes by in judging others. It is a
-// value: the functions here decide, and change nothing.
+// identity holds this node's name, id, cluster and layouts, which determine the nodes that it admits. Its
+// methods have no side effects.
 type identity struct {
 	name    string
-	shared  bool // with a member whose place it is to take
+	shared  bool // whether this node is replacing a member with the same name
 	id      kv.NodeID
-	cluster ring.ClusterID // bound to; zero: none
-	layout  *ring.Layout   // the newest active one; nil: none known
-	older   []*ring.Layout // the other active ones
+	cluster ring.ClusterID // cluster that this node is bound to; zero if none
+	layout  *ring.Layout   // newest active layout; nil if none is known
+	older   []*ring.Layout // the other active layouts
 	gone    func(kv.NodeID) bool
 }
 
-// under returns the identity by the layouts of a view.
+// withView returns a copy of i that uses the active layouts of v.
 func (i identity) under(v ring.View) identity {
 	i.layout, i.older = nil, nil
 	if active := v.Active(); len(active) > 0 {
@@ -93,19 +93,19 @@ func (i identity) under(v ring.View) identity {
 	return i
 }
 
-// isGone reports whether a node never comes back under its id.
+// isGone reports whether id has been permanently removed from the cluster.
 func (i identity) isGone(id kv.NodeID) bool { return i.gone != nil && i.gone(id) }
 
-// judge returns nil if a node that announces itself may be let in beside the
-// nodes of the roster. A name or id belongs to whom the layout binds it to, and
-// else to whoever is alive under it; to nobody who is gone.
+// checkNode returns a refusal if the announced node must not be admitted, given the known nodes in others. A
+// name or id belongs to the node that the layout assigns it to, or else to the live node that uses it. A
+// permanently removed node has no claim to its name.
 func (i identity) judge(handle string, m metadata, others *roster) *refusal {
 	if !isName(handle) {
 		return refuse(BadMetadata, "", "a node is named %q", handle)
 	}
 	name, shared := nameOf(handle, m.id)
 	if name == i.name && m.id == i.id {
-		return nil // perhaps as it was announced before
+		return nil // our own announcement, possibly from an earlier start
 	}
 	if err := m.check(); err != nil {
 		return refuse(BadMetadata, name, "%v", err)
@@ -134,7 +134,7 @@ func refuseGone(name string, id kv.NodeID) *refusal {
 	return refuse(Gone, name, "node %s is refused: its id %s is gone for good; started again, it gets another one", name, id)
 }
 
-// isMember reports whether a layout names this node's id.
+// isMember reports whether any active layout contains this node's id.
 func (i identity) isMember() bool {
 	return i.layout != nil && slices.ContainsFunc(slices.Concat(i.older, []*ring.Layout{i.layout}), func(l *ring.Layout) bool {
 		_, is := l.Member(i.id)
@@ -142,9 +142,9 @@ func (i identity) isMember() bool {
 	})
 }
 
-// judgeCluster refuses a node of another cluster. A node that is bound to none
-// keeps to the cluster of the first bound one that it met, so that it never
-// joins two clusters to each other.
+// checkCluster returns a refusal if the named node belongs to another cluster. If this node is not yet bound
+// to a cluster, it uses the cluster of the first bound node that it met, so that it never connects two
+// clusters.
 func (i identity) judgeCluster(name string, cluster ring.ClusterID, others *roster) *refusal {
 	none := ring.ClusterID{}
 	own := cmp.Or(i.cluster, others.cluster())
@@ -155,7 +155,8 @@ func (i identity) judgeCluster(name string, cluster ring.ClusterID, others *rost
 		"check the seeds; a node changes its cluster by starting with another, empty data directory", name, cluster, i.name, own)
 }
 
-// holderOf returns the other node that holds the name or the id. A name may be shared.
+// findHolder returns another node that holds name or id, if there is one. Equal names do not conflict if one
+// of the two nodes is replacing the other.
 func (i identity) holderOf(name string, shared bool, id kv.NodeID, others *roster) (binding, bool) {
 	if name == i.name && !shared && !i.shared || id == i.id {
 		return binding{name: i.name, id: i.id}, true
@@ -172,8 +173,8 @@ func (i identity) holderOf(name string, shared bool, id kv.NodeID, others *roste
 	return binding{}, false
 }
 
-// holderIn returns the member that has the name or the id. While a member hands over to
-// a new node of its name, both have it: each in one of the layouts in force.
+// findHolderInLayouts returns the layout member that has name or id. While a member is being replaced by a
+// node with the same name, both hold that name, each in a different active layout.
 func (i identity) holderIn(name string, shared bool, id kv.NodeID) (binding, bool) {
 	if i.layout == nil {
 		return binding{}, false
@@ -190,8 +191,8 @@ func (i identity) holderIn(name string, shared bool, id kv.NodeID) (binding, boo
 	return binding{name: m.Name, id: m.ID}, ok
 }
 
-// deposed returns an error if the layout gives this node's name or id to
-// another one. One that is gone ends for that reason.
+// checkAgainstLayout returns an [*IdentityError] if the layout assigns this node's name or id to another
+// node. It returns nil for a permanently removed node, which stops because of its removal instead.
 func (i identity) deposed() error {
 	holder, ok := i.holderIn(i.name, i.shared, i.id)
 	if !ok || i.isGone(i.id) || holder.name == i.name && holder.id == i.id {
@@ -204,7 +205,7 @@ func (i identity) lostTo(holder binding, source string) *IdentityError {
 	return &IdentityError{Name: i.name, ID: i.id, Holder: holder.name, HeldBy: holder.id, Source: source}
 }
 
-// conflicts reports whether a node has the name or the id, and is another one.
+// conflictsWith reports whether b is a different node that uses this node's name or id.
 func (i identity) conflicts(b binding) bool {
 	name, shared := nameOf(b.name, b.id)
 	if b.id == i.id {
@@ -213,13 +214,14 @@ func (i identity) conflicts(b binding) bool {
 	return name == i.name && !shared && !i.shared
 }
 
-// contested returns an error if what another node shared shows that this one's
-// name or id belongs to somebody else. A newcomer learns it in no other way:
-// those who refuse it do not tell it (see [memberlist.AliveDelegate]).
+// checkAgainstState returns an [*IdentityError] if another node's state shows that this node's name or id
+// belongs to a different live node. This is the only way for a new node to find out, because memberlist does
+// not notify the nodes that it refuses (see [memberlist.AliveDelegate]). live is the number of nodes that
+// this node considers alive.
 //
-// Whom the layout binds to name and id stays, whatever others say. Otherwise a
-// third node decides: it took the other one first. Where only the two meet,
-// both decide alike: see beats.
+// A node that the layout lists with this name and id always keeps them. Otherwise a third node's state is
+// decisive, because that node admitted the rival first. If the state comes from the rival itself, both nodes
+// reach the same verdict with [claim.beats].
 func (i identity) contested(s sharedState, live int) error {
 	if holder, ok := i.holderIn(i.name, i.shared, i.id); ok && holder.name == i.name && holder.id == i.id {
 		return nil
@@ -240,17 +242,16 @@ func (i identity) contested(s sharedState, live int) error {
 	return nil
 }
 
-// claim is what one of two nodes that go by one name or one id can show for
-// itself.
+// claim holds the facts that decide a conflict between two nodes with the same name or id.
 type claim struct {
-	bound bool // belongs to a cluster
-	live  int  // nodes that it counts as alive
+	bound bool // whether the node belongs to a cluster
+	live  int  // number of nodes that it considers alive
 	id    kv.NodeID
 	name  string
 }
 
-// beats orders the claims of two nodes that no third one can judge: for any two
-// different claims one beats the other.
+// beats reports whether c wins a conflict against o. Of any two different claims, exactly one beats the
+// other, so two nodes can agree on the winner without a third.
 func (c claim) beats(o claim) bool {
 	if c.bound != o.bound {
 		return c.bound

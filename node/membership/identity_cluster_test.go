@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// impostor makes a node with an empty directory and another one's name.
+// addImpostor creates a node with an empty disk that uses the given name, which belongs to another node.
 func (w *world) impostor(i int, name string, seeds ...int) *node {
 	n := w.add(i, seeds...)
 	n.cfg.Name = name
@@ -34,7 +34,8 @@ func requireFatal(w *world, n *node, name string, holder kv.NodeID) {
 	}
 }
 
-// requireUntouched fails unless the nodes never lost sight of each other.
+// requireUntouched fails the test unless the nodes agree on the view and have considered each other alive
+// throughout.
 func requireUntouched(t *testing.T, nodes ...*node) {
 	t.Helper()
 	if !agree(nodes...) || !allAlive(nodes...) {
@@ -50,7 +51,7 @@ func requireUntouched(t *testing.T, nodes ...*node) {
 func TestNameOfALiveMember(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
-		// By a third node, and by the owner of the name itself.
+		// The impostor's seed is first a third node, and then the name's rightful holder.
 		for i, seed := range []int{1, 2} {
 			n := w.impostor(20+i, "n2", seed).start()
 			requireFatal(w, n, "n2", 0xa2)
@@ -77,8 +78,8 @@ func TestNameOfADeadMember(t *testing.T) {
 	})
 }
 
-// Two newcomers of one name find different nodes of a cluster that binds the
-// name to nobody.
+// Two nodes with the same name join through different members. The layout does not contain the name, so the
+// first node keeps it.
 func TestNameOfALiveSpare(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
@@ -111,13 +112,13 @@ func TestTwoNewcomersOfOneName(t *testing.T) {
 	})
 }
 
-// Two nodes of one name meet with nobody to judge between them.
+// Two nodes with the same name meet, and there is no third node to decide between them.
 func TestTwoNodesOfOneNameAlone(t *testing.T) {
 	inWorld(t, func(w *world) {
 		a, b := w.impostor(20, "n9"), w.impostor(21, "n9", 20)
 		a.start()
 		b.start()
-		requireFatal(w, b, "n9", a.cfg.ID) // of two equal claims the smaller id stands
+		requireFatal(w, b, "n9", a.cfg.ID) // with otherwise equal claims, the smaller id wins
 		w.pass(time.Minute)
 		if a.logged("must stop") {
 			t.Error("both have stopped")
@@ -142,8 +143,7 @@ func TestCopiedDirectory(t *testing.T) {
 	})
 }
 
-// A member hands over to a new node of its name. Both are members until the older layout
-// retires.
+// A new node replaces a member with the same name. Both are members until the older layout is retired.
 func TestLayoutGivesTheNameAway(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
@@ -178,7 +178,7 @@ func TestLayoutGivesTheNameAway(t *testing.T) {
 		if id := fatalOf(nodes[1]); id == nil || id.HeldBy != 0xb2 {
 			t.Errorf("fatal error %v, want one that says that n2 belongs to b2", id)
 		}
-		// It stays out, from the start if it has learnt the layout itself.
+		// Once the replaced node has stored the new layout, it refuses to start at all.
 		nodes[1].kill()
 		if err := nodes[1].views.Learn(next); err != nil {
 			t.Fatal(err)
@@ -216,7 +216,7 @@ func TestNobodyInReach(t *testing.T) {
 	})
 }
 
-// What cannot be read of the peers costs no more than the peers.
+// A node whose stored peer list is damaged still starts, and rejoins through its seeds.
 func TestPeersThatCannotBeRead(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
@@ -235,7 +235,7 @@ func TestPeersThatCannotBeRead(t *testing.T) {
 func TestRestartWithoutSeeds(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := w.cluster(3)
-		w.pass(2 * time.Second) // peers are saved once a second
+		w.pass(2 * time.Second) // the peer list is saved at most once a second
 		for _, n := range nodes {
 			n.kill()
 			n.cfg.Seeds = nil
@@ -268,8 +268,7 @@ func TestViewThatCannotBeStored(t *testing.T) {
 	})
 }
 
-// A node that was removed may have changed the layout by itself: that is nobody
-// else's layout.
+// A removed node may have created a layout on its own. The remaining nodes must not learn that layout.
 func TestGoneNodeBringsNothing(t *testing.T) {
 	inWorld(t, func(w *world) {
 		nodes := []*node{w.add(1, 2, 3), w.add(2, 1, 3), w.add(3, 1, 2)}

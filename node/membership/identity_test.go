@@ -13,7 +13,7 @@ import (
 
 var ours, theirs = ring.ClusterID{1}, ring.ClusterID{2}
 
-// layoutOf makes a layout of members named as the ids are given.
+// layoutOf returns a layout whose members have the given names and ids.
 func layoutOf(t *testing.T, members map[string]kv.NodeID) *ring.Layout {
 	t.Helper()
 	ms := make([]ring.Member, 0, len(members))
@@ -49,7 +49,7 @@ func TestJudge(t *testing.T) {
 		node    string
 		id      kv.NodeID
 		cluster ring.ClusterID
-		want    string // reason; empty: let in
+		want    string // expected refusal reason; empty if the node is admitted
 	}{
 		{name: "this node itself", bound: ours, layout: members, node: "n1", id: 1, cluster: ours},
 		{name: "this node itself, before it was bound", bound: ours, node: "n1", id: 1},
@@ -125,11 +125,11 @@ func TestContested(t *testing.T) {
 		name    string
 		bound   ring.ClusterID
 		layout  *ring.Layout
-		live    int // nodes that this one counts
+		live    int // number of nodes that this node considers alive
 		sender  binding
 		cluster ring.ClusterID
 		lists   []binding
-		holder  kv.NodeID // who has the name; 0: this node goes on
+		holder  kv.NodeID // id of the node that wins the conflict; 0 if this node may continue
 	}{
 		{name: "listed as it is", live: 2, sender: third, lists: []binding{me, third}},
 		{name: "listed as it was", live: 2, sender: third, lists: []binding{{name: "n1", id: 1, start: 7}, third}},
@@ -163,7 +163,7 @@ func TestContested(t *testing.T) {
 	}
 }
 
-// Two nodes that contest a name decide alike: one of them goes on.
+// Two nodes that claim the same name agree on the winner, so exactly one continues.
 func TestOneOfTwoClaimsStands(t *testing.T) {
 	gen := rapid.Custom(func(t *rapid.T) claim {
 		return claim{
@@ -189,14 +189,14 @@ func TestFounders(t *testing.T) {
 	boots := alive("n4", 4, ring.ClusterID{})
 	boots.bootstraps = true
 	me, n2, n3 := alive("n1", 1, ring.ClusterID{}), alive("n2", 2, ring.ClusterID{}), alive("n3", 3, ring.ClusterID{})
-	mine := alive("n1", 1, ours) // bound before a crash
+	mine := alive("n1", 1, ours) // this node was bound to the cluster before a crash
 	mine.bootstraps = true
 	for _, c := range []struct {
 		name   string
 		expect int
 		live   []Peer
-		want   int    // members
-		waits  string // part of what it waits for
+		want   int    // expected number of founding members
+		waits  string // substring of the expected reason for waiting
 	}{
 		{name: "one of one", expect: 1, live: []Peer{me}, want: 1},
 		{name: "too few", expect: 3, live: []Peer{me, n2}, waits: "expects 3 nodes, 2 are alive"},

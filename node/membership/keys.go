@@ -10,7 +10,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
-// gossipKeys derives the keys of gossip from secrets, which serve other purposes too.
+// gossipKeys derives one gossip encryption key from each secret. The secrets are not used directly, because
+// they also serve other purposes.
 func gossipKeys(secrets secret.Set) [][]byte {
 	keys := make([][]byte, len(secrets))
 	for i, one := range secrets {
@@ -19,8 +20,8 @@ func gossipKeys(secrets secret.Set) [][]byte {
 	return keys
 }
 
-// Use has the node encrypt what it says by the first of the secrets from now on, and take
-// what others say by any of them.
+// SetSecrets replaces the cluster secrets. Outgoing gossip is encrypted with the first secret, and incoming
+// gossip may use any of them.
 func (g *Gossip) Use(secrets secret.Set) error {
 	if err := rekey(g.keys, gossipKeys(secrets)); err != nil {
 		return fmt.Errorf("gossip keys: %w", err)
@@ -28,15 +29,15 @@ func (g *Gossip) Use(secrets secret.Set) error {
 	return nil
 }
 
-// rekey makes keys those of the ring, in that order.
+// replaceKeys makes the keyring hold exactly keys, in the given order.
 func rekey(ring *memberlist.Keyring, keys [][]byte) error {
 	for _, key := range keys {
 		if err := ring.AddKey(key); err != nil {
 			return err
 		}
 	}
-	// Each goes to the front, so that those to remove come last: memberlist overwrites what
-	// follows a removed key, while others may read it.
+	// Move each wanted key to the front, so that the obsolete keys are at the end. Removing a key from the
+	// middle would make memberlist overwrite the keys after it, which other goroutines may be reading.
 	for _, key := range slices.Backward(keys) {
 		if err := ring.UseKey(key); err != nil {
 			return err

@@ -11,17 +11,19 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// ErrNoPacket says that a node takes connections, and answers no packets.
+// ErrNoPacket means that a node accepts TCP connections but does not reply to UDP packets.
 var ErrNoPacket = errors.New("it takes connections, and answers no packets")
 
 const (
-	knockTime  = 2 * time.Second // for a connection
-	knockTries = 3               // packets may be lost
+	knockTime  = 2 * time.Second // time limit for connecting to a seed
+	knockTries = 3               // more than one ping, because packets may be lost
 )
 
-// Knock finds out whether the seeds answer a node with this configuration, which does not run yet.
-// It returns an error for each seed, in their order: nil where packets went both ways. Nobody
-// takes notice of the node. The other error says that gossip cannot listen.
+// ProbeSeeds tests whether a node with this configuration could gossip with its seeds. The node must not be
+// running yet, and the seeds do not learn of it.
+//
+// It returns one result per seed, in order, which is nil if UDP packets traveled in both directions. err is
+// set if the configuration is invalid or gossip cannot listen.
 func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
@@ -31,7 +33,7 @@ func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
 		return nil, err
 	}
 	lc.Logger = newListLog(cfg.Log)
-	lc.UDPBufferSize = 1 // so that no packet has room for news of this node beside a question
+	lc.UDPBufferSize = 1 // leave no room to piggyback this node's announcement on a ping
 	sockets, err := cfg.sockets(lc)
 	if err != nil {
 		return nil, err
@@ -49,7 +51,7 @@ func Knock(ctx context.Context, cfg Config) (seeds []error, err error) {
 			return nil
 		})
 	}
-	_ = asking.Wait() // none fails
+	_ = asking.Wait() // the goroutines always return nil
 	return seeds, list.Shutdown()
 }
 

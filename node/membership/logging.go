@@ -9,18 +9,18 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// patience is how long what is common at a start may last before it is a warning.
+// warnAfter is how long a problem that is common during startup may last before it is logged as a warning.
 const patience = 10 * time.Second
 
-// trouble is a trouble that may pass by itself. It is a value of one goroutine.
+// problemTimer delays the warning about a problem that may resolve itself. It is not safe for concurrent use.
 type trouble struct {
 	why   string
 	since time.Time
 	told  bool
 }
 
-// warn reports whether the trouble has lasted long enough to be told, once. An
-// empty why says that there is none.
+// shouldWarn returns true once, when the same problem has lasted for warnAfter. An empty reason means that
+// there is no problem.
 func (l *trouble) warn(now time.Time, why string) bool {
 	if why != l.why {
 		*l = trouble{why: why, since: now}
@@ -32,16 +32,14 @@ func (l *trouble) warn(now time.Time, why string) bool {
 	return true
 }
 
-// memberlist logs lines such as
+// logAdapter forwards memberlist's log output to zap. Memberlist uses the standard logger, and writes lines
+// such as
 //
 //	[WARN] memberlist: Refuting a suspect message (from: n3)
-//
-// through the standard logger. logLine passes them to zap.
 type logLine struct{ log *zap.Logger }
 
-// newListLog returns the logger for memberlist. A line that repeats is logged
-// a few times in ten seconds: what a foreign node or a cut provokes comes with
-// every probe.
+// newMemberlistLogger returns the logger for memberlist. It logs a repeated line only a few times in ten
+// seconds, because a network partition or a node of another cluster causes messages with every probe.
 func newListLog(to *zap.Logger) *log.Logger {
 	sampled := to.WithOptions(zap.WrapCore(func(core zapcore.Core) zapcore.Core {
 		return zapcore.NewSamplerWithOptions(core, 10*time.Second, 2, 1000)
@@ -53,12 +51,12 @@ var listLevels = map[string]zapcore.Level{
 	"DEBUG": zapcore.DebugLevel,
 	"INFO":  zapcore.InfoLevel,
 	"WARN":  zapcore.WarnLevel,
-	"ERR":   zapcore.WarnLevel, // of another node, or of the network: nothing here is broken
+	"ERR":   zapcore.WarnLevel, // memberlist's errors concern other nodes or the network, not this node
 	"ERROR": zapcore.WarnLevel,
 }
 
-// Routine are the beginnings of lines that say nothing to an operator: they
-// come in the course of things, or say again what this package says better.
+// routinePrefixes identify the memberlist messages that are demoted to debug level. They occur in normal
+// operation, or repeat a clearer message from this package.
 var routine = []string{
 	"Conflicting address for",
 	"Failed fallback TCP ping",
@@ -72,10 +70,10 @@ var routine = []string{
 	"ignoring alive message",
 }
 
-// Write logs one line.
+// Write logs one line of memberlist's output.
 func (l logLine) Write(b []byte) (int, error) {
 	level, text := parseListLine(string(b))
-	// What differs from line to line becomes a field, so that the rest repeats.
+	// Move the sender's address into a field, so that the sampler recognizes repeated messages.
 	text, from, _ := strings.Cut(text, " from=")
 	if entry := l.log.Check(level, text); entry != nil {
 		if from != "" {

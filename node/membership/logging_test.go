@@ -49,7 +49,7 @@ func TestListLinesAreSampled(t *testing.T) {
 	}
 }
 
-// A refusal is a warning if it goes on, and then once a minute.
+// A refusal that keeps recurring is logged as a warning, once a minute.
 func TestRefusalsThatGoOnAreWarnings(t *testing.T) {
 	var l ledger
 	start := time.Unix(0, 0)
@@ -71,7 +71,7 @@ func TestRefusalsThatGoOnAreWarnings(t *testing.T) {
 			warnings++
 		}
 	}
-	if warnings != 3 { // after 20, 80 and 140 s
+	if warnings != 3 { // one each after 20, 80 and 140 seconds
 		t.Errorf("%d warnings", warnings)
 	}
 	if warns(start.Add(time.Hour), passing) {

@@ -16,16 +16,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// metadata is what a node says of itself in every announcement. It has one
-// size for the life of a process, checked at start: nothing that changes is of
-// variable length.
+// metadata is the description of a node that accompanies each of its announcements. The fields that can
+// change have a fixed length, so the size limit needs to be checked only at startup. The encoding is:
 //
-//	byte      version of the encoding, 1
+//	byte      encoding version, 1
 //	byte      flags
 //	8 bytes   node id
-//	8 bytes   start
-//	16 bytes  cluster; zero: bound to none
-//	8 bytes   digest of the view; zero: knows no layout
+//	8 bytes   start number
+//	16 bytes  cluster id; zero if the node is not bound to a cluster
+//	8 bytes   view digest; zero if the node knows no layout
 //	4 bytes   weight
 //	string    peer address
 //	string    client URL
@@ -39,8 +38,8 @@ type metadata struct {
 	peerAddress string
 	clientURL   string
 	zone        string
-	bootstraps  bool // was told to make a cluster, and has none
-	leaving     bool // is stopping on purpose
+	bootstraps  bool // the node is configured to create a cluster, and is not yet bound to one
+	leaving     bool // the node is shutting down gracefully
 }
 
 const (
@@ -75,7 +74,7 @@ func (m metadata) encode() []byte {
 	return wire.AppendString(dst, m.zone)
 }
 
-// decodeMetadata reads what encode writes and refuses anything else.
+// decodeMetadata decodes the output of [metadata.encode], and rejects any other input.
 func decodeMetadata(b []byte) (metadata, error) {
 	r := wire.NewReader(b)
 	if v := r.Byte(); v != metadataEncoding && r.Err() == nil {
@@ -112,7 +111,7 @@ func readClusterID(r *wire.Reader) (id ring.ClusterID) {
 	return id
 }
 
-// check refuses what a layout could not contain, or people could not be shown.
+// validate returns an error if m has a value that is not allowed in a layout, or is not safe to display.
 func (m metadata) check() error {
 	switch {
 	case !isHostPort(m.peerAddress):
@@ -125,7 +124,7 @@ func (m metadata) check() error {
 	return nil
 }
 
-// isName reports whether a layout could bear the name.
+// isValidName reports whether s is allowed as a node or zone name in a layout.
 func isName(s string) bool {
 	const allowed = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
 	return s != "" && len(s) <= ring.MaxNameLen && strings.Trim(s, allowed) == ""
@@ -146,7 +145,7 @@ func isURL(s string) bool {
 	return err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != "" && isVisible(s)
 }
 
-// isVisible reports whether s is all ASCII that takes ink.
+// isGraphicASCII reports whether s consists of printable ASCII characters other than space.
 func isVisible(s string) bool {
 	return !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }

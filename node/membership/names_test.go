@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 )
 
-// A new node with the name and the address of one that was there before is known to
-// all at once, however often the former one announced itself.
+// A new node reuses the name and address of a removed node. All members must see it promptly, even though the
+// removed node had reached a higher incarnation number in memberlist.
 func TestNameIsUsedAgain(t *testing.T) {
 	for _, c := range []struct {
 		name  string
-		leave bool // with a farewell
+		leave bool // shut down gracefully instead of being killed
 		away  time.Duration
 	}{
 		{name: "at once after a farewell", leave: true},
@@ -52,9 +52,9 @@ func TestNameIsUsedAgain(t *testing.T) {
 	}
 }
 
-// A node that may take the place of the member of its name ends with what it needs to
-// know for that. Then both are seen alive, and once the member is gone for good the node
-// goes by its name alone.
+// A new node replaces a member with the same name, in three starts. In the first, it stores the layout and
+// stops. In the second, it uses an alias, and both nodes are alive. In the third, after the member has been
+// removed, it uses the plain name.
 func TestNameIsShared(t *testing.T) {
 	inWorld(t, func(w *world) {
 		var removed atomic.Bool

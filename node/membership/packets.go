@@ -7,12 +7,12 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// packets remember when other nodes last answered a packet. Where none comes back, memberlist asks
-// by TCP, so that the node stays alive; but news spread late, and a busy node passes for a dead one.
-// It implements [memberlist.PingDelegate].
+// pingTracker records when each node last acknowledged a UDP ping, in order to detect blocked UDP traffic.
+// Memberlist hides that problem by falling back to TCP probes, but announcements then spread slowly, and a
+// busy node may be declared dead. It implements [memberlist.PingDelegate].
 type packets struct {
 	mu       sync.Mutex
-	answered map[string]time.Time // by handle; at first, when the node appeared
+	answered map[string]time.Time // by gossip name; initially the time at which the node joined
 }
 
 // AckPayload implements [memberlist.PingDelegate].
@@ -32,7 +32,7 @@ func (p *packets) note(handle string) {
 	p.answered[handle] = time.Now()
 }
 
-// silent reports whether a node has answered no packet for so long.
+// isSilent reports whether a node has not acknowledged a UDP ping for longer than limit.
 func (p *packets) silent(handle string, most time.Duration) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -40,8 +40,8 @@ func (p *packets) silent(handle string, most time.Duration) bool {
 	return known && time.Since(last) > most
 }
 
-// Deaf returns the names of nodes that are alive, and with which packets are lost. Each is asked in
-// its turn, one node a second.
+// PeersWithoutUDP returns the names of the live nodes that have stopped acknowledging UDP pings. Memberlist
+// pings one node per second, so the time allowed grows with the size of the cluster.
 func (g *Gossip) Deaf() (names []string) {
 	live := g.table.roster().live()
 	most := 10*time.Second + 3*time.Duration(len(live))*time.Second

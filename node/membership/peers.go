@@ -12,15 +12,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// The encoding of the peers that outlast a restart:
+// peersEncoding is the version of the stored peer list, which has the form:
 //
-//	byte      version of the encoding, 1
-//	varint    count, then each:
-//	          string handle, string gossip address, bytes metadata
+//	byte    encoding version, 1
+//	varint  number of peers
+//	for each peer: string gossip name, string gossip address, bytes metadata
 const peersEncoding = 1
 
-// appendPeers leaves out what changes all the time, so that the encoding
-// changes only with what is needed to find the peers again.
+// appendPeers appends the encoded peer list to dst. It omits volatile fields such as the view digest, so that
+// the list needs to be saved only rarely.
 func appendPeers(dst []byte, peers []Peer) []byte {
 	dst = append(dst, peersEncoding)
 	dst = binary.AppendUvarint(dst, uint64(len(peers)))
@@ -40,7 +40,7 @@ func appendPeers(dst []byte, peers []Peer) []byte {
 	return dst
 }
 
-// decodePeers reads what appendPeers writes. All are dead until they are met.
+// decodePeers decodes the output of appendPeers. The peers are marked [Dead] until gossip sees them again.
 func decodePeers(b []byte) ([]Peer, error) {
 	r := wire.NewReader(b)
 	if v := r.Byte(); v != peersEncoding && r.Err() == nil {
@@ -64,8 +64,8 @@ func decodePeers(b []byte) ([]Peer, error) {
 	return peers, nil
 }
 
-// loadPeers returns the peers that were known before this start. A node that
-// cannot read them goes by its seeds.
+// loadPeers returns the peers that the previous process saved. If they cannot be read, it logs a warning and
+// returns nil, and the node relies on its seeds.
 func (g *Gossip) loadPeers() []Peer {
 	b, err := g.cfg.Peers.LoadPeers()
 	if err == nil && len(b) > 0 {
@@ -80,10 +80,10 @@ func (g *Gossip) loadPeers() []Peer {
 	return nil
 }
 
-// saveInterval is the least time between two saves.
+// saveInterval is the minimum time between two saves of the peer list.
 const saveInterval = time.Second
 
-// savePeers keeps the stored peers up to date, until Close and once more then.
+// runPeerSaver saves the peer list whenever it changes, and one last time during Close.
 func (g *Gossip) savePeers() {
 	saved := ""
 	save := func() {
@@ -112,9 +112,9 @@ func (g *Gossip) savePeers() {
 	}
 }
 
-// passing reports whether a node was met, is gone, and is no member of the layout:
-// if it comes back, it knows where to find the members. So it is with an alias of a node
-// that is announced under its name by now.
+// isTransient reports whether p is not worth contacting or saving. That applies to a node that is neither
+// alive nor a member of the layout, because it knows where to find the members if it returns. It also applies
+// to an outdated entry, such as an alias, of a node that is alive under another gossip name.
 func (g *Gossip) passing(p Peer) bool {
 	layout := newest(g.views.Current())
 	if layout == nil || p.State == Alive {
@@ -127,8 +127,7 @@ func (g *Gossip) passing(p Peer) bool {
 	return !member
 }
 
-// others returns the peers to keep over a restart: those of this moment without
-// this node and those that were only passing.
+// peersToSave returns the known peers, without this node and without transient ones.
 func (g *Gossip) others() []Peer {
 	var others []Peer
 	for _, p := range g.table.roster().peers {

@@ -9,32 +9,33 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Prospects holds what one node knows beside its [Views]: the layout that is
-// proposed, and the ids that are gone for good. It is safe for concurrent use.
+// PendingLayouts durably stores the topology changes that a node's [Views] do not reflect yet: the proposed
+// next layout, and the ids of permanently removed nodes. It is safe for concurrent use.
 type Prospects struct {
-	journal Journal // of its own, not that of the views
+	journal Journal // separate from the journal of the views
 	views   *Views
 
-	current atomic.Pointer[ring.Prospect] // stored to only inside Journal.Update
-	durable atomic.Pointer[ring.Prospect] // never more than current
+	current atomic.Pointer[ring.Prospect] // written only inside Journal.Update
+	durable atomic.Pointer[ring.Prospect] // never ahead of current
 
 	ahead, compared, present outlook
 
-	mu        sync.Mutex // orders stores to durable; guards listeners
+	mu        sync.Mutex // serializes writes to durable, and guards listeners
 	listeners []func()
 }
 
-// outlook keeps the last view that followed from another one and from a prospect.
+// viewCache caches the most recent result of deriveView.
 type outlook struct{ last atomic.Pointer[derived] }
 
-// derived is a view, and from what it follows.
+// cachedView is a derived view, along with the inputs from which it was computed.
 type derived struct {
-	of       uint64 // digest of the view
+	of       uint64 // digest of the input view
 	prospect *ring.Prospect
 	view     ring.View
 }
 
-// from returns what [ring.View.Ahead] does, without the proposal if that is left out.
+// deriveView returns v with the pending changes in p applied. Removed nodes are always left out, and the
+// proposed layout is added only if withProposal is set.
 func (o *outlook) from(v ring.View, p *ring.Prospect, proposal bool) ring.View {
 	if last := o.last.Load(); last != nil && last.of == v.Digest() && last.prospect == p {
 		return last.view
@@ -48,7 +49,7 @@ func (o *outlook) from(v ring.View, p *ring.Prospect, proposal bool) ring.View {
 	return next.view
 }
 
-// OpenProspects loads what journal keeps.
+// OpenPendingLayouts loads the pending changes from journal.
 func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
 	stored, err := journal.Load()
 	if err != nil {
@@ -66,59 +67,63 @@ func OpenProspects(journal Journal, views *Views) (*Prospects, error) {
 	return ps, nil
 }
 
-// Current returns what is known, without a proposal that has become a layout or was
+// Current returns the known pending changes. It omits a proposal that has become an active layout or was
 // withdrawn.
 func (p *Prospects) Current() ring.Prospect { return p.current.Load().Under(p.views.Current()) }
 
-// Durable returns the part of [Prospects.Current] that a crash cannot take back.
+// Durable is like [PendingLayouts.Current], but returns only the changes that would survive a crash.
 func (p *Prospects) Durable() ring.Prospect { return p.durable.Load().Under(p.views.Durable()) }
 
-// Gone reports whether a node never comes back under its id: a crash cannot take that
-// back.
+// IsGone reports whether id has been permanently removed from the cluster. It uses only durable state, so a
+// true result never reverts.
 func (p *Prospects) Gone(id kv.NodeID) bool { return p.durable.Load().IsGone(id) }
 
-// Foreign reports whether a view is one that the node self must not learn, see
-// [ring.Prospect.Foreign].
+// IsForeign reports whether the node self must not learn the view in, because removed nodes created it
+// without self. See [ring.Prospect].
 func (p *Prospects) Foreign(in ring.View, self kv.NodeID) bool {
 	return p.current.Load().Foreign(p.views.Current(), in, self)
 }
 
-// RemovedBy returns by whom a node that is gone was taken out, see
-// [ring.Prospect.RemovedBy].
+// RemovedBy returns the nodes that decided to remove the node id. See [ring.Prospect.RemovedBy].
 func (p *Prospects) RemovedBy(id kv.NodeID) []kv.NodeID { return p.durable.Load().RemovedBy(id) }
 
-// Ahead returns the view by which nodes repair what they hold, see [ring.View.Ahead].
+// PendingView returns the current view with the proposed layout added and the removed nodes left out. Repairs
+// use it, so that new replicas receive their data before they count toward quorums.
 func (p *Prospects) Ahead() ring.View {
 	return p.ahead.from(p.views.Current(), p.current.Load(), true)
 }
 
-// Present returns the layouts in force, in which who is gone owns nothing and is no
-// member.
+// ActiveView returns the current view with the removed nodes left out. It does not include the proposed
+// layout.
 func (p *Prospects) Present() ring.View {
 	return p.present.from(p.views.Current(), p.current.Load(), false)
 }
 
-// Compared returns the view by which nodes compare what they hold: the one ahead,
-// without a proposal that is paused, for which nothing is to be copied. If several
-// layouts are in force it stays: what they wait for is counted under the view ahead, and
-// cannot be paused. It is the durable one: by then all that was accepted under an
-// earlier view is committed, and part of what is compared.
+// AntiEntropyView returns the view that replicas use to compare their data. It differs from
+// [PendingLayouts.PendingView] in two ways.
+//
+// It omits a paused proposal, so that no data is copied for it. The exception is when several layouts are
+// active: retiring the older ones depends on progress that is measured under the pending view, and cannot be
+// paused.
+//
+// It is also built from durable state. Once a view is durable, all writes accepted under earlier views are
+// committed, so the comparison includes them.
 func (p *Prospects) Compared() ring.View {
 	view, known := p.views.Durable(), p.durable.Load()
 	return p.compared.from(view, known, !known.Paused() || len(view.Active()) > 1)
 }
 
-// OnChange has f called after more became known, on the goroutine that learnt it,
-// holding no lock.
+// OnChange registers f to be called after the pending changes are updated. f runs on the goroutine that
+// called Learn, with no lock held.
 func (p *Prospects) OnChange(f func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.listeners = append(p.listeners, f)
 }
 
-// Learn merges what another node knows, durably before it returns; it is quick if
-// that is nothing new. A proposal for another cluster fails with a
-// [*ring.ClusterError].
+// Learn merges pending changes from another node, and returns once they are durable. If they contain nothing
+// new, it returns without writing. It returns a [*ring.ClusterError] if the proposal belongs to another
+// cluster.
 func (p *Prospects) Learn(in ring.Prospect) error {
 	if in.Proposed != nil {
 		if err := p.views.bind(in.Proposed.Cluster()); err != nil {

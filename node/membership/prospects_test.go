@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestProposeAgain: a proposal has the number of the one that was withdrawn before it.
-// It is learnt whichever of the two has the higher hash.
+// A new proposal has the same version as the withdrawn proposal before it. It must be learned regardless of
+// which of the two has the higher hash.
 func TestProposeAgain(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
 	p, err := membership.OpenProspects(new(membershiptest.Disk), views)
@@ -36,8 +36,7 @@ func TestProposeAgain(t *testing.T) {
 	}
 }
 
-// TestPause: nothing is copied for a proposal that is paused, and a layout that waits to
-// retire does not wait for that.
+// Anti-entropy ignores a paused proposal, except while an older layout is waiting to be retired.
 func TestPause(t *testing.T) {
 	views := openViews(t, new(membershiptest.Disk))
 	p, err := membership.OpenProspects(new(membershiptest.Disk), views)

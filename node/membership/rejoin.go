@@ -6,32 +6,31 @@ import (
 	"time"
 )
 
-// The waits between two contacts with one address, of which jitter takes off up
-// to a half. A node that was cut off is tried for ever, and met again within
-// five seconds of the healing of the cut: lastWait, and connectTimeout for an
-// attempt that began just before.
+// These constants bound the delay between two attempts to contact an address. Jitter shortens a delay by up
+// to half. An unreachable node is retried forever, and is reached within five seconds after a network
+// partition heals: maxBackoff, plus connectTimeout for an attempt that began just before.
 const (
 	firstWait = 2 * time.Second
 	lastWait  = 3500 * time.Millisecond
-	// A start, and a view that has changed, are urgent. The wait spreads the
-	// contacts of many nodes: it grows with their number.
+	// urgentDelay is the longest delay before an urgent contact, which follows a startup or a view change.
+	// The delay is random, and grows with the number of contacts, to spread the load.
 	urgentWait = 200 * time.Millisecond
 )
 
-// maxContacts bounds the contacts under way at one time.
+// maxContacts limits the number of concurrent state exchanges that this node starts.
 const maxContacts = 8
 
-// want says why an address should be contacted.
+// contactRequest asks for a state exchange with an address.
 type want struct {
 	address string
 	urgent  bool
-	// cause tells one reason from another: a new reason is not made to wait for
-	// the failures of the one before.
+	// cause identifies the reason for the request. A new cause resets the backoff that earlier attempts have
+	// built up.
 	cause uint64
 }
 
-// agenda says which address to contact when. It is a value of one goroutine:
-// it starts nothing and reads no clock.
+// contactSchedule decides when to contact each address, with backoff and jitter. It starts no goroutines,
+// reads no clock, and is not safe for concurrent use.
 type agenda struct {
 	entries map[string]*entry
 	jitter  func() uint64
@@ -39,7 +38,7 @@ type agenda struct {
 
 type entry struct {
 	next  time.Time
-	wait  time.Duration // the last one, before jitter
+	wait  time.Duration // most recent backoff, before jitter
 	cause uint64
 	busy  bool
 }
@@ -48,10 +47,9 @@ func newAgenda(jitter func() uint64) *agenda {
 	return &agenda{entries: make(map[string]*entry), jitter: jitter}
 }
 
-// plan takes over what is wanted now, and returns the addresses whose time has
-// come, at most room of them, the longest due first. It counts them as busy
-// until finished is called. wake is when to plan again at the latest; zero: not
-// before something changes.
+// takeDue updates the schedule to match wanted, and returns up to limit addresses that are due, most overdue
+// first. These count as busy until markFinished is called. wake is the latest time at which to call takeDue
+// again. It is zero if no call is needed until something changes.
 func (a *agenda) plan(now time.Time, wanted []want, room int) (due []string, wake time.Time) {
 	a.adopt(now, wanted)
 	waiting := make([]string, 0, len(a.entries))
@@ -69,7 +67,7 @@ func (a *agenda) plan(now time.Time, wanted []want, room int) (due []string, wak
 			return due, e.next
 		}
 		if len(due) == room {
-			return due, time.Time{} // until one is finished
+			return due, time.Time{} // nothing more can start until a contact finishes
 		}
 		e.busy = true
 		due = append(due, address)
@@ -77,7 +75,7 @@ func (a *agenda) plan(now time.Time, wanted []want, room int) (due []string, wak
 	return due, time.Time{}
 }
 
-// adopt makes the entries those that are wanted, and those still busy.
+// setWanted schedules the requests in wanted, and drops all other entries that are not busy.
 func (a *agenda) adopt(now time.Time, wanted []want) {
 	still := make(map[string]bool, len(wanted))
 	for _, w := range wanted {
@@ -101,8 +99,8 @@ func (a *agenda) adopt(now time.Time, wanted []want) {
 	}
 }
 
-// finished says that a contact has ended. If it is still wanted, the next one
-// comes later than the one before did.
+// markFinished records the end of an attempt to contact address, and schedules the next attempt with a longer
+// backoff.
 func (a *agenda) finished(now time.Time, address string) {
 	e := a.entries[address]
 	if e == nil {
@@ -113,7 +111,7 @@ func (a *agenda) finished(now time.Time, address string) {
 	e.next = now.Add(a.spread(e.wait))
 }
 
-// spread returns a time from half of d to d.
+// applyJitter returns a random duration between d/2 and d.
 func (a *agenda) spread(d time.Duration) time.Duration {
 	return d - time.Duration(a.jitter()%uint64(d/2))
 }

@@ -15,7 +15,7 @@ func zero() uint64 { return 0 }
 func TestAgenda(t *testing.T) {
 	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	at := start.Add
-	a := newAgenda(zero) // no jitter: every wait is the longest
+	a := newAgenda(zero) // without jitter, every delay is the maximum
 	missing := []want{{address: "x"}}
 
 	expect := func(now time.Duration, wanted []want, due []string, wake time.Duration) {
@@ -32,17 +32,17 @@ func TestAgenda(t *testing.T) {
 
 	expect(0, missing, nil, 2*time.Second)
 	expect(2*time.Second, missing, []string{"x"}, 0)
-	expect(2500*time.Millisecond, missing, nil, 0) // busy
+	expect(2500*time.Millisecond, missing, nil, 0) // the contact is still in progress
 	a.finished(at(3*time.Second), "x")
 	expect(3*time.Second, missing, nil, 6500*time.Millisecond)
-	// Another one is urgent, and does not wait for the first.
+	// An urgent request does not wait for the other address's backoff.
 	both := []want{{address: "x"}, {address: "y", urgent: true, cause: 7}}
 	expect(4*time.Second, both, []string{"y"}, 6500*time.Millisecond)
 	a.finished(at(5*time.Second), "y")
-	// A new cause does not wait out the failure of the one before.
+	// A new cause resets the backoff.
 	both[1].cause = 8
 	expect(5*time.Second, both, []string{"y"}, 6500*time.Millisecond)
-	// What is wanted no more is forgotten, but not while it is busy.
+	// An address that is not requested anymore is dropped, but only after its contact has finished.
 	expect(6*time.Second, nil, nil, 0)
 	if len(a.entries) != 1 || !a.entries["y"].busy {
 		t.Errorf("entries %v, want y alone", a.entries)
@@ -55,9 +55,8 @@ func TestAgenda(t *testing.T) {
 	}
 }
 
-// Whatever happens, an address that is wanted throughout is contacted again at
-// most lastWait after the end of the contact before, and no more contacts are
-// under way than there is room for.
+// An address that stays requested is contacted again at most maxBackoff after its previous contact ended, and
+// the number of concurrent contacts never exceeds the limit.
 func TestAgendaKeepsTrying(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
@@ -66,7 +65,7 @@ func TestAgendaKeepsTrying(t *testing.T) {
 		addresses := rapid.IntRange(1, room).Draw(t, "addresses")
 		wanted := make([]want, addresses)
 		now := time.Unix(0, 0)
-		ready := make(map[string]time.Time) // since when it could be contacted
+		ready := make(map[string]time.Time) // when each address's previous contact ended
 		for i := range wanted {
 			wanted[i].address = strconv.Itoa(i)
 			ready[wanted[i].address] = now
@@ -86,7 +85,7 @@ func TestAgendaKeepsTrying(t *testing.T) {
 			if len(busy) > room {
 				t.Fatalf("%d contacts under way, room for %d", len(busy), room)
 			}
-			// Either a contact ends, or time goes on to when the agenda asks to be woken.
+			// Either finish a contact, or advance the clock to the schedule's wake time.
 			if len(busy) > 0 && (wake.IsZero() || rng.IntN(2) == 0) {
 				ready[busy[0]] = now
 				a.finished(now, busy[0])

@@ -8,20 +8,21 @@ import (
 	"github.com/starling-kv/starling/internal/tablesync"
 )
 
-// Shared holds what one node knows of a table that merges, such as the properties of
-// buckets. It is safe for concurrent use.
+// SharedTable durably stores this node's copy of a table that all nodes replicate by merging, such as the
+// bucket properties. It is safe for concurrent use.
 type Shared[T tablesync.Table[T]] struct {
-	what    string // it is, for errors
+	what    string // names the table in error messages
 	journal Journal
-	tidied  func(T) T // without what is over
+	tidied  func(T) T // returns the table without its expired entries
 
-	current atomic.Pointer[T] // stored to only inside Journal.Update
-	durable atomic.Pointer[T] // never more than current
-	mu      sync.Mutex        // orders stores to durable
+	current atomic.Pointer[T] // written only inside Journal.Update
+	durable atomic.Pointer[T] // never ahead of current
+	mu      sync.Mutex        // serializes writes to durable
 }
 
-// OpenShared loads what journal keeps, which is for this table alone. tidied returns a
-// table without what is over: each node leaves that out by itself.
+// OpenSharedTable loads a table from journal, which must not be used for anything else. description names the
+// table in error messages. prune returns a table without its expired entries, which each node drops
+// independently.
 func OpenShared[T tablesync.Table[T]](
 	what string, journal Journal, decode func([]byte) (T, error), tidied func(T) T,
 ) (*Shared[T], error) {
@@ -39,14 +40,14 @@ func OpenShared[T tablesync.Table[T]](
 	return s, nil
 }
 
-// Current returns the table by which requests go. It takes nanoseconds.
+// Current returns the table that applies to requests. It costs one atomic load.
 func (s *Shared[T]) Current() T { return *s.current.Load() }
 
-// Durable returns the part of [Shared.Current] that a crash cannot take back.
+// Durable returns the latest version of the table that would survive a crash.
 func (s *Shared[T]) Durable() T { return *s.durable.Load() }
 
-// Learn merges what another node knows, durably before it returns; it is quick if that
-// is nothing new.
+// Learn merges another node's copy of the table, and returns once the result is durable. If the copy contains
+// nothing new, it returns without writing.
 func (s *Shared[T]) Learn(in T) error {
 	if known := s.Durable(); s.tidied(known.Merge(in)).Digest() == known.Digest() {
 		return nil
@@ -54,15 +55,15 @@ func (s *Shared[T]) Learn(in T) error {
 	return s.Change(func(now T) (T, error) { return now.Merge(in), nil })
 }
 
-// Tidy removes what is over. It is quick if that is nothing.
+// Prune removes the expired entries. It writes nothing if there are none.
 func (s *Shared[T]) Tidy() error {
 	var nothing T
 	return s.Learn(nothing)
 }
 
-// Change makes what fn returns of the table the table of this node, durably before it
-// returns. fn is called at most once and only ever adds to what is known; if it fails,
-// nothing changes and its error comes back.
+// Change replaces the table with the result of fn, and returns once that is durable. fn is called at most
+// once, and must only add information to the table. If fn fails, Change returns its error and changes
+// nothing.
 func (s *Shared[T]) Change(fn func(T) (T, error)) error {
 	var next T
 	var refused error

@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 )
 
-// TestSharedOutlivesTheNode: what was learnt is there after a start, and what could not be
-// stored is not told to others, but stored with the next change.
+// A stored change survives a restart. A change that could not be stored takes effect but is not reported as
+// durable, and is stored by the next successful write.
 func TestSharedOutlivesTheNode(t *testing.T) {
 	disk := new(membershiptest.Disk)
 	b := openBuckets(t, disk)

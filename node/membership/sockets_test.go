@@ -107,7 +107,7 @@ func TestAdvertisedAddress(t *testing.T) {
 
 func port(address string) string { return address[strings.LastIndexByte(address, ':')+1:] }
 
-// eventually waits for cond in real time.
+// eventually waits in real time until cond is true, and fails the test after 30 seconds.
 func eventually(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	tick := time.NewTicker(10 * time.Millisecond)

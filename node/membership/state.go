@@ -10,42 +10,41 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// maxStateLen bounds the state that one node hands another, in bytes: four
-// layouts of the largest size. memberlist stops at 20 MiB, its own list of up
-// to 700 bytes a node included.
+// maxStateLen is the largest encoded gossipState, in bytes. It has room for four layouts of the maximum size.
+// Memberlist's limit is 20 MiB, which includes its own list of up to 700 bytes per node.
 const maxStateLen = 12 << 20
 
-// maxViewLen leaves room beside the view for all else.
+// maxViewLen is the largest encoded view that fits into a gossipState along with the other fields.
 const maxViewLen = maxStateLen - 128*maxLive
 
-// sharedState is what two nodes tell each other when they meet, beside what
-// memberlist exchanges by itself.
+// gossipState is the data that this package adds to memberlist's state exchange (push/pull) between two
+// nodes. The encoding is:
 //
-//	byte      version of the encoding, 1
-//	entry     the sender
-//	16 bytes  cluster that the sender is bound to; zero: none
+//	byte      encoding version, 1
+//	binding   sender
+//	16 bytes  sender's cluster id; zero if it is not bound to a cluster
 //	8 bytes   digest of the sender's view
-//	varint    count of live nodes, then each an entry
-//	bytes     encoded view, to the end; empty: none, too large, or known to all
+//	varint    number of live nodes, followed by a binding for each
+//	rest      encoded view; empty if there is none, it is too large, or all nodes have it
 //
-// An entry is a string, the name, 8 bytes of node id and 8 of its start.
+// A binding is a string with the gossip name, 8 bytes of node id and 8 bytes of start number.
 type sharedState struct {
 	sender  binding
 	cluster ring.ClusterID
 	digest  uint64
-	live    []binding // who the sender believes is alive, itself included
-	view    []byte    // not decoded: mostly the receiver has it already
+	live    []binding // nodes that the sender considers alive, including itself
+	view    []byte    // left encoded, because the receiver usually has this view already
 }
 
-// binding says which start of which node goes by a name.
+// binding associates a name with a node id and a start number, which together identify one process.
 type binding struct {
-	name  string // its handle: see [Peer.handle]
+	name  string // gossip name, which may be an alias: see [Peer.gossipName]
 	id    kv.NodeID
 	start uint64
 }
 
-// lists reports whether the sender knows this start of a node. If not, it has
-// refused the node, takes it for dead, or knows only an earlier start of it.
+// listsAlive reports whether the sender considers the process b alive. If not, the sender has refused that
+// node, considers it dead, or knows only an earlier start of it.
 func (s sharedState) lists(b binding) bool { return slices.Contains(s.live, b) }
 
 func bindings(peers []Peer) []binding {
@@ -58,7 +57,7 @@ func bindings(peers []Peer) []binding {
 
 const (
 	stateEncoding = 1
-	maxLive       = 2 * ring.MaxMembers // spares are alive too
+	maxLive       = 2 * ring.MaxMembers // leaves room for nodes that are not members of the layout
 )
 
 func (s sharedState) encode() []byte {
@@ -80,7 +79,7 @@ func appendBinding(dst []byte, b binding) []byte {
 	return binary.BigEndian.AppendUint64(dst, b.start)
 }
 
-// decodeState reads what encode writes. The view shares b's storage.
+// decodeState decodes the output of [gossipState.encode]. The view in the result aliases b.
 func decodeState(b []byte) (sharedState, error) {
 	r := wire.NewReader(b)
 	if len(b) > maxStateLen {
@@ -90,7 +89,7 @@ func decodeState(b []byte) (sharedState, error) {
 		r.Fail(fmt.Errorf("%w (%d)", errVersion, v))
 	}
 	s := sharedState{sender: readBinding(r), cluster: readClusterID(r), digest: r.Uint64()}
-	const least = 1 + 8 + 8 // bytes of an entry with an empty name
+	const least = 1 + 8 + 8 // size of an encoded binding with an empty name
 	n := r.Count(least, maxLive+1)
 	for i := 0; i < n && r.Err() == nil; i++ {
 		s.live = append(s.live, readBinding(r))

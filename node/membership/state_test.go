@@ -7,14 +7,14 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// bound is a directory that belongs to a cluster.
+// fixedBinder is a Binder that is already bound to a cluster.
 type bound ring.ClusterID
 
 func (b bound) Cluster() (ring.ClusterID, bool) { return ring.ClusterID(b), true }
 
 func (bound) Bind(ring.ClusterID) error { return errors.New("it is bound") }
 
-// Where all know the same layouts, states do not carry them.
+// A state exchange includes the view only during a join, or if a live node has a different view.
 func TestStateCarriesViewIfNeeded(t *testing.T) {
 	id := ring.ClusterID{7}
 	l, err := ring.Compute(id, 1, []ring.Member{{ID: 1, Name: "n1", Address: "n1:1", Weight: 1}}, 1, nil)

@@ -10,12 +10,12 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// Stats counts what gossip has done since its start.
+// Stats holds the gossip counters since Start.
 type Stats struct {
-	Refused        map[Reason]uint64 // announcements and states of other nodes that were refused
-	Contacts       uint64            // exchanges of states that this node began, beside memberlist's own
-	ContactsFailed uint64            // those that did not come about
-	StreamsRefused uint64            // streams of others over the bound
+	Refused        map[Reason]uint64 // refused announcements and state exchanges, by reason
+	Contacts       uint64            // state exchanges that this node started in addition to memberlist's periodic ones
+	ContactsFailed uint64            // number of Contacts that failed
+	StreamsRefused uint64            // incoming connections closed because of the connection limit
 }
 
 type counters struct {
@@ -23,7 +23,7 @@ type counters struct {
 	contacts, contactsFailed atomic.Uint64
 }
 
-// Stats returns the counts.
+// Stats returns the current gossip counters.
 func (g *Gossip) Stats() Stats {
 	s := Stats{
 		Refused:        make(map[Reason]uint64, reasons),
@@ -37,16 +37,16 @@ func (g *Gossip) Stats() Stats {
 	return s
 }
 
-// The first refusal of a node for a reason is information: that node sees why, and
-// mostly ends at once, or waits for the place of one that is down. If refusals go on
-// for refusalPatience, they are a warning, once a minute.
+// The first refusal of a node for a given reason is logged at info level, because that node usually notices
+// the problem and exits, or is waiting to replace a member that is down. Refusals that continue for
+// refusalWarnAfter are logged as a warning, once per refusalInterval.
 const (
 	refusalInterval = time.Minute
 	refusalPatience = 20 * time.Second
-	maxRefusals     = 256 // kept to tell which have been logged
+	maxRefusals     = 256 // most refusal series that a refusalLog remembers
 )
 
-// ledger knows which refusals have been met and logged of late.
+// refusalLog remembers recent refusals of other nodes, to limit how often they are logged.
 type ledger struct {
 	mu  sync.Mutex
 	met map[refusalKey]refusals
@@ -57,11 +57,11 @@ type refusalKey struct {
 	reason Reason
 }
 
-// refusals is a series of refusals of one node for one reason. The series ends after a minute
+// refusalSeries describes repeated refusals of one node for one reason. The series ends after a minute
 // without a refusal.
 type refusals struct{ first, last, warned time.Time }
 
-// note reports whether the refusal should be logged now, and how.
+// addRefusal records r, and reports whether and at which level to log it.
 func (l *ledger) note(now time.Time, r *refusal) (level zapcore.Level, log bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -81,15 +81,16 @@ func (l *ledger) note(now time.Time, r *refusal) (level zapcore.Level, log bool)
 	return level, log
 }
 
-// settle forgets who else came by a name, once the node that has it is there again.
+// clearNameConflict forgets the refusals of other nodes that claimed name. It is called when the name's
+// rightful holder comes alive.
 func (l *ledger) settle(name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.met, refusalKey{name, TakenName})
 }
 
-// Usurped returns the names for which another data directory than that of their node was refused
-// within a time.
+// NameConflicts returns the node names that a node with the wrong id, and thus another data directory, has
+// tried to use within the given time.
 func (g *Gossip) Usurped(within time.Duration) (names []string) {
 	g.refusals.mu.Lock()
 	defer g.refusals.mu.Unlock()
@@ -102,7 +103,7 @@ func (g *Gossip) Usurped(within time.Duration) (names []string) {
 	return names
 }
 
-// refused counts a refusal, and logs it unless it was of late.
+// recordRefusal counts a refusal, and logs it unless the same refusal was logged recently.
 func (g *Gossip) refused(r *refusal) {
 	g.stats.refused[r.reason].Add(1)
 	if level, log := g.refusals.note(time.Now(), r); log {

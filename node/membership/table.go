@@ -10,15 +10,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// State says how a node seems. A suspicion that has not ended is none of them:
-// memberlist does not show it, and such a node counts as alive.
+// State is a node's liveness according to gossip. Memberlist does not expose suspicions, so a suspected node
+// counts as alive.
 type State uint8
 
-// The states of a [Peer]. None of them takes a node out of a layout.
+// The states of a [Peer]. No state removes a node from a layout.
 const (
 	Alive State = iota
-	Dead        // does not answer, or has not been met since this node started
-	Left        // stopped on purpose
+	Dead        // the node does not respond, or has not been seen since this process started
+	Left        // the node shut down gracefully
 )
 
 // String returns "alive", "dead" or "left".
@@ -33,28 +33,28 @@ func (s State) String() string {
 	return "dead"
 }
 
-// MarshalText returns what [State.String] does.
+// MarshalText returns the same text as [State.String].
 func (s State) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// Peer is a node that has been seen, as it last said of itself.
+// Peer describes a node that gossip has seen, based on its latest announcement.
 type Peer struct {
 	Name        string
 	ID          kv.NodeID
 	Start       uint64
 	State       State
-	Address     string         // of gossip, host:port
-	PeerAddress string         // of the peer transport, host:port
-	ClientURL   string         // may be empty
-	Zone        string         // may be empty
-	Weight      uint32         // that it asks for; the layout says what it has
-	Cluster     ring.ClusterID // zero: none yet
-	ViewDigest  uint64         // see [ring.View.Digest]
+	Address     string         // gossip address, host:port
+	PeerAddress string         // address of the peer transport, host:port
+	ClientURL   string         // URL for clients; may be empty
+	Zone        string         // failure domain; may be empty
+	Weight      uint32         // configured weight; the layout holds the weight in effect
+	Cluster     ring.ClusterID // zero if the node is not yet bound to a cluster
+	ViewDigest  uint64         // digest of the node's durable view: see [ring.View.Digest]
 
 	bootstraps bool
-	alias      bool // see handle
+	alias      bool // whether the node gossips as name.id, because it is replacing a member with its name
 }
 
-// newPeer returns the node that is announced as handle.
+// newPeer returns the Peer for an announcement with the given gossip name, address and metadata.
 func newPeer(handle, address string, m metadata) Peer {
 	name, alias := nameOf(handle, m.id)
 	p := Peer{
@@ -77,7 +77,7 @@ func newPeer(handle, address string, m metadata) Peer {
 	return p
 }
 
-// handle is what the node is announced as: no two peers have the same.
+// gossipName returns the name under which memberlist knows p. Unlike p.Name, it is unique.
 func (p Peer) handle() string {
 	if p.alias {
 		return aliasOf(p.Name, p.ID)
@@ -89,10 +89,12 @@ func (p Peer) binding() binding {
 	return binding{name: p.handle(), id: p.ID, start: p.Start}
 }
 
-// roster is a snapshot of a table. It never changes.
+// roster is an immutable snapshot of a peerTable.
 type roster struct {
-	peers []Peer            // by handle
-	byID  map[kv.NodeID]int // index into peers; of several with one id the live one, or one without an alias
+	peers []Peer // sorted by gossip name
+	// byID holds indexes into peers. If several entries have the same id, it prefers a live one, and then one
+	// without an alias.
+	byID map[kv.NodeID]int
 }
 
 func newRoster(peers []Peer) *roster {
@@ -122,13 +124,13 @@ func (r *roster) identified(id kv.NodeID) (Peer, bool) {
 	return r.peers[i], true
 }
 
-// live returns the peers that are alive, by handle.
+// livePeers returns the peers that are alive, sorted by gossip name.
 func (r *roster) live() []Peer {
 	return slices.DeleteFunc(slices.Clone(r.peers), func(p Peer) bool { return p.State != Alive })
 }
 
-// cluster returns the cluster of the live peers: they are all of one or of
-// none, because no second one was let in.
+// liveCluster returns the cluster id of the live peers, or zero if none is bound to a cluster. All bound
+// peers have the same id, because nodes of a second cluster are refused.
 func (r *roster) cluster() ring.ClusterID {
 	for _, p := range r.peers {
 		if p.State == Alive && p.Cluster != (ring.ClusterID{}) {
@@ -138,11 +140,10 @@ func (r *roster) cluster() ring.ClusterID {
 	return ring.ClusterID{}
 }
 
-// table holds the nodes ever seen. Reading takes no lock. Changing copies the
-// whole: changes are rare beside look-ups, and a cluster has at most thousands
-// of nodes.
+// peerTable holds every node seen so far. Reads take no lock, and each write copies the whole table. That is
+// cheap enough, because writes are much rarer than reads and a cluster has at most a few thousand nodes.
 type table struct {
-	mu  sync.Mutex // orders changes
+	mu  sync.Mutex // serializes writes
 	now atomic.Pointer[roster]
 }
 
@@ -154,11 +155,11 @@ func newTable(peers []Peer) *table {
 
 func (t *table) roster() *roster { return t.now.Load() }
 
-// put adds a peer, or replaces the one of its handle.
+// putPeer adds p, replacing any entry with the same gossip name.
 func (t *table) put(p Peer) { t.refresh(p.handle(), func() Peer { return p }) }
 
-// refresh puts what latest returns under the given handle. Of concurrent ones,
-// the last to ask is the last to put.
+// refreshPeer stores the result of latest under gossipName. It calls latest under the lock, so that a
+// concurrent call cannot overwrite a newer result with an older one.
 func (t *table) refresh(handle string, latest func() Peer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -166,8 +167,8 @@ func (t *table) refresh(handle string, latest func() Peer) {
 	t.now.Store(newRoster(append(peers, latest())))
 }
 
-// lost says that the node of a handle does not answer any more. One that said before
-// that it was leaving has left.
+// markDead records that a node has stopped responding. A node that has announced its shutdown stays in the
+// state [Left].
 func (t *table) lost(handle string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -15,7 +15,7 @@ func TestTable(t *testing.T) {
 	tab.put(alive("n3", 3, ours))
 	before := tab.roster()
 	tab.lost("n2")
-	tab.lost("n9") // never seen
+	tab.lost("n9") // an unknown node must be ignored
 
 	got := make([]string, 0, 3)
 	for _, p := range tab.roster().peers {
@@ -52,7 +52,7 @@ func TestNodeThatLeftIsNotDead(t *testing.T) {
 	}
 }
 
-// A node that came back under another name is found by its id where it lives.
+// If a node has restarted under another name, a lookup by id returns the live entry.
 func TestTwoNamesOfOneID(t *testing.T) {
 	for _, peers := range [][]Peer{
 		{alive("new", 1, ours), dead("old", 1, ours)},
@@ -94,7 +94,7 @@ func TestDoubts(t *testing.T) {
 	expect("")
 	d.heard("n2", announcement{start: 4, address: "new:1"})
 	expect("new:1")
-	known.Start, known.Address = 4, "new:1" // memberlist has taken it in
+	known.Start, known.Address = 4, "new:1" // memberlist has accepted the announcement
 	expect("")
 	d.listed("n2", false)
 	expect("new:1")

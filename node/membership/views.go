@@ -11,88 +11,85 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Journal keeps the encoded view of a node where its writes are committed, so
-// that learning a layout has its place in the order of the writes: whatever is
-// committed after it is judged after it.
+// Journal durably stores one value, such as a node's encoded view. Its updates are serialized with the node's
+// data writes, so every write that commits after a new layout was learned is checked against that layout.
 type Journal interface {
-	// Load returns what the last Update stored, nil if there was none.
+	// Load returns the value that the last Update stored, or nil if there is none.
 	Load() ([]byte, error)
-	// Update calls fn at most once, on the goroutine that commits writes, with
-	// what is stored, and stores what it returns. It returns when that is synced.
-	// If fn fails, nothing is stored and its error comes back. An error after fn
-	// succeeded leaves open what is stored.
+	// Update replaces the stored value with the result of fn, and returns once that is synced. It calls fn at
+	// most once, on the goroutine that commits writes. If fn fails, Update stores nothing and returns fn's
+	// error. After any other error, the new value may or may not be stored.
 	Update(fn func(old []byte) ([]byte, error)) error
 }
 
-// Binder keeps the cluster that a data directory belongs to. It is safe for
-// concurrent use.
+// Binder records which cluster a data directory belongs to. It is safe for concurrent use.
 type Binder interface {
-	// Cluster returns the cluster, from memory, and false if there is none yet.
+	// Cluster returns the cluster id without reading the disk, or false if the directory is not yet bound to
+	// a cluster.
 	Cluster() (ring.ClusterID, bool)
-	// Bind makes id the cluster, durably before it returns. Binding to the same
-	// cluster again does nothing; to another one fails.
+	// Bind durably binds the directory to the cluster id. It does nothing if the directory is already bound
+	// to id, and fails if it is bound to another cluster.
 	Bind(id ring.ClusterID) error
 }
 
-// ErrViewNotDurable is matched by the errors of [Views.Learn] after which the node knows
-// the layout, so that it refuses what the layout forbids, but may have forgotten it after a
-// restart. The next view that is stored makes all that is in force durable: a disk that was
-// full has room again. A store whose sync failed takes nothing more until it is restarted.
+// ErrViewNotDurable means that [Views.Learn] put a view into effect but could not store it. The node enforces
+// the new layouts, but may forget them in a restart. The next view that is stored successfully includes them,
+// for example after space is freed on a full disk. After a failed sync, however, the store accepts no writes
+// until the node restarts.
 var ErrViewNotDurable = errors.New("the view of the layouts could not be stored: free some space on the node's disk, " +
 	"or restart the node once the disk is well")
 
-// ErrNoLayout is matched by the errors of [Views.Learn] and [Views.Change] after which
-// no layout would be in force: nothing changes then. Two sides of a cut can have retired
-// what the other one goes by, if one side removed the other, which went on by itself.
+// ErrNoLayout means that [Views.Learn] or [Views.Change] rejected a change, because it would leave no active
+// layout. This can happen after a network partition, if one side removed the other and the other continued on
+// its own, so that each has retired the other's layout.
 var ErrNoLayout = errors.New("the layouts that this node goes by were retired elsewhere, and those there were retired here: " +
 	"start the nodes of the smaller side again with other, empty directories, and keep the old ones: " +
 	"only they may have what clients wrote there")
 
-// Views holds the view of one node: the layouts that it knows. It is safe for
-// concurrent use.
+// Views holds a node's view, which is the set of layouts that the node knows. It is safe for concurrent use.
 //
-// It holds the view twice, because learning takes effect within the order of
-// writes and is durable only later, with the sync of its batch. The current
-// view fences requests: it changes inside the commit, so that a write that is
-// committed after it was judged by it. The durable view is what the node says
-// of itself to others and survives a crash.
+// It keeps two versions of the view, because a new view takes effect when its batch commits, but is durable
+// only after that batch is synced. The current view is used to check requests. It changes during the commit,
+// so all later writes are checked against it. The durable view survives a crash, and is the only one that the
+// node announces to others.
 type Views struct {
 	journal Journal
 	binder  Binder
 
-	current atomic.Pointer[ring.View] // stored to only inside Journal.Update
-	durable atomic.Pointer[ring.View] // never more than current
+	current atomic.Pointer[ring.View] // written only inside Journal.Update
+	durable atomic.Pointer[ring.View] // never ahead of current
 	failed  atomic.Bool
 	foreign atomic.Pointer[func(ring.View) bool]
 
-	mu        sync.Mutex // orders stores to durable; guards listeners
+	mu        sync.Mutex // serializes writes to durable, and guards the next three fields
 	listeners []func(ring.View)
-	learning  map[uint64]*moment // by digest: when it was tried to store the view
-	grown     *moment            // when current grows
+	learning  map[uint64]*moment // by view digest; fires when the attempt to store that view ends
+	grown     *moment            // fires when the current view changes
 
 	followers sync.WaitGroup
 }
 
-// moment is one for which requests wait. They go on one after the other: if all did at once,
-// a simulated run would not replay.
+// staggeredEvent is a one-time event whose waiters resume one at a time, each after a different delay. If
+// they all resumed at once, simulated runs would not be deterministic.
 type moment struct {
-	come    chan struct{} // closed then
+	come    chan struct{} // closed when the event occurs
 	waiting int
 }
 
-// apart lies between two that go on, and between the moment and the first.
+// wakeInterval is the delay before the first waiter of a staggeredEvent resumes, and between consecutive
+// waiters.
 const apart = time.Microsecond
 
 func newMoment() *moment { return &moment{come: make(chan struct{})} }
 
-// place returns how long after the moment another one is to go on.
+// addWaiter registers a waiter, and returns how long it must sleep after the event fires.
 func (m *moment) place() time.Duration {
 	m.waiting++
 	return time.Duration(m.waiting) * apart
 }
 
-// OpenViews loads the view that journal keeps. It fails if the stored view is
-// damaged or belongs to another cluster than the directory.
+// OpenViews loads the view from journal. It fails if the stored view is damaged, or belongs to a different
+// cluster than the data directory.
 func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	stored, err := journal.Load()
 	if err != nil {
@@ -115,30 +112,29 @@ func OpenViews(journal Journal, binder Binder) (*Views, error) {
 	return v, nil
 }
 
-// Current returns the view by which requests are judged. It takes nanoseconds.
+// Current returns the view against which requests are checked. It costs one atomic load.
 func (v *Views) Current() ring.View { return *v.current.Load() }
 
-// Durable returns the part of [Views.Current] that a crash cannot take back:
-// what this node may tell others that it knows.
+// Durable returns the latest view that would survive a crash. Only this view may be announced to other nodes.
 func (v *Views) Durable() ring.View { return *v.durable.Load() }
 
-// Cluster returns the cluster that this node is bound to, and false if none.
+// Cluster returns the id of the cluster that this node is bound to, or false if there is none.
 func (v *Views) Cluster() (ring.ClusterID, bool) { return v.binder.Cluster() }
 
-// OnChange has f called with the durable view each time that it has grown, on
-// the goroutine that made it grow, holding no lock. Calls of different
-// goroutines may come late or out of order: [Views.Durable] says what holds.
+// OnChange registers f to be called with each new durable view. f runs on the goroutine that stored the view,
+// with no lock held. Calls from different goroutines may be late or out of order, so use [Views.Durable] to
+// get the latest view.
 func (v *Views) OnChange(f func(ring.View)) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.listeners = append(v.listeners, f)
 }
 
-// ErrForeign is matched by the error of [Views.Learn] for a view that it refuses.
+// ErrForeign means that [Views.Learn] rejected a view because of the check set with [Views.SetForeignCheck].
 var ErrForeign = errors.New("the layouts are those of nodes that were removed, and leave this one out")
 
-// Refuse has Learn fail with [ErrForeign] for the views of which f says so. f returns at
-// once.
+// SetForeignCheck makes Learn fail with [ErrForeign] for every view for which f returns true. f must not
+// block.
 func (v *Views) Refuse(f func(ring.View) bool) { v.foreign.Store(&f) }
 
 func (v *Views) refuses(in ring.View) bool {
@@ -146,11 +142,12 @@ func (v *Views) refuses(in ring.View) bool {
 	return f != nil && (*f)(in)
 }
 
-// Learn merges a view into this node's, durably before it returns; it is quick
-// if there is nothing new. A node that belongs to no cluster yet is bound to
-// the view's cluster first. Learn fails with a [*ring.ClusterError] if the view
-// is of another cluster than the node, with [ring.ErrViewFull], with the error
-// of the journal, and after that with [ErrViewNotDurable].
+// Learn merges in into this node's view, and returns once the result is durable. If in contains nothing new,
+// it returns without writing. A node that belongs to no cluster yet is first bound to the view's cluster.
+//
+// Learn returns a [*ring.ClusterError] if the view belongs to another cluster. It can also fail with
+// [ErrForeign], [ErrNoLayout], [ring.ErrViewFull] or an error of the journal. If the journal fails after the
+// view has taken effect, the error also wraps [ErrViewNotDurable].
 func (v *Views) Learn(in ring.View) error {
 	cluster := in.Cluster()
 	if cluster == (ring.ClusterID{}) {
@@ -179,8 +176,8 @@ func (v *Views) Learn(in ring.View) error {
 	}
 }
 
-// Follow is Learn for requests: it returns once the view is in force. What the node stores
-// from then on is durable no sooner than the view is.
+// Follow is like Learn, but returns as soon as the view is in effect, so that a request need not wait for the
+// sync. Data that the node stores afterwards cannot become durable before the view does.
 func (v *Views) Follow(in ring.View) error {
 	learnt := make(chan error, 1)
 	for begun := false; ; begun = true {
@@ -206,7 +203,7 @@ func (v *Views) growth() (grown *moment, place time.Duration) {
 	return v.grown, v.grown.place()
 }
 
-// enforce makes a view the current one.
+// setCurrent makes now the current view, and wakes the callers of Follow.
 func (v *Views) enforce(now *ring.View) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -215,12 +212,13 @@ func (v *Views) enforce(now *ring.View) {
 	v.grown = newMoment()
 }
 
-// Wait returns once all is stored that requests have brought. None may come any more.
+// Wait blocks until the views passed to Follow have been stored. Follow must not be called concurrently or
+// afterwards.
 func (v *Views) Wait() { v.followers.Wait() }
 
-// begin reports whether the caller is to store a view, and to call end then. Else somebody
-// does already: when the layouts change, many requests bring the same view at once, and all
-// writes of the node wait for each sync.
+// beginLearning elects one caller to store the view with the given digest. That caller gets first = true and
+// must call endLearning. The others get an event to wait for, and a delay to sleep after it. This saves
+// syncs, each of which delays all writes, when many requests bring the same new view at once.
 func (v *Views) begin(digest uint64) (tried *moment, place time.Duration, first bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -238,14 +236,15 @@ func (v *Views) end(digest uint64) {
 	delete(v.learning, digest)
 }
 
-// Change makes what fn returns of the current view the view of this node, durably
-// before it returns. fn runs in the order of the writes, at most once, and only
-// ever adds to what is known; if it fails, nothing changes and its error comes back.
+// Change replaces the view with the result of fn, and returns once that is durable. fn is called at most
+// once, serialized with the node's writes, and must only add information to the view. If fn fails, Change
+// returns its error and changes nothing.
 func (v *Views) Change(fn func(ring.View) (ring.View, error)) error {
 	return v.commit(fn)
 }
 
-// bind makes sure that this node is of the given cluster.
+// bindCluster binds this node to cluster if it is unbound. It fails if the node is bound to a different
+// cluster.
 func (v *Views) bind(cluster ring.ClusterID) error {
 	bound, ok := v.binder.Cluster()
 	switch {
@@ -258,7 +257,7 @@ func (v *Views) bind(cluster ring.ClusterID) error {
 }
 
 func (v *Views) commit(fn func(ring.View) (ring.View, error)) error {
-	var merged *ring.View // set once the view is in force
+	var merged *ring.View // set once the new view is in effect
 	err := v.journal.Update(func([]byte) ([]byte, error) {
 		now := v.Current()
 		next, err := fn(now)
@@ -279,13 +278,13 @@ func (v *Views) commit(fn func(ring.View) (ring.View, error)) error {
 	case err != nil:
 		return fmt.Errorf("learn layouts: %w", err)
 	}
-	v.failed.Store(false) // the disk holds all that is in force
+	v.failed.Store(false) // the stored view includes any that failed to be stored earlier
 	v.publish(merged)
 	return nil
 }
 
-// publish makes a committed view the durable one, unless a later commit has
-// returned first.
+// publishDurable makes merged the durable view, unless a later view has already been published, and calls the
+// listeners.
 func (v *Views) publish(merged *ring.View) {
 	v.mu.Lock()
 	if !v.Durable().Contains(*merged) {

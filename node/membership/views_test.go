@@ -19,7 +19,7 @@ import (
 
 var ours, theirs = ring.ClusterID{1}, ring.ClusterID{2}
 
-// layout makes a layout with one member, which tells it from others.
+// newLayout returns a layout with a single member, whose name distinguishes it from other layouts.
 func layout(t *testing.T, cluster ring.ClusterID, version uint64, member string) *ring.Layout {
 	t.Helper()
 	l, err := ring.Compute(cluster, version, []ring.Member{{ID: 1, Name: member, Address: "h:1", Weight: 1}}, 1, nil)
@@ -94,7 +94,7 @@ func TestLearnRefusesAnotherCluster(t *testing.T) {
 	}
 }
 
-// The fence rises with the commit, and the word of it is given after the sync.
+// A view takes effect when it is committed, but counts as durable only after the sync.
 func TestViewIsInForceBeforeItIsDurable(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
@@ -115,7 +115,8 @@ func TestViewIsInForceBeforeItIsDurable(t *testing.T) {
 	}
 }
 
-// Many requests bring a view at once. All writes of the node wait for each sync.
+// Many concurrent calls of Learn with the same view must share one sync, because each sync delays all writes
+// on the node.
 func TestManyLearnOneViewWithOneSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
@@ -142,7 +143,7 @@ func TestManyLearnOneViewWithOneSync(t *testing.T) {
 	})
 }
 
-// A request waits for no disk: it goes by what is in force.
+// Follow returns as soon as the view is in effect, so that a request does not wait for the disk.
 func TestFollowReturnsBeforeTheSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := new(membershiptest.Disk)
@@ -184,7 +185,7 @@ func TestViewThatWasNotSynced(t *testing.T) {
 	if v.Current().Digest() != one.Digest() || v.Durable().Digest() != 0 {
 		t.Error("want the layout in force, and not durable")
 	}
-	d.Sync = nil // the disk was full: a store whose sync failed would take nothing more
+	d.Sync = nil // as if space were freed on a full disk; a real sync failure would be permanent
 	if err := v.Learn(two); err != nil {
 		t.Errorf("Learn returned %v once the disk took it", err)
 	}
@@ -193,7 +194,7 @@ func TestViewThatWasNotSynced(t *testing.T) {
 	}
 }
 
-// Commits that return in another order than they were made leave the later one.
+// If two commits return out of order, the later commit's view remains the durable one.
 func TestDurableNeverGoesBack(t *testing.T) {
 	d := new(membershiptest.Disk)
 	v := openViews(t, d)
@@ -244,7 +245,7 @@ func TestOpenViews(t *testing.T) {
 	view := viewOf(t, layout(t, ours, 1, "one")).Append(nil)
 	for _, c := range []struct {
 		name    string
-		cluster ring.ClusterID // that the directory is bound to
+		cluster ring.ClusterID // cluster that the data directory is bound to
 		view    []byte
 		ok      bool
 	}{
@@ -287,7 +288,8 @@ func stored(t *testing.T, d *membershiptest.Disk) []byte {
 	return b
 }
 
-// Two sides of a cut retired what the other one goes by: each keeps what it has.
+// The two sides of a network partition have each retired the other's layout. Merging their views would leave
+// no layout, so a node keeps its own.
 func TestALayoutStays(t *testing.T) {
 	one, two := layout(t, ours, 1, "one"), layout(t, ours, 2, "two")
 	here, err := viewOf(t, one).Withdraw(two)

@@ -9,14 +9,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Disk keeps, in memory, what package membership needs kept: it is its
-// Journal, its Binder and its PeerStore. It outlives the node that uses it, so
-// that a node can be started again from it. The zero Disk is empty. It is safe
-// for concurrent use.
+// Disk is an in-memory implementation of [membership.Journal], [membership.Binder] and
+// [membership.PeerStore]. It outlives the node that uses it, so a test can restart the node. The zero value
+// is an empty disk. It is safe for concurrent use.
 type Disk struct {
-	// Sync, if set, runs between the storing of a view and the return of its
-	// update, without any lock. Its error is that of the update. Set it while
-	// nobody uses the disk.
+	// Sync, if set, is called by Update after the value is stored, with no lock held. Update returns its
+	// error. Set it only while the disk is not in use.
 	Sync func() error
 
 	mu      sync.Mutex
@@ -26,22 +24,22 @@ type Disk struct {
 	fault   Fault
 }
 
-// Fault is where a [Disk] fails, from then on and until it is given another.
+// Fault selects the step at which a [Disk] fails.
 type Fault int
 
 // The faults of a [Disk].
 const (
 	None       Fault = iota
-	BeforeBind       // binding changes nothing
-	BeforeView       // an update of the view does not run
-	DuringView       // an update of the view runs, and nothing is stored
-	AfterView        // an update of the view is stored, and fails nevertheless
+	BeforeBind       // Bind fails without binding
+	BeforeView       // Update fails without calling its function
+	DuringView       // Update calls its function, then fails without storing the result
+	AfterView        // Update stores the result, then fails
 )
 
-// ErrFault is matched by the errors of a [Disk] with a fault.
+// ErrFault is the error that an injected [Fault] causes.
 var ErrFault = errors.New("injected fault of the disk")
 
-// Fail makes the disk fail from now on.
+// Fail makes the disk fail with f until the next call. Fail(None) repairs it.
 func (d *Disk) Fail(f Fault) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -1,7 +1,6 @@
-// Package membershiptest helps to test package membership and what is built on
-// it: a network for gossip that lives in memory and obeys the virtual time of
-// a testing/synctest bubble, a disk that outlives the node that uses it, and
-// the suite that every real disk must pass too.
+// Package membershiptest provides test support for package membership and its users: an in-memory gossip
+// network that works in the virtual time of testing/synctest, an in-memory disk that survives node restarts,
+// and conformance tests for the storage interfaces.
 package membershiptest
 
 import (
@@ -15,18 +14,18 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Bounds of what waits at an endpoint: what comes beyond is dropped, as by a
-// socket with a full buffer.
+// These are the queue sizes of a Transport. Packets and connections beyond them are dropped, as by a socket
+// with a full buffer.
 const (
 	inboxPackets = 1024
 	inboxStreams = 64
 )
 
-// Network joins the transports of one test. The zero Network has no latency
-// and no cuts. It is safe for concurrent use.
+// Network is an in-memory network that connects the transports of one test. The zero value has no latency and
+// no broken links. It is safe for concurrent use.
 type Network struct {
-	// Latency delays packets and the making of streams, one way. Set it before
-	// the first Listen. Nil: no delay.
+	// Latency returns the one-way delay for packets and connection setup. Nil means no delay. Set it before
+	// the first Listen.
 	Latency func(from, to string) time.Duration
 
 	mu   sync.Mutex
@@ -37,8 +36,8 @@ type Network struct {
 
 type link struct{ from, to string }
 
-// Listen returns the transport of a node at addr, an IP address and a port. It
-// fails if the address is taken by a transport that was not shut down.
+// Listen returns a transport at addr, which is an IP address and a port. It fails if a running transport has
+// that address.
 func (n *Network) Listen(addr string) (*Transport, error) {
 	at, err := netip.ParseAddrPort(addr)
 	if err != nil {
@@ -62,9 +61,8 @@ func (n *Network) Listen(addr string) (*Transport, error) {
 	return t, nil
 }
 
-// Cut stops all traffic from one address to another, the other way not, and
-// breaks the streams between them. Packets sent into a cut vanish, and dialling
-// through one takes its whole timeout.
+// Cut blocks traffic from one address to another, in that direction only, and closes the connections between
+// them. Packets on the blocked link are dropped, and dialing in either direction times out.
 func (n *Network) Cut(from, to string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -79,7 +77,7 @@ func (n *Network) Cut(from, to string) {
 	}
 }
 
-// Partition cuts every address of a off from every address of b, both ways.
+// Partition blocks all traffic between the addresses in a and the addresses in b.
 func (n *Network) Partition(a, b []string) {
 	for _, x := range a {
 		for _, y := range b {
@@ -89,21 +87,21 @@ func (n *Network) Partition(a, b []string) {
 	}
 }
 
-// Heal undoes all cuts.
+// Heal restores all links that Cut or Partition blocked.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cuts)
 }
 
-// at returns the transport at an address, nil if there is none.
+// transportAt returns the transport that listens at addr, or nil if there is none.
 func (n *Network) at(addr string) *Transport {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.ends[addr]
 }
 
-// cut reports whether traffic from one address to another is lost.
+// isCut reports whether traffic from one address to another is blocked.
 func (n *Network) cut(from, to string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -117,7 +115,7 @@ func (n *Network) latency(from, to string) time.Duration {
 	return n.Latency(from, to)
 }
 
-// Transport is one node's end of a [Network].
+// Transport is one node's endpoint in a [Network].
 type Transport struct {
 	net     *Network
 	at      netip.AddrPort
@@ -132,7 +130,7 @@ func (t *Transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return t.at.Addr().AsSlice(), int(t.at.Port()), nil
 }
 
-// WriteTo sends a packet. It never fails: what does not arrive is lost.
+// WriteTo sends a packet. Like UDP, it reports no error if the packet is lost.
 func (t *Transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	from := t.at.String()
 	packet := &memberlist.Packet{Buf: append([]byte(nil), b...), From: net.UDPAddrFromAddrPort(t.at)}
@@ -154,24 +152,24 @@ func (n *Network) deliver(p *memberlist.Packet, from, to string) {
 	}
 }
 
-// WriteToAddress sends a packet; see [Transport.WriteTo].
+// WriteToAddress is like [Transport.WriteTo], but takes a memberlist address.
 func (t *Transport) WriteToAddress(b []byte, addr memberlist.Address) (time.Time, error) {
 	return t.WriteTo(b, addr.Addr)
 }
 
-// PacketCh returns the packets that have arrived.
+// PacketCh returns the channel of incoming packets.
 func (t *Transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 
-// StreamCh returns the streams that others have opened.
+// StreamCh returns the channel of incoming connections.
 func (t *Transport) StreamCh() <-chan net.Conn { return t.streams }
 
-// DialAddressTimeout opens a stream; see [Transport.DialTimeout].
+// DialAddressTimeout is like [Transport.DialTimeout], but takes a memberlist address.
 func (t *Transport) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	return t.DialTimeout(addr.Addr, timeout)
 }
 
-// DialTimeout opens a stream. It is refused after a round trip where nobody
-// listens, and takes the whole timeout where a cut or latency is in the way.
+// DialTimeout connects to addr. If no transport listens there, it fails after one round trip. If the link is
+// blocked or too slow, it fails after timeout.
 func (t *Transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	from := t.at.String()
 	trip := t.net.latency(from, addr) + t.net.latency(addr, from)
@@ -202,8 +200,8 @@ func (t *Transport) connect(to string) (net.Conn, error) {
 	return &conn{Conn: near, stream: s, remote: to}, nil
 }
 
-// Shutdown frees the address, breaks all its streams, and sends nothing any
-// more: to the others it is the death of the process.
+// Shutdown releases the address, closes the transport's connections, and stops sending. To other nodes, this
+// looks like a killed process.
 func (t *Transport) Shutdown() error {
 	n, own := t.net, t.at.String()
 	n.mu.Lock()
@@ -219,7 +217,7 @@ func (t *Transport) Shutdown() error {
 	return nil
 }
 
-// stream is an open connection: two ends of a pipe.
+// stream is an open connection. It holds both ends of the pipe.
 type stream struct {
 	net       *Network
 	from, to  string
@@ -230,7 +228,7 @@ func (s *stream) across(from, to string) bool {
 	return s.from == from && s.to == to || s.from == to && s.to == from
 }
 
-// end closes both ends. The caller holds the network's lock.
+// closeLocked closes both ends of the stream. The caller must hold the network's lock.
 func (s *stream) end() {
 	s.near.Close()
 	s.far.Close()

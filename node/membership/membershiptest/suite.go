@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestJournal is what every [membership.Journal] must pass. Open returns the
-// journal of one directory, empty at first; each later call opens it again.
+// TestJournal is the conformance test for a [membership.Journal]. The first call of open must return an empty
+// journal, and each later call must reopen the same one.
 func TestJournal(t *testing.T, open func(t *testing.T) membership.Journal) {
 	j := open(t)
 	requireStored(t, j, nil)
@@ -38,7 +38,8 @@ func TestJournal(t *testing.T, open func(t *testing.T) membership.Journal) {
 
 const writers = 50
 
-// countUp has concurrent updates each add a byte: none may be lost.
+// appendConcurrently runs concurrent updates that each append one byte, so that the caller can detect a lost
+// update.
 func countUp(t *testing.T, j membership.Journal) {
 	t.Helper()
 	var all sync.WaitGroup
@@ -61,15 +62,15 @@ func requireStored(t *testing.T, j membership.Journal, want []byte) {
 	}
 }
 
-// TestBinder is what every [membership.Binder] must pass. Open returns the
-// binder of one directory, new at first; each later call opens it again.
+// TestBinder is the conformance test for a [membership.Binder]. The first call of open must return an unbound
+// binder, and each later call must reopen the same one.
 func TestBinder(t *testing.T, open func(t *testing.T) membership.Binder) {
 	b := open(t)
 	if id, bound := b.Cluster(); bound {
 		t.Fatalf("a new directory is bound to %s", id)
 	}
 	mine, other := ring.ClusterID{1}, ring.ClusterID{2}
-	for range 2 { // the second time changes nothing
+	for range 2 { // binding again to the same cluster must succeed
 		if err := b.Bind(mine); err != nil {
 			t.Fatal(err)
 		}
