@@ -13,29 +13,29 @@ import (
 	"strings"
 )
 
-// A complaint says where a file breaks a rule, and how.
-type complaint struct {
+// A violation says where a file breaks a rule, and how.
+type violation struct {
 	rule  rule
 	where string // file:line
 	what  string
 }
 
-func (c complaint) String() string {
+func (c violation) String() string {
 	return fmt.Sprintf("%s: %s: %s (%s)", c.where, c.rule.name, c.what, c.rule.why)
 }
 
-// source is one parsed file and the complaints about it.
+// source is one parsed file and the violations found in it.
 type source struct {
-	name       string // slash path below the module root
+	name       string // relative to the module's root, with slashes
 	text       []byte
 	files      *token.FileSet
 	tree       *ast.File
-	complaints []complaint
+	violations []violation
 }
 
-// check judges one file by all rules. Name is its slash path below the module
-// root; the file itself is not read.
-func check(name string, text []byte) ([]complaint, error) {
+// check returns the rules that a file violates. name is its path relative to the module's root, and text is its
+// contents.
+func check(name string, text []byte) ([]violation, error) {
 	s := &source{name: name, text: text, files: token.NewFileSet()}
 	tree, err := parser.ParseFile(s.files, name, text, parser.ParseComments|parser.SkipObjectResolution)
 	if err != nil {
@@ -46,25 +46,25 @@ func check(name string, text []byte) ([]complaint, error) {
 	s.checkMarkers()
 	s.checkLength()
 	s.checkSleep()
-	in, ok := roomOf(path.Dir(name))
+	in, ok := findLayer(path.Dir(name))
 	if !ok {
-		s.complain(unranked, tree.Package, path.Dir(name))
-		return s.complaints, nil
+		s.report(unranked, tree.Package, path.Dir(name))
+		return s.violations, nil
 	}
 	s.checkImports(in)
 	if in.pure && !s.isTest() {
 		s.checkPure()
 	}
-	return s.complaints, nil
+	return s.violations, nil
 }
 
-func (s *source) complain(r rule, at token.Pos, what string) {
+func (s *source) report(r rule, at token.Pos, what string) {
 	where := fmt.Sprintf("%s:%d", s.name, s.files.Position(at).Line)
-	s.complaints = append(s.complaints, complaint{rule: r, where: where, what: what})
+	s.violations = append(s.violations, violation{rule: r, where: where, what: what})
 }
 
-// isTest reports whether only tests use the file: it is one, or its package is
-// a helper of tests, such as node/storage/storagetest.
+// isTest reports whether the file is a test, or belongs to a package of test helpers
+// such as node/storage/enginetest.
 func (s *source) isTest() bool {
 	return strings.HasSuffix(s.name, "_test.go") || strings.HasSuffix(path.Dir(s.name), "test")
 }
@@ -73,7 +73,7 @@ func (s *source) checkName() {
 	names := []string{path.Base(path.Dir(s.name)), strings.TrimSuffix(s.tree.Name.Name, "_test")}
 	for _, name := range slices.Compact(names) {
 		if slices.Contains(vagueNames, name) {
-			s.complain(vagueName, s.tree.Package, name)
+			s.report(vagueName, s.tree.Package, name)
 		}
 	}
 }
@@ -84,52 +84,52 @@ func (s *source) checkMarkers() {
 	for _, group := range s.tree.Comments {
 		for _, c := range group.List {
 			if found := marker.FindString(c.Text); found != "" {
-				s.complain(unfinished, c.Pos(), found)
+				s.report(unfinished, c.Pos(), found)
 			}
 		}
 	}
 }
 
 func (s *source) checkLength() {
-	if lines := bytes.Count(s.text, []byte("\n")); !s.isTest() && lines > longest {
-		s.complain(tooLong, s.tree.Package, fmt.Sprintf("%d lines", lines))
+	if lines := bytes.Count(s.text, []byte("\n")); !s.isTest() && lines > maxFileLines {
+		s.report(tooLong, s.tree.Package, fmt.Sprintf("%d lines", lines))
 	}
 }
 
 func (s *source) checkSleep() {
-	if !s.isTest() || s.imports("testing/synctest") {
+	if !s.isTest() || s.hasImport("testing/synctest") {
 		return
 	}
 	s.eachUse("time", func(at token.Pos, name string) {
 		if name == "Sleep" {
-			s.complain(sleep, at, "time.Sleep")
+			s.report(sleep, at, "time.Sleep")
 		}
 	})
 }
 
-func (s *source) checkImports(in room) {
+func (s *source) checkImports(in layer) {
 	for _, spec := range s.tree.Imports {
 		target := importPath(spec)
 		folder, ours := strings.CutPrefix(target, module+"/")
 		if !ours {
-			if in.only != nil && thirdParty(target) && !s.isTest() {
-				s.complain(standalone, spec.Pos(), target)
+			if in.only != nil && isThirdParty(target) && !s.isTest() {
+				s.report(standalone, spec.Pos(), target)
 			}
 			continue
 		}
-		to, ok := roomOf(folder)
+		to, ok := findLayer(folder)
 		if !ok {
-			s.complain(unranked, spec.Pos(), folder)
+			s.report(unranked, spec.Pos(), folder)
 			continue
 		}
-		if broken, ok := judge(in, to); ok {
-			s.complain(broken, spec.Pos(), fmt.Sprintf("%s (rank %d) imports %s (rank %d)", in.path, in.rank, to.path, to.rank))
+		if broken, ok := checkImport(in, to); ok {
+			s.report(broken, spec.Pos(), fmt.Sprintf("%s (rank %d) imports %s (rank %d)", in.path, in.rank, to.path, to.rank))
 		}
 	}
 }
 
-// judge returns the rule that an import of to by from breaks, if any.
-func judge(from, to room) (rule, bool) {
+// checkImport returns the rule that is violated if the layer from imports the layer to, and whether there is one.
+func checkImport(from, to layer) (rule, bool) {
 	switch {
 	case from.path == to.path:
 		return rule{}, false
@@ -140,7 +140,7 @@ func judge(from, to room) (rule, bool) {
 	case from.rank > to.rank:
 		return rule{}, false
 	}
-	for _, n := range neighbours {
+	for _, n := range allowedPeers {
 		if n.from == from.path && n.to == to.path {
 			return rule{}, false
 		}
@@ -148,44 +148,44 @@ func judge(from, to room) (rule, bool) {
 	return sideways, true
 }
 
-// roomOf returns the nearest room at or above the folder.
-func roomOf(folder string) (room, bool) {
+// findLayer returns the layer that a folder belongs to. It reports false if the folder must be listed and is not.
+func findLayer(folder string) (layer, bool) {
 	for at := folder; at != "."; at = path.Dir(at) {
-		i := slices.IndexFunc(rooms, func(r room) bool { return r.path == at })
+		i := slices.IndexFunc(layers, func(r layer) bool { return r.path == at })
 		if i >= 0 {
-			return rooms[i], at == folder || !divided(rooms[i])
+			return layers[i], at == folder || !hasSublayers(layers[i])
 		}
 	}
-	return room{}, false
+	return layer{}, false
 }
 
-// divided reports whether there are rooms beneath r.
-func divided(r room) bool {
-	return slices.ContainsFunc(rooms, func(x room) bool { return strings.HasPrefix(x.path, r.path+"/") })
+// hasSublayers reports whether any subfolder of r is a layer of its own.
+func hasSublayers(r layer) bool {
+	return slices.ContainsFunc(layers, func(x layer) bool { return strings.HasPrefix(x.path, r.path+"/") })
 }
 
 func (s *source) checkPure() {
 	for _, spec := range s.tree.Imports {
-		if target := importPath(spec); slices.Contains(outside, target) {
-			s.complain(impureImport, spec.Pos(), target)
+		if target := importPath(spec); slices.Contains(impurePackages, target) {
+			s.report(impureImport, spec.Pos(), target)
 		}
 	}
 	ast.Inspect(s.tree, func(n ast.Node) bool {
 		if g, ok := n.(*ast.GoStmt); ok {
-			s.complain(goroutine, g.Pos(), "go statement")
+			s.report(goroutine, g.Pos(), "go statement")
 		}
 		return true
 	})
 	for _, target := range []string{"math/rand", "math/rand/v2"} {
 		s.eachUse(target, func(at token.Pos, name string) {
-			if !slices.Contains(seeded, name) {
-				s.complain(globalRandom, at, "rand."+name)
+			if !slices.Contains(seededNames, name) {
+				s.report(globalRandom, at, "rand."+name)
 			}
 		})
 	}
 }
 
-// eachUse calls f for every name that the file takes from the package target.
+// eachUse calls f for every name that the file uses from the imported package target.
 func (s *source) eachUse(target string, f func(at token.Pos, name string)) {
 	for _, spec := range s.tree.Imports {
 		if importPath(spec) != target {
@@ -206,7 +206,7 @@ func (s *source) eachUse(target string, f func(at token.Pos, name string)) {
 	}
 }
 
-func (s *source) imports(target string) bool {
+func (s *source) hasImport(target string) bool {
 	return slices.ContainsFunc(s.tree.Imports, func(spec *ast.ImportSpec) bool { return importPath(spec) == target })
 }
 
@@ -218,9 +218,9 @@ func importPath(spec *ast.ImportSpec) string {
 	return p
 }
 
-// thirdParty reports whether an import path begins with a host name, as none
-// of the standard library does.
-func thirdParty(target string) bool {
+// isThirdParty reports whether an import path begins with a host name. Paths
+// of the standard library do not.
+func isThirdParty(target string) bool {
 	host, _, _ := strings.Cut(target, "/")
 	return strings.Contains(host, ".")
 }

@@ -1,5 +1,4 @@
-// Package layers holds no code, only a test: the rules of the house that a
-// compiler does not enforce. Which folder may import which, what a pure package
-// must not do, and how tests, names and files are kept. The rules are tables in
-// rules_test.go; a new folder gets its place there.
+// Package layers has only tests. They check the project's rules that the compiler does not: which package may import
+// which, what a pure package must not do, how large packages and files may be, and that the public Go API of release 0.3
+// is intact. A new package needs an entry in the table in rules_test.go.
 package layers

@@ -11,16 +11,16 @@ import (
 
 const root = "../.."
 
-// TestTree judges every Go file of the module, whatever its build constraints.
+// TestTree checks every Go file of the module against the rules, regardless of its build constraints.
 func TestTree(t *testing.T) {
 	for _, folder := range folders(t) {
 		for _, file := range goFiles(t, folder) {
-			report(t, file)
+			reportViolations(t, file)
 		}
 	}
 }
 
-func report(t *testing.T, file string) {
+func reportViolations(t *testing.T, file string) {
 	t.Helper()
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -30,17 +30,17 @@ func report(t *testing.T, file string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	complaints, err := check(filepath.ToSlash(name), text)
+	violations, err := check(filepath.ToSlash(name), text)
 	if err != nil {
 		t.Errorf("%s: %v", name, err)
 	}
-	for _, c := range complaints {
+	for _, c := range violations {
 		t.Error(c)
 	}
 }
 
 // folders lists the folders of the module's packages. With -e, a package that
-// does not build is listed too: its layers can be judged all the same.
+// does not build is listed too: its imports can still be checked.
 func folders(t *testing.T) []string {
 	t.Helper()
 	list := exec.CommandContext(t.Context(), "go", "list", "-e", "-f", "{{.Dir}}", "./...")
@@ -84,7 +84,7 @@ func TestCheck(t *testing.T) {
 	}{
 		{"downward", "node/api/a.go", `import _ "` + here + `coordinator"`, nil},
 		{"downward past a rank", "cmd/starling/main.go", `import _ "` + here + `vclock"`, nil},
-		{"within a room", "node/storage/badger/a.go", `import _ "` + here + `node/storage"`, nil},
+		{"within a layer", "node/storage/badger/a.go", `import _ "` + here + `node/storage"`, nil},
 		{"upward", "ring/a.go", `import _ "` + here + `coordinator"`, []rule{upward}},
 		{"upward to the node above", "node/api/a.go", `import _ "` + here + `node"`, []rule{upward}},
 		{"upward from a test", "hints/a_test.go", `import _ "` + here + `node/storage"`, []rule{upward}},
@@ -93,7 +93,7 @@ func TestCheck(t *testing.T) {
 		{"sideways between repairs", "hints/a.go", `import _ "` + here + `readrepair"`, []rule{sideways}},
 		{"sideways below the node", "node/api/a.go", `import _ "` + here + `node/storage"`, []rule{sideways}},
 		{"sideways to a subfolder", "node/api/a.go", `import _ "` + here + `node/storage/badger"`, []rule{sideways}},
-		{"allowed neighbour", "node/replica/a.go", `import _ "` + here + `node/storage"`, nil},
+		{"allowed peer", "node/replica/a.go", `import _ "` + here + `node/storage"`, nil},
 		{"allowed one way only", "node/storage/a.go", `import _ "` + here + `node/replica"`, []rule{sideways}},
 
 		{"client of the nouns", "client/a.go", `import _ "` + here + `kv"`, nil},
@@ -107,15 +107,15 @@ func TestCheck(t *testing.T) {
 		{"unranked folder beneath node", "node/queue/a.go", ``, []rule{unranked}},
 		{"import of an unranked folder", "node/a.go", `import _ "` + here + `gossip"`, []rule{unranked}},
 
-		{"pure room with files", "ring/a.go", `import _ "os"`, []rule{impureImport}},
-		{"pure room with network", "vclock/a.go", `import _ "net/http"`, []rule{impureImport}},
-		{"pure room with addresses", "ring/a.go", `import _ "net/netip"`, nil},
-		{"pure room's test with files", "ring/a_test.go", `import _ "os"`, nil},
-		{"pure room with a goroutine", "kv/a.go", `func f() { go f() }`, []rule{goroutine}},
+		{"pure layer with files", "ring/a.go", `import _ "os"`, []rule{impureImport}},
+		{"pure layer with network", "vclock/a.go", `import _ "net/http"`, []rule{impureImport}},
+		{"pure layer with addresses", "ring/a.go", `import _ "net/netip"`, nil},
+		{"pure layer's test with files", "ring/a_test.go", `import _ "os"`, nil},
+		{"pure layer with a goroutine", "kv/a.go", `func f() { go f() }`, []rule{goroutine}},
 		{"driver with a goroutine", "coordinator/a.go", `func f() { go f() }`, nil},
-		{"pure room with the global source", "ring/a.go", `import "math/rand/v2"; var _ = rand.Uint64()`, []rule{globalRandom}},
-		{"pure room with the old global source", "ring/a.go", `import r "math/rand"; var f = r.Intn`, []rule{globalRandom}},
-		{"pure room with its own source", "ring/a.go", `import "math/rand/v2"; var _ = rand.New(rand.NewPCG(1, 2))`, nil},
+		{"pure layer with the global source", "ring/a.go", `import "math/rand/v2"; var _ = rand.Uint64()`, []rule{globalRandom}},
+		{"pure layer with the old global source", "ring/a.go", `import r "math/rand"; var f = r.Intn`, []rule{globalRandom}},
+		{"pure layer with its own source", "ring/a.go", `import "math/rand/v2"; var _ = rand.New(rand.NewPCG(1, 2))`, nil},
 
 		{"sleeping test", "node/a_test.go", `import "time"; func f() { time.Sleep(1) }`, []rule{sleep}},
 		{"sleeping test helper", "node/storage/storagetest/a.go", `import "time"; func f() { time.Sleep(1) }`, []rule{sleep}},
@@ -128,63 +128,63 @@ func TestCheck(t *testing.T) {
 		{"marker within a comment", "node/a.go", "/* a\nFIXME */", []rule{unfinished}},
 		{"name that looks like a marker", "node/a.go", `import "context"; var _ = context.TODO()`, nil},
 
-		{"length within the limit", "node/a.go", strings.Repeat("\n", longest-1), nil},
-		{"length beyond the limit", "node/a.go", strings.Repeat("\n", longest), []rule{tooLong}},
-		{"length of a test", "node/a_test.go", strings.Repeat("\n", longest), nil},
+		{"length within the limit", "node/a.go", strings.Repeat("\n", maxFileLines-1), nil},
+		{"length beyond the limit", "node/a.go", strings.Repeat("\n", maxFileLines), []rule{tooLong}},
+		{"length of a test", "node/a_test.go", strings.Repeat("\n", maxFileLines), nil},
 
 		{"several at once", "kv/a.go", `import ("os"; "` + here + `node"); func f() { go f() }`, []rule{upward, impureImport, goroutine}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			complaints, err := check(tt.file, []byte("package p\n"+tt.text))
+			violations, err := check(tt.file, []byte("package p\n"+tt.text))
 			if err != nil {
 				t.Fatal(err)
 			}
 			var got []rule
-			for _, c := range complaints {
+			for _, c := range violations {
 				got = append(got, c.rule)
 			}
 			if !slices.Equal(got, tt.want) {
-				t.Errorf("complaints %v, want rules %v", complaints, tt.want)
+				t.Errorf("violations %v, want rules %v", violations, tt.want)
 			}
 		})
 	}
 }
 
 func TestCheckPackageClause(t *testing.T) {
-	complaints, err := check("node/api/a_test.go", []byte("package common_test\n"))
+	violations, err := check("node/api/a_test.go", []byte("package common_test\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(complaints) != 1 || complaints[0].rule != vagueName {
-		t.Errorf("complaints %v, want one of %q", complaints, vagueName.name)
+	if len(violations) != 1 || violations[0].rule != vagueName {
+		t.Errorf("violations %v, want one of %q", violations, vagueName.name)
 	}
 }
 
-// A complaint must let its reader act without opening this package.
-func TestComplaintNamesPlaceRuleAndReason(t *testing.T) {
-	complaints, err := check("ring/a.go", []byte("package ring\n\nimport _ \""+module+"/coordinator\"\n"))
+// A violation's message must tell the reader what to do, without a look at this package.
+func TestViolationNamesPlaceRuleAndReason(t *testing.T) {
+	violations, err := check("ring/a.go", []byte("package ring\n\nimport _ \""+module+"/coordinator\"\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	const want = "ring/a.go:3: upward import: ring (rank 30) imports coordinator (rank 110) (imports run downward only: " +
 		"declare the small interface that you need, and let node join the two)"
-	if len(complaints) != 1 || complaints[0].String() != want {
-		t.Errorf("got  %v\nwant [%s]", complaints, want)
+	if len(violations) != 1 || violations[0].String() != want {
+		t.Errorf("got  %v\nwant [%s]", violations, want)
 	}
 }
 
-func TestRoomsAreDistinct(t *testing.T) {
+func TestLayersAreDistinct(t *testing.T) {
 	seen := map[string]bool{}
-	for _, r := range rooms {
+	for _, r := range layers {
 		if seen[r.path] {
-			t.Errorf("room %s is listed twice", r.path)
+			t.Errorf("layer %s is listed twice", r.path)
 		}
 		seen[r.path] = true
 	}
-	for _, n := range neighbours {
+	for _, n := range allowedPeers {
 		if !seen[n.from] || !seen[n.to] || n.why == "" {
-			t.Errorf("neighbours %s and %s: want two rooms and a reason", n.from, n.to)
+			t.Errorf("peers %s and %s: want two layers and a reason", n.from, n.to)
 		}
 	}
 }

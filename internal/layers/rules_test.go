@@ -2,17 +2,17 @@ package layers
 
 const module = "github.com/starling-kv/starling"
 
-// A room is a folder with a place in the order of imports: a room imports only
-// rooms of a lower rank. Its subfolders belong to it and import one another
-// freely; but beneath a room that has rooms beneath it, each must be listed.
-type room struct {
+// A layer is a folder with a rank. It may import only layers of a lower rank.
+// Its subfolders belong to it and may import each other. But if one subfolder is
+// listed as a layer, all of them must be.
+type layer struct {
 	path string
 	rank int
-	pure bool     // decisions only: no files, network, goroutines or global randomness
-	only []string // if set: the only rooms it imports, and nothing of a third party
+	pure bool     // the layer may use no files, network, goroutines or global randomness
+	only []string // if not nil, the layer may import only these layers and the standard library
 }
 
-var rooms = []room{
+var layers = []layer{
 	{path: "internal/wire", rank: 0, pure: true},
 	{path: "internal/workerpool", rank: 0},
 	{path: "internal/deadline", rank: 0},
@@ -107,18 +107,18 @@ var rooms = []room{
 	{path: "internal/layers", rank: 150, only: []string{}},
 }
 
-// neighbours are the imports between rooms of one rank that are allowed.
-var neighbours = []struct{ from, to, why string }{
-	{"client/clienttest", "client", "it gives tests a client of its cluster"},
-	{"client", "client/clienttest", "its examples run on that cluster; Go lets nothing but tests import it"},
-	{"internal/cli", "bench", "its command line: the one binary starts the cluster, the limits and the load"},
-	{"internal/cli", "chaos", "its command line: the one binary is both the harness and the nodes"},
-	{"chaos", "bench", "its timeline is drawn as the pictures of the benchmark are"},
-	{"node/replica", "node/storage", "the replica is what its engine does with a request: it has no meaning without one"},
-	{"node/peer", "node/transport", "it is the protocol that the transport carries: its requests and replies are the transport's"},
+// allowedPeers lists the imports that are allowed between layers of the same rank.
+var allowedPeers = []struct{ from, to, why string }{
+	{"client/clienttest", "client", "it returns a client for its test cluster"},
+	{"client", "client/clienttest", "the examples, which are tests, run on that cluster"},
+	{"internal/cli", "bench", "the bench command is part of the one binary"},
+	{"internal/cli", "chaos", "the chaos command is part of the one binary"},
+	{"chaos", "bench", "the timeline is drawn with the benchmark's chart code"},
+	{"node/replica", "node/storage", "a replica applies requests to the store"},
+	{"node/peer", "node/transport", "the peer protocol is sent in the transport's requests and replies"},
 }
 
-// A rule is named in every complaint, with its reason or remedy.
+// A rule has a name and a reason or remedy, which are printed with each violation.
 type rule struct {
 	name, why string
 }
@@ -126,7 +126,7 @@ type rule struct {
 var (
 	unranked = rule{
 		name: "folder without a rank",
-		why:  "give it one in the table rooms of internal/layers/rules_test.go",
+		why:  "give it one in the table layers of internal/layers/rules_test.go",
 	}
 	upward = rule{
 		name: "upward import",
@@ -134,22 +134,22 @@ var (
 	}
 	sideways = rule{
 		name: "sideways import",
-		why:  "rooms of one rank must be readable and replaceable alone: let the rank above join them",
+		why:  "layers of the same rank must not depend on each other: connect them in a higher layer",
 	}
 	standalone = rule{
-		name: "import into a room that stands alone",
-		why:  "who imports this room must not get the server or its dependencies with it",
+		name: "forbidden import in a standalone layer",
+		why:  "programs that import this layer must not inherit the server or its dependencies",
 	}
 	impureImport = rule{
-		name: "outside world in a pure room",
-		why:  "decisions are values, tested without files, network or processes: pass in what they need",
+		name: "I/O in a pure layer",
+		why:  "pure code is tested without files, network or processes: pass its inputs as arguments",
 	}
 	goroutine = rule{
-		name: "goroutine in a pure room",
-		why:  "every goroutine has an owner that waits for it, and owners live in the drivers above",
+		name: "goroutine in a pure layer",
+		why:  "start it in the calling layer, which can also wait for it",
 	}
 	globalRandom = rule{
-		name: "global randomness in a pure room",
+		name: "global randomness in a pure layer",
 		why:  "a run must replay from its seed: take a *rand.Rand or a func() uint64",
 	}
 	sleep = rule{
@@ -166,18 +166,18 @@ var (
 	}
 	tooLong = rule{
 		name: "file over 800 lines",
-		why:  "a reader holds one subject at a time: split it by subject",
+		why:  "split it by subject",
 	}
 )
 
-// longest is the most lines that a source file may have. Test files have no limit.
-const longest = 800
+// maxFileLines is the most lines that a source file may have. Test files have no limit.
+const maxFileLines = 800
 
-// outside are the packages that reach beyond the process.
-var outside = []string{"net", "net/http", "os", "os/exec", "os/signal", "os/user", "syscall"}
+// impurePackages are the standard packages that do I/O, which pure layers may not import.
+var impurePackages = []string{"net", "net/http", "os", "os/exec", "os/signal", "os/user", "syscall"}
 
-// seeded are the names of math/rand that do not touch its global source.
-var seeded = []string{
+// seededNames are the names of math/rand that do not use its global generator.
+var seededNames = []string{
 	"ChaCha8", "New", "NewChaCha8", "NewPCG", "NewSource", "NewZipf", "PCG", "Rand", "Source", "Source64", "Zipf",
 }
 

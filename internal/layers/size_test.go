@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -17,6 +18,9 @@ func (s size) fits(limit size) bool { return s.files <= limit.files && s.lines <
 func sizeLimit(folder string) size {
 	if folder == "node/storage" { // its index, trees and journal share one commit round
 		return size{files: 25, lines: 6000}
+	}
+	if folder == "cmd/starling" { // the commands are in internal/cli
+		return size{files: 1, lines: 50}
 	}
 	return size{files: 25, lines: 5000}
 }
@@ -67,4 +71,19 @@ func measure(t *testing.T, folder string) (s size) {
 		s.lines += bytes.Count(text, []byte("\n"))
 	}
 	return s
+}
+
+// The root shows only the public packages and the main parts of the design. Everything else belongs under internal, or
+// under the package that uses it.
+func TestRootFolders(t *testing.T) {
+	allowed := strings.Fields("antientropy bench chaos client cmd coordinator deploy docs hints internal kv merkle node readrepair ring vclock")
+	for _, folder := range folders(t) {
+		name, err := filepath.Rel(root, folder)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if top, _, _ := strings.Cut(filepath.ToSlash(name), "/"); !slices.Contains(allowed, top) {
+			t.Errorf("package %s is outside the root's folders: move it under internal", name)
+		}
+	}
 }
