@@ -74,7 +74,7 @@ var simulationRows = []row{
 		promise: "every planted bug and every generated mutant of the merge, quorum and token code is caught; " +
 			"no false alarm in 100 clean runs",
 		short: "TRIALS=all " + goTest("./internal/sim", "TestNoFalseAlarm") +
-			" && go run ./internal/sim/mutants -only='one answer too few'",
+			" && go run ./internal/sim/mutants -only='a quorum is one reply short'",
 		full: goTest("./internal/sim", "TestNoFalseAlarm") +
 			" -sim.clean && go run ./internal/sim/mutants && go run ./internal/sim/mutants -mechanical",
 		fullFactor: 300,

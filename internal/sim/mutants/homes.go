@@ -1,9 +1,9 @@
 package main
 
-// groupLog lists bugs that each leave out one rule of coordinator/internal/home/DESIGN.md.
-func groupLog() []planted {
+// groupLogBugs lists bugs that each leave out one rule of coordinator/internal/home/DESIGN.md.
+func groupLogBugs() []plantedBug {
 	const linearizable, sim, coordinator = "TestLinearizable", "./internal/sim", "./coordinator"
-	return []planted{
+	return []plantedBug{
 		{
 			name: "data records are written before the commit", breaks: "data records hold only committed changes",
 			pkg: sim, test: linearizable,
@@ -96,18 +96,53 @@ func groupLog() []planted {
 			new:  "	return nil\n",
 		},
 		{
-			name: "a reply that does not count is compared", breaks: "a home that has just restarted catches up with all items",
+			name: "an out-of-sync reply is compared", breaks: "a home that has just restarted catches up with all items",
 			pkg: coordinator, test: "TestHomeCatchesUpAfterItsOwnReplyDidNotCount",
 			file: "coordinator/internal/read/result.go",
 			old:  "r.From == id && r.Err == nil && r.Standing })",
 			new:  "r.From == id && r.Err == nil })",
 		},
 		{
-			name: "changes that cancel out leave no answer", breaks: "a command is done once, even if another undoes it in the same batch",
+			name: "changes that cancel out store no reply", breaks: "a command is done once, even if another undoes it in the same batch",
 			pkg: coordinator, test: "TestProgramsThatCancelOutKeepTheirAnswers",
 			file: "coordinator/internal/home/turn.go",
 			old:  "	copy(kept, t.Answers)\n",
 			new:  "",
+		},
+		{
+			name: "a first home ignores receipts", breaks: "an increment that two replicas applied without a home counts once",
+			pkg: coordinator, test: "TestHomeCountsRepeatedIncrementOnce",
+			file: "coordinator/internal/home/catchup.go",
+			old:  "	if mayHaveIncrements(&found) {",
+			new:  "	if mayHaveIncrements(&found) && false {",
+		},
+		{
+			name: "a write for a home is coordinated without one", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestWriteForHomeIsNotCoordinatedWithoutOne",
+			file: "coordinator/internal/home/write.go",
+			old:  "	case !b.Homed && req.Trip != nil:",
+			new:  "	case false:",
+		},
+		{
+			name: "a home ignores a procedure that ran under a lease", breaks: "a script runs once while homes are turned on",
+			pkg: coordinator, test: "TestProgramRetriedAcrossTurningHomesOn",
+			file: "coordinator/internal/home/program.go",
+			old:  "q.isRetry && isNearSwitch(q.ID, &b) {",
+			new:  "false {",
+		},
+		{
+			name: "a large step counts as a disk that hangs", breaks: "no accepted command blocks its group",
+			pkg: coordinator, test: "TestLargeStepKeepsItsHomeWhileOthersWait",
+			file: "coordinator/internal/fanout/monitor.go",
+			old:  "	if stall < message.MaxTimeout && c.LargeSteps.Load() > 0 {",
+			new:  "	if false {",
+		},
+		{
+			name: "a new term interrupts a large step", breaks: "no accepted command blocks its group",
+			pkg: coordinator, test: "TestLargeStepKeepsItsHomeWhileOthersWait",
+			file: "coordinator/internal/home/failover.go",
+			old:  "logBytes(log) <= largeStepBytes {",
+			new:  "true {",
 		},
 		{
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
@@ -119,58 +154,58 @@ func groupLog() []planted {
 	}
 }
 
-// homes are bugs in how one owner decides about a key: a rule left out each.
-func homes() []planted {
+// homeBugs each leave out one rule by which a home orders the writes of a key.
+func homeBugs() []plantedBug {
 	const answers, asked = "TestHomesAnswerAsOneServer", "./coordinator"
-	return []planted{
+	return []plantedBug{
 		{
-			name: "owners heed no numbers", breaks: "an owner refuses earlier homes than it has heard of", scene: "homed",
+			name: "replicas ignore epochs", breaks: "a replica refuses a home with an older epoch", scene: "homed",
 			file: "node/replica/homes.go",
 			old:  "number < at.known {",
 			new:  "number < at.known && false {",
 		},
 		{
-			name: "the number of a home in memory alone", breaks: "an owner that starts again refuses earlier homes still",
+			name: "epochs are not stored", breaks: "a restarted replica still refuses older epochs",
 			pkg: "./node/replica", test: "TestOwnersHeedTheLatestHome",
 			file: "node/replica/numbers.go",
 			old:  "		n.of[uint16(partition)] = number{known: to, stored: to}\n",
 			new:  "		if fact != factHome {\n			n.of[uint16(partition)] = number{known: to, stored: to}\n		}\n",
 		},
 		{
-			name: "a read for a home is no promise", breaks: "who was read from refuses earlier homes",
+			name: "a home's read does not raise the epoch", breaks: "a replica that a home has read refuses older epochs",
 			pkg: "./node/replica", test: "TestOwnersHeedTheLatestHome",
 			file: "node/replica/homes.go",
 			old:  "	return number == 0 || r.homes.stored(",
 			new:  "	return true || r.homes.stored(",
 		},
 		{
-			name: "a home trusts what it holds", breaks: "a home first learns what a quorum holds", scene: "homed",
+			name: "a home skips its catch-up", breaks: "a new home first merges from a quorum", scene: "homed",
 			file: "coordinator/internal/home/sequencer.go",
 			old:  "	d.caughtUp = d.homes.isCaughtUp(d.term, d.key)\n",
 			new:  "	d.caughtUp = true\n",
 		},
 		{
-			name: "a home goes on after a commit that failed", breaks: "others may hold what the home lacks",
+			name: "a home continues after a failed commit", breaks: "a home whose own commit fails begins a new term",
 			pkg: "./node/replica", test: "TestFailedCommitEndsTheHome",
 			file: "node/replica/assign.go",
 			old:  "		if a.req.Home != 0 {",
 			new:  "		if false {",
 		},
 		{
-			name: "a repeated command is done again", breaks: "a command is done once, whatever owners are asked",
+			name: "a retried command runs again", breaks: "a command runs once, on whichever replica it is retried",
 			pkg: asked, test: answers,
 			file: "coordinator/internal/write/home.go",
 			old:  "		kept, ok := r.Answered(s.Request.ReplyID)\n		if !ok {",
 			new:  "		kept, ok := r.Answered(s.Request.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/internal/home/program.go", "	case !ok:\n", "	case !ok || true:\n"},
-				// A record with two answers under one id would not decode, and no checker would get to judge.
+				// A record with two replies under one ID would not decode, and the run would end before any checker.
 				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
 					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
 			},
 		},
 		{
-			name: "only what changes something is remembered", breaks: "who asks again is answered as before, also if nothing changed",
+			name: "replies without a change are not stored", breaks: "a retry gets the same reply, even if the command changed nothing",
 			pkg: asked, test: "TestLateAttemptKeepsItsAnswer",
 			file: "coordinator/internal/write/home.go",
 			old:  "	case changed < 0 && in.Fresh && in.Replies == nil:",
@@ -178,63 +213,63 @@ func homes() []planted {
 			and:  []edit{{"coordinator/internal/home/turn.go", "t.home != nil && t.programs[i].isRetry", "false"}},
 		},
 		{
-			name: "the first answer counts", breaks: "of a command that was sent again the last attempt tells",
+			name: "the first attempt's reply counts", breaks: "only the last attempt at a command gives its reply",
 			pkg: "./coordinator/internal/home", test: "TestAnswerThatHolds",
 			file: "coordinator/internal/home/call.go",
 			old:  "		case home && tries[i].state != attemptNotRun:",
 			new:  "		case false:",
 		},
 		{
-			name: "the home alone answers what changes nothing", breaks: "a quorum says that there is no later home",
+			name: "a home replies without confirming its epoch", breaks: "a quorum confirms that there is no later home",
 			pkg: asked, test: answers,
 			file: "coordinator/internal/home/sequencer.go",
 			old:  "	_, err := d.readQuorum(ctx, nil)\n	return err\n",
 			new:  "	return ctx.Err()\n",
 		},
 		{
-			name: "the earlier home's record merges", breaks: "of two records the later home's holds, whole",
+			name: "records of two homes are merged", breaks: "the later home's record wins as a whole",
 			pkg: "./kv", test: "TestLaterHomeHolds",
 			file: "kv/home.go",
 			old:  "	r.Clock, r.NMax = r.Clock.Merge(o.Clock), max(r.NMax, o.NMax)\n",
 			new:  "	home := r.Home\n	r.Home, o.Home = nil, nil\n	r = r.Merge(o)\n	r.Home = home\n",
 		},
 		{
-			name: "an emptied owner stores for homes at once", breaks: "who may have forgotten a home stores for none",
+			name: "a wiped replica accepts homes immediately", breaks: "a replica that may have forgotten an epoch refuses all homes",
 			pkg: "./node/replica", test: "TestNewcomersStoreForNoHome",
 			file: "node/replica/homes.go",
 			old:  "	if !r.stands(r.view(), slot) {",
 			new:  "	if false {",
 		},
 		{
-			name: "a copied record tells of no home", breaks: "who takes a record from another owner refuses earlier homes than its",
+			name: "a repaired record does not raise the epoch", breaks: "a replica that stores a record refuses older epochs than the record's",
 			pkg: "./node/replica", test: "TestRecordsTellOfTheirHome",
 			file: "node/replica/merge.go",
 			old:  "r.afterNumber(slot, incoming.HomeNumber(),",
 			new:  "r.afterNumber(slot, 0*incoming.HomeNumber(),",
 		},
 		{
-			name: "writes without a number beside a home", breaks: "in a bucket with homes all goes through them",
+			name: "writes bypass the home", breaks: "all writes to a bucket with homes go through a home",
 			pkg: "./node/replica", test: "TestWritesBesideAHome",
 			file: "node/replica/homes.go",
 			old:  "		if r.homed != nil && slot.Target == 0 &&",
 			new:  "		if false && r.homed != nil && slot.Target == 0 &&",
 		},
 		{
-			name: "a new home reads all items", breaks: "a queue goes on soon, however long it is",
+			name: "a new home reads all items", breaks: "a queue of any length fails over quickly",
 			pkg: asked, test: "TestHomeOfALargeCollectionReturns",
 			file: "coordinator/internal/home/catchup.go",
 			old:  "if err == nil && !alike {",
 			new:  "if err == nil || alike {",
 		},
 		{
-			name: "a deposed home passes to the next owner", breaks: "rival homes come to rest under load",
+			name: "a deposed home's request goes to the next replica", breaks: "rival homes settle under load",
 			pkg: asked, test: "TestRivalHomesComeToRest",
 			file: "coordinator/internal/home/call.go",
 			old:  "	e.yieldToRival(pl, a.Err)\n",
 			new:  "",
 		},
 		{
-			name: "a deposed home takes a new number at once", breaks: "a home gives way to an earlier owner that is alive",
+			name: "a deposed home begins a new term immediately", breaks: "a home defers to an earlier replica that is alive",
 			pkg: asked, test: "TestDeposedHomeGivesWayToEarlierOwner",
 			file: "coordinator/internal/home/terms.go",
 			old:  "	return time.Since(t.begun) < fanout.HomeDiskTimeout",
@@ -255,7 +290,7 @@ func homes() []planted {
 			new:  "	if storeWorks && false {",
 		},
 		{
-			name: "a refusal for overload moves the home", breaks: "a request that a busy home refuses is sent to no other owner",
+			name: "a refusal for overload moves the home", breaks: "a request that a busy home refuses goes to no other replica",
 			pkg: asked, test: "TestOverloadedHomeIsKept",
 			file: "coordinator/internal/home/call.go",
 			old:  "e.home && told && isBusyHome(ours) {\n",
@@ -276,21 +311,21 @@ func homes() []planted {
 			new:  "own.copyKey(ctx, kinds,",
 		},
 		{
-			name: "a new home trusts all that it holds", breaks: "a home knows only what it holds like a quorum",
+			name: "a new home trusts every leaf", breaks: "a home skips its catch-up only where it matches a quorum",
 			pkg: asked, test: "TestGroupsChangeInOneStep",
 			file: "coordinator/internal/home/catchup.go",
 			old:  "same = same && other[leaf] == all[0][leaf]",
 			new:  "_ = other",
 		},
 		{
-			name: "a dropped answer leaves no trace", breaks: "a late attempt at a command is refused once its answer is dropped",
+			name: "a dropped reply leaves no trace", breaks: "a late attempt at a command is refused once its reply is dropped",
 			pkg: asked, test: "TestVeryLateAttemptIsNotDone",
 			file: "coordinator/internal/write/assign.go",
 			old:  ", base.DroppedAnswer(id):",
 			new:  ":",
 		},
 		{
-			name: "a repair passes for what the program read", breaks: "a program runs again if a key has changed under it",
+			name: "a repair hides a procedure's stale read", breaks: "a procedure runs again if a key that it read has changed",
 			pkg: asked, test: "TestRepairWhileProgramRuns",
 			file: "coordinator/internal/home/turn.go",
 			old:  "return !g.held.Merged.Covers(now.Merged) ||",

@@ -1,46 +1,44 @@
-// Command mutants asks whether the checkers of the simulation see. It plants
-// bugs in the production code, one at a time, by an overlay at build time, and
-// runs seeds until a checker complains:
+// Command mutants tests the simulation's checkers. It plants bugs in the production code with a build overlay, switches
+// on one at a time, and runs seeds until a checker fails:
 //
-//	go run ./internal/sim/mutants                  # the planted bugs, a table of them
-//	go run ./internal/sim/mutants -mechanical      # every comparison, off-by-one and dropped statement
+//	go run ./internal/sim/mutants               # the planted bugs; prints a table
+//	go run ./internal/sim/mutants -mechanical   # mutates every comparison, constant and statement of a few files
 //
-// It fails if a bug is not caught, or if an edit does not apply any more.
+// It fails if a bug is not caught, or if a bug's edit does not match the source.
 package main
 
 import (
 	"bytes"
 	"cmp"
-	"context"
-	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
 
 type settings struct {
 	seeds      int
-	patience   time.Duration
+	timeout    time.Duration
 	mechanical bool
 	only       string
 	scene      string
 	watched    bool
+	bug        string // the planted bug to switch on
 }
 
 func main() {
 	var s settings
-	flag.IntVar(&s.seeds, "seeds", 5000, "seeds a bug may live through")
-	flag.DurationVar(&s.patience, "patience", 4*time.Minute, "how long the seeds of one bug may take")
+	flag.IntVar(&s.seeds, "seeds", 5000, "how many seeds to try for each bug")
+	flag.DurationVar(&s.timeout, "patience", 4*time.Minute, "how long the seeds of one bug may take")
 	flag.BoolVar(&s.mechanical, "mechanical", false, "mutate the merge, the quorum, the token and the codec mechanically")
 	flag.StringVar(&s.only, "only", "", "only bugs whose name, or files whose path, contains this")
-	flag.StringVar(&s.scene, "scene", "", "the scene that half of the plans play, instead of that of the bug or what the seed draws")
+	flag.StringVar(&s.scene, "scene", "", "the scene that half of the plans play, in place of the bug's own or a random one")
 	flag.Parse()
 	run := runPlanted
 	if s.mechanical {
@@ -52,101 +50,70 @@ func main() {
 	}
 }
 
-// runPlanted prints the table of the planted bugs.
+// runPlanted runs each planted bug, and prints a table of what caught it.
 func runPlanted(s settings, out io.Writer) error {
+	dir, err := os.MkdirTemp("", "mutants")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	chosen := slices.DeleteFunc(bugs(), func(b plantedBug) bool { return !strings.Contains(b.name, s.only) })
+	builds, err := planBuilds(dir, chosen)
+	if err != nil {
+		return err
+	}
 	var missed []string
-	tried := 0
 	_, _ = fmt.Fprintln(out, "| bug | breaks | caught by | seeds |\n|---|---|---|---|")
-	for _, b := range bugs() {
-		if !strings.Contains(b.name, s.only) {
-			continue
-		}
-		v, err := hunt(s, b)
-		if err != nil { // the table takes an hour: one bug must not end it
+	for i, b := range chosen {
+		v, err := runBug(s, b, builds[i])
+		if err != nil { // the run is long, so one bug must not end it
 			_, _ = fmt.Fprintf(os.Stderr, "mutants: %s: %v\n", b.name, err)
 		}
-		if tried++; v.checkers == "" {
+		if v.checkers == "" {
 			missed = append(missed, b.name)
 		}
 		_, _ = fmt.Fprintf(out, "| %s | %s | %s | %s |\n", b.name, b.breaks, v.checkers, v.seeds)
 	}
-	_, _ = fmt.Fprintf(out, "\nfigure: %d of %d planted bugs caught\n", tried-len(missed), tried)
+	_, _ = fmt.Fprintf(out, "\nfigure: %d of %d planted bugs caught\n", len(chosen)-len(missed), len(chosen))
 	if len(missed) > 0 {
 		return fmt.Errorf("not caught: %s", strings.Join(missed, "; "))
 	}
 	return nil
 }
 
-// verdict is who caught a bug, after how many seeds.
+// verdict names the checkers or the test that caught a bug, and the number of seeds that it took.
 type verdict struct{ checkers, seeds string }
 
-// hunt builds the simulation with the bug and runs it.
-func hunt(s settings, b planted) (verdict, error) {
-	edited, err := b.apply(".")
+// runBug runs the bug's own test if it has one, and otherwise the simulation.
+func runBug(s settings, b plantedBug, from *build) (verdict, error) {
+	if b.test == "" {
+		s.scene, s.watched, s.bug = cmp.Or(s.scene, b.scene), b.watched, b.name
+		return simulate(s, from)
+	}
+	cmd, err := from.prepareCommand(b.pkg, b.name, "-test.run=^"+b.test+"$", "-test.failfast", "-test.timeout=10m")
 	if err != nil {
 		return verdict{}, err
 	}
-	dir, err := os.MkdirTemp("", "mutants")
-	if err != nil {
-		return verdict{}, err
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	overlay, err := writeOverlay(dir, edited)
-	if err != nil {
-		return verdict{}, err
-	}
-	if b.test != "" {
-		return scripted(b, overlay)
-	}
-	s.scene, s.watched = cmp.Or(s.scene, b.scene), b.watched
-	return simulate(s, dir, overlay)
-}
-
-// scripted runs the one test that is to fail.
-func scripted(b planted, overlay string) (verdict, error) {
-	cmd := exec.CommandContext(context.Background(), "go", "test", "-overlay", overlay, "-vet=off", "-run=^"+b.test+"$", b.pkg)
-	cmd.Env = append(os.Environ(), "TRIALS=all")
+	cmd.Env = append(cmd.Env, "TRIALS=all")
 	out, err := cmd.CombinedOutput()
 	switch {
 	case err == nil:
 		return verdict{}, nil
 	case bytes.Contains(out, []byte("--- FAIL: "+b.test)):
-		return verdict{checkers: b.test, seeds: "-"}, nil
+		return verdict{checkers: "`" + b.test + "`"}, nil
 	}
 	return verdict{}, fmt.Errorf("%w\n%s", err, out)
 }
 
-// writeOverlay writes the file that tells the compiler to read the edited files
-// instead of those of the same paths.
-func writeOverlay(dir string, edited map[string][]byte) (string, error) {
-	replace := make(map[string]string)
-	for file, source := range edited {
-		original, err := filepath.Abs(file)
-		if err != nil {
-			return "", err
-		}
-		replace[original] = filepath.Join(dir, fmt.Sprintf("edited%d.go", len(replace)))
-		if err := os.WriteFile(replace[original], source, 0o600); err != nil {
-			return "", err
-		}
-	}
-	b, err := json.Marshal(map[string]any{"Replace": replace})
-	if err != nil {
-		return "", err
-	}
-	overlay := filepath.Join(dir, "overlay.json")
-	return overlay, os.WriteFile(overlay, b, 0o600)
-}
-
 var caught = regexp.MustCompile(`caught by \[(.*)\] at seed \d+, run (\d+)`)
 
-func simulate(s settings, dir, overlay string) (verdict, error) {
-	binary := filepath.Join(dir, "sim.test")
-	if out, err := exec.CommandContext(context.Background(), "go", "test", "-c", "-overlay", overlay, "-o", binary, "./internal/sim").CombinedOutput(); err != nil {
-		return verdict{}, fmt.Errorf("build: %w\n%s", err, out)
+// simulate runs seeds until a checker fails.
+func simulate(s settings, from *build) (verdict, error) {
+	cmd, err := from.prepareCommand("./internal/sim", s.bug, "-test.run=^TestSim$", "-sim.checker", fmt.Sprintf("-sim.watch=%v", s.watched),
+		"-sim.scene="+s.scene, fmt.Sprintf("-sim.seeds=%d", s.seeds), fmt.Sprintf("-test.timeout=%v", s.timeout))
+	if err != nil {
+		return verdict{}, err
 	}
-	cmd := exec.CommandContext(context.Background(), binary, "-test.run=^TestSim$", "-sim.checker", fmt.Sprintf("-sim.watch=%v", s.watched), "-sim.scene="+s.scene, fmt.Sprintf("-sim.seeds=%d", s.seeds),
-		fmt.Sprintf("-test.timeout=%v", s.patience))
 	out, err := cmd.CombinedOutput()
 	var exit *exec.ExitError
 	switch m := caught.FindSubmatch(out); {

@@ -17,25 +17,25 @@ import (
 	"strings"
 )
 
-// targets are the files whose every comparison, off-by-one and dropped statement
-// must be noticed: the merge, the quorum, the token and the record codec.
-func targets() []string {
+// listTargets returns the files that are mutated mechanically: the merge, the quorum, the token and the record
+// encoding.
+func listTargets() []string {
 	return []string{
 		"kv/record.go", "vclock/set.go", "vclock/clock.go", "vclock/token.go", "coordinator/quorum/tally.go", "kv/codec.go",
 	}
 }
 
-// mutant is one file with one small change.
+// mutant is a source file with one small mechanical change.
 type mutant struct {
 	file, where, what string
 	source            []byte
 }
 
-// runMechanical judges each mutant by the unit tests of its own package, which
-// is quick, and those that live by the simulation.
+// runMechanical runs each mutant against the unit tests of its package, which is quick, and the survivors
+// against the simulation.
 func runMechanical(s settings, out io.Writer) error {
 	var total, units, sims, live int
-	for _, file := range targets() {
+	for _, file := range listTargets() {
 		if !strings.Contains(file, s.only) {
 			continue
 		}
@@ -44,11 +44,11 @@ func runMechanical(s settings, out io.Writer) error {
 			return err
 		}
 		for _, m := range list {
-			v, err := judge(s, m)
+			v, err := testMutant(s, m)
 			switch {
 			case err != nil:
 				return fmt.Errorf("%s: %w", m.where, err)
-			case v.checkers == notGo:
+			case v.checkers == doesNotCompile:
 				_, _ = fmt.Fprintf(out, "%s: %s: does not compile\n", m.where, m.what)
 				continue
 			case v.checkers == "unit tests":
@@ -70,33 +70,37 @@ func runMechanical(s settings, out io.Writer) error {
 	return nil
 }
 
-// notGo is the verdict on a change that does not compile, and so is no mutant.
-const notGo = "compiler"
+// doesNotCompile is the verdict for a change that does not compile. Such a change is not counted.
+const doesNotCompile = "compiler"
 
-func judge(s settings, m mutant) (verdict, error) {
+func testMutant(s settings, m mutant) (verdict, error) {
 	dir, err := os.MkdirTemp("", "mutants")
 	if err != nil {
 		return verdict{}, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	overlay, err := writeOverlay(dir, map[string][]byte{m.file: m.source})
+	mutated, err := newBuild(dir, map[string][]byte{m.file: m.source})
 	if err != nil {
 		return verdict{}, err
 	}
-	// One seed, so that the same tests judge all and again; what fails need not be
-	// shrunk; and what does not end has been noticed.
+	overlay, err := mutated.writeOverlay()
+	if err != nil {
+		return verdict{}, err
+	}
+	// A fixed seed gives every mutant the same tests. Failures need no shrinking, and a timeout counts as
+	// caught.
 	out, err := exec.CommandContext(context.Background(), "go", "test", "-overlay", overlay, "-vet=off", "-timeout=20s", "-failfast",
 		"./"+filepath.Dir(m.file), "-rapid.seed=1", "-rapid.nofailfile", "-rapid.shrinktime=1ns").CombinedOutput()
 	switch {
 	case err == nil:
-		return simulate(s, dir, overlay)
+		return simulate(s, mutated)
 	case bytes.Contains(out, []byte("[build failed]")):
-		return verdict{checkers: notGo}, nil
+		return verdict{checkers: doesNotCompile}, nil
 	}
 	return verdict{checkers: "unit tests"}, nil
 }
 
-// mutantsOf makes all mutants of a file.
+// mutantsOf returns all mechanical mutants of a file.
 func mutantsOf(file string) ([]mutant, error) {
 	source, err := os.ReadFile(file)
 	if err != nil {
@@ -104,7 +108,7 @@ func mutantsOf(file string) ([]mutant, error) {
 	}
 	var out []mutant
 	for i := 0; ; i++ {
-		// Parsed anew each time: a mutant is made by changing the tree.
+		// The file is parsed again for each mutant, because mutate changes the tree.
 		set := token.NewFileSet()
 		tree, err := parser.ParseFile(set, file, source, parser.ParseComments)
 		if err != nil {
@@ -122,13 +126,13 @@ func mutantsOf(file string) ([]mutant, error) {
 	}
 }
 
-// mutate makes the i-th change to the tree and says what it was, or returns ""
-// if there are fewer.
+// mutate applies the i-th possible change to the tree and describes it. It returns "" if there are not that
+// many.
 func mutate(tree *ast.File, i int) (what string, at token.Pos) {
 	next := func() bool { i--; return i == -1 }
 	drop := func(list *[]ast.Stmt) {
 		for k, s := range *list {
-			if droppable(s) && next() {
+			if isDroppable(s) && next() {
 				what, at = "statement dropped", s.Pos()
 				*list = slices.Concat((*list)[:k], (*list)[k+1:])
 				return
@@ -141,7 +145,7 @@ func mutate(tree *ast.File, i int) (what string, at token.Pos) {
 		}
 		switch n := n.(type) {
 		case *ast.BinaryExpr:
-			for _, op := range replacements(n.Op) {
+			for _, op := range listReplacements(n.Op) {
 				if next() {
 					what, at = fmt.Sprintf("%v becomes %v", n.Op, op), n.OpPos
 					n.Op = op
@@ -162,8 +166,8 @@ func mutate(tree *ast.File, i int) (what string, at token.Pos) {
 	return what, at
 }
 
-// replacements are what a comparison, a sum or a connective becomes.
-func replacements(op token.Token) []token.Token {
+// listReplacements returns the operators that mutants use in place of op.
+func listReplacements(op token.Token) []token.Token {
 	switch op {
 	case token.LSS:
 		return []token.Token{token.LEQ, token.GEQ}
@@ -190,8 +194,8 @@ func replacements(op token.Token) []token.Token {
 	}
 }
 
-// droppable reports whether a block may compile without the statement.
-func droppable(s ast.Stmt) bool {
+// isDroppable reports whether a block is likely to compile without the statement.
+func isDroppable(s ast.Stmt) bool {
 	switch s := s.(type) {
 	case *ast.ExprStmt, *ast.IfStmt, *ast.IncDecStmt:
 		return true

@@ -4,6 +4,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -11,7 +12,7 @@ import (
 )
 
 // TestEveryEditApplies checks that each planted bug still fits the source and compiles, and that the test
-// which should catch it exists. Otherwise only the hour-long run of all bugs would notice a rename.
+// which should catch it exists. Otherwise only the long run of all bugs would notice a rename.
 func TestEveryEditApplies(t *testing.T) {
 	root := filepath.Join("..", "..", "..")
 	functions := make(map[string][]string) // by package
@@ -72,6 +73,41 @@ func TestMutate(t *testing.T) {
 		what, _ := mutate(tree, i)
 		if i < len(want) && what != want[i] || i == len(want) && what != "" {
 			t.Errorf("change %d: %q", i, what)
+		}
+	}
+}
+
+// In a shared build, each bug is active only when it is switched on, so a catch is never another bug's.
+func TestSharedBuildSwitchesOneBugOn(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for name, text := range map[string]string{
+		"go.mod":    "module example.com/sum\n",
+		"sum.go":    "package sum\n\nconst one = 1\n\nfunc sum(_ int, n ...int) (s int) {\n\ts = n[0] + n[1]\n\treturn s * one\n}\n",
+		"a_test.go": "package sum\n\nimport \"testing\"\n\nfunc TestSum(*testing.T) { print(sum(0, 5, 3), \" \") }\n",
+	} {
+		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	list := []plantedBug{
+		{name: "minus", file: "sum.go", old: "+", new: "-"},
+		{name: "times", file: "sum.go", old: "+", new: "*"},
+		{name: "constant", file: "sum.go", old: "one = 1", new: "one = 2"},
+	}
+	builds, err := planBuilds(t.TempDir(), list)
+	if err != nil || builds[0] != builds[1] || builds[0] == builds[2] {
+		t.Fatalf("got builds %v, %v; want one for both function edits, and one for the constant", builds, err)
+	}
+	for _, c := range []struct {
+		from      *build
+		bug, want string
+	}{{builds[0], "", "8 "}, {builds[0], "minus", "2 "}, {builds[0], "times", "15 "}, {builds[2], "constant", "16 "}} {
+		cmd, err := c.from.prepareCommand(".", c.bug)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if out, err := cmd.CombinedOutput(); err != nil || !strings.HasPrefix(string(out), c.want) {
+			t.Errorf("bug %q: got %q, %v; want %q", c.bug, out, err, c.want)
 		}
 	}
 }

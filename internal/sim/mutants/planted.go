@@ -8,30 +8,29 @@ import (
 	"slices"
 )
 
-// planted is a bug as a small edit of the production code. The edit is made in
-// an overlay at build time: nothing in the code knows of it.
-type planted struct {
+// plantedBug is a deliberate bug, written as a small edit of the production code. The edit is applied in a build
+// overlay, so the production code contains no hooks for it.
+type plantedBug struct {
 	name   string
-	breaks string // the promise, in a few words
-	file   string // from the root of the module
-	old    string // occurs exactly once
+	breaks string // the guarantee that the bug violates
+	file   string // relative to the module's root
+	old    string // the text to replace, which must occur exactly once
 	new    string
-	and    []edit // that it takes to make the mistake
-	scene  string // that half of the plans play; empty: what the seed draws
-	// watched puts a watcher into each history. Other bugs do without: the watcher's reads repair.
+	and    []edit // further edits that the bug needs
+	scene  string // the scene that half of the plans play; if empty, each seed picks one
+	// watched adds a watcher to each run. Other bugs run without one, because its reads trigger read repair,
+	// which can hide a bug.
 	watched bool
 
-	// The test of a package that the bug fails, where random runs of the simulation meet it too
-	// seldom.
+	// pkg and test name a test that catches the bug, if random runs of the simulation hit it too rarely.
 	pkg, test string
 }
 
-// edit is one more change, of the same file or another.
+// edit is one text replacement in a file.
 type edit struct{ file, old, new string }
 
-// apply returns the files that the bug changes, by path, as edited. root is that
-// of the module.
-func (p planted) apply(root string) (map[string][]byte, error) {
+// apply returns the edited contents of the files that the bug changes, by path. root is the module's root.
+func (p plantedBug) apply(root string) (map[string][]byte, error) {
 	edited := make(map[string][]byte)
 	for _, e := range append([]edit{{p.file, p.old, p.new}}, p.and...) {
 		source, changed := edited[e.file]
@@ -49,41 +48,41 @@ func (p planted) apply(root string) (map[string][]byte, error) {
 	return edited, nil
 }
 
-// bugs are mistakes that other systems made, or that the models of the design
-// were asked about.
-func bugs() []planted {
-	return slices.Concat(requests(), homes(), groupLog(), earlyReplies(), repairs(), layouts(), watching(), estimates())
+// bugs returns all planted bugs. They are mistakes that other systems have made, or rules of the design left
+// out.
+func bugs() []plantedBug {
+	return slices.Concat(requestBugs(), homeBugs(), groupLogBugs(), earlyReplyBugs(), repairBugs(), layoutBugs(), watchBugs(), estimateBugs())
 }
 
-// requests are bugs in how requests are served.
-func requests() []planted {
-	return []planted{
+// requestBugs lists bugs in how reads and writes are served.
+func requestBugs() []plantedBug {
+	return []plantedBug{
 		{
-			name: "last write wins in the merge", breaks: "two writes that had not seen each other both stay",
+			name: "the merge keeps only the last write", breaks: "concurrent writes are both kept",
 			file: "vclock/set.go",
 			old:  "	return Set[V]{Clock: s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}",
 			new:  "	live := mergeLive(s, t)\n	return Set[V]{Clock: s.Clock.Merge(t.Clock), Live: live[max(0, len(live)-1):]}",
 		},
 		{
-			name: "an increment adds to what stands beside the counter", breaks: "a value that had not seen a counter stays beside it",
+			name: "an increment adds to a sibling of the counter", breaks: "a value written concurrently with a counter stays its sibling",
 			file: "kv/rooted.go", scene: "counted",
 			old: "	at, counts := r.basis(0)\n	if !counts {\n",
 			new: "	at, counts := r.basis(0)\n	if counts = false; !counts {\n",
 		},
 		{
-			name: "actor reused after a restart", breaks: "one dot, one value",
+			name: "an actor is reused after a restart", breaks: "a dot identifies one value",
 			file: "kv/record.go",
 			old:  "out.Mine.Actor == 0 || out.Mine.Session != session {\n		out.Mine = Mine{Actor: mint(), Session: session}",
 			new:  "out.Mine.Actor == 0 || out.Mine.Session != session {\n		out.Mine = Mine{Actor: 1 + vclock.Actor(mint()%3), Session: session}",
 		},
 		{
-			name: "actor of the node, for ever", breaks: "one dot, one value, also after a wiped disk",
+			name: "a node always uses the same actor", breaks: "a dot identifies one value, even after a disk is wiped",
 			file: "kv/record.go",
 			old:  "out.Mine = Mine{Actor: mint(), Session: session}",
 			new:  "out.Mine = Mine{Actor: 7, Session: session}",
 		},
 		{
-			name: "new value and its dot instead of the whole record", breaks: "a replica learns all that the coordinator knew",
+			name: "a write replicates only its new value", breaks: "a replica receives the coordinator's whole record",
 			file: "coordinator/internal/write/local.go",
 			old:  "Encoded: kv.AppendRecord(nil, made.record)",
 			new:  "Encoded: kv.AppendRecord(nil, latestAlone(made))",
@@ -93,139 +92,139 @@ func requests() []planted {
 			}},
 		},
 		{
-			name: "acknowledged before it is synced", breaks: "an acknowledged write survives a power cut",
+			name: "a write is acknowledged before its sync", breaks: "an acknowledged write survives a power cut",
 			file: "node/replica/replica.go",
 			old:  "d == message.DurabilityDefault && r.sync {\n		return true, nil",
 			new:  "d == message.DurabilityDefault && r.sync {\n		return false, nil",
 		},
 		{
-			name: "acknowledged before it is committed", breaks: "w nodes hold an acknowledged write",
+			name: "a write is acknowledged although its commit failed", breaks: "w nodes hold an acknowledged write",
 			file: "node/replica/store.go",
 			old:  "	answer(told(err))",
 			new:  "	answer(nil)",
 		},
 		{
-			name: "a dropped hint", breaks: "what counted towards a sloppy w is kept",
+			name: "a hint is not stored", breaks: "a write that counted toward a sloppy w is kept",
 			file: "node/replica/store.go",
 			old:  "		if err := s.mergeIn(tx, p, s.req.Blobs); err != nil {",
 			new:  "		if p.slot.Target != 0 {\n			continue\n		}\n		if err := s.mergeIn(tx, p, s.req.Blobs); err != nil {",
 		},
 		{
-			name: "a tombstone forgotten at once", breaks: "deleted stays deleted",
+			name: "the merge drops tombstones", breaks: "deleted data stays deleted",
 			file: "kv/record.go",
 			old:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	return out.dropRetries(r.Live, o.Live)",
 			new:  "	out.IDs, out.IDFloor = mergeIDs(r, o)\n	if len(out.Live) == 1 && out.Live[0].Value.Kind == KindTombstone {\n		return r\n	}\n	return out.dropRetries(r.Live, o.Live)",
 		},
 		{
-			name: "one answer too few", breaks: "r and w owners, all of them",
+			name: "a quorum is one reply short", breaks: "a request waits for r or w replicas",
 			file: "coordinator/quorum/tally.go",
 			old:  "		if yes < need {\n",
 			new:  "		if yes < need-1 || len(t.Votes) == 0 {\n",
 		},
 		{
-			name: "one answer for several keys", breaks: "r owners answer for each of several keys",
+			name: "a batched read asks one replica", breaks: "each key of a batch is read from r replicas",
 			file: "coordinator/batch.go",
 			old:  "b.ReadOrder(p, here), p.RepliesNeeded(l.R)\n",
 			new:  "b.ReadOrder(p, here), 1\n",
 		},
 		{
-			name: "refusals counted as answers", breaks: "w owners hold what is acknowledged",
+			name: "refusals count as acknowledgements", breaks: "w replicas hold an acknowledged write",
 			file: "coordinator/quorum/tally.go",
 			old:  "		t.setVote(Vote{Owner: owner, Reason: reason})",
 			new:  "		t.setVote(Vote{Owner: owner, Yes: true, Reason: reason})",
 		},
 		{
-			name: "overlapping quorums one short", breaks: "r + w > n means what it says",
+			name: "a read asks one replica too few", breaks: "reads and writes overlap if r + w > n",
 			file: "coordinator/internal/read/get.go",
 			old:  "Need: g.requiredCount(), Sloppy",
 			new:  "Need: quorum.Exactly(max(1, p.RepliesNeeded(g.requiredCount())-1)), Sloppy",
 		},
 		{
-			name: "reads by the new n alone", breaks: "a bucket's n can change at any time", scene: "resized",
+			name: "reads use only the new n", breaks: "a bucket's n can change at any time", scene: "resized",
 			file: "coordinator/internal/read/get.go",
 			old:  "p.WithWidths(b.Widths), g)",
 			new:  "p, g)",
 		},
 		{
-			name: "writes by the new n alone", breaks: "who has not heard of a new n reads what is written by it", scene: "resized",
+			name: "writes use only the new n", breaks: "a node that still uses the old n reads the writes made with the new one", scene: "resized",
 			file: "coordinator/internal/write/routing.go",
 			old:  "		pl = pl.WithWidths(widths)\n",
 			new:  "",
 		},
 		{
-			name: "a lease from one owner", breaks: "programs on a key run one after the other", scene: "taken",
+			name: "a lease needs only one replica", breaks: "procedures on a key run one at a time", scene: "taken",
 			file: "coordinator/internal/lease/lease.go",
 			old:  "	tally := pl.NewZonelessTally(quorum.Quorum)\n",
 			new:  "	tally := pl.NewZonelessTally(quorum.One)\n",
 		},
 		{
-			name: "a program that has run runs again", breaks: "a program is done once, whatever owners are asked", scene: "taken",
+			name: "a retried procedure runs again", breaks: "a procedure runs once, on whichever replica it is retried", scene: "taken",
 			file: "coordinator/internal/home/turn.go",
 			old:  "; kept.There {",
 			new:  "; kept.There && false {",
 		},
 		{
-			name: "a field that is only read", breaks: "what a program has read holds when its changes are stored", scene: "copied",
+			name: "a procedure's reads are not validated", breaks: "the items that a procedure read are unchanged when it commits", scene: "copied",
 			file: "coordinator/internal/write/editor.go",
 			old:  "	return !slices.ContainsFunc(e.Seen.Read,",
 			new:  "	return true || !slices.ContainsFunc(e.Seen.Read,",
 		},
 		{
-			name: "fields that are only listed", breaks: "what a program has read of many holds, too", scene: "copied",
+			name: "a procedure's listings are not validated", breaks: "the ranges that a procedure read are unchanged when it commits", scene: "copied",
 			file: "coordinator/message/mutation.go",
 			old:  "!were[at].Known || were[at] != are[at]",
 			new:  "false",
 		},
 		{
-			name: "one quorum over all zones", breaks: "each_quorum is a majority in each zone",
+			name: "each_quorum ignores zones", breaks: "each_quorum is a majority in each zone",
 			file: "coordinator/quorum/zones.go",
 			old:  "	if !c.ByZone() {\n		return t\n",
 			new:  "	if c.word != countLocalQuorum {\n		return t\n",
 		},
 		{
-			name: "siblings of others replaced by a blind write", breaks: "a write replaces only what its writer had seen",
+			name: "a blind write replaces all siblings", breaks: "a write replaces only the values that its writer has seen",
 			file: "vclock/set.go",
 			old:  "return seen.Covers(x.Dot) })",
 			new:  "return seen.Covers(x.Dot) || len(seen) == 0 })",
 		},
 		{
-			name: "token of a write claims what the client never saw", breaks: "seen is what the client saw",
+			name: "a write's token covers unseen siblings", breaks: "a token covers only the values that the client has seen",
 			file: "coordinator/internal/write/assign.go",
 			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)\n",
 			new:  "		return false\n",
 		},
 		{
-			name: "a retry is a new write", breaks: "a retry adds no sibling and brings nothing back",
+			name: "a retry counts as a new write", breaks: "a retry adds no sibling and restores no replaced value",
 			file: "kv/record.go",
 			old:  "	if i, ok := r.findID(id); ok {\n		return r.IDs[i].Dots\n	}\n	var dots []vclock.Dot\n",
 			new:  "	var dots []vclock.Dot\n	if !id.IsZero() {\n		return dots\n	}\n",
 		},
 		{
-			name: "a pruned vector", breaks: "clocks are never pruned",
+			name: "vector clocks are pruned", breaks: "clocks are never pruned",
 			file: "vclock/clock.go",
 			old:  "	return append(append(out, c...), o...)",
 			new:  "	out = append(append(out, c...), o...)\n	return out[max(0, len(out)-2):]",
 		},
 		{
-			name: "a commit that overwrites the record", breaks: "a commit merges into the record as it is then",
+			name: "a replica overwrites instead of merging", breaks: "a replica merges a write into its current record",
 			file: "node/replica/store.go",
 			old:  "	if incoming.Covers(old) {",
 			new:  "	if true {",
 		},
 		{
-			name: "not applied, although state has left", breaks: "the truth about failure",
+			name: "a partly replicated write is reported as not applied", breaks: "the outcome of a failed write is reported correctly",
 			file: "coordinator/internal/write/replicate.go",
 			old:  "	e.Outcome, e.W = kv.Unknown, s.tally.Need()",
 			new:  "	e.Outcome, e.W = kv.NotApplied, s.tally.Need()",
 		},
 		{
-			name: "reads that ignore their floor", breaks: "read-your-writes and monotonic reads",
+			name: "reads ignore the client's token", breaks: "read-your-writes and monotonic reads",
 			file: "coordinator/internal/read/get.go",
 			old:  "if !found.Merged.Clock.Dominates(g.Floor) {",
 			new:  "if false {",
 		},
 		{
-			name: "a write that forgets what it was told", breaks: "what was replaced stays replaced",
+			name: "a write drops its causal context", breaks: "a replaced value stays replaced",
 			file: "vclock/set.go",
 			old:  "	next.Clock = s.Clock.Merge(seen).With(d)",
 			new:  "	next.Clock = s.Clock.With(d)",

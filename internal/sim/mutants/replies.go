@@ -1,10 +1,10 @@
 package main
 
-// earlyReplies lists bugs in the rules that let a home acknowledge a step before a quorum has its data records.
-func earlyReplies() []planted {
+// earlyReplyBugs lists bugs in the rules that let a home acknowledge a step before a quorum has its data records.
+func earlyReplyBugs() []plantedBug {
 	const linearizable, sim = "TestLinearizable", "./internal/sim"
 	const listed = "a listing shows every acknowledged write"
-	return []planted{
+	return []plantedBug{
 		{
 			name: "a listing skips the log record of its bucket", breaks: listed,
 			pkg: sim, test: linearizable,

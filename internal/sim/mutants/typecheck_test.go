@@ -29,7 +29,7 @@ type typeChecker struct {
 }
 
 // newTypeChecker returns a checker for the packages that the bugs edit.
-func newTypeChecker(t *testing.T, root string, bugs []planted) *typeChecker {
+func newTypeChecker(t *testing.T, root string, bugs []plantedBug) *typeChecker {
 	t.Helper()
 	args := []string{"list", "-export", "-deps", "-json=ImportPath,Export,GoFiles,Match"}
 	for _, b := range bugs {
@@ -108,8 +108,8 @@ func (c *typeChecker) check(edited map[string][]byte) error {
 
 func TestTypeCheckerRejectsStaleEdits(t *testing.T) {
 	root := filepath.Join("..", "..", "..")
-	bug := planted{file: "vclock/set.go", old: "s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}"}
-	checker := newTypeChecker(t, root, []planted{bug})
+	bug := plantedBug{file: "vclock/set.go", old: "s.Clock.Merge(t.Clock), Live: mergeLive(s, t)}"}
+	checker := newTypeChecker(t, root, []plantedBug{bug})
 	for replacement, want := range map[string]string{
 		"s.Clock.Merge(t.Clock), Live: renamed(s, t)}": "undefined: renamed",
 		"s.Clock}\n\tunused := t":                      "declared and not used",

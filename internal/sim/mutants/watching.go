@@ -1,48 +1,48 @@
 package main
 
-// watching are bugs in the events of watchers.
-func watching() []planted {
-	all := []planted{
+// watchBugs lists bugs in the change feed.
+func watchBugs() []plantedBug {
+	all := []plantedBug{
 		{
-			name: "repairs are not told", breaks: "a watcher hears of every change, repairs too",
+			name: "repairs produce no events", breaks: "a watcher is notified of every change, including repairs",
 			file: "node/replica/store.go",
 			old:  "	tx.Put(p.slot, c)",
 			new:  "	c.Quiet = true\n	tx.Put(p.slot, c)",
 		},
 		{
-			name: "who is away is passed over", breaks: "a member that is away keeps its position, and is asked from there",
+			name: "an unreachable member's position advances", breaks: "an unreachable member keeps its position in the cursor",
 			file: "internal/watch/scan.go",
 			old:  "			s.c.Until = without(s.c.Until, id)\n",
 			new:  "",
 			pkg:  "./internal/watch", test: "TestMemberThatFailsKeepsItsPosition",
 		},
 		{
-			name: "a position ahead of what can be read", breaks: "all up to a position was read",
+			name: "a position runs ahead of readable data", breaks: "all changes up to a position were read",
 			file: "node/storage/times.go",
 			old:  "return kv.Moment(s.times.known.Load())",
 			new:  "return kv.Moment(s.times.known.Load()) + 1",
 		},
 		{
-			name: "moments begin anew with each start", breaks: "moments go on over restarts",
+			name: "sequence numbers restart with the node", breaks: "sequence numbers grow across restarts",
 			file: "kv/news.go",
 			old:  "return Moment(start << (64 - startBits))",
 			new:  "return Moment(1 + start*0)",
 		},
 		{
-			name: "an event shows what some quorum holds", breaks: "an event includes what the node holds that reported it",
+			name: "an event is read from any quorum", breaks: "an event includes the record of the node that reported it",
 			file: "internal/watch/event.go",
 			old:  "Floor: n.Clock, Monotonic: true,",
 			new:  "",
 		},
 		{
-			name: "old events of a log", breaks: "no event takes back what was told through another node",
+			name: "a resumed watcher gets old events", breaks: "no event is older than one that another node delivered",
 			file: "internal/watch/reading.go",
 			old:  "case e.event == nil || e.began <= max(r.since, r.reread[e.event.Key]):",
 			new:  "case e.event == nil:",
 			pkg:  "./internal/watch", test: "TestResumedWatcherNeverGoesBack",
 		},
 		{
-			name: "a slow read overtakes a client's own", breaks: "no event is older than what was read for the client before",
+			name: "a slow shared read follows a client's own read", breaks: "no event is older than an earlier one for the same client",
 			file: "internal/watch/reading.go",
 			old:  "max(r.since, r.reread[e.event.Key])",
 			new:  "r.since",
@@ -63,7 +63,7 @@ func watching() []planted {
 			pkg:  "./internal/watch", test: "TestScanOfADeadMemberIsAbandoned",
 		},
 		{
-			name: "an expiry passes for a known record", breaks: "a record is read again once its event has expired",
+			name: "an expired record counts as unchanged", breaks: "a record is read again once its event has expired",
 			file: "internal/watch/digests.go",
 			old:  "!known || o.expires != 0 && o.expires <= now",
 			new:  "!known",
@@ -77,21 +77,21 @@ func watching() []planted {
 			pkg:  "./internal/watch", test: "TestOneReadForAllWatchers",
 		},
 		{
-			name: "forgotten deletes do not matter", breaks: "a watcher that may have missed a delete begins anew",
+			name: "garbage-collected deletes are ignored", breaks: "a watcher that may have missed a delete is reset",
 			file: "internal/watch/rules.go",
 			old:  "case since < m.Forgot[p]:",
 			new:  "case since < m.Forgot[p] && false:",
 			pkg:  "./internal/watch", test: "TestJudge",
 		},
 		{
-			name: "an emptied node remembers all", breaks: "a disk does not vouch for what was before it",
+			name: "a wiped node claims its whole history", breaks: "a new disk does not vouch for earlier changes",
 			file: "internal/watch/rules.go",
 			old:  "case since < m.Floor:",
 			new:  "case since < m.Floor && false:",
 			pkg:  "./internal/watch", test: "TestJudge",
 		},
 		{
-			name: "the first list outlives what is forgotten", breaks: "a watcher that was cut off during its first list may begin anew, too",
+			name: "the first scan is never reset", breaks: "a watcher that was interrupted during its first scan is reset too",
 			file: "internal/watch/cursor.go",
 			old:  "first && c.Next > begins",
 			new:  "first && c.Next > max(begins, ends)",

@@ -1,45 +1,45 @@
 package main
 
-// estimates are bugs in the estimate of stale reads.
-func estimates() []planted {
-	return []planted{
+// estimateBugs lists bugs in the estimate of stale reads.
+func estimateBugs() []plantedBug {
+	return []plantedBug{
 		{
-			name: "a survey of the owners that the read asks", breaks: "a survey asks all owners, and answers for each r",
+			name: "a survey asks only the replicas of the read", breaks: "a survey asks all replicas, and reports for each r",
 			file: "coordinator/internal/read/sampling.go",
 			old:  "c.ReadOrder(p, c.Locality(p.View))",
 			new:  "c.ReadOrder(p, c.Locality(p.View))[:s.R]",
 			pkg:  "./coordinator", test: "TestSurveyAsksAllOwners",
 		},
 		{
-			name: "any difference is a missed write", breaks: "a write counts if w owners hold it",
+			name: "any difference counts as a missed write", breaks: "a write counts only if w replicas hold it",
 			file: "internal/whatif/counts.go",
 			old:  "if l.holders >= w {",
 			new:  "if l.holders >= 1 {",
 			pkg:  "./internal/whatif", test: "TestWriteCountsIfWOwnersHoldIt",
 		},
 		{
-			name: "a write under way is missed", breaks: "a write counts once it was acknowledged",
+			name: "a write in flight counts as missed", breaks: "a write counts once it was acknowledged",
 			file: "internal/whatif/estimate.go",
 			old:  "acknowledged(acked, age)\n",
 			new:  "acknowledged(nil, age)\n",
 			pkg:  "./coordinator", test: "TestEstimateMatchesWhatClientsSee",
 		},
 		{
-			name: "replaced writes are not missed", breaks: "an owner that lags behind a busy key misses writes",
+			name: "replaced writes never count as missed", breaks: "a replica that lags behind a busy key misses writes",
 			file: "internal/whatif/survey.go",
 			old:  "return append(all, c.replaced(other, oldest)...)",
 			new:  "return all",
 			pkg:  "./internal/whatif", test: "TestReplacedWriteIsMissed",
 		},
 		{
-			name: "a write is timed until its count", breaks: "all owners of a write are timed",
+			name: "a write is timed only until w", breaks: "all replicas of a write are timed",
 			file: "coordinator/internal/write/sampling.go",
 			old:  "len(t.open) == 0 {",
 			new:  "len(t.owners)-len(t.open) == t.write.W {",
 			pkg:  "./coordinator", test: "TestWritesTimeAllOwners",
 		},
 		{
-			name: "none seen means never", breaks: "none of N means fewer than 3/N",
+			name: "zero stale reads are reported as a rate of zero", breaks: "zero out of N means a rate below 3/N",
 			file: "internal/whatif/estimate.go",
 			old:  "const zz = 3",
 			new:  "const zz = 0",
@@ -53,21 +53,21 @@ func estimates() []planted {
 			pkg:  "./internal/whatif", test: "TestBusiestBucketsStayAmongManyIdleOnes",
 		},
 		{
-			name: "an hour that never ends", breaks: "the estimate is of the last hour, or of today",
+			name: "the last hour never expires", breaks: "the estimate covers the last hour, or today",
 			file: "internal/whatif/ledger.go",
 			old:  "if !s.begins.Before(from) {",
 			new:  "if !s.begins.Before(from) || true {",
 			pkg:  "./internal/whatif", test: "TestPeriods",
 		},
 		{
-			name: "a survey teaches latencies", breaks: "a survey changes nothing that reads go by",
+			name: "a survey updates latency estimates", breaks: "a survey does not affect how reads are routed",
 			file: "coordinator/internal/read/sampling.go",
 			old:  "		c.Spawn(func() {",
 			new:  "		for _, r := range replies {\n			c.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		c.Spawn(func() {",
 			pkg:  "./coordinator", test: "TestSurveyChangesNothing",
 		},
 		{
-			name: "a smaller n asks all owners", breaks: "a smaller n is judged among its first owners",
+			name: "a smaller n is estimated from all replicas", breaks: "a smaller n uses only its first replicas",
 			file: "internal/whatif/survey.go",
 			old:  "a.Failed || a.Place >= n",
 			new:  "a.Failed",
