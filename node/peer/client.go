@@ -350,3 +350,41 @@ func isOverload(err error) bool {
 	return transport.NotRun(err) &&
 		(errors.Is(err, transport.ErrQueueFull) || errors.Is(err, transport.ErrBusy) && strings.Contains(err.Error(), tooManyRequests))
 }
+
+// FetchAll implements [message.Replicas].
+func (c *Client) FetchAll(
+	ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error),
+) {
+	c.noteRequest()
+	if to == c.self {
+		if got, waits, err := fetchAllNow(c.local, reqs); !waits {
+			done(got, err)
+			return
+		}
+		c.running.Go(func() { done(fetchAll(c.local, reqs)) })
+		return
+	}
+	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
+}
+
+// fetchAllNow is the non-blocking form of handleFetchAll. If any fetch would block, it returns waits and no
+// replies.
+func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
+	all = make([]message.FetchReply, len(reqs))
+	for i, req := range reqs {
+		if all[i], waits, err = r.FetchNow(req.FetchRequest); waits || err != nil {
+			return nil, waits, err
+		}
+	}
+	return all, false, nil
+}
+
+func fetchAll(r Replica, reqs message.FetchRequests) (all []message.FetchReply, err error) {
+	all = make([]message.FetchReply, len(reqs))
+	for i, req := range reqs {
+		if all[i], err = r.Fetch(req.FetchRequest); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}

@@ -1,8 +1,11 @@
 package transport_test
 
 import (
+	"context"
+	"errors"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"go.uber.org/goleak"
 
@@ -63,6 +66,175 @@ func TestTCPConformsWithMixedTLS(t *testing.T) {
 				change = nil
 			}
 			return c.start(id, h, "127.0.0.1:0", change)
+		}
+	})
+}
+
+// pair is an in-process network of two nodes. The second node passes its requests to the test.
+type pair struct {
+	*transporttest.Network
+
+	a, b     transport.Transport
+	requests chan *transport.Request
+	ended    chan error // receives the context error of each request when its context ends
+}
+
+const alice, bob kv.NodeID = 1, 2
+
+func newPair(t *testing.T) *pair {
+	t.Helper()
+	p := &pair{
+		Network:  transporttest.NewNetwork(),
+		requests: make(chan *transport.Request, 10),
+		ended:    make(chan error, 10),
+	}
+	p.a = closeOnCleanup(t, p.Join(alice, echoHandler))
+	p.b = closeOnCleanup(t, p.Join(bob, transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
+		p.requests <- req
+		context.AfterFunc(ctx, func() { p.ended <- ctx.Err() })
+	})))
+	return p
+}
+
+// call starts a call from the first node to the second.
+func (p *pair) call(ctx context.Context) <-chan error {
+	done := make(chan error, 1)
+	go func() {
+		_, err := p.a.Call(ctx, bob, 1, nil)
+		done <- err
+	}()
+	return done
+}
+
+func wantLost(t *testing.T, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) || transport.NotRun(err) {
+		t.Errorf("call: %v, want that it may have run, and %v", err, want)
+	}
+}
+
+func TestNetworkPartitionDropsRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		p.Cut(alice, bob, true)
+		wantLost(t, <-p.call(timeoutContext(t, time.Minute)), context.DeadlineExceeded)
+		if len(p.requests) != 0 {
+			t.Error("the request arrived")
+		}
+		if _, err := p.b.Call(timeoutContext(t, time.Minute), alice, 1, nil); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("the reply of the other direction arrived: %v", err)
+		}
+		if err := p.a.Reachable(timeoutContext(t, time.Minute), bob); !errors.Is(err, context.DeadlineExceeded) || !transport.NotRun(err) {
+			t.Errorf("reachable: %v", err)
+		}
+		p.Cut(alice, bob, false)
+		done := p.call(timeoutContext(t, time.Minute))
+		(<-p.requests).Reply(nil)
+		if err := <-done; err != nil {
+			t.Errorf("after the cut: %v", err)
+		}
+	})
+}
+
+func TestNetworkPartitionDropsReplies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		p.Cut(bob, alice, true)
+		done := p.call(timeoutContext(t, time.Minute))
+		(<-p.requests).Reply(nil)
+		wantLost(t, <-done, context.DeadlineExceeded)
+	})
+}
+
+func TestNetworkPartitionDropsCancellation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		done := p.call(ctx)
+		<-p.requests
+		p.Cut(alice, bob, true)
+		cancel()
+		wantLost(t, <-done, context.Canceled)
+		if err := <-p.ended; !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("the handler's context ended with %v", err)
+		}
+	})
+}
+
+func TestNetworkNodeDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		done := p.call(timeoutContext(t, time.Minute))
+		held := <-p.requests
+		p.SetDown(bob, true)
+		wantLost(t, <-done, transport.ErrLost)
+		if err := <-p.ended; !errors.Is(err, context.Canceled) {
+			t.Errorf("the handler's context ended with %v", err)
+		}
+		if err := <-p.call(timeoutContext(t, time.Minute)); !errors.Is(err, transport.ErrRefused) || !transport.NotRun(err) {
+			t.Errorf("call to a node that is down: %v", err)
+		}
+		if _, err := p.b.Call(timeoutContext(t, time.Minute), alice, 1, nil); !errors.Is(err, transport.ErrUnreachable) {
+			t.Errorf("call from a node that is down: %v", err)
+		}
+		p.SetDown(bob, false)
+		done = p.call(timeoutContext(t, time.Minute))
+		held.Reply([]byte("from another start"))
+		(<-p.requests).Reply(nil)
+		if err := <-done; err != nil {
+			t.Errorf("call to the node that is back: %v", err)
+		}
+	})
+}
+
+func TestNetworkCountsStarts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		for want := range uint64(3) {
+			done := p.call(timeoutContext(t, time.Minute))
+			req := <-p.requests
+			if req.From.Start != want+1 {
+				t.Errorf("start %d, want %d", req.From.Start, want+1)
+			}
+			req.Reply(nil)
+			if err := <-done; err != nil {
+				t.Errorf("call: %v", err)
+			}
+			if err := p.a.Close(); err != nil {
+				t.Fatal(err)
+			}
+			p.a = closeOnCleanup(t, p.Join(alice, echoHandler))
+		}
+	})
+}
+
+func TestNetworkInboxIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := transporttest.NewNetwork()
+		release := make(chan struct{})
+		from := closeOnCleanup(t, network.Join(alice, echoHandler))
+		closeOnCleanup(t, network.Join(bob, transport.HandlerFunc(func(_ context.Context, req *transport.Request) {
+			<-release
+			req.Reply(nil)
+		})))
+		const calls = 8192 + 10
+		errs := make(chan error, calls)
+		ctx := timeoutContext(t, time.Minute)
+		for range calls {
+			go func() {
+				_, err := from.Call(ctx, bob, 1, nil)
+				errs <- err
+			}()
+		}
+		synctest.Wait()
+		if len(errs) != calls-8192-1 { // the handler holds one more request
+			t.Errorf("%d calls were refused", len(errs))
+		}
+		close(release)
+		for range calls {
+			if err := <-errs; err != nil && (!errors.Is(err, transport.ErrQueueFull) || !transport.NotRun(err)) {
+				t.Errorf("call: %v", err)
+			}
 		}
 	})
 }

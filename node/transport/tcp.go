@@ -3,13 +3,16 @@ package transport
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -336,4 +339,88 @@ func (t *TCP) drawJitter() float64 {
 	t.randMu.Lock()
 	defer t.randMu.Unlock()
 	return t.opts.Rand()
+}
+
+// laneStream is the lane number that requests a raw stream instead of a lane of a link. A node that accepts
+// no streams closes the connection.
+const laneStream = 255
+
+// DialStream opens an authenticated connection to a node, for any protocol other than calls. The peer
+// receives the connection through [Options.Stream]. The caller must close it.
+func (t *TCP) DialStream(ctx context.Context, to kv.NodeID) (net.Conn, error) {
+	p, err := t.getPeer(to)
+	if err != nil {
+		return nil, err
+	}
+	addr, ok := t.opts.Resolve(to)
+	if !ok {
+		return nil, notRun(to, ErrUnknownPeer)
+	}
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // rand.Read crashes the process instead of returning an error
+	lane := laneID{link: binary.BigEndian.Uint64(random[:]), lane: laneStream}
+	s, _, err := p.dialLane(addr, lane) //nolint:contextcheck // options bound it
+	if err == nil && ctx.Err() != nil {
+		s.abort()
+		err = ctx.Err()
+	}
+	if err != nil {
+		return nil, notRun(to, err)
+	}
+	return s, nil
+}
+
+// offerStream passes a connection that was opened as a stream to [Options.Stream], and reports whether it was
+// accepted.
+func (t *TCP) offerStream(id laneID, s socket) bool {
+	return id.lane == laneStream && t.opts.Stream != nil && t.opts.Stream(s)
+}
+
+// Stats holds the counters of a [TCP] transport since it started. Connections is a gauge of the open
+// connections, both dialed and accepted.
+type Stats struct {
+	Calls             uint64 // calls made by this node
+	BytesIn, BytesOut uint64 // bytes of frames, excluding handshakes
+	Refused           uint64 // calls and replies dropped because a local queue was full
+	Busy              uint64 // incoming requests that this node rejected without running them
+	CorruptFrames     uint64 // corrupt frames received, each of which ended its link
+	Dials             uint64 // connection attempts
+	Connections       int64
+	// HandshakesRefused counts the handshakes that either side rejected, by reason. Unknown reasons are
+	// counted under 0.
+	HandshakesRefused map[Reason]uint64
+}
+
+type counters struct {
+	calls, bytesIn, bytesOut, refused, busy, corrupt, dials atomic.Uint64
+
+	connections atomic.Int64
+	handshakes  [len(reasonNames)]atomic.Uint64
+}
+
+func (c *counters) countRefusedHandshake(r Reason) {
+	if int(r) >= len(c.handshakes) {
+		r = 0
+	}
+	c.handshakes[r].Add(1)
+}
+
+func (c *counters) snapshot() Stats {
+	s := Stats{
+		Calls:             c.calls.Load(),
+		BytesIn:           c.bytesIn.Load(),
+		BytesOut:          c.bytesOut.Load(),
+		Refused:           c.refused.Load(),
+		Busy:              c.busy.Load(),
+		CorruptFrames:     c.corrupt.Load(),
+		Dials:             c.dials.Load(),
+		Connections:       c.connections.Load(),
+		HandshakesRefused: make(map[Reason]uint64),
+	}
+	for r := range c.handshakes {
+		if n := c.handshakes[r].Load(); n > 0 {
+			s.HandshakesRefused[Reason(r)] = n
+		}
+	}
+	return s
 }

@@ -15,6 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -201,8 +202,26 @@ func fuzzDecoder(f *testing.F, name string) {
 	})
 }
 
-func FuzzPullKeys(f *testing.F)   { fuzzDecoder(f, "pull-keys") }
+func FuzzPullKeys(f *testing.F) { fuzzDecoder(f, "pull-keys") }
+
 func FuzzPullLeaves(f *testing.F) { fuzzDecoder(f, "pull-leaves") }
-func FuzzPullReply(f *testing.F)  { fuzzDecoder(f, "pull-reply") }
-func FuzzNudge(f *testing.F)      { fuzzDecoder(f, "nudge") }
+
+func FuzzPullReply(f *testing.F) { fuzzDecoder(f, "pull-reply") }
+
+func FuzzNudge(f *testing.F) { fuzzDecoder(f, "nudge") }
+
 func FuzzNudgeReply(f *testing.F) { fuzzDecoder(f, "nudge-reply") }
+
+func FuzzSmallMessages(f *testing.F) {
+	wiretest.Fuzz(f,
+		wiretest.Message(decodePublication, Publication{Bucket: "b", Channel: []byte("news"), Message: []byte("hello")}),
+		wiretest.Message(decodeBatches, Batches{{ID: 7, Bucket: "b", Parts: [][]byte{[]byte("news"), []byte("hello")}}}),
+		wiretest.Message(decodeScriptRequest, ScriptRequest{Verb: ScriptLoad, Text: "return 1"}),
+		wiretest.Message(decodeHeartbeat, Visit{Number: 300, Gone: []uint64{1, 1 << 40}}),
+		wiretest.Message(decodeClocks, Clocks{Machine: time.Unix(1_700_000_000, 0), Hybrid: 300, Run: true}),
+		wiretest.Message(decodeLagReply, lagReply(time.Millisecond)),
+		wiretest.Message(decodeBoolReply, boolReply(true)),
+		wiretest.Of(decodeNumbers, func(n []PartitionNumber) []byte { return partitionNumbers(n).Append(nil) }, []PartitionNumber{{Partition: 1, Number: 300}}),
+		wiretest.Decoder(func(b []byte) (bool, error) { return true, decodeStaleDigest(b) }),
+	)
+}

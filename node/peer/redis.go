@@ -1,0 +1,293 @@
+package peer
+
+import (
+	"context"
+	"encoding/binary"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// ScriptVerb selects the operation of a [ScriptRequest]. The values are sent on the wire and must never be
+// reused.
+type ScriptVerb uint8
+
+// The operations on a node's cache of Lua scripts.
+const (
+	ScriptFind  ScriptVerb = 1 // return the source for the SHA in Text, or nothing if it is unknown
+	ScriptLoad  ScriptVerb = 2 // compile and cache the source in Text
+	ScriptFlush ScriptVerb = 3 // remove all cached scripts
+	ScriptKnown ScriptVerb = 4 // report which of the concatenated SHAs in Text are cached
+)
+
+// ScriptRequest queries or changes a node's cache of Lua scripts.
+type ScriptRequest struct {
+	Verb ScriptVerb
+	Text string
+}
+
+// Append appends the encoding of r.
+func (r ScriptRequest) Append(dst []byte) []byte {
+	return wire.AppendString(append(dst, byte(r.Verb)), r.Text)
+}
+
+func decodeScriptRequest(b []byte) (ScriptRequest, error) {
+	rd := wire.NewReader(b)
+	r := ScriptRequest{Verb: ScriptVerb(rd.Byte()), Text: rd.String(lua.MaxSource)}
+	return r, closeMessage(rd, "request about scripts")
+}
+
+// Script sends a request to a node's script cache. For [ScriptFind] it returns the source. For [ScriptKnown]
+// it returns one character per SHA: '1' if the script is cached, otherwise '0'.
+func (c *Client) Script(ctx context.Context, to kv.NodeID, req ScriptRequest) (answer string, err error) {
+	b, err := c.call(ctx, to, methodScript, req)
+	return string(b), err
+}
+
+func (s *Server) handleScript(req *transport.Request) {
+	m, err := decodeScriptRequest(req.Body)
+	if err != nil {
+		s.replyError(req, errNotApplied(err))
+		return
+	}
+	var answer []byte
+	switch m.Verb {
+	case ScriptFind:
+		if known := s.Scripts.Find(m.Text); known != nil {
+			answer = []byte(known.Source)
+		}
+	case ScriptKnown:
+		for sha := range slices.Chunk([]byte(m.Text), lua.SHALength) {
+			is := byte('0')
+			if s.Scripts.Find(string(sha)) != nil {
+				is = '1'
+			}
+			answer = append(answer, is)
+		}
+	case ScriptLoad:
+		s.runOnWorker(req, func() { s.loadScript(req, m.Text) })
+		return
+	case ScriptFlush:
+		s.Scripts.Flush()
+	}
+	s.replyBytes(req, answer, nil)
+}
+
+// loadScript compiles and caches a script. Compiling is slow, so it must not run on the read loop.
+func (s *Server) loadScript(req *transport.Request, source string) {
+	_, err := s.Scripts.Load(source)
+	if err != nil {
+		err = errNotApplied(err)
+	}
+	s.replyBytes(req, nil, err)
+}
+
+// Hub tracks the pub/sub subscriptions of this node's Redis clients.
+type Hub interface {
+	// Deliver queues a message for the clients that subscribe to the channel and may read the bucket, and
+	// returns their number. It does not wait for the clients.
+	Deliver(bucket string, channel, encodable []byte) (receivers int)
+	// DeliverOnce delivers the messages of a [Batch], unless a batch with this id was already delivered.
+	DeliverOnce(id uint64, bucket string, parts [][]byte)
+	// Audience counts this node's subscribers. The hub defines the encoding of the query and of the result.
+	Audience(question []byte) (answer []byte)
+}
+
+// Publication is a pub/sub message for the subscribers on all nodes.
+type Publication struct {
+	Bucket           string // bucket of the Redis database in which the message was published
+	Channel, Message []byte
+}
+
+// Append appends the encoding of p.
+func (p Publication) Append(dst []byte) []byte {
+	return wire.AppendBytes(wire.AppendBytes(wire.AppendString(dst, p.Bucket), p.Channel), p.Message)
+}
+
+const maxPublication = 16 << 20 // size limit in bytes, for the channel and for the message
+
+func decodePublication(b []byte) (Publication, error) {
+	rd := wire.NewReader(b)
+	p := Publication{Bucket: rd.String(kv.MaxBucketBytes), Channel: rd.Bytes(maxPublication), Message: rd.Bytes(maxPublication)}
+	return p, closeMessage(rd, "message to clients")
+}
+
+// Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
+// message.
+func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (receivers int, err error) {
+	b, err := c.call(ctx, to, methodPublish, p)
+	if err != nil {
+		return 0, err
+	}
+	rd := wire.NewReader(b)
+	return int(rd.Uvarint()), closeMessage(rd, "answer to a message to clients")
+}
+
+func (s *Server) handlePublish(req *transport.Request) {
+	p, err := decodePublication(req.Body)
+	receivers := 0
+	if err == nil && s.Hub != nil {
+		receivers = s.Hub.Deliver(p.Bucket, p.Channel, p.Message)
+	}
+	s.replyBytes(req, binary.AppendUvarint(nil, uint64(receivers)), err)
+}
+
+// Batch holds the pub/sub messages that one script has published.
+type Batch struct {
+	ID     uint64
+	Bucket string
+	Parts  [][]byte // alternating channels and messages
+}
+
+// Batches is a list of batches that must be delivered in order.
+type Batches []Batch
+
+// Append appends the encoding of all.
+func (all Batches) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(all)))
+	for _, b := range all {
+		dst = wire.AppendString(binary.BigEndian.AppendUint64(dst, b.ID), b.Bucket)
+		dst = binary.AppendUvarint(dst, uint64(len(b.Parts)/2))
+		for _, part := range b.Parts {
+			dst = wire.AppendBytes(dst, part)
+		}
+	}
+	return dst
+}
+
+func decodeBatches(body []byte) (all Batches, err error) {
+	const minBatch, minMessage = 10, 2 // smallest encoded sizes, in bytes
+	rd := wire.NewReader(body)
+	for range rd.Count(minBatch, len(body)) {
+		b := Batch{ID: rd.Uint64(), Bucket: rd.String(kv.MaxBucketBytes)}
+		for range rd.Count(minMessage, len(body)) {
+			b.Parts = append(b.Parts, rd.Bytes(len(body)), rd.Bytes(len(body)))
+		}
+		all = append(all, b)
+	}
+	return all, closeMessage(rd, "messages of scripts")
+}
+
+// PublishBatches asks a node to deliver batches of pub/sub messages to its clients. A node of release 0.3
+// lacks this method, so it is sent the messages one by one.
+func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
+	_, err := c.call(ctx, to, methodPublishBatches, all)
+	if !isUnknownMethod(err) {
+		return err
+	}
+	for _, b := range all {
+		for m := range slices.Chunk(b.Parts, 2) {
+			if _, err := c.Publish(ctx, to, Publication{Bucket: b.Bucket, Channel: m[0], Message: m[1]}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (s *Server) handlePublishBatches(req *transport.Request) {
+	all, err := decodeBatches(req.Body)
+	if err == nil && s.Hub != nil {
+		for _, b := range all {
+			s.Hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
+		}
+	}
+	s.replyBytes(req, nil, err)
+}
+
+// Audience asks a node to count its pub/sub subscribers. See [Hub].
+func (c *Client) Audience(ctx context.Context, to kv.NodeID, question []byte) (answer []byte, err error) {
+	return c.call(ctx, to, methodAudience, rawMessage(question))
+}
+
+// rawMessage is a message that is already encoded.
+type rawMessage []byte
+
+// Append appends the bytes of p.
+func (p rawMessage) Append(dst []byte) []byte { return append(dst, p...) }
+
+func (s *Server) handleAudience(req *transport.Request) {
+	if s.Hub == nil {
+		req.Refuse("this node has no clients that listen")
+		return
+	}
+	s.runOnWorker(req, func() { s.replyBytes(req, s.Hub.Audience(req.Body), nil) })
+}
+
+// Waits tracks the clients of blocking Redis commands: the clients of this node, and the clients of any node
+// that are queued at this node. Its methods must not block.
+type Waits interface {
+	// Wake makes a blocked client of this node retry its command, and calls done after the retry.
+	Called(ticket uint64, done func())
+	// Heartbeat removes the given tickets of another node's clients from this node's queues. It reports
+	// whether the session with that node is still valid; see [Heartbeat].
+	Visited(from kv.NodeID, visit kv.HLC, gone []uint64) bool
+}
+
+// Heartbeat is the message by which a node confirms that its blocked clients are still queued at another
+// node.
+type Visit struct {
+	// Number identifies the session, which ends when the receiver forgets the clients. Zero requests no
+	// check.
+	Number kv.HLC
+	Gone   []uint64 // tickets of the clients that have stopped waiting
+}
+
+// Append appends the encoding of v.
+func (v Visit) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(v.Number)), uint64(len(v.Gone)))
+	for _, ticket := range v.Gone {
+		dst = binary.AppendUvarint(dst, ticket)
+	}
+	return dst
+}
+
+const maxGone = 1 << 20 // limit on the tickets in one heartbeat
+
+func decodeHeartbeat(b []byte) (Visit, error) {
+	rd := wire.NewReader(b)
+	v := Visit{Number: kv.HLC(rd.Uvarint())}
+	for range rd.Count(1, maxGone) {
+		v.Gone = append(v.Gone, rd.Uvarint())
+	}
+	return v, closeMessage(rd, "message about waiting clients")
+}
+
+// WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
+// retry, or with an error if the outcome is unknown.
+func (c *Client) CallClient(ctx context.Context, to kv.NodeID, ticket uint64, done func(error)) {
+	sendAsync(ctx, c, to, methodWakeClient, rawMessage(binary.AppendUvarint(nil, ticket)), func(b []byte, err error) {
+		_, err = unwrapReply(b, err)
+		done(err)
+	})
+}
+
+func (s *Server) handleWakeClient(req *transport.Request) {
+	rd := wire.NewReader(req.Body)
+	ticket := rd.Uvarint()
+	if err := closeMessage(rd, "call of a client"); err != nil || s.Waits == nil {
+		s.replyBytes(req, nil, err)
+		return
+	}
+	s.Waits.Called(ticket, func() { s.replyBytes(req, nil, nil) })
+}
+
+// SendHeartbeat tells a node which clients have stopped waiting there, and reports whether that node still
+// knows the remaining clients.
+func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, err error) {
+	b, err := c.call(ctx, to, methodHeartbeat, v)
+	if err != nil {
+		return false, err
+	}
+	rd := wire.NewReader(b)
+	return rd.Bool(), closeMessage(rd, "answer about waiting clients")
+}
+
+func (s *Server) handleHeartbeat(req *transport.Request) {
+	v, err := decodeHeartbeat(req.Body)
+	known := err == nil && s.Waits != nil && s.Waits.Visited(req.From.ID, v.Number, v.Gone)
+	s.replyBytes(req, wire.AppendBool(nil, known), err)
+}
