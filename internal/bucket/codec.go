@@ -41,7 +41,7 @@ const (
 	maxEntries    = 1 << 20
 	maxEntryBytes = 64 << 10
 	maxCountBytes = 64
-	leastEntry    = 3 // encoded size of the smallest entry
+	minEntryLen   = 3 // encoded size of the smallest entry
 )
 
 // Append appends the encoding of t. Equal tables have equal encodings.
@@ -67,7 +67,7 @@ func Decode(b []byte) (Table, error) {
 	}
 	entries := make(map[string]Entry)
 	last := ""
-	for range rd.Count(leastEntry, maxEntries) {
+	for range rd.Count(minEntryLen, maxEntries) {
 		name := rd.String(kv.MaxBucketBytes)
 		e, err := readEntry(rd.Bytes(maxEntryBytes))
 		if err != nil || name <= last {
@@ -87,7 +87,7 @@ func Decode(b []byte) (Table, error) {
 func (e Entry) append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, e.Life)
 	dst = wire.AppendBool(append(appendStamp(dst, e.First), byte(e.Created)), e.Switched)
-	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.Level)), uint64(len(e.Uses)))
+	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(e.MigratedAt)), uint64(len(e.Uses)))
 	for _, u := range e.Uses {
 		dst = binary.BigEndian.AppendUint64(append(dst, u.N), uint64(u.Last))
 	}
@@ -106,19 +106,19 @@ func (e Entry) appendChange(dst []byte) []byte {
 	for _, v := range []uint64{uint64(e.TTL), uint64(e.MaxValue), uint64(e.MaxSiblings)} {
 		dst = binary.AppendUvarint(dst, v)
 	}
-	if e.Homed || e.later != "" {
+	if e.Homed || e.unknownFields != "" {
 		dst = wire.AppendBool(dst, e.Homed)
 	}
-	return append(dst, e.later...)
+	return append(dst, e.unknownFields...)
 }
 
 func readEntry(b []byte) (Entry, error) {
 	rd := wire.NewReader(b)
-	e := Entry{Life: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), Level: kv.HLC(rd.Uint64())}
+	e := Entry{Life: rd.Uvarint(), First: readStamp(rd), Created: Policy(rd.Byte()), Switched: rd.Bool(), MigratedAt: kv.HLC(rd.Uint64())}
 	for range rd.Count(9, kv.MaxN) {
 		e.Uses = append(e.Uses, Use{rd.Byte(), kv.HLC(rd.Uint64())})
 	}
-	e = e.tidied()
+	e = e.normalizeUses()
 	for range rd.Count(8, maxEntryBytes/8) {
 		e.Migrated = append(e.Migrated, kv.NodeID(rd.Uint64()))
 	}
@@ -131,7 +131,7 @@ func readEntry(b []byte) (Entry, error) {
 	if e.N > kv.MaxN || e.TTL < 0 || e.MaxValue < 0 || e.MaxSiblings < 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	e.later = string(rd.Rest())
+	e.unknownFields = string(rd.Rest())
 	return e, rd.Err()
 }
 

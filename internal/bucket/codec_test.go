@@ -17,47 +17,47 @@ const golden = "010105636172747356" + // one bucket, "carts", with an entry of 8
 	"018bcfe5687b0001" + "0000000000000008" + "00" + // last stamp, deleted
 	"05" + "00" + "0132" + "80c0e285e368" + "808040" + "0a" // n, r, w, TTL, max value, max siblings
 
-func example() Table {
+func exampleTable() Table {
 	return newTable(map[string]Entry{"carts": {
 		Life: 2, First: Stamp{0x018bcfe5687b0000, 7}, Switched: true, Last: Stamp{0x018bcfe5687b0001, 8},
 		Properties: Properties{N: 5, W: "2", TTL: time.Hour, MaxValue: 1 << 20, MaxSiblings: 10},
-		Level:      5, Uses: []Use{{3, 6}, {5, 7}}, Widths: Width(3) | Width(5), Migrated: []kv.NodeID{7},
+		MigratedAt: 5, Uses: []Use{{3, 6}, {5, 7}}, Widths: Width(3) | Width(5), Migrated: []kv.NodeID{7},
 	}})
 }
 
 func TestGolden(t *testing.T) {
-	if got := hex.EncodeToString(example().Append(nil)); got != golden {
+	if got := hex.EncodeToString(exampleTable().Append(nil)); got != golden {
 		t.Errorf("encodes to\n%s\nwant\n%s", got, golden)
 	}
 	b, err := hex.DecodeString(golden)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := Decode(b); err != nil || got.Digest() != example().Digest() {
+	if got, err := Decode(b); err != nil || got.Digest() != exampleTable().Digest() {
 		t.Errorf("decodes to %+v, %v", got, err)
 	}
 }
 
 // A property added by a later release is preserved, unless this release changes the bucket.
-func TestLaterFieldsStay(t *testing.T) {
-	e, _ := example().Get("carts")
-	e.later = "new"
+func TestUnknownFieldsArePreserved(t *testing.T) {
+	e, _ := exampleTable().Get("carts")
+	e.unknownFields = "new"
 	younger := newTable(map[string]Entry{"carts": e})
 	got, err := Decode(younger.Append(nil))
 	if err != nil || got.Digest() != younger.Digest() {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	if merged := example().Merge(got); merged.Digest() != younger.Digest() {
+	if merged := exampleTable().Merge(got); merged.Digest() != younger.Digest() {
 		t.Errorf("merging loses the field: %+v", merged)
 	}
 	changed, err := got.Put("carts", Change{Keep: true}, 1, begin)
-	if now, _ := changed.Get("carts"); err != nil || now.later != "" {
+	if now, _ := changed.Get("carts"); err != nil || now.unknownFields != "" {
 		t.Errorf("%+v, %v", now, err)
 	}
 }
 
 func TestDecodeRefusesDamage(t *testing.T) {
-	whole := example().Append(nil)
+	whole := exampleTable().Append(nil)
 	for name, b := range map[string][]byte{
 		"another version": append([]byte{2}, whole[1:]...),
 		"cut":             whole[:len(whole)-1],

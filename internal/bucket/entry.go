@@ -42,9 +42,9 @@ type Entry struct {
 	// Uses lists the default replication factors with which values may have been written, in ascending order.
 	// It omits uses up to MigratedAt, the time of the last change for which all nodes have finished migrating
 	// their values. Factors holds the same factors as a set.
-	Uses   []Use
-	Level  kv.HLC
-	Widths Widths
+	Uses       []Use
+	MigratedAt kv.HLC
+	Widths     Widths
 	// Migrated lists the nodes that have migrated their values since the last change, sorted by ID.
 	Migrated []kv.NodeID
 }
@@ -67,7 +67,7 @@ func (e Entry) Policy() Policy {
 }
 
 // nextStamp returns a stamp that is later than every stamp in the entry.
-func (e Entry) next(by kv.NodeID, now time.Time) Stamp {
+func (e Entry) nextStamp(by kv.NodeID, now time.Time) Stamp {
 	return Stamp{At: max(e.First.At, e.Last.At).Next(now), By: by}
 }
 
@@ -77,11 +77,11 @@ func (e Entry) merge(o Entry) Entry {
 	case o.Life > e.Life:
 		out = o
 	case o.Life == e.Life:
-		out = e.mergeLife(o)
+		out = e.mergeSameGeneration(o)
 	}
 	out.Homed = e.Homed || o.Homed
-	out.Level, out.Uses, out.Migrated = max(e.Level, o.Level), slices.Concat(e.Uses, o.Uses), nil
-	out = out.tidied()
+	out.MigratedAt, out.Uses, out.Migrated = max(e.MigratedAt, o.MigratedAt), slices.Concat(e.Uses, o.Uses), nil
+	out = out.normalizeUses()
 	for _, from := range []Entry{e, o} {
 		if from.sameUses(out) {
 			out.Migrated = append(slices.Clip(out.Migrated), from.Migrated...)
@@ -94,15 +94,15 @@ func (e Entry) merge(o Entry) Entry {
 
 // sameUses reports whether a migration that was done for e also counts for o.
 func (e Entry) sameUses(o Entry) bool {
-	return e.Life == o.Life && e.compareChange(o) == 0 && e.Level == o.Level && slices.Equal(e.Uses, o.Uses)
+	return e.Life == o.Life && e.compareChange(o) == 0 && e.MigratedAt == o.MigratedAt && slices.Equal(e.Uses, o.Uses)
 }
 
 // normalizeUses keeps only the latest use of each replication factor, drops migrated uses, and recomputes
 // Factors.
-func (e Entry) tidied() Entry {
+func (e Entry) normalizeUses() Entry {
 	last := make(map[uint8]kv.HLC)
 	for _, u := range e.Uses {
-		if u.Last > e.Level {
+		if u.Last > e.MigratedAt {
 			last[u.N] = max(last[u.N], u.Last)
 		}
 	}
@@ -116,12 +116,12 @@ func (e Entry) tidied() Entry {
 
 // withFactorChange records that a change at the given time switched the replication factor from before to
 // now.
-func (e Entry) uses(at kv.HLC, before, now int) Entry {
+func (e Entry) withFactorChange(at kv.HLC, before, now int) Entry {
 	e.Uses, e.Migrated = append(slices.Clip(e.Uses), Use{uint8(before), at}, Use{uint8(now), at}), nil
-	return e.tidied()
+	return e.normalizeUses()
 }
 
-func (e Entry) mergeLife(o Entry) Entry {
+func (e Entry) mergeSameGeneration(o Entry) Entry {
 	out := e
 	if e.compareChange(o) < 0 {
 		out.Last, out.Deleted, out.Properties = o.Last, o.Deleted, o.Properties

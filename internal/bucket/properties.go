@@ -47,7 +47,7 @@ type Properties struct {
 	MaxSiblings int
 
 	// unknownFields preserves the encoded fields that a later release has added.
-	later string
+	unknownFields string
 }
 
 // Factors is the set of replication factors with which a bucket's values may have been written. A request

@@ -34,9 +34,9 @@ var (
 	// ErrOldMember rejects a bucket with [kv.GroupSlot] while a member still runs release 0.3.
 	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
 		ErrRefused, kv.GroupSlot, kv.GroupTag)
-	ErrFull = fmt.Errorf("%w: %d buckets at most have properties; delete one, or put its name into the keys of another",
+	ErrTooManyBuckets = fmt.Errorf("%w: %d buckets at most have properties; delete one, or put its name into the keys of another",
 		ErrRefused, MaxBuckets)
-	ErrLong = fmt.Errorf("%w: the names of all buckets that ever had properties fill their table; "+
+	ErrTableTooLarge = fmt.Errorf("%w: the names of all buckets that ever had properties fill their table; "+
 		"use the name of a deleted one again, or put the name into the keys of another", ErrRefused)
 )
 
@@ -112,10 +112,10 @@ func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, e
 	}
 	e, known := t.Get(name)
 	fresh := !known || e.Deleted
-	if err := t.admit(name, known, fresh); err != nil {
+	if err := t.checkLimits(name, known, fresh); err != nil {
 		return t, err
 	}
-	at := e.next(by, now)
+	at := e.nextStamp(by, now)
 	switch {
 	case fresh:
 		e.Life, e.First, e.Created, e.Switched = e.Life+1, at, c.Policy, false
@@ -125,9 +125,9 @@ func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, e
 	default:
 		return t, ErrPolicy
 	}
-	e = e.uses(at.At, e.Wide(c.Default), c.Wide(c.Default))
+	e = e.withFactorChange(at.At, e.Wide(c.Default), c.Wide(c.Default))
 	e.Last, e.Deleted, e.Properties, e.Homed = at, false, c.Properties, e.Homed || c.Home
-	return t.with(name, e), nil
+	return t.withEntry(name, e), nil
 }
 
 // EnableHomes makes a bucket linearizable, permanently: one replica, the key's home, orders the writes of
@@ -138,28 +138,28 @@ func (t Table) Home(name string) Table {
 		return t
 	}
 	e.Homed, e.Deleted = true, e.Deleted || !known
-	return t.with(name, e)
+	return t.withEntry(name, e)
 }
 
 // NOrDefault returns the bucket's replication factor, or defaultN if the bucket sets none.
-func (p Properties) Wide(otherwise int) int {
+func (p Properties) Wide(defaultN int) int {
 	if p.N == 0 {
-		return otherwise
+		return defaultN
 	}
 	return p.N
 }
 
 // Delete removes a bucket's properties. defaultN is the replication factor with which its keys are written
 // from then on.
-func (t Table) Delete(name string, otherwise int, by kv.NodeID, now time.Time) (Table, error) {
+func (t Table) Delete(name string, defaultN int, by kv.NodeID, now time.Time) (Table, error) {
 	e, known := t.Get(name)
 	if !known || e.Deleted {
 		return t, ErrUnknown
 	}
-	at := e.next(by, now)
-	e = e.uses(at.At, e.Wide(otherwise), otherwise)
+	at := e.nextStamp(by, now)
+	e = e.withFactorChange(at.At, e.Wide(defaultN), defaultN)
 	e.Last, e.Deleted, e.Properties = at, true, Properties{}
-	return t.with(name, e), nil
+	return t.withEntry(name, e), nil
 }
 
 // Migrating returns the sorted names of the buckets, deleted or not, whose values may have different
@@ -179,24 +179,24 @@ func (t Table) Migrate(name string, as Entry, by kv.NodeID, members []kv.NodeID)
 		e.Migrated = slices.Insert(slices.Clone(e.Migrated), at, by)
 	}
 	if !slices.ContainsFunc(members, func(id kv.NodeID) bool { return !slices.Contains(e.Migrated, id) }) {
-		e.Level, e.Migrated = e.Last.At, nil
-		e = e.tidied()
+		e.MigratedAt, e.Migrated = e.Last.At, nil
+		e = e.normalizeUses()
 	}
-	return t.with(name, e)
+	return t.withEntry(name, e)
 }
 
 // checkLimits rejects a change that would exceed MaxBuckets or MaxBytes.
-func (t Table) admit(name string, known, fresh bool) error {
+func (t Table) checkLimits(name string, known, fresh bool) error {
 	if fresh && len(t.Names()) >= MaxBuckets {
-		return ErrFull
+		return ErrTooManyBuckets
 	}
 	if !known && len(t.Append(nil))+len(name) > MaxBytes {
-		return ErrLong
+		return ErrTableTooLarge
 	}
 	return nil
 }
 
-func (t Table) with(name string, e Entry) Table {
+func (t Table) withEntry(name string, e Entry) Table {
 	entries := make(map[string]Entry, len(t.entries)+1)
 	maps.Copy(entries, t.entries)
 	entries[name] = e

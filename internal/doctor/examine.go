@@ -26,12 +26,12 @@ const (
 	// slowSync is the fsync latency above which a disk is reported as slow. Every write waits for an fsync.
 	slowSync = 100 * time.Millisecond
 	// certificateWarning is how long before its expiry a certificate is reported.
-	endsSoon = 7 * 24 * time.Hour
+	certificateWarning = 7 * 24 * time.Hour
 	// maxHintAge, maxRepairAge and maxReapDelay are the delays at which hinted handoff, anti-entropy and
 	// tombstone garbage collection are reported as stuck. They are far longer than a healthy cluster needs.
-	lateHints, lateCompare, lateReap = 10 * time.Minute, time.Hour, time.Hour
+	maxHintAge, maxRepairAge, maxReapDelay = 10 * time.Minute, time.Hour, time.Hour
 	// maxStall is how long rebalancing may make no progress before it is reported.
-	stuck = time.Minute
+	maxStall = time.Minute
 	// freshBackup is the age below which a backup is never reported as old.
 	freshBackup = 48 * time.Hour
 )
@@ -40,39 +40,39 @@ const (
 // healthy.
 func Examine(s State, now time.Time) []Finding {
 	if s.Layout == nil {
-		return []Finding{s.homeless()}
+		return []Finding{s.explainNoCluster()}
 	}
 	e := &examination{State: s, now: now}
-	e.secrets()
+	e.checkSecrets()
 	e.checkDataLoss()
-	e.quorums()
+	e.checkQuorums()
 	for _, n := range s.Nodes {
 		switch {
 		case e.isRetiring(n):
 			e.reportRetiring(n)
-		case e.isUnheard(n): // already reported by checkQuorums
+		case e.isUncontacted(n): // already reported by checkQuorums
 		case n.Member || n.Alive:
-			e.node(n)
+			e.checkNode(n)
 		}
 	}
-	e.packets()
-	e.change()
+	e.checkPacketLoss()
+	e.checkRebalancing()
 	e.checkReplacement()
-	e.backup()
+	e.checkBackup()
 	Sort(e.found)
-	return append(e.found, Finding{Level: OK, Text: e.well()})
+	return append(e.found, Finding{Level: OK, Text: e.summarizeHealthy()})
 }
 
 // explainNoCluster returns the finding for a node that has not joined a cluster yet.
-func (s State) homeless() Finding {
+func (s State) explainNoCluster() Finding {
 	f := Finding{Level: Fail, Text: s.Node + " is in no cluster yet", Row: NoStart, Remedy: "start the nodes that its seeds name"}
-	if self, ok := s.named(s.Node); ok && len(self.Problems) > 0 {
+	if self, ok := s.findNode(s.Node); ok && len(self.Problems) > 0 {
 		f.Remedy = strings.TrimPrefix(self.Problems[0], "layout: ")
 	}
 	return f
 }
 
-func (s State) named(name string) (schema.Node, bool) {
+func (s State) findNode(name string) (schema.Node, bool) {
 	i := slices.IndexFunc(s.Nodes, func(n schema.Node) bool { return n.Name == name })
 	if i < 0 {
 		return schema.Node{}, false
@@ -84,10 +84,10 @@ func (s State) named(name string) (schema.Node, bool) {
 type examination struct {
 	State
 
-	now       time.Time
-	found     []Finding
-	strangers map[string]bool // nodes that are involved in a mismatch of cluster secrets
-	alone     bool            // the queried node sees at most half of the members, so it may itself be the partitioned one
+	now            time.Time
+	found          []Finding
+	secretMismatch map[string]bool // nodes that are involved in a mismatch of cluster secrets
+	lacksMajority  bool            // the queried node sees at most half of the members, so it may itself be the partitioned one
 }
 
 func (e *examination) addf(level Level, row Row, remedy, format string, args ...any) {
@@ -95,9 +95,9 @@ func (e *examination) addf(level Level, row Row, remedy, format string, args ...
 }
 
 // checkQuorums reports partitions that cannot reach a quorum.
-func (e *examination) quorums() {
+func (e *examination) checkQuorums() {
 	var down []string
-	members, away := 0, 0
+	members, unreachable := 0, 0
 	for _, n := range e.Nodes {
 		if !n.Member {
 			continue
@@ -106,13 +106,13 @@ func (e *examination) quorums() {
 		if n.Alive {
 			continue
 		}
-		away++
-		if !e.strangers[n.Name] && !e.isRetiring(n) {
+		unreachable++
+		if !e.secretMismatch[n.Name] && !e.isRetiring(n) {
 			down = append(down, n.Name)
 		}
 	}
-	e.alone = 2*away >= members
-	if e.checkUnheard() || e.Layout.Copies.Short == 0 {
+	e.lacksMajority = 2*unreachable >= members
+	if e.checkUncontacted() || e.Layout.Copies.Short == 0 {
 		return
 	}
 	remedy := "see below"
@@ -128,41 +128,41 @@ func (e *examination) quorums() {
 }
 
 // checkNode runs all per-node checks on n.
-func (e *examination) node(n schema.Node) {
+func (e *examination) checkNode(n schema.Node) {
 	// Nodes track connections only to members, so reachability is not checked for a node that is waiting to
 	// replace one.
-	reached := !n.Member || e.reached(n)
-	told, tells := e.Repairs[n.Name]
-	if !tells {
+	reached := !n.Member || e.checkReachable(n)
+	report, reported := e.Repairs[n.Name]
+	if !reported {
 		if why := e.Silent[n.Name]; reached && why != "" {
 			e.addf(Warn, NotReached, "see the log of "+n.Name, "%s does not tell how it is (%s)", n.Name, why)
 		}
 		return
 	}
-	e.store(n, told)
-	if told.Machine != nil { // nil if the node runs an older release
-		e.machine(n.Name, *told.Machine)
+	e.checkStore(n, report)
+	if report.Machine != nil { // nil if the node runs an older release
+		e.checkMachine(n.Name, *report.Machine)
 	}
-	if off := seconds(n.ClockOff).Round(time.Second); off != 0 {
-		e.addf(Warn, Clocks, "set it, and have NTP keep it right", "the clock of %s is %s", n.Name, offBy(off))
+	if off := fromSeconds(n.ClockOff).Round(time.Second); off != 0 {
+		e.addf(Warn, Clocks, "set it, and have NTP keep it right", "the clock of %s is %s", n.Name, formatOffset(off))
 	}
-	e.standing(n, told, reached)
-	e.checkStartConfirmed(n, told)
-	e.owed(n.Name, told)
+	e.checkSyncState(n, report, reached)
+	e.checkStartConfirmed(n, report)
+	e.checkBacklogs(n.Name, report)
 }
 
 // checkRebalancing reports a topology change that is making no progress.
-func (e *examination) change() {
-	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && seconds(c.Still) > stuck {
-		e.addf(Warn, CatchingUp, "starling cluster", "the cluster changes (%s), without progress for %s", c.What, Lasting(seconds(c.Still)))
+func (e *examination) checkRebalancing() {
+	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && fromSeconds(c.Still) > maxStall {
+		e.addf(Warn, CatchingUp, "starling cluster", "the cluster changes (%s), without progress for %s", c.What, Lasting(fromSeconds(c.Still)))
 	}
 }
 
 // lastBackup returns the newest backup known to any node, or nil if there is none.
 func (e *examination) lastBackup() (last *schema.BackupMade) {
-	for _, told := range e.Repairs {
-		if told.Backup != nil && (last == nil || told.Backup.Time.After(last.Time)) {
-			last = told.Backup
+	for _, report := range e.Repairs {
+		if report.Backup != nil && (last == nil || report.Backup.Time.After(last.Time)) {
+			last = report.Backup
 		}
 	}
 	return last
@@ -170,7 +170,7 @@ func (e *examination) lastBackup() (last *schema.BackupMade) {
 
 // checkBackup reports a last backup that is incomplete, or older than twice the interval between the last two
 // backups.
-func (e *examination) backup() {
+func (e *examination) checkBackup() {
 	last := e.lastBackup()
 	if last == nil {
 		return
@@ -188,24 +188,24 @@ func (e *examination) backup() {
 }
 
 // summarizeHealthy describes in one line the aspects of the cluster that are healthy.
-func (e *examination) well() string {
+func (e *examination) summarizeHealthy() string {
 	var parts []string
 	var least, most, slowest time.Duration
 	clocks := 0
-	for _, told := range e.Repairs {
-		if m := told.Machine; m != nil {
-			ahead := seconds(m.ClockAhead)
+	for _, report := range e.Repairs {
+		if m := report.Machine; m != nil {
+			ahead := fromSeconds(m.ClockAhead)
 			if clocks++; clocks == 1 {
 				least, most = ahead, ahead
 			}
-			least, most, slowest = min(least, ahead), max(most, ahead), max(slowest, seconds(m.Sync))
+			least, most, slowest = min(least, ahead), max(most, ahead), max(slowest, fromSeconds(m.Sync))
 		}
 	}
 	if clocks > 1 && most-least < time.Second {
-		parts = append(parts, "clocks within "+millis(max(most-least, time.Millisecond)))
+		parts = append(parts, "clocks within "+formatMillis(max(most-least, time.Millisecond)))
 	}
 	if slowest > 0 && slowest <= slowSync {
-		parts = append(parts, "syncs "+millis(slowest))
+		parts = append(parts, "syncs "+formatMillis(slowest))
 	}
 	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == CatchingUp })
 	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete {

@@ -14,7 +14,7 @@ import (
 var now = time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 
 // healthyState returns the state of a healthy three-node cluster.
-func healthy() State {
+func healthyState() State {
 	s := State{Cluster: schema.Cluster{Node: "n1"}}
 	s.Layout = &schema.Layout{Partitions: make([][]string, 1024), Copies: schema.Copies{Wanted: 3, Fewest: 3}}
 	s.Repairs, s.Silent = make(map[string]schema.RepairState), make(map[string]string)
@@ -33,10 +33,10 @@ func healthy() State {
 	return s
 }
 
-const allWell = "ok    clocks within 4 ms; syncs 1.1 ms; 3 of 3 copies of every partition; backup 6 h old"
+const healthySummary = "ok    clocks within 4 ms; syncs 1.1 ms; 3 of 3 copies of every partition; backup 6 h old"
 
 // killNode marks node i of s as down.
-func die(s *State, i int) {
+func killNode(s *State, i int) {
 	s.Nodes[i].Alive = false
 	delete(s.Repairs, s.Nodes[i].Name)
 	s.Layout.Copies.Fewest--
@@ -54,14 +54,14 @@ func TestExamine(t *testing.T) {
 		fn(&r)
 		s.Repairs[name] = r
 	}
-	for want, ill := range map[string]func(*State){
+	for want, injectFault := range map[string]func(*State){
 		"": func(*State) {},
 		"FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedRefused})
 		},
 		"FAIL  n3 is down, and deletes wait for it for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			change(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
 			})
@@ -82,19 +82,19 @@ func TestExamine(t *testing.T) {
 			s.Repairs["n3"].Machine.Deaf = []string{"n2"}
 		},
 		"FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 			unreached(s, 1, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
 		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // n1 is the queried node
-			die(s, 1)
-			die(s, 2)
+			killNode(s, 1)
+			killNode(s, 2)
 			unreached(s, 0, schema.Unreached{Node: "n2", Why: schema.UnreachedSecret})
 			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
 		"FAIL  n3 is down: it came back without its data, and was refused: " +
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			s.Repairs["n1"].Machine.Usurped = []string{"n3"}
 		},
 		"WARN  the clock of n2 is 2m0s behind: set it, and have NTP keep it right": func(s *State) { s.Nodes[1].ClockOff = -120.2 },
@@ -147,8 +147,8 @@ func TestExamine(t *testing.T) {
 			s.Change = &schema.Change{What: "n4 joins", Phase: schema.PhaseCopy, Still: 300}
 		},
 	} {
-		s := healthy()
-		ill(&s)
+		s := healthyState()
+		injectFault(&s)
 		found := Examine(s, now)
 		lines := make([]string, len(found))
 		for i, f := range found {
@@ -157,7 +157,7 @@ func TestExamine(t *testing.T) {
 			}
 		}
 		got := strings.Join(lines[:len(lines)-1], "\n")
-		if got != want || want == "" && lines[0] != allWell {
+		if got != want || want == "" && lines[0] != healthySummary {
 			t.Errorf("found\n%s\nwant\n%s", strings.Join(lines, "\n"), want)
 		}
 	}
@@ -165,10 +165,10 @@ func TestExamine(t *testing.T) {
 
 // Findings that fail requests come first, and the healthy summary comes last.
 func TestWorstFirst(t *testing.T) {
-	s := healthy()
+	s := healthyState()
 	s.Repairs["n1"].Machine.OpenFiles = 600
-	die(&s, 1)
-	die(&s, 2)
+	killNode(&s, 1)
+	killNode(&s, 2)
 	s.Layout.Copies.Short = 1024
 	found := Examine(s, now)
 	for _, f := range found {
@@ -187,7 +187,7 @@ func TestWorstFirst(t *testing.T) {
 
 // A node of an older release, which sends no machine report, causes no finding.
 func TestPreviousRelease(t *testing.T) {
-	s := healthy()
+	s := healthyState()
 	for name, r := range s.Repairs {
 		r.Machine, r.Backup = nil, nil
 		s.Repairs[name] = r
@@ -202,7 +202,7 @@ func TestPreviousRelease(t *testing.T) {
 func TestWeeklyBackups(t *testing.T) {
 	week := 7 * 24 * time.Hour
 	for age, old := range map[time.Duration]bool{week: false, 3 * week: true} {
-		s := healthy()
+		s := healthyState()
 		before := now.Add(-age - week)
 		for name, r := range s.Repairs {
 			r.Backup = &schema.BackupMade{Time: now.Add(-age), Before: &before, Whole: true}

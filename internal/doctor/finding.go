@@ -67,9 +67,9 @@ func Lasting(d time.Duration) string {
 }
 
 // formatMillis formats d in milliseconds, with at most one decimal.
-func millis(d time.Duration) string {
+func formatMillis(d time.Duration) string {
 	return humanize.FtoaWithDigits(float64(d)/float64(time.Millisecond), 1) + " ms"
 }
 
 // fromSeconds converts a number of seconds from a node's report to a Duration.
-func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
+func fromSeconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }

@@ -11,8 +11,8 @@ import (
 // Such a database is not a fault.
 func Homeless(s State) (lines []string) {
 	against := make(map[string]string)
-	for _, told := range s.Repairs {
-		for name, why := range told.Homeless {
+	for _, report := range s.Repairs {
+		for name, why := range report.Homeless {
 			against[name] = max(against[name], why) // settings may differ between nodes, so prefer a non-empty reason
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-func TestHomeless(t *testing.T) {
+func TestListNonLinearizable(t *testing.T) {
 	s := State{Repairs: map[string]schema.RepairState{
 		"n1": {Homeless: map[string]string{"redis-0": "", "redis-1": ""}},
 		"n2": {Homeless: map[string]string{"redis-0": "", "redis-1": "w=1: no"}},

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-func offBy(off time.Duration) string {
+func formatOffset(off time.Duration) string {
 	if off < 0 {
 		return (-off).String() + " behind"
 	}
@@ -20,11 +20,11 @@ func offBy(off time.Duration) string {
 }
 
 // checkStore reports a node that refuses writes or has lost data on its disk.
-func (e *examination) store(n schema.Node, told schema.RepairState) {
+func (e *examination) checkStore(n schema.Node, report schema.RepairState) {
 	switch n.Store {
 	case "full":
 		text := n.Name + " refuses writes: its disk is full"
-		if m := told.Machine; m != nil {
+		if m := report.Machine; m != nil {
 			text = fmt.Sprintf("%s refuses writes: %s are free on its disk, and it needs %s",
 				n.Name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskLeast))
 		}
@@ -34,7 +34,7 @@ func (e *examination) store(n schema.Node, told schema.RepairState) {
 	case "short of open files":
 		e.addf(Fail, OpenFiles, moreFiles, "%s refuses writes: it has no open files left", n.Name)
 	}
-	if d := told.Standing.Doubted; d > 0 {
+	if d := report.Standing.Doubted; d > 0 {
 		e.addf(Warn, DiskFailed, "see dmesg there; other owners have the data", "the disk of %s has lost data in %s",
 			n.Name, english.Plural(d, "range of keys", "ranges of keys"))
 	}
@@ -47,7 +47,7 @@ const (
 )
 
 // checkMachine checks a node's open file limit, free space, fsync latency and certificate.
-func (e *examination) machine(name string, m schema.Machine) {
+func (e *examination) checkMachine(name string, m schema.Machine) {
 	if m.OpenFiles < m.FilesNeeded {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
 			name, humanize.Comma(int64(m.OpenFiles)), humanize.Comma(int64(m.FilesNeeded)))
@@ -56,11 +56,11 @@ func (e *examination) machine(name string, m schema.Machine) {
 		e.addf(Warn, DiskFull, MoreSpace, "the disk of %s is nearly full: %s are free, and below %s it refuses writes",
 			name, humanize.Bytes(m.DiskFree), humanize.Bytes(m.DiskLeast))
 	}
-	if took := seconds(m.Sync); took > slowSync {
+	if took := fromSeconds(m.Sync); took > slowSync {
 		e.addf(Warn, DiskSlow, "give it a faster disk, or one of its own",
-			"writes are slow on %s: a sync of its disk takes %v", name, millis(took))
+			"writes are slow on %s: a sync of its disk takes %v", name, formatMillis(took))
 	}
-	if left := m.CertificateEnd.Sub(e.now); m.CertificateFile != "" && left < endsSoon {
+	if left := m.CertificateEnd.Sub(e.now); m.CertificateFile != "" && left < certificateWarning {
 		remedy := "write the next one to " + m.CertificateFile
 		if left < 0 {
 			e.addf(Fail, Certificate, remedy, "the certificate of %s has ended: clients refuse it by HTTPS", name)
@@ -71,8 +71,8 @@ func (e *examination) machine(name string, m schema.Machine) {
 }
 
 // checkSyncState reports a node that is catching up, has quarantined records, or fails a readiness check.
-func (e *examination) standing(n schema.Node, told schema.RepairState, reached bool) {
-	s := told.Standing
+func (e *examination) checkSyncState(n schema.Node, report schema.RepairState, reached bool) {
+	s := report.Standing
 	if s.Registered && s.Fallen > 0 {
 		why := ""
 		if s.Cause == "set back" {
@@ -81,9 +81,9 @@ func (e *examination) standing(n schema.Node, told schema.RepairState, reached b
 		e.addf(Warn, CatchingUp, "keep the other nodes running", "%s is catching up%s: readers do not count it in %s of %s partitions",
 			n.Name, why, humanize.Comma(int64(s.Fallen)), humanize.Comma(int64(s.Partitions)))
 	}
-	if told.Quarantined > 0 {
+	if report.Quarantined > 0 {
 		e.addf(Warn, Quarantine, "starling quarantine", "%s has %s in quarantine, which wait for a person",
-			n.Name, english.Plural(int(told.Quarantined), "record", ""))
+			n.Name, english.Plural(int(report.Quarantined), "record", ""))
 	}
 	for _, problem := range n.Problems {
 		switch check, why, _ := strings.Cut(problem, ": "); check {
@@ -101,7 +101,7 @@ func (e *examination) standing(n schema.Node, told schema.RepairState, reached b
 // reportNotReady reports a failed readiness check that has no finding of its own.
 func (e *examination) reportNotReady(name, why string) {
 	switch {
-	case e.strangers[name] || e.alone: // It is waiting for the other members, which have their own findings.
+	case e.secretMismatch[name] || e.lacksMajority: // It is waiting for the other members, which have their own findings.
 	case e.hasJustStarted(name):
 		e.addf(Warn, NoStart, retrySoon, "%s is starting: %s", name, why)
 	default:
@@ -111,24 +111,24 @@ func (e *examination) reportNotReady(name, why string) {
 
 // checkBacklogs reports hinted handoff, anti-entropy or garbage collection that has been stuck for a long
 // time although the other nodes are up.
-func (e *examination) owed(name string, told schema.RepairState) {
-	for _, h := range told.Hints {
-		to, known := e.named(h.Node)
-		if age := seconds(h.Oldest); known && to.Alive && h.Count > 0 && age > lateHints {
+func (e *examination) checkBacklogs(name string, report schema.RepairState) {
+	for _, h := range report.Hints {
+		to, known := e.findNode(h.Node)
+		if age := fromSeconds(h.Oldest); known && to.Alive && h.Count > 0 && age > maxHintAge {
 			e.addf(Warn, Hints, "see the log of "+h.Node, "%s has not fetched %s from %s for %s",
 				h.Node, english.Plural(int(h.Count), "write", ""), name, Lasting(age))
 		}
 	}
-	away := slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive })
-	if away {
+	unreachable := slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive })
+	if unreachable {
 		return
 	}
-	if told.OldestClean != nil && seconds(*told.OldestClean) > lateCompare {
+	if report.OldestClean != nil && fromSeconds(*report.OldestClean) > maxRepairAge {
 		e.addf(Warn, ReplicasDiffer, "starling repair",
-			"%s has not found its replicas equal to all others for %s", name, Lasting(seconds(*told.OldestClean)))
+			"%s has not found its replicas equal to all others for %s", name, Lasting(fromSeconds(*report.OldestClean)))
 	}
-	if waiting := seconds(told.Reap.Blocked); waiting > lateReap && len(told.Reap.Missing) > 0 {
+	if waiting := fromSeconds(report.Reap.Blocked); waiting > maxReapDelay && len(report.Reap.Missing) > 0 {
 		e.addf(Warn, DeletesWait, "see its log",
-			"deletes on %s wait for %s for %s", name, strings.Join(told.Reap.Missing, ", "), Lasting(waiting))
+			"deletes on %s wait for %s for %s", name, strings.Join(report.Reap.Missing, ", "), Lasting(waiting))
 	}
 }

@@ -15,23 +15,23 @@ type complaint struct {
 	address string   // address at which they try to reach the node
 	// listening is set if the connection was not refused, and connectsOut if the node has connected to a
 	// reporter. Both suggest that it is running.
-	answers, calls bool
+	listening, connectsOut bool
 }
 
-func (e *examination) complaint(name string) (c complaint) {
-	for _, teller := range e.Nodes {
-		told := e.Repairs[teller.Name]
-		if told.Machine == nil {
+func (e *examination) complaintsAbout(name string) (c complaint) {
+	for _, reporter := range e.Nodes {
+		report := e.Repairs[reporter.Name]
+		if report.Machine == nil {
 			continue
 		}
 		// Nodes of release 0.3, which report no uptime, keep trying to reach a member that was replaced.
-		if told.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.What, name+" is replaced") {
+		if report.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.What, name+" is replaced") {
 			continue
 		}
-		for _, u := range told.Machine.Unreached {
-			if u.Node == name && u.Why != schema.UnreachedSecret && !slices.Contains(c.by, teller.Name) {
-				c.by, c.address = append(c.by, teller.Name), u.Address
-				c.answers, c.calls = c.answers || u.Why != schema.UnreachedRefused, c.calls || u.Calls
+		for _, u := range report.Machine.Unreached {
+			if u.Node == name && u.Why != schema.UnreachedSecret && !slices.Contains(c.by, reporter.Name) {
+				c.by, c.address = append(c.by, reporter.Name), u.Address
+				c.listening, c.connectsOut = c.listening || u.Why != schema.UnreachedRefused, c.connectsOut || u.Calls
 			}
 		}
 	}
@@ -39,14 +39,14 @@ func (e *examination) complaint(name string) (c complaint) {
 }
 
 // checkReachable reports whether all other nodes can reach a member, and adds a finding if not.
-func (e *examination) reached(n schema.Node) bool {
-	c := e.complaint(n.Name)
+func (e *examination) checkReachable(n schema.Node) bool {
+	c := e.complaintsAbout(n.Name)
 	// Gossip takes a while to notice that a process has exited.
-	runs := c.calls || n.Alive && (c.answers || len(c.by) == 0)
+	runs := c.connectsOut || n.Alive && (c.listening || len(c.by) == 0)
 	switch {
-	case !n.Alive && e.strangers[n.Name]: // already reported by checkSecrets
+	case !n.Alive && e.secretMismatch[n.Name]: // already reported by checkSecrets
 	case !runs:
-		e.down(n)
+		e.reportDown(n)
 	case len(c.by) > 0:
 		e.addf(Fail, NotReached, "open the port, or set --advertise-host",
 			"%s cannot be reached by %s at %s", n.Name, strings.Join(c.by, ", "), c.address)
@@ -61,7 +61,7 @@ func (e *examination) reached(n schema.Node) bool {
 // pairs maps each node to the nodes with which it has a problem. The relation is symmetric.
 type pairs map[string][]string
 
-func (p pairs) note(a, b string) {
+func (p pairs) add(a, b string) {
 	if !slices.Contains(p[a], b) {
 		p[a] = append(p[a], b)
 	}
@@ -72,7 +72,7 @@ func (p pairs) note(a, b string) {
 
 // assignBlame greedily picks a few nodes that explain all pairs, and calls fn with each of them and its
 // partners. A fault on one node shows up in its pairs with all other nodes, but should be reported only once.
-func (e *examination) blame(p pairs, fn func(name string, with []string)) {
+func (e *examination) assignBlame(p pairs, fn func(name string, with []string)) {
 	for {
 		worst := ""
 		for _, n := range e.Nodes {
@@ -92,20 +92,20 @@ func (e *examination) blame(p pairs, fn func(name string, with []string)) {
 }
 
 // checkSecrets reports nodes whose cluster secret differs from that of the others.
-func (e *examination) secrets() {
+func (e *examination) checkSecrets() {
 	differ := make(pairs)
-	e.strangers = make(map[string]bool)
+	e.secretMismatch = make(map[string]bool)
 	for _, n := range e.Nodes {
 		if m := e.Repairs[n.Name].Machine; m != nil {
 			for _, u := range m.Unreached {
 				if u.Why == schema.UnreachedSecret {
-					differ.note(n.Name, u.Node)
-					e.strangers[n.Name], e.strangers[u.Node] = true, true
+					differ.add(n.Name, u.Node)
+					e.secretMismatch[n.Name], e.secretMismatch[u.Node] = true, true
 				}
 			}
 		}
 	}
-	e.blame(differ, func(name string, with []string) {
+	e.assignBlame(differ, func(name string, with []string) {
 		remedy := fmt.Sprintf("copy the secret file of %s to %s", with[0], name)
 		if len(with) == 1 {
 			remedy = "copy the secret file of one to the other"
@@ -115,34 +115,34 @@ func (e *examination) secrets() {
 }
 
 // checkPacketLoss reports nodes between which gossip packets are lost.
-func (e *examination) packets() {
+func (e *examination) checkPacketLoss() {
 	lost := make(pairs)
 	for _, n := range e.Nodes {
 		if m := e.Repairs[n.Name].Machine; m != nil {
 			for _, other := range m.Deaf {
-				lost.note(n.Name, other)
+				lost.add(n.Name, other)
 			}
 		}
 	}
-	e.blame(lost, func(name string, with []string) {
+	e.assignBlame(lost, func(name string, with []string) {
 		e.addf(Warn, NotReached, "open the gossip port for UDP, both ways", "packets are lost between %s and %s", name, strings.Join(with, ", "))
 	})
 }
 
 // reportDown reports a member that is not running, and any garbage collection that it blocks.
-func (e *examination) down(n schema.Node) {
-	if e.usurped(n.Name) {
+func (e *examination) reportDown(n schema.Node) {
+	if e.hasNameConflict(n.Name) {
 		e.addf(Fail, DiskLost, "mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty",
 			"%s is down: it came back without its data, and was refused", n.Name)
 		return
 	}
 	text, row := n.Name+" is down", NodeDown
-	if waiting := e.awaited(n.Name); waiting > 0 {
+	if waiting := e.reapBlockedFor(n.Name); waiting > 0 {
 		text += ", and deletes wait for it for " + Lasting(waiting)
 		row = DeletesWait
 	}
 	remedy := "start it"
-	if !e.alone {
+	if !e.lacksMajority {
 		remedy += "; or, if its disk is lost: starling cluster remove " + n.Name
 	}
 	e.addf(Fail, row, remedy, "%s", text)
@@ -150,9 +150,9 @@ func (e *examination) down(n schema.Node) {
 
 // hasNameConflict reports whether a node with a different data directory was rejected for using the member's
 // name.
-func (e *examination) usurped(name string) bool {
-	for _, told := range e.Repairs {
-		if told.Machine != nil && slices.Contains(told.Machine.Usurped, name) {
+func (e *examination) hasNameConflict(name string) bool {
+	for _, report := range e.Repairs {
+		if report.Machine != nil && slices.Contains(report.Machine.Usurped, name) {
 			return true
 		}
 	}
@@ -160,10 +160,10 @@ func (e *examination) usurped(name string) bool {
 }
 
 // reapBlockedFor returns how long a member has been blocking tombstone garbage collection.
-func (e *examination) awaited(name string) (longest time.Duration) {
-	for _, told := range e.Repairs {
-		if slices.Contains(told.Reap.Missing, name) {
-			longest = max(longest, seconds(told.Reap.Blocked))
+func (e *examination) reapBlockedFor(name string) (longest time.Duration) {
+	for _, report := range e.Repairs {
+		if slices.Contains(report.Reap.Missing, name) {
+			longest = max(longest, fromSeconds(report.Reap.Blocked))
 		}
 	}
 	return longest

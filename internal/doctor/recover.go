@@ -12,7 +12,7 @@ import (
 )
 
 // settlingTime is how long a node that has just started may need to contact the other members.
-const settling = 10 * time.Second
+const settlingTime = 10 * time.Second
 
 // keepRunning is the remedy for findings that the cluster repairs by itself.
 const keepRunning = "keep the other nodes running; starling cluster shows the progress"
@@ -24,7 +24,7 @@ const retrySoon = "run starling doctor again in a few seconds"
 // release 0.3 report no uptime, and never count as just started.
 func (e *examination) hasJustStarted(name string) bool {
 	m := e.Repairs[name].Machine
-	return m != nil && m.Uptime > 0 && seconds(m.Uptime) < settling
+	return m != nil && m.Uptime > 0 && fromSeconds(m.Uptime) < settlingTime
 }
 
 // FindLost returns the partitions that any node reports as lost, in ascending order, and when the
@@ -59,7 +59,7 @@ func (e *examination) hasSuccessor(n schema.Node) bool {
 // isRetiring reports whether n is a member that must not be started again, because the cluster
 // is replacing or removing it.
 func (e *examination) isRetiring(n schema.Node) bool {
-	return n.Gone || e.hasSuccessor(n) && (!n.Alive || len(e.complaint(n.Name).by) > 0)
+	return n.Gone || e.hasSuccessor(n) && (!n.Alive || len(e.complaintsAbout(n.Name).by) > 0)
 }
 
 // reportRetiring explains what is happening to a member for which isRetiring is true.
@@ -86,13 +86,13 @@ func (e *examination) checkReplacement() {
 
 // isUncontacted reports whether a member seems down only because the queried node has just started and has
 // not been in contact with it yet.
-func (e *examination) isUnheard(n schema.Node) bool {
-	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
+func (e *examination) isUncontacted(n schema.Node) bool {
+	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.secretMismatch[n.Name] && len(e.complaintsAbout(n.Name).by) == 0
 }
 
 // checkUncontacted reports the members for which isUncontacted is true, and returns whether there are any.
-func (e *examination) checkUnheard() bool {
-	names := e.listNames(e.isUnheard)
+func (e *examination) checkUncontacted() bool {
+	names := e.listNames(e.isUncontacted)
 	if len(names) > 0 {
 		e.addf(Warn, NoStart, retrySoon, "%s has just started, and has not heard from %s yet", e.Node, english.WordSeries(names, "and"))
 	}
@@ -104,7 +104,7 @@ func (e *examination) checkUnheard() bool {
 // confirmed by an operator.
 func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
-	if !n.Member || report.Standing.Registered || !e.alone || e.strangers[n.Name] || m == nil || seconds(m.Uptime) < settling {
+	if !n.Member || report.Standing.Registered || !e.lacksMajority || e.secretMismatch[n.Name] || m == nil || fromSeconds(m.Uptime) < settlingTime {
 		return
 	}
 	down := e.listNames(func(o schema.Node) bool { return o.Member && !o.Alive })

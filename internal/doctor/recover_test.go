@@ -47,12 +47,12 @@ func TestExamineRecovery(t *testing.T) {
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished (n3 is replaced by a new node of its name): keep the other nodes running"}},
 		{"a member was removed", func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			s.Nodes[2].Gone = true
 		}, []string{"WARN  n3 was removed"}},
 		{"the node that was asked has just started", func(s *State) {
-			die(s, 1)
-			die(s, 2)
+			killNode(s, 1)
+			killNode(s, 2)
 			s.Layout.Copies.Short = 1024
 			setUptime(s, 1)
 		}, []string{"WARN  n1 has just started, and has not heard from n2 and n3 yet"}},
@@ -61,8 +61,8 @@ func TestExamineRecovery(t *testing.T) {
 			setUptime(s, 1)
 		}, []string{"WARN  n3 is starting"}},
 		{"a restart while the others are down", func(s *State) {
-			die(s, 1)
-			die(s, 2)
+			killNode(s, 1)
+			killNode(s, 2)
 			setUptime(s, 60)
 			editReport(s, "n1", func(r *schema.RepairState) { r.Standing.Registered = false })
 		}, []string{
@@ -71,14 +71,14 @@ func TestExamineRecovery(t *testing.T) {
 			"FAIL  n2 is down", "FAIL  n3 is down",
 		}},
 		{"one zone serves", func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[2].Zone, s.Layout.Copies.Short = "east", "east", "west", 7
 		}, []string{
 			"FAIL  requests are refused in 7 of 1,024 partitions: half of the copies or more are away (local_quorum can still be used in east)",
 			"FAIL  n3 is down",
 		}},
 		{"a short outage blocks old deletes", func(s *State) {
-			die(s, 2)
+			killNode(s, 2)
 			editReport(s, "n1", func(r *schema.RepairState) {
 				r.Reap = schema.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
 			})
@@ -95,7 +95,7 @@ func TestExamineRecovery(t *testing.T) {
 			})
 		}, []string{"FAIL  data was lost in 3 of 1,024 partitions, because all their replicas lost their disks (detected 2026-12-20T12:00:00Z)"}},
 	} {
-		s := healthy()
+		s := healthyState()
 		c.edit(&s)
 		found := Examine(s, now)
 		ok := len(found) == len(c.want)+1

@@ -30,9 +30,9 @@ func TestCheckStop(t *testing.T) {
 		{"no layout", "n1", func(s *State) { s.Layout = nil }, "no_cluster n1"},
 		{"two replicas", "n1", func(s *State) { s.Layout.Copies.Wanted = 2 }, "too_few_replicas"},
 		{"rebalancing", "n1", func(s *State) { s.Change = &schema.Change{What: "n4 joins"} }, "rebalancing"},
-		{"a replica is down", "n1", func(s *State) { die(s, 2) }, "replica_down n3"},
-		{"a replica is down, any member", "", func(s *State) { die(s, 2) }, "replica_down n3"},
-		{"the node itself is down", "n3", func(s *State) { die(s, 2) }, ""},
+		{"a replica is down", "n1", func(s *State) { killNode(s, 2) }, "replica_down n3"},
+		{"a replica is down, any member", "", func(s *State) { killNode(s, 2) }, "replica_down n3"},
+		{"the node itself is down", "n3", func(s *State) { killNode(s, 2) }, ""},
 		{"gossip has not noticed", "n1", func(s *State) { delete(s.Repairs, "n3") }, "replica_down n3"},
 		{"an empty node responds for a member", "n1", func(s *State) {
 			editReport(s, "n3", func(r *schema.RepairState) { r.Standing.Partitions = 0 })
@@ -53,12 +53,12 @@ func TestCheckStop(t *testing.T) {
 		{"hints on the node", "n1", hints("n1", "n2"), "pending_hints n2"},
 		{"hints for another replica", "n1", hints("n3", "n2"), "pending_hints n2"},
 		{"hints for the node", "n1", hints("n3", "n1"), ""},
-		{"not a replica", "n4", func(s *State) { die(s, 2); s.Layout.Copies.Wanted = 2 }, ""},
+		{"not a replica", "n4", func(s *State) { killNode(s, 2); s.Layout.Copies.Wanted = 2 }, ""},
 		{"a member that shares no partition is down", "n1", func(s *State) {
 			s.Nodes = append(s.Nodes, schema.Node{Name: "n4", Member: true})
 		}, ""},
 	} {
-		s := healthy()
+		s := healthyState()
 		s.Layout.Partitions[1023] = []string{"n3", "n1", "n2"}
 		c.edit(&s)
 		verdict := CheckStop(s, c.target)

@@ -21,40 +21,40 @@ const partitions = 2
 
 // host is a fake member with an in-memory store.
 type host struct {
-	id       kv.NodeID
-	view     ring.View
-	records  map[kv.Slot]kv.Record
-	damaged  map[kv.Slot]bool
-	number   map[uint16]uint64
-	fallen   bool
-	restores bool
-	starts   uint64
-	session  uint64
-	raised   func() // if set, called after a reap number is raised
-	failing  error
-	room     int // maximum number of records that one step can remove; 0 means no limit
-	clock    func() time.Time
-	member   *Member
-	scans    int
-	looked   func() // if set, called for each scanned record
-	scanning error
+	id          kv.NodeID
+	view        ring.View
+	records     map[kv.Slot]kv.Record
+	damaged     map[kv.Slot]bool
+	number      map[uint16]uint64
+	outOfSync   bool
+	restoring   bool
+	starts      uint64
+	session     uint64
+	onRaise     func() // if set, called after a reap number is raised
+	stepErr     error
+	maxRemovals int // maximum number of records that one step can remove; 0 means no limit
+	clock       func() time.Time
+	member      *Member
+	scans       int
+	onScan      func() // if set, called for each scanned record
+	scanErr     error
 }
 
 func (h *host) View() ring.View { return h.view }
 
-func (h *host) Standing(uint16) bool { return !h.fallen }
+func (h *host) Standing(uint16) bool { return !h.outOfSync }
 
-func (h *host) Restoring() bool { return h.restores }
+func (h *host) Restoring() bool { return h.restoring }
 
 func (h *host) StartsDigest() uint64 { return h.starts }
 
 func (h *host) Step(_ context.Context, _ bool, fn func(Tx) error) error {
-	if h.failing != nil {
-		return h.failing
+	if h.stepErr != nil {
+		return h.stepErr
 	}
 	before := maps.Clone(h.records)
 	err := fn(hostTx{h})
-	if h.room > 0 && len(before)-len(h.records) > h.room {
+	if h.maxRemovals > 0 && len(before)-len(h.records) > h.maxRemovals {
 		h.records = before
 		return ErrTooMuch
 	}
@@ -66,7 +66,7 @@ func (h *host) Number(partition uint16) uint64 { return h.number[partition] }
 func (h *host) Root(partition uint16) (sum uint64) {
 	for slot, r := range h.records { // addition does not depend on the map order
 		if slot.Target == 0 && slot.Partition == partition {
-			sum += digest(slot.Key, r)
+			sum += digestOf(slot.Key, r)
 		}
 	}
 	return sum
@@ -79,14 +79,14 @@ func (h *host) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, u
 		if slot.Target != 0 || slot.Partition != partition || after != (kv.Key{}) && compareStored(slot.Key, after) <= 0 {
 			continue
 		}
-		if h.looked != nil {
-			h.looked()
+		if h.onScan != nil {
+			h.onScan()
 		}
-		if err := fn(slot.Key, h.records[slot], digest(slot.Key, h.records[slot])); err != nil {
+		if err := fn(slot.Key, h.records[slot], digestOf(slot.Key, h.records[slot])); err != nil {
 			return err
 		}
 	}
-	return h.scanning
+	return h.scanErr
 }
 
 func (h *host) Get(partition uint16, key kv.Key) (kv.Record, error) {
@@ -142,17 +142,17 @@ func (tx hostTx) Number(partition uint16) (uint64, error) { return tx.number[par
 
 func (tx hostTx) Raise(partition uint16, to uint64) {
 	tx.number[partition] = to
-	if tx.raised != nil {
-		tx.raised()
+	if tx.onRaise != nil {
+		tx.onRaise()
 	}
 }
 
 // cluster implements [Peers] for a set of hosts, passing each message through its wire encoding.
 type cluster struct {
-	t     *testing.T
-	now   time.Time
-	hosts []*host
-	cut   map[kv.NodeID]bool // hosts that are unreachable
+	t           *testing.T
+	now         time.Time
+	hosts       []*host
+	unreachable map[kv.NodeID]bool // hosts that are unreachable
 	// before is called before each request is delivered, and after before each reply is returned. An error
 	// drops the message.
 	before, after func(to kv.NodeID, what string) error
@@ -160,7 +160,7 @@ type cluster struct {
 
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
-	c := &cluster{t: t, now: noon, cut: make(map[kv.NodeID]bool)}
+	c := &cluster{t: t, now: noon, unreachable: make(map[kv.NodeID]bool)}
 	none := func(kv.NodeID, string) error { return nil }
 	c.before, c.after = none, none
 	view := viewOf(t, n, partitions)
@@ -175,7 +175,7 @@ func newCluster(t *testing.T, n int) *cluster {
 	return c
 }
 
-func (c *cluster) Connected(id kv.NodeID) bool { return !c.cut[id] }
+func (c *cluster) Connected(id kv.NodeID) bool { return !c.unreachable[id] }
 
 func (c *cluster) Confirm(ctx context.Context, to kv.NodeID, req Request) (Reply, error) {
 	return c.call(ctx, to, "confirm", req, (*Member).Confirm)
@@ -209,7 +209,7 @@ func (c *cluster) call(
 }
 
 // newReaper returns a reaper on the partition's first replica, and that replica's host.
-func (c *cluster) reaper(partition uint16) (*Reaper, *host) {
+func (c *cluster) newReaper(partition uint16) (*Reaper, *host) {
 	h := c.hosts[c.hosts[0].view.Active()[0].Owners(ring.Partition(partition))[0]-1]
 	return New(Config{
 		Self: h.id, Local: h, Peers: c, View: h.View, Starts: h.StartsDigest, Now: func() time.Time { return c.now },
@@ -230,7 +230,7 @@ func keysOf(v ring.View, partition uint16, n int) []kv.Key {
 }
 
 // putAll stores r under all keys on all hosts.
-func (c *cluster) hold(partition uint16, r kv.Record, keys ...kv.Key) {
+func (c *cluster) putAll(partition uint16, r kv.Record, keys ...kv.Key) {
 	for _, h := range c.hosts {
 		for _, key := range keys {
 			h.records[kv.Slot{Partition: partition, Key: key}] = r
@@ -239,7 +239,7 @@ func (c *cluster) hold(partition uint16, r kv.Record, keys ...kv.Key) {
 }
 
 // countRecords counts the records on all hosts, including fallback copies.
-func (c *cluster) left() (n int) {
+func (c *cluster) countRecords() (n int) {
 	for _, h := range c.hosts {
 		n += len(h.records)
 	}

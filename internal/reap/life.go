@@ -9,54 +9,54 @@ import (
 )
 
 // lifetime combines a record with the information that determines when its siblings expire.
-type life struct {
+type lifetime struct {
 	Rules
 	kv.Record
 
 	// cutoff is the latest expiry of the key that may have passed on some member's clock, according to the
 	// key's own record. Siblings stamped before it count as expired.
-	since kv.HLC
+	cutoff kv.HLC
 	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
 	// that time expire with the key.
-	ends int64
+	keyExpiry int64
 	// isOwnRecord is set for a key's own record, which records the expiry and must therefore be removed after
 	// the key's items.
-	keeps bool
+	isOwnRecord bool
 	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. It overrides the
 	// TTLs of values that had not expired by then.
-	told kv.HLC
+	expirySetAt kv.HLC
 }
 
-func (u Rules) life(s subject, now time.Time) life {
-	l, own := life{Rules: u, Record: s.record}, s.own
+func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
+	l, own := lifetime{Rules: u, Record: s.record}, s.own
 	if s.key.Kind == 0 {
-		own, l.told, l.keeps = s.record, s.record.Told(), true
+		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true
 	}
-	if s.key.Kind != 0 || l.told != 0 || s.latest {
-		l.since, l.ends = own.Over(instant(now.Add(u.Skew))), own.End()
+	if s.key.Kind != 0 || l.expirySetAt != 0 || s.lastWriteWins {
+		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
 		return l
 	}
 	if own.Notes != nil { // in a bucket that keeps siblings, each value has its own TTL
-		l.since = own.Notes.Cut
+		l.cutoff = own.Notes.Cut
 	}
 	return l
 }
 
-func instant(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
+func toHLC(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
 
 // expiresAt returns when a sibling has expired on every member's clock, through its own TTL or the key's. It
 // returns zero if neither applies.
-func (l life) end(s *kv.Sibling) time.Time {
-	if s.Stamp < l.since {
-		return earlier(l.ownEnd(s), l.since.Time().Add(l.Skew))
+func (l lifetime) expiresAt(s *kv.Sibling) time.Time {
+	if s.Stamp < l.cutoff {
+		return earlierOf(l.valueExpiresAt(s), l.cutoff.Time().Add(l.Skew))
 	}
-	return l.ownEnd(s)
+	return l.valueExpiresAt(s)
 }
 
 // valueExpiresAt returns when a value's own TTL has run out on every member's clock, or zero if it has no TTL
 // in effect.
-func (l life) ownEnd(s *kv.Sibling) time.Time {
-	if s.Kind != kv.KindValue || s.Expires == 0 || l.told != 0 && l.told < kv.Instant(s.Expires) {
+func (l lifetime) valueExpiresAt(s *kv.Sibling) time.Time {
+	if s.Kind != kv.KindValue || s.Expires == 0 || l.expirySetAt != 0 && l.expirySetAt < kv.Instant(s.Expires) {
 		return time.Time{}
 	}
 	return time.UnixMilli(s.Expires).Add(l.Skew)
@@ -64,13 +64,13 @@ func (l life) ownEnd(s *kv.Sibling) time.Time {
 
 // agesOutAt returns when a sibling without a value, such as a tombstone, is old enough to be removed with the
 // whole record. It returns zero for a sibling with a value.
-func (l life) aged(s *kv.Sibling) time.Time {
+func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
 	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd && s.Kind != kv.KindNameTail {
 		return time.Time{}
 	}
 	at := s.Stamp.Time().Add(l.After)
 	if s.Expires != 0 {
-		at = later(at, time.UnixMilli(s.Expires).Add(l.Skew))
+		at = laterOf(at, time.UnixMilli(s.Expires).Add(l.Skew))
 	}
 	return at
 }
@@ -79,19 +79,19 @@ func (l life) aged(s *kv.Sibling) time.Time {
 // applied: every sibling has aged out or expired, and no retry of its writes is accepted. due is the time
 // that the members' own clocks must have reached. ok is false if waiting is not enough to make the record
 // removable.
-func (l life) whole() (p kv.Reaping, at, due time.Time, ends bool) {
+func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
 	for i := range l.Live {
 		s := &l.Live[i].Value
-		end, aged := l.end(s), l.aged(s)
-		first := earlier(end, aged)
+		end, aged := l.expiresAt(s), l.agesOutAt(s)
+		first := earlierOf(end, aged)
 		if first.IsZero() {
 			return kv.Reaping{}, at, due, false
 		}
-		if at = later(at, first); first.Equal(end) {
-			due = later(due, end)
+		if at = laterOf(at, first); first.Equal(end) {
+			due = laterOf(due, end)
 		}
-		if l.keeps && s.Kind != kv.KindTombstone && !first.Equal(l.ownEnd(s)) {
-			p.Cut = max(l.since, l.LatestStamp()+1)
+		if l.isOwnRecord && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
+			p.Cut = max(l.cutoff, l.LatestStamp()+1)
 		}
 		p.Drop = append(p.Drop, l.Live[i].Dot)
 	}
@@ -99,10 +99,10 @@ func (l life) whole() (p kv.Reaping, at, due time.Time, ends bool) {
 	if len(l.IDs) > 0 {
 		newest = l.IDs[len(l.IDs)-1].ID
 	}
-	if last := later(newest.Issued(), l.LastAnswered()); !newest.IsZero() || !l.LastAnswered().IsZero() {
+	if last := laterOf(newest.Issued(), l.LastAnswered()); !newest.IsZero() || !l.LastAnswered().IsZero() {
 		refused := last.Add(l.IDMemory)
 		p.Forget = last.Add(time.Millisecond)
-		at, due = later(at, refused), later(due, refused)
+		at, due = laterOf(at, refused), laterOf(due, refused)
 	}
 	return p, at, due, true
 }
@@ -110,14 +110,14 @@ func (l life) whole() (p kv.Reaping, at, due time.Time, ends bool) {
 // expiredSiblings returns the expired siblings, provided that at least one sibling remains. All attempts of
 // one write are dropped together, because otherwise the record would imply that the remaining attempts were
 // overwritten.
-func (l life) over(now time.Time) (drop []vclock.Dot, due time.Time) {
+func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
 	lives := func(v kv.Version) bool {
-		end := l.end(&v.Value)
+		end := l.expiresAt(&v.Value)
 		return end.IsZero() || end.After(now)
 	}
 	for _, v := range l.Live {
-		if !slices.ContainsFunc(l.Live, func(w kv.Version) bool { return lives(w) && oneWrite(v, w) }) {
-			drop, due = append(drop, v.Dot), later(due, l.end(&v.Value))
+		if !slices.ContainsFunc(l.Live, func(w kv.Version) bool { return lives(w) && isSameWrite(v, w) }) {
+			drop, due = append(drop, v.Dot), laterOf(due, l.expiresAt(&v.Value))
 		}
 	}
 	if len(drop) == len(l.Live) {
@@ -128,11 +128,11 @@ func (l life) over(now time.Time) (drop []vclock.Dot, due time.Time) {
 
 // planFold extends p to prune dead clock entries and to combine counter totals, if there are enough of them
 // to justify a round.
-func (l life) fold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
+func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 	if l.LatestStamp().Time().Add(l.FoldQuiet).After(now) {
 		return p, time.Time{}
 	}
-	p.Totals = l.totals()
+	p.Totals = l.foldableTotals()
 	if len(l.Clock) < l.FoldEntries {
 		return p, time.Time{}
 	}
@@ -153,10 +153,10 @@ func (l life) fold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
 
 // foldableTotals returns the actors of a counter's totals if there are so many that some must be inactive. It
 // leaves out totals that may have expired, which must not be added to a live total.
-func (l life) totals() []vclock.Actor {
+func (l lifetime) foldableTotals() []vclock.Actor {
 	var actors []vclock.Actor
 	for _, v := range l.Live {
-		if v.Value.Kind == kv.KindTotal && v.Value.Stamp >= l.since {
+		if v.Value.Kind == kv.KindTotal && v.Value.Stamp >= l.cutoff {
 			actors = append(actors, v.Dot.Actor)
 		}
 	}
@@ -167,8 +167,8 @@ func (l life) totals() []vclock.Actor {
 }
 
 // dependsOnOwn reports whether applying p to a collection item relies on the expiry in the key's own record.
-func (l life) restsOnOwn(p kv.Reaping) bool {
+func (l lifetime) dependsOnOwn(p kv.Reaping) bool {
 	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
-		return v.Value.Stamp < l.since && slices.Contains(p.Drop, v.Dot)
+		return v.Value.Stamp < l.cutoff && slices.Contains(p.Drop, v.Dot)
 	})
 }

@@ -84,11 +84,11 @@ func NewMember(store Store, node Node, now func() time.Time) *Member {
 // then lost its disk. A peer records that member's restart before sending it the reap numbers, so either the
 // peer sends the raised number, or it sees the restart here and refuses the round.
 func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
-	return m.step(ctx, req, true, func(tx Tx, number uint64) Reply {
+	return m.runStep(ctx, req, true, func(tx Tx, number uint64) Reply {
 		switch {
 		case number >= req.Number:
 			return Reply{Refusal: RefusedNumber, Number: number}
-		case m.restarted(req):
+		case m.startsDiffer(req):
 			return Reply{Refusal: RefusedStarts, Number: number}
 		}
 		reply := Reply{Number: number, Done: make([]bool, len(req.Items))}
@@ -97,14 +97,14 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 		}
 		e := examiner{Tx: tx, partition: req.Partition}
 		for i, it := range req.Items {
-			reply.Done[i] = !it.Due.After(m.now()) && e.agrees(it)
+			reply.Done[i] = !it.Due.After(m.now()) && e.canConfirm(it)
 		}
-		reply.Continued = e.continued
+		reply.ActiveActors = e.activeActors
 		if slices.Contains(reply.Done, true) {
 			tx.Raise(req.Partition, req.Number)
 			reply.Number = req.Number
 		}
-		if m.restarted(req) {
+		if m.startsDiffer(req) {
 			return Reply{Refusal: RefusedStarts, Number: reply.Number}
 		}
 		return reply
@@ -113,13 +113,13 @@ func (m *Member) Confirm(ctx context.Context, req Request) (Reply, error) {
 
 // startsDiffer reports whether this member knows different start counts than the reaper did when it began the
 // round.
-func (m *Member) restarted(req Request) bool { return m.node.StartsDigest() != req.Starts }
+func (m *Member) startsDiffer(req Request) bool { return m.node.StartsDigest() != req.Starts }
 
 // Apply garbage-collects every local copy of the items, fallback copies included, that still matches the
 // confirmed record. A member that has not confirmed refuses, because it would afterwards accept the old
 // versions that the record suppresses. A request that is too large for one transaction is split.
 func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
-	reply, err := m.apply(ctx, req)
+	reply, err := m.applyInOneStep(ctx, req)
 	half := len(req.Items) / 2
 	if !errors.Is(err, ErrTooMuch) || half == 0 {
 		return reply, err
@@ -136,21 +136,21 @@ func (m *Member) Apply(ctx context.Context, req Request) (Reply, error) {
 	return reply, err
 }
 
-func (m *Member) apply(ctx context.Context, req Request) (Reply, error) {
-	return m.step(ctx, req, false, func(tx Tx, number uint64) Reply {
+func (m *Member) applyInOneStep(ctx context.Context, req Request) (Reply, error) {
+	return m.runStep(ctx, req, false, func(tx Tx, number uint64) Reply {
 		if number < req.Number {
 			return Reply{Refusal: RefusedNumber, Number: number}
 		}
 		reply := Reply{Number: number, Done: make([]bool, len(req.Items))}
 		for i, it := range req.Items {
-			reply.Done[i] = reap(tx, req.Partition, it)
+			reply.Done[i] = reapItem(tx, req.Partition, it)
 		}
 		return reply
 	})
 }
 
 // runStep runs fn in a store transaction, unless the member must refuse the request.
-func (m *Member) step(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
+func (m *Member) runStep(ctx context.Context, req Request, sync bool, fn func(Tx, uint64) Reply) (Reply, error) {
 	var reply Reply // owned by the transaction until it has finished
 	err := m.store.Step(ctx, sync, func(tx Tx) error {
 		number, err := tx.Number(req.Partition)
@@ -161,10 +161,10 @@ func (m *Member) step(ctx context.Context, req Request, sync bool, fn func(Tx, u
 		switch {
 		case view.Digest() != req.View:
 			reply = Reply{Refusal: RefusedView, Number: number}
-		case !belongs(view, req):
-			return errMisplaced
+		case !inPartition(view, req):
+			return errWrongPartition
 		case !m.node.Standing(req.Partition):
-			reply = Reply{Refusal: RefusedStanding, Number: number}
+			reply = Reply{Refusal: RefusedOutOfSync, Number: number}
 		default:
 			reply = fn(tx, number)
 		}
@@ -176,20 +176,20 @@ func (m *Member) step(ctx context.Context, req Request, sync bool, fn func(Tx, u
 	return reply, nil
 }
 
-var errMisplaced = errors.New("a reap round names keys of another partition")
+var errWrongPartition = errors.New("a reap round names keys of another partition")
 
 // inPartition reports whether all items belong to the request's partition. All layouts of a cluster have the
 // same number of partitions.
-func belongs(v ring.View, req Request) bool {
+func inPartition(v ring.View, req Request) bool {
 	return v.Newest() != nil && !slices.ContainsFunc(req.Items, func(it Item) bool {
 		return v.Partition(it.Key.Hash()) != ring.Partition(req.Partition)
 	})
 }
 
-func reap(tx Tx, partition uint16, it Item) (done bool) {
-	for _, slot := range slots(tx, partition, it.Key) {
+func reapItem(tx Tx, partition uint16, it Item) (done bool) {
+	for _, slot := range slotsOf(tx, partition, it.Key) {
 		r, err := tx.Get(slot)
-		if err == nil && !r.Absent() && slot.Target != kv.Quarantine && digest(it.Key, r) == it.Digest {
+		if err == nil && !r.Absent() && slot.Target != kv.Quarantine && digestOf(it.Key, r) == it.Digest {
 			tx.Put(slot, r.Reaped(it.Reaping))
 			done = true
 		}

@@ -22,8 +22,8 @@ const (
 )
 
 const (
-	maxDrop   = 1 << 16 // limit on the dots of one item, far above any real count
-	leastItem = 15      // encoded size of the smallest item
+	maxDrop    = 1 << 16 // limit on the dots of one item, far above any real count
+	minItemLen = 15      // encoded size of the smallest item
 )
 
 // Item is one record that a round proposes to garbage-collect.
@@ -38,30 +38,30 @@ type Item struct {
 	Due time.Time
 	// OwnDigest is the digest of the key's own record, if that record is the reason why a collection item
 	// counts as expired. A member must then hold exactly that record too. Zero means no constraint.
-	Own uint64
+	OwnDigest uint64
 	// IsCounter is set if the record has been incremented. A member must then hold no increment receipt for
 	// it.
-	Counted bool
+	IsCounter bool
 }
 
 // isPlain reports whether the item can be encoded in plainVersion.
-func (it Item) plain() bool {
-	return it.Key.Kind == 0 && it.Own == 0 && !it.Counted && len(it.Totals) == 0 && it.Cut == 0
+func (it Item) isPlain() bool {
+	return it.Key.Kind == 0 && it.OwnDigest == 0 && !it.IsCounter && len(it.Totals) == 0 && it.Cut == 0
 }
 
 // removesKeyState reports whether the item removes a tombstone or expiry from a key's own record that may be
 // hiding collection items. A member confirms this only if it holds no items of the key.
-func (it Item) endsKey() bool {
+func (it Item) removesKeyState() bool {
 	return it.Key.Kind == 0 && (len(it.Drop) > 0 || !it.Fold && len(it.Totals) == 0)
 }
 
 // withoutTotals returns the item without the counter totals of the given actors, which a member still
 // increments. ok is false if the item then has nothing left to do.
-func (it Item) without(continued []vclock.Actor) (left Item, ok bool) {
+func (it Item) withoutTotals(active []vclock.Actor) (left Item, ok bool) {
 	if len(it.Totals) == 0 {
 		return it, true
 	}
-	it.Totals = slices.DeleteFunc(slices.Clone(it.Totals), func(a vclock.Actor) bool { return slices.Contains(continued, a) })
+	it.Totals = slices.DeleteFunc(slices.Clone(it.Totals), func(a vclock.Actor) bool { return slices.Contains(active, a) })
 	if len(it.Totals) < 2 {
 		it.Totals = nil
 	}
@@ -88,7 +88,7 @@ const (
 	RefusedView Refusal = 1 + iota
 	// RefusedOutOfSync means that the member is not registered, or has not caught up since its disk was lost
 	// or rolled back. Records that it held before may reappear.
-	RefusedStanding
+	RefusedOutOfSync
 	// RefusedNumber means that the member's reap number is too high to confirm the round, or too low to apply
 	// it.
 	RefusedNumber
@@ -104,7 +104,7 @@ func (f Refusal) String() string {
 		return "none"
 	case RefusedView:
 		return "it knows other layouts"
-	case RefusedStanding:
+	case RefusedOutOfSync:
 		return "it has not caught up"
 	case RefusedNumber:
 		return "its reap number does not fit"
@@ -123,7 +123,7 @@ type Reply struct {
 	// removed (second phase). It is empty after a refusal.
 	Done []bool
 	// ActiveActors lists the actors of the request's counter totals that the member still increments.
-	Continued []vclock.Actor
+	ActiveActors []vclock.Actor
 }
 
 // Append appends the encoding of r.
@@ -137,14 +137,14 @@ func (r Request) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.Items)))
 	for _, it := range r.Items {
 		if dst = it.append(dst); version == itemsVersion {
-			dst = it.appendMore(dst)
+			dst = it.appendExtension(dst)
 		}
 	}
 	return dst
 }
 
 func (r Request) version() byte {
-	if slices.ContainsFunc(r.Items, func(it Item) bool { return !it.plain() }) {
+	if slices.ContainsFunc(r.Items, func(it Item) bool { return !it.isPlain() }) {
 		return itemsVersion
 	}
 	return plainVersion
@@ -155,7 +155,7 @@ func DecodeRequest(b []byte) (Request, error) {
 	rd := wire.NewReader(b)
 	version := readVersion(rd)
 	r := Request{View: rd.Uint64(), Starts: rd.Uint64(), Partition: rd.Uint16(), Number: rd.Uvarint()}
-	n := rd.Count(leastItem, MaxItems)
+	n := rd.Count(minItemLen, MaxItems)
 	r.Items = make([]Item, 0, n)
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		r.Items = append(r.Items, readItem(rd, version))
@@ -174,8 +174,8 @@ func (r Reply) Append(dst []byte) []byte {
 	for _, done := range r.Done {
 		dst = wire.AppendBool(dst, done)
 	}
-	if len(r.Continued) > 0 {
-		dst = appendActors(dst, r.Continued)
+	if len(r.ActiveActors) > 0 {
+		dst = appendActors(dst, r.ActiveActors)
 	}
 	return dst
 }
@@ -183,7 +183,7 @@ func (r Reply) Append(dst []byte) []byte {
 // version returns the version in which the reply is encoded. ActiveActors is set only if the request listed
 // totals, and a node that sends such a request can read itemsVersion.
 func (r Reply) version() byte {
-	if len(r.Continued) > 0 {
+	if len(r.ActiveActors) > 0 {
 		return itemsVersion
 	}
 	return plainVersion
@@ -202,7 +202,7 @@ func DecodeReply(b []byte) (Reply, error) {
 		r.Done = append(r.Done, rd.Bool())
 	}
 	if version == itemsVersion {
-		r.Continued = readActors(rd)
+		r.ActiveActors = readActors(rd)
 	}
 	if r.version() != version {
 		rd.Fail(wire.ErrBadValue)
@@ -228,14 +228,14 @@ func readItem(rd *wire.Reader, version byte) Item {
 		it.Drop = append(it.Drop, vclock.ReadDot(rd))
 	}
 	if version == itemsVersion {
-		it.Own, it.Counted, it.Cut, it.Totals = rd.Uint64(), rd.Bool(), kv.HLC(rd.Uvarint()), readActors(rd)
+		it.OwnDigest, it.IsCounter, it.Cut, it.Totals = rd.Uint64(), rd.Bool(), kv.HLC(rd.Uvarint()), readActors(rd)
 	}
 	return it
 }
 
 // appendExtension appends the fields that only [itemsVersion] has.
-func (it Item) appendMore(dst []byte) []byte {
-	dst = wire.AppendBool(binary.BigEndian.AppendUint64(dst, it.Own), it.Counted)
+func (it Item) appendExtension(dst []byte) []byte {
+	dst = wire.AppendBool(binary.BigEndian.AppendUint64(dst, it.OwnDigest), it.IsCounter)
 	return appendActors(binary.AppendUvarint(dst, uint64(it.Cut)), it.Totals)
 }
 

@@ -59,7 +59,7 @@ func TestReplyRoundTrip(t *testing.T) {
 		{Number: 7, Done: []bool{true, false, true}},
 		{Refusal: RefusedNumber, Number: 1 << 60},
 		{Refusal: RefusedView},
-		{Refusal: RefusedStanding},
+		{Refusal: RefusedOutOfSync},
 		{Refusal: RefusedStarts, Number: 7},
 	} {
 		got, err := DecodeReply(r.Append(nil))
@@ -128,7 +128,7 @@ func FuzzDecodeRequest(f *testing.F) {
 
 func FuzzDecodeReply(f *testing.F) {
 	f.Add(Reply{Number: 7, Done: []bool{true, false}}.Append(nil))
-	f.Add(Reply{Refusal: RefusedStanding}.Append(nil))
+	f.Add(Reply{Refusal: RefusedOutOfSync}.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r, err := DecodeReply(b)
 		if err != nil {

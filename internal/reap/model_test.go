@@ -58,8 +58,8 @@ const (
 )
 
 func (m *model) failf(format string, args ...any) {
-	if m.wrong == "" {
-		m.wrong = fmt.Sprintf(format, args...)
+	if m.violation == "" {
+		m.violation = fmt.Sprintf(format, args...)
 	}
 }
 
@@ -68,8 +68,8 @@ func (m *model) eventOf(k int, d vclock.Dot) int {
 }
 
 // checkVisible fails the run if n shows a value of key k that it knows to be replaced.
-func (n *modelNode) check(k int) {
-	at := n.places[ownSlot(k)]
+func (n *modelNode) checkVisible(k int) {
+	at := n.slots[ownSlot(k)]
 	values, _ := at.record.Visible(n.clock())
 	for _, v := range values {
 		e := n.eventOf(k, v.Dot)
@@ -82,23 +82,23 @@ func (n *modelNode) check(k int) {
 }
 
 // checkFinalState merges all copies of each key and compares the result with the history.
-func (m *model) finish() {
+func (m *model) checkFinalState() {
 	for k := range modelKeys {
 		var all kv.Record
 		for _, n := range m.nodes {
-			all = all.Merge(n.places[ownSlot(k)].record)
+			all = all.Merge(n.slots[ownSlot(k)].record)
 			for _, o := range m.nodes {
-				all = all.Merge(n.places[kv.Slot{Target: o.id, Key: modelKey(k)}].record)
+				all = all.Merge(n.slots[kv.Slot{Target: o.id, Key: modelKey(k)}].record)
 			}
 		}
 		if _, err := kv.DecodeRecord(kv.AppendRecord(nil, all)); err != nil {
 			m.failf("key %d: %v", k, err)
 		}
-		m.compare(k, all)
+		m.compareWithHistory(k, all)
 	}
 }
 
-func (m *model) compare(k int, all kv.Record) {
+func (m *model) compareWithHistory(k int, all kv.Record) {
 	latest := m.now.Add(maxAhead)
 	values, _ := all.Visible(m.now)
 	shown := make(map[int]bool) // keyed by the index of the write
@@ -109,7 +109,7 @@ func (m *model) compare(k int, all kv.Record) {
 		if in.key != k || in.sibling.Kind == kv.KindTombstone {
 			continue
 		}
-		attempts, expires := set(0), false
+		attempts, expires := eventSet(0), false
 		for i, e := range m.events[k] {
 			if e.write == w {
 				attempts |= 1 << i
@@ -127,17 +127,17 @@ func (m *model) compare(k int, all kv.Record) {
 }
 
 // runModel runs the model for one seed. The returned model records the first violation, if any.
-func run(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
+func runModel(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) *model {
 	t.Helper()
 	m := newModel(t, seed, f, views)
 	m.trace = trace
-	for i := 0; i < modelSteps && m.wrong == ""; i++ {
+	for i := 0; i < modelSteps && m.violation == ""; i++ {
 		m.step()
 	}
-	for i := 0; i < modelSteps && len(m.flight) > 0 && m.wrong == ""; i++ {
-		m.deliver()
+	for i := 0; i < modelSteps && len(m.inFlight) > 0 && m.violation == ""; i++ {
+		m.deliverOne()
 	}
-	m.finish()
+	m.checkFinalState()
 	return m
 }
 
@@ -152,10 +152,10 @@ func TestModel(t *testing.T) {
 	views := modelViews(t)
 	var reaped, folded, expired, resent int
 	for seed := *firstSeed; seed < *firstSeed+uint64(*runs); seed++ {
-		m := run(t, seed, flawNone, views, false)
-		if m.wrong != "" {
-			run(t, seed, flawNone, views, true)
-			t.Fatalf("-model.seed=%d: %s", seed, m.wrong)
+		m := runModel(t, seed, flawNone, views, false)
+		if m.violation != "" {
+			runModel(t, seed, flawNone, views, true)
+			t.Fatalf("-model.seed=%d: %s", seed, m.violation)
 		}
 		reaped, folded, expired, resent = reaped+m.reaped, folded+m.folded, expired+m.expired, resent+m.resent
 	}
@@ -169,7 +169,7 @@ func TestModel(t *testing.T) {
 // TestModelFindsMistakes checks that the model detects each planted bug. With -model.rates it counts the runs
 // that detect it.
 func TestModelFindsMistakes(t *testing.T) {
-	findMistakes(t, run, []flaw{
+	findMistakes(t, runModel, []flaw{
 		flawNotRaised, flawNotEqual, flawAdopted, flawOwnOnly, flawTaken, flawReadBefore, flawMissing, flawMine, flawIDs, flawEarly,
 	})
 }
@@ -184,7 +184,7 @@ func findMistakes(t *testing.T, run func(*testing.T, uint64, flaw, []ring.View, 
 				most = *runs
 			}
 			for seed := uint64(1); seed <= uint64(most) && (found == 0 || *rates); seed++ {
-				if m := run(t, seed, f, views, false); m.wrong != "" {
+				if m := run(t, seed, f, views, false); m.violation != "" {
 					found++
 				}
 			}
@@ -205,36 +205,36 @@ func TestLearntNumberConfirmsNothing(t *testing.T) {
 	for _, f := range []flaw{flawNone, flawAdopted} {
 		m := newModel(t, 1, f, modelViews(t)[:1])
 		slot := ownSlot(0)
-		a, b, away := m.nodes[0], m.nodes[1], m.nodes[2]
-		m.writes = []intention{{sibling: kv.Sibling{Kind: kv.KindValue}}, {sibling: kv.Sibling{Kind: kv.KindTombstone}}}
-		a.write(0)
-		away.merge(slot, a.places[slot])
-		m.writes[1].seen = reading{a.places[slot].record.Clock, a.places[slot].known}
-		a.write(1)
-		b.merge(slot, a.places[slot])
-		m.now, m.flight = m.now.Add(time.Hour), nil
+		a, b, absent := m.nodes[0], m.nodes[1], m.nodes[2]
+		m.writes = []clientWrite{{sibling: kv.Sibling{Kind: kv.KindValue}}, {sibling: kv.Sibling{Kind: kv.KindTombstone}}}
+		a.coordinateWrite(0)
+		absent.merge(slot, a.slots[slot])
+		m.writes[1].seen = readContext{a.slots[slot].record.Clock, a.slots[slot].known}
+		a.coordinateWrite(1)
+		b.merge(slot, a.slots[slot])
+		m.now, m.inFlight = m.now.Add(time.Hour), nil
 
-		a.begin(a.items())
-		oldest := func() { do := m.flight[0]; m.flight = m.flight[1:]; do() }
+		a.startRound(a.dueItems())
+		oldest := func() { do := m.inFlight[0]; m.inFlight = m.inFlight[1:]; do() }
 		for range 4 { // a and b confirm; the request to the third member stays in flight
 			oldest()
 		}
-		away.offer(a, slot)
-		ask, refused := m.flight[0], m.flight[1]
-		m.flight = nil
+		absent.offerRecord(a, slot)
+		ask, refused := m.inFlight[0], m.inFlight[1]
+		m.inFlight = nil
 		refused()
 		oldest() // deliver the refusal: the sender learns the number, rereads and resends
-		late := m.flight[0]
-		m.flight = nil
-		away.merge(slot, a.places[slot])
+		late := m.inFlight[0]
+		m.inFlight = nil
+		absent.merge(slot, a.slots[slot])
 		ask()
-		for len(m.flight) > 0 {
+		for len(m.inFlight) > 0 {
 			oldest()
 		}
 		late()
-		m.finish()
-		if back := m.wrong != ""; back != (f == flawAdopted) {
-			t.Errorf("%q: %q", f, m.wrong)
+		m.checkFinalState()
+		if back := m.violation != ""; back != (f == flawAdopted) {
+			t.Errorf("%q: %q", f, m.violation)
 		}
 	}
 }

@@ -19,14 +19,14 @@ type pass struct {
 
 	partition uint16
 	pending   []candidate
-	leaf      leaf
+	leaf      leafCandidates
 	own       kv.Record // cached own record of ownKey
 	ownKey    kv.Key
 	young     int // consecutive receipts of the counter youngOf that were not due
 	youngOf   kv.Key
-	due       bool          // the pass found a record that is due
-	next      time.Time     // earliest time at which another record may become due
-	owed      time.Duration // sleep time accumulated by the rate limit
+	foundDue  bool          // the pass found a record that is due
+	nextDue   time.Time     // earliest time at which another record may become due
+	sleepDebt time.Duration // sleep time accumulated by the rate limit
 	err       error         // most recent error
 }
 
@@ -35,23 +35,23 @@ type candidate struct {
 	Item
 
 	deleted time.Time
-	waits   bool // collection items or receipts of this key must be removed first
+	blocked bool // collection items or receipts of this key must be removed first
 }
 
 // leafCandidates holds the candidates of one Merkle leaf that a later record in the same leaf may block.
-type leaf struct {
+type leafCandidates struct {
 	number uint8
 	list   []*candidate
 	byKey  map[kv.Key]*candidate
 }
 
 // noteItem blocks the candidates that must not be removed while the given collection item or receipt exists.
-func (l *leaf) meet(item kv.Key) {
-	if c := l.byKey[item.Own()]; c != nil && c.endsKey() {
-		c.waits = true
+func (l *leafCandidates) noteItem(item kv.Key) {
+	if c := l.byKey[item.Own()]; c != nil && c.removesKeyState() {
+		c.blocked = true
 	}
 	if of, _, ok := item.Received(); ok && l.byKey[of] != nil {
-		l.byKey[of].waits = true
+		l.byKey[of].blocked = true
 	}
 }
 
@@ -60,7 +60,7 @@ func (l *leaf) meet(item kv.Key) {
 // reaper.
 const maxHeld = 16 * MaxItems
 
-func (l *leaf) add(c *candidate) {
+func (l *leafCandidates) add(c *candidate) {
 	if l.byKey == nil {
 		l.byKey = make(map[kv.Key]*candidate)
 	}
@@ -74,13 +74,13 @@ func (p *pass) run(ctx context.Context) error {
 			return ctx.Err()
 		}
 		var seen int
-		after, seen, more = p.scan(after)
+		after, seen, more = p.scanBatch(after)
 		for len(p.pending) >= MaxItems {
 			p.reapFirst(ctx, MaxItems)
 		}
-		p.pace(ctx, seen)
+		p.throttle(ctx, seen)
 	}
-	p.endLeaf()
+	p.finishLeaf()
 	for len(p.pending) > 0 {
 		p.reapFirst(ctx, min(len(p.pending), MaxItems))
 	}
@@ -89,73 +89,73 @@ func (p *pass) run(ctx context.Context) error {
 
 // scanBatch examines the next batch of records after a key. It returns the last key, the number of records,
 // and whether more follow.
-func (p *pass) scan(after kv.Key) (last kv.Key, seen int, more bool) {
+func (p *pass) scanBatch(after kv.Key) (last kv.Key, seen int, more bool) {
 	last = after
 	err := p.Local.Scan(p.partition, after, func(key kv.Key, r kv.Record, digest uint64) error {
 		if seen == batchLen {
-			return errBatch
+			return errBatchFull
 		}
 		last = key
 		seen++
-		p.look(key, r, digest)
-		if p.young == manyYoung {
+		p.examineRecord(key, r, digest)
+		if p.young == maxYoungReceipts {
 			last, p.young = lastReceipt(key), 0
-			return errBatch
+			return errBatchFull
 		}
 		return nil
 	})
-	if more = errors.Is(err, errBatch); err != nil && !more {
+	if more = errors.Is(err, errBatchFull); err != nil && !more {
 		p.err = fmt.Errorf("scan: %w", err)
 	}
 	return last, seen, more
 }
 
 // examineRecord makes a record a candidate if any part of it is due for garbage collection.
-func (p *pass) look(key kv.Key, r kv.Record, digest uint64) {
+func (p *pass) examineRecord(key kv.Key, r kv.Record, digest uint64) {
 	if key.Leaf() != p.leaf.number {
-		p.endLeaf()
+		p.finishLeaf()
 		p.leaf.number = key.Leaf()
 	}
 	if key.Kind != 0 {
-		p.leaf.meet(key)
+		p.leaf.noteItem(key)
 	}
-	s := subject{key: key, record: r, latest: p.Latest != nil && p.Latest(key.Bucket)}
+	s := subject{key: key, record: r, lastWriteWins: p.Latest != nil && p.Latest(key.Bucket)}
 	if key.Kind != 0 && key.Kind != kv.ItemReceipt {
 		var err error
-		if s.own, err = p.ownOf(key); err != nil {
+		if s.own, err = p.getOwnRecord(key); err != nil {
 			p.err = fmt.Errorf("the own record of %v: %w", key, err)
 			return
 		}
 	}
-	it, ok := p.judge(s, p.Now())
-	p.youngReceipt(key, ok)
+	it, ok := p.evaluate(s, p.Now())
+	p.countYoungReceipt(key, ok)
 	if !ok {
-		p.next = earlier(p.next, p.Rules.next(s, p.Now()))
+		p.nextDue = earlierOf(p.nextDue, p.Rules.nextDue(s, p.Now()))
 		return
 	}
 	it.Digest = digest
 	c := candidate{Item: it}
 	for _, v := range r.Live {
 		if v.Value.Kind == kv.KindTombstone && slices.Contains(it.Drop, v.Dot) {
-			c.deleted = earlier(c.deleted, v.Value.Stamp.Time())
+			c.deleted = earlierOf(c.deleted, v.Value.Stamp.Time())
 		}
 	}
-	if it.endsKey() || it.Counted {
+	if it.removesKeyState() || it.IsCounter {
 		if p.leaf.add(&c); len(p.leaf.list) >= maxHeld {
-			p.endLeaf()
+			p.finishLeaf()
 		}
 		return
 	}
-	p.due = true
+	p.foundDue = true
 	p.pending = append(p.pending, c)
 }
 
 // maxYoungReceipts is how many consecutive receipts of one counter may be not yet due before the scan skips
 // the rest, whose write IDs are even newer. A busy counter can have a million receipts.
-const manyYoung = 64
+const maxYoungReceipts = 64
 
 // countYoungReceipt counts consecutive receipts of the same counter that are not due.
-func (p *pass) youngReceipt(key kv.Key, due bool) {
+func (p *pass) countYoungReceipt(key kv.Key, due bool) {
 	of, _, ok := key.Received()
 	switch {
 	case !ok || due:
@@ -177,7 +177,7 @@ func lastReceipt(key kv.Key) kv.Key {
 }
 
 // getOwnRecord returns the own record of the key to which a collection item belongs.
-func (p *pass) ownOf(item kv.Key) (kv.Record, error) {
+func (p *pass) getOwnRecord(item kv.Key) (kv.Record, error) {
 	if key := item.Own(); key != p.ownKey {
 		r, err := p.Local.Get(p.partition, key)
 		if err != nil {
@@ -189,14 +189,14 @@ func (p *pass) ownOf(item kv.Key) (kv.Record, error) {
 }
 
 // finishLeaf queues the unblocked candidates of the current leaf for a round.
-func (p *pass) endLeaf() {
+func (p *pass) finishLeaf() {
 	for _, c := range p.leaf.list {
-		if !c.waits {
-			p.due = true
+		if !c.blocked {
+			p.foundDue = true
 			p.pending = append(p.pending, *c)
 		}
 	}
-	p.leaf = leaf{}
+	p.leaf = leafCandidates{}
 }
 
 // reapFirst tries to garbage-collect the first n pending candidates.
@@ -214,7 +214,7 @@ func (p *pass) reapFirst(ctx context.Context, n int) {
 	}
 	for _, c := range batch {
 		if !slices.ContainsFunc(done, func(it Item) bool { return it.Key == c.Key }) {
-			p.Oldest = earlier(p.Oldest, c.deleted)
+			p.Oldest = earlierOf(p.Oldest, c.deleted)
 		}
 	}
 }
@@ -223,18 +223,18 @@ func (p *pass) reapFirst(ctx context.Context, n int) {
 // members confirmed.
 func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
 	v := p.View()
-	for _, id := range members(p.Self, v) {
+	for _, id := range listMembers(p.Self, v) {
 		if !p.Peers.Connected(id) {
-			p.miss(id)
+			p.markMissing(id)
 		}
 	}
 	if len(p.Missing) > 0 {
 		return nil, fmt.Errorf("not connected to %v", p.Missing)
 	}
 	var err error
-	for range attempts {
+	for range maxAttempts {
 		var done []Item
-		if done, err = p.round(ctx, v, items); err == nil {
+		if done, err = p.runRound(ctx, v, items); err == nil {
 			return done, nil
 		}
 		if refused, ok := errors.AsType[*RefusedError](err); !ok || refused.Reason != RefusedNumber {
@@ -244,7 +244,7 @@ func (p *pass) reapItems(ctx context.Context, items []Item) ([]Item, error) {
 	return nil, err
 }
 
-func (p *pass) miss(id kv.NodeID) {
+func (p *pass) markMissing(id kv.NodeID) {
 	if !slices.Contains(p.Missing, id) {
 		p.Missing = append(p.Missing, id)
 	}
@@ -253,35 +253,35 @@ func (p *pass) miss(id kv.NodeID) {
 // maxNumberStep is the largest random step between the reap numbers of two rounds. If the only member that
 // confirmed a round loses its disk, the round's number is forgotten. If the next round reused it, a backup
 // taken under that number would wrongly suggest that nothing has been garbage-collected since.
-const numbersApart = 1 << 16
+const maxNumberStep = 1 << 16
 
 // runRound runs both phases of one round, and returns the items that all members confirmed.
-func (p *pass) round(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
-	number := max(p.Local.Number(p.partition), p.numbers[p.partition]) + 1 + p.draw(numbersApart)
+func (p *pass) runRound(ctx context.Context, v ring.View, items []Item) ([]Item, error) {
+	number := max(p.Local.Number(p.partition), p.numbers[p.partition]) + 1 + p.randomBelow(maxNumberStep)
 	rd := newRound(p.Self, v, p.Starts(), p.partition, number, items)
 	p.Rounds++
-	for to, more := rd.next(); more; to, more = rd.next() {
-		if err := p.confirm(ctx, to, rd); err != nil {
+	for to, more := rd.nextMember(); more; to, more = rd.nextMember() {
+		if err := p.requestConfirm(ctx, to, rd); err != nil {
 			return nil, fmt.Errorf("round %d of partition %d at %v: %w", rd.Number, p.partition, to, err)
 		}
 	}
-	if !rd.confirmed() {
+	if !rd.isConfirmed() {
 		return nil, nil
 	}
 	p.Confirmed += len(rd.Items)
-	return rd.Items, p.apply(ctx, rd)
+	return rd.Items, p.applyRound(ctx, rd)
 }
 
-func (p *pass) confirm(ctx context.Context, to kv.NodeID, rd *round) error {
+func (p *pass) requestConfirm(ctx context.Context, to kv.NodeID, rd *round) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
 	reply, err := p.Peers.Confirm(ctx, to, rd.Request)
 	if err == nil {
 		p.numbers[p.partition] = max(p.numbers[p.partition], reply.Number)
-		err = rd.take(reply)
+		err = rd.handleReply(reply)
 	}
 	if refused, ok := errors.AsType[*RefusedError](err); err != nil && (!ok || refused.Reason != RefusedNumber) {
-		p.miss(to)
+		p.markMissing(to)
 	}
 	return err
 }
@@ -289,7 +289,7 @@ func (p *pass) confirm(ctx context.Context, to kv.NodeID, rd *round) error {
 // applyRound tells all members to remove the confirmed items. This node goes last, so that it finds the
 // records again if it crashes midway. A member that misses the request keeps the records and spreads them
 // until the next round.
-func (p *pass) apply(ctx context.Context, rd *round) error {
+func (p *pass) applyRound(ctx context.Context, rd *round) error {
 	for i := range rd.members {
 		to := rd.members[len(rd.members)-1-i]
 		reply, err := p.applyAt(ctx, to, rd.Request)
@@ -315,10 +315,10 @@ func (p *pass) applyAt(ctx context.Context, to kv.NodeID, req Request) (Reply, e
 }
 
 // throttle sleeps as needed to examine at most Rate records per second.
-func (p *pass) pace(ctx context.Context, seen int) {
-	p.owed += time.Duration(seen) * time.Second / time.Duration(p.Rate)
-	if p.owed >= pause {
-		_ = deadline.Sleep(ctx, p.owed)
-		p.owed = 0
+func (p *pass) throttle(ctx context.Context, seen int) {
+	p.sleepDebt += time.Duration(seen) * time.Second / time.Duration(p.Rate)
+	if p.sleepDebt >= minSleep {
+		_ = deadline.Sleep(ctx, p.sleepDebt)
+		p.sleepDebt = 0
 	}
 }

@@ -101,21 +101,21 @@ type Reaper struct {
 	mu    sync.Mutex
 	stats Stats
 
-	turn chan struct{} // semaphore held by the running pass
+	passLock chan struct{} // semaphore held by the running pass
 	// The following fields are guarded by passLock.
-	scanned map[uint16]scan
+	scanned map[uint16]cleanScan
 	numbers map[uint16]uint64 // highest reap number reported by any member, by partition
 }
 
 // cleanScan records a pass that found nothing due in a partition.
-type scan struct {
+type cleanScan struct {
 	at   time.Time
 	root uint64
 	next time.Time // earliest time at which a scanned record may become due; zero if never
 }
 
 // canSkip reports whether another pass would find nothing, or too little to be worthwhile yet.
-func (s scan) holds(now time.Time, root uint64, rescan time.Duration) bool {
+func (s cleanScan) canSkip(now time.Time, root uint64, rescan time.Duration) bool {
 	if !s.next.IsZero() && !now.Before(s.next) {
 		return false
 	}
@@ -123,10 +123,10 @@ func (s scan) holds(now time.Time, root uint64, rescan time.Duration) bool {
 }
 
 // minSleep is the shortest wait that is worth a timer.
-const pause = 10 * time.Millisecond
+const minSleep = 10 * time.Millisecond
 
 // maxAttempts limits the rounds for one batch when members report that the round's number is too low.
-const attempts = 3
+const maxAttempts = 3
 
 // New returns a Reaper. It does nothing until Run or Reap is called.
 func New(cfg Config) *Reaper {
@@ -136,12 +136,12 @@ func New(cfg Config) *Reaper {
 	cfg.Rate = cmp.Or(cfg.Rate, 5_000)
 	cfg.Timeout = cmp.Or(cfg.Timeout, 5*time.Second)
 	return &Reaper{
-		Config: cfg, turn: make(chan struct{}, 1), scanned: make(map[uint16]scan), numbers: make(map[uint16]uint64),
+		Config: cfg, passLock: make(chan struct{}, 1), scanned: make(map[uint16]cleanScan), numbers: make(map[uint16]uint64),
 	}
 }
 
 // randomBelow returns a random number in [0, below).
-func (r *Reaper) draw(below uint64) uint64 {
+func (r *Reaper) randomBelow(below uint64) uint64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.Random() % below
@@ -151,9 +151,9 @@ func (r *Reaper) draw(below uint64) uint64 {
 func (r *Reaper) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		begun := r.Now()
-		r.cycle(ctx)
-		every := r.Every - time.Duration(r.draw(uint64(max(1, r.Every/8))))
-		_ = deadline.Sleep(ctx, max(every-r.Now().Sub(begun), pause))
+		r.runCycle(ctx)
+		every := r.Every - time.Duration(r.randomBelow(uint64(max(1, r.Every/8))))
+		_ = deadline.Sleep(ctx, max(every-r.Now().Sub(begun), minSleep))
 	}
 }
 
@@ -167,21 +167,21 @@ func (r *Reaper) Stats() Stats {
 }
 
 // runCycle makes one pass over each partition whose first replica in the newest layout is this node.
-func (r *Reaper) cycle(ctx context.Context) {
+func (r *Reaper) runCycle(ctx context.Context) {
 	v := r.View()
 	var all Result
 	for p := range v.Partitions() {
 		if owners := v.Owners(ring.Partition(p), 1); len(owners) == 0 || owners[0] != r.Self {
 			continue
 		}
-		res, err := r.reap(ctx, uint16(p), r.Rescan)
+		res, err := r.reapPartition(ctx, uint16(p), r.Rescan)
 		if ctx.Err() != nil {
 			return
 		}
 		if err != nil {
 			r.Log.Warn("deletes wait: a round of reaping came to nothing", zap.Int("partition", p), zap.Error(err))
 		}
-		all.Oldest = earlier(all.Oldest, res.Oldest)
+		all.Oldest = earlierOf(all.Oldest, res.Oldest)
 		all.Missing = append(all.Missing, res.Missing...)
 	}
 	slices.Sort(all.Missing)
@@ -199,32 +199,32 @@ func (r *Reaper) cycle(ctx context.Context) {
 // Reap makes one pass over a partition immediately, even if this node is not its first replica. It continues
 // after errors, and returns the last one.
 func (r *Reaper) Reap(ctx context.Context, partition uint16) (Result, error) {
-	return r.reap(ctx, partition, 0)
+	return r.reapPartition(ctx, partition, 0)
 }
 
-func (r *Reaper) reap(ctx context.Context, partition uint16, rescan time.Duration) (Result, error) {
+func (r *Reaper) reapPartition(ctx context.Context, partition uint16, rescan time.Duration) (Result, error) {
 	select {
-	case r.turn <- struct{}{}:
-		defer func() { <-r.turn }()
+	case r.passLock <- struct{}{}:
+		defer func() { <-r.passLock }()
 	case <-ctx.Done():
 		return Result{}, ctx.Err()
 	}
 	p := &pass{Reaper: r, partition: partition}
 	last, known := r.scanned[partition]
 	root, now := r.Local.Root(partition), r.Now()
-	if known && last.holds(now, root, rescan) {
+	if known && last.canSkip(now, root, rescan) {
 		return Result{}, nil
 	}
 	delete(r.scanned, partition)
 	err := p.run(ctx)
-	if err == nil && !p.due {
-		r.scanned[partition] = scan{at: now, root: root, next: p.next}
+	if err == nil && !p.foundDue {
+		r.scanned[partition] = cleanScan{at: now, root: root, next: p.nextDue}
 	}
-	r.count(p.Result)
+	r.addStats(p.Result)
 	return p.Result, err
 }
 
-func (r *Reaper) count(res Result) {
+func (r *Reaper) addStats(res Result) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.stats.Rounds += uint64(res.Rounds)
@@ -237,10 +237,10 @@ func (r *Reaper) count(res Result) {
 // calls.
 const batchLen = 256
 
-var errBatch = errors.New("the batch is full")
+var errBatchFull = errors.New("the batch is full")
 
 // earlierOf returns the earlier of two times, ignoring a zero time.
-func earlier(a, b time.Time) time.Time {
+func earlierOf(a, b time.Time) time.Time {
 	if a.IsZero() || !b.IsZero() && b.Before(a) {
 		return b
 	}

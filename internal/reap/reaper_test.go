@@ -25,13 +25,13 @@ func mustReap(t *testing.T, r *Reaper, want Result) {
 
 func TestReap(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
+	r, h := c.newReaper(1)
 	keys := keysOf(h.view, 1, 5)
-	c.hold(1, deleted, keys[0])
-	c.hold(1, recordOf(draft{written: ago(time.Hour), expires: ago(time.Hour)}, draft{written: ago(time.Hour), beside: true}), keys[1])
-	c.hold(1, rewritten(20, draft{written: ago(time.Hour)}), keys[2])
-	c.hold(1, older, keys[3])
-	c.hold(0, deleted, keysOf(h.view, 0, 1)[0])
+	c.putAll(1, deleted, keys[0])
+	c.putAll(1, recordOf(siblingSpec{written: ago(time.Hour), expires: ago(time.Hour)}, siblingSpec{written: ago(time.Hour), concurrent: true}), keys[1])
+	c.putAll(1, overwrittenRecord(20, siblingSpec{written: ago(time.Hour)}), keys[2])
+	c.putAll(1, older, keys[3])
+	c.putAll(0, deleted, keysOf(h.view, 0, 1)[0])
 	c.hosts[1].records[kv.Slot{Target: 3, Partition: 1, Key: keys[0]}] = deleted
 	delete(c.hosts[2].records, kv.Slot{Partition: 1, Key: keys[0]})
 
@@ -54,13 +54,13 @@ func TestReap(t *testing.T) {
 }
 
 // Reap numbers are random, so that a round does not reuse the number of a forgotten one.
-func TestNumbersAreDrawn(t *testing.T) {
+func TestNumbersAreRandom(t *testing.T) {
 	numbers := make(map[uint64]bool)
 	for random := range uint64(2) {
 		c := newCluster(t, 3)
-		r, h := c.reaper(1)
+		r, h := c.newReaper(1)
 		r.Random = func() uint64 { return random }
-		c.hold(1, deleted, keysOf(h.view, 1, 1)...)
+		c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
 		mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
 		numbers[h.number[1]] = true
 	}
@@ -72,30 +72,30 @@ func TestNumbersAreDrawn(t *testing.T) {
 // A record that one member does not confirm stays, and is reported as waiting.
 func TestReapOnlyWhatAllConfirm(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
+	r, h := c.newReaper(1)
 	keys := keysOf(h.view, 1, 3)
-	c.hold(1, deleted, keys...)
+	c.putAll(1, deleted, keys...)
 	for i, other := range slices.DeleteFunc(slices.Clone(c.hosts), func(o *host) bool { return o == h }) {
 		other.records[kv.Slot{Partition: 1, Key: keys[i]}] = older
 	}
 	oldest := ago(48 * time.Hour)
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1, Oldest: oldest})
-	if c.left() != 6 {
-		t.Errorf("%d records are left", c.left())
+	if c.countRecords() != 6 {
+		t.Errorf("%d records are left", c.countRecords())
 	}
-	c.hold(1, deleted, keys[:2]...)
+	c.putAll(1, deleted, keys[:2]...)
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 2, Reaped: 2})
-	if c.left() != 0 || h.number[1] != 2 {
-		t.Errorf("%d records are left, number %d", c.left(), h.number[1])
+	if c.countRecords() != 0 || h.number[1] != 2 {
+		t.Errorf("%d records are left, number %d", c.countRecords(), h.number[1])
 	}
 }
 
 // A round stops as soon as no item is left, so the remaining members keep their reap numbers.
 func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
+	r, h := c.newReaper(1)
 	key := keysOf(h.view, 1, 1)[0]
-	c.hold(1, older, key)
+	c.putAll(1, older, key)
 	h.records[kv.Slot{Partition: 1, Key: key}] = deleted
 	mustReap(t, r, Result{Rounds: 1, Oldest: ago(48 * time.Hour)})
 	var numbers uint64
@@ -109,11 +109,11 @@ func TestReapStopsWhenNothingIsLeft(t *testing.T) {
 
 func TestReapInBatches(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
-	c.hold(1, deleted, keysOf(h.view, 1, 2*MaxItems+3)...)
+	r, h := c.newReaper(1)
+	c.putAll(1, deleted, keysOf(h.view, 1, 2*MaxItems+3)...)
 	mustReap(t, r, Result{Rounds: 3, Confirmed: 2*MaxItems + 3, Reaped: 2*MaxItems + 3})
-	if c.left() != 0 || h.number[1] != 3 {
-		t.Errorf("%d records are left, number %d", c.left(), h.number[1])
+	if c.countRecords() != 0 || h.number[1] != 3 {
+		t.Errorf("%d records are left, number %d", c.countRecords(), h.number[1])
 	}
 }
 
@@ -123,19 +123,19 @@ var errLost = errors.New("lost")
 // needlessly.
 func TestReapWithoutAMember(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
-	c.hold(1, deleted, keysOf(h.view, 1, 1)...)
-	away := h.id%3 + 1
-	c.cut[away] = true
+	r, h := c.newReaper(1)
+	c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
+	absent := h.id%3 + 1
+	c.unreachable[absent] = true
 	got, err := r.Reap(t.Context(), 1)
-	want := Result{Refused: 1, Oldest: ago(48 * time.Hour), Missing: []kv.NodeID{away}}
+	want := Result{Refused: 1, Oldest: ago(48 * time.Hour), Missing: []kv.NodeID{absent}}
 	if err == nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
-	if c.left() != 3 || h.number[1] != 0 {
-		t.Errorf("%d records are left, number %d", c.left(), h.number[1])
+	if c.countRecords() != 3 || h.number[1] != 0 {
+		t.Errorf("%d records are left, number %d", c.countRecords(), h.number[1])
 	}
-	delete(c.cut, away)
+	delete(c.unreachable, absent)
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
 }
 
@@ -163,7 +163,7 @@ func TestReapRefused(t *testing.T) {
 		},
 		{
 			"one is not in good standing",
-			func(_ *cluster, other *host) { other.fallen = true }, func(_ *cluster, other *host) { other.fallen = false }, true, 2,
+			func(_ *cluster, other *host) { other.outOfSync = true }, func(_ *cluster, other *host) { other.outOfSync = false }, true, 2,
 		},
 		{
 			"one knows another view",
@@ -180,21 +180,21 @@ func TestReapRefused(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := newCluster(t, 3)
-			r, h := c.reaper(1)
-			c.hold(1, deleted, keysOf(h.view, 1, 1)...)
+			r, h := c.newReaper(1)
+			c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
 			other := c.hosts[h.id%3]
 			tt.hinder(c, other)
 			got, err := r.Reap(t.Context(), 1)
-			if err == nil || got.Confirmed != 0 || c.left() != 3 || got.Oldest.IsZero() || slices.Contains(got.Missing, other.id) != tt.missing {
-				t.Errorf("%+v, %v, %d left", got, err, c.left())
+			if err == nil || got.Confirmed != 0 || c.countRecords() != 3 || got.Oldest.IsZero() || slices.Contains(got.Missing, other.id) != tt.missing {
+				t.Errorf("%+v, %v, %d left", got, err, c.countRecords())
 			}
 			if r.Stats().Refused != 1 {
 				t.Errorf("%+v", r.Stats())
 			}
 			tt.mend(c, other)
 			mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
-			if c.left() != 0 || tt.number != 0 && h.number[1] != tt.number {
-				t.Errorf("%d left, number %d", c.left(), h.number[1])
+			if c.countRecords() != 0 || tt.number != 0 && h.number[1] != tt.number {
+				t.Errorf("%d left, number %d", c.countRecords(), h.number[1])
 			}
 		})
 	}
@@ -210,8 +210,8 @@ func lostAt(here bool) error {
 // A member with a higher reap number costs one extra attempt.
 func TestReapAboveTheHighestNumber(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
-	c.hold(1, deleted, keysOf(h.view, 1, 1)...)
+	r, h := c.newReaper(1)
+	c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
 	c.hosts[h.id%3].number[1] = 41
 	mustReap(t, r, Result{Rounds: 2, Confirmed: 1, Reaped: 1})
 	if h.number[1] != 42 {
@@ -223,27 +223,27 @@ func TestReapAboveTheHighestNumber(t *testing.T) {
 // next round.
 func TestApplyLost(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
+	r, h := c.newReaper(1)
 	key := keysOf(h.view, 1, 1)[0]
-	c.hold(1, deleted, key)
+	c.putAll(1, deleted, key)
 	c.before = func(to kv.NodeID, what string) error { return lostAt(to != h.id && what == "apply") }
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
-	if c.left() != 2 {
-		t.Errorf("%d left", c.left())
+	if c.countRecords() != 2 {
+		t.Errorf("%d left", c.countRecords())
 	}
 	c.before = func(kv.NodeID, string) error { return nil }
 	h.records[kv.Slot{Partition: 1, Key: key}] = deleted
 	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
-	if c.left() != 0 {
-		t.Errorf("%d left", c.left())
+	if c.countRecords() != 0 {
+		t.Errorf("%d left", c.countRecords())
 	}
 }
 
 // A reaper whose own apply request fails finds the records again in its next pass.
-func TestApplyFailsHere(t *testing.T) {
+func TestApplyFailsLocally(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
-	c.hold(1, deleted, keysOf(h.view, 1, 1)...)
+	r, h := c.newReaper(1)
+	c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
 	c.before = func(to kv.NodeID, what string) error { return lostAt(to == h.id && what == "apply") }
 	if got, err := r.Reap(t.Context(), 1); !errors.Is(err, errLost) || got.Confirmed != 1 || got.Reaped != 0 {
 		t.Errorf("%+v, %v", got, err)
@@ -253,20 +253,20 @@ func TestApplyFailsHere(t *testing.T) {
 }
 
 // An unreadable record does not block the garbage collection of other records.
-func TestReapBesideDamage(t *testing.T) {
+func TestReapDespiteDamage(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
-	c.hold(1, deleted, keysOf(h.view, 1, 1)...)
-	h.scanning = errDamaged
+	r, h := c.newReaper(1)
+	c.putAll(1, deleted, keysOf(h.view, 1, 1)...)
+	h.scanErr = errDamaged
 	if got, err := r.Reap(t.Context(), 1); !errors.Is(err, errDamaged) || got.Reaped != 1 {
 		t.Errorf("%+v, %v", got, err)
 	}
 }
 
 // A partition is scanned again only when a record has changed or become due.
-func TestReapLooksWhenItMustLook(t *testing.T) {
+func TestRescanOnlyWhenNeeded(t *testing.T) {
 	c := newCluster(t, 3)
-	r, h := c.reaper(1)
+	r, h := c.newReaper(1)
 	keys := keysOf(h.view, 1, 2)
 	looks := func(want bool) {
 		t.Helper()
@@ -280,18 +280,18 @@ func TestReapLooksWhenItMustLook(t *testing.T) {
 	}
 	looks(true)
 	looks(false)
-	c.hold(1, older, keys[0])
+	c.putAll(1, older, keys[0])
 	looks(true)
 	c.now = c.now.Add(1000 * time.Hour)
 	looks(false)
-	c.hold(1, recordOf(draft{deletes: true, written: c.now}), keys[1])
+	c.putAll(1, recordOf(siblingSpec{deletes: true, written: c.now}), keys[1])
 	looks(true)
 	c.now = c.now.Add(24*time.Hour - time.Millisecond)
 	looks(false)
 	c.now = c.now.Add(time.Millisecond)
 	looks(true)
-	if c.left() != 3 {
-		t.Errorf("%d left", c.left())
+	if c.countRecords() != 3 {
+		t.Errorf("%d left", c.countRecords())
 	}
 }
 
@@ -299,7 +299,7 @@ func TestReapLooksWhenItMustLook(t *testing.T) {
 func TestRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
-		r, h := c.reaper(1)
+		r, h := c.newReaper(1)
 		r.Now, r.Rescan = time.Now, time.Nanosecond
 		run := func(d time.Duration) Stats {
 			ctx, cancel := context.WithTimeout(t.Context(), d)
@@ -309,31 +309,31 @@ func TestRun(t *testing.T) {
 			return r.Stats()
 		}
 		run(3 * time.Minute)
-		tombstone := recordOf(draft{deletes: true, written: c.now.Add(-48 * time.Hour)})
+		tombstone := recordOf(siblingSpec{deletes: true, written: c.now.Add(-48 * time.Hour)})
 		owned := 0
 		for p := range uint16(partitions) {
-			c.hold(p, tombstone, keysOf(h.view, p, 1)...)
-			if _, first := c.reaper(p); first == h {
+			c.putAll(p, tombstone, keysOf(h.view, p, 1)...)
+			if _, first := c.newReaper(p); first == h {
 				owned++
 			}
 		}
-		away := h.id%3 + 1
-		c.cut[away] = true
+		absent := h.id%3 + 1
+		c.unreachable[absent] = true
 		s := run(3*time.Minute - time.Second)
-		if !s.Oldest.Equal(tombstone.LatestStamp().Time()) || !slices.Equal(s.Missing, []kv.NodeID{away}) ||
+		if !s.Oldest.Equal(tombstone.LatestStamp().Time()) || !slices.Equal(s.Missing, []kv.NodeID{absent}) ||
 			s.Rounds != 0 || s.Refused != uint64(3*owned) {
 			t.Errorf("one away: %+v", s)
 		}
 		if blocked := time.Since(s.BlockedSince); blocked > 3*time.Minute || blocked < 2*time.Minute {
 			t.Errorf("blocked for %v after an outage of three minutes", blocked)
 		}
-		delete(c.cut, away)
+		delete(c.unreachable, absent)
 		s = run(time.Second)
 		if !s.BlockedSince.IsZero() {
 			t.Errorf("still blocked since %v", s.BlockedSince)
 		}
-		if !s.Oldest.IsZero() || len(s.Missing) > 0 || s.Reaped != uint64(owned) || c.left() != 3*(partitions-owned) {
-			t.Errorf("all there: %+v, %d left", s, c.left())
+		if !s.Oldest.IsZero() || len(s.Missing) > 0 || s.Reaped != uint64(owned) || c.countRecords() != 3*(partitions-owned) {
+			t.Errorf("all there: %+v, %d left", s, c.countRecords())
 		}
 	})
 }
@@ -342,12 +342,12 @@ func TestRun(t *testing.T) {
 func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
-		r, h := c.reaper(1)
+		r, h := c.newReaper(1)
 		r.Now = time.Now
 		key := keysOf(h.view, 1, 1)[0]
 		looks := make([]int, 0, 12)
 		for range 12 { // one cycle per minute; each run stops before the next cycle starts
-			c.hold(1, recordOf(draft{deletes: true, written: time.Now()}), key)
+			c.putAll(1, recordOf(siblingSpec{deletes: true, written: time.Now()}), key)
 			before := h.scans
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute-time.Millisecond)
 			r.Run(ctx)
@@ -361,12 +361,12 @@ func TestRunLeavesWrittenPartitionsAlone(t *testing.T) {
 }
 
 // Scans are rate-limited, so that a large store causes no more load than a small one.
-func TestPace(t *testing.T) {
+func TestThrottle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
-		r, h := c.reaper(1)
+		r, h := c.newReaper(1)
 		r.Rate = 100
-		c.hold(1, older, keysOf(h.view, 1, 500)...)
+		c.putAll(1, older, keysOf(h.view, 1, 500)...)
 		begun := time.Now()
 		if _, err := r.Reap(t.Context(), 1); err != nil {
 			t.Error(err)

@@ -21,12 +21,12 @@ type round struct {
 func newRound(self kv.NodeID, v ring.View, starts uint64, partition uint16, number uint64, items []Item) *round {
 	return &round{
 		Request: Request{View: v.Digest(), Starts: starts, Partition: partition, Number: number, Items: items},
-		members: members(self, v),
+		members: listMembers(self, v),
 	}
 }
 
 // listMembers returns the members of all active layouts: self first, then the others by ID.
-func members(self kv.NodeID, v ring.View) []kv.NodeID {
+func listMembers(self kv.NodeID, v ring.View) []kv.NodeID {
 	list := []kv.NodeID{self}
 	for _, m := range v.Members() {
 		if m.ID != self {
@@ -38,7 +38,7 @@ func members(self kv.NodeID, v ring.View) []kv.NodeID {
 
 // nextMember returns the next member to ask. It returns false if all members have replied or no items are
 // left.
-func (r *round) next() (kv.NodeID, bool) {
+func (r *round) nextMember() (kv.NodeID, bool) {
 	if r.asked == len(r.members) || len(r.Items) == 0 {
 		return 0, false
 	}
@@ -48,7 +48,7 @@ func (r *round) next() (kv.NodeID, bool) {
 // handleReply processes the reply of the member that nextMember returned. It drops the items that the member
 // did not confirm, and the counter totals that it still increments. Earlier confirmations stay valid, because
 // they covered a superset.
-func (r *round) take(reply Reply) error {
+func (r *round) handleReply(reply Reply) error {
 	if reply.Refusal != 0 {
 		return &RefusedError{Reason: reply.Refusal, Number: reply.Number}
 	}
@@ -57,7 +57,7 @@ func (r *round) take(reply Reply) error {
 	}
 	left := make([]Item, 0, len(r.Items))
 	for i, it := range r.Items {
-		if it, ok := it.without(reply.Continued); ok && reply.Done[i] {
+		if it, ok := it.withoutTotals(reply.ActiveActors); ok && reply.Done[i] {
 			left = append(left, it)
 		}
 	}
@@ -67,7 +67,7 @@ func (r *round) take(reply Reply) error {
 }
 
 // isConfirmed reports whether all members have confirmed at least one item.
-func (r *round) confirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
+func (r *round) isConfirmed() bool { return r.asked == len(r.members) && len(r.Items) > 0 }
 
 // RefusedError reports that a member refused to take part in a round.
 type RefusedError struct {

@@ -43,43 +43,43 @@ func (u Rules) withDefaults() Rules {
 
 // subject is a record and the context that [Rules] need to evaluate it.
 type subject struct {
-	key    kv.Key
-	record kv.Record
-	own    kv.Record // the key's own record, if record is a collection item
-	latest bool      // the bucket uses last write wins
+	key           kv.Key
+	record        kv.Record
+	own           kv.Record // the key's own record, if record is a collection item
+	lastWriteWins bool      // the bucket uses last write wins
 }
 
 // evaluate returns an Item that says what may be removed from a record at now and what the members must
 // confirm. The caller fills in the record's digest. ok is false if nothing may be removed.
-func (u Rules) judge(s subject, now time.Time) (it Item, ok bool) {
-	it = Item{Key: s.key, Counted: counted(s.record)}
+func (u Rules) evaluate(s subject, now time.Time) (it Item, ok bool) {
+	it = Item{Key: s.key, IsCounter: isCounter(s.record)}
 	if s.record.Absent() || len(s.record.Pending()) > 0 {
 		return it, false
 	}
 	if s.key.Kind == kv.ItemReceipt {
-		return u.receipt(it, s.record, now)
+		return u.evaluateReceipt(it, s.record, now)
 	}
-	l := u.life(s, now)
-	p, at, due, ends := l.whole()
-	if ok = ends && !at.After(now); ok {
+	l := u.lifetimeOf(s, now)
+	p, at, due, removable := l.planRemoval()
+	if ok = removable && !at.After(now); ok {
 		it.Reaping, it.Due = p, due
 	} else {
-		it.Drop, it.Due = l.over(now)
-		if fold, until := l.fold(it.Reaping, now); fold.Fold || len(fold.Totals) > 0 {
-			it.Reaping, it.Due = fold, later(it.Due, until)
+		it.Drop, it.Due = l.expiredSiblings(now)
+		if fold, until := l.planFold(it.Reaping, now); fold.Fold || len(fold.Totals) > 0 {
+			it.Reaping, it.Due = fold, laterOf(it.Due, until)
 		}
 		ok = len(it.Drop) > 0 || it.Fold || len(it.Totals) > 0
 	}
-	if ok && s.key.Kind != 0 && l.restsOnOwn(it.Reaping) {
-		it.Own = digest(s.key.Own(), s.own)
+	if ok && s.key.Kind != 0 && l.dependsOnOwn(it.Reaping) {
+		it.OwnDigest = digestOf(s.key.Own(), s.own)
 	}
 	return it, ok
 }
 
 // evaluateReceipt evaluates the receipt of an increment, which may be removed once retries with its write ID
 // are rejected.
-func (u Rules) receipt(it Item, r kv.Record, now time.Time) (Item, bool) {
-	it.Due = u.refused(it.Key)
+func (u Rules) evaluateReceipt(it Item, r kv.Record, now time.Time) (Item, bool) {
+	it.Due = u.idRejectedAt(it.Key)
 	for _, v := range r.Live {
 		it.Drop = append(it.Drop, v.Dot)
 	}
@@ -87,7 +87,7 @@ func (u Rules) receipt(it Item, r kv.Record, now time.Time) (Item, bool) {
 }
 
 // idRejectedAt returns the time from which all nodes reject the write ID of a receipt.
-func (u Rules) refused(receipt kv.Key) time.Time {
+func (u Rules) idRejectedAt(receipt kv.Key) time.Time {
 	_, id, ok := receipt.Received()
 	if !ok {
 		return time.Time{}
@@ -96,41 +96,41 @@ func (u Rules) refused(receipt kv.Key) time.Time {
 }
 
 // isCounter reports whether r has been incremented, so that receipts for it may exist.
-func counted(r kv.Record) bool {
+func isCounter(r kv.Record) bool {
 	return r.Notes != nil && len(r.Notes.Base)+len(r.Notes.Void) > 0 ||
 		slices.ContainsFunc(r.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTotal })
 }
 
 // nextDue returns the earliest time at which the record may need a round, assuming that neither it nor the
 // key's own record changes. It returns zero if that never happens.
-func (u Rules) next(s subject, now time.Time) (first time.Time) {
+func (u Rules) nextDue(s subject, now time.Time) (first time.Time) {
 	if s.key.Kind == kv.ItemReceipt {
-		return u.refused(s.key)
+		return u.idRejectedAt(s.key)
 	}
-	l := u.life(s, now)
-	if _, at, _, ends := l.whole(); ends {
+	l := u.lifetimeOf(s, now)
+	if _, at, _, removable := l.planRemoval(); removable {
 		first = at
 	}
 	for i := range l.Live {
 		v := &l.Live[i].Value
-		first = earlier(first, l.end(v))
-		if l.ends != 0 && v.Stamp < kv.Instant(l.ends) {
-			first = earlier(first, time.UnixMilli(l.ends).Add(u.Skew))
+		first = earlierOf(first, l.expiresAt(v))
+		if l.keyExpiry != 0 && v.Stamp < kv.Instant(l.keyExpiry) {
+			first = earlierOf(first, time.UnixMilli(l.keyExpiry).Add(u.Skew))
 		}
 	}
-	if len(l.Clock) >= u.FoldEntries || len(l.totals()) > 0 {
-		first = earlier(first, l.LatestStamp().Time().Add(u.FoldQuiet))
+	if len(l.Clock) >= u.FoldEntries || len(l.foldableTotals()) > 0 {
+		first = earlierOf(first, l.LatestStamp().Time().Add(u.FoldQuiet))
 	}
 	return first
 }
 
-func later(a, b time.Time) time.Time {
+func laterOf(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
 	}
 	return b
 }
 
-func oneWrite(v, w kv.Version) bool {
+func isSameWrite(v, w kv.Version) bool {
 	return v.Dot == w.Dot || !v.Value.WriteID.IsZero() && v.Value.WriteID == w.Value.WriteID
 }

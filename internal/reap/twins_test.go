@@ -32,15 +32,15 @@ var twinFlaws = []flaw{
 
 // twins holds the extra state of a model run with collection items.
 type twins struct {
-	keys  []kv.Key // the key itself, two items, and every receipt created so far
-	deeds []deed
+	keys []kv.Key // the key itself, two items, and every receipt created so far
+	ops  []clientOp
 	// expires is set if the key can expire in this run. Each operation must then see all earlier ones, as it
 	// would with quorums: it first reads from all members or, if writesAll is set, writes to all of them.
-	ends, tells bool
+	expires, writesAll bool
 	// mostlyAdds is set if the run consists mostly of increments and restarts.
-	adding bool
+	mostlyAdds bool
 	// noItems is set if the key has no collection items.
-	alone bool
+	noItems bool
 }
 
 type operation int
@@ -54,11 +54,11 @@ const (
 )
 
 // clientOp is a client operation, which may be attempted several times.
-type deed struct {
+type clientOp struct {
 	op     operation
 	key    kv.Key
 	val    int64
-	ends   int64 // expiry in Unix milliseconds; 0 means never
+	expiry int64 // expiry in Unix milliseconds; 0 means never
 	id     kv.WriteID
 	issued kv.HLC
 }
@@ -68,44 +68,44 @@ func newTwins(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	m := newModel(t, seed, f, views)
 	own := modelKey(0)
 	m.twins = &twins{
-		keys: []kv.Key{own, own.Of(kv.ItemSet, "x"), own.Of(kv.ItemHash, "y")},
-		ends: m.one(2), tells: m.one(2), adding: m.one(2), alone: m.one(3),
+		keys:    []kv.Key{own, own.Of(kv.ItemSet, "x"), own.Of(kv.ItemHash, "y")},
+		expires: m.oneIn(2), writesAll: m.oneIn(2), mostlyAdds: m.oneIn(2), noItems: m.oneIn(3),
 	}
 	return m
 }
 
 // nextStamp returns a timestamp that is unique to the member and later than any that it has seen.
-func (n *modelNode) stamp() kv.HLC {
-	n.latest = max(n.latest+16, instant(n.clock()))&^15 | kv.HLC(n.id)
+func (n *modelNode) nextStamp() kv.HLC {
+	n.latest = max(n.latest+16, toHLC(n.clock()))&^15 | kv.HLC(n.id)
 	return n.latest
 }
 
 // afterMerge advances the member's clock, applies a merged receipt to its counter, and compares the twins.
-func (n *modelNode) heard(key kv.Key) {
-	at := n.places[kv.Slot{Key: key}]
+func (n *modelNode) afterMerge(key kv.Key) {
+	at := n.slots[kv.Slot{Key: key}]
 	n.latest = max(n.latest, at.record.LatestStamp(), at.twin.LatestStamp())
 	if of, _, ok := key.Received(); ok {
-		to := n.places[kv.Slot{Key: of}]
+		to := n.slots[kv.Slot{Key: of}]
 		to.record, to.twin = to.record.Honour(at.record), to.twin.Honour(at.twin)
-		n.places[kv.Slot{Key: of}] = to
+		n.slots[kv.Slot{Key: of}] = to
 		key = of
 	}
 	n.compareTwins(key)
 }
 
 // readResult is what a client sees when it reads a record.
-type shown struct {
+type readResult struct {
 	n   kv.Number
 	ok  bool
 	end int64
 }
 
-func show(r, own kv.Record, now kv.HLC) shown {
+func readRecord(r, own kv.Record, now kv.HLC) readResult {
 	n, ok, err := r.Number(own.Over(now))
 	if err != nil {
-		return shown{end: -1}
+		return readResult{end: -1}
 	}
-	s := shown{n: n, ok: ok}
+	s := readResult{n: n, ok: ok}
 	if end := own.End(); ok && end != 0 && kv.Instant(end) > now {
 		s.end = end
 	}
@@ -113,9 +113,9 @@ func show(r, own kv.Record, now kv.HLC) shown {
 }
 
 func (n *modelNode) compareTwins(key kv.Key) {
-	now := max(n.latest, instant(n.clock()))
-	r, own := n.places[kv.Slot{Key: key}], n.places[kv.Slot{Key: key.Own()}]
-	if got, want := show(r.record, own.record, now), show(r.twin, own.twin, now); got != want {
+	now := max(n.latest, toHLC(n.clock()))
+	r, own := n.slots[kv.Slot{Key: key}], n.slots[kv.Slot{Key: key.Own()}]
+	if got, want := readRecord(r.record, own.record, now), readRecord(r.twin, own.twin, now); got != want {
 		n.failf("%d shows %+v of %v, and %+v if nothing is reaped", n.id, got, key, want)
 	}
 }
@@ -127,7 +127,7 @@ func (n *modelNode) compareAll() {
 }
 
 // readFromAll merges the current records of all other members into this one.
-func (n *modelNode) see() {
+func (n *modelNode) readFromAll() {
 	for _, o := range n.nodes {
 		n.number = max(n.number, o.number)
 	}
@@ -135,80 +135,80 @@ func (n *modelNode) see() {
 		for _, key := range n.twins.keys {
 			if o != n {
 				o.number = n.number
-				n.merge(kv.Slot{Key: key}, o.places[kv.Slot{Key: key}])
+				n.merge(kv.Slot{Key: key}, o.slots[kv.Slot{Key: key}])
 			}
 		}
 	}
 }
 
 // writeToAll merges this member's record in a slot into all other members immediately.
-func (n *modelNode) tell(slot kv.Slot) {
+func (n *modelNode) writeToAll(slot kv.Slot) {
 	for _, o := range n.nodes {
 		n.number = max(n.number, o.number)
 	}
 	for _, o := range n.nodes {
 		if o != n {
 			o.number = n.number
-			o.merge(slot, n.places[slot])
+			o.merge(slot, n.slots[slot])
 		}
 	}
 }
 
 // attemptOp makes one attempt of a client operation. again is set for a retry.
-func (n *modelNode) attempt(d deed, again bool) {
+func (n *modelNode) attemptOp(d clientOp, again bool) {
 	if again && (d.id.IsZero() || n.clock().Sub(d.id.Issued()) > idWindow) {
 		return
 	}
-	if n.twins.ends && !n.twins.tells {
-		n.see()
+	if n.twins.expires && !n.twins.writesAll {
+		n.readFromAll()
 	}
 	if d.op != opRemoveAll {
-		n.apply(d, again)
+		n.applyOp(d, again)
 		return
 	}
 	for _, i := range []int{1, 2, 0} { // each existing item, then the key's own record
 		d.key = n.twins.keys[i]
-		if i == 0 || show(n.places[kv.Slot{Key: d.key}].twin, kv.Record{}, 0).ok {
-			n.apply(d, again)
+		if i == 0 || readRecord(n.slots[kv.Slot{Key: d.key}].twin, kv.Record{}, 0).ok {
+			n.applyOp(d, again)
 		}
 	}
 }
 
 // applyOp applies an operation to a record and its twin, using the same dots for both.
-func (n *modelNode) apply(d deed, again bool) {
+func (n *modelNode) applyOp(d clientOp, again bool) {
 	slot, own := kv.Slot{Key: d.key}, kv.Slot{Key: d.key.Own()}
 	receipt := kv.Slot{Key: d.key.Receipt(d.id)}
-	at, slip := n.places[slot], n.places[receipt]
-	known := len(at.record.Attempts(d.id)) > 0 || !slip.record.Absent()
-	if twin := len(at.twin.Attempts(d.id)) > 0 || !slip.twin.Absent(); known != twin {
+	at, receiptCopy := n.slots[slot], n.slots[receipt]
+	known := len(at.record.Attempts(d.id)) > 0 || !receiptCopy.record.Absent()
+	if twin := len(at.twin.Attempts(d.id)) > 0 || !receiptCopy.twin.Absent(); known != twin {
 		n.failf("%d knows of an attempt at %v: %v, and %v if nothing is reaped", n.id, d.id, known, twin)
 	}
 	if known || !d.id.IsZero() && d.id.Compare(at.record.IDFloor) <= 0 {
 		return
 	}
-	stamp, minted := n.stamp(), n.minted
+	stamp, minted := n.nextStamp(), n.minted
 	at.twin.Mine = at.record.Mine
-	for _, world := range []struct{ r, slip, own *kv.Record }{
-		{&at.record, &slip.record, new(n.places[own].record)}, {&at.twin, &slip.twin, new(n.places[own].twin)},
+	for _, world := range []struct{ r, receiptCopy, own *kv.Record }{
+		{&at.record, &receiptCopy.record, new(n.slots[own].record)}, {&at.twin, &receiptCopy.twin, new(n.slots[own].twin)},
 	} {
 		n.minted = minted
-		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.mint}
-		d.do(world.r, world.slip, *world.own, by, again)
+		by := kv.Author{N: 1, Stamp: stamp, Session: n.session, Mint: n.newActor}
+		d.applyTo(world.r, world.receiptCopy, *world.own, by, again)
 	}
 	n.logf("%d does %+v: %+v, or %+v", n.id, d, at.record, at.twin)
-	n.places[slot] = at
-	n.spread(slot)
+	n.slots[slot] = at
+	n.replicate(slot)
 	if d.op == opAdd && !d.id.IsZero() {
-		n.places[receipt] = slip
+		n.slots[receipt] = receiptCopy
 		if !slices.Contains(n.twins.keys, receipt.Key) {
 			n.twins.keys = append(n.twins.keys, receipt.Key)
 		}
-		n.spread(receipt)
+		n.replicate(receipt)
 	}
 	n.compareTwins(d.key)
 }
 
-func (d deed) do(r, slip *kv.Record, own kv.Record, by kv.Author, again bool) {
+func (d clientOp) applyTo(r, receiptCopy *kv.Record, own kv.Record, by kv.Author, again bool) {
 	old := *r
 	if d.key.Kind == 0 {
 		old = old.Conclude(by.Stamp)
@@ -220,15 +220,15 @@ func (d deed) do(r, slip *kv.Record, own kv.Record, by kv.Author, again bool) {
 	case opAdd:
 		next, dot, err := old.Add(kv.Number{Whole: d.val}, by)
 		if err == nil {
-			*r, *slip = next, slip.Receive(kv.Increment{Dot: dot, Amount: kv.Number{Whole: d.val}}, by)
+			*r, *receiptCopy = next, receiptCopy.Receive(kv.Increment{Dot: dot, Amount: kv.Number{Whole: d.val}}, by)
 		}
 		return
 	case opExpire:
-		*r, _ = old.Expire(d.ends, by)
+		*r, _ = old.Expire(d.expiry, by)
 		return
 	case opRemove, opRemoveAll:
 	case opSet:
-		s.Kind, s.Inline, s.Expires = kv.KindValue, strconv.AppendInt(nil, d.val, 10), d.ends
+		s.Kind, s.Inline, s.Expires = kv.KindValue, strconv.AppendInt(nil, d.val, 10), d.expiry
 		s.Length, s.Checksum = uint64(len(s.Inline)), kv.Checksum(s.Inline)
 	}
 	old = old.Replace(func(v kv.Version) bool { return !again || v.Value.Stamp <= d.issued })
@@ -236,9 +236,9 @@ func (d deed) do(r, slip *kv.Record, own kv.Record, by kv.Author, again bool) {
 }
 
 // replicate sends the member's record to the other members, or at random to fallback nodes.
-func (n *modelNode) spread(own kv.Slot) {
-	if n.twins.ends && n.twins.tells {
-		n.tell(own)
+func (n *modelNode) replicate(own kv.Slot) {
+	if n.twins.expires && n.twins.writesAll {
+		n.writeToAll(own)
 		return
 	}
 	for _, to := range n.nodes {
@@ -246,32 +246,32 @@ func (n *modelNode) spread(own kv.Slot) {
 		if to == n {
 			continue
 		}
-		if n.one(5) {
+		if n.oneIn(5) {
 			slot.Target = to.id
-			to = n.node()
+			to = n.randomNode()
 		}
-		n.offer(to, slot)
+		n.offerRecord(to, slot)
 	}
 }
 
 // randomOp generates a random client operation.
-func (n *modelNode) plan() deed {
+func (n *modelNode) randomOp() clientOp {
 	w := n.twins
-	d := deed{key: w.keys[n.rng.IntN(3)], val: 1 << n.rng.IntN(8), issued: n.stamp()}
+	d := clientOp{key: w.keys[n.rng.IntN(3)], val: 1 << n.rng.IntN(8), issued: n.nextStamp()}
 	if n.retries > 0 {
 		d.id = kv.NewWriteID(n.clock(), n.rng.Uint64)
 	}
-	if w.alone {
+	if w.noItems {
 		d.key = w.keys[0]
 	}
 	soon := n.clock().Add(time.Duration(1+n.rng.IntN(12)) * time.Second).UnixMilli()
 	switch p := n.rng.IntN(20); {
-	case p < 6 || w.adding && p < 16:
+	case p < 6 || w.mostlyAdds && p < 16:
 		d.op = opAdd
 	case p < 10:
 		d.op = opSet
-		if w.ends && d.key.Kind == 0 {
-			d.ends = soon
+		if w.expires && d.key.Kind == 0 {
+			d.expiry = soon
 		}
 	case p < 13:
 		d.op = opRemove
@@ -279,71 +279,71 @@ func (n *modelNode) plan() deed {
 		d.op = opRemoveAll
 	default:
 		d.op, d.key = opExpire, w.keys[0]
-		if w.ends && !n.one(3) {
-			d.ends = soon
+		if w.expires && !n.oneIn(3) {
+			d.expiry = soon
 		}
 	}
-	w.deeds = append(w.deeds, d)
+	w.ops = append(w.ops, d)
 	return d
 }
 
 func (m *model) stepTwins() {
-	n, key := m.node(), m.twins.keys[m.rng.IntN(len(m.twins.keys))]
+	n, key := m.randomNode(), m.twins.keys[m.rng.IntN(len(m.twins.keys))]
 	m.steps++
 	switch p := m.rng.IntN(100); {
 	case p < 45:
-		m.deliver()
+		m.deliverOne()
 	case p < 57:
-		d := n.plan()
-		n.attempt(d, false)
-		if m.one(2) {
-			m.node().attempt(d, true)
+		d := n.randomOp()
+		n.attemptOp(d, false)
+		if m.oneIn(2) {
+			m.randomNode().attemptOp(d, true)
 		}
 	case p < 61:
-		if deeds := m.twins.deeds; len(deeds) > 0 {
-			n.attempt(deeds[len(deeds)-1-m.rng.IntN(min(4, len(deeds)))], true)
+		if deeds := m.twins.ops; len(deeds) > 0 {
+			n.attemptOp(deeds[len(deeds)-1-m.rng.IntN(min(4, len(deeds)))], true)
 		}
 	case p < 64:
-		n.pull(m.node(), key)
+		n.pullRecord(m.randomNode(), key)
 	case p < 66:
-		n.replay(key)
+		n.replayHint(key)
 	case p < 70:
-		n.offer(m.node(), kv.Slot{Key: key})
+		n.offerRecord(m.randomNode(), kv.Slot{Key: key})
 	case p < 75:
-		m.meet(key)
+		m.convergeKey(key)
 	case p < 79:
-		m.calm(n)
+		m.runQuietPeriod(n)
 	case p < 85:
-		n.begin(n.itemsOfTwins())
-	case p < 87 || p < 91 && m.twins.adding:
+		n.startRound(n.itemsOfTwins())
+	case p < 87 || p < 91 && m.twins.mostlyAdds:
 		n.restart()
 	default:
-		m.now = m.now.Add(time.Duration(m.rng.Int64N(int64(m.haste))))
+		m.now = m.now.Add(time.Duration(m.rng.Int64N(int64(m.maxTimeStep))))
 	}
 }
 
 // runQuietPeriod simulates a period with few writes: most records converge (sometimes all except receipts),
 // time passes, and a round may complete.
-func (m *model) calm(n *modelNode) {
+func (m *model) runQuietPeriod(n *modelNode) {
 	keys, skipped := m.twins.keys, m.rng.IntN(6)
-	if m.one(3) {
+	if m.oneIn(3) {
 		keys = keys[:3]
 	}
 	for i, key := range keys {
 		if i != skipped {
-			m.meet(key)
+			m.convergeKey(key)
 		}
 	}
-	if m.one(2) {
+	if m.oneIn(2) {
 		for _, n := range m.nodes {
 			n.restart()
 		}
 	}
 	m.now = m.now.Add(time.Duration(m.rng.IntN(20)) * time.Second)
-	n.begin(n.itemsOfTwins())
+	n.startRound(n.itemsOfTwins())
 	for range 32 {
-		if m.deliver(); m.one(20) {
-			m.node().attempt(n.plan(), false)
+		if m.deliverOne(); m.oneIn(20) {
+			m.randomNode().attemptOp(n.randomOp(), false)
 		}
 	}
 }
@@ -355,12 +355,12 @@ func (n *modelNode) itemsOfTwins() (items []Item) {
 		now = now.Add(modelRules.Skew)
 	}
 	for _, key := range n.twins.keys {
-		s := subject{key: key, record: n.places[kv.Slot{Key: key}].record, own: n.places[kv.Slot{Key: key.Own()}].record, latest: true}
-		want := digest(key, s.record)
+		s := subject{key: key, record: n.slots[kv.Slot{Key: key}].record, own: n.slots[kv.Slot{Key: key.Own()}].record, lastWriteWins: true}
+		want := digestOf(key, s.record)
 		if n.flaw == flawValueEnd && key.Kind == 0 {
 			s.record.Set = s.record.Without(func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd })
 		}
-		it, ok := modelRules.judge(s, now)
+		it, ok := modelRules.evaluate(s, now)
 		if !ok {
 			continue
 		}
@@ -368,13 +368,13 @@ func (n *modelNode) itemsOfTwins() (items []Item) {
 			it.Due = time.Time{}
 		}
 		if n.flaw == flawByAge && key.Kind == kv.ItemReceipt {
-			at := n.places[kv.Slot{Key: key}]
+			at := n.slots[kv.Slot{Key: key}]
 			at.record = kv.Record{}
-			n.places[kv.Slot{Key: key}] = at
+			n.slots[kv.Slot{Key: key}] = at
 			continue
 		}
 		if it.Digest = want; n.flaw == flawAnyEnd {
-			it.Own = 0
+			it.OwnDigest = 0
 		}
 		if n.flaw == flawNoCut {
 			it.Cut = 0
@@ -388,7 +388,7 @@ func (tx *modelTx) HasItems(_ uint16, key kv.Key, kind kv.ItemKind, prefix strin
 	if tx.flaw == flawFoldEarly && prefix != "" || tx.flaw == flawOwnFirst && prefix == "" {
 		return false, nil
 	}
-	for slot, at := range tx.places {
+	for slot, at := range tx.slots {
 		if k := slot.Key; k.Own() == key && k.Kind == kind && strings.HasPrefix(k.Item, prefix) && !at.record.Absent() {
 			return true, nil
 		}
@@ -408,13 +408,13 @@ func (m *model) finishTwins() {
 	last := m.nodes[0]
 	for range 2 {
 		for _, key := range m.twins.keys {
-			m.meet(key)
+			m.convergeKey(key)
 		}
 	}
-	last.see()
+	last.readFromAll()
 	for _, n := range m.nodes {
 		for _, key := range m.twins.keys {
-			if _, err := kv.DecodeRecord(kv.AppendRecord(nil, n.places[kv.Slot{Key: key}].record)); err != nil {
+			if _, err := kv.DecodeRecord(kv.AppendRecord(nil, n.slots[kv.Slot{Key: key}].record)); err != nil {
 				m.failf("%v: %v", key, err)
 			}
 		}
@@ -427,13 +427,13 @@ func runTwins(t *testing.T, seed uint64, f flaw, views []ring.View, trace bool) 
 	t.Helper()
 	m := newTwins(t, seed, f, views)
 	m.trace = trace
-	for i := 0; i < modelSteps && m.wrong == ""; i++ {
+	for i := 0; i < modelSteps && m.violation == ""; i++ {
 		m.stepTwins()
 	}
-	for i := 0; i < modelSteps && len(m.flight) > 0 && m.wrong == ""; i++ {
-		m.deliver()
+	for i := 0; i < modelSteps && len(m.inFlight) > 0 && m.violation == ""; i++ {
+		m.deliverOne()
 	}
-	if m.wrong == "" {
+	if m.violation == "" {
 		m.finishTwins()
 	}
 	return m
@@ -447,9 +447,9 @@ func TestTwins(t *testing.T) {
 	most := (*runs + 9) / 10
 	for seed := *firstSeed; seed < *firstSeed+uint64(most); seed++ {
 		m := runTwins(t, seed, flawNone, views, false)
-		if m.wrong != "" {
+		if m.violation != "" {
 			runTwins(t, seed, flawNone, views, true)
-			t.Fatalf("-model.seed=%d: %s", seed, m.wrong)
+			t.Fatalf("-model.seed=%d: %s", seed, m.violation)
 		}
 		reaped, folded, resent = reaped+m.reaped, folded+m.folded+m.expired, resent+m.resent
 	}

@@ -15,77 +15,77 @@ import (
 )
 
 // eventSet is a bit set of the events of one key.
-type set uint64
+type eventSet uint64
 
-func (s set) has(e int) bool { return s>>e&1 == 1 }
+func (s eventSet) has(e int) bool { return s>>e&1 == 1 }
 
 // event is one attempt of a write.
 type event struct {
 	write   int
 	dot     vclock.Dot
-	seen    set // events that the writing client had seen
+	seen    eventSet // events that the writing client had seen
 	expires time.Time
 }
 
 // clientWrite is a write that may be attempted several times.
-type intention struct {
+type clientWrite struct {
 	key     int
 	sibling kv.Sibling
-	seen    reading
+	seen    readContext
 	issued  time.Time
 	ttl     time.Duration
 }
 
 // readContext is the causal context of a client's read, both as a vector clock and as an exact set of events.
-type reading struct {
+type readContext struct {
 	clock vclock.Clock
-	seen  set
+	seen  eventSet
 }
 
 // slotState is a member's copy of a key, regular or fallback.
-type place struct {
+type slotState struct {
 	record kv.Record
-	known  set       // all events that this copy has ever seen
+	known  eventSet  // all events that this copy has ever seen
 	twin   kv.Record // the record as it would be without garbage collection; see [twins]
 }
 
 type modelNode struct {
 	*model
 
-	id      kv.NodeID
-	ahead   time.Duration // offset of the node's clock
-	places  map[kv.Slot]place
-	number  uint64
-	session uint64
-	latest  kv.HLC // highest timestamp seen; used only by the twin model
-	member  *Member
-	rounds  []*round // rounds started since the last restart
+	id          kv.NodeID
+	clockOffset time.Duration // offset of the node's clock
+	slots       map[kv.Slot]slotState
+	number      uint64
+	session     uint64
+	latest      kv.HLC // highest timestamp seen; used only by the twin model
+	member      *Member
+	rounds      []*round // rounds started since the last restart
 }
 
 type model struct {
-	t      *testing.T
-	seed   uint64
-	flaw   flaw
-	rng    *rand.Rand
-	now    time.Time
-	view   ring.View
-	nodes  []*modelNode
-	events [modelKeys][]event
-	writes []intention
-	reads  [modelKeys][]reading
-	flight []func()
-	minted uint64
-	trace  bool
-	twins  *twins // nil if the keys have no collection items
+	t        *testing.T
+	seed     uint64
+	flaw     flaw
+	rng      *rand.Rand
+	now      time.Time
+	view     ring.View
+	nodes    []*modelNode
+	events   [modelKeys][]event
+	writes   []clientWrite
+	reads    [modelKeys][]readContext
+	inFlight []func()
+	minted   uint64
+	trace    bool
+	twins    *twins // nil if the keys have no collection items
 
 	// The following fields are the random parameters of the run and its progress.
-	retries int           // percentage of steps that retry a write; 0 means that writes have no IDs
-	haste   time.Duration // largest amount by which one step advances the clock
-	busy    int           // number of steps during which clients write
-	steps   int           // number of steps so far
+	retries     int           // percentage of steps that retry a write; 0 means that writes have no IDs
+	maxTimeStep time.Duration // largest amount by which one step advances the clock
+	writeSteps  int           // number of steps during which clients write
+	steps       int           // number of steps so far
 
 	reaped, folded, expired, resent int
-	wrong                           string
+	violation                       string
 }
 
 func modelKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: string(rune('a' + k))} }
@@ -114,14 +114,14 @@ func newModel(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	t.Helper()
 	rng := rand.New(rand.NewPCG(seed, 4))
 	m := &model{t: t, seed: seed, flaw: f, rng: rng, now: time.UnixMilli(1_000_000), view: views[rng.IntN(len(views))]}
-	if m.one(2) {
+	if m.oneIn(2) {
 		m.retries = 4
 	}
-	m.busy = []int{50, modelSteps}[rng.IntN(2)]
-	m.haste = []time.Duration{time.Second, 8 * time.Second}[rng.IntN(2)]
+	m.writeSteps = []int{50, modelSteps}[rng.IntN(2)]
+	m.maxTimeStep = []time.Duration{time.Second, 8 * time.Second}[rng.IntN(2)]
 	for i := range m.view.Active()[0].Members() {
-		n := &modelNode{model: m, id: kv.NodeID(i + 1), places: make(map[kv.Slot]place)}
-		n.ahead = time.Duration(rng.Int64N(int64(maxAhead)))
+		n := &modelNode{model: m, id: kv.NodeID(i + 1), slots: make(map[kv.Slot]slotState)}
+		n.clockOffset = time.Duration(rng.Int64N(int64(maxAhead)))
 		n.member = NewMember(n, n, n.clock)
 		n.restart()
 		m.nodes = append(m.nodes, n)
@@ -129,21 +129,21 @@ func newModel(t *testing.T, seed uint64, f flaw, views []ring.View) *model {
 	return m
 }
 
-func (n *modelNode) clock() time.Time { return n.now.Add(n.ahead) }
+func (n *modelNode) clock() time.Time { return n.now.Add(n.clockOffset) }
 
 func (n *modelNode) restart() {
 	n.minted++
 	n.session, n.rounds = n.minted, nil
 }
 
-func (m *model) mint() vclock.Actor {
+func (m *model) newActor() vclock.Actor {
 	m.minted++
 	return vclock.Actor(m.minted * 0x9e3779b97f4a7c15)
 }
 
-func (m *model) one(n int) bool { return m.rng.IntN(n) == 0 }
+func (m *model) oneIn(n int) bool { return m.rng.IntN(n) == 0 }
 
-func (m *model) node() *modelNode { return m.nodes[m.rng.IntN(len(m.nodes))] }
+func (m *model) randomNode() *modelNode { return m.nodes[m.rng.IntN(len(m.nodes))] }
 
 func (m *model) logf(format string, args ...any) {
 	if m.trace {
@@ -152,60 +152,60 @@ func (m *model) logf(format string, args ...any) {
 }
 
 // send queues a message handler, which may later run once, several times or never.
-func (m *model) send(do func()) { m.flight = append(m.flight, do) }
+func (m *model) send(do func()) { m.inFlight = append(m.inFlight, do) }
 
-func (m *model) deliver() {
-	if len(m.flight) == 0 {
+func (m *model) deliverOne() {
+	if len(m.inFlight) == 0 {
 		return
 	}
-	i := m.rng.IntN(len(m.flight))
-	if !m.one(4) { // most messages arrive quickly, and a few very late
-		i = max(i, len(m.flight)-1-m.rng.IntN(3))
+	i := m.rng.IntN(len(m.inFlight))
+	if !m.oneIn(4) { // most messages arrive quickly, and a few very late
+		i = max(i, len(m.inFlight)-1-m.rng.IntN(3))
 	}
-	do := m.flight[i]
-	if !m.one(4) { // otherwise the message stays queued and is delivered again
-		m.flight = slices.Delete(m.flight, i, i+1)
+	do := m.inFlight[i]
+	if !m.oneIn(4) { // otherwise the message stays queued and is delivered again
+		m.inFlight = slices.Delete(m.inFlight, i, i+1)
 	}
-	if !m.one(10) {
+	if !m.oneIn(10) {
 		do()
 	}
 }
 
 func (m *model) step() {
-	n, k := m.node(), m.rng.IntN(modelKeys)
+	n, k := m.randomNode(), m.rng.IntN(modelKeys)
 	m.steps++
 	switch p := m.rng.IntN(100); {
 	case p < 55:
-		m.deliver()
-	case p < 60 && m.steps > m.busy:
-		m.deliver()
+		m.deliverOne()
+	case p < 60 && m.steps > m.writeSteps:
+		m.deliverOne()
 	case p < 60:
-		n.write(m.intend(n, k))
+		n.coordinateWrite(m.newWrite(n, k))
 	case p < 60+m.retries:
-		m.retry(n)
+		m.retryWrite(n)
 	case p < 65:
-		at := n.places[ownSlot(k)]
-		m.reads[k] = append(m.reads[k], reading{at.record.Clock, at.known})
+		at := n.slots[ownSlot(k)]
+		m.reads[k] = append(m.reads[k], readContext{at.record.Clock, at.known})
 	case p < 67:
-		n.pull(m.node(), modelKey(k))
+		n.pullRecord(m.randomNode(), modelKey(k))
 	case p < 69:
-		n.replay(modelKey(k))
+		n.replayHint(modelKey(k))
 	case p < 74:
-		n.offer(m.node(), ownSlot(k))
+		n.offerRecord(m.randomNode(), ownSlot(k))
 	case p < 79:
-		m.meet(modelKey(k))
+		m.convergeKey(modelKey(k))
 	case p < 87:
-		n.begin(n.items())
+		n.startRound(n.dueItems())
 	case p < 89:
 		m.logf("%d restarts", n.id)
 		n.restart()
 	default:
-		m.now = m.now.Add(time.Duration(m.rng.Int64N(int64(m.haste))))
+		m.now = m.now.Add(time.Duration(m.rng.Int64N(int64(m.maxTimeStep))))
 	}
 }
 
 // convergeKey replays every hint for a key and merges the key between all members.
-func (m *model) meet(key kv.Key) {
+func (m *model) convergeKey(key kv.Key) {
 	var highest uint64
 	for _, n := range m.nodes {
 		highest = max(highest, n.number)
@@ -216,24 +216,24 @@ func (m *model) meet(key kv.Key) {
 	for _, from := range slices.Concat(m.nodes, m.nodes) {
 		for _, to := range m.nodes {
 			own, hint := kv.Slot{Key: key}, kv.Slot{Target: to.id, Key: key}
-			to.merge(own, from.places[hint])
-			delete(from.places, hint)
-			to.merge(own, from.places[own])
+			to.merge(own, from.slots[hint])
+			delete(from.slots, hint)
+			to.merge(own, from.slots[own])
 		}
 	}
 }
 
 // newWrite creates a client write with a random causal context, and returns its index.
-func (m *model) intend(n *modelNode, k int) int {
-	in := intention{key: k, issued: n.clock(), sibling: kv.Sibling{Kind: kv.KindValue, N: uint8(len(m.nodes))}}
-	switch at := n.places[ownSlot(k)]; m.rng.IntN(4) {
+func (m *model) newWrite(n *modelNode, k int) int {
+	in := clientWrite{key: k, issued: n.clock(), sibling: kv.Sibling{Kind: kv.KindValue, N: uint8(len(m.nodes))}}
+	switch at := n.slots[ownSlot(k)]; m.rng.IntN(4) {
 	case 0:
 	case 1:
 		if old := m.reads[k]; len(old) > 0 {
 			in.seen = old[m.rng.IntN(len(old))]
 		}
 	default:
-		in.seen = reading{at.record.Clock, at.known}
+		in.seen = readContext{at.record.Clock, at.known}
 	}
 	switch m.rng.IntN(10) {
 	case 0, 1, 2, 3:
@@ -249,20 +249,20 @@ func (m *model) intend(n *modelNode, k int) int {
 }
 
 // retryWrite repeats a recent write, with the same write ID, on the member n.
-func (m *model) retry(n *modelNode) {
+func (m *model) retryWrite(n *modelNode) {
 	if len(m.writes) == 0 {
 		return
 	}
 	if w := len(m.writes) - 1 - m.rng.IntN(min(4, len(m.writes))); !m.writes[w].sibling.WriteID.IsZero() {
-		n.write(w)
+		n.coordinateWrite(w)
 	}
 }
 
 // coordinateWrite assigns a dot (version ID) to a write, and sends the record to the other members or at
 // random to fallback nodes.
-func (n *modelNode) write(w int) {
+func (n *modelNode) coordinateWrite(w int) {
 	in := n.writes[w]
-	at := n.places[ownSlot(in.key)]
+	at := n.slots[ownSlot(in.key)]
 	id := in.sibling.WriteID
 	if len(n.events[in.key]) >= 60 || !id.IsZero() &&
 		(len(at.record.Attempts(id)) > 0 || n.clock().Sub(id.Issued()) > idWindow || id.Compare(at.record.IDFloor) <= 0) {
@@ -280,54 +280,54 @@ func (n *modelNode) write(w int) {
 		e.expires = n.clock().Add(in.ttl)
 		s.Expires = e.expires.UnixMilli()
 	}
-	at.record, e.dot = at.record.Put(s, in.seen.clock, n.session, n.mint, time.Time{})
+	at.record, e.dot = at.record.Put(s, in.seen.clock, n.session, n.newActor, time.Time{})
 	at.known |= in.seen.seen | 1<<len(n.events[in.key])
 	n.logf("%d gives write %d of key %d (kind %d, seen %b) as event %d the dot %v",
 		n.id, w, in.key, s.Kind, e.seen, len(n.events[in.key]), e.dot)
 	n.events[in.key] = append(n.events[in.key], e)
-	n.places[ownSlot(in.key)] = at
-	n.check(in.key)
+	n.slots[ownSlot(in.key)] = at
+	n.checkVisible(in.key)
 	for _, to := range n.nodes {
 		slot := ownSlot(in.key)
 		if to == n {
 			continue
 		}
-		if n.one(5) {
+		if n.oneIn(5) {
 			slot.Target = to.id
-			to = n.node()
+			to = n.randomNode()
 		}
-		n.offer(to, slot)
+		n.offerRecord(to, slot)
 	}
 }
 
 // offerRecord sends n's record of the key to a member's regular or fallback slot.
-func (n *modelNode) offer(to *modelNode, slot kv.Slot) {
+func (n *modelNode) offerRecord(to *modelNode, slot kv.Slot) {
 	from := kv.Slot{Key: slot.Key}
 	if to == n && slot.Target == 0 {
 		return
 	}
-	n.hand(from, to, slot, nil)
+	n.sendRecord(from, to, slot, nil)
 }
 
 // sendRecord sends the record in the slot from, together with n's reap number from before the read.
-func (n *modelNode) hand(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
-	number, carried := n.number, n.places[from]
+func (n *modelNode) sendRecord(from kv.Slot, to *modelNode, slot kv.Slot, done func()) {
+	number, carried := n.number, n.slots[from]
 	if n.flaw == flawReadBefore {
-		n.send(func() { n.arrive(from, to, slot, n.number, carried, done) })
+		n.send(func() { n.deliverRecord(from, to, slot, n.number, carried, done) })
 		return
 	}
-	n.send(func() { n.arrive(from, to, slot, number, carried, done) })
+	n.send(func() { n.deliverRecord(from, to, slot, number, carried, done) })
 }
 
 // deliverRecord delivers a record. If the receiver rejects it, the sender learns the higher reap number,
 // rereads the record and resends it.
-func (n *modelNode) arrive(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried place, done func()) {
+func (n *modelNode) deliverRecord(from kv.Slot, to *modelNode, slot kv.Slot, number uint64, carried slotState, done func()) {
 	if number < to.number && n.flaw != flawTaken {
 		number = to.number
 		n.send(func() {
 			n.number = max(n.number, number)
 			n.resent++
-			n.hand(from, to, slot, done)
+			n.sendRecord(from, to, slot, done)
 		})
 		return
 	}
@@ -337,8 +337,8 @@ func (n *modelNode) arrive(from kv.Slot, to *modelNode, slot kv.Slot, number uin
 	}
 }
 
-func (n *modelNode) merge(slot kv.Slot, in place) {
-	at := n.places[slot]
+func (n *modelNode) merge(slot kv.Slot, in slotState) {
+	at := n.slots[slot]
 	if n.twins != nil && at.record.Covers(in.record) && at.twin.Covers(in.twin) {
 		return
 	}
@@ -349,66 +349,66 @@ func (n *modelNode) merge(slot kv.Slot, in place) {
 	at.record = at.record.Merge(in.record)
 	at.known |= in.known
 	at.twin = at.twin.Merge(in.twin)
-	n.places[slot] = at
+	n.slots[slot] = at
 	switch {
 	case slot.Target != 0:
 	case n.twins != nil:
-		n.heard(slot.Key)
+		n.afterMerge(slot.Key)
 	default:
-		n.check(int(slot.Key.Name[0] - 'a'))
+		n.checkVisible(int(slot.Key.Name[0] - 'a'))
 	}
 }
 
 // pullRecord fetches a key from another member, and merges the reply unless its reap number is outdated on
 // arrival.
-func (n *modelNode) pull(from *modelNode, key kv.Key) {
+func (n *modelNode) pullRecord(from *modelNode, key kv.Key) {
 	if from == n {
 		return
 	}
 	number := n.number
 	n.send(func() {
 		from.number = max(from.number, number)
-		number, carried := from.number, from.places[kv.Slot{Key: key}]
+		number, carried := from.number, from.slots[kv.Slot{Key: key}]
 		if n.flaw == flawReadBefore {
-			n.send(func() { n.take(key, from.number, carried) })
+			n.send(func() { n.mergePulled(key, from.number, carried) })
 			return
 		}
-		n.send(func() { n.take(key, number, carried) })
+		n.send(func() { n.mergePulled(key, number, carried) })
 	})
 }
 
-func (n *modelNode) take(key kv.Key, number uint64, carried place) {
+func (n *modelNode) mergePulled(key kv.Key, number uint64, carried slotState) {
 	if number >= n.number || n.flaw == flawTaken {
 		n.merge(kv.Slot{Key: key}, carried)
 	}
 }
 
 // replayHint sends a fallback copy to its replica, and drops the copy after delivery if it has not changed.
-func (n *modelNode) replay(key kv.Key) {
-	to := n.node()
+func (n *modelNode) replayHint(key kv.Key) {
+	to := n.randomNode()
 	slot := kv.Slot{Target: to.id, Key: key}
-	if n.places[slot].record.Absent() && n.places[slot].twin.Absent() {
+	if n.slots[slot].record.Absent() && n.slots[slot].twin.Absent() {
 		return
 	}
 	digests := func() [2]uint64 {
-		return [2]uint64{digest(key, n.places[slot].record), digest(key, n.places[slot].twin)}
+		return [2]uint64{digestOf(key, n.slots[slot].record), digestOf(key, n.slots[slot].twin)}
 	}
 	sent := digests()
 	own := func() {
 		if digests() == sent {
-			delete(n.places, slot)
+			delete(n.slots, slot)
 		}
 	}
 	if to == n {
-		n.merge(kv.Slot{Key: key}, n.places[slot])
+		n.merge(kv.Slot{Key: key}, n.slots[slot])
 		own()
 		return
 	}
-	n.hand(slot, to, kv.Slot{Key: key}, own)
+	n.sendRecord(slot, to, kv.Slot{Key: key}, own)
 }
 
 // dueItems returns the member's records that are due for garbage collection.
-func (n *modelNode) items() []Item {
+func (n *modelNode) dueItems() []Item {
 	rules := modelRules
 	if n.flaw == flawIDs {
 		rules.IDMemory = time.Millisecond
@@ -418,9 +418,9 @@ func (n *modelNode) items() []Item {
 	}
 	var items []Item
 	for k := range modelKeys {
-		r := n.places[ownSlot(k)].record
-		if it, ok := rules.judge(subject{key: modelKey(k), record: r}, n.clock()); ok {
-			it.Digest = digest(modelKey(k), r)
+		r := n.slots[ownSlot(k)].record
+		if it, ok := rules.evaluate(subject{key: modelKey(k), record: r}, n.clock()); ok {
+			it.Digest = digestOf(modelKey(k), r)
 			items = append(items, it)
 		}
 	}
@@ -428,13 +428,13 @@ func (n *modelNode) items() []Item {
 }
 
 // startRound starts a garbage collection round for the items.
-func (n *modelNode) begin(items []Item) {
+func (n *modelNode) startRound(items []Item) {
 	if len(items) == 0 {
 		return
 	}
 	confirmed := make(map[kv.Key]kv.Record)
 	for _, it := range items {
-		confirmed[it.Key] = n.places[kv.Slot{Key: it.Key}].record
+		confirmed[it.Key] = n.slots[kv.Slot{Key: it.Key}].record
 	}
 	r := newRound(n.id, n.view, 0, 0, 1+n.number, items)
 	if n.flaw == flawMissing {
@@ -442,14 +442,14 @@ func (n *modelNode) begin(items []Item) {
 	}
 	n.rounds = append(n.rounds, r)
 	n.logf("%d begins round %d of %+v", n.id, r.Number, items)
-	n.ask(r, confirmed)
+	n.continueRound(r, confirmed)
 }
 
 // continueRound asks the next member to confirm, or applies the round once all members have confirmed.
-func (n *modelNode) ask(r *round, confirmed map[kv.Key]kv.Record) {
-	id, more := r.next()
+func (n *modelNode) continueRound(r *round, confirmed map[kv.Key]kv.Record) {
+	id, more := r.nextMember()
 	if !more {
-		if r.confirmed() {
+		if r.isConfirmed() {
 			n.applyEverywhere(r, confirmed)
 		}
 		return
@@ -462,8 +462,8 @@ func (n *modelNode) ask(r *round, confirmed map[kv.Key]kv.Record) {
 		}
 		n.logf("%d answers round %d with %+v", to.id, req.Number, reply)
 		n.send(func() {
-			if slices.Contains(n.rounds, r) && r.asked == asked && r.take(reply) == nil {
-				n.ask(r, confirmed)
+			if slices.Contains(n.rounds, r) && r.asked == asked && r.handleReply(reply) == nil {
+				n.continueRound(r, confirmed)
 			}
 		})
 	})
@@ -471,16 +471,16 @@ func (n *modelNode) ask(r *round, confirmed map[kv.Key]kv.Record) {
 
 func (n *modelNode) applyEverywhere(r *round, confirmed map[kv.Key]kv.Record) {
 	for _, to := range n.nodes {
-		if n.twins != nil && n.one(3) {
+		if n.twins != nil && n.oneIn(3) {
 			continue
 		}
 		n.send(func() {
 			n.logf("%d applies round %d", to.id, r.Number)
 			if n.flaw == flawNotEqual {
 				for _, it := range r.Items {
-					at := to.places[kv.Slot{Key: it.Key}]
+					at := to.slots[kv.Slot{Key: it.Key}]
 					at.record = confirmed[it.Key].Reaped(it.Reaping)
-					to.places[kv.Slot{Key: it.Key}] = at
+					to.slots[kv.Slot{Key: it.Key}] = at
 				}
 				return
 			}
@@ -526,11 +526,11 @@ func (tx *modelTx) HintTargets() []kv.NodeID {
 }
 
 func (tx *modelTx) Get(slot kv.Slot) (kv.Record, error) {
-	return tx.places[slot].record, nil
+	return tx.slots[slot].record, nil
 }
 
 func (tx *modelTx) Put(slot kv.Slot, r kv.Record) {
-	at := tx.places[slot]
+	at := tx.slots[slot]
 	tx.logf("%d: %v becomes %v", tx.id, slot, r.Set)
 	switch {
 	case r.Absent():
@@ -544,7 +544,7 @@ func (tx *modelTx) Put(slot kv.Slot, r kv.Record) {
 		r.Mine = at.record.Mine
 	}
 	at.record = r
-	tx.places[slot] = at
+	tx.slots[slot] = at
 }
 
 func (tx *modelTx) Number(uint16) (uint64, error) {

@@ -18,25 +18,25 @@ import (
 )
 
 const (
-	citizens   = 200
-	oneWay     = 2 * time.Millisecond // network latency in one direction
-	fsync      = 5 * time.Millisecond // time to store a layout
-	longest    = 2 * time.Second      // longest time that a node takes to copy its data
-	lostOf     = 100                  // one in this many messages is lost
-	absent     = 3                    // number of members that are down at the start
-	absentFor  = 5 * time.Second
-	frameBytes = 32 // approximate transport overhead per message
+	lossyNodes  = 200
+	latency     = 2 * time.Millisecond // network latency in one direction
+	fsyncTime   = 5 * time.Millisecond // time to store a layout
+	maxCopyTime = 2 * time.Second      // longest time that a node takes to copy its data
+	lossRate    = 100                  // one in this many messages is lost
+	downNodes   = 3                    // number of members that are down at the start
+	downTime    = 5 * time.Second
+	frameBytes  = 32 // approximate transport overhead per message
 )
 
 // lossyCluster is a set of nodes that exchange encoded messages over a network with latency and packet loss.
-type city struct {
-	mu       sync.Mutex
-	random   *rand.Rand
-	citizens map[kv.NodeID]*citizen
-	layouts  map[carried]int // how often each layout was sent to each node
+type lossyCluster struct {
+	mu      sync.Mutex
+	random  *rand.Rand
+	nodes   map[kv.NodeID]*lossyNode
+	layouts map[layoutDelivery]int // how often each layout was sent to each node
 }
 
-type carried struct {
+type layoutDelivery struct {
 	to     kv.NodeID
 	layout ring.Hash
 }
@@ -45,29 +45,29 @@ type carried struct {
 type traffic struct{ calls, sent, received int }
 
 // lossyNode is a test node that runs the real Syncer and Rebalancer. It implements [Layouts] and [LocalNode].
-type citizen struct {
-	*city
-	id      kv.NodeID
-	courier *Courier
-	steward *Steward
+type lossyNode struct {
+	*lossyCluster
+	id         kv.NodeID
+	syncer     *Courier
+	rebalancer *Steward
 
 	// The following fields are guarded by lossyCluster.mu.
-	down     bool
-	view     ring.View
-	prospect ring.Prospect
-	ahead    uint64    // digest of the pending view for which the node is copying
-	copied   time.Time // when the node finishes copying
-	traffic  traffic
+	down        bool
+	view        ring.View
+	prospect    ring.Prospect
+	pendingView uint64    // digest of the pending view for which the node is copying
+	copied      time.Time // when the node finishes copying
+	traffic     traffic
 }
 
-func (c *citizen) Known() (ring.View, ring.Prospect) {
+func (c *lossyNode) Known() (ring.View, ring.Prospect) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.view, c.prospect.Under(c.view)
 }
 
-func (c *citizen) Learn(v ring.View, p ring.Prospect) error {
-	time.Sleep(fsync)
+func (c *lossyNode) Learn(v ring.View, p ring.Prospect) error {
+	time.Sleep(fsyncTime)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	merged, err := c.view.Merge(v)
@@ -75,34 +75,34 @@ func (c *citizen) Learn(v ring.View, p ring.Prospect) error {
 		return err
 	}
 	c.view, c.prospect = merged, c.prospect.Merge(p).Under(merged)
-	if ahead := c.view.Ahead(c.prospect).Digest(); ahead != c.ahead {
-		c.ahead, c.copied = ahead, time.Now().Add(time.Duration(c.random.Int64N(int64(longest))))
+	if pending := c.view.Ahead(c.prospect).Digest(); pending != c.pendingView {
+		c.pendingView, c.copied = pending, time.Now().Add(time.Duration(c.random.Int64N(int64(maxCopyTime))))
 	}
-	c.steward.Wake()
+	c.rebalancer.Wake()
 	return nil
 }
 
-func (c *citizen) Status() Status {
+func (c *lossyNode) Status() Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := Status{View: c.view.Digest(), Ahead: c.ahead, Settled: true, Synced: !time.Now().Before(c.copied), Partitions: 100}
-	s.Progress = c.steward.Progress()
+	s := Status{View: c.view.Digest(), Ahead: c.pendingView, Settled: true, Synced: !time.Now().Before(c.copied), Partitions: 100}
+	s.Progress = c.rebalancer.Progress()
 	if !s.Synced {
 		s.Behind = s.Partitions
 	}
 	return s
 }
 
-func (c *citizen) Ready() bool { return c.steward.Ready() }
+func (c *lossyNode) Ready() bool { return c.rebalancer.Ready() }
 
-func (c *citizen) Consult(ctx context.Context, id kv.NodeID) (Status, error) {
+func (c *lossyNode) Consult(ctx context.Context, id kv.NodeID) (Status, error) {
 	if id == c.id {
 		return c.Status(), nil
 	}
-	return c.courier.Consult(ctx, id, c.tell)
+	return c.syncer.Consult(ctx, id, c.send)
 }
 
-func (c *citizen) Change(fn func(ring.View) (ring.View, error)) error {
+func (c *lossyNode) Change(fn func(ring.View) (ring.View, error)) error {
 	v, _ := c.Known()
 	next, err := fn(v)
 	if err != nil {
@@ -111,19 +111,19 @@ func (c *citizen) Change(fn func(ring.View) (ring.View, error)) error {
 	return c.Learn(next, ring.Prospect{})
 }
 
-func (c *citizen) Alive(id kv.NodeID) bool {
+func (c *lossyNode) Alive(id kv.NodeID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return !c.citizens[id].down
+	return !c.nodes[id].down
 }
 
-func (*citizen) Newcomers() []ring.Member                   { return nil }
-func (*citizen) Admit(context.Context, []ring.Member) error { return nil }
-func (*citizen) Carry(context.Context, Plan) error          { return nil }
+func (*lossyNode) Newcomers() []ring.Member                   { return nil }
+func (*lossyNode) Admit(context.Context, []ring.Member) error { return nil }
+func (*lossyNode) Carry(context.Context, Plan) error          { return nil }
 
 // send encodes a message, delivers it to a node, and returns the decoded reply.
-func (c *citizen) tell(ctx context.Context, to kv.NodeID, w Word) (Reply, error) {
-	there := c.citizens[to]
+func (c *lossyNode) send(ctx context.Context, to kv.NodeID, w Word) (Reply, error) {
+	there := c.nodes[to]
 	request, err := c.deliver(ctx, c, there, w.Append(nil), w)
 	if err != nil {
 		return Reply{}, err
@@ -131,12 +131,12 @@ func (c *citizen) tell(ctx context.Context, to kv.NodeID, w Word) (Reply, error)
 	if w, err = DecodeWord(request); err != nil {
 		return Reply{}, err
 	}
-	reply, err := there.courier.Told(w)
+	reply, err := there.syncer.Told(w)
 	if err != nil {
 		return Reply{}, err
 	}
 	if w.Ready && w.ViewDigest == reply.Knows.ViewDigest && w.ProspectDigest == reply.Knows.ProspectDigest {
-		there.steward.Heard(c.id)
+		there.rebalancer.Heard(c.id)
 	}
 	answer, err := c.deliver(ctx, there, c, reply.Append(nil), reply.Knows)
 	if err != nil {
@@ -146,12 +146,12 @@ func (c *citizen) tell(ctx context.Context, to kv.NodeID, w Word) (Reply, error)
 }
 
 // deliver passes a message from one node to another, or drops it at random.
-func (w *city) deliver(ctx context.Context, from, to *citizen, message []byte, holds Word) ([]byte, error) {
+func (w *lossyCluster) deliver(ctx context.Context, from, to *lossyNode, message []byte, holds Word) ([]byte, error) {
 	w.mu.Lock()
 	size := len(message) + frameBytes
 	from.traffic.calls++
 	from.traffic.sent += size
-	lost := w.random.IntN(lostOf) == 0
+	lost := w.random.IntN(lossRate) == 0
 	down := from.down || to.down
 	if !lost && !down {
 		to.traffic.received += size
@@ -159,7 +159,7 @@ func (w *city) deliver(ctx context.Context, from, to *citizen, message []byte, h
 		p, _ := holds.DecodeProspect()
 		for _, l := range append(slices.Clone(v.Active()), p.Proposed) {
 			if l != nil {
-				w.layouts[carried{to.id, l.Hash()}]++
+				w.layouts[layoutDelivery{to.id, l.Hash()}]++
 			}
 		}
 	}
@@ -171,15 +171,15 @@ func (w *city) deliver(ctx context.Context, from, to *citizen, message []byte, h
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	time.Sleep(oneWay)
+	time.Sleep(latency)
 	return message, nil
 }
 
 // newLossyCluster returns count nodes. All but the last are members, and one member holds a proposal that
 // adds the last.
-func populate(tb testing.TB, count int) *city {
+func newLossyCluster(tb testing.TB, count int) *lossyCluster {
 	tb.Helper()
-	w := &city{random: rand.New(rand.NewPCG(1, 2)), citizens: make(map[kv.NodeID]*citizen), layouts: make(map[carried]int)}
+	w := &lossyCluster{random: rand.New(rand.NewPCG(1, 2)), nodes: make(map[kv.NodeID]*lossyNode), layouts: make(map[layoutDelivery]int)}
 	members := make([]ring.Member, 0, count)
 	for i := range count {
 		members = append(members, ring.Member{
@@ -195,26 +195,26 @@ func populate(tb testing.TB, count int) *city {
 		tb.Fatal(err)
 	}
 	for _, m := range members {
-		c := &citizen{city: w, id: m.ID, view: v, ahead: v.Digest()}
-		c.courier = NewCourier(c)
-		c.steward = NewSteward(StewardConfig{Self: m.ID, Layouts: c, N: 3, Log: zap.NewNop()})
-		w.citizens[m.ID] = c
+		c := &lossyNode{lossyCluster: w, id: m.ID, view: v, pendingView: v.Digest()}
+		c.syncer = NewCourier(c)
+		c.rebalancer = NewSteward(StewardConfig{Self: m.ID, Layouts: c, N: 3, Log: zap.NewNop()})
+		w.nodes[m.ID] = c
 	}
 	next, err := v.Succeed(members)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	operator := w.citizens[members[count/2].ID]
+	operator := w.nodes[members[count/2].ID]
 	operator.prospect = ring.Prospect{Proposed: next}
-	operator.ahead = v.Ahead(operator.prospect).Digest()
+	operator.pendingView = v.Ahead(operator.prospect).Digest()
 	return w
 }
 
 // hasConverged reports whether layout 2 is the only active layout on every node.
-func (w *city) agreed() bool {
+func (w *lossyCluster) hasConverged() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, c := range w.citizens {
+	for _, c := range w.nodes {
 		if len(c.view.Active()) != 1 || c.view.Newest().Version() != 2 {
 			return false
 		}
@@ -223,13 +223,13 @@ func (w *city) agreed() bool {
 }
 
 // run runs all rebalancers until done returns true, and returns the elapsed time.
-func (w *city) run(ctx context.Context, done func() bool) time.Duration {
+func (w *lossyCluster) run(ctx context.Context, done func() bool) time.Duration {
 	ctx, cancel := context.WithTimeout(ctx, time.Hour)
 	defer cancel()
 	begun := time.Now()
 	var running sync.WaitGroup
-	for _, c := range w.citizens {
-		running.Go(func() { c.steward.Run(ctx) })
+	for _, c := range w.nodes {
+		running.Go(func() { c.rebalancer.Run(ctx) })
 	}
 	for !done() && ctx.Err() == nil {
 		time.Sleep(20 * time.Millisecond)
@@ -240,22 +240,22 @@ func (w *city) run(ctx context.Context, done func() bool) time.Duration {
 	return took
 }
 
-func (w *city) setDown(ids []kv.NodeID, down bool) {
+func (w *lossyCluster) setDown(ids []kv.NodeID, down bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, id := range ids {
-		w.citizens[id].down = down
-		w.citizens[id].steward.Wake() // a starting node also wakes its rebalancer
+		w.nodes[id].down = down
+		w.nodes[id].rebalancer.Wake() // a starting node also wakes its rebalancer
 	}
 }
 
 // nodesByTraffic returns the nodes sorted by the number of bytes that they sent.
-func (w *city) sorted() []*citizen {
-	all := make([]*citizen, 0, len(w.citizens))
-	for _, c := range w.citizens {
+func (w *lossyCluster) nodesByTraffic() []*lossyNode {
+	all := make([]*lossyNode, 0, len(w.nodes))
+	for _, c := range w.nodes {
 		all = append(all, c)
 	}
-	slices.SortFunc(all, func(a, b *citizen) int { return cmp.Compare(a.traffic.sent, b.traffic.sent) })
+	slices.SortFunc(all, func(a, b *lossyNode) int { return cmp.Compare(a.traffic.sent, b.traffic.sent) })
 	return all
 }
 
@@ -263,28 +263,28 @@ func (w *city) sorted() []*citizen {
 // may be sent to a node twice.
 func TestTwoHundredNodesAgree(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := populate(t, citizens)
-		away := []kv.NodeID{1 << 40, 20 << 40, 120 << 40}[:absent]
+		w := newLossyCluster(t, lossyNodes)
+		away := []kv.NodeID{1 << 40, 20 << 40, 120 << 40}[:downNodes]
 		w.setDown(away, true)
-		back := time.AfterFunc(absentFor, func() { w.setDown(away, false) })
+		back := time.AfterFunc(downTime, func() { w.setDown(away, false) })
 		defer back.Stop()
-		took := w.run(t.Context(), w.agreed)
+		took := w.run(t.Context(), w.hasConverged)
 		if took > 30*time.Second {
 			t.Errorf("it took %v until all agreed", took)
 		}
-		all := w.sorted()
+		all := w.nodesByTraffic()
 		for _, c := range all {
 			t.Logf("%v sent %d bytes in %d messages, received %d bytes", c.id, c.traffic.sent, c.traffic.calls, c.traffic.received)
 		}
 		v, _ := all[0].Known()
 		t.Logf("%d nodes agreed after %v; a view takes %d bytes; half of the nodes sent up to %d bytes, one %d",
-			citizens, took, len(v.Append(nil)), all[citizens/2].traffic.sent, all[citizens-1].traffic.sent)
+			lossyNodes, took, len(v.Append(nil)), all[lossyNodes/2].traffic.sent, all[lossyNodes-1].traffic.sent)
 		again := 0
 		for _, times := range w.layouts {
 			again += times - 1
 		}
-		if again > 0 || len(w.layouts) > citizens {
-			t.Errorf("%d layouts went to %d nodes, and %d of them again", len(w.layouts), citizens, again)
+		if again > 0 || len(w.layouts) > lossyNodes {
+			t.Errorf("%d layouts went to %d nodes, and %d of them again", len(w.layouts), lossyNodes, again)
 		}
 	})
 }
@@ -292,22 +292,22 @@ func TestTwoHundredNodesAgree(t *testing.T) {
 // The leader sends few messages while a change waits for hours for a member that is down.
 func TestALongWaitCostsLittle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := populate(t, citizens)
+		w := newLossyCluster(t, lossyNodes)
 		w.setDown([]kv.NodeID{120 << 40}, true)
 		pass := func(d time.Duration) {
 			begun := time.Now()
 			w.run(t.Context(), func() bool { return time.Since(begun) >= d })
 		}
 		pass(15 * time.Second)
-		leader := w.citizens[1<<40]
-		waited := leader.steward.Progress()
+		leader := w.nodes[1<<40]
+		waited := leader.rebalancer.Progress()
 		waited.Still += time.Hour
-		leader.steward.note(waited)
+		leader.rebalancer.setProgress(waited)
 		pass(15 * time.Second)
 		before := leader.traffic
 		pass(time.Minute)
 		calls, bytes := (leader.traffic.calls-before.calls)/60, (leader.traffic.sent-before.sent)/60
-		t.Logf("a leader of %d nodes sends %d messages of %d bytes a second while a change waits", citizens, calls, bytes)
+		t.Logf("a leader of %d nodes sends %d messages of %d bytes a second while a change waits", lossyNodes, calls, bytes)
 		if calls > 50 {
 			t.Errorf("the leader sends %d messages a second", calls)
 		}

@@ -13,7 +13,7 @@ import (
 
 // LocalNode gives a [Syncer] access to the layouts and status of this node. Implementations must be safe for
 // concurrent use.
-type Holder interface {
+type LocalNode interface {
 	// KnownLayouts returns the view and the pending layout that the node has stored on disk.
 	Known() (ring.View, ring.Prospect)
 	// Learn merges v and p into the node's state, and stores the result on disk before it returns.
@@ -27,53 +27,53 @@ type Holder interface {
 const (
 	// layoutRequestTimeout is how long a node waits for a requested layout before it requests the layout
 	// again.
-	lostAfter = 500 * time.Millisecond
+	layoutRequestTimeout = 500 * time.Millisecond
 	// maxSyncRounds limits the number of messages that one call of Sync sends.
-	mostWords = 16
+	maxSyncRounds = 16
 	// initialBackoff is the first wait for a layout that is in transit. Each later wait is twice as long.
-	firstPause = 5 * time.Millisecond
+	initialBackoff = 5 * time.Millisecond
 )
 
-var errApart = errors.New("the node and this one do not know the same of the layouts yet")
+var errNotConverged = errors.New("the node and this one do not know the same of the layouts yet")
 
 // Syncer brings the layouts known to this node and to its peers into agreement. Layouts can be large, so
 // nodes first exchange hashes, and a node that lacks a layout requests it only once. A Syncer is safe for
 // concurrent use.
 type Courier struct {
-	Holder
+	LocalNode
 
-	mu     sync.Mutex
-	coming coming
+	mu          sync.Mutex
+	lastRequest layoutRequest
 }
 
 // NewSyncer returns a Syncer for the given node.
-func NewCourier(h Holder) *Courier { return &Courier{Holder: h} }
+func NewCourier(h LocalNode) *Courier { return &Courier{LocalNode: h} }
 
 // Sync exchanges messages with a peer until both nodes know the same layouts, and returns the peer's status.
 // send delivers one message to the peer and returns its reply.
 func (c *Courier) Consult(
-	ctx context.Context, to kv.NodeID, tell func(context.Context, kv.NodeID, Word) (Reply, error),
+	ctx context.Context, to kv.NodeID, send func(context.Context, kv.NodeID, Word) (Reply, error),
 ) (Status, error) {
-	word, pause := c.known().word(), firstPause
-	for round := range mostWords {
-		word.Ready = c.Ready()
-		reply, err := tell(ctx, to, word)
+	msg, pause := c.localState().summary(), initialBackoff
+	for round := range maxSyncRounds {
+		msg.Ready = c.Ready()
+		reply, err := send(ctx, to, msg)
 		if err != nil {
 			return Status{}, err
 		}
-		if err := c.learn(reply.Knows); err != nil {
+		if err := c.mergeMessage(reply.Knows); err != nil {
 			return Status{}, err
 		}
-		own := c.known()
-		if own.same(reply.Knows) {
+		own := c.localState()
+		if own.matchesDigests(reply.Knows) {
 			return reply.Status, nil
 		}
-		word = own.word()
-		if reply.Knows.Wants {
-			word = own.answer(reply.Knows)
+		msg = own.summary()
+		if reply.Knows.WantsState {
+			msg = own.deltaFor(reply.Knows)
 		}
-		word.Wants, word.Lacks = c.wants(own, reply.Knows)
-		if round < 2 && (word.Wants || reply.Knows.Wants) {
+		msg.WantsState, msg.Missing = c.shouldRequest(own, reply.Knows)
+		if round < 2 && (msg.WantsState || reply.Knows.WantsState) {
 			continue
 		}
 		// The missing layout is in transit from a third node, so wait for it.
@@ -84,95 +84,95 @@ func (c *Courier) Consult(
 			return Status{}, ctx.Err()
 		}
 	}
-	return Status{}, errApart
+	return Status{}, errNotConverged
 }
 
 // Handle merges a peer's message into the local state and returns the reply.
 func (c *Courier) Told(w Word) (Reply, error) {
-	if err := c.learn(w); err != nil {
+	if err := c.mergeMessage(w); err != nil {
 		return Reply{}, err
 	}
-	own, status := c.known(), c.Status()
-	reply := Reply{status, own.word()}
-	if w.Wants && !own.same(w) {
-		reply.Knows = own.answer(w)
+	own, status := c.localState(), c.Status()
+	reply := Reply{status, own.summary()}
+	if w.WantsState && !own.matchesDigests(w) {
+		reply.Knows = own.deltaFor(w)
 	}
-	reply.Knows.Wants, reply.Knows.Lacks = c.wants(own, w)
+	reply.Knows.WantsState, reply.Knows.Missing = c.shouldRequest(own, w)
 	return reply, nil
 }
 
-func (c *Courier) known() knowledge {
+func (c *Courier) localState() layoutState {
 	v, p := c.Known()
-	return knowledge{v, p}
+	return layoutState{v, p}
 }
 
-func (c *Courier) learn(w Word) error {
-	said, err := c.known().hear(w)
-	if err != nil || said.empty() {
+func (c *Courier) mergeMessage(w Word) error {
+	received, err := c.localState().decodeMessage(w)
+	if err != nil || received.isEmpty() {
 		return err
 	}
-	return c.Learn(said.view, said.prospect)
+	return c.Learn(received.view, received.prospect)
 }
 
 // shouldRequest reports whether to request the state of the peer that sent theirs, and returns the layouts to
 // request.
-func (c *Courier) wants(own knowledge, theirs Word) (bool, []ring.Hash) {
-	lacks := own.lacks(theirs)
+func (c *Courier) shouldRequest(own layoutState, theirs Word) (bool, []ring.Hash) {
+	lacks := own.missingLayouts(theirs)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if own.same(theirs) || len(lacks) > 0 && !c.coming.ask(lacks[0], time.Now()) {
+	if own.matchesDigests(theirs) || len(lacks) > 0 && !c.lastRequest.tryStart(lacks[0], time.Now()) {
 		return false, nil
 	}
 	return true, lacks
 }
 
 // layoutRequest records the layout that this node requested most recently.
-type coming struct {
+type layoutRequest struct {
 	layout ring.Hash
 	at     time.Time
 }
 
 // tryStart records a request for a layout. It returns false if an earlier request for that layout is still in
 // flight.
-func (c *coming) ask(layout ring.Hash, now time.Time) bool {
-	if layout == c.layout && now.Sub(c.at) < lostAfter {
+func (c *layoutRequest) tryStart(layout ring.Hash, now time.Time) bool {
+	if layout == c.layout && now.Sub(c.at) < layoutRequestTimeout {
 		return false
 	}
-	*c = coming{layout, now}
+	*c = layoutRequest{layout, now}
 	return true
 }
 
 // layoutState holds the layouts that a node knows: its view and its pending layout.
-type knowledge struct {
+type layoutState struct {
 	view     ring.View
 	prospect ring.Prospect
 }
 
-func (k knowledge) empty() bool {
+func (k layoutState) isEmpty() bool {
 	return len(k.view.Active())+len(k.view.Retired()) == 0 && k.prospect.Equal(ring.Prospect{})
 }
 
-func (k knowledge) proposed() ring.Hash {
+func (k layoutState) proposalHash() ring.Hash {
 	if k.prospect.Proposed == nil {
 		return ring.Hash{}
 	}
 	return k.prospect.Proposed.Hash()
 }
 
-func (k knowledge) same(w Word) bool {
+func (k layoutState) matchesDigests(w Word) bool {
 	return k.view.Digest() == w.ViewDigest && k.prospect.Digest() == w.ProspectDigest
 }
 
 // missingLayouts returns the layouts that the sender of w has and this node lacks.
-func (k knowledge) lacks(w Word) []ring.Hash {
+func (k layoutState) missingLayouts(w Word) []ring.Hash {
 	return slices.DeleteFunc(append(slices.Clone(w.Active), w.Proposed), func(h ring.Hash) bool {
-		return h == ring.Hash{} || h == k.proposed() || k.view.Knows(h)
+		return h == ring.Hash{} || h == k.proposalHash() || k.view.Knows(h)
 	})
 }
 
 // summary returns a message with the digests and hashes of the state, but no layouts.
-func (k knowledge) word() Word {
-	w := Word{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposed()}
+func (k layoutState) summary() Word {
+	w := Word{ViewDigest: k.view.Digest(), ProspectDigest: k.prospect.Digest(), Proposed: k.proposalHash()}
 	for _, l := range k.view.Active() {
 		w.Active = append(w.Active, l.Hash())
 	}
@@ -181,15 +181,15 @@ func (k knowledge) word() Word {
 
 // deltaFor returns a message with the parts of the state that the sender of theirs lacks, including the
 // layouts that it requested.
-func (k knowledge) answer(theirs Word) Word {
-	w := k.word()
-	has := func(h ring.Hash) bool { return !slices.Contains(theirs.Lacks, h) }
+func (k layoutState) deltaFor(theirs Word) Word {
+	w := k.summary()
+	has := func(h ring.Hash) bool { return !slices.Contains(theirs.Missing, h) }
 	if h := theirs.Proposed; h != (ring.Hash{}) {
 		switch {
 		case slices.Contains(w.Active, h):
-			w.Verdict = Verdict{On: h, Adopted: true}
+			w.Proposal = ProposalUpdate{Hash: h, Adopted: true}
 		case w.Proposed == h:
-			w.Verdict = Verdict{On: h, Pauses: k.prospect.Pauses}
+			w.Proposal = ProposalUpdate{Hash: h, Pauses: k.prospect.Pauses}
 		}
 	}
 	if theirs.ViewDigest != w.ViewDigest {
@@ -207,19 +207,19 @@ func (k knowledge) answer(theirs Word) Word {
 
 // decodeMessage returns the state that w carries. If w refers to this node's proposal by hash, the result
 // includes that proposal.
-func (k knowledge) hear(w Word) (said knowledge, err error) {
-	if said.view, err = w.DecodeView(); err != nil {
-		return knowledge{}, err
+func (k layoutState) decodeMessage(w Word) (received layoutState, err error) {
+	if received.view, err = w.DecodeView(); err != nil {
+		return layoutState{}, err
 	}
-	if said.prospect, err = w.DecodeProspect(); err != nil {
-		return knowledge{}, err
+	if received.prospect, err = w.DecodeProspect(); err != nil {
+		return layoutState{}, err
 	}
 	switch {
-	case w.Verdict.On == ring.Hash{} || w.Verdict.On != k.proposed():
-	case w.Verdict.Adopted:
-		said.view, err = said.view.With(k.prospect.Proposed)
+	case w.Proposal.Hash == ring.Hash{} || w.Proposal.Hash != k.proposalHash():
+	case w.Proposal.Adopted:
+		received.view, err = received.view.With(k.prospect.Proposed)
 	default:
-		said.prospect = said.prospect.Merge(ring.Prospect{Proposed: k.prospect.Proposed, Pauses: w.Verdict.Pauses})
+		received.prospect = received.prospect.Merge(ring.Prospect{Proposed: k.prospect.Proposed, Pauses: w.Proposal.Pauses})
 	}
-	return said, err
+	return received, err
 }

@@ -8,12 +8,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-func TestWordsTravel(t *testing.T) {
+func TestSyncMessageRoundTrip(t *testing.T) {
 	for _, w := range []Word{
-		{ViewDigest: 1, ProspectDigest: 2, Active: []ring.Hash{{3}}, Lacks: []ring.Hash{}},
+		{ViewDigest: 1, ProspectDigest: 2, Active: []ring.Hash{{3}}, Missing: []ring.Hash{}},
 		{
 			ViewDigest: 1, Active: []ring.Hash{{3}, {4}}, Proposed: ring.Hash{5}, View: []byte("view"), Prospect: []byte("prospect"),
-			Verdict: Verdict{On: ring.Hash{6}, Adopted: true, Pauses: 300}, Wants: true, Lacks: []ring.Hash{{7}}, Ready: true,
+			Proposal: ProposalUpdate{Hash: ring.Hash{6}, Adopted: true, Pauses: 300}, WantsState: true, Missing: []ring.Hash{{7}}, Ready: true,
 		},
 	} {
 		b := w.Append(nil)
@@ -34,10 +34,10 @@ func TestWordsTravel(t *testing.T) {
 
 // When a proposal is adopted or paused, nodes that already hold it receive its hash instead of the whole
 // layout.
-func TestVerdicts(t *testing.T) {
-	w := found(t, 3, 4)
-	before, _ := w.houses[1].Known()
-	next, err := before.Succeed(append(w.houses[1].Newcomers(), before.Members()...))
+func TestProposalUpdates(t *testing.T) {
+	w := newFakeCluster(t, 3, 4)
+	before, _ := w.nodes[1].Known()
+	next, err := before.Succeed(append(w.nodes[1].Newcomers(), before.Members()...))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,17 +45,17 @@ func TestVerdicts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	holds := knowledge{before, ring.Prospect{Proposed: next}}
-	for name, now := range map[string]knowledge{
+	holds := layoutState{before, ring.Prospect{Proposed: next}}
+	for name, now := range map[string]layoutState{
 		"adopted": {view: after}, "paused": {before, ring.Prospect{Proposed: next, Pauses: 1}},
 	} {
-		asks := holds.word()
-		asks.Lacks = holds.lacks(now.word())
-		told := now.answer(asks)
-		if size := len(told.Append(nil)); size > len(next.Append(nil)) {
+		asks := holds.summary()
+		asks.Missing = holds.missingLayouts(now.summary())
+		status := now.deltaFor(asks)
+		if size := len(status.Append(nil)); size > len(next.Append(nil)) {
 			t.Errorf("%s: the answer takes %d bytes", name, size)
 		}
-		said, err := holds.hear(told)
+		said, err := holds.decodeMessage(status)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -63,17 +63,17 @@ func TestVerdicts(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := (knowledge{view, holds.prospect.Merge(said.prospect).Under(view)}); !got.same(now.word()) {
+		if got := (layoutState{view, holds.prospect.Merge(said.prospect).Under(view)}); !got.matchesDigests(now.summary()) {
 			t.Errorf("%s: both know different things afterwards", name)
 		}
 	}
 }
 
-func TestALayoutIsAskedForOnce(t *testing.T) {
-	var c coming
+func TestLayoutIsRequestedOnce(t *testing.T) {
+	var c layoutRequest
 	now, layout := time.Unix(1, 0), ring.Hash{1}
 	for i, want := range []bool{true, false, true} {
-		if got := c.ask(layout, now.Add(time.Duration(i)*lostAfter*2/3)); got != want {
+		if got := c.tryStart(layout, now.Add(time.Duration(i)*layoutRequestTimeout*2/3)); got != want {
 			t.Errorf("ask %d: %v", i, got)
 		}
 	}

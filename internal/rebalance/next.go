@@ -16,7 +16,7 @@ type Situation struct {
 	Prospect ring.Prospect
 	// Statuses has the replies of the members of the pending view, including this node. Members that did not
 	// reply have no entry.
-	Said map[kv.NodeID]Status
+	Statuses map[kv.NodeID]Status
 }
 
 // Step is the next action in a topology change.
@@ -24,7 +24,7 @@ type Step uint8
 
 // The steps of a topology change.
 const (
-	Rest   Step = iota // no topology change is in progress
+	Idle   Step = iota // no topology change is in progress
 	Wait               // wait for some members; see [Blocker]
 	Join               // create one layout that succeeds all current ones
 	Adopt              // make the proposal an active layout
@@ -32,10 +32,10 @@ const (
 	Amend              // withdraw or replace the proposal; see [Situation.amendPlan]
 )
 
-var steps = [...]string{"rest", "wait", "join", "adopt", "retire", "amend"}
+var stepNames = [...]string{"rest", "wait", "join", "adopt", "retire", "amend"}
 
 // String returns the name of the step.
-func (s Step) String() string { return steps[s] }
+func (s Step) String() string { return stepNames[s] }
 
 // Reason says why a topology change is waiting for a member.
 type Reason uint8
@@ -53,18 +53,18 @@ const (
 	Paused // an operator paused the change; no member is at fault
 )
 
-var reasons = [...]string{
+var reasonTexts = [...]string{
 	"does not answer", "", "has yet to hear of it", "has just started", "copies", "hands over", "paused",
 }
 
 // String describes the reason as a phrase that follows a node's name.
-func (r Reason) String() string { return reasons[r] }
+func (r Reason) String() string { return reasonTexts[r] }
 
 // MarshalText returns the same text as [Reason.String].
 func (r Reason) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 
 // Blocker is a member for which a topology change is waiting.
-type Obstacle struct {
+type Blocker struct {
 	Node   kv.NodeID
 	Reason Reason
 	For    time.Duration // longest time that any member has seen this one block the change
@@ -74,31 +74,31 @@ type Obstacle struct {
 //
 // Old layouts are retired before a proposal is adopted, because requests need a quorum in every active
 // layout. The exception is when retiring would drop a member that the proposal keeps.
-func (s Situation) Next() (Step, []Obstacle) {
+func (s Situation) Next() (Step, []Blocker) {
 	proposed := s.Prospect.Under(s.View).Proposed
 	switch {
-	case s.rests():
-		return Rest, nil
+	case s.isIdle():
+		return Idle, nil
 	case len(s.View.Heads()) > 1:
 		return Join, nil
 	case len(s.View.Active()) > 1 && proposed == nil && slices.ContainsFunc(s.View.Newest().Members(), s.isGone):
 		// A cancel arrived after members had already left, so all replicas of a key may be gone.
 		return Join, nil
-	case s.retires():
-		return s.once(Retire)
+	case s.shouldRetire():
+		return s.stepOrWait(Retire)
 	case proposed == nil:
 		// Two change requests ran concurrently, and one did not know that the other removed a member.
 		return Amend, nil
 	case len(s.View.Ahead(s.Prospect).Heads()) > 1:
 		return Amend, nil // the proposal predates the current layout and arrived late
 	case s.Prospect.Paused():
-		return Wait, []Obstacle{{Reason: Paused}}
+		return Wait, []Blocker{{Reason: Paused}}
 	}
-	return s.once(Adopt)
+	return s.stepOrWait(Adopt)
 }
 
 // isIdle reports whether no topology change is in progress.
-func (s Situation) rests() bool {
+func (s Situation) isIdle() bool {
 	return len(s.View.Active()) <= 1 && s.Prospect.Under(s.View).Proposed == nil &&
 		(len(s.Prospect.Gone) == 0 || !slices.ContainsFunc(s.View.Members(), s.isGone))
 }
@@ -106,7 +106,7 @@ func (s Situation) rests() bool {
 // shouldRetire reports whether the next step is to retire the older layouts. They stay active while they
 // contain a member that is in the proposal but not in the newest layout. A cancel is meant to keep that
 // member, and a member that is in no layout is gone permanently.
-func (s Situation) retires() bool {
+func (s Situation) shouldRetire() bool {
 	if len(s.View.Active()) <= 1 {
 		return false
 	}
@@ -122,12 +122,12 @@ func (s Situation) isGone(m ring.Member) bool { return s.Prospect.IsGone(m.ID) }
 
 // stepOrWait returns step if all members are ready for it. Otherwise it returns Wait and the blocking
 // members.
-func (s Situation) once(step Step) (Step, []Obstacle) {
-	var all []Obstacle
-	ahead := s.View.Ahead(s.Prospect)
-	for _, m := range ahead.Members() {
-		if why, ready := s.judge(m.ID, ahead.Digest(), step); !ready {
-			all = append(all, Obstacle{Node: m.ID, Reason: why})
+func (s Situation) stepOrWait(step Step) (Step, []Blocker) {
+	var all []Blocker
+	pending := s.View.Ahead(s.Prospect)
+	for _, m := range pending.Members() {
+		if why, ready := s.checkMember(m.ID, pending.Digest(), step); !ready {
+			all = append(all, Blocker{Node: m.ID, Reason: why})
 		}
 	}
 	if len(all) > 0 {
@@ -137,21 +137,21 @@ func (s Situation) once(step Step) (Step, []Obstacle) {
 }
 
 // isReady reports whether a member has done its part for the next step of the current topology change.
-func (s Situation) ready(id kv.NodeID) bool {
+func (s Situation) isReady(id kv.NodeID) bool {
 	step := Adopt
-	if s.retires() {
+	if s.shouldRetire() {
 		step = Retire
 	}
 	if step == Adopt && s.Prospect.Proposed == nil {
 		return false
 	}
-	_, ready := s.judge(id, s.View.Ahead(s.Prospect).Digest(), step)
+	_, ready := s.checkMember(id, s.View.Ahead(s.Prospect).Digest(), step)
 	return ready
 }
 
 // checkMember reports whether a member is ready for a step, and if not, why.
-func (s Situation) judge(id kv.NodeID, ahead uint64, step Step) (why Reason, ready bool) {
-	said, answered := s.Said[id]
+func (s Situation) checkMember(id kv.NodeID, pending uint64, step Step) (why Reason, ready bool) {
+	status, replied := s.Statuses[id]
 	next := s.View.Newest()
 	if step == Adopt {
 		// Leaving members hand off before adoption, so that requests do not need two quorums during the
@@ -160,22 +160,22 @@ func (s Situation) judge(id kv.NodeID, ahead uint64, step Step) (why Reason, rea
 	}
 	_, stays := next.Member(id)
 	switch {
-	case !answered:
+	case !replied:
 		return Silent, false
-	case said.View != s.View.Digest() || said.Ahead != ahead:
+	case status.View != s.View.Digest() || status.Ahead != pending:
 		return Differs, false
-	case !said.Settled:
+	case !status.Settled:
 		return Unsettled, false
-	case !said.Synced:
+	case !status.Synced:
 		return Copying, false
-	case !stays && said.Owed > 0:
+	case !stays && status.Owed > 0:
 		return Owing, false
 	}
 	return 0, true
 }
 
 // RetireOlder returns v with all active layouts except the newest retired.
-func Retired(v ring.View) (next ring.View, err error) {
+func RetireOlder(v ring.View) (next ring.View, err error) {
 	next = v
 	for _, l := range v.Active()[1:] {
 		if next, err = next.Retire(l.Hash()); err != nil {
@@ -199,7 +199,7 @@ func Dropped(before, after ring.View) []kv.NodeID {
 // MergeHeads returns one layout that succeeds all heads of v (its layouts without a successor). A node is a
 // member if it is in every head or if one head added it. A node that any head dropped stays out, because it
 // is gone once the layout that contained it has been retired.
-func Joined(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
+func MergeHeads(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 	heads, roots := v.Heads(), v.Roots()
 	was := func(id kv.NodeID) bool {
 		return slices.ContainsFunc(roots, func(l *ring.Layout) bool {
@@ -225,27 +225,27 @@ func Joined(v ring.View, gone func(kv.NodeID) bool) (*ring.Layout, error) {
 // amendPlan returns a plan that withdraws a stale proposal, because the records that its new nodes copied may
 // since have been deleted everywhere else. If there is no proposal, the plan proposes the current layout
 // without the members that are gone.
-func (s Situation) amended() (Plan, error) {
+func (s Situation) amendPlan() (Plan, error) {
 	if late := s.Prospect.Under(s.View).Proposed; late != nil {
 		view, err := s.View.Withdraw(late)
 		return Plan{View: view, from: s.View}, err
 	}
-	next, err := Joined(s.View, s.Prospect.IsGone)
+	next, err := MergeHeads(s.View, s.Prospect.IsGone)
 	return Plan{View: s.View, Prospect: ring.Prospect{Proposed: next, Gone: s.Prospect.Gone}, from: s.View}, err
 }
 
 // errViewChanged aborts a step or plan that was computed from an outdated view.
-var errMoved = errors.New("the layouts changed meanwhile: look again with starling cluster")
+var errViewChanged = errors.New("the layouts changed meanwhile: look again with starling cluster")
 
 // applyStep returns the view that results from a step. It fails if now differs from the view in which the
 // step was chosen.
-func (s Situation) apply(step Step, now ring.View) (ring.View, error) {
+func (s Situation) applyStep(step Step, now ring.View) (ring.View, error) {
 	if now.Digest() != s.View.Digest() {
-		return now, errMoved
+		return now, errViewChanged
 	}
 	switch step {
 	case Join:
-		l, err := Joined(now, s.Prospect.IsGone)
+		l, err := MergeHeads(now, s.Prospect.IsGone)
 		if err != nil {
 			return now, err
 		}
@@ -253,8 +253,8 @@ func (s Situation) apply(step Step, now ring.View) (ring.View, error) {
 	case Adopt:
 		return now.With(s.Prospect.Proposed)
 	case Retire:
-		return Retired(now)
-	case Rest, Wait, Amend:
+		return RetireOlder(now)
+	case Idle, Wait, Amend:
 	}
 	return now, nil
 }

@@ -9,32 +9,32 @@ import (
 )
 
 // allReady returns a situation in which every member of the pending view has replied and is ready.
-func ready(k Known) Situation {
-	s := Situation{View: k.View, Prospect: k.Prospect, Said: make(map[kv.NodeID]Status)}
-	ahead := k.View.Ahead(k.Prospect)
-	for _, m := range ahead.Members() {
-		s.Said[m.ID] = Status{View: k.View.Digest(), Ahead: ahead.Digest(), Settled: true, Synced: true}
+func allReady(k Known) Situation {
+	s := Situation{View: k.View, Prospect: k.Prospect, Statuses: make(map[kv.NodeID]Status)}
+	pending := k.View.Ahead(k.Prospect)
+	for _, m := range pending.Members() {
+		s.Statuses[m.ID] = Status{View: k.View.Digest(), Ahead: pending.Digest(), Settled: true, Synced: true}
 	}
 	return s
 }
 
 // withStatus returns the situation with one node's status modified by differ.
-func (s Situation) with(node string, differ func(*Status)) Situation {
-	said := s.Said[idOf(node)]
+func (s Situation) withStatus(node string, differ func(*Status)) Situation {
+	said := s.Statuses[idOf(node)]
 	differ(&said)
-	s.Said[idOf(node)] = said
+	s.Statuses[idOf(node)] = said
 	return s
 }
 
 func TestNext(t *testing.T) {
-	still := known(t, "n1 n2 n3", "n4")
-	joining := still.obeyed(t, order(OrderJoin, "n4"))
-	joined := joining.adopted(t)
-	paused := joining.obeyed(t, order(OrderPause))
-	leaving := known(t, "n1 n2 n3 n4", "").obeyed(t, order(OrderLeave, "n4"))
-	left := leaving.adopted(t)
-	silent := ready(joined)
-	delete(silent.Said, idOf("n2"))
+	stalled := newState(t, "n1 n2 n3", "n4")
+	joining := stalled.afterRequest(t, newRequest(OrderJoin, "n4"))
+	joined := joining.afterAdoption(t)
+	paused := joining.afterRequest(t, newRequest(OrderPause))
+	leaving := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n4"))
+	left := leaving.afterAdoption(t)
+	silent := allReady(joined)
+	delete(silent.Statuses, idOf("n2"))
 
 	for _, c := range []struct {
 		name string
@@ -43,44 +43,44 @@ func TestNext(t *testing.T) {
 		who  string
 		why  Reason
 	}{
-		{"nothing is under way", ready(still), Rest, "", 0},
-		{"the newcomer has its share", ready(joining), Adopt, "", 0},
-		{"the newcomer copies", ready(joining).with("n4", func(s *Status) { s.Synced = false }), Wait, "n4", Copying},
-		{"a member does not know of the proposal", ready(joining).with("n2", func(s *Status) { s.Ahead = s.View }), Wait, "n2", Differs},
-		{"a member has just started", ready(joining).with("n3", func(s *Status) { s.Settled = false }), Wait, "n3", Unsettled},
-		{"an operator paused it", ready(paused), Wait, "", Paused},
-		{"all have merged under the new layout", ready(joined), Retire, "", 0},
-		{"an old owner merges", ready(joined).with("n1", func(s *Status) { s.Synced = false }), Wait, "n1", Copying},
-		{"an old owner has not heard of the new layout", ready(joined).with("n1", func(s *Status) { s.View++ }), Wait, "n1", Differs},
+		{"nothing is under way", allReady(stalled), Idle, "", 0},
+		{"the newcomer has its share", allReady(joining), Adopt, "", 0},
+		{"the newcomer copies", allReady(joining).withStatus("n4", func(s *Status) { s.Synced = false }), Wait, "n4", Copying},
+		{"a member does not know of the proposal", allReady(joining).withStatus("n2", func(s *Status) { s.Ahead = s.View }), Wait, "n2", Differs},
+		{"a member has just started", allReady(joining).withStatus("n3", func(s *Status) { s.Settled = false }), Wait, "n3", Unsettled},
+		{"an operator paused it", allReady(paused), Wait, "", Paused},
+		{"all have merged under the new layout", allReady(joined), Retire, "", 0},
+		{"an old owner merges", allReady(joined).withStatus("n1", func(s *Status) { s.Synced = false }), Wait, "n1", Copying},
+		{"an old owner has not heard of the new layout", allReady(joined).withStatus("n1", func(s *Status) { s.View++ }), Wait, "n1", Differs},
 		{"an old owner is silent", silent, Wait, "n2", Silent},
-		{"who is to leave hands over first", ready(leaving).with("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"who leaves has to hand over", ready(left).with("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
-		{"who stays may owe", ready(left).with("n3", func(s *Status) { s.Owed = 7 }), Retire, "", 0},
+		{"who is to leave hands over first", allReady(leaving).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
+		{"who leaves has to hand over", allReady(left).withStatus("n4", func(s *Status) { s.Owed = 7 }), Wait, "n4", Owing},
+		{"who stays may owe", allReady(left).withStatus("n3", func(s *Status) { s.Owed = 7 }), Retire, "", 0},
 	} {
-		step, waits := c.s.Next()
-		var want []Obstacle
+		step, blockers := c.s.Next()
+		var want []Blocker
 		if c.who != "" {
-			want = []Obstacle{{Node: idOf(c.who), Reason: c.why}}
+			want = []Blocker{{Node: idOf(c.who), Reason: c.why}}
 		} else if c.want == Wait {
-			want = []Obstacle{{Reason: c.why}}
+			want = []Blocker{{Reason: c.why}}
 		}
-		if step != c.want || !slices.Equal(waits, want) {
-			t.Errorf("%s: %v for %v, want %v for %v", c.name, step, waits, c.want, want)
+		if step != c.want || !slices.Equal(blockers, want) {
+			t.Errorf("%s: %v for %v, want %v for %v", c.name, step, blockers, c.want, want)
 		}
 	}
 }
 
 func TestApply(t *testing.T) {
-	joining := known(t, "n1 n2 n3", "n4").obeyed(t, order(OrderJoin, "n4"))
-	s := ready(joining)
-	adopted, err := s.apply(Adopt, joining.View)
+	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(OrderJoin, "n4"))
+	s := allReady(joining)
+	adopted, err := s.applyStep(Adopt, joining.View)
 	if err != nil || len(adopted.Active()) != 2 || adopted.Newest() != joining.Prospect.Proposed {
 		t.Fatalf("adopted %d layouts, %v", len(adopted.Active()), err)
 	}
-	if _, err := s.apply(Adopt, adopted); err == nil {
+	if _, err := s.applyStep(Adopt, adopted); err == nil {
 		t.Error("a step was taken under another view than it was decided for")
 	}
-	retired, err := Situation{View: adopted}.apply(Retire, adopted)
+	retired, err := Situation{View: adopted}.applyStep(Retire, adopted)
 	if err != nil || len(retired.Active()) != 1 || retired.Newest() != adopted.Newest() {
 		t.Fatalf("%d layouts stay, %v", len(retired.Active()), err)
 	}
@@ -91,9 +91,9 @@ func TestApply(t *testing.T) {
 
 // Both sides of a network partition changed the layout: one added n5, and the other added n6 and dropped n2.
 func TestJoinOfTwoHeads(t *testing.T) {
-	k := known(t, "n1 n2 n3 n4", "n5 n6")
-	one := k.obeyed(t, order(OrderJoin, "n5")).adopted(t)
-	two, err := k.View.Succeed([]ring.Member{k.of("n1").Member, k.of("n3").Member, k.of("n4").Member, k.of("n6").Member})
+	k := newState(t, "n1 n2 n3 n4", "n5 n6")
+	one := k.afterRequest(t, newRequest(OrderJoin, "n5")).afterAdoption(t)
+	two, err := k.View.Succeed([]ring.Member{k.nodeNamed("n1").Member, k.nodeNamed("n3").Member, k.nodeNamed("n4").Member, k.nodeNamed("n6").Member})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -106,7 +106,7 @@ func TestJoinOfTwoHeads(t *testing.T) {
 	if step != Join {
 		t.Fatalf("next is %v", step)
 	}
-	merged, err := s.apply(step, both)
+	merged, err := s.applyStep(step, both)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,28 +126,28 @@ func TestJoinOfTwoHeads(t *testing.T) {
 
 // A change is canceled concurrently with its last step, in which n4 leaves.
 func TestCancelComesTooLate(t *testing.T) {
-	left := known(t, "n1 n2 n3 n4", "").obeyed(t, order(OrderLeave, "n4")).adopted(t)
-	retired, err := Retired(left.View)
+	left := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n4")).afterAdoption(t)
+	retired, err := RetireOlder(left.View)
 	if err != nil {
 		t.Fatal(err)
 	}
-	both, err := left.obeyed(t, order(OrderCancel)).View.Merge(retired)
+	both, err := left.afterRequest(t, newRequest(OrderCancel)).View.Merge(retired)
 	if err != nil {
 		t.Fatal(err)
 	}
 	k := Known{View: both, Prospect: ring.Prospect{Gone: []kv.NodeID{idOf("n4")}}}
-	s := ready(k)
+	s := allReady(k)
 	step, _ := s.Next()
 	if step != Join {
 		t.Fatalf("next is %v: then all owners of a key may be gone", step)
 	}
-	if k.View, err = s.apply(step, both); err != nil {
+	if k.View, err = s.applyStep(step, both); err != nil {
 		t.Fatal(err)
 	}
 	if _, member := k.View.Newest().Member(idOf("n4")); member || len(k.View.Newest().Members()) != 3 {
 		t.Errorf("members %v", k.View.Newest().Members())
 	}
-	if step, _ := ready(k).Next(); step != Retire {
+	if step, _ := allReady(k).Next(); step != Retire {
 		t.Errorf("then it is %v", step)
 	}
 }
@@ -155,31 +155,31 @@ func TestCancelComesTooLate(t *testing.T) {
 // If half of the members are gone, only the remaining ones have to agree on a layout without them.
 func TestHalfOfTheMembersAreGone(t *testing.T) {
 	gone := []kv.NodeID{idOf("n1"), idOf("n2")}
-	s := Situation{View: known(t, "n1 n2 n3 n4", "").View, Prospect: ring.Prospect{Gone: gone}}
+	s := Situation{View: newState(t, "n1 n2 n3 n4", "").View, Prospect: ring.Prospect{Gone: gone}}
 	if step, _ := s.Next(); step != Amend {
 		t.Fatalf("next is %v", step)
 	}
-	p, err := s.amended()
+	p, err := s.amendPlan()
 	if err != nil || len(p.Prospect.Proposed.Members()) != 2 || !slices.Equal(p.Prospect.Gone, gone) {
 		t.Errorf("%v are counted, %v", p.Prospect.Gone, err)
 	}
 }
 
 // An operator cancels while n1 is leaving and n4 is lost. n1 must stay a member throughout.
-func TestCancelKeepsWhoWasLeaving(t *testing.T) {
-	k := known(t, "n1 n2 n3 n4", "").obeyed(t, order(OrderLeave, "n1")).adopted(t)
-	k = k.obeyed(t, order(OrderRemove, "n4")).obeyed(t, order(OrderCancel))
-	if step, waits := ready(k).Next(); step != Adopt {
-		t.Fatalf("next is %v for %v", step, waits)
+func TestCancelKeepsLeavingMember(t *testing.T) {
+	k := newState(t, "n1 n2 n3 n4", "").afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t)
+	k = k.afterRequest(t, newRequest(OrderRemove, "n4")).afterRequest(t, newRequest(OrderCancel))
+	if step, blockers := allReady(k).Next(); step != Adopt {
+		t.Fatalf("next is %v for %v", step, blockers)
 	}
-	if !ready(k).ready(idOf("n1")) {
+	if !allReady(k).isReady(idOf("n1")) {
 		t.Error("the change waits for n1")
 	}
-	k = k.adopted(t)
-	if step, _ := ready(k).Next(); step != Retire {
+	k = k.afterAdoption(t)
+	if step, _ := allReady(k).Next(); step != Retire {
 		t.Fatalf("then it is %v", step)
 	}
-	next, err := Retired(k.View)
+	next, err := RetireOlder(k.View)
 	if err != nil || !slices.Equal(Dropped(k.View, next), []kv.NodeID{idOf("n4")}) {
 		t.Errorf("%v are dropped, %v", Dropped(k.View, next), err)
 	}
@@ -187,15 +187,15 @@ func TestCancelKeepsWhoWasLeaving(t *testing.T) {
 
 // A plan that withdraws a proposal fails if that proposal has meanwhile become the only layout.
 func TestWithdrawnTooLate(t *testing.T) {
-	joining := known(t, "n1 n2 n3", "n4").obeyed(t, order(OrderJoin, "n4"))
-	plan, err := order(OrderCancel).Plan(joining)
+	joining := newState(t, "n1 n2 n3", "n4").afterRequest(t, newRequest(OrderJoin, "n4"))
+	plan, err := newRequest(OrderCancel).Plan(joining)
 	if err != nil || !plan.Views() {
 		t.Fatalf("%+v, %v", plan, err)
 	}
 	if v, err := plan.Enact(joining.View); err != nil || v.Newest().Version() != 1 {
 		t.Errorf("in time: layout %d, %v", v.Newest().Version(), err)
 	}
-	joined, err := Retired(joining.adopted(t).View)
+	joined, err := RetireOlder(joining.afterAdoption(t).View)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -96,7 +96,7 @@ func (p Plan) Views() bool { return p.View.Digest() != p.from.Digest() }
 // proposal that the plan withdraws may have become the only layout, and withdrawing it would leave none.
 func (p Plan) Enact(now ring.View) (ring.View, error) {
 	if now.Digest() != p.from.Digest() {
-		return now, errMoved
+		return now, errViewChanged
 	}
 	return p.View, nil
 }
@@ -123,26 +123,26 @@ type planner struct {
 func (o Order) Plan(k Known) (Plan, error) {
 	k.Prospect = k.Prospect.Under(k.View)
 	p := &planner{Order: o, Known: k, plan: Plan{Order: o, View: k.View, Prospect: k.Prospect, from: k.View}}
-	if p.check(); len(p.refused.Reasons) == 0 {
-		p.make()
+	if p.checkRequest(); len(p.refused.Reasons) == 0 {
+		p.computeLayout()
 	}
 	if len(p.refused.Reasons) == 0 {
-		p.foresee()
+		p.estimateEffects()
 	}
 	if len(p.refused.Reasons) > 0 {
 		return Plan{}, &p.refused
 	}
-	p.plan.Basis = p.basis()
+	p.plan.Basis = p.fingerprint()
 	return p.plan, nil
 }
 
 // estimateEffects fills in the plan's resulting layout, data movement and warnings.
-func (p *planner) foresee() {
+func (p *planner) estimateEffects() {
 	p.warnOfLoss()
 	p.plan.Layout = p.plan.View.Ahead(p.plan.Prospect).Newest().Version()
 	p.plan.Done = p.Kind == OrderPause || p.plan.Prospect.Proposed == nil && len(p.plan.View.Active()) == 1
-	if next := p.next(); next != nil {
-		p.share(next)
+	if next := p.newProposal(); next != nil {
+		p.computeShares(next)
 		p.warnOfZones(next)
 		p.warnOfSize(next)
 	}
@@ -150,28 +150,28 @@ func (p *planner) foresee() {
 }
 
 // computeLayout computes the layout that results from the request.
-func (p *planner) make() {
+func (p *planner) computeLayout() {
 	switch p.Kind {
 	case OrderJoin:
-		p.join()
+		p.planJoin()
 	case OrderLeave:
-		p.leave()
+		p.planLeave()
 	case OrderSet:
-		p.set()
+		p.planSet()
 	case OrderRemove:
-		p.remove()
+		p.planRemove()
 	case OrderReplace:
-		p.replace()
+		p.planReplace()
 	case OrderCancel:
-		p.cancel()
+		p.planCancel()
 	case OrderPause, OrderResume:
-		p.pause()
+		p.planPause()
 	}
 }
 
 // newProposal returns the layout that the plan proposes, or nil if it proposes none. Reverting to the
 // previous layout needs no proposal, because it moves no data.
-func (p *planner) next() *ring.Layout {
+func (p *planner) newProposal() *ring.Layout {
 	if proposed := p.plan.Prospect.Proposed; proposed != p.Prospect.Proposed {
 		return proposed
 	}
@@ -184,24 +184,24 @@ func (p *planner) refusef(format string, args ...any) {
 }
 
 // invalidf records a mistake in the request itself.
-func (p *planner) mistakenf(format string, args ...any) {
+func (p *planner) invalidf(format string, args ...any) {
 	p.refusef(format, args...)
 	p.refused.Mistaken = true
 }
 
 // fingerprint returns a hash of the plan's inputs and result.
-func (p *planner) basis() string {
+func (p *planner) fingerprint() string {
 	h := xxhash.New()
 	_, _ = fmt.Fprintln(h, p.Kind, p.Nodes, p.View.Ahead(p.Prospect).Digest(), p.Prospect.Pauses) // writing to a hash cannot fail
 	_, _ = fmt.Fprintln(h, p.plan.View.Digest(), p.plan.Prospect.Gone, p.plan.Lost)
-	if next := p.next(); next != nil {
+	if next := p.newProposal(); next != nil {
 		_, _ = fmt.Fprintln(h, next.Hash())
 	}
 	return fmt.Sprintf("%016x", h.Sum64())
 }
 
 // findNode returns the latest information about the node with the given ID.
-func (p *planner) node(id kv.NodeID) Node {
+func (p *planner) findNode(id kv.NodeID) Node {
 	if i := slices.IndexFunc(p.All, func(n Node) bool { return n.ID == id }); i >= 0 {
 		return p.All[i]
 	}
@@ -210,4 +210,4 @@ func (p *planner) node(id kv.NodeID) Node {
 }
 
 // isResponding reports whether a node replied to the status request.
-func (p *planner) answers(id kv.NodeID) bool { return p.node(id).Status != nil }
+func (p *planner) isResponding(id kv.NodeID) bool { return p.findNode(id).Status != nil }

@@ -12,20 +12,20 @@ import (
 
 // planCancel restores the membership from before the current change. Nodes that the change added leave
 // permanently: immediately if they do not respond, otherwise after handing off the data that they received.
-func (p *planner) cancel() {
+func (p *planner) planCancel() {
 	roots := p.View.Roots()
 	if len(roots) > 1 {
 		p.refusef("two layouts that were made apart are becoming one, which cannot be taken back: wait for its end")
 		return
 	}
-	root, under := roots[0], p.outlook()
-	stay := p.staying(root)
-	if !p.changes(under, stay) {
-		p.refusef("%s", p.nothingToCancel(root))
+	root, target := roots[0], p.targetLayout()
+	stay := p.remainingMembers(root)
+	if !p.membersDiffer(target, stay) {
+		p.refusef("%s", p.explainNothingToCancel(root))
 		return
 	}
-	p.plan.Title = fmt.Sprintf("layout %d is taken back", under.Version())
-	gone := p.inVain(root)
+	p.plan.Title = fmt.Sprintf("layout %d is taken back", target.Version())
+	gone := p.nodesToDrop(root)
 	// A removed member never returns, and must not appear in any later layout.
 	removed := len(stay) < len(root.Members())
 	if len(p.View.Active()) > 1 && !removed {
@@ -37,9 +37,9 @@ func (p *planner) cancel() {
 		p.plan.View = view
 	}
 	if removed {
-		p.propose(stay)
+		p.proposeMembers(stay)
 	} else {
-		p.withdraw()
+		p.withdrawProposal()
 	}
 	p.plan.Prospect = p.plan.Prospect.Merge(ring.Prospect{Gone: gone})
 }
@@ -48,11 +48,11 @@ func (p *planner) cancel() {
 func CanCancel(v ring.View, prospect ring.Prospect) bool {
 	p := &planner{Known: Known{View: v, Prospect: prospect}, plan: Plan{Prospect: prospect}}
 	roots := v.Roots()
-	return len(roots) == 1 && p.changes(p.outlook(), p.staying(roots[0]))
+	return len(roots) == 1 && p.membersDiffer(p.targetLayout(), p.remainingMembers(roots[0]))
 }
 
 // explainNothingToCancel returns the error text for a cancel that would have no effect.
-func (p *planner) nothingToCancel(root *ring.Layout) string {
+func (p *planner) explainNothingToCancel(root *ring.Layout) string {
 	var removed []string
 	for _, m := range root.Members() {
 		if p.Prospect.IsGone(m.ID) {
@@ -68,11 +68,11 @@ func (p *planner) nothingToCancel(root *ring.Layout) string {
 
 // nodesToDrop returns the new nodes that a cancel drops immediately, because they own no data yet or do not
 // respond. Other new nodes hand off their data first.
-func (p *planner) inVain(root *ring.Layout) (gone []kv.NodeID) {
+func (p *planner) nodesToDrop(root *ring.Layout) (gone []kv.NodeID) {
 	for _, m := range p.View.Ahead(p.Prospect).Members() {
 		_, stays := root.Member(m.ID)
 		_, owns := p.View.Member(m.ID)
-		if !stays && (!owns || !p.answers(m.ID)) {
+		if !stays && (!owns || !p.isResponding(m.ID)) {
 			gone = append(gone, m.ID)
 		}
 	}
@@ -80,14 +80,14 @@ func (p *planner) inVain(root *ring.Layout) (gone []kv.NodeID) {
 }
 
 // membersDiffer reports whether the remaining members of l differ from members in ID, weight or zone.
-func (p *planner) changes(l *ring.Layout, members []ring.Member) bool {
-	return !slices.EqualFunc(p.staying(l), members, func(a, b ring.Member) bool {
+func (p *planner) membersDiffer(l *ring.Layout, members []ring.Member) bool {
+	return !slices.EqualFunc(p.remainingMembers(l), members, func(a, b ring.Member) bool {
 		return a.ID == b.ID && a.Weight == b.Weight && a.Zone == b.Zone
 	})
 }
 
 // planPause pauses or resumes the proposal.
-func (p *planner) pause() {
+func (p *planner) planPause() {
 	stop := p.Kind == OrderPause
 	switch proposed := p.Prospect.Proposed; {
 	case len(p.View.Active()) > 1:

@@ -12,7 +12,7 @@ import (
 )
 
 // checkRequest makes the checks that do not depend on the resulting layout.
-func (p *planner) check() {
+func (p *planner) checkRequest() {
 	switch {
 	case p.View.Newest() == nil:
 		p.refusef("there is no cluster yet: start one node with --bootstrap")
@@ -22,10 +22,10 @@ func (p *planner) check() {
 		return
 	}
 	p.checkNames()
-	p.checkTurn()
-	p.checkReach()
+	p.checkChangeInProgress()
+	p.checkMajority()
 	if p.Kind == OrderSet && p.Weight == nil && p.Zone == nil {
-		p.mistakenf("say what to set: a weight, a zone, or both")
+		p.invalidf("say what to set: a weight, a zone, or both")
 	}
 }
 
@@ -35,22 +35,22 @@ func (p *planner) checkNames() {
 	switch p.Kind {
 	case OrderJoin, OrderLeave, OrderSet, OrderRemove:
 		if count == 0 {
-			p.mistakenf("name one node or more")
+			p.invalidf("name one node or more")
 		}
 	case OrderReplace:
 		if count != 1 && count != 2 {
-			p.mistakenf("name two nodes: the one to replace, and the one that takes its place")
+			p.invalidf("name two nodes: the one to replace, and the one that takes its place")
 		}
 	case OrderCancel, OrderPause, OrderResume:
 		if count > 0 {
-			p.mistakenf("this is about the whole change: name no node")
+			p.invalidf("this is about the whole change: name no node")
 		}
 	default:
-		p.mistakenf("there is no order %q", p.Kind)
+		p.invalidf("there is no order %q", p.Kind)
 	}
 	for i, name := range p.Nodes {
 		if slices.Contains(p.Nodes[:i], name) {
-			p.mistakenf("%s is named twice", name)
+			p.invalidf("%s is named twice", name)
 			continue
 		}
 		p.checkName(name, p.Kind == OrderJoin || p.Kind == OrderReplace && i == 1)
@@ -59,52 +59,52 @@ func (p *planner) checkNames() {
 
 // checkName rejects an unknown name, a member where a new node is expected, and a new node where a member is
 // expected.
-func (p *planner) checkName(name string, comes bool) {
-	has, member := p.member(name)
-	_, met := p.newcomer(name)
+func (p *planner) checkName(name string, incoming bool) {
+	has, member := p.findMember(name)
+	_, met := p.findNewcomer(name)
 	switch {
 	case p.Kind == OrderJoin && member && met && !p.Prospect.IsGone(has.ID):
-		p.mistakenf("%s is the name of a member, too: starling cluster replace %s has the new node take its place", name, name)
+		p.invalidf("%s is the name of a member, too: starling cluster replace %s has the new node take its place", name, name)
 	case !member && !met:
-		p.mistakenf("there is no node %s: there are %s", name, strings.Join(p.names(), ", "))
-	case comes && !met:
-		p.mistakenf("%s is a member already", name)
-	case !comes && !member:
-		p.mistakenf("%s is no member: starling cluster join %s makes it one", name, name)
+		p.invalidf("there is no node %s: there are %s", name, strings.Join(p.allNames(), ", "))
+	case incoming && !met:
+		p.invalidf("%s is a member already", name)
+	case !incoming && !member:
+		p.invalidf("%s is no member: starling cluster join %s makes it one", name, name)
 	case p.Kind == OrderReplace && len(p.Nodes) == 1 && !met:
-		p.mistakenf("there is no new node of the name %s: start one with an empty directory and --rejoin-empty, "+
+		p.invalidf("there is no new node of the name %s: start one with an empty directory and --rejoin-empty, "+
 			"or name the node that takes its place", name)
 	}
 }
 
 // checkChangeInProgress rejects a new change while another is running, and a cancel, pause or resume while
 // none is.
-func (p *planner) checkTurn() {
-	under := p.outlook().Version()
+func (p *planner) checkChangeInProgress() {
+	version := p.targetLayout().Version()
 	idle := p.Prospect.Proposed == nil && len(p.View.Active()) == 1
 	switch p.Kind {
 	case OrderJoin, OrderLeave, OrderSet, OrderReplace:
 		if !idle {
 			p.refusef("the change to layout %d is under way, and one runs at a time: wait for its end, "+
-				"or take it back with starling cluster cancel", under)
+				"or take it back with starling cluster cancel", version)
 		}
 	case OrderCancel, OrderPause, OrderResume:
 		if idle {
-			p.refusef("no change is under way: layout %d is in force", under)
+			p.refusef("no change is under way: layout %d is in force", version)
 		}
 	case OrderRemove:
 	}
 }
 
 // checkMajority rejects the request unless a majority of the members responds or Minority is set.
-func (p *planner) checkReach() {
+func (p *planner) checkMajority() {
 	var members, silent int
 	for _, m := range p.View.Members() {
 		if p.Prospect.IsGone(m.ID) {
 			continue
 		}
 		members++
-		if p.node(m.ID).Status == nil {
+		if p.findNode(m.ID).Status == nil {
 			silent++
 		}
 	}
@@ -115,7 +115,7 @@ func (p *planner) checkReach() {
 }
 
 // checkNewcomer rejects a new node that cannot become a member.
-func (p *planner) welcome(n Node) {
+func (p *planner) checkNewcomer(n Node) {
 	switch {
 	case p.Prospect.IsGone(n.ID):
 		p.refusef("%s was a member, or to be one, and never returns under its id: start it again, as a new node", n.Name)
@@ -128,10 +128,10 @@ func (p *planner) welcome(n Node) {
 }
 
 // findMember returns the member with the given name, even if it is joining, leaving or gone.
-func (p *planner) member(name string) (Node, bool) {
-	for _, l := range slices.Concat([]*ring.Layout{p.outlook()}, p.View.Active()) {
+func (p *planner) findMember(name string) (Node, bool) {
+	for _, l := range slices.Concat([]*ring.Layout{p.targetLayout()}, p.View.Active()) {
 		if m, ok := l.MemberByName(name); ok {
-			return p.node(m.ID), true
+			return p.findNode(m.ID), true
 		}
 	}
 	return Node{}, false
@@ -139,10 +139,10 @@ func (p *planner) member(name string) (Node, bool) {
 
 // findNewcomer returns the non-member with the given name. If several nodes have used the name, it prefers
 // one that can join.
-func (p *planner) newcomer(name string) (found Node, ok bool) {
-	ahead := p.View.Ahead(p.Prospect)
+func (p *planner) findNewcomer(name string) (found Node, ok bool) {
+	pending := p.View.Ahead(p.Prospect)
 	for _, n := range p.All {
-		if _, member := ahead.Member(n.ID); n.Name != name || member {
+		if _, member := pending.Member(n.ID); n.Name != name || member {
 			continue
 		}
 		if !ok || p.Prospect.IsGone(found.ID) || found.Status == nil && n.Status != nil {
@@ -153,17 +153,17 @@ func (p *planner) newcomer(name string) (found Node, ok bool) {
 }
 
 // namedIDs returns the IDs of the members that the request names.
-func (p *planner) ids() []kv.NodeID {
+func (p *planner) namedIDs() []kv.NodeID {
 	ids := make([]kv.NodeID, len(p.Nodes))
 	for i, name := range p.Nodes {
-		n, _ := p.member(name)
+		n, _ := p.findMember(name)
 		ids[i] = n.ID
 	}
 	return ids
 }
 
 // allNames returns the names of all nodes in natural order (n2 before n10).
-func (p *planner) names() []string {
+func (p *planner) allNames() []string {
 	names := make([]string, 0, len(p.All))
 	for _, n := range p.All {
 		names = append(names, n.Name)
@@ -175,14 +175,14 @@ func (p *planner) names() []string {
 // DescribeChange describes in words how the membership of next differs from that of l. It returns "" if there
 // is no difference.
 func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
-	var join, anew, leave, lost []string
+	var join, replaced, leave, lost []string
 	for _, m := range next.Members() {
 		_, is := l.Member(m.ID)
 		_, named := l.MemberByName(m.Name)
 		switch {
 		case is:
 		case named:
-			anew = append(anew, m.Name)
+			replaced = append(replaced, m.Name)
 		default:
 			join = append(join, m.Name)
 		}
@@ -190,7 +190,7 @@ func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 	for _, m := range l.Members() {
 		_, stays := next.Member(m.ID)
 		switch {
-		case slices.Contains(anew, m.Name):
+		case slices.Contains(replaced, m.Name):
 		case gone(m.ID):
 			lost = append(lost, m.Name)
 		case !stays:
@@ -203,19 +203,19 @@ func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
 		one, several string
 	}{
 		{join, "joins", "join"},
-		{anew, "is replaced by a new node of its name", "are replaced by new nodes of their names"},
+		{replaced, "is replaced by a new node of its name", "are replaced by new nodes of their names"},
 		{leave, "leaves", "leave"},
 		{lost, "is removed", "are removed"},
 	} {
 		if len(p.names) > 0 {
-			parts = append(parts, verb(p.names, p.one, p.several))
+			parts = append(parts, formatClause(p.names, p.one, p.several))
 		}
 	}
-	return strings.Join(append(parts, differentSettings(l, next)...), ", ")
+	return strings.Join(append(parts, describeSettings(l, next)...), ", ")
 }
 
 // describeSettings describes the changes in weight and zone of the members that are in both layouts.
-func differentSettings(l, next *ring.Layout) (parts []string) {
+func describeSettings(l, next *ring.Layout) (parts []string) {
 	for _, m := range next.Members() {
 		was, is := l.Member(m.ID)
 		if !is {
@@ -236,7 +236,7 @@ func differentSettings(l, next *ring.Layout) (parts []string) {
 }
 
 // formatClause returns the sorted names followed by the singular or plural verb, as in "n1 and n2 leave".
-func verb(names []string, one, several string) string {
+func formatClause(names []string, one, several string) string {
 	slices.SortFunc(names, compareNames)
 	return english.WordSeries(names, "and") + " " + english.PluralWord(len(names), one, several)
 }

@@ -11,10 +11,10 @@ import (
 )
 
 // targetLayout returns the proposed layout, or the newest active layout if there is no proposal.
-func (p *planner) outlook() *ring.Layout { return p.View.Ahead(p.Prospect).Newest() }
+func (p *planner) targetLayout() *ring.Layout { return p.View.Ahead(p.Prospect).Newest() }
 
 // remainingMembers returns the members of l that are neither gone nor listed in out.
-func (p *planner) staying(l *ring.Layout, out ...kv.NodeID) []ring.Member {
+func (p *planner) remainingMembers(l *ring.Layout, out ...kv.NodeID) []ring.Member {
 	return slices.DeleteFunc(slices.Clone(l.Members()), func(m ring.Member) bool {
 		return p.plan.Prospect.IsGone(m.ID) || slices.Contains(out, m.ID)
 	})
@@ -22,16 +22,16 @@ func (p *planner) staying(l *ring.Layout, out ...kv.NodeID) []ring.Member {
 
 // proposeMembers proposes a layout with the given members, replacing any existing proposal. The new layout is
 // also a successor of that proposal, so data copied for it need not be copied again.
-func (p *planner) propose(members []ring.Member) {
-	if p.settles(members) {
+func (p *planner) proposeMembers(members []ring.Member) {
+	if p.refuseIfEmpty(members) {
 		return
 	}
-	next, err := p.plan.View.Ahead(p.Prospect).Succeed(p.addressed(members))
-	p.proposed(next, err)
+	next, err := p.plan.View.Ahead(p.Prospect).Succeed(p.withCurrentAddresses(members))
+	p.setProposal(next, err)
 }
 
 // refuseIfEmpty rejects the request, and returns true, if none of members would own data.
-func (p *planner) settles(members []ring.Member) (refused bool) {
+func (p *planner) refuseIfEmpty(members []ring.Member) (refused bool) {
 	if slices.ContainsFunc(members, func(m ring.Member) bool { return m.Weight > 0 }) {
 		return false
 	}
@@ -43,17 +43,17 @@ func (p *planner) settles(members []ring.Member) (refused bool) {
 	return true
 }
 
-func (p *planner) proposed(next *ring.Layout, err error) {
+func (p *planner) setProposal(next *ring.Layout, err error) {
 	if err != nil {
 		p.refusef("%v", err)
 		return
 	}
-	p.withdraw()
+	p.withdrawProposal()
 	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
 }
 
 // withdrawProposal withdraws the current proposal, if there is one.
-func (p *planner) withdraw() {
+func (p *planner) withdrawProposal() {
 	if p.Prospect.Proposed == nil {
 		return
 	}
@@ -68,16 +68,16 @@ func (p *planner) withdraw() {
 
 // withCurrentAddresses returns a copy of members with up-to-date addresses. Addresses must be unique in a
 // layout, so an unreachable node whose address now belongs to another node gets an invalid one.
-func (p *planner) addressed(members []ring.Member) []ring.Member {
+func (p *planner) withCurrentAddresses(members []ring.Member) []ring.Member {
 	members = slices.Clone(members)
 	taken := make(map[string]bool, len(members))
 	for _, answers := range []bool{true, false} {
 		for i := range members {
 			m := &members[i]
-			if p.answers(m.ID) != answers {
+			if p.isResponding(m.ID) != answers {
 				continue
 			}
-			if now := p.node(m.ID).Address; now != "" {
+			if now := p.findNode(m.ID).Address; now != "" {
 				m.Address = now
 			}
 			if taken[m.Address] {
@@ -89,44 +89,44 @@ func (p *planner) addressed(members []ring.Member) []ring.Member {
 	return members
 }
 
-func (p *planner) join() {
-	members := p.staying(p.outlook())
+func (p *planner) planJoin() {
+	members := p.remainingMembers(p.targetLayout())
 	for _, name := range p.Nodes {
-		n, _ := p.newcomer(name)
-		p.welcome(n)
+		n, _ := p.findNewcomer(name)
+		p.checkNewcomer(n)
 		members = append(members, n.Member)
 	}
 	if len(p.refused.Reasons) == 0 {
-		p.propose(members)
+		p.proposeMembers(members)
 	}
-	p.title(len(p.View.Newest().Members()), len(members))
+	p.setResizeTitle(len(p.View.Newest().Members()), len(members))
 }
 
-func (p *planner) title(before, after int) {
-	if next := p.next(); next != nil {
-		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), becomes(before, after))
+func (p *planner) setResizeTitle(before, after int) {
+	if next := p.newProposal(); next != nil {
+		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), describeResize(before, after))
 	}
 }
 
-func becomes(before, after int) string {
+func describeResize(before, after int) string {
 	return fmt.Sprintf("%s %s %d", english.Plural(before, "member", ""), map[bool]string{true: "becomes", false: "become"}[before == 1], after)
 }
 
-func (p *planner) leave() {
-	before := p.staying(p.outlook())
-	members := p.staying(p.outlook(), p.ids()...)
+func (p *planner) planLeave() {
+	before := p.remainingMembers(p.targetLayout())
+	members := p.remainingMembers(p.targetLayout(), p.namedIDs()...)
 	for _, name := range p.Nodes {
-		if n, _ := p.member(name); n.Status == nil {
+		if n, _ := p.findMember(name); n.Status == nil {
 			p.refusef("%s does not answer, and cannot hand over what it holds: start it; "+
 				"or, if its disk is lost: starling cluster remove %s", name, name)
 		}
 	}
-	p.propose(members)
-	p.title(len(before), len(members))
+	p.proposeMembers(members)
+	p.setResizeTitle(len(before), len(members))
 }
 
-func (p *planner) set() {
-	members := p.staying(p.outlook())
+func (p *planner) planSet() {
+	members := p.remainingMembers(p.targetLayout())
 	for i := range members {
 		m := &members[i]
 		if !p.Names(m.Name) {
@@ -139,35 +139,35 @@ func (p *planner) set() {
 			m.Zone = *p.Zone
 		}
 	}
-	if !p.changes(p.outlook(), members) {
+	if !p.membersDiffer(p.targetLayout(), members) {
 		p.refusef("%s had that weight and zone already: there is nothing to change", english.WordSeries(p.Nodes, "and"))
 		return
 	}
-	p.propose(members)
-	if next := p.next(); next != nil {
+	p.proposeMembers(members)
+	if next := p.newProposal(); next != nil {
 		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), Difference(p.View.Newest(), next, p.plan.Prospect.IsGone))
 	}
 }
 
-func (p *planner) remove() {
-	under, current := p.outlook(), p.View.Newest()
-	before := len(p.staying(under))
-	p.lose(p.ids()...)
-	members := p.staying(under)
+func (p *planner) planRemove() {
+	target, current := p.targetLayout(), p.View.Newest()
+	before := len(p.remainingMembers(target))
+	p.markLost(p.namedIDs()...)
+	members := p.remainingMembers(target)
 	p.plan.Title = "the change goes on without " + english.WordSeries(p.Nodes, "and")
 	switch {
-	case len(members) == len(under.Members()): // the removed nodes were already leaving
-	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.changes(current, members):
-		p.withdraw() // the proposal concerned only the removed nodes
-		p.plan.Title = fmt.Sprintf("layout %d is taken back", under.Version())
+	case len(members) == len(target.Members()): // the removed nodes were already leaving
+	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.membersDiffer(current, members):
+		p.withdrawProposal() // the proposal concerned only the removed nodes
+		p.plan.Title = fmt.Sprintf("layout %d is taken back", target.Version())
 	default:
-		p.propose(members)
-		p.title(before, len(members))
+		p.proposeMembers(members)
+		p.setResizeTitle(before, len(members))
 	}
 }
 
 // markLost declares the nodes permanently lost.
-func (p *planner) lose(ids ...kv.NodeID) {
+func (p *planner) markLost(ids ...kv.NodeID) {
 	p.plan.Prospect = p.plan.Prospect.Merge(ring.Prospect{Gone: slices.Sorted(slices.Values(ids))})
 	for _, id := range ids {
 		if m, counts := p.View.Member(id); counts {
@@ -176,11 +176,11 @@ func (p *planner) lose(ids ...kv.NodeID) {
 	}
 }
 
-func (p *planner) replace() {
-	old := p.ids()[0]
-	by, _ := p.newcomer(p.Nodes[len(p.Nodes)-1])
-	p.welcome(by)
-	was, is := p.outlook().Member(old)
+func (p *planner) planReplace() {
+	old := p.namedIDs()[0]
+	by, _ := p.findNewcomer(p.Nodes[len(p.Nodes)-1])
+	p.checkNewcomer(by)
+	was, is := p.targetLayout().Member(old)
 	if !is {
 		p.refusef("%s is leaving already: have %s join", p.Nodes[0], by.Name)
 	}
@@ -191,14 +191,14 @@ func (p *planner) replace() {
 	if by.Zone == "" {
 		by.Zone = was.Zone
 	}
-	if !p.answers(old) {
-		p.lose(old)
+	if !p.isResponding(old) {
+		p.markLost(old)
 	}
-	members := append(p.staying(p.outlook(), old), by.Member)
-	if !p.settles(members) {
-		p.proposed(p.View.Replace(old, by.ID, p.addressed(members)))
+	members := append(p.remainingMembers(p.targetLayout(), old), by.Member)
+	if !p.refuseIfEmpty(members) {
+		p.setProposal(p.View.Replace(old, by.ID, p.withCurrentAddresses(members)))
 	}
-	if next := p.next(); next != nil {
+	if next := p.newProposal(); next != nil {
 		p.plan.Title = fmt.Sprintf("layout %d: %s takes the place of %s", next.Version(), by.Name, was.Name)
 		if by.Name == was.Name {
 			p.plan.Title = fmt.Sprintf("layout %d: a new %s takes the place of the former one", next.Version(), by.Name)

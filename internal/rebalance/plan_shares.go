@@ -32,12 +32,12 @@ type Share struct {
 const copyRate = 8 << 20
 
 // computeShares computes how much data each node holds before and after the change.
-func (p *planner) share(next *ring.Layout) {
+func (p *planner) computeShares(next *ring.Layout) {
 	now := p.View.Newest()
-	before, after, comes := now.Replicas(p.N), next.Replicas(p.N), now.Moved(next, p.N)
+	before, after, incoming := now.Replicas(p.N), next.Replicas(p.N), now.Moved(next, p.N)
 	size := replicaSize(before, func(id kv.NodeID) (uint64, bool) {
-		if told := p.node(id).Status; told != nil {
-			return told.Bytes, true
+		if status := p.findNode(id).Status; status != nil {
+			return status.Bytes, true
 		}
 		return 0, false
 	})
@@ -50,11 +50,11 @@ func (p *planner) share(next *ring.Layout) {
 	for _, m := range members {
 		s := Share{Name: m.Name, Zone: m.Zone, Weight: m.Weight, Replicas: before[m.ID], NextReplicas: after[m.ID]}
 		s.Bytes = uint64(size * float64(s.Replicas))
-		if told := p.node(m.ID).Status; told != nil {
-			s.Answers, s.Bytes, s.Free = true, told.Bytes, told.Free
+		if status := p.findNode(m.ID).Status; status != nil {
+			s.Answers, s.Bytes, s.Free = true, status.Bytes, status.Free
 		}
-		fetched := uint64(size * float64(comes[m.ID]))
-		if kept := s.NextReplicas - comes[m.ID]; kept > 0 {
+		fetched := uint64(size * float64(incoming[m.ID]))
+		if kept := s.NextReplicas - incoming[m.ID]; kept > 0 {
 			s.NextBytes = uint64(float64(s.Bytes) * float64(kept) / float64(s.Replicas))
 		}
 		s.NextBytes += fetched
@@ -64,7 +64,7 @@ func (p *planner) share(next *ring.Layout) {
 		}
 		p.plan.Shares = append(p.plan.Shares, s)
 		p.plan.Replicas += s.NextReplicas
-		p.plan.Moved += comes[m.ID]
+		p.plan.Moved += incoming[m.ID]
 		p.plan.Bytes += fetched
 		most = max(most, fetched)
 	}
@@ -78,12 +78,12 @@ func (p *planner) warnOfWait() {
 	}
 	var down []string
 	for _, m := range p.plan.View.Ahead(p.plan.Prospect).Members() {
-		if !p.answers(m.ID) {
+		if !p.isResponding(m.ID) {
 			down = append(down, m.Name)
 		}
 	}
 	if len(down) > 0 {
-		p.warnf("%s: the change waits until %s", verb(down, "does not answer", "do not answer"),
+		p.warnf("%s: the change waits until %s", formatClause(down, "does not answer", "do not answer"),
 			map[bool]string{true: "it does", false: "they do"}[len(down) == 1])
 	}
 }
@@ -98,17 +98,17 @@ func (p *planner) warnOfLoss() {
 		return
 	}
 	for _, name := range p.plan.Lost {
-		if n, _ := p.member(name); n.Status != nil {
+		if n, _ := p.findMember(name); n.Status != nil {
 			p.warnf("%s is alive: starling cluster leave %s has it hand over what it holds", name, name)
 		}
 	}
-	alone, quorums := 0, 0
+	withoutReplica, quorums := 0, 0
 	for part := range p.View.Partitions() {
 		owners := p.View.Owners(ring.Partition(part), p.N)
 		concerned := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return p.plan.Prospect.IsGone(id) })
-		others := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !p.plan.Prospect.IsGone(id) && p.answers(id) })
+		others := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !p.plan.Prospect.IsGone(id) && p.isResponding(id) })
 		if concerned && !others {
-			alone++
+			withoutReplica++
 		}
 		lost := 0
 		for _, id := range owners {
@@ -124,9 +124,9 @@ func (p *planner) warnOfLoss() {
 		p.warnf("%s of %s partitions lose a majority of their replicas: acknowledged quorum writes may be lost there",
 			humanize.Comma(int64(quorums)), humanize.Comma(int64(p.View.Partitions())))
 	}
-	if alone > 0 {
+	if withoutReplica > 0 {
 		p.warnf("of %s of %s partitions no other owner answers: what nobody else has is lost for good",
-			humanize.Comma(int64(alone)), humanize.Comma(int64(p.View.Partitions())))
+			humanize.Comma(int64(withoutReplica)), humanize.Comma(int64(p.View.Partitions())))
 	}
 }
 

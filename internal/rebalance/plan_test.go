@@ -23,7 +23,7 @@ func idOf(name string) kv.NodeID {
 const gigabyte = 1_000_000_000
 
 // newState returns a cluster with the given members, which hold 1 GB each, and the given non-members.
-func known(t *testing.T, members, newcomers string) Known {
+func newState(t *testing.T, members, newcomers string) Known {
 	t.Helper()
 	k := Known{N: 3}
 	var first []ring.Member
@@ -49,12 +49,12 @@ func known(t *testing.T, members, newcomers string) Known {
 }
 
 // nodeNamed returns a pointer to the named node, so that a test can modify it.
-func (k Known) of(name string) *Node {
+func (k Known) nodeNamed(name string) *Node {
 	return &k.All[slices.IndexFunc(k.All, func(n Node) bool { return n.Name == name })]
 }
 
 // afterRequest returns the state after all nodes have received the plan for o.
-func (k Known) obeyed(t *testing.T, o Order) Known {
+func (k Known) afterRequest(t *testing.T, o Order) Known {
 	t.Helper()
 	p, err := o.Plan(k)
 	if err != nil {
@@ -70,7 +70,7 @@ func (k Known) obeyed(t *testing.T, o Order) Known {
 }
 
 // afterAdoption returns the state after the proposal has become an active layout.
-func (k Known) adopted(t *testing.T) Known {
+func (k Known) afterAdoption(t *testing.T) Known {
 	t.Helper()
 	var err error
 	if k.View, err = k.View.With(k.Prospect.Proposed); err != nil {
@@ -80,10 +80,10 @@ func (k Known) adopted(t *testing.T) Known {
 	return k
 }
 
-func order(kind Kind, names ...string) Order { return Order{Kind: kind, Nodes: names} }
+func newRequest(kind Kind, names ...string) Order { return Order{Kind: kind, Nodes: names} }
 
 // memberNames returns the names of the members of the newest layout in the pending view.
-func (k Known) names() string {
+func (k Known) memberNames() string {
 	var names []string
 	l := k.View.Ahead(k.Prospect).Newest()
 	for _, m := range l.Members() {
@@ -94,8 +94,8 @@ func (k Known) names() string {
 	return strings.Join(names, " ")
 }
 
-func TestJoinShows(t *testing.T) {
-	p, err := order(OrderJoin, "n4", "n5").Plan(known(t, "n1 n2 n3", "n4 n5"))
+func TestJoinPlan(t *testing.T) {
+	p, err := newRequest(OrderJoin, "n4", "n5").Plan(newState(t, "n1 n2 n3", "n4 n5"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,7 +115,7 @@ func TestJoinShows(t *testing.T) {
 }
 
 // TestChangeRequests checks the resulting members and gone nodes after sequences of change requests.
-func TestOrders(t *testing.T) {
+func TestChangeRequests(t *testing.T) {
 	two := uint32(2)
 	for _, c := range []struct {
 		name   string
@@ -125,62 +125,62 @@ func TestOrders(t *testing.T) {
 		gone   []kv.NodeID
 		active int
 	}{
-		{"a join", []Order{order(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
-		{"a join cancelled", []Order{order(OrderJoin, "n5"), order(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"cancelled in force", []Order{order(OrderJoin, "n5"), order("adopt"), order(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
+		{"a join", []Order{newRequest(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
+		{"a join cancelled", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"cancelled in force", []Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
 		{
 			"cancelled in force, the newcomer dead",
-			[]Order{order(OrderJoin, "n5"), order("adopt"), order(OrderCancel)},
+			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderCancel)},
 			"n5", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			3,
 		},
-		{"one leaves", []Order{order(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
-		{"one stays", []Order{order(OrderLeave, "n1"), order(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
-		{"one is removed", []Order{order(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
-		{"a newcomer is removed", []Order{order(OrderJoin, "n5"), order(OrderRemove, "n5")}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
-		{"one of two newcomers", []Order{order(OrderJoin, "n5", "n6"), order(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
-		{"a member during a join", []Order{order(OrderJoin, "n5"), order(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"one leaves", []Order{newRequest(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
+		{"one stays", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
+		{"one is removed", []Order{newRequest(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
+		{"a newcomer is removed", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"one of two newcomers", []Order{newRequest(OrderJoin, "n5", "n6"), newRequest(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
+		{"a member during a join", []Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
 		{
 			"and the join is cancelled",
-			[]Order{order(OrderJoin, "n5"), order(OrderRemove, "n2"), order(OrderCancel)},
+			[]Order{newRequest(OrderJoin, "n5"), newRequest(OrderRemove, "n2"), newRequest(OrderCancel)},
 			"n2", "n1 n3 n4",
 			[]kv.NodeID{2, 5},
 			1,
 		},
-		{"who leaves dies", []Order{order(OrderLeave, "n2"), order(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
+		{"who leaves dies", []Order{newRequest(OrderLeave, "n2"), newRequest(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
 		{
 			"who leaves dies late",
-			[]Order{order(OrderLeave, "n2"), order("adopt"), order(OrderRemove, "n2")},
+			[]Order{newRequest(OrderLeave, "n2"), newRequest("adopt"), newRequest(OrderRemove, "n2")},
 			"", "n1 n3 n4",
 			[]kv.NodeID{2},
 			2,
 		},
 		{
 			"a newcomer dies late",
-			[]Order{order(OrderJoin, "n5"), order("adopt"), order(OrderRemove, "n5")},
+			[]Order{newRequest(OrderJoin, "n5"), newRequest("adopt"), newRequest(OrderRemove, "n5")},
 			"", "n1 n2 n3 n4",
 			[]kv.NodeID{5},
 			2,
 		},
-		{"one for another", []Order{order(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
-		{"one for a lost one", []Order{order(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"one for another", []Order{newRequest(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
+		{"one for a lost one", []Order{newRequest(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
 		{"a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
-		{"paused and resumed", []Order{order(OrderLeave, "n1"), order(OrderPause), order(OrderResume)}, "", "n2 n3 n4", nil, 1},
+		{"paused and resumed", []Order{newRequest(OrderLeave, "n1"), newRequest(OrderPause), newRequest(OrderResume)}, "", "n2 n3 n4", nil, 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			k := known(t, "n1 n2 n3 n4", "n5 n6")
+			k := newState(t, "n1 n2 n3 n4", "n5 n6")
 			for i, o := range c.orders {
 				if c.down != "" && i == len(c.orders)-1 {
-					k.of(c.down).Status = nil
+					k.nodeNamed(c.down).Status = nil
 				}
 				if o.Kind == "adopt" {
-					k = k.adopted(t)
+					k = k.afterAdoption(t)
 					continue
 				}
-				k = k.obeyed(t, o)
+				k = k.afterRequest(t, o)
 			}
-			if got := k.names(); got != c.left || !slices.Equal(k.Prospect.Gone, c.gone) || len(k.View.Active()) != c.active {
+			if got := k.memberNames(); got != c.left || !slices.Equal(k.Prospect.Gone, c.gone) || len(k.View.Active()) != c.active {
 				t.Errorf("members %s, gone %v, %d active layouts; want %s, %v, %d",
 					got, k.Prospect.Gone, len(k.View.Active()), c.left, c.gone, c.active)
 			}
@@ -188,12 +188,12 @@ func TestOrders(t *testing.T) {
 	}
 }
 
-func TestReplaceMovesThatShareAlone(t *testing.T) {
-	k := known(t, "n1 n2 n3 n4 n5", "n6")
-	k.of("n2").Status = nil
-	k.of("n6").Weight = 7 // ignored: a replacement inherits the old weight
-	k.of("n6").Address = k.of("n2").Address
-	p, err := order(OrderReplace, "n2", "n6").Plan(k)
+func TestReplaceMovesOnlyThatShare(t *testing.T) {
+	k := newState(t, "n1 n2 n3 n4 n5", "n6")
+	k.nodeNamed("n2").Status = nil
+	k.nodeNamed("n6").Weight = 7 // ignored: a replacement inherits the old weight
+	k.nodeNamed("n6").Address = k.nodeNamed("n2").Address
+	p, err := newRequest(OrderReplace, "n2", "n6").Plan(k)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -207,11 +207,11 @@ func TestReplaceMovesThatShareAlone(t *testing.T) {
 
 // A node that restarts after losing its disk has the same name but a new ID, and replaces the old member.
 func TestReplaceByTheSameName(t *testing.T) {
-	k := known(t, "n1 n2 n3", "n8 n9")
-	k.of("n2").Status = nil
-	k.of("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier n2, which was removed
-	k.of("n9").Name = "n2"
-	p, err := order(OrderReplace, "n2").Plan(k)
+	k := newState(t, "n1 n2 n3", "n8 n9")
+	k.nodeNamed("n2").Status = nil
+	k.nodeNamed("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier n2, which was removed
+	k.nodeNamed("n9").Name = "n2"
+	p, err := newRequest(OrderReplace, "n2").Plan(k)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -225,11 +225,11 @@ func TestReplaceByTheSameName(t *testing.T) {
 
 // A new layout uses the nodes' current addresses, and contains each address only once.
 func TestAddressesFollowGossip(t *testing.T) {
-	k := known(t, "n1 n2 n3", "n4")
-	k.of("n4").Address = "n3:8901" // n4 now runs on the machine of n3
-	k.of("n3").Status = nil
-	k.of("n1").Address = "new:8901"
-	k = k.obeyed(t, order(OrderJoin, "n4"))
+	k := newState(t, "n1 n2 n3", "n4")
+	k.nodeNamed("n4").Address = "n3:8901" // n4 now runs on the machine of n3
+	k.nodeNamed("n3").Status = nil
+	k.nodeNamed("n1").Address = "new:8901"
+	k = k.afterRequest(t, newRequest(OrderJoin, "n4"))
 	for name, want := range map[string]string{"n1": "new:8901", "n2": "n2:8901", "n4": "n3:8901"} {
 		if m, _ := k.Prospect.Proposed.MemberByName(name); m.Address != want {
 			t.Errorf("%s at %s, want %s", name, m.Address, want)
@@ -246,47 +246,49 @@ func TestRefusals(t *testing.T) {
 		change func(k *Known)
 		want   string
 	}{
-		{"no such node", order(OrderJoin, "n9"), nil, "there are n1, n2, n3, n4"},
-		{"a member joins", order(OrderJoin, "n2"), nil, "n2 is a member already"},
+		{"no such node", newRequest(OrderJoin, "n9"), nil, "there are n1, n2, n3, n4"},
+		{"a member joins", newRequest(OrderJoin, "n2"), nil, "n2 is a member already"},
 		{
-			"a member's name joins", order(OrderJoin, "n2"),
-			func(k *Known) { k.of("n4").Name = "n2" }, "starling cluster replace n2",
+			"a member's name joins", newRequest(OrderJoin, "n2"),
+			func(k *Known) { k.nodeNamed("n4").Name = "n2" }, "starling cluster replace n2",
 		},
-		{"a stranger leaves", order(OrderLeave, "n4"), nil, "starling cluster join n4"},
-		{"twice", order(OrderLeave, "n1", "n1"), nil, "named twice"},
-		{"nobody", order(OrderJoin), nil, "name one node or more"},
-		{"half a replacement", order(OrderReplace, "n1"), nil, "no new node of the name n1"},
-		{"several replacements", order(OrderReplace, "n1", "n2", "n4"), nil, "name two nodes"},
-		{"a node to cancel", order(OrderCancel, "n1"), nil, "name no node"},
-		{"an unknown order", order("dance"), nil, `"dance"`},
-		{"nobody is left", order(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
+		{"a stranger leaves", newRequest(OrderLeave, "n4"), nil, "starling cluster join n4"},
+		{"twice", newRequest(OrderLeave, "n1", "n1"), nil, "named twice"},
+		{"nobody", newRequest(OrderJoin), nil, "name one node or more"},
+		{"half a replacement", newRequest(OrderReplace, "n1"), nil, "no new node of the name n1"},
+		{"several replacements", newRequest(OrderReplace, "n1", "n2", "n4"), nil, "name two nodes"},
+		{"a node to cancel", newRequest(OrderCancel, "n1"), nil, "name no node"},
+		{"an unknown order", newRequest("dance"), nil, `"dance"`},
+		{"nobody is left", newRequest(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
 		{"nobody owns", Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none}, nil, "at least one node a weight"},
-		{"nothing to set", order(OrderSet, "n1"), nil, "say what to set"},
+		{"nothing to set", newRequest(OrderSet, "n1"), nil, "say what to set"},
 		{"set already", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
-		{"nothing to cancel", order(OrderCancel), nil, "layout 1 is in force"},
-		{"nothing to pause", order(OrderPause), nil, "no change is under way"},
-		{"the dead leave", order(OrderLeave, "n3"), func(k *Known) { k.of("n3").Status = nil }, "starling cluster remove n3"},
-		{"a silent newcomer", order(OrderJoin, "n4"), func(k *Known) { k.of("n4").Status = nil }, "n4 does not answer: start it"},
-		{"a small disk", order(OrderJoin, "n4"), func(k *Known) { k.of("n4").Status.Free = gigabyte / 2 }, "n4 has room for 500 MB more"},
+		{"nothing to cancel", newRequest(OrderCancel), nil, "layout 1 is in force"},
+		{"nothing to pause", newRequest(OrderPause), nil, "no change is under way"},
+		{"the dead leave", newRequest(OrderLeave, "n3"), func(k *Known) { k.nodeNamed("n3").Status = nil }, "starling cluster remove n3"},
+		{"a silent newcomer", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status = nil }, "n4 does not answer: start it"},
+		{"a small disk", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n4").Status.Free = gigabyte / 2 }, "n4 has room for 500 MB more"},
 		{
-			"not reached", order(OrderJoin, "n4"),
-			func(k *Known) { k.of("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
+			"not reached", newRequest(OrderJoin, "n4"),
+			func(k *Known) { k.nodeNamed("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
 		},
-		{"a minority", order(OrderJoin, "n4"), func(k *Known) { k.of("n1").Status, k.of("n2").Status = nil, nil }, "1 of 3 members answer"},
-		{"who is gone", order(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "start it again, as a new node"},
-		{"a second change", order(OrderJoin, "n4"), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "starling cluster cancel"},
+		{"a minority", newRequest(OrderJoin, "n4"), func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "1 of 3 members answer"},
+		{"who is gone", newRequest(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "start it again, as a new node"},
+		{"a second change", newRequest(OrderJoin, "n4"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "starling cluster cancel"},
 		{
-			"paused twice", order(OrderPause),
-			func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")).obeyed(t, order(OrderPause)) }, "paused already",
+			"paused twice", newRequest(OrderPause),
+			func(k *Known) {
+				*k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterRequest(t, newRequest(OrderPause))
+			}, "paused already",
 		},
-		{"resumed in vain", order(OrderResume), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "is not paused"},
-		{"paused in force", order(OrderPause), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")).adopted(t) }, "in force already"},
-		{"the removed return", order(OrderCancel), func(k *Known) { *k = k.obeyed(t, order(OrderRemove, "n1")) }, "n1 counts as lost for good"},
-		{"a cluster that is none", order(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
+		{"resumed in vain", newRequest(OrderResume), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "is not paused"},
+		{"paused in force", newRequest(OrderPause), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t) }, "in force already"},
+		{"the removed return", newRequest(OrderCancel), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderRemove, "n1")) }, "n1 counts as lost for good"},
+		{"a cluster that is none", newRequest(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
 		{"a zone of no node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			k := known(t, "n1 n2 n3", "n4")
+			k := newState(t, "n1 n2 n3", "n4")
 			if c.change != nil {
 				c.change(&k)
 			}
@@ -321,27 +323,29 @@ func TestWarnings(t *testing.T) {
 		want   string
 	}{
 		{
-			"a member is down", order(OrderJoin, "n5"),
-			func(k *Known) { k.of("n2").Status = nil }, "n2 does not answer: the change waits until it does",
+			"a member is down", newRequest(OrderJoin, "n5"),
+			func(k *Known) { k.nodeNamed("n2").Status = nil }, "n2 does not answer: the change waits until it does",
 		},
-		{"too few for some keys", order(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
-		{"a live one is removed", order(OrderRemove, "n1"), nil, "starling cluster leave n1"},
+		{"too few for some keys", newRequest(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
+		{"a live one is removed", newRequest(OrderRemove, "n1"), nil, "starling cluster leave n1"},
 		{
 			"nobody else has it",
 			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
-			func(k *Known) { k.of("n1").Status, k.of("n2").Status, k.of("n3").Status = nil, nil, nil }, "lost for good",
+			func(k *Known) {
+				k.nodeNamed("n1").Status, k.nodeNamed("n2").Status, k.nodeNamed("n3").Status = nil, nil, nil
+			}, "lost for good",
 		},
 		{
 			"a quorum is lost",
 			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2"}, Minority: true},
-			func(k *Known) { k.of("n1").Status, k.of("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
+			func(k *Known) { k.nodeNamed("n1").Status, k.nodeNamed("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
 		},
-		{"too few zones", order(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
-		{"more than even", order(OrderJoin, "n5"), nil, ""},
-		{"a leaving one is removed", order(OrderRemove, "n1"), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "n1 is alive"},
+		{"too few zones", newRequest(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
+		{"more than even", newRequest(OrderJoin, "n5"), nil, ""},
+		{"a leaving one is removed", newRequest(OrderRemove, "n1"), func(k *Known) { *k = k.afterRequest(t, newRequest(OrderLeave, "n1")) }, "n1 is alive"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			k := known(t, "n1 n2 n3 n4", "n5")
+			k := newState(t, "n1 n2 n3 n4", "n5")
 			if c.change != nil {
 				c.change(&k)
 			}
@@ -359,9 +363,9 @@ func TestManyNodes(t *testing.T) {
 	for i := range 299 {
 		fmt.Fprintf(&members, "n%d ", i+1)
 	}
-	k := known(t, members.String(), "n300 n301")
+	k := newState(t, members.String(), "n300 n301")
 	for names, want := range map[string]bool{"n300": false, "n300 n301": true} {
-		p, err := order(OrderJoin, strings.Fields(names)...).Plan(k)
+		p, err := newRequest(OrderJoin, strings.Fields(names)...).Plan(k)
 		if warned := strings.Contains(strings.Join(p.Warnings, " "), "cannot be dealt evenly"); err != nil || warned != want {
 			t.Errorf("%s join: %v, %q", names, err, p.Warnings)
 		}
@@ -369,7 +373,7 @@ func TestManyNodes(t *testing.T) {
 }
 
 func TestBasisFollowsTheCluster(t *testing.T) {
-	k := known(t, "n1 n2 n3", "n4 n5")
+	k := newState(t, "n1 n2 n3", "n4 n5")
 	basis := func(o Order) string {
 		p, err := o.Plan(k)
 		if err != nil {
@@ -377,20 +381,20 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 		}
 		return p.Basis
 	}
-	first := basis(order(OrderJoin, "n4"))
-	k.of("n1").Status.Bytes *= 2
-	if basis(order(OrderJoin, "n4")) != first {
+	first := basis(newRequest(OrderJoin, "n4"))
+	k.nodeNamed("n1").Status.Bytes *= 2
+	if basis(newRequest(OrderJoin, "n4")) != first {
 		t.Error("more data make the plan another one")
 	}
-	if basis(order(OrderJoin, "n5")) == first {
+	if basis(newRequest(OrderJoin, "n5")) == first {
 		t.Error("another newcomer makes no difference")
 	}
-	k = k.obeyed(t, order(OrderLeave, "n1")).adopted(t)
+	k = k.afterRequest(t, newRequest(OrderLeave, "n1")).afterAdoption(t)
 	var err error
 	if k.View, err = k.View.Retire(k.View.Active()[1].Hash()); err != nil {
 		t.Fatal(err)
 	}
-	if basis(order(OrderJoin, "n4")) == first {
+	if basis(newRequest(OrderJoin, "n4")) == first {
 		t.Error("a change meanwhile makes no difference")
 	}
 }
@@ -398,10 +402,10 @@ func TestBasisFollowsTheCluster(t *testing.T) {
 // Canceling a replacement must not put the lost node back into a layout, because the leaving member would
 // reject that layout.
 func TestCancelOfAReplacement(t *testing.T) {
-	k := known(t, "n1 n2 n3 n4", "n5")
-	k.of("n4").Status = nil
-	k = k.obeyed(t, order(OrderReplace, "n4", "n5")).adopted(t).obeyed(t, order(OrderCancel))
-	if got := k.names(); got != "n1 n2 n3" {
+	k := newState(t, "n1 n2 n3 n4", "n5")
+	k.nodeNamed("n4").Status = nil
+	k = k.afterRequest(t, newRequest(OrderReplace, "n4", "n5")).afterAdoption(t).afterRequest(t, newRequest(OrderCancel))
+	if got := k.memberNames(); got != "n1 n2 n3" {
 		t.Errorf("members %s", got)
 	}
 	for _, l := range k.View.Active()[:len(k.View.Active())-1] { // skip the layout from before the replacement

@@ -16,7 +16,7 @@ import (
 type Progress struct {
 	// Target is the layout that results from the change. It is zero if no change is known to be in progress.
 	To    ring.Hash
-	Waits []Obstacle
+	Waits []Blocker
 	// Remaining is the number of partition replicas, out of Replicas, that have yet to be merged. Bytes
 	// estimates how much data has yet to be copied.
 	Left, Replicas, Bytes uint64
@@ -25,7 +25,7 @@ type Progress struct {
 }
 
 // agedBy returns p with d added to all of its durations.
-func (p Progress) after(d time.Duration) Progress {
+func (p Progress) agedBy(d time.Duration) Progress {
 	if p.To == (ring.Hash{}) {
 		return p
 	}
@@ -39,18 +39,18 @@ func (p Progress) after(d time.Duration) Progress {
 }
 
 // withTimesFrom returns p with the durations carried over from an earlier report about the same change.
-func (p Progress) since(earlier Progress) Progress {
+func (p Progress) withTimesFrom(earlier Progress) Progress {
 	if earlier.To != p.To {
 		return p
 	}
 	p.Age = max(p.Age, earlier.Age)
-	same := func(a, b Obstacle) bool { return a.Node == b.Node && a.Reason == b.Reason }
+	same := func(a, b Blocker) bool { return a.Node == b.Node && a.Reason == b.Reason }
 	if earlier.Left == p.Left && slices.EqualFunc(earlier.Waits, p.Waits, same) {
 		p.Still = max(p.Still, earlier.Still)
 	}
 	for i := range p.Waits {
 		w := &p.Waits[i]
-		if at := slices.IndexFunc(earlier.Waits, func(o Obstacle) bool { return same(o, *w) }); at >= 0 {
+		if at := slices.IndexFunc(earlier.Waits, func(o Blocker) bool { return same(o, *w) }); at >= 0 {
 			w.For = max(w.For, earlier.Waits[at].For)
 		}
 	}
@@ -59,32 +59,32 @@ func (p Progress) since(earlier Progress) Progress {
 
 // computeProgress sums up the members' statuses, and takes the longest durations that any member reports. n
 // is the default replication factor.
-func (s Situation) progress(waits []Obstacle, n int) Progress {
-	ahead := s.View.Ahead(s.Prospect)
-	p := Progress{To: ahead.Newest().Hash(), Waits: slices.Clone(waits)}
-	for _, said := range s.Said {
-		p.Left += said.Behind
-		p.Replicas += said.Partitions
+func (s Situation) computeProgress(blockers []Blocker, n int) Progress {
+	pending := s.View.Ahead(s.Prospect)
+	p := Progress{To: pending.Newest().Hash(), Waits: slices.Clone(blockers)}
+	for _, status := range s.Statuses {
+		p.Left += status.Behind
+		p.Replicas += status.Partitions
 	}
 	if s.Prospect.Proposed != nil {
-		p.Bytes = s.missing(s.View.Newest(), ahead.Newest(), n)
+		p.Bytes = s.bytesToCopy(s.View.Newest(), pending.Newest(), n)
 	}
-	for _, said := range s.Said {
-		p = p.since(said.Progress)
+	for _, status := range s.Statuses {
+		p = p.withTimesFrom(status.Progress)
 	}
 	return p
 }
 
 // bytesToCopy estimates how many bytes the replicas in the layout next have yet to fetch.
-func (s Situation) missing(now, next *ring.Layout, n int) (bytes uint64) {
+func (s Situation) bytesToCopy(now, next *ring.Layout, n int) (bytes uint64) {
 	size := replicaSize(now.Replicas(n), func(id kv.NodeID) (uint64, bool) {
-		said, answered := s.Said[id]
-		return said.Bytes, answered
+		status, replied := s.Statuses[id]
+		return status.Bytes, replied
 	})
 	for id, replicas := range now.Moved(next, n) {
 		left := size * float64(replicas)
-		if said := s.Said[id]; said.Partitions > 0 {
-			left *= float64(said.Behind) / float64(said.Partitions)
+		if status := s.Statuses[id]; status.Partitions > 0 {
+			left *= float64(status.Behind) / float64(status.Partitions)
 		}
 		bytes += uint64(left)
 	}
@@ -97,7 +97,7 @@ func replicaSize(replicas map[kv.NodeID]int, holds func(kv.NodeID) (uint64, bool
 	var bytes uint64
 	var count int
 	for id, n := range replicas {
-		if held, told := holds(id); told && n > 0 {
+		if held, status := holds(id); status && n > 0 {
 			bytes += held
 			count += n
 		}
@@ -113,17 +113,17 @@ func (p Progress) append(dst []byte) []byte {
 		return dst
 	}
 	dst = append(dst, p.To[:]...)
-	for _, n := range []uint64{p.Left, p.Replicas, p.Bytes, millis(p.Age), millis(p.Still), uint64(len(p.Waits))} {
+	for _, n := range []uint64{p.Left, p.Replicas, p.Bytes, toMillis(p.Age), toMillis(p.Still), uint64(len(p.Waits))} {
 		dst = binary.AppendUvarint(dst, n)
 	}
 	for _, w := range p.Waits {
 		dst = append(binary.BigEndian.AppendUint64(dst, uint64(w.Node)), byte(w.Reason))
-		dst = binary.AppendUvarint(dst, millis(w.For))
+		dst = binary.AppendUvarint(dst, toMillis(w.For))
 	}
 	return dst
 }
 
-func millis(d time.Duration) uint64 { return uint64(max(0, d.Milliseconds())) }
+func toMillis(d time.Duration) uint64 { return uint64(max(0, d.Milliseconds())) }
 
 // decodeProgress decodes the output of [Progress.append]. It skips blockers whose reason was added by a later
 // release.
@@ -133,12 +133,14 @@ func decodeProgress(b []byte) (Progress, error) {
 	}
 	p := Progress{To: ring.Hash(b)}
 	r := wire.NewReader(b[len(p.To):])
-	duration := func() time.Duration { return time.Duration(min(r.Uvarint(), millis(math.MaxInt64))) * time.Millisecond }
+	duration := func() time.Duration {
+		return time.Duration(min(r.Uvarint(), toMillis(math.MaxInt64))) * time.Millisecond
+	}
 	p.Left, p.Replicas, p.Bytes = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	p.Age, p.Still = duration(), duration()
 	for range r.Count(10, ring.MaxMembers) {
-		w := Obstacle{Node: kv.NodeID(r.Uint64()), Reason: Reason(r.Byte()), For: duration()}
-		if int(w.Reason) < len(reasons) {
+		w := Blocker{Node: kv.NodeID(r.Uint64()), Reason: Reason(r.Byte()), For: duration()}
+		if int(w.Reason) < len(reasonTexts) {
 			p.Waits = append(p.Waits, w)
 		}
 	}

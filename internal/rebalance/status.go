@@ -20,18 +20,18 @@ type Word struct {
 	View     []byte // encoded by [ring.View.Append]; may be empty
 	Prospect []byte // encoded by [ring.Prospect.Append]; may be empty
 	// Proposal is the sender's information about the layout that the receiver holds as a proposal.
-	Verdict Verdict
+	Proposal ProposalUpdate
 
 	// WantsState asks the receiver to reply with its state, including the layouts listed in Missing.
-	Wants bool
-	Lacks []ring.Hash
+	WantsState bool
+	Missing    []ring.Hash
 	// Ready is set if the sender has done its part for the next step of the current topology change.
 	Ready bool
 }
 
 // ProposalUpdate tells a node what happened to a proposal that it holds, without sending the layout again.
-type Verdict struct {
-	On      ring.Hash // hash of the proposal; zero if there is no update
+type ProposalUpdate struct {
+	Hash    ring.Hash // hash of the proposal; zero if there is no update
 	Adopted bool      // the proposal has become an active layout
 	Pauses  uint64    // the pause counter of [ring.Prospect]
 }
@@ -70,29 +70,29 @@ type Status struct {
 
 // encodingVersion is the first byte of each message. Later versions append their fields at the end, where
 // this version ignores them.
-const encoding = 1
+const encodingVersion = 1
 
 // maxPartLen limits the size of each variable-length part of a message.
-const maxWordLen = 64 << 20
+const maxPartLen = 64 << 20
 
 // Append appends the encoding of w to dst: the version; both digests (8 bytes each); the count and hashes of
 // the active layouts; the hash of the proposal; View and Prospect, each prefixed by its length; the flags;
 // the missing hashes; and the proposal update, with its pause counter as a varint.
 func (w Word) Append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint64(append(dst, encoding), w.ViewDigest)
+	dst = binary.BigEndian.AppendUint64(append(dst, encodingVersion), w.ViewDigest)
 	dst = binary.BigEndian.AppendUint64(dst, w.ProspectDigest)
 	dst = append(appendHashes(dst, w.Active), w.Proposed[:]...)
 	dst = wire.AppendBytes(wire.AppendBytes(dst, w.View), w.Prospect)
-	judges := w.Verdict.On != ring.Hash{}
-	dst = appendHashes(append(dst, flagsOf(w.Wants, w.Ready, judges, judges && w.Verdict.Adopted)), w.Lacks)
-	if !judges {
+	hasUpdate := w.Proposal.Hash != ring.Hash{}
+	dst = appendHashes(append(dst, packFlags(w.WantsState, w.Ready, hasUpdate, hasUpdate && w.Proposal.Adopted)), w.Missing)
+	if !hasUpdate {
 		return dst
 	}
-	return binary.AppendUvarint(append(dst, w.Verdict.On[:]...), w.Verdict.Pauses)
+	return binary.AppendUvarint(append(dst, w.Proposal.Hash[:]...), w.Proposal.Pauses)
 }
 
 // packFlags packs the flags into a byte, with the first flag in the lowest bit.
-func flagsOf(flags ...bool) (b byte) {
+func packFlags(flags ...bool) (b byte) {
 	for bit, set := range flags {
 		if set {
 			b |= 1 << bit
@@ -109,7 +109,7 @@ func (r Reply) Append(dst []byte) []byte {
 // DecodeReply reads what [Reply.Append] writes.
 func DecodeReply(b []byte) (Reply, error) {
 	r := wire.NewReader(b)
-	status := r.Bytes(maxWordLen)
+	status := r.Bytes(maxPartLen)
 	if r.Err() != nil {
 		return Reply{}, fmt.Errorf("decode the status of a node: %w", r.Err())
 	}
@@ -127,13 +127,13 @@ func DecodeWord(b []byte) (Word, error) {
 	version := r.Byte()
 	w := Word{ViewDigest: r.Uint64(), ProspectDigest: r.Uint64()}
 	w.Active, w.Proposed = readHashes(r), readHash(r)
-	w.View, w.Prospect = r.Bytes(maxWordLen), r.Bytes(maxWordLen)
+	w.View, w.Prospect = r.Bytes(maxPartLen), r.Bytes(maxPartLen)
 	flags := r.Byte()
-	w.Wants, w.Ready, w.Lacks = flags&1 != 0, flags&2 != 0, readHashes(r)
+	w.WantsState, w.Ready, w.Missing = flags&1 != 0, flags&2 != 0, readHashes(r)
 	if flags&4 != 0 {
-		w.Verdict = Verdict{On: readHash(r), Adopted: flags&8 != 0, Pauses: r.Uvarint()}
+		w.Proposal = ProposalUpdate{Hash: readHash(r), Adopted: flags&8 != 0, Pauses: r.Uvarint()}
 	}
-	if version < encoding {
+	if version < encodingVersion {
 		r.Fail(wire.ErrBadValue)
 	}
 	if err := r.Err(); err != nil {
@@ -168,7 +168,7 @@ func readHash(r *wire.Reader) (h ring.Hash) {
 // Append appends the encoding of s to dst: the version, the flags, View and PendingView (8 bytes each), the
 // other numbers as varints in field order, and the length-prefixed progress.
 func (s Status) Append(dst []byte) []byte {
-	dst = append(dst, encoding, flagsOf(s.Settled, s.Synced, s.Wants))
+	dst = append(dst, encodingVersion, packFlags(s.Settled, s.Synced, s.Wants))
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, s.View), s.Ahead)
 	for _, n := range []uint64{s.Start, s.Behind, s.Partitions, s.Surplus, s.Owed, s.Bytes, s.Free, s.Widest} {
 		dst = binary.AppendUvarint(dst, n)
@@ -187,8 +187,8 @@ func DecodeStatus(b []byte) (Status, error) {
 	for _, n := range []*uint64{&s.Start, &s.Behind, &s.Partitions, &s.Surplus, &s.Owed, &s.Bytes, &s.Free, &s.Widest} {
 		*n = r.Uvarint()
 	}
-	progress := r.Bytes(maxWordLen)
-	if version < encoding {
+	progress := r.Bytes(maxPartLen)
+	if version < encodingVersion {
 		r.Fail(wire.ErrBadValue)
 	}
 	err := r.Err()

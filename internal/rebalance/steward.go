@@ -16,22 +16,22 @@ import (
 )
 
 const (
-	askTimeout = 2 * time.Second
-	askAtOnce  = 16
+	pollTimeout        = 2 * time.Second
+	maxConcurrentPolls = 16
 	// selfCheckInterval is how often a node checks its own status while a change is waiting for it.
 	// idleInterval is how often it polls while no change is in progress, in case another node knows of a
 	// change that it has missed.
-	turnEvery, restEvery = 200 * time.Millisecond, 10 * time.Second
+	selfCheckInterval, idleInterval = 200 * time.Millisecond, 10 * time.Second
 	// followInterval is the minimum time between two requests to the leader.
-	followEvery = time.Second
+	followInterval = time.Second
 	// maxAgeForProgress and maxAgeForStep limit the age of a member's status when it is used to report
 	// progress and to take a step, respectively.
-	wholeEvery, freshFor = 30 * time.Second, 2 * askTimeout
+	maxAgeForProgress, maxAgeForStep = 30 * time.Second, 2 * pollTimeout
 	// wakeDelay lets a burst of wake-ups finish before the rebalancer runs. It exceeds the corresponding
 	// delay of anti-entropy, which has then updated this node's status.
-	lull = 2 * time.Millisecond
+	wakeDelay = 2 * time.Millisecond
 	// joinDelay is how long the set of new nodes must stay unchanged before they are all added in one change.
-	gatherTime = 10 * time.Second
+	joinDelay = 10 * time.Second
 )
 
 // Layouts gives a [Rebalancer] access to the local layouts and to the other nodes. Implementations must be
@@ -68,33 +68,33 @@ type StewardConfig struct {
 type Steward struct {
 	StewardConfig
 
-	wake  chan struct{} // signaled when there may be work to do
-	now   atomic.Pointer[report]
-	ready atomic.Bool // result of [Rebalancer.Ready]
-	roll  roll
+	wake     chan struct{} // signaled when there may be work to do
+	progress atomic.Pointer[timedProgress]
+	ready    atomic.Bool // result of [Rebalancer.Ready]
+	awaited  waitSet
 
-	leader  kv.NodeID
-	due     time.Time // when to poll other nodes again, unless woken earlier
-	said    answers
-	waits   []Obstacle // the blockers that were logged last
-	hopeful []kv.NodeID
-	since   time.Time // when candidates last changed
+	leader          kv.NodeID
+	nextPoll        time.Time // when to poll other nodes again, unless woken earlier
+	statuses        statusCache
+	blockers        []Blocker // the blockers that were logged last
+	candidates      []kv.NodeID
+	candidatesSince time.Time // when candidates last changed
 }
 
 // statusCache holds the statuses that members reported for one pending view.
-type answers struct {
-	ahead uint64 // digest of the pending view
-	by    map[kv.NodeID]answer
+type statusCache struct {
+	pendingView uint64 // digest of the pending view
+	byNode      map[kv.NodeID]timedStatus
 }
 
-type answer struct {
+type timedStatus struct {
 	Status
 
 	at time.Time // when the status was requested
 }
 
 // timedProgress is a progress report and the time at which it was computed or received.
-type report struct {
+type timedProgress struct {
 	Progress
 
 	at time.Time
@@ -103,17 +103,17 @@ type report struct {
 // New returns a Rebalancer. It does nothing until Run is called.
 func NewSteward(c StewardConfig) *Steward {
 	s := &Steward{StewardConfig: c, wake: make(chan struct{}, 1)}
-	s.note(Progress{})
+	s.setProgress(Progress{})
 	return s
 }
 
 // Progress returns this node's latest information about the current topology change.
 func (s *Steward) Progress() Progress {
-	last := s.now.Load()
-	return last.after(time.Since(last.at))
+	last := s.progress.Load()
+	return last.agedBy(time.Since(last.at))
 }
 
-func (s *Steward) note(p Progress) { s.now.Store(&report{p, time.Now()}) }
+func (s *Steward) setProgress(p Progress) { s.progress.Store(&timedProgress{p, time.Now()}) }
 
 // Wake notifies the rebalancer that the known layouts have changed.
 func (s *Steward) Wake() { notify.Set(s.wake) }
@@ -123,7 +123,7 @@ func (s *Steward) Ready() bool { return s.ready.Load() }
 
 // MarkReady records that a member has become ready, and wakes the rebalancer if it was the last blocker.
 func (s *Steward) Heard(id kv.NodeID) {
-	if s.roll.strike(id) {
+	if s.awaited.remove(id) {
 		s.Wake()
 	}
 }
@@ -131,16 +131,16 @@ func (s *Steward) Heard(id kv.NodeID) {
 // Run drives topology changes until ctx is canceled. It leaves no goroutines behind.
 func (s *Steward) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		time.Sleep(lull) // one change causes several wake-ups
+		time.Sleep(wakeDelay) // one change causes several wake-ups
 		select {
 		case <-s.wake: // the coming iteration covers this wake-up
-			s.due = time.Time{}
+			s.nextPoll = time.Time{}
 		default:
 		}
-		timer := time.NewTimer(s.turn(ctx))
+		timer := time.NewTimer(s.runOnce(ctx))
 		select {
 		case <-s.wake:
-			s.due = time.Time{}
+			s.nextPoll = time.Time{}
 		case <-timer.C:
 		case <-ctx.Done():
 		}
@@ -149,146 +149,146 @@ func (s *Steward) Run(ctx context.Context) {
 }
 
 // runOnce does any pending work, and returns how long to sleep unless woken earlier.
-func (s *Steward) turn(ctx context.Context) time.Duration {
+func (s *Steward) runOnce(ctx context.Context) time.Duration {
 	view, prospect := s.Layouts.Known()
-	situation, ahead := Situation{View: view, Prospect: prospect}, view.Ahead(prospect)
-	if _, member := ahead.Member(s.Self); !member {
-		return restEvery
+	situation, pending := Situation{View: view, Prospect: prospect}, view.Ahead(prospect)
+	if _, member := pending.Member(s.Self); !member {
+		return idleInterval
 	}
 	// A leaving member must not lead: it exits after the last step, and could not tell the others about that
 	// step.
-	leader := Leader(ahead.Newest().Members(), func(id kv.NodeID) bool {
+	leader := Leader(pending.Newest().Members(), func(id kv.NodeID) bool {
 		return !prospect.IsGone(id) && (id == s.Self || s.Layouts.Alive(id))
 	})
-	rests := situation.rests()
-	if rests && leader == s.Self {
-		s.note(Progress{})
-		return s.welcome(ctx, ahead)
+	idle := situation.isIdle()
+	if idle && leader == s.Self {
+		s.setProgress(Progress{})
+		return s.admitNewcomers(ctx, pending)
 	}
 	if leader != s.leader {
-		s.leader, s.due = leader, time.Time{}
+		s.leader, s.nextPoll = leader, time.Time{}
 	}
-	if !rests {
-		s.observe(ctx, situation, leader)
+	if !idle {
+		s.checkSelf(ctx, situation, leader)
 	}
-	if !time.Now().Before(s.due) {
-		next := restEvery
+	if !time.Now().Before(s.nextPoll) {
+		next := idleInterval
 		switch {
 		case leader == s.Self:
-			next = s.lead(ctx, situation, ahead)
-		case !s.follow(ctx, leader):
-			next = followEvery
-		case !rests:
-			next = max(followEvery, pause(len(ahead.Members()), s.Progress().Still))
+			next = s.advanceChange(ctx, situation, pending)
+		case !s.syncWithLeader(ctx, leader):
+			next = followInterval
+		case !idle:
+			next = max(followInterval, pollInterval(len(pending.Members()), s.Progress().Still))
 		}
-		s.due = time.Now().Add(next)
+		s.nextPoll = time.Now().Add(next)
 	}
-	left := max(0, time.Until(s.due))
+	left := max(0, time.Until(s.nextPoll))
 	switch {
-	case rests:
+	case idle:
 		return left
 	case s.Ready():
-		return min(left, followEvery) // another member may have become the leader by then
+		return min(left, followInterval) // another member may have become the leader by then
 	}
-	return min(left, turnEvery)
+	return min(left, selfCheckInterval)
 }
 
 // checkSelf updates this node's ready flag. When the node becomes ready, checkSelf schedules an immediate
 // poll so that the leader finds out.
-func (s *Steward) observe(ctx context.Context, now Situation, leader kv.NodeID) {
+func (s *Steward) checkSelf(ctx context.Context, now Situation, leader kv.NodeID) {
 	was := s.Ready()
 	own, err := s.Layouts.Consult(ctx, s.Self)
-	now.Said = map[kv.NodeID]Status{s.Self: own}
-	s.ready.Store(err == nil && now.ready(s.Self))
+	now.Statuses = map[kv.NodeID]Status{s.Self: own}
+	s.ready.Store(err == nil && now.isReady(s.Self))
 	if was || !s.Ready() {
 		return
 	}
-	if leader != s.Self || s.roll.strike(s.Self) {
-		s.due = time.Time{}
+	if leader != s.Self || s.awaited.remove(s.Self) {
+		s.nextPoll = time.Time{}
 	}
 }
 
 // syncWithLeader tells the leader whether this node is ready, and fetches the progress of the change. It
 // reports whether the leader replied.
-func (s *Steward) follow(ctx context.Context, leader kv.NodeID) bool {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+func (s *Steward) syncWithLeader(ctx context.Context, leader kv.NodeID) bool {
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
-	said, err := s.Layouts.Consult(ctx, leader)
+	status, err := s.Layouts.Consult(ctx, leader)
 	if err == nil {
-		s.note(said.Progress)
+		s.setProgress(status.Progress)
 	} // a leader that does not reply is polled again or soon replaced
 	return err == nil
 }
 
 // advanceChange takes the next step if no member blocks it, and returns how long to wait before the next
 // attempt.
-func (s *Steward) lead(ctx context.Context, situation Situation, ahead ring.View) time.Duration {
-	step, waits := s.survey(ctx, &situation, ahead)
+func (s *Steward) advanceChange(ctx context.Context, situation Situation, pending ring.View) time.Duration {
+	step, blockers := s.decideStep(ctx, &situation, pending)
 	if now, then := s.Layouts.Known(); now.Digest() != situation.View.Digest() || !then.Equal(situation.Prospect) {
 		return 0 // polling revealed newer layouts
 	}
-	progress := situation.progress(waits, s.N)
-	s.note(progress)
-	s.report(step, waits, ahead)
+	progress := situation.computeProgress(blockers, s.N)
+	s.setProgress(progress)
+	s.logStep(step, blockers, pending)
 	if step == Wait {
-		return pause(len(waits), progress.Still)
+		return pollInterval(len(blockers), progress.Still)
 	}
-	if err := s.take(ctx, step, situation); err != nil {
+	if err := s.takeStep(ctx, step, situation); err != nil {
 		s.Log.Warn("a step of the change of the layout failed; trying again", zap.Stringer("step", step), zap.Error(err))
-		return turnEvery
+		return selfCheckInterval
 	}
-	s.Ask(ctx, ahead.Members()) // members reject requests until they learn of the step
+	s.Ask(ctx, pending.Members()) // members reject requests until they learn of the step
 	return 0
 }
 
 // decideStep polls members and returns the next step. While the change is blocked, it polls only the blockers
 // and the members that seem to be down. Taking a step requires a fresh status from every member, all for the
 // same view.
-func (s *Steward) survey(ctx context.Context, now *Situation, ahead ring.View) (step Step, waits []Obstacle) {
-	if s.said.ahead != ahead.Digest() {
-		s.said = answers{ahead: ahead.Digest(), by: make(map[kv.NodeID]answer)}
+func (s *Steward) decideStep(ctx context.Context, now *Situation, pending ring.View) (step Step, blockers []Blocker) {
+	if s.statuses.pendingView != pending.Digest() {
+		s.statuses = statusCache{pendingView: pending.Digest(), byNode: make(map[kv.NodeID]timedStatus)}
 	}
-	waits = s.waits
-	for _, maxAge := range []time.Duration{wholeEvery, freshFor} {
-		s.renew(ctx, ahead.Members(), waits, maxAge)
-		now.Said = make(map[kv.NodeID]Status, len(s.said.by))
-		for id, a := range s.said.by {
-			now.Said[id] = a.Status
+	blockers = s.blockers
+	for _, maxAge := range []time.Duration{maxAgeForProgress, maxAgeForStep} {
+		s.refreshStatuses(ctx, pending.Members(), blockers, maxAge)
+		now.Statuses = make(map[kv.NodeID]Status, len(s.statuses.byNode))
+		for id, a := range s.statuses.byNode {
+			now.Statuses[id] = a.Status
 		}
-		if step, waits = now.Next(); step == Wait {
+		if step, blockers = now.Next(); step == Wait {
 			break
 		}
 	}
-	s.roll.call(waits)
-	return step, waits
+	s.awaited.reset(blockers)
+	return step, blockers
 }
 
 // refreshStatuses polls the members that block the change, seem to be down, or have a status older than
 // maxAge. It also refreshes this node's own status, which records how long the change has been waiting.
-func (s *Steward) renew(ctx context.Context, members []ring.Member, waits []Obstacle, maxAge time.Duration) {
+func (s *Steward) refreshStatuses(ctx context.Context, members []ring.Member, blockers []Blocker, maxAge time.Duration) {
 	members = slices.DeleteFunc(slices.Clone(members), func(m ring.Member) bool {
-		awaited := slices.ContainsFunc(waits, func(o Obstacle) bool { return o.Node == m.ID })
-		last, answered := s.said.by[m.ID]
-		return m.ID != s.Self && answered && time.Since(last.at) < maxAge && !awaited && s.Layouts.Alive(m.ID)
+		awaited := slices.ContainsFunc(blockers, func(o Blocker) bool { return o.Node == m.ID })
+		last, replied := s.statuses.byNode[m.ID]
+		return m.ID != s.Self && replied && time.Since(last.at) < maxAge && !awaited && s.Layouts.Alive(m.ID)
 	})
 	for _, m := range members {
-		delete(s.said.by, m.ID)
+		delete(s.statuses.byNode, m.ID)
 	}
 	asked := time.Now()
 	for id, status := range s.Ask(ctx, members) {
-		s.said.by[id] = answer{status, asked}
+		s.statuses.byNode[id] = timedStatus{status, asked}
 	}
 }
 
-func (s *Steward) take(ctx context.Context, step Step, now Situation) error {
+func (s *Steward) takeStep(ctx context.Context, step Step, now Situation) error {
 	if step == Amend {
-		p, err := now.amended()
+		p, err := now.amendPlan()
 		if err != nil {
 			return err
 		}
 		return s.Layouts.Carry(ctx, p)
 	}
-	return s.Layouts.Change(func(v ring.View) (ring.View, error) { return now.apply(step, v) })
+	return s.Layouts.Change(func(v ring.View) (ring.View, error) { return now.applyStep(step, v) })
 }
 
 // Leader returns the live member with the smallest ID, or 0 if none is alive.
@@ -303,32 +303,32 @@ func Leader(members []ring.Member, alive func(kv.NodeID) bool) kv.NodeID {
 
 // Poll syncs with the members concurrently, and returns the statuses of the members that replied.
 func (s *Steward) Ask(ctx context.Context, members []ring.Member) map[kv.NodeID]Status {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
-	said := make(map[kv.NodeID]Status, len(members))
+	statuses := make(map[kv.NodeID]Status, len(members))
 	var mu sync.Mutex
-	var asking sync.WaitGroup
-	slots := make(chan struct{}, askAtOnce)
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, maxConcurrentPolls)
 	for _, m := range members {
 		slots <- struct{}{}
-		asking.Go(func() {
+		wg.Go(func() {
 			defer func() { <-slots }()
-			if status, err := s.consult(ctx, m.ID); err == nil {
+			if status, err := s.syncWithRetry(ctx, m.ID); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
-				said[m.ID] = status
+				statuses[m.ID] = status
 			}
 		})
 	}
-	asking.Wait()
-	return said
+	wg.Wait()
+	return statuses
 }
 
 // syncWithRetry syncs with a member and retries after a timeout, so that one lost message does not delay a
 // step that needs every member.
-func (s *Steward) consult(ctx context.Context, id kv.NodeID) (Status, error) {
-	for patience := askTimeout / 8; patience <= askTimeout/4; patience *= 2 {
-		try, cancel := context.WithTimeout(ctx, patience)
+func (s *Steward) syncWithRetry(ctx context.Context, id kv.NodeID) (Status, error) {
+	for timeout := pollTimeout / 8; timeout <= pollTimeout/4; timeout *= 2 {
+		try, cancel := context.WithTimeout(ctx, timeout)
 		status, err := s.Layouts.Consult(try, id)
 		late := try.Err() != nil
 		cancel()
@@ -340,51 +340,51 @@ func (s *Steward) consult(ctx context.Context, id kv.NodeID) (Status, error) {
 }
 
 // logStep logs a step. It logs a wait only if the blockers have changed.
-func (s *Steward) report(step Step, waits []Obstacle, ahead ring.View) {
+func (s *Steward) logStep(step Step, blockers []Blocker, pending ring.View) {
 	if step != Wait {
-		s.waits = nil
-		s.Log.Info("the layout changes", zap.Stringer("step", step), zap.Int("members", len(ahead.Members())))
+		s.blockers = nil
+		s.Log.Info("the layout changes", zap.Stringer("step", step), zap.Int("members", len(pending.Members())))
 		return
 	}
-	if slices.Equal(waits, s.waits) { // the durations are zero in both lists
+	if slices.Equal(blockers, s.blockers) { // the durations are zero in both lists
 		return
 	}
-	s.waits = waits
-	for _, w := range waits {
-		m, _ := ahead.Member(w.Node)
+	s.blockers = blockers
+	for _, w := range blockers {
+		m, _ := pending.Member(w.Node)
 		s.Log.Info("the change of the layout waits", zap.String("for", cmp.Or(m.Name, "an operator")), zap.Stringer("who", w.Reason))
 	}
 }
 
 // admitNewcomers proposes a layout with the nodes that want to join, once all members are alive and no
 // further node has appeared for joinDelay. It returns how long to wait before the next attempt.
-func (s *Steward) welcome(ctx context.Context, ahead ring.View) time.Duration {
+func (s *Steward) admitNewcomers(ctx context.Context, pending ring.View) time.Duration {
 	newcomers := s.Layouts.Newcomers()
-	if len(newcomers) == 0 || slices.ContainsFunc(ahead.Members(), func(m ring.Member) bool {
+	if len(newcomers) == 0 || slices.ContainsFunc(pending.Members(), func(m ring.Member) bool {
 		return m.ID != s.Self && !s.Layouts.Alive(m.ID)
 	}) {
-		s.hopeful = nil
-		return restEvery
+		s.candidates = nil
+		return idleInterval
 	}
-	said := s.Ask(ctx, newcomers)
-	newcomers = slices.DeleteFunc(newcomers, func(m ring.Member) bool { return !said[m.ID].Wants })
+	statuses := s.Ask(ctx, newcomers)
+	newcomers = slices.DeleteFunc(newcomers, func(m ring.Member) bool { return !statuses[m.ID].Wants })
 	ids := make([]kv.NodeID, len(newcomers))
 	for i, m := range newcomers {
 		ids[i] = m.ID
 	}
 	slices.Sort(ids)
-	if !slices.Equal(ids, s.hopeful) {
-		s.hopeful, s.since = ids, time.Now()
+	if !slices.Equal(ids, s.candidates) {
+		s.candidates, s.candidatesSince = ids, time.Now()
 	}
 	if len(ids) == 0 {
-		return restEvery
+		return idleInterval
 	}
-	if left := gatherTime - time.Since(s.since); left > 0 {
+	if left := joinDelay - time.Since(s.candidatesSince); left > 0 {
 		return min(left, time.Second)
 	}
 	if err := s.Layouts.Admit(ctx, newcomers); err != nil {
 		s.Log.Warn("newcomers cannot join", zap.Int("newcomers", len(ids)), zap.Error(err))
-		s.since = time.Now()
+		s.candidatesSince = time.Now()
 	}
 	return 0
 }

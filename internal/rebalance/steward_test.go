@@ -16,32 +16,32 @@ import (
 )
 
 // fakeCluster is a set of nodes that communicate without delay and never need to copy data.
-type town struct {
-	mu     sync.Mutex
-	houses map[kv.NodeID]*house
-	down   []kv.NodeID
+type fakeCluster struct {
+	mu    sync.Mutex
+	nodes map[kv.NodeID]*fakeNode
+	down  []kv.NodeID
 }
 
 // fakeNode holds the layouts of one node. It implements [Layouts].
-type house struct {
-	*town
-	id       kv.NodeID
-	view     ring.View
-	prospect ring.Prospect
-	wants    bool
-	most     int // highest number of layouts that were active at the same time
+type fakeNode struct {
+	*fakeCluster
+	id        kv.NodeID
+	view      ring.View
+	prospect  ring.Prospect
+	wants     bool
+	maxActive int // highest number of layouts that were active at the same time
 }
 
-func (h *house) Known() (ring.View, ring.Prospect) {
+func (h *fakeNode) Known() (ring.View, ring.Prospect) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.view, h.prospect.Under(h.view)
 }
 
-func (h *house) learn(v ring.View, p ring.Prospect) error {
+func (h *fakeNode) mergeState(v ring.View, p ring.Prospect) error {
 	merged, err := h.view.Merge(v)
 	h.view, h.prospect = merged, h.prospect.Merge(p)
-	h.most = max(h.most, len(merged.Active()))
+	h.maxActive = max(h.maxActive, len(merged.Active()))
 	if _, stays := merged.Member(h.id); !stays && !h.wants {
 		h.down = append(h.down, h.id) // a node that has left exits immediately
 	}
@@ -50,38 +50,38 @@ func (h *house) learn(v ring.View, p ring.Prospect) error {
 
 var errDown = errors.New("down")
 
-func (h *house) Consult(_ context.Context, id kv.NodeID) (Status, error) {
+func (h *fakeNode) Consult(_ context.Context, id kv.NodeID) (Status, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	o := h.houses[id]
+	o := h.nodes[id]
 	if slices.Contains(h.down, id) || slices.Contains(h.down, h.id) {
 		return Status{}, errDown
 	}
-	err := errors.Join(o.learn(h.view, h.prospect), h.learn(o.view, o.prospect))
+	err := errors.Join(o.mergeState(h.view, h.prospect), h.mergeState(o.view, o.prospect))
 	return Status{View: o.view.Digest(), Ahead: o.view.Ahead(o.prospect).Digest(), Settled: true, Synced: true, Wants: o.wants}, err
 }
 
-func (h *house) Change(fn func(ring.View) (ring.View, error)) error {
+func (h *fakeNode) Change(fn func(ring.View) (ring.View, error)) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	next, err := fn(h.view)
 	if err != nil {
 		return err
 	}
-	return h.learn(next, ring.Prospect{})
+	return h.mergeState(next, ring.Prospect{})
 }
 
-func (h *house) Alive(id kv.NodeID) bool {
+func (h *fakeNode) Alive(id kv.NodeID) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return !slices.Contains(h.down, id)
 }
 
-func (h *house) Newcomers() []ring.Member {
+func (h *fakeNode) Newcomers() []ring.Member {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var list []ring.Member
-	for id, o := range h.houses {
+	for id, o := range h.nodes {
 		if _, member := h.view.Ahead(h.prospect).Member(id); !member && !slices.Contains(h.down, o.id) {
 			list = append(list, ring.Member{ID: id, Name: id.String(), Address: id.String() + ":1", Weight: 1})
 		}
@@ -89,13 +89,13 @@ func (h *house) Newcomers() []ring.Member {
 	return list
 }
 
-func (h *house) Carry(_ context.Context, p Plan) error {
+func (h *fakeNode) Carry(_ context.Context, p Plan) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.learn(p.View, p.Prospect)
+	return h.mergeState(p.View, p.Prospect)
 }
 
-func (h *house) Admit(_ context.Context, newcomers []ring.Member) error {
+func (h *fakeNode) Admit(_ context.Context, newcomers []ring.Member) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	members := slices.DeleteFunc(append(newcomers, h.view.Newest().Members()...), func(m ring.Member) bool { return h.prospect.IsGone(m.ID) })
@@ -103,14 +103,14 @@ func (h *house) Admit(_ context.Context, newcomers []ring.Member) error {
 	if err != nil {
 		return err
 	}
-	return h.learn(h.view, ring.Prospect{Proposed: next})
+	return h.mergeState(h.view, ring.Prospect{Proposed: next})
 }
 
 // runRebalancers runs the rebalancers of all nodes for one minute.
-func (w *town) settle() {
+func (w *fakeCluster) runRebalancers() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	for _, h := range w.houses {
+	for _, h := range w.nodes {
 		s := NewSteward(StewardConfig{Self: h.id, Layouts: h, Log: zap.NewNop()})
 		running.Go(func() { s.Run(ctx) })
 	}
@@ -121,13 +121,13 @@ func (w *town) settle() {
 
 // newFakeCluster returns a cluster of all nodes. The first members of them form the initial layout, and the
 // rest want to join.
-func found(t *testing.T, members, all int) *town {
+func newFakeCluster(t *testing.T, members, all int) *fakeCluster {
 	t.Helper()
-	w := &town{houses: make(map[kv.NodeID]*house)}
+	w := &fakeCluster{nodes: make(map[kv.NodeID]*fakeNode)}
 	var first []ring.Member
 	for i := range all {
 		id := kv.NodeID(i + 1)
-		w.houses[id] = &house{town: w, id: id, wants: i >= members}
+		w.nodes[id] = &fakeNode{fakeCluster: w, id: id, wants: i >= members}
 		if i < members {
 			first = append(first, ring.Member{ID: id, Name: id.String(), Address: id.String() + ":1", Weight: 1})
 		}
@@ -140,7 +140,7 @@ func found(t *testing.T, members, all int) *town {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, h := range w.houses {
+	for _, h := range w.nodes {
 		h.view = v
 	}
 	return w
@@ -148,14 +148,14 @@ func found(t *testing.T, members, all int) *town {
 
 func TestNewcomersJoinTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 1, 3)
-		w.settle()
-		for id, h := range w.houses {
+		w := newFakeCluster(t, 1, 3)
+		w.runRebalancers()
+		for id, h := range w.nodes {
 			if v, p := h.Known(); len(v.Active()) != 1 || v.Newest().Version() != 2 || len(v.Members()) != 3 || p.Proposed != nil {
 				t.Errorf("%v: layout %d, %d active, %d members", id, v.Newest().Version(), len(v.Active()), len(v.Members()))
 			}
-			if h.most != 2 {
-				t.Errorf("%v knew of %d layouts at once: both have to be in force for a while", id, h.most)
+			if h.maxActive != 2 {
+				t.Errorf("%v knew of %d layouts at once: both have to be in force for a while", id, h.maxActive)
 			}
 		}
 	})
@@ -163,15 +163,15 @@ func TestNewcomersJoinTogether(t *testing.T) {
 
 func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 3, 4)
+		w := newFakeCluster(t, 3, 4)
 		w.down = []kv.NodeID{2}
-		w.settle()
-		if v, p := w.houses[1].Known(); v.Newest().Version() != 1 || p.Proposed != nil {
+		w.runRebalancers()
+		if v, p := w.nodes[1].Known(); v.Newest().Version() != 1 || p.Proposed != nil {
 			t.Error("a newcomer was taken in")
 		}
 		w.down = nil
-		w.settle()
-		if v, _ := w.houses[2].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
+		w.runRebalancers()
+		if v, _ := w.nodes[2].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
 			t.Errorf("%d members", len(v.Members()))
 		}
 	})
@@ -179,35 +179,35 @@ func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
 
 // Two concurrent change requests can produce a layout with a member that is gone. The rebalancer must remove
 // that member.
-func TestWhoIsGoneLeavesTheLayout(t *testing.T) {
+func TestGoneMemberIsDroppedFromLayout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 4, 4)
+		w := newFakeCluster(t, 4, 4)
 		w.down = []kv.NodeID{4}
-		w.houses[2].prospect.Gone = []kv.NodeID{4}
-		w.settle()
-		if v, p := w.houses[1].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 || p.Proposed != nil {
+		w.nodes[2].prospect.Gone = []kv.NodeID{4}
+		w.runRebalancers()
+		if v, p := w.nodes[1].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 || p.Proposed != nil {
 			t.Errorf("%d members, %d layouts", len(v.Members()), len(v.Active()))
 		}
 	})
 }
 
 // A node that was down may return with a proposal that another proposal superseded long ago.
-func TestAProposalComesLate(t *testing.T) {
+func TestStaleProposal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 4, 6)
-		late, err := w.houses[1].view.Succeed(w.houses[1].view.Newest().Members()[1:])
+		w := newFakeCluster(t, 4, 6)
+		late, err := w.nodes[1].view.Succeed(w.nodes[1].view.Newest().Members()[1:])
 		if err != nil {
 			t.Fatal(err)
 		}
 		w.down = []kv.NodeID{6}
-		w.settle()
-		w.down, w.houses[6].prospect.Proposed = nil, late
-		w.settle()
-		v, p := w.houses[2].Known()
+		w.runRebalancers()
+		w.down, w.nodes[6].prospect.Proposed = nil, late
+		w.runRebalancers()
+		v, p := w.nodes[2].Known()
 		if len(v.Members()) != 6 || len(v.Active()) != 1 || p.Proposed != nil {
 			t.Errorf("%d members, %d layouts, proposed is %v", len(v.Members()), len(v.Active()), p.Proposed != nil)
 		}
-		if most := w.houses[2].most; most != 2 {
+		if most := w.nodes[2].maxActive; most != 2 {
 			t.Errorf("%d layouts were in force at once", most)
 		}
 	})
@@ -216,38 +216,38 @@ func TestAProposalComesLate(t *testing.T) {
 // A running change waits for a member that is down, and then continues under another leader.
 func TestAChangeWaitsForAMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 3, 4)
-		if err := w.houses[3].Admit(t.Context(), w.houses[3].Newcomers()); err != nil {
+		w := newFakeCluster(t, 3, 4)
+		if err := w.nodes[3].Admit(t.Context(), w.nodes[3].Newcomers()); err != nil {
 			t.Fatal(err)
 		}
 		w.down = []kv.NodeID{1}
-		w.settle()
-		if v, p := w.houses[2].Known(); len(v.Active()) != 1 || p.Proposed == nil {
+		w.runRebalancers()
+		if v, p := w.nodes[2].Known(); len(v.Active()) != 1 || p.Proposed == nil {
 			t.Errorf("%d layouts are active, proposed is %v", len(v.Active()), p.Proposed)
 		}
 		w.down = nil
-		w.settle()
-		if v, _ := w.houses[1].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
+		w.runRebalancers()
+		if v, _ := w.nodes[1].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
 			t.Errorf("%d members, %d layouts", len(v.Members()), len(v.Active()))
 		}
 	})
 }
 
 // A leaving member exits after the last step, so it must not lead the change even if it has the smallest ID.
-func TestTheSmallestLeaves(t *testing.T) {
+func TestMemberWithSmallestIDLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := found(t, 4, 4)
-		h := w.houses[1]
+		w := newFakeCluster(t, 4, 4)
+		h := w.nodes[1]
 		next, err := h.view.Succeed(h.view.Newest().Members()[1:])
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := h.learn(h.view, ring.Prospect{Proposed: next}); err != nil {
+		if err := h.mergeState(h.view, ring.Prospect{Proposed: next}); err != nil {
 			t.Fatal(err)
 		}
-		w.settle()
+		w.runRebalancers()
 		for id := kv.NodeID(2); id <= 4; id++ {
-			if v, _ := w.houses[id].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 {
+			if v, _ := w.nodes[id].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 {
 				t.Errorf("%v: %d members, %d layouts", id, len(v.Members()), len(v.Active()))
 			}
 		}

@@ -46,16 +46,18 @@ func LeafOf(partition uint16, k kv.Key) Leaf { return Leaf(partition)*merkle.Lea
 // Split returns the leaf's partition and its index within that partition.
 func (l Leaf) Place() (partition uint16, leaf uint8) { return l.partition(), uint8(l % merkle.Leaves) }
 
-func at(p Positions, node kv.NodeID) kv.Moment { return kv.Moment(p.Counter(vclock.Actor(node))) }
+func positionOf(p Positions, node kv.NodeID) kv.Moment {
+	return kv.Moment(p.Counter(vclock.Actor(node)))
+}
 
-func position(node kv.NodeID, m kv.Moment) Positions {
+func singlePosition(node kv.NodeID, m kv.Moment) Positions {
 	if m == 0 {
 		return nil
 	}
 	return Positions{{Actor: vclock.Actor(node), Counter: uint64(m)}}
 }
 
-func without(p Positions, node kv.NodeID) Positions {
+func withoutNode(p Positions, node kv.NodeID) Positions {
 	return slices.DeleteFunc(slices.Clone(p), func(d vclock.Dot) bool { return d.Actor == vclock.Actor(node) })
 }
 
@@ -74,13 +76,13 @@ func Resumed(t vclock.Token) Cursor {
 }
 
 // advanceNode returns c with the position of one node advanced to until.
-func (c Cursor) hears(node kv.NodeID, until kv.Moment) Cursor {
-	c.Heard = c.Heard.Merge(position(node, until))
+func (c Cursor) advanceNode(node kv.NodeID, until kv.Moment) Cursor {
+	c.Heard = c.Heard.Merge(singlePosition(node, until))
 	return c
 }
 
 // scanningNodes returns the nodes that take part in the cursor's scan.
-func (c Cursor) scanning() []kv.NodeID {
+func (c Cursor) scanningNodes() []kv.NodeID {
 	nodes := make([]kv.NodeID, len(c.Until))
 	for i, d := range c.Until {
 		nodes[i] = kv.NodeID(d.Actor)
@@ -95,26 +97,26 @@ func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
 	switch {
 	case len(c.Heard) > 0 || c.Next == 0:
 		return Cursor{Heard: c.Heard}, errNoReply
-	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return at(c.Until, id) == 0 }):
+	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return positionOf(c.Until, id) == 0 }):
 		// The first listing has no old positions from which to detect garbage-collected deletes.
-		return c, errBegins
+		return c, errMustReset
 	}
 	return c, errNoReply
 }
 
 // finishScan returns the cursor that results from completing c's scan.
-func (c Cursor) scanned() Cursor { return Cursor{Heard: c.Heard.Merge(c.Until)} }
+func (c Cursor) finishScan() Cursor { return Cursor{Heard: c.Heard.Merge(c.Until)} }
 
 // deliveredUpTo returns the sequence number up to which the client has received a node's changes in a
 // partition. some is false if the client has received nothing from that partition.
-func (c Cursor) knows(node kv.NodeID, partition uint16) (since kv.Moment, some bool) {
+func (c Cursor) deliveredUpTo(node kv.NodeID, partition uint16) (since kv.Moment, some bool) {
 	begins, ends := Leaf(partition)*merkle.Leaves, Leaf(partition+1)*merkle.Leaves
 	first := len(c.Heard) == 0
-	switch until := at(c.Until, node); {
+	switch until := positionOf(c.Until, node); {
 	case until != 0 && (c.Next >= ends || first && c.Next > begins):
 		return until, true
 	case first:
 		return 0, false
 	}
-	return at(c.Heard, node), true
+	return positionOf(c.Heard, node), true
 }

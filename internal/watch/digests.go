@@ -9,51 +9,51 @@ import (
 // origin identifies the first report of a record version. A client whose cursor has reached this sequence
 // number on this node has already received that version.
 type origin struct {
-	node  kv.NodeID
-	at    kv.Moment
-	place int // index of the event in the feed's log
+	node     kv.NodeID
+	at       kv.Moment
+	logIndex int // index of the event in the feed's log
 	// expires is when the event stops being true although the record stays the same, in Unix milliseconds; 0 means never.
 	expires int64
 }
 
 // digestCache remembers which record versions already have an event, so that the same version reported by
 // another replica is not read again. It is safe for concurrent use.
-type digests struct {
+type digestCache struct {
 	mu      sync.Mutex
 	recent  [2]map[uint64]origin // current and previous generation, keyed by record digest
 	reading map[string]struct{}  // names of the keys that are being read
 	done    chan struct{}        // closed whenever a batch of reads finishes
 }
 
-const mostDigests = 16 << 10 // limit per generation of the digest cache
+const maxDigests = 16 << 10 // limit per generation of the digest cache
 
-func newDigests() *digests {
-	return &digests{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
+func newDigestCache() *digestCache {
+	return &digestCache{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
 }
 
 // claimReads splits changes into three groups. The caller must read mine and then call releaseReads. Other
 // goroutines are reading the keys of theirs, and done is closed when one of them finishes. The changes in
 // reported already have events, and get their origins filled in.
-func (d *digests) claim(changes []*change, now int64) (mine, theirs, told []*change, done <-chan struct{}) {
+func (d *digestCache) claimReads(changes []*change, now int64) (mine, theirs, reported []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, c := range changes {
-		switch origins, reads := d.state(c, now); {
+		switch origins, reads := d.findOrigins(c, now); {
 		case reads:
 			theirs = append(theirs, c)
 		case len(origins) > 0:
-			c.told, told = origins, append(told, c)
+			c.origins, reported = origins, append(reported, c)
 		default:
 			d.reading[c.key.Name] = struct{}{}
 			mine = append(mine, c)
 		}
 	}
-	return mine, theirs, told, d.done
+	return mine, theirs, reported, d.done
 }
 
 // findOrigins returns the earlier reports that cover all of c, or nil if c has something new. reads is true
 // if c's key is being read.
-func (d *digests) state(c *change, now int64) (all []origin, reads bool) {
+func (d *digestCache) findOrigins(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true
 	}
@@ -72,7 +72,7 @@ func (d *digests) state(c *change, now int64) (all []origin, reads bool) {
 
 // releaseReads marks the reads of a node's changes as finished. events has one element for each change, or is
 // nil if the reads failed. A change without an event is read again when the next node reports it.
-func (d *digests) release(node kv.NodeID, changes []*change, events []*Event) {
+func (d *digestCache) releaseReads(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return
 	}
@@ -84,10 +84,10 @@ func (d *digests) release(node kv.NodeID, changes []*change, events []*Event) {
 			continue
 		}
 		for _, digest := range c.digests {
-			d.recent[0][digest] = origin{node: node, at: c.at, place: c.place, expires: events[i].expires}
+			d.recent[0][digest] = origin{node: node, at: c.at, logIndex: c.logIndex, expires: events[i].expires}
 		}
 	}
-	if len(d.recent[0]) > mostDigests {
+	if len(d.recent[0]) > maxDigests {
 		d.recent[0], d.recent[1] = map[uint64]origin{}, d.recent[0]
 	}
 	close(d.done)

@@ -49,23 +49,23 @@ func (e *Event) size() int {
 }
 
 const (
-	readsAtOnce = 32
-	readTime    = 5 * time.Second
+	maxConcurrentReads = 32
+	readTimeout        = 5 * time.Second
 	// maxItemsPerChange is the largest number of changed collection items of one key that are read
 	// individually. Reading an item ensures that a quorum has the reported version.
-	mostParts = 16
+	maxItemsPerChange = 16
 )
 
 // readChanges reads the current state of the changed keys, several at a time. It returns one element for each
 // change, which is nil if the change is not visible to clients.
-func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error) {
+func (w *Watches) readChanges(ctx context.Context, changes []*change) ([]*Event, error) {
 	events := make([]*Event, len(changes))
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(readsAtOnce)
+	group.SetLimit(maxConcurrentReads)
 	for i, c := range changes {
 		group.Go(func() (err error) {
-			w.takeTurn(c.key.Name, 0)
-			events[i], err = w.read(ctx, c)
+			w.yieldToSim(c.key.Name, 0)
+			events[i], err = w.readEvent(ctx, c)
 			return err
 		})
 	}
@@ -77,13 +77,13 @@ func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error)
 
 // readEvents is like readChanges, but leaves out the nil elements.
 func (w *Watches) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
-	events, err := w.tell(ctx, changes)
+	events, err := w.readChanges(ctx, changes)
 	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
 }
 
 // readEvent reads a key with a monotonic read that includes every reported version, so an event is never
 // older than one whose read finished earlier. It returns nil if the key does not exist and was not deleted.
-func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
+func (w *Watches) readEvent(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
 	own := kv.News{Key: c.key}
 	if i := slices.IndexFunc(c.records, func(n kv.News) bool { return n.Key.Kind == 0 }); i >= 0 {
@@ -92,7 +92,7 @@ func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	items := slices.ContainsFunc(c.records, func(n kv.News) bool { return n.Key.Kind != 0 })
 	removed, err := w.readItems(ctx, c)
 	if err == nil {
-		e.Got, err = w.get(ctx, own)
+		e.Got, err = w.getRecord(ctx, own)
 	}
 	if err != nil {
 		return nil, err
@@ -103,7 +103,7 @@ func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	if !items && len(e.Got.Values) > 0 {
 		return e, nil
 	}
-	absence, err := w.look(ctx, own, e)
+	absence, err := w.queryKey(ctx, own, e)
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +125,7 @@ func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err e
 		if n.Key.Kind == 0 || c.truncated {
 			continue
 		}
-		got, err := w.get(ctx, n)
+		got, err := w.getRecord(ctx, n)
 		if err != nil {
 			return false, err
 		}
@@ -169,17 +169,17 @@ func showsDelete(a *coordinator.Absence) bool {
 
 // readOptions returns the options for reading a record. A record written with a larger n than the bucket's is
 // always read with that n, because quorums over different replica sets may disagree.
-func (w *Watches) reading(n kv.News) coordinator.Options {
-	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTime}
+func (w *Watches) readOptions(n kv.News) coordinator.Options {
+	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTimeout}
 	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
 		o.N = copies
 	}
 	return o
 }
 
-func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
+func (w *Watches) getRecord(ctx context.Context, n kv.News) (coordinator.Got, error) {
 	g := coordinator.Get{
-		Key: n.Key, Options: w.reading(n), Floor: n.Clock, Monotonic: true, NoValues: true,
+		Key: n.Key, Options: w.readOptions(n), Floor: n.Clock, Monotonic: true, NoValues: true,
 	}
 	got, err := w.reader.Get(ctx, g)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
@@ -191,8 +191,8 @@ func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
 
 // queryKey adds the data that a plain read of the record misses: counters that were only incremented, and
 // collection types. If the key is missing, the result describes what the replicas hold instead.
-func (w *Watches) look(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
-	l := coordinator.Look{Key: own.Key, Options: w.reading(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
+func (w *Watches) queryKey(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
+	l := coordinator.Look{Key: own.Key, Options: w.readOptions(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
 	looked, err := w.reader.Look(ctx, l)
 	if err != nil {
 		return nil, err

@@ -25,7 +25,7 @@ const (
 	sweepLead = 10 * time.Second
 	// trackingTime is how long a tracker keeps running after the last request from a feed. Feeds send one at
 	// least every pollWait.
-	trackingTime = 3 * newsWait
+	trackingTime = 3 * pollWait
 	never        = math.MaxInt64
 )
 
@@ -43,11 +43,11 @@ func (w *Watches) trackExpiries(bucket string) {
 
 // runTracker drives a tracker until no feed has requested its bucket's changes for trackingTime.
 func (w *Watches) runTracker(t *expiryTracker) {
-	t.yield = func() { w.takeTurn("expiry", xxhash.Sum64String(t.bucket)) }
+	t.yield = func() { w.yieldToSim("expiry", xxhash.Sum64String(t.bucket)) }
 	for w.base.Err() == nil && w.keepTracking(t.bucket) {
 		t.yield()
-		if t.advance(w.base) != nil {
-			_ = deadline.Sleep(w.base, mostPause)
+		if t.doWork(w.base) != nil {
+			_ = deadline.Sleep(w.base, maxBackoff)
 		}
 	}
 }
@@ -89,7 +89,7 @@ type expiryTracker struct {
 	settled int64
 	// unknownFrom is the time from which expiries may be missing from the queue because the tracker has not
 	// seen all changes.
-	unknown int64
+	unknownFrom int64
 
 	sweep     *sweep        // nil between sweeps
 	sweepTime time.Duration // how long the last sweep took
@@ -109,12 +109,12 @@ type sweep struct {
 
 // doWork does a bounded amount of work. If there is none, it waits up to a second for a change or the next
 // expiry.
-func (t *expiryTracker) advance(ctx context.Context) error {
+func (t *expiryTracker) doWork(ctx context.Context) error {
 	t.promptHomes(ctx)
 	now := t.store.Now()
 	due := now.Add(-expiryDelay).UnixMilli()
 	t.startSweep(now)
-	wait := time.Duration(min(max(t.queue.earliest()-due, 0), lookAround.Milliseconds())) * time.Millisecond
+	wait := time.Duration(min(max(t.queue.earliestTime()-due, 0), memberCheckInterval.Milliseconds())) * time.Millisecond
 	if t.sweep != nil {
 		wait = 0
 	}
@@ -122,7 +122,7 @@ func (t *expiryTracker) advance(ctx context.Context) error {
 		return err
 	}
 	t.settled = due
-	if t.queue.earliest() <= due { // touch before the sweep continues, so that overdue keys cannot overflow the queue
+	if t.queue.earliestTime() <= due { // touch before the sweep continues, so that overdue keys cannot overflow the queue
 		return t.touchExpired(ctx, due)
 	}
 	return t.continueSweep()
@@ -136,7 +136,7 @@ func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) e
 		return err
 	}
 	if t.since = reply.Until; !reply.Whole {
-		t.unknown = min(t.unknown, t.settled)
+		t.unknownFrom = min(t.unknownFrom, t.settled)
 	}
 	for _, n := range reply.News {
 		if n.Key.Kind != 0 {
@@ -153,8 +153,8 @@ func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) e
 // touchExpired reports the next batch of keys that expired up to due. They return to the queue if that fails.
 func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
 	var keys []kv.Key
-	first := t.queue.earliest()
-	for len(keys) < expiryBatch && t.queue.earliest() <= due {
+	first := t.queue.earliestTime()
+	for len(keys) < expiryBatch && t.queue.earliestTime() <= due {
 		keys = append(keys, kv.Key{Bucket: t.bucket, Name: t.queue.removeEarliest()})
 	}
 	err := t.store.Touch(ctx, keys)
@@ -171,9 +171,9 @@ func (t *expiryTracker) startSweep(now time.Time) {
 	horizon := t.queue.horizon
 	soon := horizon <= now.Add(max(sweepLead, 2*t.sweepTime)).UnixMilli()
 	refill := soon && t.queue.bytes <= t.queue.limit/2 || horizon <= now.Add(-expiryDelay).UnixMilli()
-	if t.sweep == nil && (refill || t.unknown != never) {
-		t.sweep = &sweep{from: min(horizon, t.unknown), began: now}
-		t.queue.horizon, t.unknown = never, never
+	if t.sweep == nil && (refill || t.unknownFrom != never) {
+		t.sweep = &sweep{from: min(horizon, t.unknownFrom), began: now}
+		t.queue.horizon, t.unknownFrom = never, never
 	}
 }
 
@@ -187,7 +187,7 @@ func (t *expiryTracker) continueSweep() error {
 		s.after = name
 		t.queue.add(name, nextExpiry(r, s.from))
 		if len(r.Pending()) > 0 {
-			t.logs.note(name, r)
+			t.logs.noteRecord(name, r)
 		}
 	})
 	if err == nil && !more {
@@ -234,8 +234,8 @@ func newExpiryQueue(limit int) *expiryQueue {
 	return &expiryQueue{byName: make(map[string]*expiry), limit: limit, horizon: never}
 }
 
-// earliest returns the time of the first expiry, or never.
-func (q *expiryQueue) earliest() int64 {
+// earliestTime returns the time of the first expiry, or never.
+func (q *expiryQueue) earliestTime() int64 {
 	if len(q.entries) == 0 {
 		return never
 	}

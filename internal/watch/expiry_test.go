@@ -75,8 +75,10 @@ func (s *fakeStore) News(ctx context.Context, req NewsRequest) (NewsReply, error
 	}
 }
 
-func (*fakeStore) Scan(context.Context, ScanRequest) (ScanReply, error) { return ScanReply{}, errAway }
-func (*fakeStore) Now() time.Time                                       { return time.Now() }
+func (*fakeStore) Scan(context.Context, ScanRequest) (ScanReply, error) {
+	return ScanReply{}, errUnavailable
+}
+func (*fakeStore) Now() time.Time { return time.Now() }
 
 func (s *fakeStore) record(name string) (r kv.Record) {
 	r.Live = []kv.Version{{Dot: vclock.Dot{Actor: 1, Counter: 1}, Value: kv.Sibling{Kind: kv.KindValue, Expires: s.expires[name]}}}
@@ -128,13 +130,13 @@ func (s *fakeStore) checkTouches(t *testing.T, most int) {
 }
 
 // runSmallTracker runs a tracker with a small queue for the duration d, and calls between after each step.
-func track(t *testing.T, s *fakeStore, d time.Duration, between func()) {
+func runSmallTracker(t *testing.T, s *fakeStore, d time.Duration, between func()) {
 	t.Helper()
 	const limit = 400 * expiryOverhead
 	tracker := newExpiryTracker(s, nil, "b", limit)
 	tracker.yield = func() {}
 	for began := time.Now(); time.Since(began) < d; between() {
-		if err := tracker.advance(t.Context()); err != nil {
+		if err := tracker.doWork(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		if n := len(tracker.queue.byName); n*expiryOverhead > limit {
@@ -159,7 +161,7 @@ func TestMoreExpiriesThanTheQueueHolds(t *testing.T) {
 				for i := range keys {
 					s.put(strconv.Itoa(i), time.Minute+time.Duration(i)*tt.spacing)
 				}
-				track(t, s, 10*time.Minute, func() {})
+				runSmallTracker(t, s, 10*time.Minute, func() {})
 				s.checkTouches(t, tt.touches)
 				if s.sweeps > tt.sweeps {
 					t.Errorf("%d sweeps, want at most %d", s.sweeps, tt.sweeps)
@@ -178,7 +180,7 @@ func TestTrackerFollowsChangedTTLs(t *testing.T) {
 			}
 			s.put("removed", time.Minute)
 			began, changed := time.Now(), false
-			track(t, s, 5*time.Minute, func() {
+			runSmallTracker(t, s, 5*time.Minute, func() {
 				if changed || time.Since(began) < 10*time.Second {
 					return
 				}

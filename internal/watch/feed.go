@@ -19,16 +19,16 @@ type feed struct {
 
 	// clients is the number of watchers, and idleSince the time at which it dropped to zero. Both are guarded
 	// by w.mu.
-	clients int
-	left    time.Time
+	clients   int
+	idleSince time.Time
 
 	mu      sync.Mutex
-	log     []entry
+	log     []logEntry
 	dropped int // number of entries evicted, which is also the index of log[0]
 	size    int
 	members map[kv.NodeID]*member
 	changed chan struct{} // closed and replaced whenever the log or a member's state changes
-	digests *digests
+	digests *digestCache
 	// ticks is a logical clock that orders the start of the feed's reads relative to what clients have received.
 	ticks    tick
 	inFlight map[tick]struct{} // start ticks of the batches of reads that are not in the log yet
@@ -40,7 +40,7 @@ type tick uint64
 // logEntry is an element of a feed's log, in one of two forms. With change set, it is a change that node
 // reported; event is nil if, for example, another node reported it first. Without change, it is a checkpoint:
 // a client that has reached the node's sequence number from advances to at.
-type entry struct {
+type logEntry struct {
 	node     kv.NodeID
 	change   *change
 	event    *Event
@@ -50,28 +50,28 @@ type entry struct {
 
 // member is a feed's state for one node that it polls.
 type member struct {
-	tried   bool      // at least one poll has finished
-	present bool      // the last poll succeeded
-	began   kv.Moment // sequence number after which the log has all of the node's changes
-	logged  kv.Moment // sequence number of the node's last checkpoint in the log
-	heard   kv.Moment // sequence number up to which the node has no further changes
-	floor   kv.Moment // the node's disk has no history before this sequence number
-	end     context.CancelFunc
+	tried      bool      // at least one poll has finished
+	reachable  bool      // the last poll succeeded
+	logStart   kv.Moment // sequence number after which the log has all of the node's changes
+	logEnd     kv.Moment // sequence number of the node's last checkpoint in the log
+	polledUpTo kv.Moment // sequence number up to which the node has no further changes
+	floor      kv.Moment // the node's disk has no history before this sequence number
+	cancel     context.CancelFunc
 }
 
 const (
-	mostEntries = 16 << 10
-	mostBytes   = 4 << 20
-	newsWait    = 10 * time.Second // how long a node may hold a poll open if nothing changes
-	newsGrace   = 5 * time.Second
-	lookAround  = time.Second // how often a feed checks for new members
-	leastPause  = 50 * time.Millisecond
-	mostPause   = time.Second
+	maxLogEntries       = 16 << 10
+	maxLogBytes         = 4 << 20
+	pollWait            = 10 * time.Second // how long a node may hold a poll open if nothing changes
+	pollGrace           = 5 * time.Second
+	memberCheckInterval = time.Second // how often a feed checks for new members
+	minBackoff          = 50 * time.Millisecond
+	maxBackoff          = time.Second
 )
 
 func newFeed(w *Watches, bucket string) *feed {
 	return &feed{
-		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigests(),
+		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigestCache(),
 		inFlight: make(map[tick]struct{}),
 	}
 }
@@ -90,18 +90,18 @@ func (f *feed) run() {
 				continue
 			}
 			ctx, end := context.WithCancel(ctx)
-			m := &member{end: end}
+			m := &member{cancel: end}
 			f.members[id] = m
-			following.Go(func() { f.follow(ctx, id, m, late) })
+			following.Go(func() { f.followMember(ctx, id, m, late) })
 		}
 		for id, m := range f.members {
 			if !slices.Contains(now, id) {
-				m.end()
+				m.cancel()
 				delete(f.members, id)
 			}
 		}
 		f.mu.Unlock()
-		if deadline.Sleep(ctx, lookAround) != nil || f.w.idle(f) {
+		if deadline.Sleep(ctx, memberCheckInterval) != nil || f.w.removeIfIdle(f) {
 			return
 		}
 	}
@@ -109,91 +109,91 @@ func (f *feed) run() {
 
 // followMember polls one member for changes until ctx is canceled. late is set for a member that joined after
 // the feed started. All of its records are reported, because clients have no position for it.
-func (f *feed) follow(ctx context.Context, id kv.NodeID, m *member, late bool) {
-	for pause := leastPause; ctx.Err() == nil; {
-		err := f.ask(ctx, id, m, late)
+func (f *feed) followMember(ctx context.Context, id kv.NodeID, m *member, late bool) {
+	for pause := minBackoff; ctx.Err() == nil; {
+		err := f.pollMember(ctx, id, m, late)
 		if err == nil {
-			pause = leastPause
+			pause = minBackoff
 			continue
 		}
-		f.update(func() { m.tried, m.present = true, false })
+		f.update(func() { m.tried, m.reachable = true, false })
 		_ = deadline.Sleep(ctx, pause)
-		pause = min(2*pause, mostPause)
+		pause = min(2*pause, maxBackoff)
 	}
 }
 
 // pollMember requests a member's changes once, and adds them to the log.
-func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) error {
-	f.w.takeTurn("ask", uint64(id))
+func (f *feed) pollMember(ctx context.Context, id kv.NodeID, m *member, late bool) error {
+	f.w.yieldToSim("ask", uint64(id))
 	f.mu.Lock()
-	since := m.heard
+	since := m.polledUpTo
 	f.mu.Unlock()
-	asks, cancel := context.WithTimeout(ctx, newsWait+newsGrace)
+	pollCtx, cancel := context.WithTimeout(ctx, pollWait+pollGrace)
 	defer cancel()
-	r, err := f.w.nodes.News(asks, id, NewsRequest{Bucket: f.bucket, Since: since, Wait: newsWait})
-	f.w.takeTurn("hear", uint64(id))
+	r, err := f.w.nodes.News(pollCtx, id, NewsRequest{Bucket: f.bucket, Since: since, Wait: pollWait})
+	f.w.yieldToSim("hear", uint64(id))
 	if err != nil {
 		return err
 	}
 	f.update(func() { m.floor = r.Floor })
 	switch {
 	case since == 0 && !late:
-		f.restart(m, r.Until)
+		f.restartMember(m, r.Until)
 		return nil
 	case since == 0, !r.Whole:
-		return f.scan(ctx, id, m, since)
+		return f.scanMember(ctx, id, m, since)
 	}
-	changes := gather(r.News, "")
-	for ; len(changes) > eventsAhead; changes = changes[eventsAhead:] { // add checkpoints so that cursors advance within a long reply
-		until := changes[eventsAhead-1].at
-		err := f.tell(ctx, id, changes[:eventsAhead], func() {
-			f.step(id, m, until)
-			m.tried, m.present, m.heard = true, true, until
+	changes := groupByKey(r.News, "")
+	for ; len(changes) > maxBatchEvents; changes = changes[maxBatchEvents:] { // add checkpoints so that cursors advance within a long reply
+		until := changes[maxBatchEvents-1].at
+		err := f.logChanges(ctx, id, changes[:maxBatchEvents], func() {
+			f.addCheckpoint(id, m, until)
+			m.tried, m.reachable, m.polledUpTo = true, true, until
 		})
 		if err != nil {
 			return err
 		}
 	}
-	return f.tell(ctx, id, changes, func() {
+	return f.logChanges(ctx, id, changes, func() {
 		if len(r.News) > 0 {
-			f.step(id, m, r.Until)
+			f.addCheckpoint(id, m, r.Until)
 		}
-		m.tried, m.present, m.heard = true, true, r.Until
+		m.tried, m.reachable, m.polledUpTo = true, true, r.Until
 	})
 }
 
 // restartMember restarts the log for a member at the sequence number now. Clients with an older position must
 // scan.
-func (f *feed) restart(m *member, now kv.Moment) {
-	f.update(func() { m.tried, m.present, m.began, m.logged, m.heard = true, true, now, now, now })
+func (f *feed) restartMember(m *member, now kv.Moment) {
+	f.update(func() { m.tried, m.reachable, m.logStart, m.logEnd, m.polledUpTo = true, true, now, now, now })
 }
 
 // logChanges adds the changes to the log, reading an event for each one that no node has reported before, and
 // calls done with the last batch. If a key is already being read for another node, it waits: of two
 // concurrent reads, the older result could otherwise be logged last.
-func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
+func (f *feed) logChanges(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
-		mine, theirs, told, ready := f.digests.claim(changes, f.w.store.Now().UnixMilli())
+		mine, theirs, reported, ready := f.digests.claimReads(changes, f.w.store.Now().UnixMilli())
 		began := f.beginReads()
-		events, err := f.w.tell(ctx, mine)
+		events, err := f.w.readChanges(ctx, mine)
 		f.update(func() {
 			if delete(f.inFlight, began); err != nil {
 				return
 			}
-			f.enterAll(id, mine, events, began)
-			f.enterAll(id, told, make([]*Event, len(told)), began)
+			f.appendChanges(id, mine, events, began)
+			f.appendChanges(id, reported, make([]*Event, len(reported)), began)
 			if len(theirs) == 0 {
 				done()
 			}
 		})
-		f.digests.release(id, mine, events)
+		f.digests.releaseReads(id, mine, events)
 		if err != nil || len(theirs) == 0 {
 			return err
 		}
 		changes = theirs
 		select {
 		case <-ready:
-			f.w.takeTurn("claim", uint64(id))
+			f.w.yieldToSim("claim", uint64(id))
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -210,31 +210,31 @@ func (f *feed) beginReads() tick {
 }
 
 // currentTick returns the feed's logical clock. Every read that begins later has a higher tick.
-func (f *feed) now() tick {
+func (f *feed) currentTick() tick {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.ticks
 }
 
-func (f *feed) enterAll(id kv.NodeID, changes []*change, events []*Event, began tick) {
+func (f *feed) appendChanges(id kv.NodeID, changes []*change, events []*Event, began tick) {
 	for i, c := range changes {
-		c.place = f.dropped + len(f.log)
-		f.enter(entry{node: id, change: c, event: events[i], at: c.at, began: began})
+		c.logIndex = f.dropped + len(f.log)
+		f.appendEntry(logEntry{node: id, change: c, event: events[i], at: c.at, began: began})
 	}
 }
 
 // scanMember has a member scan its records for changes that are too old for its in-memory change log.
-func (f *feed) scan(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
-	s := &scan{Watches: f.w, bucket: f.bucket, c: Cursor{Heard: position(id, since)}}
-	s.tell = func(ctx context.Context, changes []*change) ([]*Event, error) {
-		return nil, f.tell(ctx, id, changes, func() {})
+func (f *feed) scanMember(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
+	s := &scan{Watches: f.w, bucket: f.bucket, c: Cursor{Heard: singlePosition(id, since)}}
+	s.read = func(ctx context.Context, changes []*change) ([]*Event, error) {
+		return nil, f.logChanges(ctx, id, changes, func() {})
 	}
-	s.take = func([]*Event, Cursor) error { return ctx.Err() } // the events are already in the feed's log
+	s.send = func([]*Event, Cursor) error { return ctx.Err() } // the events are already in the feed's log
 	c, err := s.run(ctx, []kv.NodeID{id})
-	if errors.Is(err, errBegins) {
+	if errors.Is(err, errMustReset) {
 		r, err := f.w.nodes.News(ctx, id, NewsRequest{Bucket: f.bucket})
 		if err == nil {
-			f.restart(m, r.Until)
+			f.restartMember(m, r.Until)
 		}
 		return err
 	}
@@ -242,8 +242,8 @@ func (f *feed) scan(ctx context.Context, id kv.NodeID, m *member, since kv.Momen
 		return err
 	}
 	f.update(func() {
-		f.step(id, m, at(c.Heard, id))
-		m.tried, m.present, m.heard = true, true, m.logged
+		f.addCheckpoint(id, m, positionOf(c.Heard, id))
+		m.tried, m.reachable, m.polledUpTo = true, true, m.logEnd
 	})
 	return nil
 }
@@ -258,28 +258,28 @@ func (f *feed) update(change func()) {
 }
 
 // addCheckpoint records in the log that all of a member's changes up to a sequence number have been logged.
-func (f *feed) step(id kv.NodeID, m *member, to kv.Moment) {
-	f.enter(entry{node: id, from: m.logged, at: to})
-	m.logged = to
+func (f *feed) addCheckpoint(id kv.NodeID, m *member, to kv.Moment) {
+	f.appendEntry(logEntry{node: id, from: m.logEnd, at: to})
+	m.logEnd = to
 }
 
 // appendEntry adds an entry to the log, and evicts the oldest entries if the log is full.
-func (f *feed) enter(e entry) {
+func (f *feed) appendEntry(e logEntry) {
 	f.log = append(f.log, e)
 	f.size += e.size()
-	for len(f.log) > mostEntries || f.size > mostBytes {
+	for len(f.log) > maxLogEntries || f.size > maxLogBytes {
 		first := f.log[0]
 		if m := f.members[first.node]; m != nil {
-			m.began = max(m.began, first.at)
+			m.logStart = max(m.logStart, first.at)
 		}
 		f.size -= first.size()
-		f.log[0] = entry{}
+		f.log[0] = logEntry{}
 		f.log = f.log[1:]
 		f.dropped++
 	}
 }
 
-func (e entry) size() int {
+func (e logEntry) size() int {
 	n := 64
 	if e.change != nil {
 		n += 256 + e.change.key.Size()

@@ -14,10 +14,10 @@ import (
 
 // Limits for decoding messages. The transport limits the total size.
 const (
-	maxNews    = 1 << 20
-	leastNews  = 14 // encoded size of the smallest change
-	maxWait    = time.Minute
-	partitions = 1 << 16
+	maxChanges    = 1 << 20
+	minChangeLen  = 14 // encoded size of the smallest change
+	maxWait       = time.Minute
+	maxPartitions = 1 << 16
 )
 
 // ChangesRequest asks a node for its changes in a bucket after a sequence number.
@@ -49,8 +49,8 @@ type ScanRequest struct {
 type ScanReply struct {
 	News   []kv.News
 	Next   Leaf
-	Until  kv.Moment // the node's sequence number before it scanned
-	Memory Memory    // set only if the request had WantHistory
+	Until  kv.Moment      // the node's sequence number before it scanned
+	Memory RemovalHistory // set only if the request had WantHistory
 }
 
 // Append appends the encoding of r.
@@ -64,20 +64,20 @@ func DecodeNewsRequest(b []byte) (NewsRequest, error) {
 	rd := wire.NewReader(b)
 	r := NewsRequest{Bucket: rd.String(kv.MaxBucketBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Wait = time.Duration(rd.Count(0, int(maxWait.Milliseconds()))) * time.Millisecond
-	return r, closed(rd, "question for news")
+	return r, closeMessage(rd, "question for news")
 }
 
 // Append appends the encoding of r.
 func (r NewsReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Until)), uint64(r.Floor))
-	return appendNews(wire.AppendBool(dst, r.Whole), r.News)
+	return appendChangeList(wire.AppendBool(dst, r.Whole), r.News)
 }
 
 // DecodeChangesReply decodes the output of [ChangesReply.Append].
 func DecodeNewsReply(b []byte) (NewsReply, error) {
 	rd := wire.NewReader(b)
-	r := NewsReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Whole: rd.Bool(), News: readNews(rd)}
-	return r, closed(rd, "news")
+	r := NewsReply{Until: kv.Moment(rd.Uvarint()), Floor: kv.Moment(rd.Uvarint()), Whole: rd.Bool(), News: readChangeList(rd)}
+	return r, closeMessage(rd, "news")
 }
 
 // Append appends the encoding of r.
@@ -96,10 +96,10 @@ func DecodeScanRequest(b []byte) (ScanRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScanRequest{Bucket: rd.String(kv.MaxBucketBytes), Prefix: rd.String(kv.MaxKeyBytes), Since: kv.Moment(rd.Uvarint())}
 	r.Next, r.Begins = Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), rd.Bool()
-	for range rd.Count(leastNews-10, maxNews) {
+	for range rd.Count(minChangeLen-10, maxChanges) {
 		r.Keys = append(r.Keys, kv.ReadKey(rd))
 	}
-	return r, closed(rd, "question for a scan")
+	return r, closeMessage(rd, "question for a scan")
 }
 
 // Append appends the encoding of r.
@@ -110,23 +110,23 @@ func (r ScanReply) Append(dst []byte) []byte {
 	for _, p := range slices.Sorted(maps.Keys(r.Memory.Forgot)) {
 		dst = binary.AppendUvarint(binary.BigEndian.AppendUint16(dst, p), uint64(r.Memory.Forgot[p]))
 	}
-	return appendNews(dst, r.News)
+	return appendChangeList(dst, r.News)
 }
 
 // DecodeScanReply reads what [ScanReply.Append] writes.
 func DecodeScanReply(b []byte) (ScanReply, error) {
 	rd := wire.NewReader(b)
 	r := ScanReply{Next: Leaf(min(rd.Uvarint(), uint64(^Leaf(0)))), Until: kv.Moment(rd.Uvarint())}
-	r.Memory = Memory{Floor: kv.Moment(rd.Uvarint()), Forgot: make(map[uint16]kv.Moment)}
-	for range rd.Count(3, partitions) {
+	r.Memory = RemovalHistory{Floor: kv.Moment(rd.Uvarint()), Forgot: make(map[uint16]kv.Moment)}
+	for range rd.Count(3, maxPartitions) {
 		p := rd.Uint16()
 		r.Memory.Forgot[p] = kv.Moment(rd.Uvarint())
 	}
-	r.News = readNews(rd)
-	return r, closed(rd, "answer of a scan")
+	r.News = readChangeList(rd)
+	return r, closeMessage(rd, "answer of a scan")
 }
 
-func appendNews(dst []byte, news []kv.News) []byte {
+func appendChangeList(dst []byte, news []kv.News) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(news)))
 	for _, n := range news {
 		dst = binary.AppendUvarint(kv.AppendKey(dst, n.Key), uint64(n.At))
@@ -136,8 +136,8 @@ func appendNews(dst []byte, news []kv.News) []byte {
 	return dst
 }
 
-func readNews(rd *wire.Reader) []kv.News {
-	n := rd.Count(leastNews, maxNews)
+func readChangeList(rd *wire.Reader) []kv.News {
+	n := rd.Count(minChangeLen, maxChanges)
 	news := make([]kv.News, 0, n)
 	for i := 0; i < n && rd.Err() == nil; i++ {
 		news = append(news, kv.News{
@@ -147,7 +147,7 @@ func readNews(rd *wire.Reader) []kv.News {
 	return news
 }
 
-func closed(rd *wire.Reader, what string) error {
+func closeMessage(rd *wire.Reader, what string) error {
 	if err := rd.Close(); err != nil {
 		return fmt.Errorf("decode %s: %w", what, err)
 	}

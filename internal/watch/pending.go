@@ -31,7 +31,7 @@ type bucketLogs struct {
 }
 
 // noteRecord starts or stops tracking a log record, depending on whether r lists pending writes.
-func (p *bucketLogs) note(name string, r kv.Record) {
+func (p *bucketLogs) noteRecord(name string, r kv.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -78,7 +78,7 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 		return
 	}
 	if logs, watched := p.buckets.Load(key.Bucket); watched {
-		logs.(*bucketLogs).note(key.Name, r) //nolint:forcetypeassert,errcheck // the map holds nothing else
+		logs.(*bucketLogs).noteRecord(key.Name, r) //nolint:forcetypeassert,errcheck // the map holds nothing else
 	}
 }
 
@@ -90,7 +90,7 @@ func (t *expiryTracker) promptHomes(ctx context.Context) {
 	}
 	names, missedSome := t.logs.takeStuck(expiryBatch)
 	if t.prompted = time.Now(); missedSome {
-		t.unknown = min(t.unknown, t.settled) // trigger a sweep to find the log records that were left out
+		t.unknownFrom = min(t.unknownFrom, t.settled) // trigger a sweep to find the log records that were left out
 	}
 	var err error
 	for _, name := range names {
@@ -103,7 +103,7 @@ func (t *expiryTracker) promptHomes(ctx context.Context) {
 			continue
 		}
 		if r, unreadable := t.store.Record(key); unreadable == nil {
-			t.logs.note(name, r)
+			t.logs.noteRecord(name, r)
 		}
 	}
 }

@@ -16,8 +16,8 @@ type change struct {
 	digests   []uint64  // digests of all reported records; nil if truncated
 	truncated bool      // more records changed than are listed
 	at        kv.Moment // sequence number of the last report; meaningful only if all reports come from one node
-	told      []origin  // earlier reports that cover the whole change; nil if it is new
-	place     int       // index of the change in the feed's log
+	origins   []origin  // earlier reports that cover the whole change; nil if it is new
+	logIndex  int       // index of the change in the feed's log
 }
 
 // add merges one more report into the change.
@@ -27,7 +27,7 @@ func (c *change) add(n kv.News) {
 	case i >= 0:
 		r := &c.records[i]
 		r.Clock, r.NMax = r.Clock.Merge(n.Clock), max(r.NMax, n.NMax)
-	case n.Key.Kind == 0 || len(c.records) < mostParts:
+	case n.Key.Kind == 0 || len(c.records) < maxItemsPerChange:
 		c.records = append(c.records, n)
 	default:
 		c.truncated, c.digests = true, nil
@@ -43,7 +43,7 @@ func AppendNews(news []kv.News, n kv.News) []kv.News {
 	if n.Key.Kind == kv.ItemReceipt {
 		return news
 	}
-	if i := len(news) - mostParts - 1; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
+	if i := len(news) - maxItemsPerChange - 1; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
 		last := &news[len(news)-1]
 		last.At = max(last.At, n.At)
 		return news
@@ -53,15 +53,15 @@ func AppendNews(news []kv.News, n kv.News) []kv.News {
 
 // isWatched reports whether changes of a record produce events. Receipts do not, because they only track
 // retries.
-func concerns(k kv.Key, prefix string) bool {
+func isWatched(k kv.Key, prefix string) bool {
 	return k.Kind != kv.ItemReceipt && strings.HasPrefix(k.Name, prefix)
 }
 
 // groupByKey merges the reports into one change per key, ordered by each key's last report.
-func gather(news []kv.News, prefix string) []*change {
+func groupByKey(news []kv.News, prefix string) []*change {
 	byName, order := make(map[string]*change), []*change(nil)
 	for _, n := range slices.Backward(news) {
-		if !concerns(n.Key, prefix) {
+		if !isWatched(n.Key, prefix) {
 			continue
 		}
 		c := byName[n.Key.Name]
@@ -76,7 +76,7 @@ func gather(news []kv.News, prefix string) []*change {
 }
 
 // RemovalHistory describes which past changes a node can no longer report.
-type Memory struct {
+type RemovalHistory struct {
 	Floor  kv.Moment            // the node's disk is newer than all changes before this sequence number
 	Forgot map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
 }
@@ -85,50 +85,50 @@ type Memory struct {
 type verdict uint8
 
 const (
-	goesOn verdict = iota
-	unsure         // too few nodes replied to decide
-	begins         // the client may have missed garbage-collected deletes, and must start over
+	canResume verdict = iota
+	undecided         // too few nodes replied to decide
+	mustReset         // the client may have missed garbage-collected deletes, and must start over
 )
 
 // checkResume decides whether the client may have missed a delete that has since been garbage-collected.
 // current reports the nodes that need no scan, because the client has all of their changes. histories covers
 // the other nodes, except unreachable ones.
-func (c Cursor) judge(
-	partitions int, owners func(uint16) []kv.NodeID, memories map[kv.NodeID]Memory, current func(kv.NodeID) bool,
+func (c Cursor) checkResume(
+	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
 ) verdict {
-	out := goesOn
+	out := canResume
 	for p := range partitions {
-		out = max(out, c.judgeOne(uint16(p), owners(uint16(p)), memories, current))
+		out = max(out, c.checkPartition(uint16(p), owners(uint16(p)), histories, current))
 	}
 	return out
 }
 
-func (c Cursor) judgeOne(p uint16, owners []kv.NodeID, memories map[kv.NodeID]Memory, current func(kv.NodeID) bool) verdict {
+func (c Cursor) checkPartition(p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool) verdict {
 	younger, sure := 0, false
 	for _, o := range owners {
-		m, asked := memories[o]
-		since, told := c.knows(o, p)
+		m, asked := histories[o]
+		since, reported := c.deliveredUpTo(o, p)
 		switch {
-		case !told:
-			return goesOn // the client has no keys of this partition, so it cannot have missed a delete
+		case !reported:
+			return canResume // the client has no keys of this partition, so it cannot have missed a delete
 		case !asked:
 			sure = sure || current(o)
 		case since < m.Floor:
 			younger++
 		case since < m.Forgot[p]:
-			return begins
+			return mustReset
 		default:
 			sure = true
 		}
 	}
 	switch {
 	case sure:
-		return goesOn
+		return canResume
 	case 2*younger > len(owners):
-		return begins
+		return mustReset
 	}
-	return unsure
+	return undecided
 }
 
 // minLeaf returns the smallest leaf in next.
-func first(next map[kv.NodeID]Leaf) Leaf { return slices.Min(slices.Collect(maps.Values(next))) }
+func minLeaf(next map[kv.NodeID]Leaf) Leaf { return slices.Min(slices.Collect(maps.Values(next))) }

@@ -15,19 +15,19 @@ import (
 )
 
 // errMustReset means that the client may have missed deletes that have since been garbage-collected.
-var errBegins = errors.New("deletes were forgotten since the cursor was given")
+var errMustReset = errors.New("deletes were forgotten since the cursor was given")
 
 // errNoReply means that none of the nodes in a scan has replied.
 var errNoReply = errors.New("no node replied to the scan")
 
 const (
-	scanTime  = 20 * time.Second // limit for one node's reply
-	eventPage = 64               // number of events that are read and sent together
+	scanTimeout = 20 * time.Second // limit for one node's reply
+	eventPage   = 64               // number of events that are read and sent together
 )
 
 // A sendFunc receives a batch of events and the cursor from which to resume after them. An error stops the
 // scan, which can resume from the last cursor.
-type taker func(events []*Event, c Cursor) error
+type sendFunc func(events []*Event, c Cursor) error
 
 // scan has nodes search their records for changes that a client or a feed has missed.
 type scan struct {
@@ -35,8 +35,8 @@ type scan struct {
 
 	bucket, prefix string
 	c              Cursor
-	tell           func(context.Context, []*change) ([]*Event, error) // reads the current state of the changed keys
-	take           taker
+	read           func(context.Context, []*change) ([]*Event, error) // reads the current state of the changed keys
+	send           sendFunc
 }
 
 // run scans the nodes in lacking, or resumes the cursor's unfinished scan. It returns the client's new
@@ -44,35 +44,35 @@ type scan struct {
 func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	asked := lacking
 	if len(s.c.Until) > 0 {
-		asked = s.c.scanning()
+		asked = s.c.scanningNodes()
 	}
-	switch err := s.begin(ctx, asked); {
+	switch err := s.startScan(ctx, asked); {
 	case errors.Is(err, errNoReply) && ctx.Err() == nil:
 		return s.c.abandonScan(lacking)
 	case err != nil:
 		return s.c, err
 	}
 	for end := Leaf(s.nodes.Partitions() * merkle.Leaves); s.c.Next < end; {
-		if err := s.step(ctx); err != nil {
+		if err := s.scanNext(ctx); err != nil {
 			return s.c, err
 		}
 	}
-	s.c = s.c.scanned()
-	return s.c, s.take(nil, s.c)
+	s.c = s.c.finishScan()
+	return s.c, s.send(nil, s.c)
 }
 
 // startScan fetches the nodes' removal histories and current sequence numbers, and checks that the cursor can
 // resume. A node that does not reply keeps its old position.
-func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
+func (s *scan) startScan(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
-	replies := s.ask(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, Begins: true})
-	memories, until := make(map[kv.NodeID]Memory), Positions(nil)
+	replies := s.requestAll(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, Begins: true})
+	histories, until := make(map[kv.NodeID]RemovalHistory), Positions(nil)
 	for _, id := range slices.Sorted(maps.Keys(replies)) {
-		memories[id] = replies[id].Memory
-		if m := at(s.c.Until, id); m != 0 {
-			until = until.Merge(position(id, m))
+		histories[id] = replies[id].Memory
+		if m := positionOf(s.c.Until, id); m != 0 {
+			until = until.Merge(singlePosition(id, m))
 		} else {
-			until = until.Merge(position(id, replies[id].Until))
+			until = until.Merge(singlePosition(id, replies[id].Until))
 		}
 	}
 	if len(until) == 0 {
@@ -80,21 +80,21 @@ func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 	}
 	owners := func(p uint16) []kv.NodeID { return s.nodes.Owners(s.bucket, p) }
 	current := func(id kv.NodeID) bool { return !slices.Contains(lacking, id) }
-	switch s.c.judge(s.nodes.Partitions(), owners, memories, current) {
-	case begins:
-		return errBegins
-	case unsure:
-		return errAway
-	case goesOn:
+	switch s.c.checkResume(s.nodes.Partitions(), owners, histories, current) {
+	case mustReset:
+		return errMustReset
+	case undecided:
+		return errUnavailable
+	case canResume:
 	}
 	s.c.Until = until
 	return nil
 }
 
 // scanNext sends the events for the next range of Merkle leaves.
-func (s *scan) step(ctx context.Context) error {
-	asked := s.c.scanning()
-	replies := s.ask(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next})
+func (s *scan) scanNext(ctx context.Context) error {
+	asked := s.c.scanningNodes()
+	replies := s.requestAll(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next})
 	if len(replies) == 0 {
 		return errNoReply
 	}
@@ -102,17 +102,17 @@ func (s *scan) step(ctx context.Context) error {
 	for _, id := range asked {
 		r, ok := replies[id]
 		if !ok { // a later scan restarts this node from its old position
-			s.c.Until = without(s.c.Until, id)
+			s.c.Until = withoutNode(s.c.Until, id)
 			continue
 		}
 		next[id], news = r.Next, append(news, r.News...)
 	}
-	upto := first(next)
+	upto := minLeaf(next)
 	if upto <= s.c.Next {
 		return fmt.Errorf("a scan stands still at leaf %d", upto)
 	}
 	news = slices.DeleteFunc(news, func(n kv.News) bool { return s.leafOf(n.Key) >= upto })
-	return s.sendPages(ctx, gather(news, s.prefix), upto)
+	return s.sendPages(ctx, groupByKey(news, s.prefix), upto)
 }
 
 func (s *scan) leafOf(key kv.Key) Leaf { return LeafOf(s.nodes.Partition(key), key) }
@@ -128,9 +128,9 @@ func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) erro
 			page, changes = changes[:eventPage], changes[eventPage:]
 			after.Next, after.Partial = s.leafOf(changes[0].key), true
 		}
-		events, err := s.tell(ctx, page)
+		events, err := s.read(ctx, page)
 		if err == nil {
-			err = s.take(events, after)
+			err = s.send(events, after)
 		}
 		if err != nil {
 			return err
@@ -143,17 +143,17 @@ func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) erro
 
 // requestAll sends req to the nodes concurrently, each with the cursor's position for that node. Nodes that
 // fail have no entry in the result.
-func (s *scan) ask(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
-	ctx, cancel := context.WithTimeout(ctx, scanTime)
+func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
+	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
 	defer cancel()
 	var mu sync.Mutex
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	replies := make(map[kv.NodeID]ScanReply)
 	for _, id := range nodes {
-		asking.Go(func() {
-			s.takeTurn("scan", uint64(id))
+		wg.Go(func() {
+			s.yieldToSim("scan", uint64(id))
 			own := req
-			own.Since = at(s.c.Heard, id)
+			own.Since = positionOf(s.c.Heard, id)
 			reply, err := s.nodes.Scan(ctx, id, own)
 			if err == nil {
 				mu.Lock()
@@ -162,6 +162,6 @@ func (s *scan) ask(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 	return replies
 }

@@ -53,7 +53,7 @@ type Watches struct {
 	reader Reader
 	store  Store
 	logs   *PendingLogs
-	pause  func(place uint64)
+	yield  func(place uint64)
 
 	mu    sync.Mutex
 	feeds map[string]*feed
@@ -62,18 +62,18 @@ type Watches struct {
 	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close
-	end     context.CancelFunc
+	cancel  context.CancelFunc
 	running sync.WaitGroup
 }
 
 // New returns a Hub, which the caller must close. yield is nil except in the simulation, which uses it to
 // order goroutines.
-func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, turn func(place uint64)) *Watches {
+func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, yield func(place uint64)) *Watches {
 	w := &Watches{
-		nodes: nodes, reader: reader, store: store, logs: logs, pause: turn,
+		nodes: nodes, reader: reader, store: store, logs: logs, yield: yield,
 		feeds: make(map[string]*feed), requested: make(map[string]time.Time),
 	}
-	w.base, w.end = context.WithCancel(context.Background())
+	w.base, w.cancel = context.WithCancel(context.Background())
 	return w
 }
 
@@ -94,16 +94,16 @@ func (w *Watches) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) 
 
 // yieldToSim lets the simulation order goroutines that one event has woken together, so that a seed
 // determines the history. step and number together identify the calling goroutine.
-func (w *Watches) takeTurn(step string, number uint64) {
-	if w.pause != nil {
-		w.pause(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
+func (w *Watches) yieldToSim(step string, number uint64) {
+	if w.yield != nil {
+		w.yield(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
 	}
 }
 
 // Close stops all feeds and expiry trackers, and waits for them to finish.
 func (w *Watches) Close() {
 	w.mu.Lock()
-	w.end()
+	w.cancel()
 	w.mu.Unlock()
 	w.running.Wait()
 }
@@ -111,28 +111,28 @@ func (w *Watches) Close() {
 const (
 	// maxFeeds limits the number of buckets watched concurrently on one node. feedLinger is how long a feed
 	// keeps running without clients, in case they reconnect.
-	mostFeeds = 128
-	lingers   = time.Minute
+	maxFeeds   = 128
+	feedLinger = time.Minute
 )
 
 var (
-	errFeeds = &kv.Error{
+	errTooManyFeeds = &kv.Error{
 		Code: kv.CodeOverloaded, Message: "too many buckets are watched at this node: ask another", RetryAfter: 5 * time.Second,
 	}
-	errEnding = &kv.Error{Code: kv.CodeNotReady, Message: "the node stops: ask another"}
+	errShuttingDown = &kv.Error{Code: kv.CodeNotReady, Message: "the node stops: ask another"}
 )
 
 // acquireFeed returns a bucket's feed, starting it if necessary. The caller must call releaseFeed.
-func (w *Watches) enter(bucket string) (*feed, error) {
+func (w *Watches) acquireFeed(bucket string) (*feed, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.base.Err() != nil {
-		return nil, errEnding
+		return nil, errShuttingDown
 	}
 	f := w.feeds[bucket]
 	if f == nil {
-		if len(w.feeds) >= mostFeeds {
-			return nil, errFeeds
+		if len(w.feeds) >= maxFeeds {
+			return nil, errTooManyFeeds
 		}
 		f = newFeed(w, bucket)
 		w.feeds[bucket] = f
@@ -142,19 +142,19 @@ func (w *Watches) enter(bucket string) (*feed, error) {
 	return f, nil
 }
 
-func (w *Watches) leave(f *feed) {
+func (w *Watches) releaseFeed(f *feed) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if f.clients--; f.clients == 0 {
-		f.left = time.Now()
+		f.idleSince = time.Now()
 	}
 }
 
 // removeIfIdle unregisters a feed that has had no clients for feedLinger, and reports whether it did.
-func (w *Watches) idle(f *feed) bool {
+func (w *Watches) removeIfIdle(f *feed) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if f.clients > 0 || time.Since(f.left) < lingers {
+	if f.clients > 0 || time.Since(f.idleSince) < feedLinger {
 		return false
 	}
 	delete(w.feeds, f.bucket)
@@ -162,4 +162,4 @@ func (w *Watches) idle(f *feed) bool {
 }
 
 // errUnavailable means that too few nodes are replying. The operation is retried.
-var errAway = errors.New("too few nodes answer to go on watching")
+var errUnavailable = errors.New("too few nodes answer to go on watching")

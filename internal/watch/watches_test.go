@@ -33,7 +33,7 @@ type cluster struct {
 const start kv.Moment = 1
 
 // withHub runs a test in virtual time. The test's watchers stop when its context is canceled.
-func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
+func withHub(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		t.Helper()
@@ -45,7 +45,7 @@ func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 }
 
 // write changes the values of the keys, and waits until every watcher is blocked.
-func (c *cluster) write(names ...string) { c.change(1, names) }
+func (c *cluster) write(names ...string) { c.applyChanges(1, names) }
 
 func (c *cluster) setDown(member kv.NodeID) {
 	c.mu.Lock()
@@ -61,16 +61,16 @@ func (c *cluster) isDown(member kv.NodeID) bool {
 
 // cursor returns the cursor of a client that has received every change so far.
 func (c *cluster) cursor() (out Cursor) {
-	_, now, _ := c.after(0)
+	_, now, _ := c.changesAfter(0)
 	for _, id := range c.Members() {
-		out = out.hears(id, now)
+		out = out.advanceNode(id, now)
 	}
 	return out
 }
 
 // applyChanges records a change of each key, and increases the clock of its own record by by. Zero simulates
 // a change of a collection item.
-func (c *cluster) change(by uint64, names []string) {
+func (c *cluster) applyChanges(by uint64, names []string) {
 	c.mu.Lock()
 	for _, name := range names {
 		at := start + kv.Moment(len(c.news)) + 1
@@ -90,7 +90,7 @@ func (*cluster) Partitions() int                     { return 1 }
 func (c *cluster) Owners(string, uint16) []kv.NodeID { return c.Members() }
 func (*cluster) Partition(kv.Key) uint16             { return 0 }
 
-func (c *cluster) after(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
+func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.news[max(since, start)-start:]), start + kv.Moment(len(c.news)), c.changed
@@ -101,9 +101,9 @@ func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (
 	ctx, cancel := context.WithTimeout(ctx, req.Wait)
 	defer cancel()
 	for {
-		news, until, changed := c.after(req.Since)
+		news, until, changed := c.changesAfter(req.Since)
 		if c.isDown(member) {
-			return NewsReply{}, errAway
+			return NewsReply{}, errUnavailable
 		}
 		if len(news) > 0 || req.Since == 0 || ctx.Err() != nil {
 			return NewsReply{News: news, Until: until, Whole: true}, nil
@@ -117,10 +117,10 @@ func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (
 
 func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r ScanReply, err error) {
 	if c.isDown(member) {
-		return r, errAway
+		return r, errUnavailable
 	}
 	r.Next = merkle.Leaves
-	r.News, r.Until, _ = c.after(req.Since)
+	r.News, r.Until, _ = c.changesAfter(req.Since)
 	r.News = slices.DeleteFunc(r.News, func(n kv.News) bool { return LeafOf(0, n.Key) < req.Next })
 	if c.scanned != nil {
 		err = c.scanned(member, req, &r)
@@ -146,14 +146,14 @@ func (*cluster) Look(context.Context, coordinator.Look) (coordinator.Looked, err
 
 // client is a watcher that remembers the last value it received for each key.
 type client struct {
-	knows   map[string]string
+	latest  map[string]string
 	history []string // all received values, in order
 	query   Query
 	batches int
 }
 
 func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func()) {
-	v.knows = make(map[string]string)
+	v.latest = make(map[string]string)
 	v.query.Bucket = "b"
 	_ = w.Follow(ctx, v.query, from, func(events []*Event, _ Cursor) error {
 		if len(events) > 0 && before != nil {
@@ -161,29 +161,29 @@ func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func
 		}
 		for _, e := range events {
 			if e.Reset {
-				clear(v.knows)
+				clear(v.latest)
 				continue
 			}
-			v.knows[e.Key] = string(e.Got.Values[0].Data)
-			v.history = append(v.history, v.knows[e.Key])
+			v.latest[e.Key] = string(e.Got.Values[0].Data)
+			v.history = append(v.history, v.latest[e.Key])
 		}
 		v.batches++
 		return nil
 	})
 }
 
-func (v *client) expect(t *testing.T, c *cluster) {
+func (v *client) checkUpToDate(t *testing.T, c *cluster) {
 	t.Helper()
 	synctest.Wait() // orders the watcher's writes before these reads
 	for name, n := range c.last {
-		if want := strconv.FormatUint(uint64(n.At), 10); v.knows[name] != want {
-			t.Fatalf("the watcher takes %s for %q, and it is %q", name, v.knows[name], want)
+		if want := strconv.FormatUint(uint64(n.At), 10); v.latest[name] != want {
+			t.Fatalf("the watcher takes %s for %q, and it is %q", name, v.latest[name], want)
 		}
 	}
 }
 
 func TestOneReadForAllWatchers(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		clients := make([]client, 1000)
 		for i := range clients {
 			go clients[i].watch(ctx, w, Cursor{}, nil)
@@ -197,13 +197,13 @@ func TestOneReadForAllWatchers(t *testing.T) {
 			t.Errorf("%d changes, each reported by 3 members, took %d reads", changes, c.reads)
 		}
 		for i := range clients {
-			clients[i].expect(t, c)
+			clients[i].checkUpToDate(t, c)
 		}
 	})
 }
 
 func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var v client
 		resumed := make(chan struct{})
 		go v.watch(ctx, w, Cursor{}, func() { <-resumed })
@@ -215,19 +215,19 @@ func TestStalledWatcherIsBoundedAndMissesNothing(t *testing.T) {
 			}
 			c.write(names...)
 		}
-		if f := w.feeds["b"]; f.dropped == 0 || f.size > mostBytes {
+		if f := w.feeds["b"]; f.dropped == 0 || f.size > maxLogBytes {
 			t.Errorf("the feed has dropped %d entries, and keeps %d bytes", f.dropped, f.size)
 		}
 		close(resumed)
 		time.Sleep(time.Second)
-		v.expect(t, c)
+		v.checkUpToDate(t, c)
 	})
 }
 
 // A client that moves over from another node needs its own reads of some keys. It must not miss an item that
 // changes right after such a read.
 func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var first, second client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
@@ -235,21 +235,21 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 		heard := c.last["other"].At
 		c.write("cart")
 		resumed := make(chan struct{})
-		from := Cursor{Heard: position(1, heard).Merge(position(2, heard)).Merge(position(3, heard+1))}
+		from := Cursor{Heard: singlePosition(1, heard).Merge(singlePosition(2, heard)).Merge(singlePosition(3, heard+1))}
 		go second.watch(ctx, w, from, func() { <-resumed })
 		time.Sleep(time.Second)
-		c.change(0, []string{"cart"})
+		c.applyChanges(0, []string{"cart"})
 		close(resumed)
 		time.Sleep(time.Second)
 		delete(c.last, "other") // the client's cursor is already past this key
-		second.expect(t, c)
+		second.checkUpToDate(t, c)
 	})
 }
 
 // The only member that holds a key fails in the middle of a client's first scan. The client must still
 // receive the key.
 func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		c.write("cart")
 		failed := false
 		c.scanned = func(member kv.NodeID, req ScanRequest, r *ScanReply) error {
@@ -258,14 +258,14 @@ func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
 				r.News = nil
 			case !req.Begins && !failed:
 				failed = true
-				return errAway
+				return errUnavailable
 			}
 			return nil
 		}
 		var v client
 		go v.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Minute)
-		v.expect(t, c)
+		v.checkUpToDate(t, c)
 	})
 }
 
@@ -280,7 +280,7 @@ func numberedKeys(n int) []string {
 // A client that was disconnected in the middle of a batch resumes from before that batch. It may already have
 // seen the latest value, so it must not receive older ones.
 func TestResumedWatcherNeverGoesBack(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var first, resumed client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
@@ -290,7 +290,7 @@ func TestResumedWatcherNeverGoesBack(t *testing.T) {
 		}
 		go resumed.watch(ctx, w, from, nil)
 		time.Sleep(time.Second)
-		resumed.expect(t, c)
+		resumed.checkUpToDate(t, c)
 		if len(resumed.history) != 1 {
 			t.Errorf("the resumed watcher received %v, want only the last value", resumed.history)
 		}
@@ -299,12 +299,12 @@ func TestResumedWatcherNeverGoesBack(t *testing.T) {
 
 // The feed's read of a key is still in flight while a client reads a newer value of that key for itself.
 func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		var first, second client
 		go first.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Second)
 		from := c.cursor()
-		c.write(append(numberedKeys(eventsAhead), "k")...) // k is in the client's second batch
+		c.write(append(numberedKeys(maxBatchEvents), "k")...) // k is in the client's second batch
 		released := make(chan struct{})
 		go second.watch(ctx, w, from, func() { <-released })
 		time.Sleep(time.Second)
@@ -315,8 +315,8 @@ func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 		c.write("k")
 		close(released)
 		time.Sleep(10 * time.Second)
-		second.expect(t, c)
-		if ofK := second.history[eventsAhead:]; slices.Min(ofK) != second.knows["k"] {
+		second.checkUpToDate(t, c)
+		if ofK := second.history[maxBatchEvents:]; slices.Min(ofK) != second.latest["k"] {
 			t.Errorf("the watcher received %v for one key", ofK)
 		}
 	})
@@ -324,52 +324,52 @@ func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
 
 // A client resumes in the middle of a scan of member 3, which is down. Only that member holds the first keys.
 func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		c.write(numberedKeys(100)...)
 		from := c.cursor()
-		from.Heard, from.Until, from.Next = without(from.Heard, 3), position(3, at(from.Heard, 3)), merkle.Leaves/2
+		from.Heard, from.Until, from.Next = withoutNode(from.Heard, 3), singlePosition(3, positionOf(from.Heard, 3)), merkle.Leaves/2
 		c.setDown(3)
 		var v client
 		go v.watch(ctx, w, from, nil)
 		time.Sleep(5 * time.Second)
-		if c.write("later"); v.knows["later"] == "" {
+		if c.write("later"); v.latest["later"] == "" {
 			t.Error("the dead member keeps the watcher from hearing of the others")
 		}
 		c.setDown(0)
 		time.Sleep(5 * time.Second)
-		v.expect(t, c)
+		v.checkUpToDate(t, c)
 	})
 }
 
 // Release 0.3 issued cursors with the leaf of a scan that had failed.
 func TestOldCursorWithALeftoverLeaf(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		token := vclock.Token{Floor: c.cursor().Heard, Reap: merkle.Leaves / 2}
 		c.write(numberedKeys(100)...)
 		var v client
 		go v.watch(ctx, w, Resumed(token), nil)
 		time.Sleep(time.Second)
-		v.expect(t, c)
+		v.checkUpToDate(t, c)
 	})
 }
 
 // A client that started with Query.Now falls behind the log while deletes are garbage-collected. After the
 // reset it must receive all keys.
 func TestResetListsAllKeysDespiteNow(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		c.write("old")
 		c.scanned = func(_ kv.NodeID, _ ScanRequest, r *ScanReply) error {
-			r.Memory.Forgot = map[uint16]kv.Moment{0: mostEntries}
+			r.Memory.Forgot = map[uint16]kv.Moment{0: maxLogEntries}
 			return nil
 		}
 		v, released := client{query: Query{Now: true}}, make(chan struct{})
 		go v.watch(ctx, w, Cursor{}, func() { <-released })
 		time.Sleep(time.Second)
 		c.write("first")
-		c.write(numberedKeys(mostEntries)...)
+		c.write(numberedKeys(maxLogEntries)...)
 		close(released)
 		time.Sleep(time.Second)
-		v.expect(t, c)
+		v.checkUpToDate(t, c)
 	})
 }
 
@@ -378,7 +378,7 @@ func TestResetListsAllKeysDespiteNow(t *testing.T) {
 func TestCursorAdvancesWithinABatch(t *testing.T) {
 	errStop := errors.New("stop")
 	for _, source := range []string{"scan", "log"} {
-		watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 			const keys = 1000
 			from := c.cursor()
 			if source == "log" {
@@ -404,7 +404,7 @@ func TestCursorAdvancesWithinABatch(t *testing.T) {
 }
 
 func TestHeartbeatDespiteOtherKeysChanging(t *testing.T) {
-	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+	withHub(t, func(ctx context.Context, c *cluster, w *Watches) {
 		v := client{query: Query{Prefix: "quiet"}}
 		go v.watch(ctx, w, Cursor{}, nil)
 		for range 60 {

@@ -18,13 +18,13 @@ type Counts struct {
 
 // Row aggregates the outcomes that the samples would have had with N replicas and a quorum (r or w) of Count.
 type Row struct {
-	N       int    `json:"n"`
-	Count   int    `json:"count"`
-	Samples uint32 `json:"samples"`
-	Chosen  uint32 `json:"chosen,omitempty"` // samples whose request really used this N and Count
-	Failed  uint32 `json:"failed,omitempty"`
-	Took    Times  `json:"took,omitempty"`
-	Acked   Times  `json:"acked,omitempty"` // writes only: like Took, but measured from the write's timestamp
+	N       int       `json:"n"`
+	Count   int       `json:"count"`
+	Samples uint32    `json:"samples"`
+	Chosen  uint32    `json:"chosen,omitempty"` // samples whose request really used this N and Count
+	Failed  uint32    `json:"failed,omitempty"`
+	Took    Histogram `json:"took,omitempty"`
+	Acked   Histogram `json:"acked,omitempty"` // writes only: like Took, but measured from the write's timestamp
 }
 
 // Misses counts the surveys in which R of N replicas lacked a write that W other replicas had, by the age of
@@ -33,12 +33,12 @@ type Misses struct {
 	N      int           `json:"n"`
 	R      int           `json:"r"`
 	W      int           `json:"w"`
-	Ages   Times         `json:"ages"`
+	Ages   Histogram     `json:"ages"`
 	Oldest time.Duration `json:"oldest_ns"`
 }
 
 // findRow returns the row for n and count, or nil.
-func find(rows []Row, n, count int) *Row {
+func findRow(rows []Row, n, count int) *Row {
 	if i := slices.IndexFunc(rows, func(r Row) bool { return r.N == n && r.Count == count }); i >= 0 {
 		return &rows[i]
 	}
@@ -46,8 +46,8 @@ func find(rows []Row, n, count int) *Row {
 }
 
 // ensureRow returns the row for n and count, adding it if necessary.
-func row(rows *[]Row, n, count int) *Row {
-	if r := find(*rows, n, count); r != nil {
+func ensureRow(rows *[]Row, n, count int) *Row {
+	if r := findRow(*rows, n, count); r != nil {
 		return r
 	}
 	*rows = append(*rows, Row{N: n, Count: count})
@@ -82,7 +82,7 @@ func (c *Counts) Merge(o *Counts) {
 
 func mergeRows(rows *[]Row, more []Row) {
 	for _, r := range more {
-		to := row(rows, r.N, r.Count)
+		to := ensureRow(rows, r.N, r.Count)
 		to.Samples, to.Chosen, to.Failed = to.Samples+r.Samples, to.Chosen+r.Chosen, to.Failed+r.Failed
 		to.Took.merge(r.Took)
 		to.Acked.merge(r.Acked)
@@ -93,26 +93,26 @@ func mergeRows(rows *[]Row, more []Row) {
 func (s *Survey) Counts() *Counts {
 	c := &Counts{W: s.W}
 	for n := 1; n <= len(s.Answers); n++ {
-		answers := s.among(n)
+		replies := s.repliesAmong(n)
 		var took time.Duration
 		for r := 1; r <= n; r++ {
-			to := row(&c.Reads, n, r)
+			to := ensureRow(&c.Reads, n, r)
 			to.Samples++
-			if r > len(answers) {
+			if r > len(replies) {
 				to.Failed++
 				continue
 			}
-			took = max(took, answers[r-1].Took)
+			took = max(took, replies[r-1].Took)
 			to.Took.add(took)
-			c.addMisses(n, r, lacks(answers, r, s.At))
+			c.addMisses(n, r, findMissedWrites(replies, r, s.At))
 		}
 	}
-	row(&c.Reads, len(s.Answers), s.R).Chosen++
+	ensureRow(&c.Reads, len(s.Answers), s.R).Chosen++
 	return c
 }
 
 // addMisses counts a survey once for each w at which one of the missed writes could have been acknowledged.
-func (c *Counts) addMisses(n, r int, lacking []lack) {
+func (c *Counts) addMisses(n, r int, lacking []missedWrite) {
 	for w := 1; w <= n; w++ {
 		m := Misses{N: n, R: r, W: w}
 		for _, l := range lacking {
@@ -131,9 +131,9 @@ func (c *Counts) addMisses(n, r int, lacking []lack) {
 func (w *Write) Counts() *Counts {
 	c := new(Counts)
 	for n := 1; n <= len(w.Acks); n++ {
-		after := w.among(n)
+		after := w.ackTimesAmong(n)
 		for count := 1; count <= n; count++ {
-			to := row(&c.Writes, n, count)
+			to := ensureRow(&c.Writes, n, count)
 			to.Samples++
 			switch {
 			case count > len(after):
@@ -144,12 +144,12 @@ func (w *Write) Counts() *Counts {
 			}
 		}
 	}
-	row(&c.Writes, len(w.Acks), w.W).Chosen++
+	ensureRow(&c.Writes, len(w.Acks), w.W).Chosen++
 	return c
 }
 
 // countSamples returns the number of sampled requests behind the rows.
-func samples(rows []Row) (n uint64) {
+func countSamples(rows []Row) (n uint64) {
 	for _, r := range rows {
 		n += uint64(r.Chosen)
 	}

@@ -10,7 +10,7 @@ import (
 
 // RemoteRTT is the round-trip time assumed for a distant client. Writes keep replicating during that time, so
 // such a client misses fewer acknowledged writes.
-const Away = 10 * time.Millisecond
+const RemoteRTT = 10 * time.Millisecond
 
 // Report is the estimate for one bucket, or for several together.
 type Report struct {
@@ -73,14 +73,14 @@ func Estimate(all Buckets) Report {
 		ordered = append(ordered, all[name])
 	}
 	return Report{
-		Since: sum.Since, Traffic: sum.traffic(""),
-		ByR: options(sum.Reads, ordered, (*Counts).missedWithR),
-		ByW: options(sum.Writes, ordered, (*Counts).missedWithW),
+		Since: sum.Since, Traffic: sum.estimateTraffic(""),
+		ByR: buildOptions(sum.Reads, ordered, (*Counts).missedWithR),
+		ByW: buildOptions(sum.Writes, ordered, (*Counts).missedWithW),
 	}
 }
 
-func (c *Counts) traffic(bucket string) Traffic {
-	reads, writes := samples(c.Reads), samples(c.Writes)
+func (c *Counts) estimateTraffic(bucket string) Traffic {
+	reads, writes := countSamples(c.Reads), countSamples(c.Writes)
 	return Traffic{Bucket: bucket, Reads: reads * Every, Writes: writes * Every, Surveyed: reads, Timed: writes}
 }
 
@@ -88,16 +88,16 @@ func (c *Counts) traffic(bucket string) Traffic {
 func (b Buckets) Busiest() (all []Traffic) {
 	for name, c := range b {
 		if name != Others {
-			all = append(all, c.traffic(name))
+			all = append(all, c.estimateTraffic(name))
 		}
 	}
 	slices.SortFunc(all, func(a, b Traffic) int {
 		return cmp.Or(cmp.Compare(b.Reads+b.Writes, a.Reads+a.Writes), cmp.Compare(a.Bucket, b.Bucket))
 	})
-	return all[:min(len(all), Busiest)]
+	return all[:min(len(all), TopBuckets)]
 }
 
-func options(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count int) missed) []Option {
+func buildOptions(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count int) missEstimate) []Option {
 	rows = slices.DeleteFunc(rows, func(r Row) bool { return r.Samples == 0 })
 	slices.SortFunc(rows, func(a, b Row) int { return cmp.Or(cmp.Compare(b.N, a.N), cmp.Compare(a.Count, b.Count)) })
 	all, now := make([]Option, len(rows)), 0
@@ -106,12 +106,12 @@ func options(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count 
 			N: r.N, Count: r.Count, Samples: uint64(r.Samples), Failed: shareOf(float64(r.Failed), float64(r.Samples)),
 			P50: r.Took.quantile(0.5).Seconds(), P99: r.Took.quantile(0.99).Seconds(),
 		}
-		var m missed
+		var m missEstimate
 		for _, c := range buckets {
 			m.add(missedWith(c, r.N, r.Count), 1)
 		}
 		if m.surveys > 0 {
-			all[i].Missed, all[i].MissedAway = new(shareOf(m.near, m.surveys)), new(shareOf(m.away, m.surveys))
+			all[i].Missed, all[i].MissedAway = new(shareOf(m.near, m.surveys)), new(shareOf(m.remote, m.surveys))
 			all[i].Oldest = m.oldest.Seconds()
 		}
 		if r.Chosen > rows[now].Chosen {
@@ -125,14 +125,14 @@ func options(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count 
 }
 
 // missEstimate is the expected number of surveys that missed an acknowledged write.
-type missed struct {
-	surveys    float64 // number of surveys that had enough replies
-	near, away float64
-	oldest     time.Duration
+type missEstimate struct {
+	surveys      float64 // number of surveys that had enough replies
+	near, remote float64
+	oldest       time.Duration
 }
 
-func (m *missed) add(o missed, weight float64) {
-	m.surveys, m.near, m.away = m.surveys+weight*o.surveys, m.near+weight*o.near, m.away+weight*o.away
+func (m *missEstimate) add(o missEstimate, weight float64) {
+	m.surveys, m.near, m.remote = m.surveys+weight*o.surveys, m.near+weight*o.near, m.remote+weight*o.remote
 	if weight*o.near > 0 {
 		m.oldest = max(m.oldest, o.oldest)
 	}
@@ -140,25 +140,25 @@ func (m *missed) add(o missed, weight float64) {
 
 // missedWithR estimates the misses for r, averaged over the w that sampled writes used. Without such samples
 // it uses the bucket's default w.
-func (c *Counts) missedWithR(n, r int) (m missed) {
-	timed := samples(c.Writes)
+func (c *Counts) missedWithR(n, r int) (m missEstimate) {
+	timed := countSamples(c.Writes)
 	if timed == 0 {
-		return c.missed(n, r, min(c.W, n))
+		return c.estimateMisses(n, r, min(c.W, n))
 	}
 	for _, w := range c.Writes {
 		if w.Chosen > 0 {
-			m.add(c.missed(n, r, min(w.Count, n)), float64(w.Chosen)/float64(timed))
+			m.add(c.estimateMisses(n, r, min(w.Count, n)), float64(w.Chosen)/float64(timed))
 		}
 	}
 	return m
 }
 
 // missedWithW estimates the misses for w, averaged over the r that sampled reads used.
-func (c *Counts) missedWithW(n, w int) (m missed) {
-	surveyed := samples(c.Reads)
+func (c *Counts) missedWithW(n, w int) (m missEstimate) {
+	surveyed := countSamples(c.Reads)
 	for _, r := range c.Reads {
 		if r.Chosen > 0 {
-			m.add(c.missed(n, min(r.Count, n), w), float64(r.Chosen)/float64(surveyed))
+			m.add(c.estimateMisses(n, min(r.Count, n), w), float64(r.Chosen)/float64(surveyed))
 		}
 	}
 	return m
@@ -166,23 +166,23 @@ func (c *Counts) missedWithW(n, w int) (m missed) {
 
 // estimateMisses weights each miss by the probability that a write of that age had been acknowledged. Missing
 // a write that is still in flight is not a stale read.
-func (c *Counts) missed(n, r, w int) (m missed) {
-	if reads := find(c.Reads, n, r); reads != nil {
+func (c *Counts) estimateMisses(n, r, w int) (m missEstimate) {
+	if reads := findRow(c.Reads, n, r); reads != nil {
 		m.surveys = float64(reads.Samples - reads.Failed)
 	}
 	misses := c.findMisses(n, r, w)
 	if misses == nil {
 		return m
 	}
-	var acked Times
-	if writes := find(c.Writes, n, w); writes != nil {
+	var acked Histogram
+	if writes := findRow(c.Writes, n, w); writes != nil {
 		acked = writes.Acked
 	}
 	for bin, count := range misses.Ages {
 		if count > 0 {
-			age := inside(bin, 0.5)
-			m.near += float64(count) * acknowledged(acked, age)
-			m.away += float64(count) * acknowledged(acked, age-Away)
+			age := interpolateBin(bin, 0.5)
+			m.near += float64(count) * ackedShare(acked, age)
+			m.remote += float64(count) * ackedShare(acked, age-RemoteRTT)
 		}
 	}
 	m.oldest = misses.Oldest
@@ -193,7 +193,7 @@ func (c *Counts) missed(n, r, w int) (m missed) {
 // samples it assumes immediate acknowledgement, which overestimates the misses.
 //
 // Timestamps are rounded down to the millisecond, so a write can be up to 1 ms younger than it seems.
-func acknowledged(acked Times, age time.Duration) (share float64) {
+func ackedShare(acked Histogram, age time.Duration) (share float64) {
 	const steps = 4
 	for i := range steps {
 		switch younger := age - time.Duration(2*i+1)*time.Millisecond/(2*steps); {
@@ -201,7 +201,7 @@ func acknowledged(acked Times, age time.Duration) (share float64) {
 		case acked.total() == 0:
 			share++
 		default:
-			share += acked.within(younger)
+			share += acked.shareUpTo(younger)
 		}
 	}
 	return share / steps

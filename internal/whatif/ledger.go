@@ -19,10 +19,10 @@ const (
 
 const (
 	// TopBuckets is the number of buckets that a report lists.
-	Busiest = 10
+	TopBuckets = 10
 	// maxTracked is the number of buckets that have their own counts. It exceeds TopBuckets so that churn
 	// among idle buckets does not evict the tenth busiest.
-	kept = 32
+	maxTracked = 32
 	// Others is the name under which all untracked buckets are counted. No real bucket has this name.
 	Others = ""
 
@@ -83,17 +83,17 @@ func (l *Ledger) Add(bucket string, now time.Time, c *Counts) {
 		}
 		l.aged = slot
 	}
-	a := l.account(bucket)
+	a := l.ensureAccount(bucket)
 	a.score++
 	a.hour[uint64(slot.Unix())/uint64(slotLength.Seconds())%uint64(slots)].add(slot, c)
 	a.today.add(now.Truncate(day), c)
 }
 
-func (l *Ledger) account(bucket string) *account {
+func (l *Ledger) ensureAccount(bucket string) *account {
 	if i := slices.IndexFunc(l.buckets, func(a *account) bool { return a.name == bucket }); i >= 0 {
 		return l.buckets[i]
 	}
-	if len(l.buckets) < kept {
+	if len(l.buckets) < maxTracked {
 		l.buckets = append(l.buckets, &account{name: strings.Clone(bucket)})
 		return l.buckets[len(l.buckets)-1]
 	}

@@ -46,12 +46,12 @@ type Ack struct {
 }
 
 // repliesAmong returns the successful replies of the first n replicas.
-func (s *Survey) among(n int) []Answer {
+func (s *Survey) repliesAmong(n int) []Answer {
 	return slices.DeleteFunc(slices.Clone(s.Answers), func(a Answer) bool { return a.Failed || a.Place >= n })
 }
 
 // ackTimesAmong returns the acknowledgement times of the first n replicas, fastest first.
-func (w *Write) among(n int) (after []time.Duration) {
+func (w *Write) ackTimesAmong(n int) (after []time.Duration) {
 	for _, a := range w.Acks[:n] {
 		if !a.Failed {
 			after = append(after, a.After)
@@ -62,26 +62,26 @@ func (w *Write) among(n int) (after []time.Duration) {
 }
 
 // missedWrite is a write that a read would not have seen.
-type lack struct {
+type missedWrite struct {
 	holders int // number of replicas that have the write
 	age     time.Duration
 }
 
 // findMissedWrites returns the writes that are in a later reply but not in the first r replies.
-func lacks(answers []Answer, r int, at time.Time) (all []lack) {
-	for i := range answers[0].Records {
+func findMissedWrites(replies []Answer, r int, at time.Time) (all []missedWrite) {
+	for i := range replies[0].Records {
 		var read kv.Record
-		for _, a := range answers[:r] {
+		for _, a := range replies[:r] {
 			read = read.Merge(a.Records[i])
 		}
 		c := comparison{read: read, at: at}
-		for _, a := range answers[r:] {
+		for _, a := range replies[r:] {
 			if !read.Clock.Dominates(a.Records[i].Clock) {
 				c.others = append(c.others, a.Records[i])
 			}
 		}
 		for _, other := range c.others {
-			all = append(all, c.lacks(other)...)
+			all = append(all, c.missedFrom(other)...)
 		}
 	}
 	return all
@@ -95,7 +95,7 @@ type comparison struct {
 }
 
 // missedFrom returns the writes that other has seen and the read has not.
-func (c *comparison) lacks(other kv.Record) (all []lack) {
+func (c *comparison) missedFrom(other kv.Record) (all []missedWrite) {
 	var oldest time.Duration
 	for _, v := range other.Live {
 		// Replicas garbage-collect tombstones and expired values at different times, so a read that finds
@@ -105,23 +105,23 @@ func (c *comparison) lacks(other kv.Record) (all []lack) {
 			continue
 		}
 		age := c.at.Sub(v.Value.Stamp.Time())
-		all, oldest = append(all, lack{c.holders(v.Dot), age}), max(oldest, age)
+		all, oldest = append(all, missedWrite{c.countHolders(v.Dot), age}), max(oldest, age)
 	}
 	if len(all) == 0 {
 		return nil
 	}
-	return append(all, c.replaced(other, oldest)...)
+	return append(all, c.missedOverwritten(other, oldest)...)
 }
 
 // maxExtraAge limits how much older an overwritten write is assumed to be than its successor. The key may
 // have been idle for days before both.
-const mostEarlier = 100 * time.Millisecond
+const maxExtraAge = 100 * time.Millisecond
 
 // missedOverwritten returns each actor's first write that the read has not seen, if a value of the given age
 // has overwritten it. That write's timestamp is lost, so the actor's writes are assumed to be evenly spaced
 // since the latest one that the read saw. Without this, a replica that lags behind on a busy key would seem
 // to lack only a write that is still in flight.
-func (c *comparison) replaced(other kv.Record, age time.Duration) (all []lack) {
+func (c *comparison) missedOverwritten(other kv.Record, age time.Duration) (all []missedWrite) {
 	span := max(0, c.at.Sub(c.read.LatestStamp().Time())-age)
 	for _, last := range other.Clock {
 		first := vclock.Dot{Actor: last.Actor, Counter: c.read.Clock.Counter(last.Actor) + 1}
@@ -129,12 +129,12 @@ func (c *comparison) replaced(other kv.Record, age time.Duration) (all []lack) {
 			continue
 		}
 		writes := time.Duration(max(2, last.Counter-first.Counter+1))
-		all = append(all, lack{c.holders(first), age + min(span-span/writes, mostEarlier)})
+		all = append(all, missedWrite{c.countHolders(first), age + min(span-span/writes, maxExtraAge)})
 	}
 	return all
 }
 
-func (c *comparison) holders(d vclock.Dot) (n int) {
+func (c *comparison) countHolders(d vclock.Dot) (n int) {
 	for _, o := range c.others {
 		if o.Clock.Covers(d) {
 			n++

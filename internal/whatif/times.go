@@ -7,7 +7,7 @@ import (
 
 // Histogram is a histogram of durations. The first bin ends at 16 µs, and each further bin ends about a fifth
 // later than the previous one. Trailing empty bins are omitted.
-type Times []uint32
+type Histogram []uint32
 
 const (
 	firstEdge     = 16 * time.Microsecond
@@ -16,7 +16,7 @@ const (
 )
 
 // binStart returns the lower bound of a bin.
-func edge(bin int) time.Duration {
+func binStart(bin int) time.Duration {
 	if bin == 0 {
 		return 0
 	}
@@ -24,8 +24,8 @@ func edge(bin int) time.Duration {
 }
 
 // interpolateBin returns the duration at the given fraction of a bin's width.
-func inside(bin int, fraction float64) time.Duration {
-	return edge(bin) + time.Duration(fraction*float64(edge(bin+1)-edge(bin)))
+func interpolateBin(bin int, fraction float64) time.Duration {
+	return binStart(bin) + time.Duration(fraction*float64(binStart(bin+1)-binStart(bin)))
 }
 
 func binOf(d time.Duration) int {
@@ -35,26 +35,26 @@ func binOf(d time.Duration) int {
 	return min(1+int(binsPerOctave*math.Log2(float64(d)/float64(firstEdge))), lastBin)
 }
 
-func (t *Times) grow(bins int) {
+func (t *Histogram) grow(bins int) {
 	if more := bins - len(*t); more > 0 {
-		*t = append(*t, make(Times, more)...)
+		*t = append(*t, make(Histogram, more)...)
 	}
 }
 
-func (t *Times) add(d time.Duration) {
+func (t *Histogram) add(d time.Duration) {
 	bin := binOf(d)
 	t.grow(bin + 1)
 	(*t)[bin]++
 }
 
-func (t *Times) merge(o Times) {
+func (t *Histogram) merge(o Histogram) {
 	t.grow(len(o))
 	for bin, count := range o {
 		(*t)[bin] += count
 	}
 }
 
-func (t *Times) total() (sum float64) {
+func (t *Histogram) total() (sum float64) {
 	for _, count := range *t {
 		sum += float64(count)
 	}
@@ -62,11 +62,11 @@ func (t *Times) total() (sum float64) {
 }
 
 // quantile returns the q-quantile, or 0 for an empty histogram.
-func (t *Times) quantile(q float64) time.Duration {
+func (t *Histogram) quantile(q float64) time.Duration {
 	left := q * t.total()
 	for bin, count := range *t {
 		if count > 0 && left <= float64(count) {
-			return inside(bin, left/float64(count))
+			return interpolateBin(bin, left/float64(count))
 		}
 		left -= float64(count)
 	}
@@ -74,10 +74,10 @@ func (t *Times) quantile(q float64) time.Duration {
 }
 
 // shareUpTo returns the fraction of durations that are at most d. The histogram must not be empty.
-func (t *Times) within(d time.Duration) float64 {
+func (t *Histogram) shareUpTo(d time.Duration) float64 {
 	var below float64
 	for bin, count := range *t {
-		from, to := edge(bin), edge(bin+1)
+		from, to := binStart(bin), binStart(bin+1)
 		if d <= from {
 			break
 		}

@@ -57,7 +57,7 @@ type Config struct {
 
 	// Interval is the longest time between two passes. Passes are more frequent right after a topology
 	// change. Default 10 s.
-	Every time.Duration
+	Interval time.Duration
 	// Rate is the maximum number of records removed per second. Default 5,000.
 	Rate int
 	// Timeout limits each request to a peer. Default 10 s.
@@ -74,7 +74,7 @@ type Handover struct {
 
 // New returns a Cleaner. It does nothing until Run is called.
 func New(c Config) *Handover {
-	c.Every = cmp.Or(c.Every, 10*time.Second)
+	c.Interval = cmp.Or(c.Interval, 10*time.Second)
 	c.Rate = cmp.Or(c.Rate, 5_000)
 	c.Timeout = cmp.Or(c.Timeout, 10*time.Second)
 	if c.Late == nil {
@@ -103,21 +103,21 @@ func (h *Handover) Surplus() uint64 {
 	var all uint64
 	v := h.View()
 	for p := range v.Partitions() {
-		all += h.Local.Count(uint16(p), leastOwned(v, h.Self, ring.Partition(p)))
+		all += h.Local.Count(uint16(p), minOwnedN(v, h.Self, ring.Partition(p)))
 	}
 	return all
 }
 
 // Run removes unowned records until ctx is canceled.
 func (h *Handover) Run(ctx context.Context) {
-	for rest := soon; ctx.Err() == nil; rest = min(2*rest, h.Every) {
-		if v := h.View(); settled(v, h.Self) || Leaves(v, h.Self) {
-			h.walk(ctx, v)
+	for rest := initialInterval; ctx.Err() == nil; rest = min(2*rest, h.Interval) {
+		if v := h.View(); isStableMember(v, h.Self) || Leaves(v, h.Self) {
+			h.runPass(ctx, v)
 		}
 		select {
 		case <-time.After(rest):
 		case <-h.woken:
-			rest = soon / 2
+			rest = initialInterval / 2
 		case <-ctx.Done():
 		}
 	}
@@ -126,45 +126,45 @@ func (h *Handover) Run(ctx context.Context) {
 const (
 	// initialInterval is the wait before the second pass after a topology change. During the first pass, the
 	// replicas may not know of the change yet.
-	soon = 500 * time.Millisecond
+	initialInterval = 500 * time.Millisecond
 	// batchLen is the number of records removed together. A batch blocks writes to the store for a few
 	// milliseconds.
 	batchLen = 256
 	// While the node is busy, a batch is delayed by busyDelay, up to maxBusyDelays times.
-	pause  = 25 * time.Millisecond
-	pauses = 4
+	busyDelay     = 25 * time.Millisecond
+	maxBusyDelays = 4
 	// maxAttempts is how often a request is sent to an overloaded replica.
-	patience = 10
+	maxAttempts = 10
 )
 
 // runPass cleans up every partition once. It stops early if the view changes from v.
-func (h *Handover) walk(ctx context.Context, v ring.View) {
+func (h *Handover) runPass(ctx context.Context, v ring.View) {
 	batch := make([]Record, 0, batchLen)
 	for p := range v.Partitions() {
-		least := leastOwned(v, h.Self, ring.Partition(p))
+		least := minOwnedN(v, h.Self, ring.Partition(p))
 		if h.Local.Count(uint16(p), least) == 0 {
 			continue
 		}
 		for after, more := (kv.Key{}), true; more; {
-			after, more = h.gather(uint16(p), least, after, &batch)
+			after, more = h.fillBatch(uint16(p), least, after, &batch)
 			if !more {
 				break
 			}
-			h.giveUp(ctx, v, batch)
+			h.cleanBatch(ctx, v, batch)
 			batch = batch[:0]
 			if ctx.Err() != nil || h.View().Digest() != v.Digest() {
 				return
 			}
 		}
 	}
-	h.giveUp(ctx, v, batch)
+	h.cleanBatch(ctx, v, batch)
 }
 
 var errFull = errors.New("the batch is full")
 
 // fillBatch appends the partition's next records with an NMax below least to the batch. If the batch fills
 // up, more is true and the scan can resume after the key last.
-func (h *Handover) gather(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
+func (h *Handover) fillBatch(p uint16, least uint8, after kv.Key, batch *[]Record) (last kv.Key, more bool) {
 	last = after
 	err := h.Local.Scan(p, after, func(key kv.Key, r kv.Record, digest uint64) error {
 		if len(*batch) == batchLen {
@@ -184,53 +184,53 @@ func (h *Handover) gather(p uint16, least uint8, after kv.Key, batch *[]Record) 
 
 // cleanBatch has the replicas fetch any records of the batch that they lack, and then removes the records
 // that all of their replicas hold.
-func (h *Handover) giveUp(ctx context.Context, v ring.View, batch []Record) {
+func (h *Handover) cleanBatch(ctx context.Context, v ring.View, batch []Record) {
 	if len(batch) == 0 || ctx.Err() != nil {
 		return
 	}
-	h.giveWay(ctx)
+	h.yieldToClients(ctx)
 	began := time.Now()
-	all := asksOf(v, batch)
+	all := groupByReplica(v, batch)
 	votes := newBallot(all, len(batch))
 	var errs []error
 	for _, a := range all {
-		held, err := h.confirm(ctx, v, a, batch)
+		held, err := h.confirmRecords(ctx, v, a, batch)
 		if err != nil {
 			errs = append(errs, err)
 			continue
 		}
-		votes.count(a, held)
+		votes.addReply(a, held)
 	}
-	passed := votes.passed(batch)
-	dropped, err := h.remove(ctx, v, passed)
+	passed := votes.confirmedRecords(batch)
+	dropped, err := h.removeRecords(ctx, v, passed)
 	h.dropped.Add(uint64(dropped))
 	if err := errors.Join(append(errs, err)...); ctx.Err() == nil && (err != nil || len(passed) < len(batch)) {
 		h.failed.Add(1)
 		h.Log.Debug("records stay until their owners hold them", zap.Int("records", len(batch)-dropped), zap.Error(err))
 	}
-	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), restAfter(time.Since(began), h.Late())))
+	_ = deadline.Sleep(ctx, max(time.Duration(len(batch))*time.Second/time.Duration(h.Rate), backoffAfter(time.Since(began), h.Late())))
 }
 
 // backoffAfter returns how long to sleep after a batch, given the batch's duration and the scheduler lag.
 // Cleanup is not urgent, and must not slow down clients.
-func restAfter(took, late time.Duration) time.Duration {
+func backoffAfter(took, lag time.Duration) time.Duration {
 	switch {
-	case late == 0: // the node has no clients
+	case lag == 0: // the node has no clients
 		return 0
-	case late < muchLate:
-		return min(3*took, longestRest)
+	case lag < highLag:
+		return min(3*took, maxBackoff)
 	}
-	return min(10*took, longestRest)
+	return min(10*took, maxBackoff)
 }
 
 const (
 	// highLag is the scheduler lag at which clients notice that the node is busy.
-	muchLate = time.Millisecond
+	highLag = time.Millisecond
 	// maxBackoff caps the sleep between batches, so that a slow replica does not drag out the cleanup.
-	longestRest = time.Second
+	maxBackoff = time.Second
 )
 
-func (h *Handover) remove(ctx context.Context, v ring.View, records []Record) (int, error) {
+func (h *Handover) removeRecords(ctx context.Context, v ring.View, records []Record) (int, error) {
 	if len(records) == 0 {
 		return 0, nil
 	}
@@ -238,15 +238,15 @@ func (h *Handover) remove(ctx context.Context, v ring.View, records []Record) (i
 }
 
 var (
-	errAway = errors.New("an owner is not connected")
-	errOdd  = errors.New("an answer is not about the records that were asked for")
+	errNotConnected = errors.New("an owner is not connected")
+	errReplyLength  = errors.New("an answer is not about the records that were asked for")
 )
 
 // confirmRecords has a replica fetch the records that it lacks, and returns which records it then has on
 // disk. The replica always fetches at least one record, because that makes it sync the others too.
-func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Record) ([]bool, error) {
+func (h *Handover) confirmRecords(ctx context.Context, v ring.View, a replicaQuery, batch []Record) ([]bool, error) {
 	if !h.Peers.Connected(a.to) {
-		return nil, errAway
+		return nil, errNotConnected
 	}
 	ctx, cancel := context.WithTimeout(ctx, h.Timeout)
 	defer cancel()
@@ -254,12 +254,12 @@ func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Reco
 	for at, i := range a.records {
 		records[at] = batch[i]
 	}
-	held, err := patiently(ctx, func() ([]bool, error) { return h.Peers.Holds(ctx, a.to, v.Digest(), records) })
+	held, err := retryIfOverloaded(ctx, func() ([]bool, error) { return h.Peers.Holds(ctx, a.to, v.Digest(), records) })
 	if err != nil {
 		return nil, err
 	}
 	if len(held) != len(records) {
-		return nil, errOdd
+		return nil, errReplyLength
 	}
 	var places []int
 	var keys []kv.Key
@@ -268,12 +268,12 @@ func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Reco
 			places, keys = append(places, i), append(keys, r.Key)
 		}
 	}
-	taken, err := patiently(ctx, func() ([]bool, error) { return h.Peers.Take(ctx, a.to, keys) })
+	taken, err := retryIfOverloaded(ctx, func() ([]bool, error) { return h.Peers.Take(ctx, a.to, keys) })
 	if err != nil {
 		return nil, err
 	}
 	if len(taken) != len(keys) {
-		return nil, errOdd
+		return nil, errReplyLength
 	}
 	for at, i := range places {
 		held[i] = taken[at]
@@ -282,21 +282,21 @@ func (h *Handover) confirm(ctx context.Context, v ring.View, a ask, batch []Reco
 }
 
 // retryIfOverloaded calls send up to maxAttempts times while the peer reports that it is overloaded.
-func patiently(ctx context.Context, ask func() ([]bool, error)) (held []bool, err error) {
-	for range patience {
-		held, err = ask()
+func retryIfOverloaded(ctx context.Context, send func() ([]bool, error)) (held []bool, err error) {
+	for range maxAttempts {
+		held, err = send()
 		busy, ok := errors.AsType[*kv.Error](err)
 		if !ok || busy.Code != kv.CodeOverloaded {
 			break
 		}
-		_ = deadline.Sleep(ctx, max(busy.RetryAfter, pause))
+		_ = deadline.Sleep(ctx, max(busy.RetryAfter, busyDelay))
 	}
 	return held, err
 }
 
 // yieldToClients waits briefly while client requests keep the node busy.
-func (h *Handover) giveWay(ctx context.Context) {
-	for i := 0; i < pauses && h.Pressure(); i++ {
-		_ = deadline.Sleep(ctx, pause)
+func (h *Handover) yieldToClients(ctx context.Context) {
+	for i := 0; i < maxBusyDelays && h.Pressure(); i++ {
+		_ = deadline.Sleep(ctx, busyDelay)
 	}
 }

@@ -22,7 +22,7 @@ const self = kv.NodeID(1)
 
 // fakeCluster is one node with scripted peers. It fails the test if a record is removed before all of its
 // replicas have it on disk.
-type world struct {
+type fakeCluster struct {
 	t *testing.T
 
 	mu    sync.Mutex
@@ -39,19 +39,19 @@ type world struct {
 
 // peer is the simulated state of another node.
 type peer struct {
-	away, full bool
+	down, full bool
 	holds      map[kv.Key]uint64 // record digests by key
 	synced     map[kv.Key]uint64
 }
 
 // withCleaner calls fn while a cleaner runs on node 1, after the cluster has grown from three nodes to six.
 // Node 1 still holds its old records. The other nodes hold the records that they own, not yet synced to disk.
-func lives(t *testing.T, keys int, fn func(w *world, h *Handover)) {
+func withCleaner(t *testing.T, keys int, fn func(w *fakeCluster, h *Handover)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		before := follow(t, ring.View{}, 1, 2, 3)
-		w := &world{
-			t: t, view: retire(t, follow(t, before, 1, 2, 3, 4, 5, 6)), own: make(map[kv.Key]Record), peers: make(map[kv.NodeID]*peer),
+		before := addLayout(t, ring.View{}, 1, 2, 3)
+		w := &fakeCluster{
+			t: t, view: retireOlder(t, addLayout(t, before, 1, 2, 3, 4, 5, 6)), own: make(map[kv.Key]Record), peers: make(map[kv.NodeID]*peer),
 			before: func() {},
 		}
 		for id := self + 1; id <= 6; id++ {
@@ -84,42 +84,42 @@ func lives(t *testing.T, keys int, fn func(w *world, h *Handover)) {
 	})
 }
 
-func (w *world) lock() (unlock func()) {
+func (w *fakeCluster) lock() (unlock func()) {
 	w.mu.Lock()
 	return w.mu.Unlock
 }
 
 // update calls change with the lock held.
-func (w *world) set(change func()) {
+func (w *fakeCluster) update(change func()) {
 	defer w.lock()()
 	change()
 }
 
 // countRecords returns how many of the node's records it owns and how many it does not.
-func (w *world) count() (owned, surplus int) {
+func (w *fakeCluster) countRecords() (owned, unowned int) {
 	defer w.lock()()
 	for _, r := range w.own {
 		if w.view.Owns(self, ring.Partition(r.Partition), int(r.NMax)) {
 			owned++
 		} else {
-			surplus++
+			unowned++
 		}
 	}
-	return owned, surplus
+	return owned, unowned
 }
 
 // Unowned records are removed once all replicas hold them, and owned records stay.
-func TestSurplusGoes(t *testing.T) {
-	lives(t, 1500, func(w *world, h *Handover) {
-		owned, _ := w.count() // the cleaner may already have removed unowned records
+func TestUnownedRecordsAreRemoved(t *testing.T) {
+	withCleaner(t, 1500, func(w *fakeCluster, h *Handover) {
+		owned, _ := w.countRecords() // the cleaner may already have removed unowned records
 		time.Sleep(5 * time.Second)
-		if left, still := w.count(); left != owned || still != 0 {
+		if left, still := w.countRecords(); left != owned || still != 0 {
 			t.Errorf("%d of %d records are left that it owns, and %d others", left, owned, still)
 		}
 		if s := h.Stats(); s != (Stats{Dropped: w.counted}) || s.Dropped < batchLen {
 			t.Errorf("%+v, and %d were counted before", s, w.counted)
 		}
-		w.set(func() { w.calls = 0 })
+		w.update(func() { w.calls = 0 })
 		time.Sleep(5 * time.Minute)
 		if w.calls > 0 {
 			t.Errorf("%d calls when there is nothing to do", w.calls)
@@ -128,9 +128,9 @@ func TestSurplusGoes(t *testing.T) {
 }
 
 // A replica first fetches the records that it lacks, even if this node is busy.
-func TestOwnerLacksRecords(t *testing.T) {
-	lives(t, 1500, func(w *world, _ *Handover) {
-		w.set(func() {
+func TestReplicaLacksRecords(t *testing.T) {
+	withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+		w.update(func() {
 			w.busy = true
 			clear(w.peers[4].holds)
 			for k := range w.peers[5].holds {
@@ -138,30 +138,30 @@ func TestOwnerLacksRecords(t *testing.T) {
 			}
 		})
 		time.Sleep(10 * time.Second)
-		if _, surplus := w.count(); surplus != 0 {
-			t.Errorf("%d records stay", surplus)
+		if _, unowned := w.countRecords(); unowned != 0 {
+			t.Errorf("%d records stay", unowned)
 		}
 	})
 }
 
 // Records stay while one of their replicas is down or full, and do not block the removal of other records.
-func TestOwnerAway(t *testing.T) {
+func TestReplicaUnavailable(t *testing.T) {
 	for name, is := range map[string]func(p *peer, still bool){
-		"away": func(p *peer, still bool) { p.away = still },
+		"away": func(p *peer, still bool) { p.down = still },
 		"full": func(p *peer, still bool) { p.full = still },
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 1500, func(w *world, _ *Handover) {
-				w.set(func() { is(w.peers[2], true); clear(w.peers[2].holds) })
-				_, before := w.count()
+			withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+				w.update(func() { is(w.peers[2], true); clear(w.peers[2].holds) })
+				_, before := w.countRecords()
 				time.Sleep(time.Minute)
-				if _, surplus := w.count(); surplus == 0 || surplus > before/2+before/4 {
-					t.Errorf("%d of %d records stay", surplus, before)
+				if _, unowned := w.countRecords(); unowned == 0 || unowned > before/2+before/4 {
+					t.Errorf("%d of %d records stay", unowned, before)
 				}
-				w.set(func() { is(w.peers[2], false) })
+				w.update(func() { is(w.peers[2], false) })
 				time.Sleep(time.Minute)
-				if _, surplus := w.count(); surplus != 0 {
-					t.Errorf("%d records stay", surplus)
+				if _, unowned := w.countRecords(); unowned != 0 {
+					t.Errorf("%d records stay", unowned)
 				}
 			})
 		})
@@ -170,22 +170,22 @@ func TestOwnerAway(t *testing.T) {
 
 // Nothing is removed if the view changes after the replicas have confirmed.
 func TestViewChanges(t *testing.T) {
-	lives(t, 1500, func(w *world, _ *Handover) {
-		next := follow(t, w.view, 1, 2, 3)
-		w.set(func() { w.before = func() { w.set(func() { w.view = next }) } })
-		owned, surplus := w.count()
+	withCleaner(t, 1500, func(w *fakeCluster, _ *Handover) {
+		next := addLayout(t, w.view, 1, 2, 3)
+		w.update(func() { w.before = func() { w.update(func() { w.view = next }) } })
+		owned, unowned := w.countRecords()
 		time.Sleep(time.Minute)
-		if now, still := w.count(); now+still != owned+surplus {
-			t.Errorf("%d of %d records are left", now+still, owned+surplus)
+		if now, still := w.countRecords(); now+still != owned+unowned {
+			t.Errorf("%d of %d records are left", now+still, owned+unowned)
 		}
 	})
 }
 
 // A record that changes after the replicas have confirmed stays until they have the new version.
 func TestRecordChanges(t *testing.T) {
-	lives(t, 300, func(w *world, _ *Handover) {
+	withCleaner(t, 300, func(w *fakeCluster, _ *Handover) {
 		changes := 3
-		w.set(func() {
+		w.update(func() {
 			w.before = func() {
 				defer w.lock()()
 				if changes--; changes < 0 {
@@ -197,20 +197,20 @@ func TestRecordChanges(t *testing.T) {
 				}
 			}
 		})
-		time.Sleep(3 * soon)
-		if _, surplus := w.count(); surplus == 0 {
+		time.Sleep(3 * initialInterval)
+		if _, unowned := w.countRecords(); unowned == 0 {
 			t.Error("records went that had changed")
 		}
 		time.Sleep(time.Minute)
-		if _, surplus := w.count(); surplus != 0 {
-			t.Errorf("%d records stay", surplus)
+		if _, unowned := w.countRecords(); unowned != 0 {
+			t.Errorf("%d records stay", unowned)
 		}
 	})
 }
 
 // The following methods implement Local and Peers.
 
-func (w *world) Count(partition uint16, below uint8) (n uint64) {
+func (w *fakeCluster) Count(partition uint16, below uint8) (n uint64) {
 	defer w.lock()()
 	for _, r := range w.own {
 		if r.Partition == partition && r.NMax < below {
@@ -220,7 +220,7 @@ func (w *world) Count(partition uint16, below uint8) (n uint64) {
 	return n
 }
 
-func (w *world) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
+func (w *fakeCluster) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
 	unlock := w.lock()
 	list := slices.SortedFunc(maps.Values(w.own), func(a, b Record) int { return cmp.Compare(a.Key.Name, b.Key.Name) })
 	unlock()
@@ -235,7 +235,7 @@ func (w *world) Scan(partition uint16, after kv.Key, fn func(kv.Key, kv.Record, 
 	return nil
 }
 
-func (w *world) Remove(_ context.Context, view uint64, records []Record) (removed int, err error) {
+func (w *fakeCluster) Remove(_ context.Context, view uint64, records []Record) (removed int, err error) {
 	w.before()
 	defer w.lock()()
 	if w.view.Digest() != view {
@@ -256,12 +256,12 @@ func (w *world) Remove(_ context.Context, view uint64, records []Record) (remove
 	return removed, nil
 }
 
-func (w *world) Connected(id kv.NodeID) bool {
+func (w *fakeCluster) Connected(id kv.NodeID) bool {
 	defer w.lock()()
-	return !w.peers[id].away
+	return !w.peers[id].down
 }
 
-func (w *world) Holds(_ context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error) {
+func (w *fakeCluster) Holds(_ context.Context, to kv.NodeID, view uint64, records []Record) ([]bool, error) {
 	defer w.lock()()
 	w.calls++
 	if w.view.Digest() != view {
@@ -274,7 +274,7 @@ func (w *world) Holds(_ context.Context, to kv.NodeID, view uint64, records []Re
 	return held, nil
 }
 
-func (w *world) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error) {
+func (w *fakeCluster) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bool, error) {
 	defer w.lock()()
 	w.calls++
 	p := w.peers[to]
@@ -288,15 +288,15 @@ func (w *world) Take(_ context.Context, to kv.NodeID, keys []kv.Key) ([]bool, er
 	return slices.Repeat([]bool{true}, len(keys)), nil
 }
 
-func TestRestAfter(t *testing.T) {
-	for _, c := range []struct{ took, late, want time.Duration }{
+func TestBackoffAfter(t *testing.T) {
+	for _, c := range []struct{ took, lag, want time.Duration }{
 		{time.Second, 0, 0},
 		{10 * time.Millisecond, 1, 30 * time.Millisecond},
-		{10 * time.Millisecond, muchLate, 100 * time.Millisecond},
-		{time.Hour, muchLate, longestRest},
+		{10 * time.Millisecond, highLag, 100 * time.Millisecond},
+		{time.Hour, highLag, maxBackoff},
 	} {
-		if got := restAfter(c.took, c.late); got != c.want {
-			t.Errorf("%v after %v, timers %v late; want %v", got, c.took, c.late, c.want)
+		if got := backoffAfter(c.took, c.lag); got != c.want {
+			t.Errorf("%v after %v, timers %v late; want %v", got, c.took, c.lag, c.want)
 		}
 	}
 }

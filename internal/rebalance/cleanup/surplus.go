@@ -17,7 +17,7 @@ type Record struct {
 
 // isStableMember reports whether self is a member and no topology change is pending: no layout is proposed or
 // waiting to be retired, and no member is gone.
-func settled(v ring.View, self kv.NodeID) bool {
+func isStableMember(v ring.View, self kv.NodeID) bool {
 	_, member := v.Member(self)
 	return member && len(v.Active()) == 1 && len(v.Members()) == len(v.Newest().Members())
 }
@@ -36,7 +36,7 @@ func Leaves(v ring.View, self kv.NodeID) bool {
 
 // minOwnedN returns the smallest replication factor at which a node is a replica of a partition. The node
 // also owns all records with a larger factor. The result exceeds [kv.MaxN] if the node is never a replica.
-func leastOwned(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
+func minOwnedN(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
 	least := uint8(1)
 	for least <= kv.MaxN && !v.Owns(id, p, int(least)) {
 		least++
@@ -45,20 +45,20 @@ func leastOwned(v ring.View, id kv.NodeID, p ring.Partition) uint8 {
 }
 
 // replicaQuery lists the records that one replica must confirm, as indexes into a batch.
-type ask struct {
+type replicaQuery struct {
 	to      kv.NodeID
 	records []int
 }
 
 // groupByReplica returns one query for each node that is a replica of some record in the batch.
-func asksOf(v ring.View, batch []Record) []ask {
-	var all []ask
+func groupByReplica(v ring.View, batch []Record) []replicaQuery {
+	var all []replicaQuery
 	for i, r := range batch {
 		for _, id := range v.Owners(ring.Partition(r.Partition), int(r.NMax)) {
-			at := slices.IndexFunc(all, func(a ask) bool { return a.to == id })
+			at := slices.IndexFunc(all, func(a replicaQuery) bool { return a.to == id })
 			if at < 0 {
 				at = len(all)
-				all = append(all, ask{to: id})
+				all = append(all, replicaQuery{to: id})
 			}
 			all[at].records = append(all[at].records, i)
 		}
@@ -69,7 +69,7 @@ func asksOf(v ring.View, batch []Record) []ask {
 // ballot counts, for each record of a batch, the replicas that have not confirmed it yet.
 type ballot []int
 
-func newBallot(all []ask, records int) ballot {
+func newBallot(all []replicaQuery, records int) ballot {
 	b := make(ballot, records)
 	for _, a := range all {
 		for _, i := range a.records {
@@ -85,7 +85,7 @@ func newBallot(all []ask, records int) ballot {
 }
 
 // addReply counts a replica's reply. held has one element for each record in the query.
-func (b ballot) count(a ask, held []bool) {
+func (b ballot) addReply(a replicaQuery, held []bool) {
 	for at, i := range a.records {
 		if held[at] {
 			b[i]--
@@ -94,7 +94,7 @@ func (b ballot) count(a ask, held []bool) {
 }
 
 // confirmedRecords returns the records that all of their replicas have confirmed.
-func (b ballot) passed(batch []Record) []Record {
+func (b ballot) confirmedRecords(batch []Record) []Record {
 	var out []Record
 	for i, r := range batch {
 		if b[i] == 0 {

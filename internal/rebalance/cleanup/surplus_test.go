@@ -11,7 +11,7 @@ import (
 const partitions = 64
 
 // addLayout returns v with a new layout of the given members. The older layouts stay active.
-func follow(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
+func addLayout(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 	t.Helper()
 	members := make([]ring.Member, len(ids))
 	for i, id := range ids {
@@ -31,7 +31,7 @@ func follow(t *testing.T, v ring.View, ids ...kv.NodeID) ring.View {
 }
 
 // retireOlder retires all layouts except the newest.
-func retire(t *testing.T, v ring.View) ring.View {
+func retireOlder(t *testing.T, v ring.View) ring.View {
 	t.Helper()
 	for _, l := range v.Active()[1:] {
 		var err error
@@ -42,9 +42,9 @@ func retire(t *testing.T, v ring.View) ring.View {
 	return v
 }
 
-func TestSettled(t *testing.T) {
-	three := follow(t, ring.View{}, 1, 2, 3)
-	both := follow(t, three, 1, 2, 4)
+func TestIsStableMember(t *testing.T) {
+	three := addLayout(t, ring.View{}, 1, 2, 3)
+	both := addLayout(t, three, 1, 2, 4)
 	proposal := ring.Prospect{Proposed: both.Newest()}
 	for name, c := range map[string]struct {
 		view ring.View
@@ -57,19 +57,19 @@ func TestSettled(t *testing.T) {
 		"two layouts":                       {both, 1, false},
 		"a layout is proposed":              {three.Ahead(proposal), 1, false},
 		"a member is gone":                  {three.Ahead(ring.Prospect{Gone: []kv.NodeID{3}}), 1, false},
-		"after the change":                  {retire(t, both), 1, true},
-		"after the change, who left":        {retire(t, both), 3, false},
+		"after the change":                  {retireOlder(t, both), 1, true},
+		"after the change, who left":        {retireOlder(t, both), 3, false},
 		"somebody gone who is not a member": {three.Ahead(ring.Prospect{Gone: []kv.NodeID{9}}), 1, true},
 	} {
-		if got := settled(c.view, c.self); got != c.want {
+		if got := isStableMember(c.view, c.self); got != c.want {
 			t.Errorf("%s: settled is %v", name, got)
 		}
 	}
 }
 
-func TestLeaves(t *testing.T) {
-	three := follow(t, ring.View{}, 1, 2, 3)
-	both := follow(t, three, 1, 2, 4)
+func TestIsLeaving(t *testing.T) {
+	three := addLayout(t, ring.View{}, 1, 2, 3)
+	both := addLayout(t, three, 1, 2, 4)
 	for name, c := range map[string]struct {
 		view ring.View
 		self kv.NodeID
@@ -79,7 +79,7 @@ func TestLeaves(t *testing.T) {
 		"comes":              {both, 4, false},
 		"leaves":             {both, 3, true},
 		"is to leave":        {three.Ahead(ring.Prospect{Proposed: both.Newest()}), 3, true},
-		"has left":           {retire(t, both), 3, false},
+		"has left":           {retireOlder(t, both), 3, false},
 		"there is no layout": {ring.View{}, 1, false},
 		"nothing changes":    {three, 3, false},
 	} {
@@ -89,15 +89,15 @@ func TestLeaves(t *testing.T) {
 	}
 }
 
-func TestLeastOwned(t *testing.T) {
-	v := follow(t, ring.View{}, 1, 2, 3)
+func TestMinOwnedN(t *testing.T) {
+	v := addLayout(t, ring.View{}, 1, 2, 3)
 	for p := range ring.Partition(partitions) {
 		for i, id := range v.Owners(p, kv.MaxN) {
-			if got := leastOwned(v, id, p); int(got) != i+1 {
+			if got := minOwnedN(v, id, p); int(got) != i+1 {
 				t.Errorf("the owner at place %d owns the records from n_max %d on", i, got)
 			}
 		}
-		if got := leastOwned(v, 4, p); got <= kv.MaxN {
+		if got := minOwnedN(v, 4, p); got <= kv.MaxN {
 			t.Errorf("a stranger owns records of n_max %d", got)
 		}
 	}
@@ -105,11 +105,11 @@ func TestLeastOwned(t *testing.T) {
 
 // Each record is sent to all of its replicas, and is confirmed only when all of them hold it.
 func TestBallot(t *testing.T) {
-	v := follow(t, ring.View{}, 1, 2, 3)
+	v := addLayout(t, ring.View{}, 1, 2, 3)
 	first := v.Owners(0, 3)
 	batch := []Record{{Partition: 0, NMax: 1}, {Partition: 0, NMax: 3}, {Partition: partitions, NMax: 3}}
-	all := asksOf(v, batch)
-	if want := []ask{{first[0], []int{0, 1}}, {first[1], []int{1}}, {first[2], []int{1}}}; !reflect.DeepEqual(all, want) {
+	all := groupByReplica(v, batch)
+	if want := []replicaQuery{{first[0], []int{0, 1}}, {first[1], []int{1}}, {first[2], []int{1}}}; !reflect.DeepEqual(all, want) {
 		t.Fatalf("asked are %v, not %v", all, want)
 	}
 	yes, no := []bool{true, true}, []bool{true, false}
@@ -126,10 +126,10 @@ func TestBallot(t *testing.T) {
 		votes := newBallot(all, len(batch))
 		for i, held := range c.answers {
 			if held != nil {
-				votes.count(all[i], held)
+				votes.addReply(all[i], held)
 			}
 		}
-		if got := votes.passed(batch); !reflect.DeepEqual(got, c.want) {
+		if got := votes.confirmedRecords(batch); !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: %v pass, not %v", name, got, c.want)
 		}
 	}
