@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -86,4 +88,24 @@ func TestVersionOfTable(t *testing.T) {
 			t.Errorf("%s: version %d, want %d; %v", name, b[0], want, err)
 		}
 	}
+}
+
+func FuzzTable(f *testing.F) {
+	b, err := hex.DecodeString(golden)
+	if err != nil {
+		f.Fatal(err)
+	}
+	known, err := Decode(b)
+	if err != nil {
+		f.Fatal(err)
+	}
+	merged := func(b []byte) (Table, error) {
+		table, err := Decode(b)
+		return table.Merge(known), err
+	}
+	wiretest.Fuzz(f,
+		wiretest.Message(Decode, known),
+		wiretest.Message(merged),
+		wiretest.Message(tablesync.Decoder(Decode), tablesync.Word[Table]{Digest: 1, Table: known}),
+	)
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"go.uber.org/zap"
 )
 
 // Level is the severity of a finding.
@@ -73,3 +74,45 @@ func formatMillis(d time.Duration) string {
 
 // fromSeconds converts a number of seconds from a node's report to a Duration.
 func fromSeconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }
+
+// Row identifies a row of docs/runbook.md by its anchor. Log messages, alerts and the console link to these
+// rows.
+type Row string
+
+// RowField is the key of the log field that names a runbook row.
+const RowField = "runbook"
+
+// Field returns a log field that refers to r.
+func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
+
+// The runbook's rows, in its order: most severe first.
+const (
+	DataLost         Row = "data-lost"
+	RequestsRefused  Row = "requests-refused"
+	StartUnconfirmed Row = "start-unconfirmed"
+	NoStart          Row = "no-start"
+	DiskFull         Row = "disk-full"
+	DiskFailed       Row = "disk-failed"
+	Certificate      Row = "certificate"
+	NodeDown         Row = "node-down"
+	DiskLost         Row = "disk-lost"
+	NotReached       Row = "not-reached"
+	OtherSecret      Row = "other-secret"
+	OpenFiles        Row = "open-files"
+	Memory           Row = "memory"
+	DiskSlow         Row = "disk-slow"
+	CatchingUp       Row = "catching-up"
+	Quarantine       Row = "quarantine"
+	Clocks           Row = "clocks"
+	Hints            Row = "hints"
+	ReplicasDiffer   Row = "replicas-differ"
+	DeletesWait      Row = "deletes-wait"
+	Backup           Row = "backup"
+	Siblings         Row = "siblings"
+)
+
+// Rows lists all rows in the order of the runbook.
+var Rows = []Row{
+	DataLost, RequestsRefused, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached, OtherSecret,
+	OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+}

@@ -1,12 +1,15 @@
 package reap
 
 import (
+	"encoding/hex"
 	"errors"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 var (
@@ -184,5 +187,228 @@ func TestMemberErrors(t *testing.T) {
 	d.stepErr = errDamaged
 	if _, err := d.member.Confirm(t.Context(), d.req); !errors.Is(err, errDamaged) {
 		t.Errorf("a store that fails: %v", err)
+	}
+}
+
+// A member confirms the removal of collection items, expiries and counter totals only if none of its other
+// records could resurrect them.
+func TestConfirmItems(t *testing.T) {
+	ended := expiringAt(ago(time.Hour), ago(3*time.Hour))
+	value := recordOf(siblingSpec{written: ago(2 * time.Hour)})
+	id := idAt(ago(time.Hour))
+	first, second := vclock.Dot{Actor: 1, Counter: 1}, vclock.Dot{Actor: 2, Counter: 1}
+	repeated := receiptOf(first, second)
+	counter := counterOf(11, ago(time.Hour))
+	for _, tt := range []struct {
+		name string
+		item func(own kv.Key) (kv.Key, kv.Record) // returns the record to garbage-collect
+		own  kv.Record                            // the key's own record, as the reaper sees it
+		hold func(d *memberFixture, own kv.Key)
+		want bool
+	}{
+		{"an item that has ended", itemOf(value), ended, storeRecords(value, ended), true},
+		{"whose key ends later here", itemOf(value), ended, storeRecords(value, withExpiry(ended, noon.Add(time.Hour), ago(2*time.Hour), 9)), false},
+		{"whose key is not known here", itemOf(value), ended, storeRecords(value, kv.Record{}), false},
+		{"with nothing of it", itemOf(value), ended, storeRecords(kv.Record{}, kv.Record{}), true},
+		{"a tombstone", itemOf(deleted), kv.Record{}, storeRecords(deleted, value), true},
+		{"an own record", ownOf(deleted), kv.Record{}, storeRecords(kv.Record{}, deleted), true},
+		{"with an item", ownOf(deleted), kv.Record{}, storeRecords(value, deleted), false},
+		{"with the hint of an item", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Target: 77, Partition: 1, Key: own.Of(kv.ItemZSet, "ann")}] = value
+		}, false},
+		{"with a receipt", ownOf(deleted), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemHash, "f").Receipt(id)}] = receiptOf(first)
+		}, false},
+		{"entries of a clock, with an item", ownOf(overwrittenRecord(20, siblingSpec{written: ago(time.Hour)})), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{"totals", itemOf(counter), kv.Record{}, storeRecords(counter, kv.Record{}), true},
+		{"of a key that may end here", itemOf(counter), kv.Record{}, storeRecords(counter, ended), false},
+		{"with a receipt for another", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemSet, "milks").Receipt(id)}] = receiptOf(first)
+		}, true},
+		{"with a receipt for it", itemOf(counter), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own.Of(kv.ItemSet, "milk").Receipt(id)}] = receiptOf(first)
+		}, false},
+		{"a receipt", receiptFor(id, receiptOf(first)), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own}] = counter
+			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = receiptOf(first)
+		}, true},
+		{"which is not here", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(value, kv.Record{}), true},
+		{"but what it is for", receiptFor(id, receiptOf(first)), kv.Record{}, storeRecords(kv.Record{}, counter), false},
+		{"of two attempts", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own}] = counter.Honour(repeated)
+			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated
+		}, true},
+		{"which both count", receiptFor(id, repeated), kv.Record{}, func(d *memberFixture, own kv.Key) {
+			d.records[kv.Slot{Partition: 1, Key: own}] = counter
+			d.records[kv.Slot{Partition: 1, Key: own.Receipt(id)}] = repeated
+		}, false},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			d := newMemberFixture(t)
+			own := d.own.Key
+			key, r := tt.item(own)
+			it, ok := Rules{}.withDefaults().evaluate(subject{key: key, record: r, own: tt.own}, noon)
+			if !ok {
+				t.Fatalf("not worth a round: %+v", it)
+			}
+			it.Digest = digestOf(key, r)
+			tt.hold(d, own)
+			d.req.Items = []Item{it}
+			got, err := d.member.Confirm(t.Context(), d.req)
+			if err != nil || !slices.Equal(got.Done, []bool{tt.want}) {
+				t.Errorf("%+v, %v", got, err)
+			}
+		})
+	}
+}
+
+// A member confirms nothing of a key while the key's log record lists a write of it.
+func TestPendingWritesBlockReaping(t *testing.T) {
+	for _, pending := range []bool{false, true} {
+		d := newMemberFixture(t)
+		own := d.own.Key
+		key, r := itemOf(deleted)(own)
+		it, _ := Rules{}.withDefaults().evaluate(subject{key: key, record: r}, noon)
+		it.Digest = digestOf(key, r)
+		log := kv.Record{Home: &kv.Home{Number: 1, Step: 1}}
+		if pending {
+			log.Home.Due = []kv.Due{{Item: kv.Item{Kind: key.Kind, Name: key.Item}}}
+		}
+		if _, due := (Rules{}).withDefaults().evaluate(subject{key: own, record: log}, noon); due == pending {
+			t.Errorf("with pending writes: %v, and the log record is due for reaping: %v", pending, due)
+		}
+		storeRecords(r, log)(d, own)
+		d.req.Items = []Item{it}
+		if got, err := d.member.Confirm(t.Context(), d.req); err != nil || !slices.Equal(got.Done, []bool{!pending}) {
+			t.Errorf("with pending writes: %v: %+v, %v", pending, got, err)
+		}
+	}
+}
+
+func itemOf(r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
+	return func(own kv.Key) (kv.Key, kv.Record) { return own.Of(kv.ItemSet, "milk"), r }
+}
+
+func ownOf(r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
+	return func(own kv.Key) (kv.Key, kv.Record) { return own, r }
+}
+
+func receiptFor(id kv.WriteID, r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
+	return func(own kv.Key) (kv.Key, kv.Record) { return own.Receipt(id), r }
+}
+
+// storeRecords returns a function that stores a collection item and the key's own record, skipping absent
+// records.
+func storeRecords(item, own kv.Record) func(*memberFixture, kv.Key) {
+	return func(d *memberFixture, key kv.Key) {
+		hostTx{d.host}.Put(kv.Slot{Partition: 1, Key: key.Of(kv.ItemSet, "milk")}, item)
+		hostTx{d.host}.Put(kv.Slot{Partition: 1, Key: key}, own)
+	}
+}
+
+// Folding a counter keeps the totals of actors that members still use, and combines all others into one.
+func TestReapTotals(t *testing.T) {
+	c := newCluster(t, 3)
+	r, h := c.newReaper(1)
+	key := keysOf(h.view, 1, 1)[0]
+	counter := counterOf(12, ago(time.Hour))
+	c.putAll(1, counter, key)
+	slot := kv.Slot{Partition: 1, Key: key}
+	for i, host := range c.hosts {
+		host.session = uint64(40 + i)
+		mine := counter
+		mine.Mine = kv.Mine{Actor: vclock.Actor(3 + i), Session: []uint64{40, 40, 42}[i]} // the second host has restarted since
+		host.records[slot] = mine
+	}
+	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
+	for _, host := range c.hosts {
+		got := host.records[slot]
+		if n, _, err := got.Number(0); err != nil || n.Whole != 12 || len(got.Live) != 3 || !got.Holds(vclock.Dot{Actor: 3, Counter: 1}) ||
+			!got.Holds(vclock.Dot{Actor: 5, Counter: 1}) || len(got.Clock) != 12 {
+			t.Errorf("%v: %v, %+v", host.id, n, got.Set)
+		}
+	}
+	mustReap(t, r, Result{})
+}
+
+// The items of a deleted set are removed before the key's own record. A record that is waiting for its items
+// does not cause rescans.
+func TestReapItemsFirst(t *testing.T) {
+	c := newCluster(t, 3)
+	r, h := c.newReaper(1)
+	key := keysOf(h.view, 1, 1)[0]
+	c.putAll(1, deleted, key, key.Of(kv.ItemSet, "egg"), key.Of(kv.ItemSet, "milk"))
+	c.putAll(1, receiptOf(vclock.Dot{Actor: 1, Counter: 1}), key.Of(kv.ItemHash, "logins").Receipt(idAt(ago(time.Minute))))
+	mustReap(t, r, Result{Rounds: 1, Confirmed: 2, Reaped: 2})
+	scans := h.scans
+	mustReap(t, r, Result{})
+	mustReap(t, r, Result{})
+	if h.scans != scans+1 {
+		t.Errorf("%d looks at records of which none is due", h.scans-scans)
+	}
+	c.now = c.now.Add(3 * time.Minute)
+	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
+	mustReap(t, r, Result{Rounds: 1, Confirmed: 1, Reaped: 1})
+	if c.countRecords() != 0 {
+		t.Errorf("%d records are left", c.countRecords())
+	}
+}
+
+// TestGoldenMessages pins the encoding that releases without collections can read.
+func TestGoldenMessages(t *testing.T) {
+	it := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: firstDots(1), Forget: time.UnixMilli(5), Fold: true}}
+	req := Request{View: 3, Starts: 4, Partition: 5, Number: 300, Items: []Item{it}}
+	const want = "02000000000000000300000000000000040005ac02010162016b" +
+		"0000000000000007808080808020050101000000000000000101"
+	if got := hex.EncodeToString(req.Append(nil)); got != want {
+		t.Errorf("request\n%s, want\n%s", got, want)
+	}
+	if got, want := hex.EncodeToString(Reply{Number: 300, Done: []bool{true, false}}.Append(nil)), "0200ac02020100"; got != want {
+		t.Errorf("reply %s, want %s", got, want)
+	}
+}
+
+// A request uses the old encoding if and only if all of its records are plain.
+func TestPlainRequests(t *testing.T) {
+	plain := Item{Key: ownKey, Digest: 7, Due: noon, Reaping: kv.Reaping{Drop: firstDots(1), Fold: true}}
+	for name, change := range map[string]func(*Item){
+		"an item":  func(it *Item) { it.Key = member },
+		"rests":    func(it *Item) { it.OwnDigest = 3 },
+		"counted":  func(it *Item) { it.IsCounter = true },
+		"totals":   func(it *Item) { it.Totals = actorRange(1, 2) },
+		"no other": func(*Item) {},
+	} {
+		it := plain
+		change(&it)
+		b := Request{Number: 1, Items: []Item{plain, it}}.Append(nil)
+		if want := byte(plainVersion); (b[0] == want) != (name == "no other") {
+			t.Errorf("%s: version %d", name, b[0])
+		}
+		got, err := DecodeRequest(b)
+		if err != nil || !reflect.DeepEqual(got.Items, []Item{plain, it}) {
+			t.Errorf("%s: %+v, %v", name, got, err)
+		}
+	}
+}
+
+// A busy counter has one receipt per increment of the last few minutes. The scan finds the due receipts
+// first, and skips most of the others.
+func TestReapReceiptsOfABusyCounter(t *testing.T) {
+	c := newCluster(t, 1)
+	r, h := c.newReaper(1)
+	key := keysOf(h.view, 1, 1)[0]
+	receipts := func(of kv.Key, n int, age time.Duration) {
+		for i := range n {
+			c.putAll(1, receiptOf(vclock.Dot{Actor: 1, Counter: 1}), of.Receipt(idAt(ago(age-time.Duration(i)*time.Millisecond))))
+		}
+	}
+	receipts(key, 300, time.Hour)
+	receipts(key, 10*batchLen, time.Minute)
+	receipts(key.Of(kv.ItemHash, "logins"), 10, time.Hour)
+	looked := 0
+	h.onScan = func() { looked++ }
+	mustReap(t, r, Result{Rounds: 2, Confirmed: 310, Reaped: 310})
+	if looked > 2*batchLen {
+		t.Errorf("%d records were looked at", looked)
 	}
 }

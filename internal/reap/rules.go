@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // Rules determine which parts of a record may be garbage-collected, and when. Correctness does not depend on
@@ -133,4 +134,169 @@ func laterOf(a, b time.Time) time.Time {
 
 func isSameWrite(v, w kv.Version) bool {
 	return v.Dot == w.Dot || !v.Value.WriteID.IsZero() && v.Value.WriteID == w.Value.WriteID
+}
+
+// lifetime combines a record with the information that determines when its siblings expire.
+type lifetime struct {
+	Rules
+	kv.Record
+
+	// cutoff is the latest expiry of the key that may have passed on some member's clock, according to the
+	// key's own record. Siblings stamped before it count as expired.
+	cutoff kv.HLC
+	// keyExpiry is when the key expires, in Unix milliseconds, or 0 if it does not. Siblings stamped before
+	// that time expire with the key.
+	keyExpiry int64
+	// isOwnRecord is set for a key's own record, which records the expiry and must therefore be removed after
+	// the key's items.
+	isOwnRecord bool
+	// expirySetAt is when a client first set an expiry on the whole key, or 0 if none did. It overrides the
+	// TTLs of values that had not expired by then.
+	expirySetAt kv.HLC
+}
+
+func (u Rules) lifetimeOf(s subject, now time.Time) lifetime {
+	l, own := lifetime{Rules: u, Record: s.record}, s.own
+	if s.key.Kind == 0 {
+		own, l.expirySetAt, l.isOwnRecord = s.record, s.record.Told(), true
+	}
+	if s.key.Kind != 0 || l.expirySetAt != 0 || s.lastWriteWins {
+		l.cutoff, l.keyExpiry = own.Over(toHLC(now.Add(u.Skew))), own.End()
+		return l
+	}
+	if own.Notes != nil { // in a bucket that keeps siblings, each value has its own TTL
+		l.cutoff = own.Notes.Cut
+	}
+	return l
+}
+
+func toHLC(t time.Time) kv.HLC { return kv.Instant(t.UnixMilli()) }
+
+// expiresAt returns when a sibling has expired on every member's clock, through its own TTL or the key's. It
+// returns zero if neither applies.
+func (l lifetime) expiresAt(s *kv.Sibling) time.Time {
+	if s.Stamp < l.cutoff {
+		return earlierOf(l.valueExpiresAt(s), l.cutoff.Time().Add(l.Skew))
+	}
+	return l.valueExpiresAt(s)
+}
+
+// valueExpiresAt returns when a value's own TTL has run out on every member's clock, or zero if it has no TTL
+// in effect.
+func (l lifetime) valueExpiresAt(s *kv.Sibling) time.Time {
+	if s.Kind != kv.KindValue || s.Expires == 0 || l.expirySetAt != 0 && l.expirySetAt < kv.Instant(s.Expires) {
+		return time.Time{}
+	}
+	return time.UnixMilli(s.Expires).Add(l.Skew)
+}
+
+// agesOutAt returns when a sibling without a value, such as a tombstone, is old enough to be removed with the
+// whole record. It returns zero for a sibling with a value.
+func (l lifetime) agesOutAt(s *kv.Sibling) time.Time {
+	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd && s.Kind != kv.KindNameTail {
+		return time.Time{}
+	}
+	at := s.Stamp.Time().Add(l.After)
+	if s.Expires != 0 {
+		at = laterOf(at, time.UnixMilli(s.Expires).Add(l.Skew))
+	}
+	return at
+}
+
+// planRemoval returns the instruction that removes the whole record, and the time at from which it may be
+// applied: every sibling has aged out or expired, and no retry of its writes is accepted. due is the time
+// that the members' own clocks must have reached. ok is false if waiting is not enough to make the record
+// removable.
+func (l lifetime) planRemoval() (p kv.Reaping, at, due time.Time, ok bool) {
+	for i := range l.Live {
+		s := &l.Live[i].Value
+		end, aged := l.expiresAt(s), l.agesOutAt(s)
+		first := earlierOf(end, aged)
+		if first.IsZero() {
+			return kv.Reaping{}, at, due, false
+		}
+		if at = laterOf(at, first); first.Equal(end) {
+			due = laterOf(due, end)
+		}
+		if l.isOwnRecord && s.Kind != kv.KindTombstone && !first.Equal(l.valueExpiresAt(s)) {
+			p.Cut = max(l.cutoff, l.LatestStamp()+1)
+		}
+		p.Drop = append(p.Drop, l.Live[i].Dot)
+	}
+	newest := l.IDFloor
+	if len(l.IDs) > 0 {
+		newest = l.IDs[len(l.IDs)-1].ID
+	}
+	if last := laterOf(newest.Issued(), l.LastAnswered()); !newest.IsZero() || !l.LastAnswered().IsZero() {
+		refused := last.Add(l.IDMemory)
+		p.Forget = last.Add(time.Millisecond)
+		at, due = laterOf(at, refused), laterOf(due, refused)
+	}
+	return p, at, due, true
+}
+
+// expiredSiblings returns the expired siblings, provided that at least one sibling remains. All attempts of
+// one write are dropped together, because otherwise the record would imply that the remaining attempts were
+// overwritten.
+func (l lifetime) expiredSiblings(now time.Time) (drop []vclock.Dot, due time.Time) {
+	lives := func(v kv.Version) bool {
+		end := l.expiresAt(&v.Value)
+		return end.IsZero() || end.After(now)
+	}
+	for _, v := range l.Live {
+		if !slices.ContainsFunc(l.Live, func(w kv.Version) bool { return lives(w) && isSameWrite(v, w) }) {
+			drop, due = append(drop, v.Dot), laterOf(due, l.expiresAt(&v.Value))
+		}
+	}
+	if len(drop) == len(l.Live) {
+		return nil, time.Time{} // keep the record while its write IDs are needed to detect retries
+	}
+	return drop, due
+}
+
+// planFold extends p to prune dead clock entries and to combine counter totals, if there are enough of them
+// to justify a round.
+func (l lifetime) planFold(p kv.Reaping, now time.Time) (kv.Reaping, time.Time) {
+	if l.LatestStamp().Time().Add(l.FoldQuiet).After(now) {
+		return p, time.Time{}
+	}
+	p.Totals = l.foldableTotals()
+	if len(l.Clock) < l.FoldEntries {
+		return p, time.Time{}
+	}
+	whole := p
+	var refused time.Time
+	for _, id := range l.IDs {
+		if at := id.ID.Issued().Add(l.IDMemory); !at.After(now) {
+			refused = at
+			whole.Forget = id.ID.Issued().Add(time.Millisecond)
+		}
+	}
+	whole.Fold = true
+	if len(l.Clock)-len(l.Reaped(whole).Clock) < l.FoldEntries {
+		return p, time.Time{}
+	}
+	return whole, refused
+}
+
+// foldableTotals returns the actors of a counter's totals if there are so many that some must be inactive. It
+// leaves out totals that may have expired, which must not be added to a live total.
+func (l lifetime) foldableTotals() []vclock.Actor {
+	var actors []vclock.Actor
+	for _, v := range l.Live {
+		if v.Value.Kind == kv.KindTotal && v.Value.Stamp >= l.cutoff {
+			actors = append(actors, v.Dot.Actor)
+		}
+	}
+	if len(actors) < int(l.NMax)+l.FoldTotals || l.Crowded() {
+		return nil
+	}
+	return actors
+}
+
+// dependsOnOwn reports whether applying p to a collection item relies on the expiry in the key's own record.
+func (l lifetime) dependsOnOwn(p kv.Reaping) bool {
+	return len(p.Totals) > 0 || slices.ContainsFunc(l.Live, func(v kv.Version) bool {
+		return v.Value.Stamp < l.cutoff && slices.Contains(p.Drop, v.Dot)
+	})
 }

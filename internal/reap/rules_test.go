@@ -203,3 +203,280 @@ func ExampleRefusal() {
 	fmt.Println(&RefusedError{Reason: RefusedOutOfSync, Number: 7})
 	// Output: refused under reap number 7: it has not caught up
 }
+
+var (
+	ownKey = kv.Key{Bucket: "b", Name: "k"}
+	member = ownKey.Of(kv.ItemSet, "milk")
+)
+
+// authorAt returns an author that writes at time t as the given actor.
+func authorAt(t time.Time, actor vclock.Actor) kv.Author {
+	return kv.Author{N: 3, Stamp: toHLC(t), Session: uint64(actor), Mint: func() vclock.Actor { return actor }}
+}
+
+// expiringAt returns a key's own record with the given expiry. The zero time means no expiry.
+func expiringAt(end, written time.Time) kv.Record { return withExpiry(kv.Record{}, end, written, 1) }
+
+func withExpiry(r kv.Record, end, written time.Time, actor vclock.Actor) kv.Record {
+	ms := int64(0)
+	if !end.IsZero() {
+		ms = end.UnixMilli()
+	}
+	r, _ = r.Expire(ms, authorAt(written, actor))
+	return r
+}
+
+// counterOf returns a counter with one total for each of n actors.
+func counterOf(n int, written time.Time) (r kv.Record) {
+	for i := range n {
+		r, _, _ = r.Add(kv.Number{Whole: 1}, authorAt(written, vclock.Actor(i+1)))
+	}
+	return r
+}
+
+func actorRange(from, to vclock.Actor) (list []vclock.Actor) {
+	for a := from; a <= to; a++ {
+		list = append(list, a)
+	}
+	return list
+}
+
+func receiptOf(dots ...vclock.Dot) (r kv.Record) {
+	for i, d := range dots {
+		r = r.Receive(kv.Increment{Dot: d, Amount: kv.Number{Whole: 1}}, authorAt(ago(time.Hour), vclock.Actor(i+1)))
+	}
+	return r
+}
+
+func TestEvaluateItems(t *testing.T) {
+	const day = 24 * time.Hour
+	hourAgo, ms := ago(time.Hour), time.Millisecond
+	value := recordOf(siblingSpec{written: ago(2 * time.Hour)})
+	ended := expiringAt(hourAgo, ago(3*time.Hour))
+	again, _ := ended.Expire(0, authorAt(ago(time.Minute), 2)) // clearing an expiry that has passed makes it final
+	expiring := recordOf(siblingSpec{written: ago(2 * time.Hour), expires: hourAgo})
+	twoValues := recordOf(siblingSpec{written: ago(3 * time.Hour)}, siblingSpec{written: ago(2 * time.Hour), expires: hourAgo, concurrent: true})
+	late, young := idAt(ago(5*time.Minute)), idAt(ago(3*time.Minute))
+	type want struct {
+		kv.Reaping
+
+		due     time.Time
+		rests   bool // the result depends on the key's own record
+		counted bool
+	}
+	minuteAfter := hourAgo.Add(time.Minute)
+	for _, tt := range []struct {
+		name    string
+		subject subject
+		want    want
+	}{
+		{
+			"an old tombstone",
+			subject{key: member, record: recordOf(siblingSpec{deletes: true, written: ago(day)}), own: value},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}},
+		},
+		{"an item of a key without end", subject{key: member, record: value, own: value}, want{}},
+		{
+			"of a key that has ended",
+			subject{key: member, record: value, own: ended},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
+		},
+		{
+			"of one whose value has ended",
+			subject{key: member, record: value, own: expiring},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
+		},
+		{
+			"of one that has an end again",
+			subject{key: member, record: value, own: again},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
+		},
+		{
+			"of one that has not ended by a slow clock",
+			subject{key: member, record: value, own: expiringAt(ago(time.Minute-ms), ago(3*time.Hour))},
+			want{},
+		},
+		{
+			"written after the end",
+			subject{key: member, record: recordOf(siblingSpec{written: ago(time.Hour)}), own: ended},
+			want{},
+		},
+		{
+			"a young tombstone of before the end",
+			subject{key: member, record: recordOf(siblingSpec{deletes: true, written: ago(2 * time.Hour)}), own: ended},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
+		},
+		{
+			"before and after",
+			subject{
+				key: member, own: ended,
+				record: recordOf(siblingSpec{written: ago(2 * time.Hour)}, siblingSpec{written: ago(time.Minute), concurrent: true}),
+			},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter, rests: true},
+		},
+		{
+			"under an id that is refused",
+			subject{key: member, record: recordOf(siblingSpec{written: ago(2 * time.Hour), id: late}), own: ended},
+			want{Reaping: kv.Reaping{Drop: firstDots(1), Forget: late.Issued().Add(ms)}, due: ago(time.Minute), rests: true},
+		},
+		{
+			"under one that is not",
+			subject{key: member, record: recordOf(siblingSpec{written: ago(2 * time.Hour), id: young}), own: ended},
+			want{},
+		},
+		{"an end to come", subject{key: ownKey, record: expiringAt(noon.Add(day), ago(2*day))}, want{}},
+		{
+			"an end that was",
+			subject{key: ownKey, record: ended},
+			want{Reaping: kv.Reaping{Drop: firstDots(1), Cut: toHLC(hourAgo)}, due: minuteAfter},
+		},
+		{
+			"no end, of old",
+			subject{key: ownKey, record: expiringAt(time.Time{}, ago(day))},
+			want{Reaping: kv.Reaping{Drop: firstDots(1), Cut: toHLC(ago(day)) + 1}},
+		},
+		{"no end, of late", subject{key: ownKey, record: expiringAt(time.Time{}, ago(day-ms))}, want{}},
+		{
+			"a value whose key ends later",
+			subject{key: ownKey, record: withExpiry(expiring, noon.Add(day), ago(2*time.Hour), 9)},
+			want{},
+		},
+		{
+			"a value whose key ends never",
+			subject{key: ownKey, record: withExpiry(expiring, time.Time{}, ago(2*time.Hour), 9)},
+			want{},
+		},
+		{
+			"a value that was over when the key was said not to end",
+			subject{key: ownKey, record: expiring.Merge(withExpiry(kv.Record{}, time.Time{}, ago(time.Minute), 9))},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: minuteAfter},
+		},
+		{
+			"a value whose key ended before it",
+			subject{
+				key:    ownKey,
+				record: withExpiry(recordOf(siblingSpec{written: ago(3 * time.Hour), expires: noon.Add(day)}), hourAgo, ago(2*time.Hour), 9),
+			},
+			want{Reaping: kv.Reaping{Drop: firstDots(1, 9), Cut: toHLC(hourAgo)}, due: minuteAfter},
+		},
+		{
+			"of two values that are shown the later has ended",
+			subject{key: ownKey, record: twoValues},
+			want{Reaping: kv.Reaping{Drop: firstDots(2)}, due: minuteAfter},
+		},
+		{
+			"of two of which one is shown",
+			subject{key: ownKey, record: twoValues, lastWriteWins: true},
+			want{Reaping: kv.Reaping{Drop: firstDots(1, 2), Cut: toHLC(hourAgo)}, due: minuteAfter},
+		},
+		{
+			"a receipt",
+			subject{key: ownKey.Receipt(late), record: receiptOf(vclock.Dot{Actor: 7, Counter: 1})},
+			want{Reaping: kv.Reaping{Drop: firstDots(1)}, due: ago(time.Minute)},
+		},
+		{
+			"one whose id is not refused",
+			subject{key: ownKey.Receipt(young), record: receiptOf(vclock.Dot{Actor: 7, Counter: 1})},
+			want{},
+		},
+		{
+			"eleven totals",
+			subject{key: ownKey, record: counterOf(11, hourAgo)},
+			want{Reaping: kv.Reaping{Totals: actorRange(1, 11)}, counted: true},
+		},
+		{"ten", subject{key: ownKey, record: counterOf(10, hourAgo)}, want{counted: true}},
+		{"while they grow", subject{key: ownKey, record: counterOf(11, ago(9*time.Second))}, want{counted: true}},
+		{
+			"those of an item",
+			subject{key: member, record: counterOf(11, hourAgo), own: value},
+			want{Reaping: kv.Reaping{Totals: actorRange(1, 11)}, rests: true, counted: true},
+		},
+		{
+			"those of an item whose key may have ended",
+			subject{key: member, record: counterOf(11, hourAgo), own: expiringAt(noon, ago(2*time.Hour))},
+			want{counted: true},
+		},
+		{
+			"a counter that ended",
+			subject{key: member, record: counterOf(2, ago(2*time.Hour)), own: ended},
+			want{Reaping: kv.Reaping{Drop: firstDots(1, 2)}, due: minuteAfter, rests: true, counted: true},
+		},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			got, ok := Rules{}.withDefaults().evaluate(tt.subject, noon)
+			if want := !reflect.DeepEqual(tt.want.Reaping, kv.Reaping{}); ok != want {
+				t.Fatalf("worth a round: %v, %+v", ok, got)
+			}
+			if got.IsCounter != tt.want.counted || ok && (!reflect.DeepEqual(got.Reaping, tt.want.Reaping) || !got.Due.Equal(tt.want.due)) {
+				t.Errorf("%+v, want %+v", got, tt.want)
+			}
+			own := uint64(0)
+			if tt.want.rests {
+				own = digestOf(ownKey, tt.subject.own)
+			}
+			if ok && got.OwnDigest != own {
+				t.Errorf("rests on %x, want %x", got.OwnDigest, own)
+			}
+			if left := tt.subject.record.Reaped(got.Reaping); ok && len(left.Live) == 0 && left.Absent() != (got.Cut == 0) {
+				t.Errorf("left: %+v", left)
+			}
+		})
+	}
+}
+
+// A record that holds only notes about increments is removed once no receipt refers to them.
+func TestEvaluateNotesOnly(t *testing.T) {
+	r := kv.Record{}.Honour(receiptOf(vclock.Dot{Actor: 7, Counter: 1}, vclock.Dot{Actor: 8, Counter: 1}))
+	got, ok := Rules{}.withDefaults().evaluate(subject{key: ownKey, record: r}, noon)
+	if !ok || !got.IsCounter || !got.removesKeyState() || !r.Reaped(got.Reaping).Absent() {
+		t.Errorf("%+v, %v", got, ok)
+	}
+}
+
+// A record that will expire becomes due at its expiry, and not earlier.
+func TestNextDueOfItems(t *testing.T) {
+	u := Rules{}.withDefaults()
+	item := recordOf(siblingSpec{written: ago(time.Hour)})
+	id := idAt(noon)
+	for name, tt := range map[string]struct {
+		subject subject
+		want    time.Time
+	}{
+		"an item of a key that ends": {
+			subject{key: member, record: item, own: expiringAt(noon.Add(time.Hour), ago(2*time.Hour))}, noon.Add(time.Hour + time.Minute),
+		},
+		"one written after the end":  {subject{key: member, record: item, own: expiringAt(ago(time.Hour), ago(2*time.Hour))}, time.Time{}},
+		"one of a key without end":   {subject{key: member, record: item, own: item}, time.Time{}},
+		"a receipt":                  {subject{key: ownKey.Receipt(id)}, noon.Add(4 * time.Minute)},
+		"a value that ends no more":  {subject{key: ownKey, record: withExpiry(item, time.Time{}, ago(48*time.Hour), 9)}, time.Time{}},
+		"a counter that is not busy": {subject{key: ownKey, record: counterOf(3, ago(time.Hour))}, time.Time{}},
+	} {
+		if got := u.nextDue(tt.subject, noon); !got.Equal(tt.want) {
+			t.Errorf("%s: %v, want %v", name, got, tt.want)
+		}
+	}
+}
+
+// If members still use some totals of a counter, the other totals are combined anyway, provided that there
+// are at least two.
+func TestWithoutTotals(t *testing.T) {
+	totals := func(list ...vclock.Actor) Item { return Item{Reaping: kv.Reaping{Totals: list}} }
+	for _, tt := range []struct {
+		item   Item
+		active []vclock.Actor
+		want   []vclock.Actor
+		ok     bool
+	}{
+		{totals(1, 2, 3), nil, actorRange(1, 3), true},
+		{totals(1, 2, 3), actorRange(2, 2), []vclock.Actor{1, 3}, true},
+		{totals(1, 2, 3), actorRange(1, 2), nil, false},
+		{Item{Reaping: kv.Reaping{Totals: actorRange(1, 2), Fold: true}}, actorRange(1, 2), nil, true},
+		{Item{}, actorRange(1, 2), nil, true},
+	} {
+		before := slices.Clone(tt.item.Totals)
+		got, ok := tt.item.withoutTotals(tt.active)
+		if ok != tt.ok || !slices.Equal(got.Totals, tt.want) || !slices.Equal(tt.item.Totals, before) {
+			t.Errorf("%v without %v: %v, %v", before, tt.active, got.Totals, ok)
+		}
+	}
+}

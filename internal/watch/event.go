@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -208,4 +209,71 @@ func (w *Watches) queryKey(ctx context.Context, own kv.News, e *Event) (*coordin
 	}
 	e.Kinds = looked.Kinds
 	return l.Absence, nil
+}
+
+// change merges the nodes' reports about one key. Its size is bounded, however many collection items of the
+// key have changed.
+type change struct {
+	key       kv.Key
+	records   []kv.News // the key's own record and up to maxItemsPerChange items, each merged over all reports
+	digests   []uint64  // digests of all reported records; nil if truncated
+	truncated bool      // more records changed than are listed
+	at        kv.Moment // sequence number of the last report; meaningful only if all reports come from one node
+	origins   []origin  // earlier reports that cover the whole change; nil if it is new
+	logIndex  int       // index of the change in the feed's log
+}
+
+// add merges one more report into the change.
+func (c *change) add(n kv.News) {
+	c.at = max(c.at, n.At)
+	switch i := slices.IndexFunc(c.records, func(r kv.News) bool { return r.Key == n.Key }); {
+	case i >= 0:
+		r := &c.records[i]
+		r.Clock, r.NMax = r.Clock.Merge(n.Clock), max(r.NMax, n.NMax)
+	case n.Key.Kind == 0 || len(c.records) < maxItemsPerChange:
+		c.records = append(c.records, n)
+	default:
+		c.truncated, c.digests = true, nil
+	}
+	if n.Digest != 0 && !c.truncated {
+		c.digests = append(c.digests, n.Digest)
+	}
+}
+
+// AppendChange adds a record to the reply of a scan, which visits the items of a collection consecutively. An
+// event needs only the first few items, so a collection of any size takes bounded space in the reply.
+func AppendNews(news []kv.News, n kv.News) []kv.News {
+	if n.Key.Kind == kv.ItemReceipt {
+		return news
+	}
+	if i := len(news) - maxItemsPerChange - 1; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
+		last := &news[len(news)-1]
+		last.At = max(last.At, n.At)
+		return news
+	}
+	return append(news, n)
+}
+
+// isWatched reports whether changes of a record produce events. Receipts do not, because they only track
+// retries.
+func isWatched(k kv.Key, prefix string) bool {
+	return k.Kind != kv.ItemReceipt && strings.HasPrefix(k.Name, prefix)
+}
+
+// groupByKey merges the reports into one change per key, ordered by each key's last report.
+func groupByKey(news []kv.News, prefix string) []*change {
+	byName, order := make(map[string]*change), []*change(nil)
+	for _, n := range slices.Backward(news) {
+		if !isWatched(n.Key, prefix) {
+			continue
+		}
+		c := byName[n.Key.Name]
+		if c == nil {
+			c = &change{key: n.Key.Own()}
+			byName[n.Key.Name], order = c, append(order, c)
+		}
+		c.add(n)
+	}
+	slices.Reverse(order)
+	return order
 }

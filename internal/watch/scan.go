@@ -165,3 +165,61 @@ func (s *scan) requestAll(ctx context.Context, nodes []kv.NodeID, req ScanReques
 	wg.Wait()
 	return replies
 }
+
+// RemovalHistory describes which past changes a node can no longer report.
+type RemovalHistory struct {
+	Floor  kv.Moment            // the node's disk is newer than all changes before this sequence number
+	Forgot map[uint16]kv.Moment // by partition, the highest sequence number of any garbage-collected record
+}
+
+// verdict says whether a client may resume from its cursor.
+type verdict uint8
+
+const (
+	canResume verdict = iota
+	undecided         // too few nodes replied to decide
+	mustReset         // the client may have missed garbage-collected deletes, and must start over
+)
+
+// checkResume decides whether the client may have missed a delete that has since been garbage-collected.
+// current reports the nodes that need no scan, because the client has all of their changes. histories covers
+// the other nodes, except unreachable ones.
+func (c Cursor) checkResume(
+	partitions int, owners func(uint16) []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool,
+) verdict {
+	out := canResume
+	for p := range partitions {
+		out = max(out, c.checkPartition(uint16(p), owners(uint16(p)), histories, current))
+	}
+	return out
+}
+
+func (c Cursor) checkPartition(p uint16, owners []kv.NodeID, histories map[kv.NodeID]RemovalHistory, current func(kv.NodeID) bool) verdict {
+	younger, sure := 0, false
+	for _, o := range owners {
+		m, asked := histories[o]
+		since, reported := c.deliveredUpTo(o, p)
+		switch {
+		case !reported:
+			return canResume // the client has no keys of this partition, so it cannot have missed a delete
+		case !asked:
+			sure = sure || current(o)
+		case since < m.Floor:
+			younger++
+		case since < m.Forgot[p]:
+			return mustReset
+		default:
+			sure = true
+		}
+	}
+	switch {
+	case sure:
+		return canResume
+	case 2*younger > len(owners):
+		return mustReset
+	}
+	return undecided
+}
+
+// minLeaf returns the smallest leaf in next.
+func minLeaf(next map[kv.NodeID]Leaf) Leaf { return slices.Min(slices.Collect(maps.Values(next))) }

@@ -85,10 +85,13 @@ func (c *cluster) applyChanges(by uint64, names []string) {
 	synctest.Wait()
 }
 
-func (*cluster) Members() []kv.NodeID                { return []kv.NodeID{1, 2, 3} }
-func (*cluster) Partitions() int                     { return 1 }
+func (*cluster) Members() []kv.NodeID { return []kv.NodeID{1, 2, 3} }
+
+func (*cluster) Partitions() int { return 1 }
+
 func (c *cluster) Owners(string, uint16) []kv.NodeID { return c.Members() }
-func (*cluster) Partition(kv.Key) uint16             { return 0 }
+
+func (*cluster) Partition(kv.Key) uint16 { return 0 }
 
 func (c *cluster) changesAfter(since kv.Moment) (news []kv.News, until kv.Moment, changed <-chan struct{}) {
 	c.mu.Lock()

@@ -1,0 +1,51 @@
+package watch
+
+import (
+	"slices"
+	"strconv"
+	"testing"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+func newReport(name string, at kv.Moment, digest uint64) kv.News {
+	return kv.News{Key: kv.Key{Bucket: "b", Name: name}, At: at, Digest: digest, Clock: vclock.Clock{{Actor: 1, Counter: uint64(at)}}}
+}
+
+func TestGroupByKey(t *testing.T) {
+	item := newReport("set", 5, 50)
+	item.Key = item.Key.Of(kv.ItemSet, "milk")
+	receipt := newReport("n", 6, 60)
+	receipt.Key = receipt.Key.Of(kv.ItemReceipt, "1")
+	got := groupByKey([]kv.News{newReport("ann", 1, 10), newReport("bob", 2, 20), newReport("ann", 3, 30), newReport("x", 4, 40), item, receipt}, "")
+	names := make([]string, 0, len(got))
+	for _, c := range got {
+		names = append(names, c.key.Name)
+	}
+	if want := []string{"bob", "ann", "x", "set"}; !slices.Equal(names, want) {
+		t.Errorf("%v, want %v: each key once, in the order of its last change", names, want)
+	}
+	if ann := got[1]; len(ann.records) != 1 || ann.at != 3 || len(ann.digests) != 2 {
+		t.Errorf("%+v: it should have all that was reported", ann)
+	}
+}
+
+func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
+	const members = 100_000
+	all, reply := make([]kv.News, 0, members), []kv.News(nil)
+	for i := range members {
+		n := newReport("set", kv.Moment(1+i), uint64(1+i))
+		n.Key = n.Key.Of(kv.ItemSet, strconv.Itoa(i))
+		all, reply = append(all, n), AppendNews(reply, n)
+	}
+	if len(reply) > maxItemsPerChange+1 {
+		t.Errorf("the reply of a scan has %d records", len(reply))
+	}
+	for _, reported := range [][]kv.News{all, reply} {
+		c := groupByKey(reported, "")[0]
+		if len(c.records) > maxItemsPerChange || len(c.digests) > 0 || !c.truncated || c.at != members {
+			t.Errorf("%d records, %d digests, truncated: %v, last change at %d", len(c.records), len(c.digests), c.truncated, c.at)
+		}
+	}
+}

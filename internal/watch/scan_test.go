@@ -1,0 +1,49 @@
+package watch
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// In all cases there is one partition, with nodes 1 to 3 as its replicas.
+func TestCheckResume(t *testing.T) {
+	const floor, now = kv.Moment(100), kv.Moment(1000)
+	kept, forgot, younger := RemovalHistory{Floor: floor}, RemovalHistory{Floor: floor, Forgot: map[uint16]kv.Moment{0: 600}}, RemovalHistory{Floor: now}
+	at := func(all ...kv.Moment) (p Positions) {
+		for i, m := range all {
+			p = p.Merge(singlePosition(kv.NodeID(i+1), m))
+		}
+		return p
+	}
+	for _, tt := range []struct {
+		name      string
+		cursor    Cursor
+		histories map[kv.NodeID]RemovalHistory
+		current   []kv.NodeID
+		want      verdict
+	}{
+		{"nothing was told yet", Cursor{}, map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot}, nil, canResume},
+		{"all remember", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept, 2: kept, 3: kept}, nil, canResume},
+		{"a delete was forgotten", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, mustReset},
+		{"it had been told", Cursor{Heard: at(700, 500, 500)}, map[kv.NodeID]RemovalHistory{1: forgot, 2: kept, 3: kept}, nil, canResume},
+		{"one was emptied", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: kept, 3: kept}, nil, canResume},
+		{"one came new, and the others are followed", Cursor{Heard: at(0, 500, 500)}, map[kv.NodeID]RemovalHistory{1: kept}, []kv.NodeID{2, 3}, canResume},
+		{"all were emptied", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger, 2: younger, 3: younger}, nil, mustReset},
+		{"one was emptied, the others are away", Cursor{Heard: at(500, 500, 500)}, map[kv.NodeID]RemovalHistory{1: younger}, nil, undecided},
+		{
+			"cut off during the first list",
+			Cursor{Until: at(500, 500, 500), Next: merkle.Leaves / 2},
+			map[kv.NodeID]RemovalHistory{1: forgot, 2: forgot, 3: forgot},
+			nil, mustReset,
+		},
+	} {
+		owners := func(uint16) []kv.NodeID { return []kv.NodeID{1, 2, 3} }
+		got := tt.cursor.checkResume(1, owners, tt.histories, func(id kv.NodeID) bool { return slices.Contains(tt.current, id) })
+		if got != tt.want {
+			t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
+		}
+	}
+}
