@@ -16,119 +16,119 @@ import (
 
 // Configuration and statistics.
 type (
-	// Config is [fanout.Config].
+	// Config holds the settings and dependencies of a [Coordinator].
 	Config = fanout.Config
-	// Defaults is [fanout.Defaults].
+	// Defaults holds the options that apply where a request sets none.
 	Defaults = fanout.Defaults
-	// Stats is [fanout.Stats].
+	// Stats holds the counters of a [Coordinator].
 	Stats = fanout.Stats
 )
 
 // Replica counts.
 type (
-	// Count is [quorum.Count].
+	// Count is the r or w of a request: how many replicas must reply.
 	Count = quorum.Count
 )
 
 // Request options, writes, and the parts of items and listings that also travel between nodes.
 type (
-	// Options is [message.Options].
+	// Options holds the settings that every request may choose, such as n, r and w.
 	Options = message.Options
-	// Durability is [message.Durability].
+	// Durability selects whether replicas sync a write before they acknowledge it.
 	Durability = message.Durability
-	// Hedge is [message.Hedge].
+	// Hedge selects when a read contacts more replicas than it needs.
 	Hedge = message.Hedge
-	// Condition is [message.Condition].
+	// Condition is a precondition on the ETag or the existence of a key's value.
 	Condition = message.Condition
-	// Put is [message.Put].
+	// Put is a request to write or delete a value.
 	Put = message.Put
-	// PutDone is [message.PutDone].
+	// PutResult is the result of a successful [Put].
 	PutDone = message.PutDone
-	// Op is [message.Op].
+	// Op is one operation of a mutation.
 	Op = message.Op
-	// OpDone is [message.OpDone].
+	// OpDone is the result of an [Op].
 	OpDone = message.OpDone
-	// Item is [message.Item].
+	// Item identifies one element of a key's collection, such as a hash field.
 	Item = message.Item
-	// Premise is [message.Premise].
+	// Precondition restricts the kinds of data that a key may hold for a mutation to succeed.
 	Premise = message.Premise
-	// Range is [message.Range].
+	// Range selects items of one kind by name.
 	Range = message.Range
-	// Page is [message.Page].
+	// Page holds the records of the first items of a [Range].
 	Page = message.Page
-	// ItemCount is [message.ItemCount].
+	// ItemCount is a replica's count of a key's items of one kind.
 	ItemCount = message.ItemCount
-	// Presence is [message.Presence].
+	// Presence summarizes the data that a client can see under a key.
 	Presence = message.Presence
-	// Program is [message.Program].
+	// Procedure is a request to run code, such as a Redis script, atomically on a key.
 	Program = message.Program
-	// Seen is [message.Seen].
+	// ReadSet records the data that a procedure has read.
 	Seen = message.Seen
-	// Reading is [message.Reading].
+	// ItemRead holds the timestamp that an item had when a procedure read it.
 	Reading = message.Reading
 )
 
 // Reads and their results.
 type (
-	// Room is [read.Room].
+	// MemoryBudget reserves memory for the values that a read fetches.
 	Room = read.Room
-	// SharingRoom is [read.SharingRoom].
+	// SharingBudget is an alias for [read.SharingBudget].
 	SharingRoom = read.SharingRoom
-	// Get is [read.Get].
+	// Get is a request to read the values of a key.
 	Get = read.Get
-	// Got is [read.Got].
+	// GetResult is the result of a [Get].
 	Got = read.Got
-	// Value is [read.Value].
+	// Value is one sibling in the result of a [Get].
 	Value = read.Value
-	// Look is [read.Look].
+	// Query is a request to read a key's value and some of its items.
 	Look = read.Look
-	// Looked is [read.Looked].
+	// QueryResult is the result of a [Query].
 	Looked = read.Looked
-	// Shown is [read.Shown].
+	// Entry is a key's value, or one of its items, as a client sees it.
 	Shown = read.Shown
-	// Shelf is [read.Shelf].
+	// EntryPage holds the visible items of a [Range].
 	Shelf = read.Shelf
-	// Absence is [read.Absence].
+	// Absence is an alias for [read.Absence].
 	Absence = read.Absence
-	// ByScore is [read.ByScore].
+	// ScoreQuery is a request to read the members of a sorted set by score.
 	ByScore = read.ByScore
-	// Scored is [read.Scored].
+	// ScoredMember is a member of a sorted set with its score.
 	Scored = read.Scored
-	// Explanation is [read.Explanation].
+	// Explanation shows an operator the state of a key on each of its replicas.
 	Explanation = read.Explanation
-	// Holding is [read.Holding].
+	// ReplicaState is the state of a key on one node, as part of an [Explanation].
 	Holding = read.Holding
 )
 
 // Listings.
 type (
-	// List is [list.List].
+	// List is a request to list the keys of a bucket.
 	List = list.List
-	// Listed is [list.Listed].
+	// ListResult is one page of the result of a [List].
 	Listed = list.Listed
-	// ListedKey is [list.ListedKey].
+	// ListedKey is one key in a listing.
 	ListedKey = list.ListedKey
 )
 
 // Mutations of items.
 type (
-	// Edit is [write.Edit].
+	// Mutation is a request to change a key's value and items atomically.
 	Edit = write.Edit
-	// Edited is [write.Edited].
+	// MutationResult is the result of a successful [Mutation].
 	Edited = write.Edited
-	// Change is [write.Change].
+	// Change holds the operations on one key, in a transaction that changes several keys.
 	Change = write.Change
 )
 
-// Programs: procedures that run at a replica of their key.
+// Procedures: code, such as a Redis script, that runs on a replica of its key.
 type (
-	// Runner is [home.Runner].
+	// Runner interprets the bodies of procedures.
 	Runner = home.Runner
-	// Turn is [home.Turn].
+	// Txn gives a running procedure access to its key.
 	Turn = home.Turn
-	// Effect is [home.Effect].
+	// Effect is an alias for [home.Effect].
 	Effect = home.Effect
-	// Opened is [home.Opened].
+	// KeyState is the state of a key when a procedure first accesses it.
 	Opened = home.Opened
 )
 
@@ -172,16 +172,17 @@ var (
 	LocalQuorum = quorum.LocalQuorum
 )
 
-// ErrChanged says that a key has changed since a program read it, so the program must run again.
+// ErrChanged reports that a key has changed since a procedure read it, so the procedure must run again.
 var ErrChanged = message.ErrChanged
 
-// ShownOf returns the value that a record shows, ignoring what was stamped before over. See [read.ShownOf].
+// EntryOf returns the visible value of a record, ignoring versions that were written before the expiry cutoff
+// over. See [read.EntryOf].
 func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Shown, last kv.Version) {
 	return read.ShownOf(name, r, policy, over)
 }
 
-// VisibleValues returns the values that a read of r shows at now, and whether r holds a tombstone.
-// A counter is the first value, under a dot that r does not hold.
+// VisibleValues returns the values that a read of r returns at the time now, and whether r holds a tombstone.
+// A counter is returned as the first value, with a dot that r does not hold.
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	return read.Visible(policy, r, now)
 }

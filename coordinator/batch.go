@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Request is one look or edit of a batch, with its result.
+// Request is one query or mutation of a batch, with its result.
 type Request struct {
-	Changes bool // the request is Edit, not Look
+	Changes bool // the request is Mutation, not Query
 	Look    Look
 	Edit    Edit
 
@@ -25,28 +25,28 @@ type Request struct {
 	Edited Edited
 	Err    error
 
-	plan    quorum.Plan  // for a look
-	need    int          // how many replicas the batch reads for it; 0 if it runs unbatched
-	replies []read.Reply // from those replicas
+	plan    quorum.Plan  // the replicas of the key, for a query
+	need    int          // the number of replies that the query needs; 0 if it runs unbatched
+	replies []read.Reply // the usable replies to the query so far
 	room    [2]read.Reply
 	write   *home.Write
 }
 
-// batch is one call of [Coordinator.Batch].
+// batch holds the state of one call of [Coordinator.Batch].
 //
-// One goroutine sends all requests before it waits for the first. The transport can then carry the edits to each home
-// in one write, and the home's store commits them together. A request that fails, is late or needs a second round
-// continues in its own goroutine.
+// One goroutine sends all requests before it waits for the first. The transport can then carry the mutations
+// to each home (the replica that orders a key's writes) in one write, and the home's store commits them
+// together. A request that fails, is late or needs a second round continues in its own goroutine.
 type batch struct {
 	*Coordinator
 
 	ctx       context.Context //nolint:containedctx // of all requests
-	fetches   []*nodeFetch    // one for each node that the looks read
+	fetches   []*nodeFetch    // one for each node that the queries read from
 	unbatched sync.WaitGroup
 }
 
-// Batch runs up to 1024 new requests concurrently, with the same results as Look and Edit. The longest of their
-// timeouts applies to all.
+// Batch runs up to 1024 new requests concurrently, with the same results as Query and Mutate. The longest of
+// their timeouts applies to all.
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
@@ -83,6 +83,7 @@ func (b *batch) runUnbatched(r *Request) {
 	})
 }
 
+// beginMutation sends a mutation to the home of its key. It returns false if the mutation must run unbatched.
 func (b *batch) beginEdit(r *Request) bool {
 	if r.Edit.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
@@ -99,6 +100,8 @@ func (b *batch) beginEdit(r *Request) bool {
 	return true
 }
 
+// finishMutations collects the results of the batched mutations. A mutation that is late or needs more work
+// finishes in its own goroutine.
 func (b *batch) finishEdits(all []*Request) {
 	alarm, late := b.AcquireTimer(fanout.HomeDelay(b.ctx)), false
 	defer b.ReleaseTimer(alarm)
@@ -119,9 +122,9 @@ func (b *batch) answerEdit(r *Request) {
 	r.Edited, r.Err = b.finishEdit(b.ctx, r.Edit, editedOf(done), err)
 }
 
-// nodeFetch holds the looks of a batch that go to one node. They travel in one message, because with a message for each
-// key a pipelined GET costs 1.5 times as much. Each look reads exactly as many replicas as it needs, so there is no
-// tally: it either gets all their replies or runs unbatched.
+// nodeFetch holds the queries of a batch that go to one node. They travel in one message, because with a
+// message for each key a pipelined GET costs 1.5 times as much. Each query reads exactly as many replicas as
+// it needs, so there is no tally: it either gets all their replies or runs unbatched.
 type nodeFetch struct {
 	to       kv.NodeID
 	looks    []*Request
@@ -129,14 +132,14 @@ type nodeFetch struct {
 	ended    bool
 }
 
-// eachMore is about how long a node takes for each additional key. It is subtracted from a batch's latency before that
-// goes into the node's estimate.
+// latencyPerKey is about how long a node takes for each additional key in a fetch. It is subtracted from the
+// latency of a batch before that goes into the node's latency estimate.
 const eachMore = 20 * time.Microsecond
 
 func (f *nodeFetch) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
 
-// addLook adds a look to the fetches for its replicas. It returns false if the look must run unbatched. size is the
-// number of requests in the batch.
+// addQuery adds a query to the fetches for its replicas. It returns false if the query must run unbatched.
+// size is the number of requests in the batch.
 func (b *batch) addLook(r *Request, size int) bool {
 	l := r.Look
 	widths, err := b.PrepareLook(b.ctx, &l)
@@ -179,7 +182,7 @@ func (b *batch) fetchAll() {
 	calls, patience := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
-		if len(calls.Results) > 0 { // nearly always true; the others then need not send what this node holds
+		if len(calls.Results) > 0 { // the local reply is usually ready, so other replicas can omit identical records
 			calls.Open--
 			b.handleReplies(<-calls.Results, 0)
 		}
@@ -200,8 +203,8 @@ func (b *batch) fetchAll() {
 	b.awaitFetches(calls, begun, patience)
 }
 
-// awaitFetches collects the replies. If a node is late and the hedge budget allows it, the looks that wait for that
-// node run unbatched and read all replicas.
+// awaitFetches collects the replies. If a node is late and the hedge budget allows it, the queries that wait
+// for that node run unbatched and read all replicas.
 func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, patience time.Duration) {
 	timer := b.AcquireTimer(patience)
 	defer b.ReleaseTimer(timer)
@@ -260,7 +263,8 @@ func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies]
 	}
 }
 
-// answerLook sets the result of a look. It returns false if the look needs further reads, and must run unbatched.
+// completeQuery sets the result of a query. It returns false if the query needs further reads, and must run
+// unbatched.
 func (b *batch) answerLook(r *Request) bool {
 	if len(r.replies) < r.need {
 		return false

@@ -16,7 +16,7 @@ import (
 
 func numbered(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint("ann", i)} }
 
-// batcher is a [Coordinator], or [ForClients].
+// batcher is implemented by [Coordinator] and [Sampler].
 type batcher interface {
 	Batch(ctx context.Context, all []*Request)
 }
@@ -45,7 +45,7 @@ func lookAll(n batcher, looks ...Look) (got []Looked, errs []error) {
 	return got, errs
 }
 
-// addEach adds 1 to the numbers under several keys.
+// incrementEach increments the counters of the given number of keys in one batch.
 func addEach(n *node, keys int) ([]Edited, []error) {
 	edits := make([]Edit, keys)
 	for i := range edits {
@@ -62,7 +62,7 @@ func lookEach(n *node, keys int) ([]Looked, []error) {
 	return lookAll(n, looks...)
 }
 
-// Several keys cost one question to each node that is asked.
+// A batch of queries sends one fetch to each node that it reads from, not one for each key.
 func TestSeveralKeysAreAskedTogether(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const keys = 16
@@ -88,7 +88,7 @@ func TestSeveralKeysAreAskedTogether(t *testing.T) {
 	})
 }
 
-// within fails where something went wrong, or took longer than all at once would.
+// checkWithin fails the test if errs has an error, or if more than limit has passed since begun.
 func (w *world) within(most time.Duration, what string, errs []error, begun time.Time) {
 	w.t.Helper()
 	if err := errors.Join(errs...); err != nil || time.Since(begun) > most {
@@ -96,7 +96,7 @@ func (w *world) within(most time.Duration, what string, errs []error, begun time
 	}
 }
 
-// One slow node costs many keys no more than one.
+// One slow node delays a batch of many keys no more than it delays a single read.
 func TestSlowNodeAmongSeveralKeys(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const keys = 128
@@ -110,7 +110,7 @@ func TestSlowNodeAmongSeveralKeys(t *testing.T) {
 			w.within(50*time.Millisecond, "a look", errs, begun)
 			n.set(trouble{})
 			w.sleep(time.Minute)
-			for range 10 { // earns the next
+			for range 10 { // refill the hedge budget for the next round
 				lookEach(w.nodes[0], keys)
 			}
 		}
@@ -120,7 +120,7 @@ func TestSlowNodeAmongSeveralKeys(t *testing.T) {
 	})
 }
 
-// A node that was slow is tried again, also if all reads are of several keys.
+// A node that was slow is probed again, even if all reads are batched.
 func TestSeveralKeysProbe(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		slow := w.nodes[1]
@@ -137,7 +137,7 @@ func TestSeveralKeysProbe(t *testing.T) {
 	})
 }
 
-// Where the store of a node is stuck, other owners take the edits, all at once.
+// If a node's store is stuck, the mutations of a batch move to other replicas concurrently.
 func TestSeveralEditsBesideAStuckStore(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.nodes[0].set(trouble{queue: time.Minute})
@@ -147,7 +147,7 @@ func TestSeveralEditsBesideAStuckStore(t *testing.T) {
 	})
 }
 
-// Keys that have an end lose it with what is removed, all at once.
+// A batch that removes the last item of many keys clears their expiries concurrently.
 func TestSeveralKeysLoseTheirEnds(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const keys = 64
@@ -167,7 +167,7 @@ func TestSeveralKeysLoseTheirEnds(t *testing.T) {
 	})
 }
 
-// A node that was taken down gives no dots.
+// A node that is marked as down does not coordinate the mutations of a batch itself.
 func TestSeveralEditsAtANodeTakenDown(t *testing.T) {
 	lives(t, 4, func(w *world) {
 		w.takeDown(w.nodes[0])
@@ -178,7 +178,7 @@ func TestSeveralEditsAtANodeTakenDown(t *testing.T) {
 	})
 }
 
-// A refusal concerns its own key alone, and says what it would say of the key alone.
+// If one mutation of a batch is refused, it gets the same error as without the batch, and the others succeed.
 func TestOneOfSeveralIsRefused(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: numbered(1), Ops: []Op{set(item("tea"), "")}})
@@ -194,8 +194,8 @@ func TestOneOfSeveralIsRefused(t *testing.T) {
 	})
 }
 
-// In any weather each increment of a batch is told truly: one that was acknowledged counts
-// once, one that was not applied never, and in doubt it counts once or not at all.
+// Under random faults, the outcome of each increment in a batch is accurate. An acknowledged increment counts
+// once, one reported as not applied never counts, and one with an unknown outcome counts at most once.
 func TestSeveralEditsInAnyWeather(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		const keys, batches = 4, 3
@@ -256,7 +256,7 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 	})
 }
 
-// A silent home costs a batch as much time as it costs one edit.
+// An unresponsive home delays a batch no more than it delays a single mutation.
 func TestSeveralEditsBesideASilentHome(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -273,7 +273,8 @@ func TestSeveralEditsBesideASilentHome(t *testing.T) {
 	})
 }
 
-// Where the store of a home is stuck, the next owners take the edits that came from other nodes.
+// If the store of a home is stuck, the next replicas take over the mutations that other nodes forwarded to
+// it.
 func TestUnattendedEditsBesideAStuckStore(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true

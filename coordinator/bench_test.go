@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// bare is a cluster that answers at once, to see what a coordinator costs: one
-// record a node, all of it in step.
+// stubCluster is a cluster that replies immediately and holds a single record on which all nodes agree. The
+// benchmarks use it to measure the cost of the coordinator itself.
 type bare struct {
 	view   ring.View
 	mu     sync.Mutex

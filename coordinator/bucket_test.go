@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// made has all nodes know that the bucket of the tests was made so.
+// createBucket applies the changes to the test bucket, and makes the result known to all nodes.
 func (w *world) made(changes ...bucket.Change) {
 	w.t.Helper()
 	var table bucket.Table
@@ -31,8 +31,8 @@ func (w *world) made(changes ...bucket.Change) {
 
 func put(value string) Put { return Put{Key: key, Value: []byte(value)} }
 
-// A request goes by its bucket where it chooses nothing, and by the cluster where that
-// does not either.
+// A request takes the options that it does not set from its bucket, and otherwise from the cluster's
+// defaults.
 func TestRequestsGoByTheirBucket(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.made(bucket.Change{Properties: bucket.Properties{N: 5, W: "all", TTL: time.Minute, MaxValue: 4, MaxSiblings: 2}})
@@ -69,7 +69,7 @@ func TestLatestAloneIsShown(t *testing.T) {
 		}
 		a.reads("tea")
 
-		// Two that cannot hear of each other: both stay, the later one is shown.
+		// Two nodes write during a partition. Both values are kept, and reads return the later one.
 		cut := trouble{refused: true}
 		w.nodes[2].set(cut)
 		b.set(cut)
@@ -85,7 +85,7 @@ func TestLatestAloneIsShown(t *testing.T) {
 			t.Errorf("a reader has seen all that is hidden: %+v", got.Token)
 		}
 		w.sleep(time.Minute)
-		a.reads() // what it hid does not come back when it ends
+		a.reads() // the older value does not reappear when the later one expires
 		a.put(put("milk"))
 		b.put(Put{Key: key, Tombstone: true})
 		if got := a.reads(); !got.Deleted {
@@ -94,7 +94,7 @@ func TestLatestAloneIsShown(t *testing.T) {
 	})
 }
 
-// Where a client says what it has seen, no more than that is deleted.
+// In a last-write-wins bucket, a delete with a context removes only the values that the context covers.
 func TestLatestIsDeletedWhenSeen(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.made(bucket.Change{Policy: bucket.LWW})
@@ -108,8 +108,8 @@ func TestLatestIsDeletedWhenSeen(t *testing.T) {
 	})
 }
 
-// After n was raised, a read meets what was written before, and after. It does not ask
-// those for the record that were never to have it.
+// After a bucket's n is raised, a read returns writes from before and after the change. It does not report
+// the additional replicas as stale for a record that was written with the old n.
 func TestReadsAfterANewN(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -144,12 +144,12 @@ func TestReadsAfterANewN(t *testing.T) {
 	})
 }
 
-// A write reaches a quorum for the n before, too: who has not heard of the new one reads by
-// that, and would miss what only others took.
+// After a bucket's n changes, a write must also reach a quorum for the old n. A node that does not know the
+// new n yet reads by the old one, and would otherwise miss the write.
 func TestWritesAfterANewN(t *testing.T) {
 	for _, c := range []struct {
 		before, since int
-		first, end    int // of the owners that are away
+		first, end    int // the replicas in [first, end) are unreachable
 	}{{3, 5, 0, 2}, {5, 3, 2, 5}} {
 		lives(t, 5, func(w *world) {
 			w.made(bucket.Change{Properties: bucket.Properties{N: c.before}}, bucket.Change{Properties: bucket.Properties{N: c.since}})

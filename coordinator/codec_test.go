@@ -1,4 +1,4 @@
 package coordinator
 
-// encodable is what travels between nodes.
+// encodable is a message that can be sent between nodes.
 type encodable interface{ Append(dst []byte) []byte }

@@ -31,7 +31,7 @@ func TestIfAbsent(t *testing.T) {
 		id := w.writeID()
 		w.nodes[0].put(withWriteID(withCondition(text("a"), absent), id))
 		w.told(w.nodes[1].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied, "If-None-Match")
-		// The same attempt again is no second write, and succeeds.
+		// A retry with the same write id is not a second write, so it succeeds.
 		again := w.nodes[2].put(withWriteID(withCondition(text("a"), absent), id))
 		if again.WriteID != id {
 			t.Errorf("answered id %v", again.WriteID)
@@ -61,7 +61,7 @@ func TestIfMatch(t *testing.T) {
 	})
 }
 
-// A condition that names no value proves that the writer saw none.
+// If-Match: * identifies no value, so the write replaces only the values that its context covers.
 func TestIfMatchAnyReplacesOnlyWhatWasSeen(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.nodes[0].put(text("a"))
@@ -72,7 +72,7 @@ func TestIfMatchAnyReplacesOnlyWhatWasSeen(t *testing.T) {
 	})
 }
 
-// A delete on such a condition would leave the value where it is.
+// A delete with If-Match: * and no context is refused, because it would remove nothing.
 func TestDeleteIfMatchAny(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		done := w.nodes[0].put(text("a"))
@@ -85,7 +85,7 @@ func TestDeleteIfMatchAny(t *testing.T) {
 	})
 }
 
-// A condition that no value can meet is still one after it was handed on.
+// An empty If-Match list, which no value can match, still fails after the write is forwarded to another node.
 func TestConditionWithoutTags(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.nodes[0].put(text("a"))
@@ -96,8 +96,8 @@ func TestConditionWithoutTags(t *testing.T) {
 	})
 }
 
-// Without all owners nobody can say whether an earlier attempt under the same
-// id was applied.
+// If a replica is unavailable, a failed condition has an unknown outcome, because that replica may hold an
+// earlier attempt with the same write id.
 func TestConditionOfARepeatedAttempt(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -113,7 +113,7 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 			begun := time.Now()
 			w.told(owners[1].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
 			w.told(owners[4].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
-			// One whose id was made here for this very attempt had no other before.
+			// If the coordinator generated the write id, there can be no earlier attempt.
 			w.told(owners[4].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied)
 			if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 				t.Errorf("%+v: took %v", f, took)
@@ -135,8 +135,8 @@ func TestConditionNeedsAQuorum(t *testing.T) {
 	})
 }
 
-// What the quorum holds and the coordinating replica does not comes into its
-// record with the write, external values included.
+// A conditional write copies the siblings that the read quorum holds into the coordinating replica, including
+// their external values.
 func TestConditionBringsValuesAlong(t *testing.T) {
 	for _, f := range []trouble{{}, {badValue: true}, {noValue: true}} {
 		lives(t, 3, func(w *world) {
@@ -159,7 +159,7 @@ func TestConditionBringsValuesAlong(t *testing.T) {
 	}
 }
 
-// No write is applied whose siblings nobody can deliver.
+// A conditional write is not applied if no replica can deliver the external values of its siblings.
 func TestConditionWithoutValues(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -176,8 +176,7 @@ func TestConditionWithoutValues(t *testing.T) {
 	})
 }
 
-// A repeated attempt answers with what the first was given, and its context
-// covers no value but its own.
+// A retry returns the dot of the first attempt, and its context covers only its own value.
 func TestRepeatedAttempt(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		id := w.writeID()
@@ -229,8 +228,8 @@ func TestWriteIDOutsideTheWindow(t *testing.T) {
 	})
 }
 
-// An id that the record no longer remembers, for more came after it, cannot be
-// told from a new one either, and what it wrote must not come back.
+// A record forgets a write id once enough later ids have arrived. A retry with that id is then refused,
+// because it cannot be distinguished from a new write and would bring the old value back.
 func TestWriteIDForgotten(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -246,16 +245,16 @@ func TestWriteIDForgotten(t *testing.T) {
 		if got := owners[1].read(Get{}); len(got.Values) != 1 || slices.Contains(texts(got), "first") {
 			t.Errorf("values %q", texts(got))
 		}
-		// A node whose clock is behind makes ids that the record has passed. They
-		// are new, so the write is taken.
+		// A node whose clock is behind generates ids older than the ones that the record has forgotten. The
+		// node knows that they are new, so the write is accepted.
 		w.skew = -time.Minute
 		owners[4].put(Put{Key: key, Value: []byte("late clock"), Token: token})
 		owners[1].reads("late clock")
 	})
 }
 
-// A client that reads its write after all, and repeats it with the context of
-// that read, has seen its own first attempt: the second must not replace it.
+// A client reads its own write, and then retries it with the context of that read. The retry must not replace
+// the first attempt, although the context covers it.
 func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		lives(t, 3, func(w *world) {
@@ -276,7 +275,7 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
-				return // nobody can know of the first, and the write goes on
+				return // the first attempt is unreachable, so it suffices that the retry succeeded
 			}
 			w.nodes[0].reads("v")
 			w.nodes[1].reads("v")
@@ -284,8 +283,7 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 	}
 }
 
-// An attempt that arrives when all is over must not overwrite what has replaced
-// the write since.
+// A delayed attempt at an overwrite must not replace a value that has since replaced that write.
 func TestLateAttemptToOverwrite(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -309,7 +307,7 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 		}
 		w.nodes[1].reads("after")
 
-		// One whose sender has given up is not begun.
+		// An attempt whose context is already canceled is not started.
 		cancel()
 		late.Put.WriteID = w.writeID()
 		_, err = owners[0].Forwarded(ctx, late)

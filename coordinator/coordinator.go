@@ -12,14 +12,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Coordinator carries out the requests of clients on the replicas of their keys. It is safe for concurrent use.
+// Coordinator executes the requests of clients on the replicas of their keys. It is safe for concurrent use.
 type Coordinator struct {
 	*home.Sequencer
 
 	lister list.Lister
 }
 
-// New returns a coordinator, which the caller must close. runner runs programs; if it is nil, they are refused.
+// New returns a coordinator, which the caller must close. runner runs procedures; if it is nil, they are
+// refused.
 func New(cfg Config, runner Runner) *Coordinator {
 	s := home.NewSequencer(fanout.NewPool(cfg), runner)
 	return &Coordinator{Sequencer: s, lister: list.Lister{Reader: s.Reader}}

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What owners agree on is counted without reading, and what they do not is read.
+// Count is correct both when the replicas agree, and when they differ so that the items must be read.
 func TestCountOfItems(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		ctx := context.Background()
@@ -27,7 +27,7 @@ func TestCountOfItems(t *testing.T) {
 		}
 		mustEdit(t, w.nodes[0], remove(item("1")))
 		mustEdit(t, w.nodes[0], set(Item{Kind: kv.ItemHash, Name: "f"}, "x"))
-		w.sleep(time.Second) // until all owners have it
+		w.sleep(time.Second) // let the writes reach all replicas
 		count(4)
 		for _, away := range w.nodes {
 			away.set(trouble{refused: true})
@@ -45,7 +45,7 @@ func TestCountOfItems(t *testing.T) {
 	})
 }
 
-// After an end only what came later is counted.
+// After a key has expired, Count includes only the items that were added later.
 func TestCountAfterAnEnd(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		ctx := context.Background()

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// showsAll checks the values that a read through a node shows.
+// checkValues reads the cart through n, and checks that it has the wanted values in order.
 func showsAll(t *testing.T, n *node, when string, want ...string) Got {
 	t.Helper()
 	got, err := n.Get(context.Background(), Get{Key: cart})
@@ -36,13 +36,13 @@ func mustPut(t *testing.T, n *node, p Put) PutDone {
 	return done
 }
 
-// Where siblings stay, a value whose author has not seen the counter stands beside it, until a
-// write that has seen both.
+// In a bucket that keeps siblings, a value that was written without seeing the counter becomes its sibling,
+// until a write replaces both.
 func TestValueBesideACounter(t *testing.T) {
 	for _, text := range []string{"80", "hello"} {
 		lives(t, 3, func(w *world) {
 			mustEdit(t, w.nodes[0], add(Item{}, 50))
-			w.sleep(time.Second) // all owners have it
+			w.sleep(time.Second) // let the write reach all replicas
 			if done := mustPut(t, w.nodes[1], Put{Value: []byte(text)}); done.Siblings != 2 {
 				t.Errorf("a write beside a counter tells of %d values", done.Siblings)
 			}
@@ -61,7 +61,7 @@ func TestValueBesideACounter(t *testing.T) {
 	}
 }
 
-// An increment hides no value but the one that it adds to.
+// An increment replaces only the value that it adds to, and keeps the other siblings.
 func TestIncrementAmongSiblings(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		mustPut(t, w.nodes[0], Put{Value: []byte("hello")})
@@ -72,7 +72,7 @@ func TestIncrementAmongSiblings(t *testing.T) {
 	})
 }
 
-// The end of a value beside a counter is not that of the counter.
+// When a sibling of a counter expires, the counter stays.
 func TestValueThatEndsBesideACounter(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		mustEdit(t, w.nodes[0], add(Item{}, 50))
@@ -87,7 +87,8 @@ func TestValueThatEndsBesideACounter(t *testing.T) {
 	})
 }
 
-// Totals that were written by the previous release name no root.
+// Counters still work if their totals were written by an older release, which did not record the value that a
+// counter started from.
 func TestCounterOfThePreviousRelease(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].NewActor}

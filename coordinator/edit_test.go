@@ -18,7 +18,7 @@ var cart = kv.Key{Bucket: "cart", Name: "ann"}
 
 func item(name string) Item { return Item{Kind: kv.ItemSet, Name: name} }
 
-// spreadOf is up to 20 ms.
+// jitter maps x to a delay of less than 20 ms.
 func spreadOf(x uint64) time.Duration { return time.Duration(x%20) * time.Millisecond }
 
 func set(item Item, value string) Op { return Op{Verb: VerbSet, Item: item, Value: []byte(value)} }
@@ -36,7 +36,7 @@ func mustEdit(t *testing.T, n *node, ops ...Op) Edited {
 	return done
 }
 
-// shownBy is what a look at a node shows of the set, the hash and the value.
+// visibleData reads the cart through n, and returns its set members, hash fields and value as text.
 func shownBy(t *testing.T, n *node) string {
 	t.Helper()
 	got, err := n.Look(context.Background(), Look{
@@ -76,12 +76,12 @@ func TestItemsAreAddedAndRemoved(t *testing.T) {
 	})
 }
 
-// An edit that changes nothing sends no copies, and ends with the local commit.
+// A mutation that changes nothing is not replicated, and returns after the local commit.
 func TestChangingNothing(t *testing.T) {
 	const disk = 5 * time.Millisecond
 	lives(t, 3, func(w *world) {
 		mustEdit(t, w.nodes[0], set(item("milk"), ""))
-		w.sleep(time.Second) // all owners have it
+		w.sleep(time.Second) // let the write reach all replicas
 		for _, n := range w.nodes {
 			n.set(trouble{disk: disk})
 		}
@@ -114,7 +114,8 @@ func TestChangingNothing(t *testing.T) {
 	})
 }
 
-// The commit may have held the removal that an answer of "not there" rests on.
+// A mutation that changes nothing still fails if the local commit fails. That commit may have contained the
+// removal because of which the item appeared absent.
 func TestChangingNothingOnABrokenDisk(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		for _, n := range w.nodes {
@@ -126,12 +127,12 @@ func TestChangingNothingOnABrokenDisk(t *testing.T) {
 	})
 }
 
-// What one client removes and another adds at once: both have their way.
+// If one client removes a member while another adds it concurrently, the addition survives.
 func TestOnlyWhatWasSeenIsRemoved(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		mustEdit(t, w.nodes[0], set(item("milk"), ""))
 		seen := w.nodes[2].holds(item("milk").Of(cart))
-		w.nodes[2].set(trouble{silent: true}) // it hears neither of the removal nor of another addition
+		w.nodes[2].set(trouble{silent: true}) // this node misses the removal, and then gets a concurrent addition
 		mustEdit(t, w.nodes[0], remove(item("milk")))
 		w.nodes[2].set(trouble{})
 		slot := w.nodes[2].slot(item("milk").Of(cart), 0)
@@ -146,7 +147,8 @@ func TestOnlyWhatWasSeenIsRemoved(t *testing.T) {
 	})
 }
 
-// One owner alone took the first attempt: the next one must not succeed by what it finds there.
+// If only one replica stored the first attempt at a mutation, a retry must not succeed merely because it
+// finds that attempt there.
 func TestRepeatedEditNeedsAQuorum(t *testing.T) {
 	for what, op := range map[string]Op{
 		"set": set(item("tea"), ""), "add": add(Item{}, 5), "remove": remove(item("milk")), "expire": {Verb: VerbExpire, Ends: math.MaxInt64},
@@ -178,7 +180,7 @@ func TestIncrementsUnderOneIDCountOnce(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		id := kv.NewWriteID(w.now(), w.draw)
 		e := Edit{Key: cart, Ops: []Op{add(Item{}, 5)}, WriteID: id}
-		for _, n := range w.nodes { // each owner takes an attempt
+		for _, n := range w.nodes { // every replica coordinates an attempt
 			for range 2 {
 				done, err := n.Edit(context.Background(), e)
 				if err != nil || done.Ops[0].Number.Whole != 5 {
@@ -206,7 +208,7 @@ func TestAddingToWhatIsNoNumber(t *testing.T) {
 	})
 }
 
-// Of several exclusive writes at once one succeeds, and hardly ever none.
+// At most one of several concurrent exclusive writes succeeds, and in most runs exactly one does.
 func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	const worlds = 150
 	holders := 0
@@ -242,7 +244,8 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	}
 }
 
-// A second attempt under one write id, as a node sends it when an owner is slow, gives no second client the lock.
+// A second attempt with the same write id, which a node sends when a replica is slow, never lets a second
+// client get the lock.
 func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 	for seed := range uint64(300) {
 		livesOn(t, 3, seed, func(w *world) {
@@ -277,7 +280,8 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 	}
 }
 
-// A retry gets the lock that its first attempt has taken, but none that is gone.
+// A retry succeeds if its first attempt still holds the lock, but not after the lock has passed to another
+// client.
 func TestExclusiveWriteIsRetried(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		lock := Op{Verb: VerbSet, Value: []byte("ann"), Exclusive: true}
@@ -296,7 +300,7 @@ func TestExclusiveWriteIsRetried(t *testing.T) {
 	})
 }
 
-// Who is alone gets the lock again and again, also from a node whose disk is the slowest.
+// A single client can take and release a lock repeatedly, even through the node with the slowest disk.
 func TestExclusiveWriteAheadOfItsCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.nodes[0].set(trouble{disk: 20 * time.Millisecond})
@@ -317,7 +321,8 @@ func TestExclusiveWriteNeedsAQuorum(t *testing.T) {
 	})
 }
 
-// A page ends where the first owner's list was cut short.
+// Paging through a range returns every item, even if the replicas hold different subsets and truncate their
+// pages at different names.
 func TestRangesAreWhole(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		var want []string
@@ -331,7 +336,7 @@ func TestRangesAreWhole(t *testing.T) {
 			want = append(want, name)
 		}
 		w.sleep(time.Second)
-		for i, n := range w.nodes { // each has lost some, and has others than its peers
+		for i, n := range w.nodes { // each replica loses a different subset of the items
 			for j := i; j < 300; j += 7 {
 				delete(n.slots, n.slot(item(fmt.Sprintf("%03d", j)).Of(cart), 0))
 			}

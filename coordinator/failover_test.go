@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// termsBegun returns how often a node has become a home.
+// termsBegun returns how many times any node has become a home, the replica that orders a key's writes.
 func (w *world) termsBegun() (n uint64) {
 	for _, node := range w.nodes {
 		n += node.Stats().Homes
@@ -23,7 +23,7 @@ func (w *world) termsBegun() (n uint64) {
 	return n
 }
 
-// incrementField sends an increment of a hash field, which goes through the group's log.
+// incrementField increments a hash field. At a home, such a write goes through the group's log record.
 func incrementField(n *node) error {
 	add := Op{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}
 	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{add}})
@@ -40,7 +40,8 @@ func runProgram(n *node) error {
 	return err
 }
 
-// All nodes are overloaded: messages wait for 100 ms, and updates for 500 ms in the queue of each store.
+// A home is not replaced merely because it is busy. All nodes are overloaded here: messages wait for 100 ms,
+// and updates for 500 ms in the queue of each store.
 func TestBusyHomeIsKept(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -71,7 +72,8 @@ func TestBusyHomeIsKept(t *testing.T) {
 	})
 }
 
-// A home that refuses requests for lack of room keeps its place. They succeed if it recovers soon, and otherwise fail as overloaded.
+// A home that refuses requests because it is overloaded is not replaced. The requests succeed if it recovers
+// soon, and otherwise fail as overloaded.
 func TestOverloadedHomeIsKept(t *testing.T) {
 	full := &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "the queue is full"}
 	for sender := range 3 {
@@ -111,7 +113,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 	}
 }
 
-// checkFailover makes the home fail under load, and lets that last for longer than a node is shunned.
+// checkFailover makes the home fail under load, and checks the latency of all requests. The fault lasts
+// longer than senders avoid a failed node, so they try the old home again.
 func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
 	w.homed, w.programs = true, programsOfTest
 	senders := w.owners(cart)
@@ -140,7 +143,7 @@ func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
 	clients.Wait()
 }
 
-// Requests that time out before the home is given up still add up to a failover.
+// A stopped home is replaced even if every single request times out before the failover delay.
 func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -156,7 +159,8 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 	})
 }
 
-// A home replies to probes, but a request hangs there. It is kept as long as it serves other requests.
+// A home replies to probes, but one request hangs there. The home is replaced only after it stops serving
+// other requests too.
 func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -187,7 +191,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	})
 }
 
-// A new home needs longer to copy a collection than any request waits.
+// A new home finishes copying a large collection even if that takes longer than the timeout of any request.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true

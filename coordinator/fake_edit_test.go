@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// This file is the node of a test world as far as it holds items.
+// This file implements items, leases and procedures for the nodes of the in-memory test cluster.
 
 func (n *node) keep(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 	n.slots[slot] = r
@@ -20,7 +20,7 @@ func (n *node) keep(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 	}
 }
 
-// found answers what stands under a key.
+// queryItems executes an item query on the node's records. The caller must hold n.mu.
 func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
 	n.Clock.Hear(u.Clock)
 	f := &message.Found{Clock: n.Clock.Now()}
@@ -89,7 +89,7 @@ func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
 	return f
 }
 
-// places lists a sorted set by scores.
+// queryScores lists the members of a sorted set by score, or counts them if the limit is 0.
 func (n *node) places(own kv.Slot, q *kv.Scores) (list []kv.Place, more bool, within uint64) {
 	for slot, r := range n.slots {
 		k := slot.Key
@@ -122,7 +122,7 @@ func (n *node) sum(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 	return sum
 }
 
-// storeTogether merges what comes with the first record of a request.
+// storeAtomically merges all records of a store request, and checks its exclusive values for siblings.
 func (n *node) storeTogether(req message.StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()

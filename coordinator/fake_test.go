@@ -22,26 +22,26 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The world of this file is a whole cluster in memory: a coordinator and a
-// replica on every node, and between them a network that encodes all messages
-// and has the faults that a test asks for. It runs in virtual time.
+// world is a whole cluster in memory. Every node has a coordinator and a replica. The network between them
+// encodes all messages, and injects the faults that a test sets. The cluster runs in virtual time.
 type world struct {
 	t        *testing.T
 	nodes    []*node
-	flight   sync.WaitGroup // requests on their way, also those that nobody waits for
+	flight   sync.WaitGroup // requests in flight, including those that their sender has abandoned
 	witness  *witness
 	program  func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
-	homed    bool   // all buckets have homes
+	homed    bool   // all buckets are linearizable (have homes)
 	switched kv.HLC // when the bucket was last changed
 
-	programs func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) // nil: program does one at a time
+	// runs a batch of procedures; if nil, procedure runs them one at a time
+	programs func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error)
 
 	mu     sync.Mutex
 	random *rand.Rand
-	skew   time.Duration // of every clock that the world hands out
+	skew   time.Duration // added to the wall clock of every node
 }
 
-// node is one of its nodes.
+// node is one node of the test cluster.
 type node struct {
 	*Coordinator
 	world *world
@@ -51,19 +51,19 @@ type node struct {
 	view    ring.View
 	session uint64
 	slots   map[kv.Slot]kv.Record
-	shown   map[kv.Slot][]uncommitted // by edits under way, the oldest first
+	shown   map[kv.Slot][]uncommitted // the writes that await their commit, oldest first
 	edits   int
 	blobs   map[blobAt][]byte
-	reap    map[uint16]uint64 // reap numbers, by partition
-	home    map[uint16]uint64 // numbers of homes
+	reap    map[uint16]uint64 // the round of tombstone garbage collection, by partition
+	home    map[uint16]uint64 // the latest known epoch of a home, by partition
 	granted message.Leases
 	fault   trouble
 	faulty  time.Time      // when fault was set
-	got     map[string]int // messages that arrived, by kind
-	told    []string       // of replicas that are behind
+	got     map[string]int // the number of received messages, by kind
+	told    []string       // the coordinator's reports of stale replicas
 }
 
-// uncommitted is what reads see until an edit is committed.
+// uncommitted holds the record that local reads return until a write is committed.
 type uncommitted struct {
 	edit   int
 	before kv.Record
@@ -74,34 +74,34 @@ type blobAt struct {
 	dot  vclock.Dot
 }
 
-// trouble is what is wrong with a node. The zero trouble is health.
+// nodeFault describes the faults that are injected into a node. The zero value is a healthy node.
 type trouble struct {
-	refused    bool          // nobody listens there
-	silent     bool          // what is sent there vanishes
-	unknown    bool          // as silent, and no connection stands
-	slow       time.Duration // every request waits so long before it is served
-	slowValue  time.Duration // the same for external values alone
-	loseReply  bool          // requests are served, and the connection is lost
-	recovering bool          // not in good standing
-	suspected  bool          // gossip believes that it is dead
-	unlearning bool          // it cannot make a view durable
+	refused    bool          // connections to the node are refused
+	silent     bool          // messages to the node are dropped
+	unknown    bool          // like silent, and no connection to the node is established
+	slow       time.Duration // delay before each request is served
+	slowValue  time.Duration // delay before each request for an external value is served
+	loseReply  bool          // requests are served, but the connection breaks before the reply
+	recovering bool          // the node is not in sync
+	suspected  bool          // gossip reports the node as dead
+	unlearning bool          // the node fails to store a new view
 
-	queue  time.Duration // before the store gets to an update
-	disk   time.Duration // before a commit is done
-	hangs  bool          // the store completes nothing during these delays; otherwise it is busy with other updates
-	commit error         // of every commit
-	door   error         // with which the store refuses updates
+	queue  time.Duration // delay before the store starts an update
+	disk   time.Duration // duration of each commit
+	hangs  bool          // the store completes nothing during queue and disk; otherwise it is only busy
+	commit error         // returned by every commit
+	door   error         // returned by the store instead of accepting an update
 
-	badValue bool // external values are delivered damaged
-	noValue  bool // external values are gone
+	badValue bool // external values are delivered corrupted
+	noValue  bool // external values are missing
 }
 
 var errConnRefused = errors.New("connection refused")
 
 var errConnLost = errors.New("connection lost")
 
-// lives runs fn on a cluster of so many nodes in a bubble of virtual time, and
-// then checks that closing it leaves nothing behind.
+// runWorld runs fn on a new cluster of size nodes in virtual time. It then closes the cluster, and checks
+// that no goroutine is left.
 func lives(t *testing.T, size int, fn func(w *world)) {
 	t.Helper()
 	livesOn(t, size, 1, fn)
@@ -138,7 +138,8 @@ func (w *world) Run(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, er
 	return oneByOne(w.program)(ctx, t, bodies)
 }
 
-// oneByOne does only the first of several programs.
+// oneByOne adapts a single procedure to the interface for batches. Each call runs only the first body of the
+// batch.
 func oneByOne(program func(context.Context, *Turn, []byte) ([]byte, error)) func(context.Context, *Turn, [][]byte) ([][]byte, error) {
 	return func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) {
 		answer, err := program(ctx, t, bodies[0])
@@ -146,7 +147,7 @@ func oneByOne(program func(context.Context, *Turn, []byte) ([]byte, error)) func
 	}
 }
 
-// add starts a node.
+// addNode starts a node with the given view, and adds it to the cluster.
 func (w *world) add(id kv.NodeID, view ring.View) *node {
 	n := &node{
 		world: w, id: id, view: view, session: w.draw(),
@@ -168,7 +169,7 @@ func (w *world) add(id kv.NodeID, view ring.View) *node {
 	return n
 }
 
-// close ends all nodes, and fails if one takes its time over it.
+// close closes all nodes, and fails the test if that takes any virtual time.
 func (w *world) close() {
 	w.t.Helper()
 	begun := time.Now()
@@ -207,8 +208,8 @@ func (w *world) node(id kv.NodeID) *node {
 	return w.nodes[i]
 }
 
-// owners are the nodes on the key's preference list in the view of the first
-// node: the owners for any n, then those that can stand in.
+// owners returns the key's preference list in the first node's view: first the replicas, then the fallback
+// nodes.
 func (w *world) owners(key kv.Key) []*node {
 	l := w.nodes[0].View().Active()[0]
 	ids := l.Owners(l.Partition(key.Hash()))
@@ -219,7 +220,7 @@ func (w *world) owners(key kv.Key) []*node {
 	return list
 }
 
-// messages is how many messages of a kind have arrived at all nodes.
+// countMessages returns how many messages of a kind all nodes together have received.
 func (w *world) messages(kind string) int {
 	total := 0
 	for _, n := range w.nodes {
@@ -234,7 +235,7 @@ func (n *node) received(kind string) int {
 	return n.got[kind]
 }
 
-// set changes what is wrong with the node.
+// setFault replaces the node's injected faults with f.
 func (n *node) set(f trouble) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -248,7 +249,7 @@ func (n *node) faults() trouble {
 	return n.fault
 }
 
-// restart ends one session of the node's store and begins another.
+// restart starts a new session of the node's store, as a restart of the process would.
 func (n *node) restart() {
 	session := n.world.draw()
 	n.mu.Lock()
@@ -263,7 +264,8 @@ func (n *node) slot(key kv.Key, target kv.NodeID) kv.Slot {
 	return kv.Slot{Target: target, Partition: uint16(l.Partition(key.Hash())), Key: key}
 }
 
-// holds is the node's own record of the key; hint is what it keeps for target.
+// record returns the node's own record of the key. fallbackRecord returns the record that it keeps for the
+// replica target.
 func (n *node) holds(key kv.Key) kv.Record { return n.hint(key, 0) }
 
 func (n *node) hint(key kv.Key, target kv.NodeID) kv.Record {
@@ -273,8 +275,8 @@ func (n *node) hint(key kv.Key, target kv.NodeID) kv.Record {
 	return n.slots[slot]
 }
 
-// What follows is the node as its coordinator knows it: the cluster, its own
-// store, and the way to the others.
+// The methods below implement the interfaces that the coordinator depends on: message.Cluster, message.Local,
+// message.Repairs and message.Replicas.
 
 func (n *node) View() ring.View {
 	n.mu.Lock()
@@ -347,7 +349,8 @@ func (n *node) Assign(req message.AssignRequest) error {
 	return nil
 }
 
-// commit has reads see what an edit made, and all before it: a disk keeps the order.
+// commit makes the write with the given sequence number visible to reads. It includes all earlier writes,
+// because a disk commits in order.
 func (n *node) commit(edit int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -411,7 +414,7 @@ func (n *node) Raise(_ context.Context, partition uint16, to uint64) error {
 	return nil
 }
 
-// Kinds is asked within decide, under the lock.
+// Kinds implements [message.Local]. It is called from decide, which already holds n.mu.
 func (n *node) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool) {
 	for _, kind := range message.ItemKinds {
 		for slot, r := range n.slots {
@@ -451,7 +454,8 @@ func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error
 	return nil
 }
 
-// heeds refuses what comes from a former home, or from none. It is called under the lock.
+// checkEpoch refuses a request whose epoch is lower than the latest known one, and otherwise records the
+// epoch. The caller must hold n.mu.
 func (n *node) heeds(partition uint16, number uint64) error {
 	if known := n.home[partition]; n.world.homed && number < known {
 		return &message.StaleHomeError{Number: known}
@@ -472,8 +476,7 @@ func (n *node) hears(what string) {
 	n.told = append(n.told, what)
 }
 
-// heard is what the coordinator has said of replicas that are behind, sorted,
-// since it was asked last.
+// takeReports returns the coordinator's reports of stale replicas since the previous call, sorted.
 func (n *node) heard() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -483,8 +486,8 @@ func (n *node) heard() []string {
 	return told
 }
 
-// update is the one read-modify-write of the node's store: apply is called
-// under its lock. A failed commit ends the session, as the contract asks.
+// update performs a read-modify-write of one slot. apply is called with n.mu held. A failed commit starts a
+// new session, as it does in a real store.
 func (n *node) update(slot kv.Slot, apply func(old kv.Record, session uint64) (kv.Record, []kv.Blob, error), done func(error)) {
 	f := n.faults()
 	decide := func() error {
@@ -519,8 +522,8 @@ func after(d time.Duration, fn func()) {
 	time.AfterFunc(d, fn)
 }
 
-// transfer carries a request to a node, has it served there and carries the
-// answer back. A request whose sender has given up still arrives.
+// roundTrip delivers a request to a node, calls serve there, and returns the reply. The request still arrives
+// if its sender has given up.
 func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, serve func(context.Context, *node) (R, error)) (R, error) {
 	var none R
 	if _, ok := ctx.Deadline(); !ok {
@@ -618,7 +621,7 @@ func (n *node) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest
 	})
 }
 
-// beside makes a call that its caller does not wait for.
+// callAsync runs call in a new goroutine, or inline if it goes to this node.
 func (n *node) beside(to kv.NodeID, call func()) {
 	if to == n.id {
 		call()
@@ -632,7 +635,7 @@ func (n *node) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest
 	return transfer(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.value(req) })
 }
 
-// hand has another node carry a request out.
+// forwardTo asynchronously runs do on another node, after that node has checked the fence.
 func hand[R any](
 	ctx context.Context, n *node, to kv.NodeID, kind string, f message.Fence, do func(context.Context, *node) (R, error), done func(R, error),
 ) {
@@ -681,7 +684,7 @@ func (n *node) Item(slot kv.Slot) (kv.Record, bool) {
 	return r, err == nil
 }
 
-// recode sends a message through its encoding.
+// recode encodes and decodes a message, as sending it over the network would.
 func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 	t.Helper()
 	got, err := decode(m.Append(nil))
@@ -691,7 +694,8 @@ func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 	return got
 }
 
-// taught learns the view that came along, and refuses any other than its own.
+// checkFence learns the view that the fence carries, if any, and then fails unless the node's view matches
+// the fence.
 func (n *node) taught(f message.Fence) error {
 	if len(f.Full) > 0 {
 		v, err := ring.DecodeView(f.Full)

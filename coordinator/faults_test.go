@@ -13,9 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// One owner that says nothing delays nobody: a write is acknowledged by the
-// others, a read asks another, and a node that is no owner hands the write to
-// another under the same write id.
+// One unresponsive replica causes only a short delay. The other replicas acknowledge a write, a read contacts
+// another replica, and a node that is not a replica forwards the write to another one with the same write id.
 func TestSilentOwner(t *testing.T) {
 	for _, silent := range []int{0, 1, 2} {
 		lives(t, 5, func(w *world) {
@@ -42,8 +41,8 @@ func TestSilentOwner(t *testing.T) {
 	}
 }
 
-// A write that was handed to an owner whose answer got lost is handed to the
-// next, and stays one value.
+// If the reply to a forwarded write is lost, the write is forwarded to the next replica, and still results in
+// one value.
 func TestForwardLost(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -62,8 +61,8 @@ func TestForwardLost(t *testing.T) {
 	})
 }
 
-// A write at an owner that waits long for the others is not given to a second
-// coordinator under another name: it would become two values.
+// A slow write is not given to a second coordinator under a different write id, because it would then result
+// in two values.
 func TestSlowWriteStaysOneValue(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -79,7 +78,7 @@ func TestSlowWriteStaysOneValue(t *testing.T) {
 	})
 }
 
-// With an id of the client's a second coordinator may be asked.
+// If the client supplies a write id, a slow write may be forwarded to a second coordinator.
 func TestSlowWriteWithIDIsHandedOn(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -101,7 +100,7 @@ func TestSlowWriteWithIDIsHandedOn(t *testing.T) {
 	})
 }
 
-// A write that cannot reach its count sends nothing.
+// A write sends nothing if too many replicas refuse connections for it to reach w.
 func TestRefusedOwners(t *testing.T) {
 	for refused := range 4 {
 		for count := 1; count <= 3; count++ {
@@ -139,8 +138,8 @@ func TestRefusedOwners(t *testing.T) {
 	}
 }
 
-// Of owners that neither accept nor refuse a connection nothing is known until
-// the time is over; nothing is sent until then either.
+// If too many replicas neither accept nor refuse a connection, a write waits until its timeout and sends
+// nothing.
 func TestOwnersOutOfTouch(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -154,8 +153,8 @@ func TestOwnersOutOfTouch(t *testing.T) {
 	})
 }
 
-// The answer to a write that ran out of time says who has it, whether this node
-// or another coordinates it.
+// The error of a write that timed out lists the replicas that acknowledged it, whether or not the write was
+// forwarded.
 func TestTimeoutNamesWhoAcked(t *testing.T) {
 	for _, via := range []int{0, 4} {
 		lives(t, 5, func(w *world) {
@@ -177,8 +176,8 @@ func TestTimeoutNamesWhoAcked(t *testing.T) {
 	}
 }
 
-// An error names those who failed, and with its reason: neither who has the write
-// nor who was not waited for.
+// An error lists the replicas that failed, with their reasons. It does not list replicas that succeeded or
+// that had not replied yet as failed.
 func TestOnlyFailuresAreBlamed(t *testing.T) {
 	full := &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "the disk is full"}
 	for via := range 5 {
@@ -226,7 +225,7 @@ func TestReadTimeout(t *testing.T) {
 	})
 }
 
-// What is not in good standing is merged in and never counted.
+// The reply of a replica that is not in sync is merged, but does not count toward r.
 func TestRecoveringOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -241,7 +240,7 @@ func TestRecoveringOwner(t *testing.T) {
 	})
 }
 
-// An owner that fails fast is not thereby a fast owner.
+// A replica that fails quickly is not ranked as a fast replica.
 func TestFailuresAreNotFast(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -262,8 +261,8 @@ func TestFailuresAreNotFast(t *testing.T) {
 	})
 }
 
-// The disks of all owners stall at one moment: a write has the time to try again,
-// and one without time says what holds it up.
+// The disks of all replicas stall at the same time. A write with a long timeout retries and succeeds, and a
+// write with a short timeout fails as overloaded.
 func TestAllOwnersBusy(t *testing.T) {
 	busy := trouble{door: &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "too many updates are waiting"}}
 	for _, tt := range []struct {
@@ -344,8 +343,8 @@ func TestCloseEndsRequests(t *testing.T) {
 	})
 }
 
-// The time that a request has left is told by the clock that ends it, not by
-// the wall clock that stamps values.
+// The remaining time of a request is measured by the monotonic clock, not by the wall clock that timestamps
+// values.
 func TestClocksThatDiffer(t *testing.T) {
 	for _, skew := range []time.Duration{-time.Hour, time.Hour} {
 		lives(t, 5, func(w *world) {
@@ -360,8 +359,7 @@ func TestClocksThatDiffer(t *testing.T) {
 	}
 }
 
-// Once an attempt may have been applied, no refusal of a later one makes the
-// write not applied.
+// Once an attempt may have been applied, the outcome stays unknown even if all later attempts are refused.
 func TestDoubtStays(t *testing.T) {
 	full := trouble{door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "the disk is full"}}
 	lives(t, 5, func(w *world) {
@@ -375,7 +373,7 @@ func TestDoubtStays(t *testing.T) {
 		owners[0].set(trouble{})
 		w.same("values", texts(owners[0].read(Get{Options: Options{R: All}})), values("v"))
 	})
-	// One that began under an older view, and is not heard of again.
+	// The same holds for an attempt that began under an older view and never replies.
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
 		owners[0].set(trouble{slow: time.Second})
@@ -394,8 +392,8 @@ func TestDoubtStays(t *testing.T) {
 	})
 }
 
-// An owner that is still catching up does not decide by what it lacks: another
-// one does.
+// A replica that is still catching up does not coordinate overwrites or conditional writes, because it may
+// lack the values that they depend on.
 func TestCatchingUpDecidesNothing(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// purse is a [Room] with so many bytes in it, and notes what it was asked for.
+// fakeBudget is a [MemoryBudget] with a fixed capacity. It records the size of every reservation.
 type purse struct {
 	room  int
 	asked []int
@@ -28,7 +28,7 @@ func (p *purse) Reserve(n int) error {
 	return nil
 }
 
-// Room is made before external values are fetched: when they are here it is late.
+// A read reserves memory before it fetches external values, because afterwards the memory is already in use.
 func TestGetAsksForRoom(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		big := bytes.Repeat([]byte("big"), kv.InlineLimit)
@@ -48,7 +48,7 @@ func TestGetAsksForRoom(t *testing.T) {
 	})
 }
 
-// getError reads at n and returns the error of the failure, which must come.
+// getError runs a read through n that must fail, and returns its error.
 func (n *node) getError(g Get) *kv.Error {
 	n.world.t.Helper()
 	g.Key = key
@@ -69,7 +69,7 @@ func TestGetOfNothing(t *testing.T) {
 	})
 }
 
-// A read merges what its r owners hold and names those that lack some of it.
+// A read merges the records of its r replicas, and reports the replicas that lack part of the result.
 func TestGetMerges(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -91,8 +91,8 @@ func TestGetMerges(t *testing.T) {
 	})
 }
 
-// An owner that holds the same record as the one that reads sends none; what differs comes
-// whole.
+// A replica omits its record from the reply if the reading node has the same one, and otherwise sends the
+// whole record.
 func TestGetOfTheSame(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -113,8 +113,8 @@ func TestGetOfTheSame(t *testing.T) {
 	})
 }
 
-// A read whose context names what the first owners do not have goes on asking,
-// however slow the one may be that has it.
+// If the first replicas lack a write that the client's context requires (its floor), the read waits for
+// another replica that has it, even a slow one.
 func TestFloor(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -142,7 +142,7 @@ func TestFloor(t *testing.T) {
 		if took := time.Since(begun); took != 2*time.Second || e.RetryAfter == 0 {
 			t.Errorf("took %v: %+v", took, e)
 		}
-		// It waits for what is under way.
+		// The read keeps retrying, and succeeds once the replica recovers.
 		time.AfterFunc(time.Second, func() { owners[0].set(trouble{}) })
 		got = owners[1].read(Get{Floor: done.Token.Floor, Options: Options{R: One}})
 		w.same("values", texts(got), values("v"))
@@ -152,8 +152,9 @@ func TestFloor(t *testing.T) {
 	})
 }
 
-// What was reaped since a context was given out is not missing, if all owners
-// say so; a context that is as young as the last round must still be met.
+// A read does not wait for a write in its floor that may have been garbage-collected since the token was
+// issued, provided that all replicas reply and are in sync. A token from the latest round of garbage
+// collection must still be satisfied.
 func TestFloorMayHaveBeenReaped(t *testing.T) {
 	gone := vclock.Clock{{Actor: 77, Counter: 7}}
 	reaped := func(w *world, number uint64) []*node {
@@ -186,7 +187,7 @@ func TestFloorMayHaveBeenReaped(t *testing.T) {
 	})
 }
 
-// A floor that nobody meets costs few messages.
+// A read whose floor no replica can satisfy pauses between attempts, and so sends few messages.
 func TestFloorAsksWithPauses(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		done := w.nodes[0].put(text("v"))
@@ -201,8 +202,8 @@ func TestFloorAsksWithPauses(t *testing.T) {
 	})
 }
 
-// A value that one owner cannot deliver is asked of the next, also of those
-// whose record was not needed.
+// If a replica cannot deliver an external value, the read tries the others, including replicas whose records
+// it did not read.
 func TestValueFromAnother(t *testing.T) {
 	for _, f := range []trouble{{badValue: true}, {noValue: true}, {slowValue: time.Minute}} {
 		lives(t, 3, func(w *world) {
@@ -258,8 +259,8 @@ func TestValueNobodyHas(t *testing.T) {
 	})
 }
 
-// A value that was replaced between the fetch of its record and its own: the
-// record is read again.
+// If an external value is replaced after its record was read but before the value is fetched, the read starts
+// again.
 func TestValueMovedOn(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -304,7 +305,7 @@ func TestHedges(t *testing.T) {
 	})
 }
 
-// Hedges stay within their share, also when every read is late.
+// Hedged requests stay within their budget even if every read is late.
 func TestHedgeShare(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -322,9 +323,8 @@ func TestHedgeShare(t *testing.T) {
 	})
 }
 
-// A replica that has become slow is found out, avoided, and probed beside reads
-// that do not wait for it, within the budget; it is read from again once it is
-// as fast as the others.
+// Reads detect and avoid a replica that has become slow. It is probed in the background, within a budget, and
+// reads use it again once it is as fast as the others.
 func TestSlowReplicasAreProbed(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -363,7 +363,7 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 	})
 }
 
-// A node that gossip suspects is asked last, and still asked.
+// A replica that gossip suspects is contacted last, but is still contacted if it is needed.
 func TestSuspectedOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -403,7 +403,7 @@ func TestExplain(t *testing.T) {
 			t.Error("n=99 was taken")
 		}
 
-		// Under two layouts all owners of both are owners.
+		// With two active layouts, the replicas of both are reported as owners.
 		v := w.grown(8)
 		for _, n := range w.nodes {
 			n.learns(v)

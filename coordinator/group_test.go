@@ -13,14 +13,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Two keys of one group, and the key that stands for it.
+// left and right are two keys of one group, and jobs is the key that represents that group.
 var (
 	left  = kv.Key{Bucket: "jobs~one", Name: "a"}
 	right = kv.Key{Bucket: "jobs~one", Name: "b"}
 	jobs  = kv.Key{Bucket: "jobs~one", Name: "~"}
 )
 
-// onPair sets both keys to the number in the body, or returns left*1000+right.
+// pairProcedure returns left*1000+right. If the body is not empty, it also sets both keys to the number in
+// the body.
 func onPair(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 	var values [2]int
 	var changes []Change
@@ -44,7 +45,7 @@ func onPair(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 	return answer, t.EditAll(ctx, changes)
 }
 
-// Programs on two keys, and writes of one of them, are answered as one server would answer them.
+// Procedures on two keys of a group, mixed with writes of one of the keys, are linearizable.
 func TestGroupsChangeInOneStep(t *testing.T) {
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
@@ -73,8 +74,8 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// A change of two keys that no quorum has had comes back with the disk that alone had it. Later answers must stay
-// true, and no part of the change may show.
+// A change of two keys reaches only the home's disk, and that node returns after another home has written. No
+// part of the uncommitted change may become visible, and later replies must remain valid.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		lives(t, 3, func(w *world) {
@@ -85,10 +86,10 @@ func TestLateChangeOfGroup(t *testing.T) {
 				return string(answer)
 			}
 			run(owners[0], "1")
-			synctest.Wait() // for what nobody waited for
+			synctest.Wait() // let background replication finish
 			owners[1].set(trouble{silent: true})
 			owners[2].set(trouble{silent: true})
-			run(owners[0], "2") // has its disk alone
+			run(owners[0], "2") // this change reaches only the home's own disk
 			owners[0].set(trouble{refused: true, suspected: true})
 			owners[1].set(trouble{})
 			owners[2].set(trouble{})
@@ -109,7 +110,8 @@ func TestLateChangeOfGroup(t *testing.T) {
 	}
 }
 
-// A home that died with a change under way comes back, and learns what another has answered meanwhile.
+// A home that died during a change restarts, and learns the changes that another home has acknowledged in the
+// meantime.
 func TestHomeOfGroupComesBack(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed, w.program = true, onPair
@@ -138,7 +140,7 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 	})
 }
 
-// A node that was the home, and has not heard that another is, answers its own clients all the same.
+// A former home that does not know that it was replaced still serves its own clients correctly.
 func TestClientOfFormerHomeIsAnswered(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed, w.program = true, onPair
@@ -163,7 +165,8 @@ func TestClientOfFormerHomeIsAnswered(t *testing.T) {
 	})
 }
 
-// A repair brings a key to a new home after a program has read the key there, and before the home has learnt the key.
+// A repair delivers a key to a new home after a procedure has read the key there, but before the home has
+// caught up with it. The procedure must not return the stale value.
 func TestRepairWhileProgramRuns(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -177,9 +180,10 @@ func TestRepairWhileProgramRuns(t *testing.T) {
 		if _, err := owners[1].Edit(context.Background(), Edit{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
-		synctest.Wait() // for what nobody waited for
+		synctest.Wait() // let background replication finish
 		owners[0].set(trouble{})
-		// Take the group over first. A takeover would run the program again, and hide a stale read.
+		// Make the node take the group over first. A later takeover would run the procedure again, and hide a
+		// stale read.
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
 			t.Fatal(err)
 		}

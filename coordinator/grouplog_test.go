@@ -24,7 +24,7 @@ func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
 func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
 	w := owners[0].world
-	w.sleep(time.Second) // earlier writes are applied and trimmed
+	w.sleep(time.Second) // let earlier writes be applied and trimmed from the log record
 	owners[2].set(trouble{silent: true})
 	owners[1].set(trouble{slow: 10 * time.Millisecond})
 	time.AfterFunc(5*time.Millisecond, func() { owners[1].set(trouble{silent: true}) })
@@ -32,13 +32,14 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
 		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
-	w.sleep(3 * time.Second) // the round that applies the write fails
+	w.sleep(3 * time.Second) // the round that would apply the write fails
 	owners[0].set(trouble{refused: true, suspected: true})
 	owners[1].set(trouble{})
 	owners[2].set(trouble{})
 }
 
-// Concurrent writes of one group share their rounds, and leave no pending write behind.
+// Concurrent writes to one group share their replication rounds, and leave no pending write in the log
+// record.
 func TestBusyGroupBatchesSteps(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const writes = 200
@@ -97,7 +98,7 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 				owners[0].Large = func(context.Context) error { return message.ErrOutdated }
 			}
 			var took time.Duration
-			for i := range 2 { // the first write also begins the term
+			for i := range 2 { // the first write also makes the node the home, so only the second is timed
 				c.edit.Ops = []Op{set(field("a"), strconv.Itoa(i))}
 				begun := time.Now()
 				if _, err := owners[0].Edit(context.Background(), c.edit); err != nil {
@@ -115,8 +116,8 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	}
 }
 
-// Reads of a busy key take their turns together, so the writes between them still share rounds. Each read shows
-// every write that was acknowledged before it began.
+// Reads of a busy key take the key's lock together, so the writes between them still share replication
+// rounds. Each read returns every write that was acknowledged before it began.
 func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const clients, latency = 100, 10 * time.Millisecond
@@ -148,8 +149,8 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 	})
 }
 
-// The round that applies a step also commits the next one. Its log record must still list the applied writes, because
-// a repair can copy that record before a quorum has them.
+// The replication round that applies one step (an atomic change) also commits the next step. Its log record
+// must still list the applied writes, because a repair can copy that record before a quorum has them.
 func TestAppliedWritesStayListed(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -159,7 +160,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 		commitWithoutApply(t, owners, func() error {
 			all.Go(func() {
 				w.sleep(time.Millisecond)
-				_, _ = owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("b"), "2")}}) // it fails like the first
+				// this write may fail, like the first
+				_, _ = owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("b"), "2")}})
 			})
 			defer all.Wait()
 			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2")}})
@@ -172,7 +174,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 	})
 }
 
-// A committed value of any size survives its home, and a plain read does not return the value before it.
+// A committed value of any size survives the death of its home, and a plain read does not return the previous
+// value.
 func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	for _, size := range []int{1, kv.InlineLimit + 1, 1 << 20, 1<<20 + 1, ObjectBytes} {
 		lives(t, 3, func(w *world) {
@@ -198,7 +201,8 @@ func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	}
 }
 
-// A plain read does not show one field of a step without the other, even if a quorum agrees on that state.
+// A plain read never returns only one of two fields that changed atomically, even if a quorum agrees on that
+// state.
 func TestPlainReadShowsWholeSteps(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -217,8 +221,9 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 	})
 }
 
-// One replica replies before a step is committed. The other has missed the step, and replies after a repair has brought one
-// of its fields. Neither lists a pending write, and their merge would show half of the step.
+// One replica replies to a read before two fields are changed atomically. Another replica has missed the
+// change, and replies after a repair has delivered one of the fields. Neither lists a pending write, and
+// merging their replies would show half of the change.
 func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -245,8 +250,8 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 	})
 }
 
-// Two homes have each left an uncommitted value on their own disk. Once a third has returned the older
-// of the two, the other must not replace it, although it has the higher version.
+// Two homes have each left an uncommitted value on their own disk. Once a read has returned the older of the
+// two values, the other must not replace it, although it has the higher version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -276,8 +281,9 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
-// A home has missed a write. It is not in sync when it compares its items with those of the others, and is in sync
-// a moment later. The comparison has said nothing of its own items, so it must still copy them.
+// A home has missed a write. It is not in sync when it compares its items with those of the other replicas,
+// but is in sync shortly afterwards. Its own reply did not count in the comparison, so it must still copy the
+// items.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -293,7 +299,7 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 		if err := owners[0].RaiseHome(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
-		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // the leaves are compared first
+		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // in sync only after the Merkle leaves are compared
 		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
@@ -310,7 +316,8 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 	})
 }
 
-// A step may be far larger than one transaction. One that is larger than the limit changes nothing and blocks nothing.
+// An atomic change may be far larger than one storage transaction. A change above the size limit has no
+// effect and does not block later writes.
 func TestLargeSteps(t *testing.T) {
 	for _, c := range []struct {
 		items, size int
@@ -340,8 +347,8 @@ func TestLargeSteps(t *testing.T) {
 	}
 }
 
-// A step whose apply takes many times the timeout is answered, runs once, and lets the group go on. If its home dies
-// in the middle, the next home finishes it.
+// An atomic change that takes longer to apply than the timeout still succeeds, runs once, and does not block
+// its group. If its home dies in the middle, the next home finishes it.
 func TestLargeStepOutlastsTimeout(t *testing.T) {
 	const items = 12_000
 	for _, homeDies := range []bool{false, true} {
@@ -349,7 +356,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 			w.homed = true
 			owners, runs := w.owners(cart), 0
 			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-				_ = wait(context.WithoutCancel(ctx), turn.Defaults.Timeout+time.Millisecond) // as if the node lacked processor time
+				_ = wait(context.WithoutCancel(ctx), turn.Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
@@ -377,8 +384,9 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 	}
 }
 
-// On slow nodes, a round of a large step may take longer than the timeout, and the home's disk may lag behind the others.
-// The home must go on: the next one would start the step again, and fail in the same way.
+// On slow nodes, one round of a large atomic change may take longer than the timeout, and the home's disk may
+// lag behind the others. The home must continue, because the next home would start again and fail in the same
+// way.
 func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	const items = 3000
 	for _, slow := range []struct{ home, others trouble }{
@@ -409,7 +417,8 @@ func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	}
 }
 
-// Batched programs whose changes cancel out, such as a push and a pop, are not run again when they are retried.
+// Batched procedures whose changes cancel out, such as a push and a pop, do not run again when they are
+// retried.
 func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		runs := 0
@@ -439,8 +448,9 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 	})
 }
 
-// Two replicas have each applied the same increment without a home, and a repair has merged the counter but not the
-// receipts. The first home must merge them, or it would keep the increment counted twice.
+// Before the bucket has homes, two replicas each apply the same increment. A repair merges the counter but
+// not the receipts that identify the duplicate. The first home must merge the receipts, or the increment
+// would stay counted twice.
 func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
 		lives(t, 3, func(w *world) {
@@ -455,7 +465,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 				}
 				synctest.Wait()
 				merged, receipts = merged.Merge(n.holds(key)), append(receipts, n.holds(receipt))
-				for _, other := range owners { // the next replica knows nothing of this attempt
+				for _, other := range owners { // hide this attempt from the next replica
 					clear(other.slots)
 				}
 			}
@@ -535,7 +545,7 @@ func TestRetryAcrossTurningHomesOn(t *testing.T) {
 	})
 }
 
-// largeProgram returns a program that writes about 12 MiB, after it has called before.
+// largeProcedure returns a procedure that calls before, and then writes about 12 MiB.
 func largeProgram(before func()) func(context.Context, *Turn, []byte) ([]byte, error) {
 	return func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
 		before()
@@ -548,13 +558,14 @@ func largeProgram(before func()) func(context.Context, *Turn, []byte) ([]byte, e
 	}
 }
 
-// A large step keeps the store of its home busy for seconds at a time, which looks like a disk that hangs. Requests that
-// arrive meanwhile must not move the home, because the next home would start the step again and be replaced in turn.
+// A large atomic change keeps the store of its home busy for seconds at a time, which looks like a hanging
+// disk. Requests that arrive meanwhile must not replace the home, because the next home would start the
+// change again and be replaced in turn.
 func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	for name, c := range map[string]struct {
 		key    kv.Key
-		via    int  // the replica that receives the other requests
-		avoids bool // that replica has given up on the home
+		via    int  // the index of the replica that receives the other requests
+		avoids bool // that replica considers the home failed
 	}{
 		"another key at the home":         {key: kv.Key{Bucket: cart.Bucket, Name: "other"}},
 		"the same key at another replica": {key: cart, via: 1},
@@ -594,7 +605,8 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 	}
 }
 
-// Once a large step is acknowledged, a quorum no longer lists its writes, so that the next home need not apply them again.
+// By the time a large atomic change is acknowledged, a quorum has trimmed its writes from the log record, so
+// that the next home need not apply them again.
 func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true

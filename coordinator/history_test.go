@@ -18,28 +18,28 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file runs clients against a cluster in any weather, keeps what they were
-// told, and judges it afterwards without knowing how it came about:
+// This file runs random clients against a cluster with random faults, records their results, and then checks
+// these properties of the history:
 //
-//   - an acknowledged write shows in every later read that it has to meet, or a
-//     write does that had seen it, or one that had seen that one;
-//   - a write shows once, and not beside one that had seen it, unless nobody who
-//     knew its id could be heard then: see witness;
-//   - a write that is said not to be applied never shows;
-//   - who reads with the context of its own writes finds them at any r.
+//   - A read that must overlap with an earlier acknowledged write returns that write, or a write that
+//     replaced it directly or indirectly.
+//   - A read returns a write at most once, and not together with a write that replaced it. The exception is
+//     that no node which knew the write's id was reachable at the time; see dotTracker.
+//   - A write that was reported as not applied is never returned.
+//   - A client that reads with the context of its own writes sees them, with any r.
 
-// act is one request of a client.
+// clientOp is one request of a client in a scenario.
 type act struct {
-	kind      string        // put, delete, overwrite, create, get, or repeat of the last failed write
-	via       int           // the node that is asked
-	n, count  int           // r or w
-	context   bool          // send the context
-	pause     time.Duration // before it
-	anonymous bool          // no write id
+	kind      string        // put, delete, overwrite, create, get, or repeat (retry the last failed write)
+	via       int           // the index of the node that receives the request
+	n, count  int           // count is the request's r or w
+	context   bool          // send the client's context token
+	pause     time.Duration // delay before the request
+	anonymous bool          // send no write id
 	sloppy    bool
 }
 
-// turn is a change of the weather.
+// faultEvent changes the injected faults of one node at a given time.
 type turn struct {
 	at      time.Duration
 	node    int
@@ -112,30 +112,30 @@ func anyTrouble(t *rapid.T, millis func(int, string) time.Duration) trouble {
 	return f
 }
 
-// written is one intended write, over all its attempts.
+// writeInfo describes one write of a client across all its attempts.
 type written struct {
 	put       Put
-	shown     map[string]bool // the values that its client had seen, as far as a checker knows
-	covers    map[string]bool // those that its context certainly covers
-	own       []string        // earlier writes of its client that its context's floor reflects
-	all       bool            // it may replace anything
-	acked     time.Time       // zero: never
-	n, w      int             // of the attempt that was acknowledged
-	unapplied bool            // all attempts were said not to be applied
+	shown     map[string]bool // the values that the write's context may cover
+	covers    map[string]bool // the values that the write's context certainly covers
+	own       []string        // the client's earlier writes, which the floor of the context includes
+	all       bool            // the write is an overwrite, and may replace any value
+	acked     time.Time       // when the write was acknowledged; zero if it never was
+	n, w      int             // the n and w of the attempt that was acknowledged
+	unapplied bool            // every attempt was reported as not applied
 }
 
 func (w *written) name() string { return w.put.ContentType }
 
-// seenRead is the answer to one read.
+// readInfo is the result of one successful read.
 type seenRead struct {
 	begun   time.Time
 	n, r    int
-	own     []string // writes of the same client, whose context it carried
+	own     []string // the client's own writes whose context the read carried
 	values  []string
 	deleted bool
 }
 
-// history is what the clients were told.
+// history records the results that the clients received.
 type history struct {
 	mu      sync.Mutex
 	writes  map[string]*written
@@ -150,15 +150,15 @@ func (h *history) complainf(format string, args ...any) {
 	h.broken = append(h.broken, fmt.Sprintf(format, args...))
 }
 
-// player is a client.
+// testClient runs the requests of one client, and tracks its context token.
 type player struct {
 	w       *world
 	h       *history
 	name    int
 	token   vclock.Token
-	shown   map[string]bool // by what token covers, or may
-	covers  map[string]bool // by what token certainly covers
-	own     []string        // acknowledged to it
+	shown   map[string]bool // the values that token may cover
+	covers  map[string]bool // the values that token certainly covers
+	own     []string        // the client's acknowledged writes that token includes
 	failed  *written
 	written int
 }
@@ -191,7 +191,7 @@ func (p *player) get(a act) {
 	if a.context {
 		p.own = r.own
 	} else {
-		p.own = nil // the floor is this read's alone
+		p.own = nil // the new floor reflects only this read
 	}
 	for _, v := range got.Values {
 		r.values = append(r.values, v.Value.ContentType)
@@ -203,8 +203,8 @@ func (p *player) get(a act) {
 	p.h.reads = append(p.h.reads, r)
 }
 
-// begin makes a new write. Its name travels as the content type, which a delete
-// has as well as a value.
+// newWrite creates and records a new write. The write's name is sent as the content type, which deletes have
+// too.
 func (p *player) begin(a act) *written {
 	p.written++
 	w := &written{shown: map[string]bool{}, covers: map[string]bool{}, unapplied: true}
@@ -248,13 +248,13 @@ func (p *player) attempt(a act, w *written) {
 		return
 	}
 	w.unapplied = w.unapplied && e.Outcome == kv.NotApplied
-	// Without an id, only a write that was not applied may be repeated.
+	// A write without an id may be retried only if it was not applied.
 	if e.Outcome == kv.NotApplied || !w.put.WriteID.IsZero() {
 		p.failed = w
 	}
 }
 
-// judge returns what is wrong with the history.
+// check returns a description of every violation in the history.
 func (h *history) judge() []string {
 	for i, r := range h.reads {
 		for _, v := range r.values {
@@ -280,8 +280,8 @@ func (h *history) judge() []string {
 			if !meets {
 				continue
 			}
-			// A delete may give way to a write that never saw it: it holds no value.
-			// What it replaced stays replaced all the same.
+			// A tombstone holds no value, so a concurrent write may drop it. The values that the delete
+			// replaced must still stay replaced.
 			if !w.put.Tombstone && !h.reflected(name, r, map[string]bool{}) {
 				h.complainf("read %d (n=%d, r=%d, %v, deleted %v) does not reflect %s (n=%d, w=%d, shown %v), own %v",
 					i, r.n, r.r, r.values, r.deleted, name, w.n, w.w, slices.Sorted(maps.Keys(w.shown)), r.own)
@@ -298,8 +298,8 @@ func (h *history) judge() []string {
 	return h.broken
 }
 
-// reflected reports whether r shows the write or one that had seen it, directly
-// or through others, or whether a delete had.
+// isReflected reports whether the read r returns the named write, or a write that replaced it directly or
+// indirectly. It also returns true if a delete replaced it.
 func (h *history) reflected(name string, r seenRead, asked map[string]bool) bool {
 	if w := h.writes[name]; slices.Contains(r.values, name) || w.put.Tombstone {
 		return true
@@ -318,7 +318,7 @@ func distinctNames(list []string) bool {
 	return len(slices.Compact(sorted)) == len(list)
 }
 
-// live plays the scenario out, in a bubble of virtual time.
+// run executes the scenario in virtual time, and returns the violations that it found.
 func (s scenario) live(t *testing.T) []string {
 	t.Helper()
 	h := &history{writes: map[string]*written{}}

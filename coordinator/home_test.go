@@ -22,25 +22,25 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// command is what a client asks of one key that has a home.
+// command is an operation on a counter in a linearizable bucket.
 type command uint8
 
 const (
-	addOne    command = iota // answers the new number
-	setNew                   // writes 100 only where nothing is: answers 1 if it did
-	takeAway                 // answers 1 if there was something
-	addTen                   // a program: answers the new number
-	look                     // a program that changes nothing: answers the number
-	getExact                 // answers the number, by an exact read
-	addBeside                // as addOne, in one request with an increment of another key
-	commands                 // how many there are
+	addOne    command = iota // increments, and returns the new number
+	setNew                   // writes 100 if the key is empty, and returns 1 if it did
+	takeAway                 // removes the value, and returns 1 if there was one
+	addTen                   // a procedure that adds 10 and returns the new number
+	look                     // a read-only procedure that returns the number
+	getExact                 // an exact (linearizable) read that returns the number
+	addBeside                // like addOne, but batched with an increment of another key
+	commands                 // the number of commands
 )
 
-// unknownAnswer is that of a command of which nobody knows what became of it.
+// unknownReply is the result of a command whose outcome is unknown.
 const unknownAnswer = -1
 
-// oneServer is the key as a single server would have it. Its state is the number, and -1 where
-// there is none.
+// counterModel is the sequential specification of the commands. Its state is the counter, or -1 if the key is
+// empty.
 var oneServer = porcupine.Model{
 	Init: func() any { return -1 },
 	Step: func(state, input, output any) (bool, any) {
@@ -70,7 +70,8 @@ var oneServer = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
 }
 
-// programsOfTest each add ten, or look. Some of them are left for the next time.
+// addTenProcedures runs a batch of procedures. Each adds ten, or only reads if its body is empty. The last
+// quarter of the batch is left for the next call.
 func programsOfTest(ctx context.Context, t *Turn, bodies [][]byte) (answers [][]byte, err error) {
 	got, _, err := opened(ctx, t)
 	if err != nil {
@@ -93,7 +94,8 @@ func programsOfTest(ctx context.Context, t *Turn, bodies [][]byte) (answers [][]
 	return answers, t.Edit(ctx, []Op{set(Item{}, string(last))}, Seen{})
 }
 
-// insist sends a command to nodes, under one id, until one answers.
+// sendWithRetries sends a command to up to three random nodes with one write id, until a node returns a
+// definite result.
 func (c command) insist(w *world, rng *rand.Rand) (answer int, ok bool) {
 	id, doubt := kv.NewWriteID(time.Now(), rng.Uint64), false
 	for range 3 {
@@ -105,7 +107,7 @@ func (c command) insist(w *world, rng *rand.Rand) (answer int, ok bool) {
 	return unknownAnswer, doubt
 }
 
-// do sends a command to a node. ok is false if it certainly did nothing.
+// send sends a command to a node. ok is false if the command was certainly not applied.
 func (c command) do(n *node) (answer int, ok bool) { return c.under(kv.WriteID{}, n) }
 
 func (c command) under(id kv.WriteID, n *node) (answer int, ok bool) {
@@ -159,7 +161,7 @@ func (c command) under(id kv.WriteID, n *node) (answer int, ok bool) {
 	return answer, true
 }
 
-// history is what clients were answered.
+// homeHistory records the operations of the clients for the linearizability check.
 type homeHistory struct {
 	mu  sync.Mutex
 	ops []porcupine.Operation
@@ -169,13 +171,13 @@ func (h *homeHistory) note(client int, input any, answer int, begun time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	op := porcupine.Operation{ClientId: client, Input: input, Output: answer, Call: begun.UnixNano(), Return: time.Now().UnixNano()}
-	if answer == unknownAnswer { // it may still happen
+	if answer == unknownAnswer { // the operation may still take effect later
 		op.Return = time.Now().Add(time.Hour).UnixNano()
 	}
 	h.ops = append(h.ops, op)
 }
 
-// Clients of all nodes are answered as one server would answer them, whatever fails.
+// Commands that are sent to any node are linearizable under random faults.
 func TestHomesAnswerAsOneServer(t *testing.T) {
 	for seed := range trials.Of(150) {
 		asOneServer(t, seed, oneServer, programsOfTest, func(rng *rand.Rand, n *node) (input any, answer int, ok bool) {
@@ -190,8 +192,8 @@ func TestHomesAnswerAsOneServer(t *testing.T) {
 	}
 }
 
-// asOneServer has clients of all nodes send commands while nodes fail, and judges what they are
-// answered. Records move between nodes by repairs meanwhile.
+// checkLinearizable runs clients against all nodes while nodes fail and repairs copy records between them. It
+// then checks that the history is linearizable under model.
 func asOneServer(
 	t *testing.T, seed uint64, model porcupine.Model, programs func(context.Context, *Turn, [][]byte) ([][]byte, error),
 	do func(*rand.Rand, *node) (input any, answer int, ok bool),
@@ -219,7 +221,7 @@ func asOneServer(
 		close(stop)
 		faults.Wait()
 	})
-	if porcupine.CheckOperationsTimeout(model, seen.ops, judgedFor) != porcupine.Illegal { // a few take for ever
+	if porcupine.CheckOperationsTimeout(model, seen.ops, judgedFor) != porcupine.Illegal { // a check that times out counts as passed
 		return
 	}
 	for _, op := range seen.ops {
@@ -228,16 +230,17 @@ func asOneServer(
 	t.Errorf("seed %d: no single server would have answered so", seed)
 }
 
-// judgedFor bounds the search for an order of the answers.
+// checkTimeout limits the search for a linearization, which takes very long for a few histories.
 const judgedFor = time.Second
 
-// pair is a request at two fields of a hash: it sets both, or the second alone, or asks for them.
+// pairOp is an operation on two fields or keys. Kind 0 sets both, kind 1 sets only the second, and kind 2
+// reads both.
 type pair struct {
 	kind  uint8
 	value int
 }
 
-// twoFields is the hash as a single server would have it. Its state is first*1000+second.
+// pairModel is the sequential specification of pairOp. Its state is first*1000+second.
 var twoFields = porcupine.Model{
 	Init: func() any { return 0 },
 	Step: func(state, input, output any) (bool, any) {
@@ -255,7 +258,8 @@ var twoFields = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
 }
 
-// Of a change of two fields that was never answered no part comes back alone.
+// A change of two fields is atomic under random faults. Even if it was never acknowledged, one field never
+// appears without the other.
 func TestHomesChangeSeveralFieldsAtOnce(t *testing.T) {
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
@@ -296,7 +300,7 @@ func readPair(ctx context.Context, t *Turn, _ []byte) ([]byte, error) {
 	return strconv.AppendInt(nil, int64(a*1000+b), 10), nil
 }
 
-// failAtRandom has nodes fail, one after the other.
+// failAtRandom injects a random fault into one node after another until stop is closed.
 func (w *world) failAtRandom(seed uint64, stop <-chan struct{}) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	for {
@@ -316,7 +320,8 @@ func (w *world) failAtRandom(seed uint64, stop <-chan struct{}) {
 	}
 }
 
-// heal has a node merge what another holds, as repairs do: all records, or only those of some keys.
+// repairFrom merges the records of another node into n, as a repair does. If keys are given, it merges only
+// their records.
 func (n *node) heal(from *node, only ...kv.Key) {
 	if n == from {
 		return
@@ -336,7 +341,8 @@ func (n *node) heal(from *node, only ...kv.Key) {
 
 var errDisk = errors.New("the disk refuses")
 
-// A home decides alone: after the first request at a key one round is enough.
+// A home orders writes without reading other replicas. After the first request for a key, each write takes
+// one round.
 func TestHomeDecidesAlone(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
@@ -346,7 +352,7 @@ func TestHomeDecidesAlone(t *testing.T) {
 				t.Fatalf("increment %d answers %d, %v", i, answer, ok)
 			}
 		}
-		synctest.Wait() // for what nobody waited for
+		synctest.Wait() // let background replication finish
 		if fetched, stored := w.messages("fetch"), w.messages("store"); fetched > 4 || stored != 6 {
 			t.Errorf("3 increments took %d fetches and %d stores, want those of the first alone, and 2 each", fetched, stored)
 		}
@@ -356,7 +362,8 @@ func TestHomeDecidesAlone(t *testing.T) {
 	})
 }
 
-// A program adds to a key that ends before the program does: the number must not go on without an end.
+// A key expires while a procedure increments it. The procedure must run again, or the old number would live
+// on without an expiry.
 func TestKeyEndsWhileItsHomeRunsAProgram(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -387,7 +394,7 @@ func TestKeyEndsWhileItsHomeRunsAProgram(t *testing.T) {
 	})
 }
 
-// A command that changed nothing was answered so. A late attempt at it must change nothing either.
+// If a command changed nothing, a late retry of it returns the same reply and changes nothing either.
 func TestLateAttemptKeepsItsAnswer(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -409,14 +416,15 @@ func TestLateAttemptKeepsItsAnswer(t *testing.T) {
 	})
 }
 
-// A home that finds items at one owner alone stores them again, though the key has no record of its own.
+// A new home that finds items on only one replica replicates them again, even if the key has no record of its
+// own.
 func TestNewHomeLearnsItems(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
 		owners := w.owners(cart)
 		item := func(name string) Op { return set(Item{Kind: kv.ItemHash, Name: name}, "1") }
 		mustEdit(t, owners[0], item("a"))
-		synctest.Wait() // for what nobody waited for
+		synctest.Wait() // let background replication finish
 		owners[2].mu.Lock()
 		clear(owners[2].slots)
 		owners[2].mu.Unlock()
@@ -440,8 +448,8 @@ func holds(n *node, key kv.Key) bool {
 	return false
 }
 
-// A change of several fields that no quorum has had comes back with the disk that alone had it. What
-// was answered since must stay.
+// A change of several fields reaches only the home's disk, and that node returns later. The writes that
+// another home has acknowledged in the meantime must survive.
 func TestLateChangeOfSeveralFields(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -449,7 +457,7 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 		a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
 		add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
 		mustEdit(t, owners[0], add(a), add(b))
-		synctest.Wait() // for what nobody waited for
+		synctest.Wait() // let background replication finish
 		owners[1].set(trouble{silent: true})
 		owners[2].set(trouble{silent: true})
 		if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
@@ -474,8 +482,8 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
-// A change of two fields is due at a quorum, and has followed at the home alone. The next home must bring it: else one
-// field comes back later without the other.
+// A change of two fields is committed in the log record of a quorum, but applied only on the home. The next
+// home must apply it, or one field could later reappear without the other.
 func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 	for next := 1; next <= 2; next++ {
 		lives(t, 3, func(w *world) {
@@ -491,7 +499,7 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(3 * time.Second) // the round that applies the fields fails
+			w.sleep(3 * time.Second) // the round that would apply the fields fails
 			owners[0].set(trouble{refused: true, suspected: true})
 			owners[1].set(trouble{})
 			owners[2].set(trouble{})
@@ -508,8 +516,9 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 	}
 }
 
-// A program has changed one field at its home alone, and a repair copies one record from there. The program must then be
-// done once: the answer without the field would lose the change, and the field without the answer would double it.
+// A procedure has changed one field only on its home, and a repair copies a single record from there. A retry
+// must take effect exactly once. The stored reply without the field would lose the change, and the field
+// without the reply would apply it twice.
 func TestAnswerAndItemAreNotTorn(t *testing.T) {
 	field := Item{Kind: kv.ItemHash, Name: "a"}
 	for _, c := range []struct {
@@ -541,7 +550,7 @@ func TestAnswerAndItemAreNotTorn(t *testing.T) {
 	}
 }
 
-// appendingTo returns a program that appends its body to an item, and answers the new value.
+// appendingTo returns a procedure that appends its body to an item, and returns the new value.
 func appendingTo(i Item) func(context.Context, *Turn, []byte) ([]byte, error) {
 	return func(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 		got, err := t.Look(ctx, Look{Items: []Item{i}})
@@ -554,7 +563,7 @@ func appendingTo(i Item) func(context.Context, *Turn, []byte) ([]byte, error) {
 	}
 }
 
-// A home that has missed a few changes of a large collection does not read all of it.
+// A home that has missed a few changes of a large collection catches up without reading the whole collection.
 func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -582,7 +591,8 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	})
 }
 
-// The key drops a large answer to a node that has sent nothing since: it may have been killed.
+// A key drops a large stored reply after a while, even if its sender, which may have been killed, has sent
+// nothing since.
 func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -609,8 +619,8 @@ func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
 	})
 }
 
-// Under load a second home is soon gone. If each request that loses its home went on to the next owner, which takes a new
-// number, three homes would depose each other for as long as the load lasts.
+// Under load, a second home for a key soon disappears. If every request that loses its home moved on to the
+// next replica, which takes a new epoch, three homes would depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
@@ -647,8 +657,9 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
-// A home in place of an earlier owner that is alive gives way once it is deposed. Otherwise the two homes depose each other
-// until a write happens to be caught on its way, and meanwhile other requests give up on the first owner too.
+// A home that has replaced a live replica earlier in the preference list yields once it is deposed. Otherwise
+// the two homes would depose each other until a write happens to be caught in flight, and meanwhile other
+// requests would give up on the first replica too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
@@ -666,7 +677,7 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 	})
 }
 
-// However often several fields are changed at once, their records stay small.
+// The records of fields stay small, however often the fields are changed together.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -698,7 +709,8 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 	r.Replicas.Forward(ctx, to, req, done)
 }
 
-// A home that was paused gets to a command long after another home has done it, and has done many others.
+// A home that was paused receives a command long after another home has executed it and many others. The
+// command must not be executed again.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
@@ -718,14 +730,15 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 			t.Errorf("the record keeps %d answers for one client: each write stores them all", kept)
 		}
 		owners[0].set(trouble{})
-		_, _ = owners[0].Forwarded(ctx, late) // nobody waits for the answer
+		_, _ = owners[0].Forwarded(ctx, late) // the original sender has stopped waiting
 		if got, _ := addOne.do(owners[0]); got != others+2 {
 			t.Errorf("increment %d answers %d", others+2, got)
 		}
 	})
 }
 
-// A client repeats a command after so many others that the key has dropped its answer.
+// A client retries a command after so many others that the key has dropped the stored reply. The command must
+// not be executed again.
 func TestForgottenAnswerIsNotDoneAgain(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
@@ -742,13 +755,14 @@ func TestForgottenAnswerIsNotDoneAgain(t *testing.T) {
 	})
 }
 
-// No owner can tell for two seconds what became of a command, as while two homes depose each other.
+// For two seconds, every attempt at a command has an unknown outcome, as happens while two homes depose each
+// other. The sender keeps retrying, and the command takes effect once.
 func TestCommandInDoubtGoesOnUntilItsDeadline(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
 		owners := w.owners(cart)
 		addOne.do(owners[4])
-		synctest.Wait() // for what nobody waited for
+		synctest.Wait() // let background replication finish
 		set := func(f trouble) {
 			for _, n := range owners[:3] {
 				n.set(f)

@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Names serves a list as a replica does, all of its records read for it.
+// Names implements [message.Replicas]. The called node scans all its records to build the listing.
 func (n *node) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
 	req = recode(n.world.t, req, message.DecodeListRequest)
 	return transfer(ctx, n, to, "names", func(_ context.Context, peer *node) (message.ListReply, error) {
@@ -52,7 +52,7 @@ func (n *node) names(req message.ListRequest) (r message.ListReply) {
 	return r
 }
 
-// list returns all keys of a bucket, in pages, as text.
+// listAll pages through a listing, and returns each key as "name:siblings".
 func (n *node) list(l List) (string, error) {
 	var b strings.Builder
 	for {
@@ -80,7 +80,7 @@ func (w *world) fill(bucket string, names ...string) {
 			w.t.Fatal(err)
 		}
 	}
-	w.sleep(time.Second) // until all owners have it
+	w.sleep(time.Second) // let the writes reach all replicas
 }
 
 func TestList(t *testing.T) {
@@ -95,7 +95,7 @@ func TestList(t *testing.T) {
 		if _, err := w.nodes[0].Put(ctx, Put{Key: kv.Key{Bucket: "b", Name: "c"}, Tombstone: true, Token: gone.Token}); err != nil {
 			t.Fatal(err)
 		}
-		w.fill("b", "d") // by who has seen nothing: siblings
+		w.fill("b", "d") // a second write without a context creates a sibling
 		for _, n := range w.nodes {
 			for _, tt := range []struct {
 				ask  List
@@ -119,8 +119,8 @@ func TestList(t *testing.T) {
 	})
 }
 
-// What a quorum of owners holds is listed, whatever one of them lacks, and whoever does
-// not answer or does not count.
+// A listing includes every key that a quorum holds, even if one replica has missed the writes and another is
+// unreachable, slow or not in sync.
 func TestListWithTrouble(t *testing.T) {
 	for name, f := range map[string]trouble{
 		"refused": {refused: true}, "silent": {silent: true}, "recovering": {recovering: true},
@@ -176,7 +176,7 @@ func TestListOfTooFew(t *testing.T) {
 	})
 }
 
-// A node that knows an older layout learns, and one that knows a newer one teaches.
+// A listing succeeds whether its coordinator knows an older or a newer layout than the other nodes.
 func TestListUnderAnotherView(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.fill("b", "a", "b", "c")

@@ -7,8 +7,8 @@ import (
 	"go.uber.org/goleak"
 )
 
-// TestMain makes more random schedules the default here: in virtual time one
-// costs a millisecond or two. Flags on the command line still win.
+// TestMain checks for leaked goroutines, and raises the number of random cases for rapid, because each takes
+// only a millisecond or two in virtual time. Flags on the command line take precedence.
 func TestMain(m *testing.M) {
 	if err := flag.Set("rapid.checks", "1000"); err != nil {
 		panic(err)

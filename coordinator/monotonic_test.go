@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// only writes s to one owner alone.
+// putOnlyAt writes the value s so that only the replica o stores it.
 func (w *world) only(o *node, s string) {
 	owners := w.owners(key)
 	for _, other := range owners[:3] {
@@ -27,8 +27,8 @@ func (w *world) only(o *node, s string) {
 
 func monotonic(r Count) Get { return Get{Options: Options{R: r}, Monotonic: true} }
 
-// What a monotonic read returns is on so many owners that no later read can miss
-// it, whatever fails.
+// A value that a monotonic read returns is on enough replicas that a later read with the same r cannot miss
+// it, whichever replica fails.
 func TestMonotonic(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	for _, r := range []Count{One, Quorum, All} {
@@ -56,8 +56,8 @@ func TestMonotonic(t *testing.T) {
 	}
 }
 
-// An owner that cannot store what was found is replaced by another; if none is
-// left, the read says why it waited, and for whom.
+// If a replica cannot store the result of a monotonic read, another replica is used. If too few can, the
+// error names the failing replica and the reason.
 func TestMonotonicUnheld(t *testing.T) {
 	full := trouble{door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "no space"}}
 	lives(t, 3, func(w *world) {
@@ -80,7 +80,7 @@ func TestMonotonicUnheld(t *testing.T) {
 	})
 }
 
-// Too few owners to hold it, too few to be asked.
+// A monotonic read fails if too few replicas are reachable and in sync to hold its result.
 func TestMonotonicUnreached(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -93,7 +93,8 @@ func TestMonotonicUnreached(t *testing.T) {
 	})
 }
 
-// A key has no more owners than it was ever written with.
+// A monotonic read with a larger n than the key was ever written with fails quickly if it needs more copies
+// than the key has replicas.
 func TestMonotonicWider(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -110,8 +111,8 @@ func TestMonotonicWider(t *testing.T) {
 	})
 }
 
-// An owner that heard of a round of reaping takes the merge once it was read
-// after that round.
+// If a replica knows a later round of tombstone garbage collection, a monotonic read reads the record again
+// under that round, so that the replica accepts it.
 func TestMonotonicAfterReap(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -125,7 +126,7 @@ func TestMonotonicAfterReap(t *testing.T) {
 	})
 }
 
-// While layouts change, it is held in each.
+// During a topology change, a monotonic read stores its result on a quorum of every active layout.
 func TestMonotonicInAllLayouts(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)

@@ -22,22 +22,22 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 	defer cancel()
 	done, err := c.Route(ctx, p, b.Widths)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
-		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.Homed { // homes were turned on while the write was under way
+		if b, unknown := c.BucketOf(p.Key); unknown == nil && b.Homed { // the bucket became linearizable while the write was in flight
 			return c.PutAtHome(ctx, p, b)
 		}
 	}
 	return done, c.CountFailure(err)
 }
 
-// Edit atomically changes a key's value or items on n replicas, and returns once w of them have stored the change. The
-// coordinating replica first merges the records of a quorum. Removing the last item also clears the key's expiry. The
-// rules of [Coordinator.Put] for errors and for the request's data apply.
+// Mutate atomically changes a key's value or items on n replicas, and returns once w of them have stored the
+// change. The coordinating replica first merges the records of a quorum. Removing the last item also clears
+// the key's expiry. The rules of [Coordinator.Put] for errors and for the request's data apply.
 func (c *Coordinator) Edit(ctx context.Context, e Edit) (Edited, error) {
 	done, err := c.applyEdit(ctx, e)
 	return c.finishEdit(ctx, e, done, err)
 }
 
-// applyEdit is [Coordinator.Edit] without clearing the expiry of an empty key.
+// applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty.
 func (c *Coordinator) applyEdit(ctx context.Context, e Edit) (Edited, error) {
 	if err := e.Validate(); err != nil {
 		return Edited{}, err

@@ -17,8 +17,8 @@ import (
 
 var key = kv.Key{Bucket: "b", Name: "k"}
 
-// put writes at n, fails the test if that fails, and lets what is on its way to
-// healthy nodes arrive.
+// mustPut writes through n, and fails the test on an error. It then waits until the messages to healthy nodes
+// have arrived.
 func (n *node) put(p Put) PutDone {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
@@ -29,7 +29,7 @@ func (n *node) put(p Put) PutDone {
 	return done
 }
 
-// refuse writes at n and returns the error of the failure, which must come.
+// putError runs a write through n that must fail, and returns its error.
 func (n *node) refuse(p Put) *kv.Error {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
@@ -41,7 +41,7 @@ func (n *node) refuse(p Put) *kv.Error {
 	return e
 }
 
-// refuseRead is the error of a read that must fail.
+// readError runs a read with the given options that must fail, and returns its error.
 func (n *node) refuseRead(o Options) *kv.Error {
 	n.world.t.Helper()
 	got, err := n.Get(n.world.t.Context(), Get{Key: key, Options: o})
@@ -62,7 +62,7 @@ func (n *node) read(g Get) Got {
 	return got
 }
 
-// reads checks what a read of all owners at n returns.
+// checkRead reads the test key through n with r=all, and checks that it has the wanted values.
 func (n *node) reads(want ...string) Got {
 	n.world.t.Helper()
 	got := n.read(Get{Options: Options{R: All}})
@@ -87,7 +87,7 @@ func (w *world) same(what string, got, want []string) {
 	}
 }
 
-// told checks an error by code, outcome and what its message names.
+// checkError checks the code and the outcome of an error, and that its message contains each of the words.
 func (w *world) told(e *kv.Error, code kv.Code, outcome kv.Outcome, words ...string) {
 	w.t.Helper()
 	if e.Code != code || e.Outcome != outcome {
@@ -141,7 +141,7 @@ func TestPutThenGet(t *testing.T) {
 	})
 }
 
-// A key is on exactly its first n owners, w of which are waited for.
+// A write is stored on exactly the first n replicas of its key, and waits for w of them.
 func TestPutOnN(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		for n := 1; n <= 5; n++ {
@@ -166,8 +166,8 @@ func TestPutOnN(t *testing.T) {
 	})
 }
 
-// A key that was once on more owners is sent to all of them, but only the
-// first n that were asked for count.
+// A key that was once written with a larger n is still sent to all those replicas, but only the first n of
+// the request count toward w.
 func TestPutSendsWiderThanItCounts(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -226,7 +226,7 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 	})
 }
 
-// A malformed record would be stored and never read again.
+// Put rejects a write whose record could be stored but never decoded again.
 func TestPutRefusesWhatNobodyCouldDecode(t *testing.T) {
 	lives(t, 1, func(w *world) {
 		for _, p := range []Put{
@@ -248,8 +248,8 @@ func TestPutRefusesWhatNobodyCouldDecode(t *testing.T) {
 	})
 }
 
-// A value with a time to live is shown until then, whichever replica gave its
-// dot; nothing is written when it expires, and what it replaced stays replaced.
+// A value with a TTL is visible until it expires, whichever node coordinated the write. Expiry writes no
+// tombstone, and the value that it replaced does not reappear.
 func TestTimeToLive(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		for _, via := range w.nodes {
@@ -285,7 +285,7 @@ func TestDeleteThenWrite(t *testing.T) {
 		if got := n.reads("new"); got.Deleted {
 			t.Error("the tombstone stayed beside a value that had seen it")
 		}
-		// A delete that has not seen a value does not remove it.
+		// A delete does not remove a value that its context does not cover.
 		n.put(Put{Key: key, Tombstone: true, Token: done.Token})
 		if got := n.reads("new"); !got.Deleted {
 			t.Error("the tombstone does not show")
@@ -311,8 +311,8 @@ func TestPutWithoutContextStaysBeside(t *testing.T) {
 	})
 }
 
-// A chain of writes by one client never makes it a sibling of itself, unless
-// others wrote between.
+// A client that passes the token of each write to its next write creates no siblings, unless other clients
+// write in between.
 func TestTokensChain(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		var p Put
@@ -321,7 +321,8 @@ func TestTokensChain(t *testing.T) {
 		}
 		w.nodes[0].put(p)
 		w.nodes[0].reads("4")
-		// Beside a delete that it never saw, too: a tombstone holds nothing to lose.
+		// That also holds next to a tombstone that the client never saw, because a tombstone has no data to
+		// lose.
 		other := kv.Key{Bucket: "b", Name: "other"}
 		w.nodes[0].put(Put{Key: other, Tombstone: true})
 		one := w.nodes[1].put(Put{Key: other, Value: []byte("1")})
@@ -337,8 +338,8 @@ func orText(p Put, s string) Put {
 	return p
 }
 
-// The answer to a write shows no values, so its tag must not stand for those
-// of others: a condition on it would replace what the client never saw.
+// The reply to a write contains no values, so its ETag must not cover the siblings of other clients.
+// Otherwise a conditional write with that ETag would replace values that the client never saw.
 func TestPutTagStandsForItsOwnValueAlone(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.nodes[0].put(text("theirs"))
@@ -373,7 +374,7 @@ func TestPutExternalValue(t *testing.T) {
 	})
 }
 
-// A replica that lacks the values of older siblings is sent them, too.
+// A write also sends the external values of older siblings to a replica that lacks them.
 func TestPutSendsValuesThatAReplicaLacks(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -408,7 +409,7 @@ func TestPutAtAnOwnerWithoutRoom(t *testing.T) {
 	})
 }
 
-// The commit at the assigning replica may fail when the others have it.
+// A write succeeds if the coordinating replica's own commit fails but enough other replicas store it.
 func TestPutSurvivesAFailedCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)

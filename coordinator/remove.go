@@ -11,11 +11,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// removeAtOnce is how many items one step of [Coordinator.Clear] removes. A replica stores a step in one transaction,
-// while other writes wait.
+// clearBatchSize is how many items [Coordinator.Clear] removes in one mutation. A replica stores a mutation
+// in one transaction, while other writes wait.
 const removeAtOnce = 250
 
-// finishEdit clears the key's expiry if the edit e has removed the last item.
+// finishMutation clears the key's expiry if the mutation e has removed the last item.
 func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
 	if err == nil && mayEmptyKey(e, done) {
 		err = c.clearExpiry(ctx, e, done.Ends)
@@ -23,14 +23,14 @@ func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err e
 	return done, err
 }
 
-// clearExpiry removes the expiry time ends from a key that has become empty, so that later data does not inherit it. e
-// is the edit that may have emptied the key.
+// clearExpiry removes the given expiry time from a key that has become empty, so that later data does not
+// inherit it. e is the mutation that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error {
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyEdit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
 	}
-	return message.WithOutcome(err, kv.Unknown) // e itself was applied
+	return message.WithOutcome(err, kv.Unknown) // the mutation e itself was applied
 }
 
 // Expire sets the TTL of a key and all its items, or removes it if after is 0. It returns the expiry time in Unix
@@ -54,11 +54,11 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (
 	return ends, err
 }
 
-// Clear removes a key's data of the given kinds in several steps, and returns the number of removed entries. Kind 0 is
-// the key's value, which should come last. A failed Clear can be repeated. The operations of e are ignored, and its
-// timeout applies to each step.
+// Clear removes a key's data of the given kinds in several mutations, and returns the number of removed
+// entries. Kind 0 is the key's value, which should come last. A failed Clear can be repeated. The operations
+// of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	if len(kinds) > 2 { // one read of the kinds saves a read for each
+	if len(kinds) > 2 { // one read finds the kinds that exist, which saves a read for each absent kind
 		there, err := c.Stands(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
@@ -82,13 +82,13 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 	return s.removed, err
 }
 
-// clearing is one call of [Coordinator.Clear].
+// clearer holds the state of one call of [Coordinator.Clear].
 type clearing struct {
 	*Coordinator
 
 	edit    Edit
 	removed int
-	ends    int64 // the key's expiry time after the latest step
+	ends    int64 // the key's expiry time after the latest mutation
 }
 
 // removeItems removes the items of a kind. It visits each name once, so items that are added meanwhile may or may not
@@ -143,7 +143,7 @@ func (s *clearing) partialError(err error) error {
 	return &some
 }
 
-// mayEmptyKey reports whether an edit may have removed the last item of a key that has an expiry.
+// mayEmptyKey reports whether a mutation may have removed the last item of a key that has an expiry.
 func mayEmptyKey(e Edit, done Edited) bool {
 	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
 }

@@ -21,7 +21,7 @@ func codeOf(err error) kv.Code {
 	return ""
 }
 
-// The last item that leaves takes the end of the key along, any other does not.
+// Removing the last item of a key clears its expiry. Removing any other item does not.
 func TestTheLastItemTakesTheEndAlong(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		mustEdit(t, w.nodes[0], set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
@@ -91,7 +91,7 @@ func TestClear(t *testing.T) {
 		if got := shownBy(t, w.nodes[2]); err != nil || removed != 2700 || got != "name=Ann 7" {
 			t.Errorf("%d of the set removed, %v; left is %q", removed, err, got)
 		}
-		for _, want := range []int{2, 0} { // it can be repeated
+		for _, want := range []int{2, 0} { // a second Clear removes nothing
 			removed, err = w.nodes[2].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, 0)
 			if got := shownBy(t, w.nodes[0]); err != nil || removed != want || got != "" {
 				t.Errorf("%d removed, want %d, %v; left is %q", removed, want, err, got)
@@ -100,7 +100,8 @@ func TestClear(t *testing.T) {
 	})
 }
 
-// A client whose clock is behind removes what it has just added.
+// A client whose clock is behind can remove an item that it has just added, if it marks the request as a
+// first attempt.
 func TestFirstAttemptsNeedNoClock(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		for _, first := range []bool{false, true} {
@@ -114,7 +115,7 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 	})
 }
 
-// Who holds a lock may remove it by the token of its write, and nobody else's.
+// A delete with the token of an exclusive write releases that lock, but not a later lock of another client.
 func TestLocksAreReleasedByTheirToken(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		take := func(by string) (Edited, error) {
@@ -181,7 +182,7 @@ func TestCountersShowAsValues(t *testing.T) {
 	})
 }
 
-// What fills a page ends it, whatever its limit.
+// A page ends when its values reach the size limit, even if the item limit allows more.
 func TestPagesOfLargeValues(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		const size = 400 << 10
@@ -242,7 +243,7 @@ func TestByScore(t *testing.T) {
 	})
 }
 
-// What stands under a key goes by its bucket, as values do.
+// The TTL and the size limit of a bucket apply to mutations as they do to plain values.
 func TestEditsGoByTheirBucket(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.made(bucket.Change{Properties: bucket.Properties{TTL: time.Minute, MaxValue: 4}})
@@ -286,7 +287,7 @@ func TestEditsGoByTheirBucket(t *testing.T) {
 	})
 }
 
-// A node that does not own the key hands an edit to one that does.
+// A node that is not a replica of the key forwards a mutation to a replica.
 func TestEditsAreHandedOn(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		for i, n := range w.nodes {

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// missedBy is how a coordinator tells that owners lack a write of key.
+// missedBy returns the reports that a coordinator makes when the given replicas miss a write of the test key.
 func (w *world) missedBy(owners ...*node) []string {
 	list := make([]string, 0, len(owners))
 	for _, o := range owners {
@@ -23,8 +23,8 @@ func (w *world) missedBy(owners ...*node) []string {
 	return list
 }
 
-// Of every owner that did not confirm a write, the coordinator tells once, when
-// it is over, and of no other.
+// The coordinator reports each replica that did not acknowledge a write exactly once, after the write has
+// finished. It reports no other replica.
 func TestMissed(t *testing.T) {
 	for name, wrong := range map[string]trouble{
 		"refused":      {refused: true},
@@ -52,8 +52,8 @@ func TestMissed(t *testing.T) {
 	}
 }
 
-// A write that fails tells of those that it did not reach, too; one that was
-// never begun does not.
+// A failed write also reports the replicas that it did not reach, unless it was refused before anything was
+// stored.
 func TestMissedByFailures(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -70,7 +70,7 @@ func TestMissedByFailures(t *testing.T) {
 	})
 }
 
-// An owner that the operator took down is not tried, and owed the write.
+// A replica that is marked as down is not contacted, and is reported as having missed the write.
 func TestMissedWhileDown(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -81,8 +81,8 @@ func TestMissedWhileDown(t *testing.T) {
 	})
 }
 
-// Who is told of a missed write asks this node for it: it is told once the write
-// is there.
+// A missed write is reported only after the local commit, because the replica will fetch the write from this
+// node.
 func TestMissedAfterTheCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -97,7 +97,8 @@ func TestMissedAfterTheCommit(t *testing.T) {
 	})
 }
 
-// A copy in the place of an owner is the stand-in's to hand over.
+// A fallback node that coordinates a write does not report the replica that it substitutes for, because it
+// hands that copy over itself.
 func TestMissedByStandInCoordinator(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -110,7 +111,7 @@ func TestMissedByStandInCoordinator(t *testing.T) {
 	})
 }
 
-// A read whose answers differ says so, after its own answer.
+// A read reports its key for repair if the replies of the replicas differ.
 func TestBehind(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -128,7 +129,8 @@ func TestBehind(t *testing.T) {
 	})
 }
 
-// raise makes the node know of so many rounds of reaping of the key's partition.
+// raiseReap raises the node's reap number (its round of tombstone garbage collection) for the test key's
+// partition.
 func (n *node) raise(to uint64) {
 	if err := n.Raise(n.world.t.Context(), n.slot(key, 0).Partition, to); err != nil {
 		n.world.t.Fatal(err)
@@ -140,8 +142,8 @@ func (n *node) number() uint64 {
 	return number
 }
 
-// A replica that knows of a later round of reaping is given the record as it is
-// after that round.
+// If a replica knows a later round of garbage collection, the coordinator adopts that round, reads the record
+// again and resends it.
 func TestStoreAfterReap(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	lives(t, 3, func(w *world) {
@@ -164,7 +166,8 @@ func TestStoreAfterReap(t *testing.T) {
 	})
 }
 
-// What is no longer here cannot be sent again.
+// A write fails if its record must be resent after a round of garbage collection, but has disappeared from
+// the coordinator.
 func TestStoreReapedWrite(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -184,7 +187,7 @@ func TestStoreReapedWrite(t *testing.T) {
 	})
 }
 
-// The record must not go out before this node has it: it would be read again
+// A resend after a round of garbage collection waits for the local commit. Otherwise it would read the record
 // without the write.
 func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
@@ -204,8 +207,8 @@ func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 	})
 }
 
-// What a condition was judged by is merged in only if it was told after the last
-// round of reaping; owners that have not heard of it learn of it.
+// The pre-read of a conditional write merges only replies from the latest round of garbage collection.
+// Replicas that are behind learn that round from the request.
 func TestConditionAfterReap(t *testing.T) {
 	for _, missing := range []bool{false, true} {
 		lives(t, 3, func(w *world) {
@@ -215,7 +218,7 @@ func TestConditionAfterReap(t *testing.T) {
 			synctest.Wait()
 			owners[0].set(trouble{})
 			owners[0].raise(7)
-			if missing { // one that cannot learn of it is not asked
+			if missing { // a replica that is not in sync cannot adopt the round, and is skipped
 				owners[1].set(trouble{recovering: true})
 			}
 			p := text("w")
@@ -230,7 +233,8 @@ func TestConditionAfterReap(t *testing.T) {
 	}
 }
 
-// The same where the client has seen what this node has not.
+// A write whose context covers a value that the coordinator lacks still finds and replaces that value after a
+// round of garbage collection.
 func TestSearchAfterReap(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -248,8 +252,8 @@ func TestSearchAfterReap(t *testing.T) {
 	})
 }
 
-// A disk that was set back tells of deletes that all others have forgotten. It
-// knows of fewer rounds than they, and is not believed.
+// A disk that was rolled back still holds a value whose tombstone the other replicas have garbage-collected.
+// Its reap number is lower than theirs, so reads ignore its reply.
 func TestReadBesideRestoredDisk(t *testing.T) {
 	for _, restored := range []int{0, 1, 2} {
 		lives(t, 3, func(w *world) {
@@ -269,7 +273,7 @@ func TestReadBesideRestoredDisk(t *testing.T) {
 				got := via.read(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
 				w.same("values", texts(got), nil)
 			}
-			// As old as the others, it may be of use.
+			// With the same reap number as the other replicas, its reply is merged.
 			owners[restored].raise(7)
 			for _, o := range owners {
 				if o != owners[restored] {

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
-// What a request chooses wins over the defaults of the node, and what it leaves
-// open is taken from them, once.
+// The options of a request override the node's defaults, and unset options take the defaults. Resolving a
+// second time changes nothing.
 func TestResolve(t *testing.T) {
 	self := coordtest.Member(0)
 	self.Zone = "a"

@@ -20,14 +20,14 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// opened is what a program is shown of the key's value, and when the key ends.
+// openValue opens the key of a procedure, and returns its value and its expiry time.
 func opened(ctx context.Context, t *Turn) (own Shown, ends int64, err error) {
 	got, err := t.Open(ctx)
 	own, _ = read.ShownOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
 }
 
-// increment is a program that would lose some if two ran at once.
+// increment is a read-modify-write procedure, which would lose updates if two ran concurrently.
 func increment(ctx context.Context, t *Turn, _ []byte) ([]byte, error) {
 	got, ends, err := opened(ctx, t)
 	if err != nil {
@@ -57,7 +57,7 @@ func TestProgramsTakeTurns(t *testing.T) {
 	})
 }
 
-// Programs count while nodes fail: each that was answered has counted, once.
+// Procedures increment a counter while nodes fail. Each acknowledged procedure counts exactly once.
 func TestProgramsUnderFaults(t *testing.T) {
 	for seed := range trials.Of(60) {
 		livesOn(t, 5, seed, func(w *world) {
@@ -102,7 +102,7 @@ func TestProgramsUnderFaults(t *testing.T) {
 			close(stop)
 			faults.Wait()
 			w.sleep(time.Minute)
-			mustEdit(t, w.nodes[0], set(item("x"), "")) // merges
+			mustEdit(t, w.nodes[0], set(item("x"), "")) // a mutation merges the records of a quorum
 			shown, err := w.nodes[0].Look(context.Background(), Look{Key: cart, Options: Options{R: All}})
 			n, _ := strconv.Atoi(string(shown.Own.Data))
 			if err != nil || n < done || n > done+doubt {
@@ -123,7 +123,7 @@ func TestProgramSeesOtherWrites(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			if runs++; runs == 1 { // somebody who is no program writes meanwhile
+			if runs++; runs == 1 { // a plain write arrives during the first run
 				mustEdit(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // it is another client's
 			}
 			return got.Data, turn.Edit(ctx, []Op{set(Item{}, string(got.Data)+"!")}, Seen{Stamps: []kv.HLC{got.Stamp}})
@@ -138,10 +138,10 @@ func TestProgramSeesOtherWrites(t *testing.T) {
 	})
 }
 
-// A program whose first owner is lost on the way is answered by the next, and has run once.
+// If the first replica fails to reply, the procedure is sent to the next one, and still runs only once.
 func TestProgramIsSentOn(t *testing.T) {
 	for name, tt := range map[string]struct {
-		answer int // bytes
+		answer int // the size of the procedure's reply in bytes
 		lost   trouble
 	}{
 		"the answer is lost":          {8, trouble{loseReply: true}},
@@ -179,7 +179,8 @@ func TestProgramIsSentOn(t *testing.T) {
 	}
 }
 
-// Programs and others that write where nothing is: one of them has it, and the rest know.
+// Procedures and plain mutations race to write an exclusive value. At most one succeeds, and no outcome is
+// unknown.
 func TestExclusivePrograms(t *testing.T) {
 	for seed := range uint64(50) {
 		livesOn(t, 5, seed, func(w *world) {
@@ -228,8 +229,8 @@ func TestExclusivePrograms(t *testing.T) {
 	}
 }
 
-// A program that wrote an exclusive value is repeated after its reply was lost. The stored reply
-// is valid only if the value has no older rival.
+// A procedure that wrote an exclusive value is retried after its reply was lost. The stored reply is valid
+// only if the value has no older concurrent sibling.
 func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
 	for _, rival := range []bool{false, true} {
 		lives(t, 3, func(w *world) {
@@ -262,7 +263,7 @@ func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
 	}
 }
 
-// A node dies while it runs a program. The next waits until its lease is over.
+// If a node dies while it runs a procedure, the next procedure waits until the node's lease has expired.
 func TestLeaseOutlivesItsHolder(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -294,7 +295,7 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 	})
 }
 
-// What a program could not read, it has not changed; nor has one that takes too long.
+// A procedure that times out or fails to read, before it has written anything, has the outcome not_applied.
 func TestProgramsThatFailBeforeTheyWrite(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -320,8 +321,8 @@ func TestProgramsThatFailBeforeTheyWrite(t *testing.T) {
 	})
 }
 
-// Two owners that do not reach each other both run programs. Neither keeps the other waiting
-// for long, however many it has.
+// Two replicas compete for the lease of a key. Neither starves the other, however many procedures it has
+// queued.
 func TestLeasesAreShared(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(cart)
@@ -362,7 +363,7 @@ func TestLeasesAreShared(t *testing.T) {
 	})
 }
 
-// Programs that come while another is stored are stored together.
+// Procedures that arrive while another is being committed are committed together.
 func TestProgramsAreStoredTogether(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed, w.programs = true, programsOfTest
@@ -383,7 +384,7 @@ func TestProgramsAreStoredTogether(t *testing.T) {
 	})
 }
 
-// Of two attempts at a program that wait at its home at once, one is done.
+// If several attempts at one procedure are queued at its home at the same time, only one of them runs.
 func TestAttemptsAreNotStoredTogether(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed, w.programs = true, programsOfTest

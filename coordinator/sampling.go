@@ -4,11 +4,12 @@ import (
 	"context"
 )
 
-// ForClients is a coordinator that also reads all replicas for one read in [whatif.Every]. The node's own reads, such
-// as those of watchers and programs, bypass it because they would distort the estimate.
+// Sampler wraps a coordinator for the requests of clients. For one read in [whatif.Every], it also reads all
+// replicas, to estimate how other values of r would perform. The node's own reads, such as those of watchers
+// and procedures, bypass it because they would distort the estimate.
 type ForClients struct{ *Coordinator }
 
-// Get is [Coordinator.Get].
+// Get calls [Coordinator.Get], and samples the read if a sample is due.
 func (c ForClients) Get(ctx context.Context, g Get) (Got, error) {
 	if !g.Exact && c.Sampling.Reads.Due() {
 		c.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // no request waits for a survey
@@ -16,7 +17,7 @@ func (c ForClients) Get(ctx context.Context, g Get) (Got, error) {
 	return c.Coordinator.Get(ctx, g)
 }
 
-// Look is [Coordinator.Look].
+// Query calls [Coordinator.Query], and samples the read if a sample is due.
 func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
 	if c.Sampling.Reads.Due() {
 		c.SampleLook(ctx, l)
@@ -24,7 +25,7 @@ func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
 	return c.Coordinator.Look(ctx, l)
 }
 
-// Batch is [Coordinator.Batch].
+// Batch calls [Coordinator.Batch], and samples each query for which a sample is due.
 func (c ForClients) Batch(ctx context.Context, all []*Request) {
 	for _, r := range all {
 		if !r.Changes && c.Sampling.Reads.Due() {

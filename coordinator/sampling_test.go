@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// estimate adds up the samples of all nodes, once those under way have ended.
+// estimate waits for the samples in flight, and returns the what-if report for the samples of all nodes.
 func (w *world) estimate() whatif.Report {
 	w.sleep(3 * time.Second)
 	all := make(whatif.Buckets)
@@ -181,17 +181,18 @@ func TestSurveyComparesItems(t *testing.T) {
 	}
 }
 
-// In virtual time a client is right beside its node, and knows exactly what was acknowledged.
+// The estimated share of stale reads matches the share that a client observes. In virtual time the client has
+// no latency to its node, so it knows exactly which writes were acknowledged.
 func TestEstimateMatchesWhatClientsSee(t *testing.T) {
 	for _, c := range []struct {
 		w, r  int
-		pause time.Duration // of the writer
-		truth float64       // about
+		pause time.Duration // the pause between two writes
+		truth float64       // the approximate share of stale reads
 	}{
 		{1, 1, 47 * time.Millisecond, 0.38},
 		{2, 1, 47 * time.Millisecond, 0.19},
 		{2, 2, 47 * time.Millisecond, 0},
-		{1, 1, time.Millisecond, 1}, // the lagging owner lacks several writes, and the last of them is under way
+		{1, 1, time.Millisecond, 1}, // the slow replica lacks several writes, of which the last is in flight
 	} {
 		lives(t, 3, func(w *world) {
 			o := w.owners(key)
@@ -218,7 +219,7 @@ func missedByClient(w *world, writer, reader *node, o Options, pause time.Durati
 			if _, err := writer.Put(w.t.Context(), Put{Key: key, Value: fmt.Append(nil, n), Overwrite: true, Options: o}); err == nil {
 				acked.Store(n)
 			}
-			w.sleep(pause + 13*time.Nanosecond) // never at the moment of a read
+			w.sleep(pause + 13*time.Nanosecond) // the odd offset keeps writes from coinciding with reads
 		}
 	})
 	for range reads {

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Of every member, one owner has missed the last change: what is shown is where the members
-// are now, each once, whatever the pages and whoever answers.
+// For every member of a sorted set, one replica has missed the last change. Reads by score still return each
+// member once with its current score, for any page size and coordinator.
 func TestByScoreWithOwnersBehind(t *testing.T) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -41,8 +41,8 @@ func TestByScoreWithOwnersBehind(t *testing.T) {
 	}
 }
 
-// scatter changes the scores of some members, removes some, and takes the last change from
-// one owner of each. It returns where they are.
+// writeScoresWithStaleReplicas sets the scores of some members and removes others. It undoes the last change
+// of each member on one replica, and returns the current members.
 func scatter(t *testing.T, w *world, random *rand.Rand) (all []kv.Place) {
 	t.Helper()
 	for i := range 40 {
@@ -69,7 +69,7 @@ func scatter(t *testing.T, w *world, random *rand.Rand) (all []kv.Place) {
 	return all
 }
 
-// allByScore reads a range page by page.
+// allByScore reads a whole score range page by page.
 func (n *node) allByScore(t *testing.T, q kv.Scores) (all []kv.Place) {
 	t.Helper()
 	for {

@@ -10,8 +10,8 @@ import (
 
 func sloppy(s string, w Count) Put { return withOptions(text(s), Options{W: w, Sloppy: true}) }
 
-// A stand-in keeps the record under the owner whose place it takes, and a sloppy
-// read asks it.
+// A fallback node stores the record separately for the replica that it substitutes for, and a sloppy read
+// finds it there.
 func TestStandIn(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -31,7 +31,8 @@ func TestStandIn(t *testing.T) {
 	})
 }
 
-// That stand-ins hold nothing does not prove that there is nothing.
+// An empty reply from a fallback node does not count toward r, because it does not prove that the key is
+// absent.
 func TestStandInsKnowNothing(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -45,7 +46,7 @@ func TestStandInsKnowNothing(t *testing.T) {
 	})
 }
 
-// Where no owner can be reached, a stand-in gives the write its dot.
+// If no replica is reachable, a fallback node coordinates a sloppy write.
 func TestStandInAssigns(t *testing.T) {
 	for _, via := range []int{3, 4} {
 		lives(t, 5, func(w *world) {
@@ -74,7 +75,7 @@ func TestStandInAssigns(t *testing.T) {
 	}
 }
 
-// Owners that say nothing are replaced, and so are stand-ins that say nothing.
+// A sloppy request replaces both unresponsive replicas and unresponsive fallback nodes.
 func TestStandInForSilence(t *testing.T) {
 	lives(t, 6, func(w *world) {
 		owners := w.owners(key)
@@ -88,7 +89,7 @@ func TestStandInForSilence(t *testing.T) {
 	})
 }
 
-// A stand-in that cannot store is replaced by the next.
+// A fallback node that fails to store a write is replaced by the next one.
 func TestStandInFails(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -102,8 +103,8 @@ func TestStandInFails(t *testing.T) {
 	})
 }
 
-// Stand-ins replace owners that count. One that was once an owner of the key
-// and has its own copy is no stand-in that a wider owner needs.
+// Fallback nodes substitute only for the first n replicas. An unreachable replica that holds the key only
+// because of an earlier, larger n gets no fallback node.
 func TestStandInsAreForOwnersThatCount(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)

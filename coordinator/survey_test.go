@@ -26,8 +26,7 @@ func (n *node) survey(width int) (replies []readrepair.Reply, from []string) {
 	return replies, from
 }
 
-// A survey hears every owner that answers in good time, whatever the others do,
-// and tells what each holds.
+// A survey returns the record of every replica that replies in time, even if other replicas fail.
 func TestSurvey(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -56,7 +55,7 @@ func TestSurvey(t *testing.T) {
 	})
 }
 
-// It is under the layouts of all that are asked.
+// A survey learns a newer layout from a replica, and then includes the replicas of both layouts.
 func TestSurveyOfTwoLayouts(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
@@ -80,7 +79,8 @@ func sortedNames(nodes ...*node) []string {
 	return names3(nodes...)
 }
 
-// A monotonic read goes on with whom it can reach while another owner refuses.
+// While one replica refuses connections, a monotonic read keeps retrying the reachable replica until it can
+// store the result.
 func TestMonotonicBesideRefusal(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)

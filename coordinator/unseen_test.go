@@ -4,14 +4,13 @@ import (
 	"testing"
 )
 
-// A client has seen a write that the node which coordinates its next one has not.
-// Whoever can tell is asked, so that a late attempt at the first write brings
-// nothing back.
+// A client's context covers a write that the coordinator of its next write lacks. The coordinator fetches
+// that write from any node that may hold it, so that a late retry of the first write does not bring it back.
 func TestContextSeenElsewhere(t *testing.T) {
 	one := Options{N: 1, W: One}
 	for _, tt := range []struct {
 		name string
-		// first is the node that alone holds the first write.
+		// first is the index of the only node that holds the first write.
 		first  int
 		before func(w *world, owners []*node)
 		write  Options
@@ -56,8 +55,8 @@ func refuse(nodes []*node) {
 	}
 }
 
-// Where nobody who holds the first write answers, a late attempt at it shows beside
-// what replaced it, until one of them is heard.
+// If the only holder of a replaced write is unreachable, a late retry of that write appears as a sibling
+// until the holder replies again.
 func TestContextSeenBySilentOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)

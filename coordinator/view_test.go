@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// grown is the view of the world after one more layout, of so many members.
-// Nodes that are new begin under that view; nobody else knows of it yet.
+// addLayout returns the cluster's view with one more layout of size members. It starts the additional nodes
+// with that view, but does not tell the existing nodes.
 func (w *world) grown(size int) ring.View {
 	w.t.Helper()
 	v := w.nodes[0].View()
@@ -41,13 +41,13 @@ func (n *node) learns(v ring.View) {
 	}
 }
 
-// A coordinator that is behind, and replicas that are, end up under one view;
-// the write is applied once.
+// If the coordinator and the replicas have different views, they converge on one view, and the write is
+// applied once.
 func TestViewsThatDiffer(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		// knows says which nodes know the new layout before: the node that is
-		// asked, the one that it hands the write to, other owners, or all else.
+		// knows reports whether the i-th node of the preference list knows the new layout at the start. Node
+		// 4 receives the client's first request.
 		knows func(i int) bool
 	}{
 		{"the node that is asked is behind", func(i int) bool { return i != 4 }},
@@ -89,7 +89,7 @@ func TestViewsThatDiffer(t *testing.T) {
 	}
 }
 
-// Views that know different layouts are merged.
+// Views with different concurrent layouts are merged.
 func TestConcurrentLayouts(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		v := w.nodes[0].View()
@@ -107,7 +107,8 @@ func TestConcurrentLayouts(t *testing.T) {
 	})
 }
 
-// A replica that cannot store a new view fails alone.
+// A replica that cannot store a new view fails its part of a request, and the other replicas still form a
+// quorum.
 func TestReplicaThatCannotLearn(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -130,14 +131,14 @@ func TestReplicaThatCannotLearn(t *testing.T) {
 		}
 		w.told(e, kv.CodeQuorumUnreached, "", owners[1].name(), "no space left")
 
-		// And a coordinator that cannot takes no write.
+		// A coordinator that cannot store the new view fails the write.
 		e = owners[1].refuse(withOptions(text("w"), Options{W: All}))
 		w.told(e, kv.CodeInternal, kv.Unknown, "no space left")
 	})
 }
 
-// Words mean the owners that there are, numbers are strict; the record remembers
-// for how many owners it was meant, so that copies follow when the cluster grows.
+// In a cluster with fewer than n members, quorum and all refer to the replicas that exist, while a larger
+// number is refused. The record keeps the requested n, so that it gets more copies when the cluster grows.
 func TestFewerMembersThanN(t *testing.T) {
 	for size := 1; size <= 3; size++ {
 		for _, count := range []Count{{}, Quorum, All} {
@@ -167,8 +168,8 @@ func TestFewerMembersThanN(t *testing.T) {
 	}
 }
 
-// A quorum is one of every layout, so that reads and writes by quorum meet from
-// one member on, and no layout is asked for more than its own majority.
+// A quorum is counted separately in every layout. Quorum reads and writes therefore overlap while a cluster
+// of any size grows, and no layout needs more than its own majority.
 func TestQuorumsWhileGrowing(t *testing.T) {
 	for size := 1; size <= 5; size++ {
 		lives(t, size, func(w *world) {
@@ -179,7 +180,7 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 				n.learns(v)
 			}
 			token := w.nodes[size].read(Get{Options: five}).Token
-			spare := (size - 1) / 2 // so many old members may be away
+			spare := (size - 1) / 2 // the number of old members that may be down
 			for _, n := range w.nodes[:spare] {
 				n.set(trouble{refused: true})
 			}
@@ -196,8 +197,7 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 	}
 }
 
-// While a cluster grows, the layout of the smaller one asks for no more owners
-// than it has.
+// While a cluster grows, a request needs no more replies in the old layout than that layout has replicas.
 func TestGrowingCluster(t *testing.T) {
 	lives(t, 1, func(w *world) {
 		w.nodes[0].put(withOptions(text("one"), Options{W: One}))
@@ -220,7 +220,7 @@ func TestGrowingCluster(t *testing.T) {
 	})
 }
 
-// A write that has its dot when the layouts change counts under the new ones.
+// If the layouts change after a write got its dot, the write must also reach w in the new layout.
 func TestLayoutChangesUnderAWrite(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -263,7 +263,7 @@ func TestNodeWithoutALayout(t *testing.T) {
 	})
 }
 
-// takeDown lets all nodes know a layout in which some are taken down.
+// takeDown gives all nodes a layout in which the given nodes are marked as down.
 func (w *world) takeDown(nodes ...*node) {
 	w.t.Helper()
 	prev := w.nodes[0].View().Active()[0]
@@ -279,7 +279,7 @@ func (w *world) takeDown(nodes ...*node) {
 	}
 }
 
-// A node that the operator took down is not tried.
+// Requests do not contact a node that the operator has marked as down.
 func TestNodeTakenDown(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
@@ -298,7 +298,7 @@ func TestNodeTakenDown(t *testing.T) {
 	})
 }
 
-// What a node is handed it must own, or stand in for an owner.
+// A node refuses a forwarded write unless it is a replica of the key, or a fallback for a replica.
 func TestForwardedToTheWrongNode(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)

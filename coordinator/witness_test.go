@@ -12,20 +12,19 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// witness knows at every moment who could tell of which write a dot is. It watches
-// for writes that cover a dot without having learnt that. So they may while nobody
-// who could tell is heard; a late attempt at the covered write then shows beside
-// what replaced it.
+// dotTracker records which nodes know the write id of each dot. It watches for writes whose clock covers a
+// dot without knowing that id, which is allowed only while no node that knows the id is reachable. A late
+// retry of the covered write then appears as a sibling of the write that replaced it.
 type witness struct {
 	mu      sync.Mutex
 	dots    map[vclock.Dot]*knowledge
-	names   map[kv.WriteID]string // the content types of the writes
+	names   map[kv.WriteID]string // the name (content type) of each write, by id
 	hearing map[kv.NodeID]hearing
-	covered map[string]knowledge // writes that were covered while nobody could tell, by name
+	covered map[string]knowledge // the writes that were covered without their ids being known, by name
 	broken  []string
 }
 
-// knowledge is who could tell that a dot is of the write id.
+// dotInfo holds the write id of a dot, and the nodes that have stored that id.
 type knowledge struct {
 	id      kv.WriteID
 	holders []holder
@@ -36,7 +35,7 @@ type holder struct {
 	since            time.Time
 }
 
-// hearing says whether a node answers, and since when.
+// reachability records whether a node replies to requests, and since when that has been so.
 type hearing struct {
 	deaf  bool
 	since time.Time
@@ -49,7 +48,7 @@ func newWitness() *witness {
 	}
 }
 
-// stored is told what a node keeps from now on.
+// onStore records that a node has stored the record r.
 func (w *witness) stored(by holder, r kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -72,7 +71,7 @@ func (w *witness) stored(by holder, r kv.Record) {
 	}
 }
 
-// turned is told that a node's trouble is another.
+// onFault records that the injected faults of a node have changed.
 func (w *witness) turned(node kv.NodeID, f trouble) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -82,8 +81,8 @@ func (w *witness) turned(node kv.NodeID, f trouble) {
 	}
 }
 
-// assigned is told what a write made of a record, at a node with that view: it can
-// ask nobody whom it does not know.
+// onAssign checks a write that turned the record old into next on the node at. Only the members of that
+// node's view count as reachable.
 func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -92,7 +91,7 @@ func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 			continue
 		}
 		name := w.names[k.id]
-		if _, before := w.covered[name]; before { // and was heard of from who did not know either
+		if _, before := w.covered[name]; before { // the node may have merged a record that already covered the dot
 			continue
 		}
 		heard := func(h holder) bool {
@@ -106,15 +105,15 @@ func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 	}
 }
 
-// answers reports whether the node has answered for longer than a request lasts, and could
-// tell when it was asked: a search ends with [fanout.MaxRescueDelay].
+// wasReachable reports whether the holder has been reachable for longer than a request lasts, and already
+// knew the id when the search for it began. A search takes at most [fanout.MaxRescueDelay].
 func (w *witness) answers(h holder) bool {
 	now := w.hearing[h.node]
 	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
 }
 
-// excuses reports whether a read that has heard r owners may show the write beside
-// what replaced it: not if one of these could tell.
+// allowsSibling reports whether a read of r replicas may return the named write together with the write that
+// replaced it. It may not if one of those replicas certainly knew the write's id.
 func (w *witness) excuses(name string, r int) bool {
 	k, ok := w.covered[name]
 	owner := func(h holder) bool { return h.standInFor == 0 && h.node <= members }

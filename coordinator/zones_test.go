@@ -12,8 +12,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// zoned lets all nodes know a layout in which the i-th node is in the zone that the
-// i-th letter names, or in none for a dot.
+// setZones gives all nodes a layout in which the i-th letter is the zone of the i-th node. A dot means no
+// zone.
 func (w *world) zoned(letters string) {
 	w.t.Helper()
 	prev := w.nodes[0].View().Newest()
@@ -29,7 +29,7 @@ func (w *world) zoned(letters string) {
 	}
 }
 
-// in are the nodes of a zone that own the key, among the first n.
+// replicasIn returns the nodes among the test key's first n replicas that are in a zone.
 func (w *world) in(zone string, n int) []*node {
 	return slices.DeleteFunc(w.owners(key)[:n], func(o *node) bool {
 		m, _ := w.nodes[0].View().Member(o.id)
@@ -37,8 +37,8 @@ func (w *world) in(zone string, n int) []*node {
 	})
 }
 
-// A read stays in its zone, and waits no longer than others for a node there that
-// is sick.
+// A read prefers the replicas in its own zone, but does not wait longer for an unresponsive one there than
+// for any other.
 func TestReadsStayInTheirZone(t *testing.T) {
 	lives(t, 6, func(w *world) {
 		w.zoned("aabbcc")
@@ -69,8 +69,7 @@ func TestReadsStayInTheirZone(t *testing.T) {
 	})
 }
 
-// Where the owners of its zone are down, a read goes on at once to the others,
-// whatever it hedges.
+// If the replicas in its own zone are down, a read immediately uses other zones, in every hedging mode.
 func TestReadsLeaveTheirZone(t *testing.T) {
 	for _, hedge := range []Hedge{HedgeAuto, HedgeOff, HedgeAll} {
 		for _, down := range []trouble{{refused: true}, {refused: true, suspected: true}} {
@@ -95,8 +94,8 @@ func TestReadsLeaveTheirZone(t *testing.T) {
 	}
 }
 
-// A local quorum needs nobody outside of the zone of the node that was asked, also
-// where another coordinates; a quorum of each zone needs all zones.
+// local_quorum needs no replica outside the zone of the contacted node, even if the request is forwarded.
+// each_quorum needs all zones.
 func TestZonesInRequests(t *testing.T) {
 	lives(t, 9, func(w *world) {
 		w.zoned("aaaabbbb.")
@@ -106,7 +105,7 @@ func TestZonesInRequests(t *testing.T) {
 		for _, n := range w.nodes[4:] {
 			n.set(trouble{refused: true})
 		}
-		for _, n := range w.nodes[:4] { // one of them owns nothing
+		for _, n := range w.nodes[:4] { // one of these four nodes is not a replica of the key
 			got := n.read(Get{Options: o})
 			n.put(Put{Key: key, Value: []byte("w"), Options: o, Token: got.Token})
 			w.same("values", texts(n.read(Get{Options: o})), values("w"))
@@ -117,7 +116,8 @@ func TestZonesInRequests(t *testing.T) {
 	})
 }
 
-// A local quorum where there is none is refused, with a way out.
+// local_quorum is refused if the contacted node has no zone or its zone has no replica. The error suggests a
+// remedy.
 func TestNoLocalQuorum(t *testing.T) {
 	lives(t, 4, func(w *world) {
 		w.zoned("aaa.")
@@ -134,7 +134,7 @@ func TestNoLocalQuorum(t *testing.T) {
 	})
 }
 
-// Stand-ins count in their own zone alone.
+// With zone quorums, a fallback node counts only for a replica in its own zone.
 func TestStandInsOfZones(t *testing.T) {
 	lives(t, 7, func(w *world) {
 		w.zoned("aaaabbb")
@@ -160,7 +160,7 @@ func TestStandInsOfZones(t *testing.T) {
 	})
 }
 
-// What a monotonic read of one zone returns, later ones return in every zone.
+// Once a monotonic read with local_quorum has returned a value, later reads in every zone return it too.
 func TestMonotonicInZones(t *testing.T) {
 	lives(t, 6, func(w *world) {
 		w.zoned("aaabbb")
@@ -181,8 +181,8 @@ func TestMonotonicInZones(t *testing.T) {
 	})
 }
 
-// A member that has just joined still fetches what it owns: reads and writes that can do
-// without it do not wait for it.
+// A member that has just joined is still fetching its data, so reads that can do without it do not contact
+// it.
 func TestNewMembersAreAskedLast(t *testing.T) {
 	lives(t, 4, func(w *world) {
 		all := w.nodes[0].View().Newest().Members()

@@ -16,10 +16,10 @@ import (
 // other value means corruption.
 const messageVersion = 1
 
-// Bounds of decoded messages; transport bounds the whole.
+// Size limits for the fields of decoded messages. The transport limits the size of a whole message.
 const (
 	maxFenceBytes = 16 << 20
-	maxBlobs      = 1 << 13 // a step of fields with long names and large values has thousands
+	maxBlobs      = 1 << 13 // an atomic write of fields with long names and large values can have thousands
 	maxValueBytes = 1 << 28
 	maxTextBytes  = 64 << 10
 	maxListItems  = 1 << 10
@@ -115,8 +115,8 @@ func readTrip(rd *wire.Reader) *Trip {
 	return &Trip{Again: rd.Bool(), Anyway: rd.Bool(), Since: readWriteID(rd)}
 }
 
-// noOps is the encoding of an empty list of operations, which is needed only if other fields follow: a zero clock and a
-// zero count.
+// noOps is the encoding of an empty list of operations: a zero clock and a zero count. It is written only if
+// other fields follow the list.
 var noOps [9]byte
 
 func appendMeta(dst []byte, meta []kv.Meta) []byte {
@@ -176,7 +176,7 @@ func (d PutDone) Append(dst []byte) []byte {
 	return AppendOpsDone(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
 }
 
-// DecodePutDone reads what [PutDone.Append] writes.
+// DecodePutResult reads what [PutResult.Append] writes.
 func DecodePutDone(b []byte) (PutDone, error) {
 	rd := wire.NewReader(b)
 	d := PutDone{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
@@ -186,7 +186,8 @@ func DecodePutDone(b []byte) (PutDone, error) {
 	return d, closeMessage(rd, "answer to a forwarded write")
 }
 
-// readAnyDot is [vclock.ReadDot] but accepts the zero dot, because an edit has several dots or none.
+// readAnyDot is like [vclock.ReadDot] but accepts the zero dot. The result of a mutation carries the zero
+// dot, because a mutation has either several dots or none.
 func readAnyDot(rd *wire.Reader) vclock.Dot {
 	d := vclock.Dot{Actor: vclock.Actor(rd.Uint64()), Counter: rd.Uvarint()}
 	if (d.Actor == 0) != (d.Counter == 0) {
@@ -195,6 +196,7 @@ func readAnyDot(rd *wire.Reader) vclock.Dot {
 	return d
 }
 
+// appendHeader appends the fields with which every request for a key begins.
 func appendHead(dst []byte, f Fence, key kv.Key) []byte {
 	return kv.AppendKey(AppendFence(dst, f), key)
 }
@@ -237,8 +239,8 @@ func readDurability(rd *wire.Reader) Durability {
 	return d
 }
 
-// The flags of a condition. A list of tags may be there and empty: no value
-// can meet it.
+// Flag bits in the first byte of an encoded [Condition]. A list of ETags can be present but empty, and then
+// no value matches it.
 const (
 	conditionIfMatch = 1 << iota
 	conditionIfMatchAny
@@ -329,6 +331,8 @@ func closeExtensible(rd *wire.Reader, what string) error {
 	return nil
 }
 
+// closeMessage finishes decoding a message. It returns an error if a field was invalid or if bytes are left
+// over.
 func closeMessage(rd *wire.Reader, what string) error {
 	if err := rd.Close(); err != nil {
 		return fmt.Errorf("decode %s: %w", what, err)

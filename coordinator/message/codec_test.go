@@ -21,10 +21,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// encodable is what travels between nodes.
+// encodable is a message that can be sent between nodes.
 type encodable interface{ Append(dst []byte) []byte }
 
-// decoders are the decoders of all messages, by name.
+// decoders maps the name of each message to its decoder.
 var decoders = map[string]func([]byte) (encodable, error){
 	"fetch-request":   func(b []byte) (encodable, error) { return DecodeFetchRequest(b) },
 	"fetch-reply":     func(b []byte) (encodable, error) { return DecodeFetchReply(b) },
@@ -40,7 +40,7 @@ func dot(actor vclock.Actor, counter uint64) vclock.Dot {
 	return vclock.Dot{Actor: actor, Counter: counter}
 }
 
-// goldenMessages are messages whose encodings are pinned, by name.
+// goldenMessages returns, by name, the messages whose encodings are pinned in testdata.
 func goldenMessages() map[string]encodable {
 	id := kv.NewWriteID(time.UnixMilli(1_700_000_000_123), func() uint64 { return 0x1234 })
 	record := kv.Record{NMax: 3}
@@ -77,10 +77,9 @@ func goldenMessages() map[string]encodable {
 	}
 }
 
-// TestGolden pins the bytes of version 1, which travel between nodes of
-// different builds. If it fails, the format has changed: that takes a new
-// version byte, and nodes that still speak the old one while a cluster is
-// upgraded.
+// TestGolden pins the bytes of message version 1, which nodes of different releases exchange. If it fails,
+// the format has changed. Such a change needs a new version byte, and nodes must keep supporting the old
+// version during a rolling upgrade.
 func TestGolden(t *testing.T) {
 	cases := goldenCases()
 	for name, m := range goldenMessages() {
@@ -110,7 +109,7 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// The generators make messages in the form in which they are decoded.
+// The generators below return messages in their decoded form, so that a round trip compares equal.
 
 func anyFence(t *rapid.T) Fence {
 	return Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
@@ -272,7 +271,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 	}
 }
 
-// A forwarded write may end with widths, with operations before them or not.
+// A forwarded write can carry additional replication factors, with or without operations before them.
 func TestForwardedWidths(t *testing.T) {
 	good, _ := goldenMessages()["forward-request"].(ForwardRequest)
 	good.Widths = 20
@@ -286,7 +285,7 @@ func TestForwardedWidths(t *testing.T) {
 	}
 }
 
-// Malformed messages are refused.
+// The decoder rejects malformed forwarded writes.
 func TestMessagesRefused(t *testing.T) {
 	good, ok := goldenMessages()["forward-request"].(ForwardRequest)
 	if !ok {
@@ -368,8 +367,8 @@ func TestErrorsTravel(t *testing.T) {
 	}
 }
 
-// fuzz checks that a decoder survives anything, and that what it takes has one
-// encoding.
+// fuzzDecoder checks that a decoder does not panic on any input, and that every message it accepts has
+// exactly one encoding.
 func fuzz(f *testing.F, name string) {
 	f.Helper()
 	f.Add(goldenMessages()[name].Append(nil))

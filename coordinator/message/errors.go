@@ -19,58 +19,60 @@ type notRunError struct{ error }
 
 func (e notRunError) Unwrap() error { return e.error }
 
-// MarkNotRun wraps err so that [NotRun] holds for it.
+// MarkNotRun wraps err so that [NotRun] returns true for it.
 func MarkNotRun(err error) error { return notRunError{err} }
 
-// NotRun reports whether err promises that the asked node did nothing.
+// NotRun reports whether err guarantees that the called node did not execute the request.
 func NotRun(err error) bool {
 	_, ok := errors.AsType[notRunError](err)
 	return ok
 }
 
-// ErrNotOwner is the refusal of a node that was sent a record it does not own.
+// ErrNotOwner is returned by a node that was sent a key of which it is not a replica.
 var ErrNotOwner = errors.New("the node does not own the key")
 
-// ErrOutdated is matched by the error of a call that the other node's release does not support.
+// ErrOutdated matches the error of a call that the other node's release does not support.
 var ErrOutdated = errors.New("the node runs a release that does not know this")
 
-// ErrOverloaded is matched by the error of a call that did not run because too many calls to the node are under way.
+// ErrOverloaded matches the error of a call that did not run because too many calls to the node are in
+// flight.
 var ErrOverloaded = errors.New("the node is overloaded")
 
-// StaleViewError is the refusal of a replica whose view differs from the request's:
-// nothing was done. View is the replica's.
+// StaleViewError is returned by a replica whose view of the cluster differs from the view in the request. The
+// request was not executed. View is the replica's view.
 type StaleViewError struct{ View ring.View }
 
-// Error says that the views differ.
+// Error implements the error interface.
 func (e *StaleViewError) Error() string { return "the replica knows another set of layouts" }
 
-// MissingBlobsError is the refusal of a replica, or of the local record, to hold a
-// sibling whose external value it was not given: nothing was done.
+// MissingBlobsError is returned by a replica, remote or local, that would have to store a sibling without its
+// external value (a large value that is kept outside the record). Nothing was stored.
 type MissingBlobsError struct{ Dots []vclock.Dot }
 
-// Error says how many values are missing.
+// Error implements the error interface.
 func (e *MissingBlobsError) Error() string {
 	return fmt.Sprintf("%d values were not sent along", len(e.Dots))
 }
 
-// StaleReapError is the refusal of a replica that knows a later round of garbage collection than the one under which
-// the record was read. Nothing was done. The record may hold data that was collected since, so the sender must learn
-// Number and read the record again.
+// StaleReapError is returned by a replica that knows a later round of tombstone garbage collection (reaping)
+// than the round in which the record was read. Nothing was stored. The record may hold data that was
+// collected since, so the sender must adopt the round Number and read the record again.
 type StaleReapError struct{ Number uint64 }
 
-// Error names the number that the replica knows.
+// Error implements the error interface.
 func (e *StaleReapError) Error() string {
 	return fmt.Sprintf("the record was read before reap round %d", e.Number)
 }
 
-// StaleHomeError is the refusal of a replica that knows a later epoch of the key's partition. Nothing was done.
+// StaleHomeError is returned by a replica that knows a later epoch of the key's partition, which means that
+// another node has become the key's home (the replica that orders its writes). The request was not executed.
 type StaleHomeError struct{ Number uint64 }
 
 // Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// BesideError reports that an exclusive value has a sibling. It is not a refusal: the replica has stored the whole
-// request.
+// SiblingError reports that a value that was written exclusively has a concurrent sibling. Unlike other
+// errors, it means that the replica has stored the whole request.
 type BesideError struct {
 	First bool // the exclusive value is older than all its siblings
 }
@@ -80,17 +82,16 @@ func BadRequest(format string, args ...any) *kv.Error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// The ways a request between nodes can be refused, as the first byte of an
-// encoded error.
+// The first byte of an encoded error identifies its type.
 const (
-	errorStale    = 1 // then the refusing node's view
+	errorStale    = 1 // followed by the replica's view
 	errorNotOwner = 2
-	errorClient   = 3 // then the pause before a retry in ms, and a kv.Error as JSON
-	errorOther    = 4 // then a text
-	errorBlobs    = 5 // then the dots
-	errorReap     = 6 // then the refusing node's number
-	errorBeside   = 7 // that is no refusal; then whether the value is the first
-	errorHome     = 8 // then the number of the later home
+	errorClient   = 3 // followed by the retry delay in ms, and a kv.Error as JSON
+	errorOther    = 4 // followed by the error text
+	errorBlobs    = 5 // followed by the dots of the missing values
+	errorReap     = 6 // followed by the replica's reap number
+	errorBeside   = 7 // followed by SiblingError.Oldest
+	errorHome     = 8 // followed by the epoch of the later home
 )
 
 // AppendError appends the encoding of an error in a reply.
@@ -128,7 +129,8 @@ func AppendError(dst []byte, err error) []byte {
 	return append(append(dst, errorOther), err.Error()...)
 }
 
-// DecodeError reads what [AppendError] writes. [NotRun] holds for refusals which promise that nothing was done.
+// DecodeError reads what [AppendError] writes. If the type of the error guarantees that the request was not
+// executed, [NotRun] returns true for the result.
 func DecodeError(b []byte) error {
 	rd := wire.NewReader(b)
 	switch kind := rd.Byte(); kind {

@@ -7,7 +7,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Append appends the encoding of r, but for Known: see [FetchUnless].
+// Append appends the encoding of r without KnownDigest and Epoch. [ConditionalFetch] and [FetchByHome] add
+// those.
 func (r FetchRequest) Append(dst []byte) []byte {
 	return appendUnder(binary.AppendUvarint(wire.AppendBool(appendHead(dst, r.Fence, r.Key), r.StandIn), r.Reap), r.Under)
 }
@@ -22,7 +23,7 @@ func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	return r, closeMessage(rd, "fetch request")
 }
 
-// FetchUnless is a [FetchRequest] whose encoding includes Known.
+// ConditionalFetch is a [FetchRequest] whose encoding includes KnownDigest.
 type FetchUnless struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -30,7 +31,7 @@ func (r FetchUnless) Append(dst []byte) []byte {
 	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.Known))
 }
 
-// FetchByHome is a [FetchRequest] whose encoding includes Known and the home's epoch.
+// FetchByHome is a [FetchRequest] whose encoding includes KnownDigest and the epoch of the sending home.
 type FetchByHome struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -47,7 +48,7 @@ func DecodeFetchByHome(b []byte) (FetchByHome, error) {
 	return FetchByHome(r), err
 }
 
-// StoreByHome is a [StoreRequest] whose encoding includes the home's epoch.
+// StoreByHome is a [StoreRequest] whose encoding includes the epoch of the sending home.
 type StoreByHome struct{ StoreRequest }
 
 // Append appends the encoding of r.
@@ -64,7 +65,7 @@ func DecodeStoreByHome(b []byte) (StoreByHome, error) {
 	return StoreByHome{r}, err
 }
 
-// DecodeFetchUnless reads what [FetchUnless.Append] writes.
+// DecodeConditionalFetch reads what [ConditionalFetch.Append] writes.
 func DecodeFetchUnless(b []byte) (FetchUnless, error) {
 	rd := wire.NewReader(b)
 	known := rd.Uint64()
@@ -73,10 +74,10 @@ func DecodeFetchUnless(b []byte) (FetchUnless, error) {
 	return FetchUnless{r}, err
 }
 
-// Flags in the first byte of a reply, beside the standing.
+// Flag bits in the first byte of an encoded [FetchReply]. The lowest bit is InSync.
 const (
-	replyUnder = 2 // more than the record follows
-	replySame  = 4 // no record follows
+	replyUnder = 2 // the reply includes an ItemResult
+	replySame  = 4 // the record is omitted because the sender already has it
 )
 
 // Append appends the encoding of r.
@@ -145,10 +146,11 @@ func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 	return r, err
 }
 
-// maxFetches bounds how many keys a node is asked for at once.
+// maxFetches limits the number of keys in one batched fetch.
 const maxFetches = 1024
 
-// FetchRequests ask a replica for several keys. They carry only the digest of a view.
+// FetchRequests is a batch of fetches that go to one replica in one message. Their fences carry only the
+// digest of the view.
 type FetchRequests []FetchUnless
 
 // FetchReplies are the replies to [FetchRequests], in the same order.

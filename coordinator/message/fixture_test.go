@@ -24,7 +24,8 @@ func pin[M encodable](want M, decode func([]byte) (M, error)) goldenCase {
 	return goldenCase{want, func(b []byte) (encodable, error) { return decode(b) }}
 }
 
-// goldenCases returns the messages that release 0.3 sends in addition to [goldenMessages]. That release wrote their files.
+// goldenCases returns the messages that release 0.3 sends in addition to [goldenMessages]. Their files in
+// testdata were written by that release.
 func goldenCases() map[string]goldenCase {
 	id := kv.NewWriteID(time.UnixMilli(1_700_000_000_123), func() uint64 { return 0x1234 })
 	key := kv.Key{Bucket: "carts", Name: "ann"}

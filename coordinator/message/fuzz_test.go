@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// FuzzItemsAndHomes covers the messages that edits, lists, programs and homes add.
+// FuzzItemsAndHomes fuzzes the decoders of the messages for mutations, listings, procedures and homes.
 func FuzzItemsAndHomes(f *testing.F) {
 	plain := goldenMessages()
 	fetch, found := sample[FetchRequest](plain, "fetch-request"), sample[FetchReply](plain, "fetch-reply")

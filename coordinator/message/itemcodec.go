@@ -14,7 +14,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// The fields for items follow those of the first release, whose nodes are never sent them.
+// appendItemQuery appends the encoding of u, or nothing if u is nil. It follows the fields that release 0.1
+// knows, and is never sent to a node of that release.
 
 func appendUnder(dst []byte, u *Under) []byte {
 	if u == nil {
@@ -31,23 +32,24 @@ func appendUnder(dst []byte, u *Under) []byte {
 		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.Any)), r.Alike)
 	}
 	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.IfNone), u.Scores)
-	if u.Leaves != 0 { // which no node of the previous release is asked
+	if u.Leaves != 0 { // never sent to a node whose release lacks this field
 		dst = append(dst, leavesAsked, u.Leaves)
-	} else if u.Recent { // nor this
+	} else if u.Recent { // likewise never sent to an older release
 		dst = append(dst, recentAsked)
 	}
 	return dst
 }
 
-// The optional last part of an [Under], which only a home sends.
+// Tags for the optional last field of an [ItemQuery], which only a key's home sends.
 const (
-	leavesAsked = 1 // then [Under.Leaves]
+	leavesAsked = 1 // followed by [ItemQuery.Leaves]
 	recentAsked = 2
 )
 
-// Bounds of the item queries in a message.
+// Size limits for the item queries in a message.
 const (
-	// MaxItems bounds the items of one message, including receipts, and the records of one page.
+	// MaxItems limits the number of items in one message, including receipts, and the number of records in
+	// one page.
 	MaxItems  = 4 * MaxOps
 	MaxRanges = 16
 	maxSkip   = math.MaxInt32
@@ -81,8 +83,7 @@ func readUnder(rd *wire.Reader) *Under {
 	return u
 }
 
-// maxItemName is above the length of every name of an item; [kv.Key.Validate] says
-// which are allowed.
+// maxItemName is larger than the length of any valid item name. [kv.Key.Validate] enforces the exact limit.
 const maxItemName = 2 * kv.MaxItemBytes
 
 // AppendItem appends the encoding of an item's kind and name.
@@ -202,7 +203,7 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
 		dst = appendMeta(dst, op.Meta)
 		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
 		dst = kv.AppendNumber(dst, op.Amount)
-		if op.Item.HasLongName() { // release 0.3 is never sent one
+		if op.Item.HasLongName() { // long names are never sent to a node of release 0.3
 			dst = wire.AppendString(dst, op.NameTail)
 		}
 	}
@@ -237,7 +238,8 @@ func readVarint(rd *wire.Reader) int64 {
 	return int64(u>>1) ^ -int64(u&1)
 }
 
-// AppendOpsDone appends the encoding of d's Ops, Ends and Kinds. It appends nothing if d has no operations.
+// AppendOpResults appends the encoding of d's Ops, Expiry and Kinds. It appends nothing if d has no
+// operations.
 func AppendOpsDone(dst []byte, d PutDone) []byte {
 	if len(d.Ops) == 0 {
 		return dst
@@ -253,7 +255,7 @@ func AppendOpsDone(dst []byte, d PutDone) []byte {
 	return dst
 }
 
-// ReadOpsDone reads what [AppendOpsDone] writes into d.
+// ReadOpResults decodes the output of [AppendOpResults] into d.
 func ReadOpsDone(rd *wire.Reader, d *PutDone) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return
@@ -281,7 +283,7 @@ func readUvarint32(rd *wire.Reader) uint32 {
 	return uint32(v)
 }
 
-// AppendOps appends the encoding of operations, of which there may be more than one edit has.
+// AppendOps appends the encoding of ops. Unlike a mutation, the list may have more than [MaxOps] operations.
 func AppendOps(dst []byte, ops []Op) []byte {
 	for some := range slices.Chunk(ops, MaxOps) {
 		dst = wire.AppendBytes(dst, appendOps(nil, 0, some, PremiseNone))

@@ -32,7 +32,7 @@ func anyPage(t *rapid.T) Page {
 	return p
 }
 
-// typedMessages are those that only nodes which know items are sent.
+// itemMessages holds generators for the messages that are sent only to nodes which support items.
 var typedMessages = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), Under: &Under{

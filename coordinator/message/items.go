@@ -7,27 +7,29 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Under is a query for a key's items, which a replica returns along with the key's own record.
+// ItemQuery selects items of a key, such as set members or hash fields. A replica returns them along with the
+// key's own record.
 type Under struct {
-	Clock  kv.HLC // the sender's hybrid time, to which the replica advances its clock
+	Clock  kv.HLC // the sender's hybrid logical time, to which the replica advances its clock
 	Items  []Item
 	Ranges []Range
-	Counts []kv.ItemKind // the kinds whose items to count
-	// IfNone skips the counts if any of the other requested data exists.
+	Counts []kv.ItemKind // the kinds of items to count
+	// CountIfEmpty makes the replica skip Counts if any of the other requested data exists.
 	IfNone bool
 	Scores *kv.Scores // the members of the sorted set to list, or nil
-	// Leaves, if not 0, requests the leaves of the partition's Merkle tree for records with at least that many
-	// replicas.
+	// Leaves, if not 0, requests the leaves of the partition's Merkle tree for the records whose replication
+	// factor is at least Leaves.
 	Leaves uint8
-	// Recent makes the page of each range name the items that the replica has stored most recently, latest first and
-	// without their records. The replica may leave out any of them.
+	// Recent makes the page of each range list the names of the items that the replica has stored most
+	// recently, newest first and without their records. The replica may omit any of them.
 	Recent bool
-	// ByHome says that a node reads its own store, which it knows to be up to date, as the home of a key does. Pages
-	// may then leave out removed items, and counts by score must be exact. It is not sent.
+	// ByHome is set when a node reads its own store and knows it to be up to date, as the home of a key does.
+	// Pages may then omit removed items, and counts by score must be exact. ByHome is not encoded.
 	ByHome bool
 }
 
-// Counted reports whether a replica counts the items, given what it has found and whether the key shows a value there.
+// ShouldCount reports whether a replica must fill in the requested counts. found holds its other results for
+// u, and value says whether the key has a visible value on that replica.
 func (u *Under) Counted(value bool, found *Found) bool {
 	shows := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
@@ -43,17 +45,18 @@ func (u *Under) Counted(value bool, found *Found) bool {
 // Range selects items of one kind, in the bytewise order of their names.
 type Range struct {
 	Kind  kv.ItemKind
-	From  string // the first name
-	To    string // the first name after the range; empty for no bound
-	Limit int    // the most records to return
-	// Any, if not 0, is a random number from which each replica chooses where to begin. If the replicas differ, the
-	// result may be stale, and the caller must look the items up.
+	From  string // the inclusive lower bound of the names
+	To    string // the exclusive upper bound of the names; empty for no bound
+	Limit int    // the maximum number of records to return
+	// RandomStart, if not 0, is a random number from which each replica derives the position at which to
+	// start. If the replicas differ, the result may be stale, and the caller must read the items by name.
 	Any uint32
-	// Alike, if not 0, is the sum of the digests of the sender's own items of the kind.
+	// Digest, if not 0, is the combined digest of the sender's own items of this kind. A replica with the
+	// same digest sets [Page.DigestMatch] and lists no items.
 	Alike uint64
 }
 
-// Begin returns the index at which to start a list, given the number of items.
+// StartIndex returns the index at which a listing of the range starts, given the number of items in it.
 func (r *Range) Begin(items int) int {
 	if r.Any == 0 || items == 0 {
 		return 0
@@ -61,32 +64,35 @@ func (r *Range) Begin(items int) int {
 	return int(uint64(r.Any) % uint64(items))
 }
 
-// Found is a replica's reply to an [Under].
+// ItemResult is a replica's reply to an [ItemQuery].
 type Found struct {
 	Clock kv.HLC
 	Items []kv.Record
-	Pages []Page // one for each range
+	Pages []Page // one page for each requested range
 
 	Counts []ItemCount
-	// Places are the positions of the requested members of the sorted set. MorePlaces says that others follow.
+	// Places holds the scores and names of the requested members of the sorted set. MorePlaces is set if more
+	// members follow.
 	Places     []kv.Place
 	MorePlaces bool
-	// Within is the number of members in the range, if the query has a limit of 0. It is valid only if Counted is set.
+	// ScoreCount is the number of members in the score range, if the query has a limit of 0. It is valid only
+	// if HasScoreCount is set.
 	Within  uint64
 	Counted bool
-	Leaves  []merkle.Node // all, if they are asked for
+	Leaves  []merkle.Node // all leaves of the Merkle tree, if the query requested them
 }
 
-// Page is the first part of a range, including removed items. More says that other items may follow.
+// Page holds the first items of a [Range], including removed items. More is set if more items may follow.
 type Page struct {
 	Names   []string
 	Records []kv.Record
 	More    bool
-	// Alike says that the replica holds the same items as the sender, and therefore lists none.
+	// DigestMatch is set if the replica holds the same items as the sender. The page then lists no items.
 	Alike bool
 }
 
-// WithRecords returns a copy of t that holds all the records except the first.
+// WithRecords returns a copy of t that holds the records of all changes except the first, which travels in
+// the [StoreRequest] itself.
 func (t Together) WithRecords(all []Made) *Together {
 	t.Records = make([]Stored, 0, len(all)-1)
 	for _, m := range all[1:] {
@@ -95,7 +101,8 @@ func (t Together) WithRecords(all []Made) *Together {
 	return &t
 }
 
-// ForNode returns the query to send to a node. For the sender itself, it leaves out the checksums of the ranges.
+// ForNode returns the query to send to a node. If self is set, the node is the sender, and the result omits
+// the digests of the ranges.
 func (u *Under) ForNode(self bool) *Under {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
@@ -109,7 +116,7 @@ func (u *Under) ForNode(self bool) *Under {
 	return &own
 }
 
-// IsAnsweredBy reports whether found has all that u asks for.
+// IsAnsweredBy reports whether found has a result for every item and range that u requests.
 func (u *Under) IsAnsweredBy(found *Found) bool {
 	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
 }
@@ -133,7 +140,8 @@ func (p *Page) FindRecord(name string) kv.Record {
 	return kv.Record{}
 }
 
-// LogSummary returns the summary that follows the asked items.
+// LogSummary returns the summary of the group's log record, which a replica appends after the requested items
+// (see [FetchRequest.WantsLogSummary]). asked is the number of requested items.
 func (f *Found) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false
@@ -141,7 +149,8 @@ func (f *Found) LogSummary(asked int) (summary kv.Record, ok bool) {
 	return f.Items[asked], true
 }
 
-// HasSameData reports whether two replicas returned the same data. Where one cut a list short, the rest of the other is ignored.
+// HasSameData reports whether two replicas returned the same data. If one replica truncated a list, only the
+// common prefix of the two lists is compared.
 func (f *Found) HasSameData(o *Found) bool {
 	sameCount := func(a, b ItemCount) bool { return !a.Known || !b.Known || a.Alike(b.Items) }
 	samePage := func(a, b Page) bool {
@@ -152,7 +161,7 @@ func (f *Found) HasSameData(o *Found) bool {
 		slices.EqualFunc(f.Counts, o.Counts, sameCount) && samePrefix(f.Places, o.Places, f.MorePlaces, o.MorePlaces)
 }
 
-// SameRecord reports whether each of two records covers the other.
+// SameRecord reports whether two records have seen the same writes, that is, whether each covers the other.
 func SameRecord(a, b kv.Record) bool { return a.Covers(b) && b.Covers(a) }
 
 func samePrefix[T comparable](a, b []T, moreA, moreB bool) bool {

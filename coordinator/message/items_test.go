@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Items are counted only where nothing else shows, if that is what was asked.
+// With CountIfEmpty, a replica counts items only if none of the other requested data is visible.
 func TestCountedIfNone(t *testing.T) {
 	value, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 	gone, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, nil, 1, func() vclock.Actor { return 7 }, time.Time{})

@@ -8,55 +8,61 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// LeaseTime is how long a replica grants a lease. If the holder dies, other programs on the key wait that long.
+// LeaseTime is how long a replica grants a lease on a key. If the holder dies, other procedures on the key
+// wait that long.
 const LeaseTime = 2 * time.Second
 
-// MaxLeasePause is the longest pause before a node asks for a lease again.
+// MaxLeasePause is the longest pause before a node requests a lease again after a refusal.
 const MaxLeasePause = 64 * time.Millisecond
 
-// LeaseRequest asks a replica for the lease of a key, or returns the lease.
+// LeaseRequest asks a replica to grant or release the lease on a key. In a bucket without homes, a node must
+// hold that lease to run a procedure on the key.
 type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
 	ID    uint64 // identifies the lease; random, and never zero
-	// Holder identifies the requesting process. A process runs its own programs on a key one at a time, so it may get a
-	// new lease while it is still returning the previous one.
+	// Holder identifies the requesting process. A process runs its own procedures on a key one at a time, so
+	// it may get a new lease while it is still releasing the previous one.
 	Holder uint64
-	Ends   bool // the lease is returned
+	Ends   bool // release the lease instead of acquiring it
 }
 
-// ErrLeased is the refusal of a replica that has granted the lease to another node.
+// ErrLeased is returned by a replica that has granted the key's lease to another node.
 var ErrLeased = errors.New("another node runs a program on the key")
 
-// Leases is the table of leases that one replica has granted. It is safe for concurrent use. The zero value grants
-// leases immediately.
+// LeaseTable holds the leases that one replica has granted. It is safe for concurrent use. The zero value
+// grants leases immediately.
 type Leases struct {
 	mu      sync.Mutex
 	granted map[kv.Key]grant
 	swept   int // the size of the table after expired leases were last dropped
-	// From is the earliest time to grant a lease. All leases from before the node's restart have expired by then.
+	// NotBefore is the earliest time to grant a lease. All leases from before the node's restart have expired
+	// by then.
 	From time.Time
 }
 
 type grant struct {
-	id, holder uint64 // zero: nobody has it
+	id, holder uint64 // both are zero if nobody holds the lease
 	until      time.Time
-	// next is the holder that was refused last, at the time asked. It has priority over the current holder.
+	// next is the process whose request was refused most recently, at refusedAt. It has priority over the
+	// current holder for the next lease.
 	next  uint64
 	asked time.Time
 }
 
-// nextWaits is how long a lease is reserved for a holder that was refused. That holder asks again sooner.
+// reservationTime is how long a lease stays reserved for a process whose request was refused. A process that
+// still wants the lease retries within that time.
 const nextWaits = 4 * MaxLeasePause
 
-// Answer grants a lease unless another node holds it, or takes a lease back.
+// Handle grants or releases a lease. It returns [ErrLeased] if the lease is held by, or reserved for, another
+// process, or if the time is before NotBefore.
 func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	held := l.granted[req.Key]
 	waits := held.next != 0 && now.Sub(held.asked) < nextWaits
 	switch {
-	case req.Ends && held.id != req.ID: // it has ended already
+	case req.Ends && held.id != req.ID: // this lease has already been released or replaced
 		return nil
 	case req.Ends && !waits:
 		delete(l.granted, req.Key)

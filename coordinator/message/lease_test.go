@@ -21,15 +21,15 @@ func TestLeases(t *testing.T) {
 		got, want bool
 	}{
 		{ask(&l, 1, 1, 0), true},
-		{ask(&l, 1, 2, time.Second), true}, // its own again
-		{give(&l, 1, time.Second), true},   // which is late
+		{ask(&l, 1, 2, time.Second), true}, // the holder may take a new lease
+		{give(&l, 1, time.Second), true},   // a late release of the first lease has no effect
 		{ask(&l, 2, 3, time.Second), false},
-		{ask(&l, 1, 4, time.Second), false}, // the other one was refused before
+		{ask(&l, 1, 4, time.Second), false}, // holder 2 has priority after its refusal
 		{give(&l, 2, time.Second), true},
 		{ask(&l, 1, 4, time.Second), false},
 		{ask(&l, 2, 5, time.Second), true},
 		{ask(&l, 1, 6, 2*time.Second), false},
-		{ask(&l, 1, 6, time.Second+LeaseTime), true}, // nobody gave it back
+		{ask(&l, 1, 6, time.Second+LeaseTime), true}, // the unreleased lease has expired
 		{give(&l, 6, 2*LeaseTime), true},
 		{ask(&l, 2, 7, 2*LeaseTime), true},
 		{ask(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},

@@ -7,27 +7,28 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// MaxList is the largest number of keys in one answer.
+// MaxList is the largest number of keys in one page of a listing.
 const MaxList = 1000
 
-// ListRequest asks a node for the keys of a bucket that it is a replica of, in the order of their names. The reply
-// includes removed keys.
+// ListRequest asks a node to list, in name order, those keys of a bucket for which it is a replica. The reply
+// includes deleted keys.
 type ListRequest struct {
 	Fence  Fence
 	Bucket string
 	Prefix string // list only names with this prefix
 	After  string // list only names after this one
 	N      int    // list only keys for which the node is among the first N replicas
-	Limit  int    // at most so many names
-	At     kv.HLC // the time by which expiry is judged
-	Latest bool   // the last write wins
+	Limit  int    // the maximum number of names to return
+	At     kv.HLC // keys that have expired by this time count as deleted
+	Latest bool   // the bucket resolves conflicts by last write wins
 }
 
-// ListReply is what a node holds of a bucket.
+// ListReply is a node's reply to a [ListRequest].
 type ListReply struct {
-	Names []NameState // by rising name
-	More  bool        // others follow
-	// Behind lists the partitions for which the node is not in sync, so that its reply does not count.
+	Names []NameState // sorted by name
+	More  bool        // more names follow the last one in Names
+	// OutOfSync lists the partitions in which the node may lack data. Its reply does not count toward a
+	// quorum for them.
 	Behind []uint16
 }
 
@@ -36,23 +37,23 @@ type NameState struct {
 	Presence
 
 	Name   string
-	Digest uint64 // of the key's record and its items
+	Digest uint64 // digest of the key's record and its items
 }
 
-// Presence is what a client sees of a key.
+// Presence summarizes the data that a client can see under a key.
 type Presence struct {
 	Values int   // the number of siblings
-	Items  uint8 // a bit for each kind of which there are items: see Has
+	Items  uint8 // one bit for each kind of item that the key has; see Has
 }
 
 // KindUncertain marks a [Presence] that may overstate the key's data, so that the key must be read.
 const KindUncertain kv.ItemKind = 0
 
-// Has reports whether there are items of a kind.
+// Has reports whether the key has items of the given kind.
 func (s Presence) Has(kind kv.ItemKind) bool { return s.Items&(1<<kind) != 0 }
 
-// With returns s with items of a kind. If known is false, it also marks s as uncertain. It ignores receipts, which
-// clients do not see.
+// With returns s with the bit for kind set. If known is false, it also marks s as uncertain. It ignores
+// receipts, which are internal items that clients do not see.
 func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 	if kind == kv.ItemReceipt {
 		return s
@@ -64,15 +65,15 @@ func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 	return s
 }
 
-// Uncertain returns s with a mark that the key must be read to know what it shows.
+// Uncertain returns s with a mark that the key must be read to learn which data is visible.
 func (s Presence) Uncertain() Presence { return s.With(KindUncertain, false) }
 
 // IsAbsent reports whether the key has no visible data.
 func (s Presence) IsAbsent() bool { return s == Presence{} }
 
-// Bounds of a list between nodes.
+// Size limits for decoding a [ListReply].
 const (
-	leastName  = 11 // bytes of the smallest name with its state
+	leastName  = 11 // the smallest encoded size of a NameState
 	maxListed  = 1 << 16
 	maxOwnable = 1 << 16
 )
@@ -134,7 +135,7 @@ func DecodeListReply(b []byte) (ListReply, error) {
 	return r, closeExtensible(rd, "list reply")
 }
 
-// PresenceOf converts the result of [read.Reader.Stands].
+// PresenceOf returns the Presence of a key that holds the given kinds of data. Kind 0 is the key's own value.
 func PresenceOf(kinds []kv.ItemKind) (p Presence) {
 	for _, kind := range kinds {
 		if kind == 0 {

@@ -19,7 +19,7 @@ func TestListMessages(t *testing.T) {
 			At: kv.HLC(rapid.Uint64().Draw(t, "at")), Latest: rapid.Bool().Draw(t, "latest"),
 		}
 		req.Fence.Full = []byte{}
-		got, err := DecodeListRequest(append(req.Append(nil), 1, 2)) // what a later version adds
+		got, err := DecodeListRequest(append(req.Append(nil), 1, 2)) // trailing bytes that a later release might add
 		if err != nil || !reflect.DeepEqual(got, req) {
 			t.Fatalf("%+v, %v, want %+v", got, err, req)
 		}

@@ -9,24 +9,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of one edit, which each replica stores in one transaction.
+// Size limits for one mutation, which each replica stores in one transaction.
 const (
 	MaxOps       = 1000
-	MaxEditBytes = 512 << 10 // of names and values, if there are several operations
+	MaxEditBytes = 512 << 10 // total size of names and values, if there are several operations
 )
 
 type (
 	// Item identifies one entry of a key's collection.
 	Item = kv.Item
-	// Verb is what an operation does.
+	// Verb is the type of an operation, such as set or remove.
 	Verb = kv.Verb
-	// Op is an operation: [kv.Author.Apply] says what it makes of a record.
+	// Op is one operation on a key's value or items. [kv.Author.Apply] defines its effect on a record.
 	Op = kv.Op
 	// OpDone is the result of an operation.
 	OpDone = kv.OpDone
 )
 
-// The verbs that requests may have.
+// The verbs of operations. Clients use the first five, and the coordinator adds the others.
 const (
 	VerbSet    = kv.VerbSet
 	VerbAdd    = kv.VerbAdd
@@ -34,16 +34,17 @@ const (
 	VerbExpire = kv.VerbExpire
 	VerbSettle = kv.VerbSettle
 
-	VerbWithdraw Verb = 6 // withdraws an exclusive value that has met a rival
+	VerbWithdraw Verb = 6 // withdraws an exclusive value that conflicts with a concurrent one
 	VerbResend   Verb = 7 // stores the record again, unchanged
-	VerbAbandon  Verb = 8 // an attempt at an exclusive write gives up its claim
+	VerbAbandon  Verb = 8 // gives up the claim of one attempt at an exclusive write
 )
 
-// Premise is a precondition of an edit on the kinds of data that its key holds. It is part of the wire format, so its
-// values are never reused.
+// Precondition restricts the kinds of data that a key may hold for a mutation to succeed. It is part of the
+// wire format, so its values are never reused.
 type Premise uint8
 
-// The preconditions. With all but the first, the reply lists the kinds that the key held.
+// The preconditions of a mutation. With all but PreconditionNone, the reply lists the kinds of data that the
+// key held.
 const (
 	PremiseNone  Premise = 0 // no precondition
 	PremiseAny   Premise = 1 // always holds
@@ -52,7 +53,8 @@ const (
 	PremiseValue Premise = 4 // the key has no items
 )
 
-// Judge returns an error if the precondition does not hold for a key with the given kinds of data.
+// Check returns an error if the precondition does not hold for a key with the given kinds of data. wanted is
+// the kind of the mutation's first operation.
 func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) error {
 	e := &kv.Error{Outcome: kv.NotApplied}
 	switch {
@@ -71,37 +73,39 @@ func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) erro
 // ItemKinds lists the kinds of items that clients can see.
 var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// Seen is the read set of a program. In a bucket without homes, it must still be valid when the program's changes are
-// stored.
+// ReadSet records the data that a procedure has read. In a bucket without homes, that data must still be
+// unchanged when the procedure's writes are stored.
 //
-// Each item that the program has read by name is compared in the step that gives the changes their dots. For other
-// reads, such as the number of fields, it suffices that no item of that kind has changed, which the sum of their
-// digests shows. Such a read is repeated only if the sum differs.
+// Each item that the procedure has read by name is compared in the same atomic update that assigns dots to
+// the writes. For other reads, such as the number of fields, it suffices that no item of that kind has
+// changed, which the combined digest of the items shows. Such a read is repeated only if the digest differs.
 //
-// Both are checked against the replicas after the program has ended, so it misses no write that was acknowledged
-// before. A write that is stored at the same moment is concurrent with the program's.
+// Both checks use the state of the replicas after the procedure has finished, so the procedure misses no
+// write that was acknowledged before then. A write that is stored at the same time is concurrent with the
+// procedure's writes.
 type Seen struct {
 	Ends int64 // the key's expiry time
-	// Stamps holds, for each operation, the stamp that its item had, or 0 if the item did not exist.
+	// Stamps holds, for each operation, the timestamp that its item had, or 0 if the item did not exist.
 	Stamps []kv.HLC
-	// Read holds the other items that the program has read by name, at most [MaxReadings].
+	// Reads holds the items that the procedure has read by name but not written, at most [MaxItemReads].
 	Read []Reading
-	// Kinds are those that the program has read other than by name. If one of them may have changed since the program
-	// began, Again repeats those reads. Its error matches [ErrChanged] if the result differs.
+	// Kinds lists the kinds of items that the procedure has read other than by name, for example as a range.
+	// If items of such a kind may have changed since the procedure began, Recheck is called to repeat those
+	// reads. Its error matches [ErrChanged] if a result differs.
 	Kinds []kv.ItemKind
 	Again func(context.Context) error
 }
 
-// Reading is the stamp that an item had when a program read it, or 0 if the item did not exist.
+// ItemRead holds the timestamp that an item had when a procedure read it, or 0 if the item did not exist.
 type Reading struct {
 	Item  Item
 	Stamp kv.HLC
 }
 
-// MaxReadings bounds the items that are compared by name.
+// MaxItemReads limits the number of items in a [ReadSet] that are compared by name.
 const MaxReadings = MaxOps
 
-// ItemsRead returns the items in Read, without the key's own value. s may be nil.
+// ItemsRead returns the items in Reads, without the key's own value. s may be nil.
 func (s *Seen) ItemsRead() (names []Item) {
 	if s == nil {
 		return nil
@@ -114,8 +118,8 @@ func (s *Seen) ItemsRead() (names []Item) {
 	return names
 }
 
-// CheckKinds returns nil if the program's reads of whole kinds are still valid. were and are hold the sums of the items
-// when the program began, and now.
+// CheckKinds returns nil if the procedure's reads of ranges and counts are still valid. before and after hold
+// the checksums of the items at the start of the procedure and at present.
 func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
 	for _, kind := range s.Kinds {
 		at := slices.Index(ItemKinds, kind)
@@ -129,8 +133,8 @@ func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
 // ItemSum is a checksum that shows whether the items of a kind have changed.
 type ItemSum struct {
 	Records, Sum uint64
-	Known        bool // the replicas that replied agree on it
+	Known        bool // all replicas that replied agree on the checksum
 }
 
-// ErrChanged says that a key has changed since a program read it, so the program must run again.
+// ErrChanged reports that a key has changed since a procedure read it, so the procedure must run again.
 var ErrChanged = errors.New("the key was changed while a program ran on it")

@@ -7,17 +7,17 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
-// Hedge says when a read asks more replicas than it needs.
+// Hedge selects when a read contacts more replicas than it needs, to reduce tail latency.
 type Hedge uint8
 
-// The ways to hedge.
+// The hedging modes.
 const (
-	HedgeAuto Hedge = iota // ask one more when an answer is late, within a budget
-	HedgeOff               // ask one more only on an error
-	HedgeAll               // ask all n at once
+	HedgeAuto Hedge = iota // contact one more replica when a reply is late, within a budget
+	HedgeOff               // contact another replica only after an error
+	HedgeAll               // contact all n replicas from the start
 )
 
-// ParseHedge reads "auto", "off" or "all".
+// ParseHedge parses "auto", "off" or "all".
 func ParseHedge(s string) (Hedge, error) {
 	switch s {
 	case "auto":
@@ -30,28 +30,28 @@ func ParseHedge(s string) (Hedge, error) {
 	return 0, fmt.Errorf("%q: use auto, off or all", s)
 }
 
-// Durability says what a replica has done when it acknowledges.
+// Durability selects how safely a replica must have stored a write before it acknowledges it.
 type Durability uint8
 
-// The durabilities. The default is the choice of the node that stores.
+// The durability levels. With DurabilityDefault, each replica uses its own configured level.
 const (
 	DurabilityDefault Durability = iota
-	DurabilitySync               // synced to disk
-	DurabilityAsync              // handed to the operating system
+	DurabilitySync               // the write is synced to disk
+	DurabilityAsync              // the write is handed to the operating system
 )
 
 // Options are the settings that every request may choose. The zero value selects the defaults.
 type Options struct {
 	Durability
-	N       int // replicas; 0: the default
+	N       int // the number of replicas; 0 selects the default
 	R       quorum.Count
 	W       quorum.Count
 	Sloppy  bool          // let fallback nodes count in place of unreachable replicas
-	Timeout time.Duration // from arrival to answer; 0: the default
+	Timeout time.Duration // time limit from the request's arrival to its reply; 0 selects the default
 	Hedge   Hedge
 
-	// LocalOnly reads only this node's store, which must be up to date. Only the coordinator sets it, and it is not
-	// sent.
+	// LocalOnly reads only this node's store, which must be up to date. Only the coordinator sets it, and it
+	// is not encoded.
 	LocalOnly bool
 }
 

@@ -8,8 +8,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ErrReadAgain marks an error that another read may fix, because the missing data may be in flight or may have been
-// replaced.
+// ErrReadAgain marks an error that repeating the read may fix, because the missing data may be in flight or
+// may have been replaced.
 var ErrReadAgain = errors.New("read again")
 
 // ShortfallCode returns the error code for a missed quorum: a timeout if ctx has ended, since all outstanding calls
@@ -21,17 +21,17 @@ func ShortfallCode(ctx context.Context) kv.Code {
 	return kv.CodeQuorumUnreached
 }
 
-// Consequence is what a failed attempt at a write means for the write.
+// Consequence classifies a failed attempt at a write, to decide whether another node should try.
 type Consequence uint8
 
-// The consequences.
+// The possible consequences of a failed attempt.
 const (
 	Final    Consequence = iota // every other node would return the same error
 	Harmless                    // the node did nothing, and another may succeed
-	Doubtful                    // the write may have been applied, or may be yet
+	Doubtful                    // the write may have been applied, or may still be applied later
 )
 
-// ConsequenceOf classifies the error of a node that was to coordinate a write.
+// ConsequenceOf classifies the error of a node that was asked to coordinate a write.
 func ConsequenceOf(err error) Consequence {
 	e, ours := errors.AsType[*kv.Error](err)
 	switch {
@@ -43,8 +43,8 @@ func ConsequenceOf(err error) Consequence {
 	return Doubtful
 }
 
-// blamesNode reports whether a refusal blames the node or what it can reach, not
-// the request.
+// blamesNode reports whether an error code describes a problem of the node or its connectivity, rather than a
+// problem of the request.
 func blamesNode(code kv.Code) bool {
 	switch code {
 	case kv.CodeOverloaded, kv.CodeDiskFull, kv.CodeNotReady, kv.CodeInternal, kv.CodeWriteIDExpired, kv.CodeQuorumUnreached:
@@ -61,7 +61,7 @@ func IsRefusal(err error) bool {
 	return ours && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
-// WithOutcome returns err with another outcome, if it is a [kv.Error].
+// WithOutcome returns a copy of err with the outcome o if err is a [kv.Error], and otherwise err itself.
 func WithOutcome(err error, o kv.Outcome) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome == o {
@@ -83,8 +83,8 @@ func NotStarted(err error) error {
 	return MarkNotRun(err)
 }
 
-// NotAssigned marks the error of a write that got no dot. A [kv.Error] keeps its own outcome, because another attempt
-// may have been applied.
+// NotAssigned marks the error of a write that failed before it was assigned a dot (its version). A [kv.Error]
+// keeps its own outcome, because another attempt may have been applied.
 func NotAssigned(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return err
@@ -92,8 +92,9 @@ func NotAssigned(err error) error {
 	return MarkNotRun(err)
 }
 
-// MarkInDoubt changes the outcome not_applied to unknown if doubt says that an attempt may have been applied. It also
-// does so for an expired write id, whose earlier attempts nobody remembers.
+// MarkInDoubt changes the outcome of err from not_applied to unknown if doubt is set, which means that an
+// earlier attempt may have been applied. It also does so for an expired write id, because the replicas have
+// forgotten its earlier attempts.
 func MarkInDoubt(err error, doubt bool) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome != kv.NotApplied || !doubt && e.Code != kv.CodeWriteIDExpired {

@@ -9,65 +9,71 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Replicas calls the nodes of the cluster, including this one. Every context has a deadline. If [NotRun] holds for an
-// error, the node did nothing. After any other error it may have executed the request.
+// Replicas calls the nodes of the cluster, including this one. Every context must have a deadline. If
+// [NotRun] returns true for an error, the node did nothing. After any other error it may have executed the
+// request.
 //
-// A method with a parameter done waits neither for other nodes nor for a commit. It calls done once, on any goroutine,
-// possibly before it returns. For a call to another node, that happens at the latest soon after ctx has ended. done
-// must not block. The caller must not modify the data that req refers to.
+// A method with a done parameter waits neither for other nodes nor for a commit. It calls done once, on any
+// goroutine, possibly before it returns. For a call to another node, that happens at the latest soon after
+// ctx has ended. done must not block. The caller must not modify the data that req refers to.
 type Replicas interface {
 	Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error))
-	// FetchAll is Fetch for several keys. Its one error is for all of them.
+	// FetchAll fetches several keys in one message. If it fails, the error applies to all keys.
 	FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func(FetchReplies, error))
 	Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error))
 	Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byte, error)
 	Owners
-	// Names returns what a node holds of a bucket.
+	// Names lists the keys of a bucket that a node holds.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
-	// Lease returns nil once a node has granted a lease, or taken it back, and else matches
-	// [ErrLeased]. It fails with [ErrOutdated] at a node that knows no leases.
+	// Lease returns nil once the node has granted or released a lease. Its error matches [ErrLeased] if the
+	// node refuses, and [ErrOutdated] if the node's release does not support leases.
 	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
 	Reach
 }
 
-// Owners forwards requests to another node, which executes them as a replica of the key.
+// Forwarder sends requests to another node, which coordinates them as a replica of the key.
 type Owners interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error))
-	// Run fails with [ErrOutdated] at a node that knows no programs.
+	// Run runs a procedure on the node. It fails with [ErrOutdated] if the node's release does not support
+	// procedures.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
 	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
-	// Progress asks for the node's [home.Sequencer.Progress]. It fails with [ErrOutdated] at a node of release 0.3.
+	// Progress requests the node's [home.Sequencer.Progress]. It fails with [ErrOutdated] at a node of
+	// release 0.3.
 	Progress(ctx context.Context, to kv.NodeID, done func(uint64, error))
 }
 
-// Reach tells whether nodes can be reached at all.
+// Connectivity reports whether other nodes can be reached.
 type Reach interface {
-	// Connected reports whether a connection to the node stands, without waiting.
+	// Connected reports whether a connection to the node is established. It does not block.
 	Connected(id kv.NodeID) bool
-	// Reachable returns nil once a connection to the node stands.
+	// Reachable waits until a connection to the node is established, and then returns nil.
 	Reachable(ctx context.Context, to kv.NodeID) error
 }
 
-// Local is this node's own replica, the only one at which it can assign dots.
+// Local gives access to this node's own replica. A coordinator can assign dots (the versions of writes) only
+// there.
 type Local interface {
-	// Assign runs Decide atomically on the records of all slots, under the fence. It calls Done once: when the result
-	// of Decide is committed as durably as requested, or with the reason why it is not. If Assign itself returns an
-	// error, Decide did not run.
+	// Assign runs req.Decide atomically on the records of all slots, provided that the node's view matches
+	// req.Fence. It calls req.Done once: when the changes are committed as durably as requested, or with the
+	// reason why they are not. If Assign itself returns an error, Decide did not run.
 	Assign(req AssignRequest) error
-	// Read returns the record in a slot, and the reap number that its partition had before the read.
+	// Read returns the record in a slot, and the reap number (the round of tombstone garbage collection) that
+	// its partition had before the read.
 	Read(slot kv.Slot) (kv.Record, uint64, error)
-	// Item returns what the slot of an item holds. sure is false if the disk may have lost the record: a fetch finds out.
+	// Item returns the record of an item. sure is false if the disk may have lost the record, and the caller
+	// must then fetch it.
 	Item(slot kv.Slot) (r kv.Record, sure bool)
-	// Sum returns the XOR of the digests of all items of a kind that this node holds
-	// under the key of a slot; zero if there are none, or many, or it is not known.
+	// Sum returns the XOR of the digests of all items of a kind that this node holds under the slot's key. It
+	// returns zero if there are no items or too many, or if the sum is not known.
 	Sum(own kv.Slot, kind kv.ItemKind) uint64
-	// Kinds returns the kinds of which the slot's key has visible items, ignoring what was stamped before over. known
-	// is false if the items must be read to tell.
+	// Kinds returns the kinds of visible items under the slot's key, ignoring items that were written before
+	// the expiry cutoff over. known is false if the items must be read to find out.
 	Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
 	// Raise durably raises the reap number of a partition to at least to.
 	Raise(ctx context.Context, partition uint16, to uint64) error
-	// HomeNumber returns the latest epoch that this node knows for a partition. RaiseHome durably raises it, so that
-	// the node refuses earlier homes.
+	// HomeEpoch returns the latest epoch of a home that this node knows for a partition. RaiseHomeEpoch
+	// durably raises it, so that the node refuses requests from earlier homes.
 	HomeNumber(partition uint16) uint64
 	RaiseHome(ctx context.Context, partition uint16, to uint64) error
 	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
@@ -76,57 +82,58 @@ type Local interface {
 
 // AssignRequest holds the arguments of [Local.Assign].
 type AssignRequest struct {
-	Slots      []kv.Slot // all under one key
+	Slots      []kv.Slot // the storage locations to update, which all belong to one key
 	Fence      uint64    // the digest of the request's view
 	Home       uint64    // this node's epoch as the home of the partition; 0 without homes
 	Durability Durability
-	Size       int  // about how many bytes the step brings along
-	Removes    bool // it only removes
-	// Redundant says that a quorum holds the changes in a log record. They are not synced, because losing them in a
-	// crash loses no data.
+	Size       int  // the approximate number of bytes that the update adds
+	Removes    bool // the update only removes data
+	// Redundant is set if a quorum already holds the changes in a log record. They are then not synced,
+	// because losing them in a crash loses no data.
 	Redundant bool
-	// Decide returns the records that change, all of them or none. It must not block.
+	// Decide computes the changed records, which are stored atomically. It must not block.
 	Decide func(at Held) ([]Made, error)
 	Done   func(error)
 }
 
-// Held is the content of some slots of this node at one moment.
+// SlotState is a consistent snapshot of the slots of an [AssignRequest], which is passed to Decide.
 type Held struct {
-	Records []kv.Record // in the order of the slots
-	Session uint64      // under which new actors are minted
-	// Reap is the partition's reap number at that moment. Data that was read under a lower one must not be merged into
-	// the records, and the records must be sent under this one.
+	Records []kv.Record // one record for each slot, in the same order
+	Session uint64      // the store's current session, in which new actors are created
+	// Reap is the partition's reap number at the time of the snapshot. Data that was read under a lower
+	// number must not be merged into the records, and the records must be sent under this number.
 	Reap uint64
-	// Standing says that the node is in sync: it has not lost anything that it once stored.
+	// InSync is set if the node has not lost any data that it once stored.
 	Standing bool
 }
 
 // Repairs receives reports of stale replicas. Its methods are called concurrently and must not block. No request fails
 // or waits because of them.
 type Repairs interface {
-	// Missed reports that the replica target has not acknowledged a write of the key. This node's own commit of that
-	// write has ended.
+	// ReportMissed reports that the replica target has not acknowledged a write of the key. It is called
+	// after this node's own commit of that write has finished.
 	Missed(target kv.NodeID, partition uint16, key kv.Key)
-	// Behind reports that a read of n replicas got replies that differ.
+	// ReportStale reports that the replicas of a key with replication factor n returned different data to a
+	// read.
 	Behind(key kv.Key, n int)
 }
 
-// Cluster tells the coordinator who owns what and who seems alive.
+// Cluster gives the coordinator the placement of keys and the liveness of nodes.
 type Cluster interface {
 	// View returns the layouts that this node knows.
 	View() ring.View
-	// Learn merges a view of a peer into this node's, durably, before it returns.
+	// Learn merges a peer's view into this node's view, and returns once the result is durable.
 	Learn(v ring.View) error
 	// Alive reports whether gossip believes the node to be alive. Requests still try a suspected node, but last.
 	Alive(id kv.NodeID) bool
 }
 
-// Made is one record as a write has changed it.
+// RecordChange is the new state of one record after a write.
 type Made struct {
 	Slot    kv.Slot
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
 	Dot     vclock.Dot // the write's dot in this record, if any; for an exclusive value, it may be that of an earlier attempt
-	Claim   vclock.Dot // of this attempt at an exclusive write: see [kv.Author.Claim]
+	Claim   vclock.Dot // the claim of this attempt at an exclusive write; see [kv.Author.Claim]
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Put asks to write a value, or to delete where Tombstone is set.
+// Put is a request to write a value, or to delete one if Tombstone is set.
 type Put struct {
 	Options
 	Key         kv.Key
@@ -19,36 +19,37 @@ type Put struct {
 	Value       []byte
 	ContentType string
 	Meta        []kv.Meta // sorted by name
-	// TTL is how long the value is shown, from when the coordinating replica
-	// gives its dot, by that replica's clock: [MinTTL] to [MaxTTL], to the
-	// millisecond. Zero: for ever.
+	// TTL is the value's time to live, from [MinTTL] to [MaxTTL] with millisecond precision, or zero for no
+	// expiry. It starts when the coordinating replica assigns the write's dot, by that replica's clock.
 	TTL time.Duration
-	// Token is what the client has seen; the zero Token replaces nothing.
+	// Token is the causal context: it identifies the values that the client has seen, which the write
+	// replaces. The zero Token replaces nothing.
 	Token vclock.Token
-	// Overwrite replaces all that the coordinating replica holds, in place of
-	// what the token has seen.
+	// Overwrite replaces all values that the coordinating replica holds, regardless of Token.
 	Overwrite bool
 	WriteID   kv.WriteID
-	// First says that no earlier attempt under the write id can have been applied. The write then need not spare values
-	// that are newer than the id, which matters if the client's clock is behind.
+	// FirstAttempt asserts that no earlier attempt with this write id can have been applied. The write may
+	// then replace values that are newer than the id, which matters if the client's clock is behind.
 	First     bool
 	Condition Condition
-	// Ops, if there are any, are done instead: see [coordinator.Coordinator.Edit].
+	// Ops, if not empty, makes the request a mutation: these operations are applied instead of Value.
 	Ops     []Op
-	Premise Premise // of the operations
+	Premise Premise // must hold for Ops to be applied
 
-	// Seen and OpenedSums are set only by the coordinator, for the changes of a program, and are not sent.
+	// ReadSet and InitialSums are set only by the coordinator, for the writes of a procedure. They are not
+	// encoded.
 	Seen       *Seen
-	OpenedSums []ItemSum // the sums of the items when the program began
+	OpenedSums []ItemSum // the checksums of the items when the procedure began
 }
 
-// Condition is a precondition on the values of a key. It is checked against a read quorum merged into the coordinating
-// replica. Without homes, that narrows races but does not exclude them.
+// Condition is a precondition on the values of a key. The coordinating replica checks it after it has merged
+// the records of a read quorum. In a bucket without homes, that makes races less likely but does not exclude
+// them.
 type Condition struct {
-	IfMatch     []uint64 // one of these ETags; nil: no condition
-	IfMatchAny  bool     // any value: If-Match: *
-	IfNoneMatch []uint64 // none of these ETags
-	IfAbsent    bool     // no value: If-None-Match: *
+	IfMatch     []uint64 // the key's ETag must be one of these; nil for no condition
+	IfMatchAny  bool     // the key must have a value (If-Match: *)
+	IfNoneMatch []uint64 // the key's ETag must be none of these
+	IfAbsent    bool     // the key must have no value (If-None-Match: *)
 }
 
 func (c Condition) encodeFlags() byte {
@@ -65,34 +66,33 @@ func (c Condition) encodeFlags() byte {
 	return f
 }
 
-// IsZero reports whether nothing is asked.
+// IsZero reports whether c imposes no condition.
 func (c Condition) IsZero() bool {
 	return c.IfMatch == nil && !c.IfMatchAny && c.IfNoneMatch == nil && !c.IfAbsent
 }
 
-// PutDone is the result of a successful [Put].
+// PutResult is the result of a successful [Put].
 type PutDone struct {
 	Token    vclock.Token
 	Dot      vclock.Dot
 	ETag     uint64
-	Siblings int // live values after the write, at the coordinating replica
+	Siblings int // the number of live values on the coordinating replica after the write
 	Acked    []string
-	Hinted   []string // each as "FALLBACK for REPLICA"
+	Hinted   []string // the fallback nodes that acknowledged, each as "FALLBACK for REPLICA"
 	WriteID  kv.WriteID
-	Ops      []OpDone // of the operations, in their order
-	Ends     int64    // of operations: when the key ends after them, in Unix milliseconds; 0: never
+	Ops      []OpDone // the result of each operation of a mutation, in order
+	Ends     int64    // the key's expiry time after a mutation, in Unix milliseconds; 0 for never
 
-	Kinds []kv.ItemKind // of operations with a premise: see [write.Edited]
+	Kinds []kv.ItemKind // the kinds of data that the key held, for a mutation with a precondition
 }
 
-// Limits on what client writes may make of one key. Repair is never limited.
+// Limits on the writes of clients. They never apply to repairs.
 const (
-	SiblingsWarn  = 25       // logged and counted from here
-	SiblingsMax   = 100      // writes that would add one more are refused
-	ObjectBytes   = 16 << 20 // all live values of a key together
+	SiblingsWarn  = 25       // a key with this many siblings is logged and counted
+	SiblingsMax   = 100      // a write that would exceed this many siblings is refused
+	ObjectBytes   = 16 << 20 // the maximum total size of the live values of a key
 	WriteIDWindow = 2 * time.Minute
-	// WriteIDMemory is how long records remember ids: the window, and again as
-	// much for clocks that differ.
+	// WriteIDMemory is how long records remember write ids: twice the retry window, to allow for clock skew.
 	WriteIDMemory = 2 * WriteIDWindow
 
 	MinTTL = time.Second
@@ -122,8 +122,8 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	return p, nil
 }
 
-// PreReadCount returns the count for a read that the write depends on. That is a quorum, or w itself if w counts by
-// zones, so that a local quorum needs no other zone.
+// PreReadCount returns the r for a read that the write depends on. That is a quorum, or w itself if w counts
+// by zones, so that a local quorum needs no other zone.
 func (p Put) PreReadCount() quorum.Count {
 	if p.W.ByZone() {
 		return p.W
@@ -131,7 +131,8 @@ func (p Put) PreReadCount() quorum.Count {
 	return quorum.Quorum
 }
 
-// CheckHome refuses options with which two homes could both complete a write.
+// CheckHome rejects options that are unsafe in a bucket with homes, because two homes of a key could both
+// complete a write. n is the cluster's default.
 func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	if n = b.Wide(n); p.N != n {
 		return BadRequest("n=%d: a bucket with homes has one n for all keys, and here that is %d: leave n out", p.N, n)
@@ -142,8 +143,8 @@ func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	return nil
 }
 
-// Validate refuses a write that could be stored but never decoded again. It also refuses a delete that would remove
-// nothing, since If-Match: * names no value.
+// Validate rejects a write that could be stored but never decoded again. It also rejects a delete that would
+// remove nothing because it has only If-Match: *, which identifies no value.
 func (p Put) Validate() error {
 	if p.Tombstone && p.Condition.IfMatchAny && !p.Overwrite && len(p.Token.Seen) == 0 {
 		return &kv.Error{
@@ -168,7 +169,7 @@ func (p Put) Validate() error {
 	return nil
 }
 
-// CheckExclusive refuses a w with which several exclusive writes could all succeed.
+// CheckExclusive rejects a w with which several concurrent exclusive writes could all succeed.
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
 	if exclusive && !p.W.Overlaps(p.W, p.N) {

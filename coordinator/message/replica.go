@@ -10,11 +10,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fence carries the sender's view. It always has the digest, and it has the whole view if the receiver turned out to
-// lack part of it.
+// Fence identifies the sender's view of the cluster, so that a replica with a different view can refuse the
+// request. It always has the view's digest. It has the whole view if the receiver turned out to lack part of
+// it.
 type Fence struct {
 	Digest uint64
-	Full   []byte // ring's encoding of the view; nil where the digest is enough
+	Full   []byte // the encoded view; nil if the digest is enough
 }
 
 // FenceOf returns the fence for a first call under the plan's view.
@@ -31,8 +32,8 @@ func FullFence(p quorum.Plan, err error) (Fence, bool) {
 	return Fence{Digest: p.View.Digest(), Full: p.View.Append(nil)}, true
 }
 
-// NewerView returns err if it is the refusal of a node that knows layouts which the plan lacks, and otherwise nil. The
-// request must then learn them and restart.
+// NewerView returns err as a [StaleViewError] if it comes from a node that knows layouts which the plan
+// lacks, and otherwise nil. The request must then learn those layouts and restart.
 func NewerView(p quorum.Plan, err error) *StaleViewError {
 	if stale, ok := errors.AsType[*StaleViewError](err); ok && !p.View.Contains(stale.View) {
 		return stale
@@ -44,46 +45,50 @@ func NewerView(p quorum.Plan, err error) *StaleViewError {
 type FetchRequest struct {
 	Fence Fence
 	Key   kv.Key
-	// StandIn asks also for what the node holds as hints for other owners.
+	// Fallback also requests the records that the node holds as a fallback for other replicas.
 	StandIn bool
-	// Reap is a reap number of the key's partition that the replica must learn
-	// before it reads the record; zero where the asker needs none.
+	// Reap is a reap number (a round of tombstone garbage collection) of the key's partition, which the
+	// replica must adopt before it reads the record. It is zero if the sender requires none.
 	Reap uint64
-	// Under, if not nil, also requests items of the key.
+	// ItemQuery, if not nil, also requests items of the key.
 	Under *Under
-	// Home is the epoch of the home that sends the request, or zero. The replica refuses earlier epochs from then on.
+	// Epoch is the epoch of the home that sends the request, or zero if the sender is not a home. The replica
+	// refuses earlier epochs from then on.
 	Home uint64
-	// Known, if not zero, is the digest of the sender's own record. A replica with the same record says so, and does
-	// not send it. If Under is set, that record must show a value.
+	// KnownDigest, if not zero, is the digest of the sender's own record. A replica with the same record sets
+	// Same in its reply and omits the record. If ItemQuery is set, the sender's record must have a visible
+	// value.
 	Known uint64
 }
 
-// FetchReply is what a replica holds of a key, without external values.
+// FetchReply holds a replica's record of a key. External values, which are too large for the record, are not
+// included.
 type FetchReply struct {
 	Record kv.Record
-	// Standing says that the replica is in sync, so that its reply counts.
+	// InSync is set if the replica has all its data, so that its reply counts toward a quorum.
 	Standing bool
 	// Reap is the reap number under which the record was read.
 	Reap uint64
-	// Under is what was asked for beside the record.
+	// ItemResult holds the items that the request's ItemQuery selected.
 	Under *Found
-	// Same says that the replica holds the record whose digest the request names.
-	// Record is left out.
+	// Same is set if the replica's record has the request's KnownDigest. Record is then omitted.
 	Same bool
-	// Digest is that of Record, by [kv.Digest]. It does not travel; zero: not known.
+	// Digest is the [kv.Digest] of Record, or zero if it is not known. It is not encoded.
 	Digest uint64
 }
 
 // Holds reports whether the replica holds a record of the key.
 func (r FetchReply) Holds() bool { return r.Same || !r.Record.Absent() }
 
-// HasExternalValues reports whether the reply names values that are outside of their records, and would have to be fetched.
+// HasExternalValues reports whether the reply refers to values that are stored outside their records, and
+// that must be fetched separately.
 func (r FetchReply) HasExternalValues() bool {
 	return r.Record.Outside() || r.Under != nil && slices.ContainsFunc(r.Under.Items, kv.Record.Outside)
 }
 
-// WantsLogSummary reports whether a replica adds [kv.LogSummary] to the items of its reply, if the bucket has homes.
-// It does unless the request only reads the value in a log record, or comes from the home.
+// WantsLogSummary reports whether a replica appends [kv.LogSummary] to the items of its reply, in a bucket
+// with homes. The summary is omitted if the request has no item query, comes from the home, or reads only the
+// value in the group's log record.
 func (r FetchRequest) WantsLogSummary() bool {
 	u := r.Under
 	if u == nil || r.Home != 0 || u.ByHome {
@@ -92,8 +97,8 @@ func (r FetchRequest) WantsLogSummary() bool {
 	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.IfNone
 }
 
-// DigestToOffer returns the value for Known, given this node's own reply. It returns 0 if the replica must send its
-// record in any case.
+// DigestToOffer returns the value for KnownDigest, given this node's own reply. It returns 0 if the replica
+// must send its record in any case.
 func (r FetchRequest) DigestToOffer(own *FetchReply) uint64 {
 	if r.StandIn || r.Under != nil && !own.Record.Shows(0) {
 		return 0
@@ -101,36 +106,37 @@ func (r FetchRequest) DigestToOffer(own *FetchReply) uint64 {
 	return own.Digest
 }
 
-// StoreRequest hands a whole record to a replica, which merges it.
+// StoreRequest sends a whole record to a replica, which merges it into its own.
 type StoreRequest struct {
 	Fence      Fence
 	Key        kv.Key
-	Target     kv.NodeID // the owner that the receiver stands in for; zero: itself
+	Target     kv.NodeID // the replica for which the receiver is a fallback; zero if the receiver is a replica
 	Durability Durability
-	Home       uint64 // the number of the home that has decided; 0: none has
+	Home       uint64 // the epoch of the home that ordered the write; 0 without a home
 	Reap       uint64
-	Record     []byte // canonical encoding
+	Record     []byte // the record in its canonical encoding
 	Blobs      []kv.Blob
-	// Together, if set, says what else is stored in the same step.
+	// Extra, if not nil, holds further records that are stored atomically with Record.
 	Together *Together
 }
 
-// Stored is a further record of a [StoreRequest], which the replica stores atomically with the first.
+// EncodedRecord is a further record of a [StoreRequest], which the replica stores atomically with the first.
 type Stored struct {
 	Key    kv.Key
-	Record []byte // canonical encoding
+	Record []byte // the record in its canonical encoding
 }
 
-// Together holds what is stored atomically with the record of a [StoreRequest].
+// StoreExtra is the optional part of a [StoreRequest]: further records to store atomically with the first,
+// and exclusive values to check.
 type Together struct {
-	Clock   kv.HLC // the sender's hybrid time
+	Clock   kv.HLC // the sender's hybrid logical time
 	Records []Stored
-	// Alone lists the dots of exclusive values. If one of them has a sibling, the replica stores the request and
-	// replies with a [BesideError].
+	// ExclusiveDots identifies the values that were written exclusively. If one of them has a sibling, the
+	// replica stores the request and replies with a [SiblingError].
 	Alone []vclock.Dot
 }
 
-// ValueRequest asks for one external value.
+// ValueRequest asks a replica for one external value, which is too large to be kept in its record.
 type ValueRequest struct {
 	Fence    Fence
 	Key      kv.Key
@@ -144,48 +150,50 @@ type ValueRequest struct {
 type ForwardRequest struct {
 	Fence Fence
 	Put   Put
-	// StandInFor is the owner whose place the receiver takes; zero: it owns.
+	// FallbackFor is the replica for which the receiver acts as a fallback, or zero if the receiver is a
+	// replica itself.
 	StandInFor kv.NodeID
-	// Fresh says that the write id was made for this attempt, before which no
-	// other can have run.
+	// Fresh is set if the write id was generated for this attempt, so that no earlier attempt can exist.
 	Fresh bool
-	// Clock is the sender's, for an edit.
+	// Clock is the sender's hybrid logical time. It is sent only with a mutation.
 	Clock kv.HLC
-	// Widths are other n than that of Put, among whose owners it counts, too.
+	// Widths holds the bucket's other replication factors while its n changes. The write must also reach its
+	// quorum among the replicas for each of them.
 	Widths bucket.Widths
-	// Trip is set if the receiver is to decide as the home of the key.
+	// Retry is set if the receiver must order the write as the home of the key.
 	Trip *Trip
 }
 
-// Trip is the retry information of a request to a home.
+// RetryInfo tells the home of a key about the sender's earlier attempts at a request.
 type Trip struct {
 	Again  bool // another replica may have executed the request
 	Anyway bool // the sender has tried the earlier replicas, so the receiver must not forward the request to them
-	// Since says that all requests of the sender with earlier ids have ended.
+	// EndedBefore is a write id such that all of the sender's requests with earlier ids have finished.
 	Since kv.WriteID
 }
 
-// ExactRequest asks the home of a key for a read that no later one contradicts.
+// ExactRequest asks the home of a key for a linearizable read, whose result no later read contradicts.
 type ExactRequest struct {
 	FetchRequest
 
 	Trip Trip
 }
 
-// Program is a request to run a procedure on a key, such as a Redis script or APPEND. It runs at a replica while no
-// other program runs on that key anywhere, and changes the key atomically or not at all.
+// Procedure is a request to run code on a key, such as a Redis script or APPEND. It runs on a replica while
+// no other procedure runs on that key anywhere, and changes the key atomically or not at all.
 type Program struct {
 	Options
 	Key  kv.Key
-	Body []byte // is for the [home.Runner] of the owner
-	// ID identifies the program at all replicas that are asked to run it. It is zero if only one is.
+	Body []byte // the code and its arguments, which the replica's [home.Runner] interprets
+	// ID identifies the procedure across all replicas that are asked to run it. It is zero if only one
+	// replica is asked.
 	ID kv.WriteID
 }
 
-// RunRequest asks an owner to run a program.
+// RunRequest asks a replica to run a procedure.
 type RunRequest struct {
 	Fence   Fence
-	Clock   kv.HLC // the sender's hybrid time
+	Clock   kv.HLC // the sender's hybrid logical time
 	Program Program
-	Trip    *Trip // nil if the sender's release has no homes
+	Trip    *Trip // nil if the sender's release does not support homes
 }

@@ -10,16 +10,17 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Count is the r or w of a request: how many replicas must reply. It is a number, or a word such as quorum. A word is
-// relative to the replicas that the key has, in total or in a zone: n, or all members of a smaller cluster. The zero
-// Count stands for the default in a request, and for a quorum as a default.
+// Count is the r or w of a request: how many replicas must reply. It is either a number or a keyword such as
+// quorum. A keyword is relative to the replicas that the key has, in total or in a zone: n, or all members of
+// a smaller cluster. In a request, the zero Count selects the default. As a default, it means a quorum.
 type Count struct {
 	word   countWord
 	number int
 	zone   string // for a local quorum, the zone of the node that the client contacted
 }
 
-// countWord is part of the wire format, so its values are never reused.
+// countKind distinguishes a numeric [Count] from the keywords. It is part of the wire format, so its values
+// are never reused.
 type countWord uint8
 
 const (
@@ -35,25 +36,25 @@ var countNames = [...]string{
 	countQuorum: "quorum", countAll: "all", countEachQuorum: "each_quorum", countLocalQuorum: "local_quorum",
 }
 
-// The counts that have names.
+// The named values of r and w.
 var (
 	One    = Exactly(1)
 	Quorum = Count{word: countQuorum}
 	All    = Count{word: countAll}
-	// EachQuorum is a quorum of the owners in each zone that has any.
+	// EachQuorum requires a majority of the key's replicas in each zone that has any.
 	EachQuorum = Count{word: countEachQuorum}
-	// LocalQuorum is a quorum of the owners in the zone of the node that is asked.
+	// LocalQuorum requires a majority of the key's replicas in the zone of the node that the client
+	// contacted.
 	LocalQuorum = Count{word: countLocalQuorum}
 )
 
-// Exactly returns the Count of that many replicas.
+// Exactly returns a Count that requires k replicas.
 func Exactly(k int) Count { return Count{word: countNumber, number: k} }
 
 // LocalQuorumIn returns [LocalQuorum] for a given zone.
 func LocalQuorumIn(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
 
-// ParseCount reads a number from 1 to [kv.MaxN], "one", "quorum", "all",
-// "each_quorum" or "local_quorum".
+// ParseCount parses a number from 1 to [kv.MaxN], "one", "quorum", "all", "each_quorum" or "local_quorum".
 func ParseCount(s string) (Count, error) {
 	if s == "one" {
 		return One, nil
@@ -68,8 +69,8 @@ func ParseCount(s string) (Count, error) {
 	return Exactly(k), nil
 }
 
-// Overlaps reports whether any c of n replicas and any o of them have a replica in common. A local quorum overlaps only
-// with each_quorum and with all.
+// Overlaps reports whether two requests with the counts c and o always have one of the n replicas in common.
+// A local quorum overlaps only with each_quorum and with all.
 func (c Count) Overlaps(o Count, n int) bool {
 	for _, pair := range [][2]Count{{c, o}, {o, c}} {
 		if pair[0].word == countLocalQuorum {
@@ -79,8 +80,9 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
-// neededAmong returns how many of owners must reply, for a count that was chosen for a different n. A number that is
-// all of n, or a quorum of n, means all or a quorum of owners.
+// neededAmong returns how many of owners must reply, where c was chosen for a different replication factor n.
+// A number that is at least n requires all owners, and a number that is a majority of n requires a majority
+// of them.
 func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
 	case c.IsNumber() && c.number >= n:
@@ -107,7 +109,7 @@ func (c Count) Of(n int) int {
 // IsNumber reports whether c is a fixed number.
 func (c Count) IsNumber() bool { return c.word == countNumber }
 
-// Number returns the argument of [Exactly], or 0 if c is a word.
+// Number returns the argument of [Exactly], or 0 if c is a keyword such as quorum.
 func (c Count) Number() int { return c.number }
 
 // IsLocal reports whether c is a local quorum.
@@ -116,7 +118,7 @@ func (c Count) IsLocal() bool { return c.word == countLocalQuorum }
 // ByZone reports whether c is each_quorum or local_quorum.
 func (c Count) ByZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
 
-// String returns what [ParseCount] reads.
+// String returns c in the form that [ParseCount] accepts.
 func (c Count) String() string {
 	if c.IsNumber() {
 		return strconv.Itoa(c.number)

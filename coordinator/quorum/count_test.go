@@ -9,7 +9,7 @@ import (
 func TestCount(t *testing.T) {
 	for _, tt := range []struct {
 		text string
-		of   []int // n = 1, 2, 3, 4, 5, 16
+		of   []int // the required replies for n = 1, 2, 3, 4, 5, 16
 	}{
 		{"one", []int{1, 1, 1, 1, 1, 1}},
 		{"quorum", []int{1, 2, 2, 3, 3, 9}},
@@ -43,7 +43,7 @@ func TestCount(t *testing.T) {
 	}
 }
 
-// Any two quorums of n meet.
+// A quorum is the smallest majority, so any two quorums of n replicas overlap.
 func TestQuorumsMeet(t *testing.T) {
 	for n := 1; n <= kv.MaxN; n++ {
 		if q := Quorum.Of(n); 2*q <= n || 2*(q-1) > n {

@@ -34,8 +34,8 @@ func (p Plan) ListAcks(t *Tally) (acked, hinted []string) {
 	return acked, hinted
 }
 
-// listFailures returns the names and reasons of those of owners that have failed. A replica that was not waited for has
-// not failed.
+// listFailures returns the name and the reason for each replica in owners that has failed. A replica whose
+// reply is still outstanding has not failed.
 func (p Plan) listFailures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 	for _, id := range owners {
 		if v, answered := t.VoteOf(id); answered && !v.Yes {

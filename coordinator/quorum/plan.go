@@ -15,11 +15,11 @@ type Plan struct {
 	View      ring.View // has at least one active layout
 	Partition ring.Partition
 	N         int
-	// Groups holds, for each layout, the replicas that count: the first N.
+	// Groups holds, for each active layout, the first N replicas. Only these count toward r and w.
 	Groups [][]kv.NodeID
-	// Widths are other values of n that the bucket's keys may have been written with. The request must also reach its
-	// count among the first replicas for each of them, which Groups lists after those for N. MaxN is the largest n, or
-	// 0 if there is only one.
+	// Widths holds other replication factors that the bucket's keys may have been written with. The request
+	// must also reach its count among the replicas for each of them, which Groups lists after the replicas
+	// for N. MaxN is the largest replication factor, or 0 if there is only one.
 	Widths bucket.Widths
 	MaxN   int
 }
@@ -49,7 +49,7 @@ func (p Plan) RestrictTo(id kv.NodeID) Plan {
 	return p
 }
 
-// Owns reports whether id is a replica that counts.
+// Owns reports whether id is one of the replicas that count toward r and w.
 func (p Plan) Owns(id kv.NodeID) bool {
 	return slices.ContainsFunc(p.Groups, func(g []kv.NodeID) bool { return slices.Contains(g, id) })
 }
@@ -87,7 +87,8 @@ func (p Plan) RepliesNeeded(c Count) int {
 	return maxNeeded(c, p.Groups)
 }
 
-// CheckCount refuses a count that a cluster of this size, or with these zones, can never reach. what is "r" or "w".
+// CheckCount rejects a count that a cluster of this size, or with these zones, can never reach. what is "r"
+// or "w".
 func (p Plan) CheckCount(what string, c Count) error {
 	if c.word == countLocalQuorum {
 		return p.checkZone(what, c)
@@ -113,10 +114,10 @@ func invalidCount(format string, args ...any) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// WithWidths returns a plan that also counts among the first replicas for every n in w. A request under it overlaps
-// with requests that used any of those values.
+// WithWidths returns a plan that also counts replies among the replicas for every replication factor in w. A
+// request under that plan overlaps with requests that used any of those factors.
 func (p Plan) WithWidths(w bucket.Widths) Plan {
-	if w == 0 || w == bucket.Width(p.N) { // nearly always
+	if w == 0 || w == bucket.Width(p.N) { // the common case: the bucket has a single n
 		return p
 	}
 	layouts := len(p.View.Active())
@@ -137,7 +138,7 @@ func (p Plan) WithWidths(w bucket.Widths) Plan {
 // NewZonelessTally returns a tally for c that ignores zones.
 func (p Plan) NewZonelessTally(c Count) *Tally {
 	t := NewTally(c, p.Groups)
-	if p.MaxN == 0 { // nearly always
+	if p.MaxN == 0 { // the common case: the bucket has a single n
 		return t
 	}
 	layouts := len(p.View.Active())
@@ -150,12 +151,13 @@ func (p Plan) NewZonelessTally(c Count) *Tally {
 	return t
 }
 
-// CanSample reports whether requests under the plan can be sampled. While the layout or the bucket's n
-// changes, they count among several sets of owners, and r or w is not their number of answers.
+// CanSample reports whether requests under the plan can be sampled for the what-if estimates. They cannot
+// while the layout or the bucket's n changes: they then count among several sets of replicas, and need more
+// replies than r or w says.
 func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
-// QuorumAtLeast returns c, or a quorum if c requires less or counts by zones. Each program must see what the previous
-// one has stored.
+// QuorumAtLeast returns c, or a quorum if c requires less or counts by zones. Procedures need that much,
+// because each must see the writes of the previous one.
 func (p Plan) QuorumAtLeast(c Count) Count {
 	if c.ByZone() || c.IsNumber() && c.number < Quorum.Of(p.N) {
 		return Quorum

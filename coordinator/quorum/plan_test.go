@@ -53,14 +53,14 @@ func TestPlan(t *testing.T) {
 		if !slices.Equal(owners[:len(p.Groups[0])], p.Groups[0]) {
 			t.Fatal("the newest layout does not come first")
 		}
-		// A wider n has the owners of a smaller one, in its front.
+		// The replicas for a smaller n are a prefix of the replicas for a larger n.
 		for _, wide := range v.Active() {
 			front := first(wide.Owners(p.Partition), n)
 			if !slices.Equal(front, first(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
 				t.Fatal("the owners for n are not a prefix")
 			}
 		}
-		// Changing a plan's lists does not change the layouts.
+		// Modifying the slices that a plan returns does not modify the layouts.
 		clear(owners)
 		clear(standIns)
 		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {

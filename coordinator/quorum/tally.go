@@ -7,14 +7,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Tally counts replies toward a quorum in every active layout at once. It counts among the first n replicas of each
-// layout, or among those in certain zones. A word (quorum, all) is relative to the replicas that a layout has. If a
-// layout has fewer replicas than a number requires, all of them suffice. Replies may arrive in any order, twice, or
-// from nodes that do not count.
+// Tally counts replies toward a quorum in every active layout at the same time. It counts among the first n
+// replicas of each layout, or among the replicas in certain zones. A keyword (quorum, all) is relative to the
+// replicas that a layout has. If a layout has fewer replicas than a number requires, all of them suffice.
+// Replies may arrive in any order, twice, or from nodes that do not count.
 //
-// Reads and writes therefore overlap in every layout, even while the cluster grows. Two quorums overlap in a layout of
-// any size. With numbers r + w > n, either one of the two requires all replicas, or r + w also exceeds the number of
-// replicas.
+// Reads and writes therefore overlap in every layout, even while the cluster grows. Two quorums overlap in a
+// layout of any size. With numbers r + w > n, either one of the two requires all replicas, or r + w also
+// exceeds the number of replicas.
 //
 // Invariant: a node counts at most once in a group, and a fallback node counts for at most one replica.
 type Tally struct {
@@ -22,9 +22,9 @@ type Tally struct {
 	least      int           // the fewest replies that can satisfy the tally
 	owners     [][]kv.NodeID // the first n replicas of each active layout
 	groups     [][]kv.NodeID // the sets that must each satisfy need: owners, or owners split by zone
-	labels     []string      // describe the groups, if they are zones
+	labels     []string      // the name of each group for error messages, if the groups are zones
 	groupNeeds []int         // overrides need for each group, if not nil
-	Votes      []Vote        // few, so that a search is faster than a map
+	Votes      []Vote        // the replies so far; there are few, so a linear search beats a map
 	voteBuffer [4]Vote       // backs Votes for the usual number of replicas
 }
 
@@ -70,8 +70,8 @@ func (t *Tally) Clone() *Tally {
 // Yes records that a replica has succeeded. A success is final.
 func (t *Tally) Yes(owner kv.NodeID) { t.setVote(Vote{Owner: owner, Yes: true}) }
 
-// StandIn records that the fallback node by has succeeded in place of owner. It is ignored if by is a replica itself,
-// or already counts for another.
+// RecordFallback records that the fallback node by has succeeded in place of owner. The call is ignored if by
+// is a replica itself, or already counts for another replica.
 func (t *Tally) StandIn(owner, by kv.NodeID) {
 	v, _ := t.VoteOf(owner)
 	taken := slices.ContainsFunc(t.Votes, func(v Vote) bool { return v.Fallback == by })
@@ -170,7 +170,7 @@ func (t *Tally) Owners() []kv.NodeID {
 	return all
 }
 
-// Answered reports whether a success or a failure is recorded for a replica.
+// HasReplied reports whether a success or a failure is recorded for a replica.
 func (t *Tally) Answered(owner kv.NodeID) bool {
 	_, ok := t.VoteOf(owner)
 	return ok

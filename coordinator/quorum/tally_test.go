@@ -16,16 +16,15 @@ import (
 
 var update = flag.Bool("update", false, "write what the scripts in testdata print now")
 
-// dumbTally is the twin of Tally: it keeps everything that was ever said and
-// works out the rest by trying every way in which the open answers could turn
-// out.
+// modelTally is a naive reference implementation of Tally. It keeps every reply, and computes its state by
+// trying every possible outcome of the outstanding replies.
 type dumbTally struct {
 	need   Count
 	groups [][]kv.NodeID
-	said   []string // "yes 1", "no 2", "3 for 1", as they came
+	said   []string // the replies in order of arrival, such as "yes 1", "no 2" or "3 for 1"
 }
 
-// counted is how many of the group answered well, directly or by another.
+// countSuccesses returns how many replicas in group have succeeded, directly or through a fallback node.
 func (d dumbTally) counted(group []kv.NodeID, said []string) int {
 	well := map[kv.NodeID]bool{}
 	standsFor := map[kv.NodeID]kv.NodeID{}
@@ -71,7 +70,7 @@ func (d dumbTally) reached(said []string) bool {
 	return true
 }
 
-// lost reports whether no way in which the open owners answer reaches the count.
+// isLost reports whether the count is unreachable however the outstanding replicas reply.
 func (d dumbTally) lost() bool {
 	answered := map[kv.NodeID]bool{}
 	for _, s := range d.said {
@@ -136,13 +135,13 @@ func TestTallyAgreesWithItsTwin(t *testing.T) {
 
 func first(owners []kv.NodeID, n int) []kv.NodeID { return owners[:min(n, len(owners))] }
 
-// anyCount draws a number up to n, or a word.
+// anyCount generates a number up to n, or the keyword quorum or all.
 func anyCount(n int) *rapid.Generator[Count] {
 	return rapid.OneOf(rapid.Map(rapid.IntRange(1, n), Exactly), rapid.SampledFrom([]Count{Quorum, All}))
 }
 
-// Counts with r + w > n, judged by the n that each asked for, have a node in
-// common in every layout, also in one with fewer members than n.
+// A read and a write whose r + w exceeds the larger of their two values of n have a replica in common. This
+// also holds in a layout with fewer than n members.
 func TestTalliesMeet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := []kv.NodeID{1, 2, 3, 4, 5, 6, 7}[:rapid.IntRange(1, 7).Draw(t, "members")]
@@ -178,9 +177,9 @@ func TestTalliesMeet(t *testing.T) {
 	})
 }
 
-// TestTallyScripts runs the scripts in testdata/tally*.txt. A script is a line
-// that says what is counted, what is answered in which order, and after a line
-// of dashes a picture of every step:
+// TestTallyScripts runs the scripts in testdata/tally*.txt. A script has one line with the required count and
+// the groups of replicas, and then one line for each reply. After a line of dashes follows the expected state
+// of the tally after each reply:
 //
 //	need=2 (n1 n2 n3) (n2 n3 n4)
 //	n1 yes
@@ -188,10 +187,10 @@ func TestTalliesMeet(t *testing.T) {
 //	n5 for n2
 //	----
 //	           n1 n2 n3 | n2 n3 n4
-//	n1 yes     x        |            open, 2 missing
+//	n1 yes     x        |           open, 2 missing
 //
-// x is an answer that counts, - one that does not, and a name is that of the
-// stand-in which answered.
+// An x marks a success and a dash a failure. A node name marks the fallback node that replied in place of the
+// replica.
 func TestTallyScripts(t *testing.T) {
 	coordtest.RunScripts(t, "testdata/tally*.txt", *update, tallyScript)
 }
@@ -290,7 +289,7 @@ func picture(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 }
 
 func verdict(tally *Tally) string {
-	missing := 0 // in the group that lacks most
+	missing := 0 // the most replies that any group still needs
 	for i, g := range tally.groups {
 		yes, _ := tally.CountIn(g)
 		missing = max(missing, tally.NeededIn(i)-yes)

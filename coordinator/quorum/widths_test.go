@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A read has an answer of one that took a write, if both go by quorums, and their nodes
-// know of one n in common: whatever else was heard of by one of them alone.
+// A quorum read and a quorum write share a replica if their coordinators know at least one replication factor
+// in common, whichever other factors only one of them knows.
 func TestReadsMeetWritesOfAnyN(t *testing.T) {
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(7)...))
 	rapid.Check(t, func(t *rapid.T) {

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// checkZone refuses a local quorum in a zone that has no replica of the key.
+// checkZone rejects a local quorum in a zone that has no replica of the key.
 func (p Plan) checkZone(what string, c Count) error {
 	if c.zone == "" {
 		return invalidCount("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
@@ -56,7 +56,7 @@ func (p Plan) NewTally(c Count) *Tally {
 	return t
 }
 
-// inZone returns those of owners that are in a zone.
+// inZone returns the nodes in owners that are in the given zone.
 func inZone(l *ring.Layout, owners []kv.NodeID, zone string) (in []kv.NodeID) {
 	for _, id := range owners {
 		if m, _ := l.Member(id); m.Zone == zone {
@@ -66,7 +66,7 @@ func inZone(l *ring.Layout, owners []kv.NodeID, zone string) (in []kv.NodeID) {
 	return in
 }
 
-// zonesOf lists the zones that have owners. Members without a zone share one.
+// zonesOf returns the distinct zones of the nodes in owners. All nodes without a zone count as one zone.
 func zonesOf(l *ring.Layout, owners []kv.NodeID) (zones []string) {
 	for _, id := range owners {
 		if m, _ := l.Member(id); !slices.Contains(zones, m.Zone) {

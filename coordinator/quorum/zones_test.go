@@ -12,9 +12,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// zonedPlan is a plan in which the i-th owner of a layout is in the zone that the
-// i-th letter of its word names, or in none for a dot. Letters name nodes too: the
-// k-th a is the same node in every layout.
+// zonedPlan returns a plan with one layout for each string. The i-th letter of a string is the zone of the
+// i-th replica, and a dot means no zone. The k-th occurrence of a letter is the same node in every layout.
 func zonedPlan(tb testing.TB, layouts ...string) Plan {
 	tb.Helper()
 	p := Plan{N: len(layouts[0])}
@@ -39,7 +38,7 @@ func zonedPlan(tb testing.TB, layouts ...string) Plan {
 	return p
 }
 
-// named returns the node of that name.
+// nodeByName returns the id of the member with the given name, or 0.
 func (p Plan) named(name string) kv.NodeID {
 	for _, m := range p.View.Members() {
 		if m.Name == name {
@@ -55,12 +54,12 @@ func TestQuorumsOfZones(t *testing.T) {
 	for _, tt := range []struct {
 		layouts string
 		count   Count
-		yes     string // who answers
+		yes     string // the names of the nodes that succeed
 		need    int
-		state   string // empty: it is reached
+		state   string // the expected shortfall; empty if the count is reached
 	}{
 		{"aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
-		{"aaabbb", EachQuorum, "a1 a2 a3 b1", 4, "in zone b 1 of 2 needed"}, // a quorum of all
+		{"aaabbb", EachQuorum, "a1 a2 a3 b1", 4, "in zone b 1 of 2 needed"}, // a majority of all replicas is not enough
 		{"aaabbb", EachQuorum, "a1", 4, "in zone a 1 of 2 needed; in zone b 0 of 2 needed"},
 		{"aab", EachQuorum, "a1 a2", 3, "in zone b 0 of 1 needed"},
 		{"abc", EachQuorum, "a1 b1 c1", 3, ""},
@@ -70,12 +69,13 @@ func TestQuorumsOfZones(t *testing.T) {
 		{"aaabbb", local("a"), "a1 a3", 2, ""},
 		{"aaabbb", local("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
 		{"aab", local("b"), "b1", 1, ""},
-		// Both hold in every layout.
+		// Both kinds of zone quorum must be reached in every layout.
 		{"aab aaab", local("a"), "a1 a3", 2, "in zone a 1 of 2 needed"},
 		{"aab aaab", local("a"), "a1 a2", 2, ""},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1", 4, "in zone b 1 of 2 needed"},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
-		// The zone has owners in the new layout alone: nobody has asked for a quorum there yet.
+		// Zone b has replicas only in the new layout, so the old layout requires a majority of all its
+		// replicas.
 		{"aaa aaabbb", local("b"), "b1 b2", 2, "of all owners 0 of 2 needed"},
 		{"aaa aaabbb", local("b"), "b1 b2 a1 a3", 2, ""},
 	} {
@@ -93,8 +93,8 @@ func TestQuorumsOfZones(t *testing.T) {
 	}
 }
 
-// Which quorums have a node in common in every layout: those of each zone have one
-// with all, and those of one zone with those that need an owner there.
+// In every layout, each_quorum overlaps with itself, with quorum and with any local_quorum. Two local quorums
+// overlap if they are in the same zone.
 func TestQuorumsOfZonesMeet(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		layouts := rapid.SliceOfN(rapid.StringMatching("[abc.]{1,7}"), 1, 2).Draw(rt, "layouts")

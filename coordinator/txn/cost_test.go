@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// A transaction that rewrites a large value many times must not keep every version for Undo.
+// A transaction that rewrites a large value many times must not keep every version for a rollback.
 func TestJournalKeepsOneEntryForEachItem(t *testing.T) {
 	d := newCluster().draft()
 	set := func(value string) {

@@ -1,8 +1,8 @@
-// Package txn gives a program a transactional view of a key, or of the keys of one group. A [Draft] buffers the
-// program's writes over the stored records.
+// Package txn gives a procedure, such as a Redis script, a transactional view of a key, or of the keys of one
+// group. A [WriteBuffer] holds the procedure's writes on top of the stored records.
 //
-// Invariants: the program reads its own writes, nobody else sees them before it ends, and they are then stored
-// atomically or not at all.
+// Invariants: the procedure reads its own writes, nobody else sees them before it finishes, and they are then
+// stored atomically or not at all.
 package txn
 
 import (
@@ -18,11 +18,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Source has the records of the key: a [coordinator.Turn]. Large values are in them, too.
+// Source reads and writes the stored records of one key. [coordinator.Txn] implements it. The records that it
+// returns include their large values.
 type Source interface {
 	Open(ctx context.Context) (coordinator.Opened, error)
 	Items(ctx context.Context, items []kv.Item) ([]kv.Record, error)
-	// Range returns items that show something.
+	// Range returns a page of the visible items in a range.
 	Range(ctx context.Context, r coordinator.Range) (coordinator.Page, error)
 	ByScore(ctx context.Context, q kv.Scores) (found []coordinator.Scored, more bool, err error)
 	CountScores(ctx context.Context, q kv.Scores) (uint64, error)
@@ -31,51 +32,53 @@ type Source interface {
 	Confirm(ctx context.Context, seen coordinator.Seen) error
 }
 
-// Draft is a key while a program runs on it. It is for one goroutine. The time stands still in
-// it, and the records that it makes are seen by the program alone.
+// WriteBuffer is a procedure's private view of one key: the stored records with the procedure's uncommitted
+// writes applied. Its time is fixed at the first access, so nothing expires while the procedure runs. It is
+// not safe for concurrent use.
 type Draft struct {
 	source Source
 	key    kv.Key
 	clock  *kv.Clock
-	by     kv.Author // from when it was opened on
+	by     kv.Author // applies operations to records; set when the key is opened
 
 	opened bool
 	own    item
-	ends   kv.Op                         // has the key end at another time than own does; without a verb: none
-	kinds  [kv.ItemStream + 1]collection // by kind: of kind 0 is own
+	ends   kv.Op                         // the pending change of the key's expiry; its Verb is 0 if there is none
+	kinds  [kv.ItemStream + 1]collection // the items, indexed by kind; index 0 is unused, see own
 
-	journal []*former // since [Draft.Keep]
-	endsAs  kv.Op     // ends was
+	journal []*former // the undo log since the last [WriteBuffer.Savepoint]
+	endsAs  kv.Op     // the value of expiryOp at the last savepoint
 
-	asked    bool // for what the key showed when it was opened
-	looks    int  // that came later
+	asked    bool // the procedure has used the state that Source.Open returned
+	looks    int  // the number of reads from the source after Source.Open
 	readings []reading
-	prefix   changedPrefix // of the range of scores that was read last
+	prefix   changedPrefix // the changed members at the start of the most recently read score range
 }
 
-// item is the key's value, or what stands under it, less what had ended.
+// item is the buffered state of the key's value or of one of its items. Its records exclude expired versions.
 type item struct {
 	was, is kv.Record
-	listed  bool  // it came with others, which were not named
-	op      kv.Op // makes is of was; without a verb: nothing has become of it
+	listed  bool  // the item was read as part of a range, not by name
+	op      kv.Op // the operation that turns stored into current; its Verb is 0 if unchanged
 
-	of    *collection // nil for the key's value
+	of    *collection // the collection that holds the item; nil for the key's value
 	noted bool        // the journal has an entry for the item
 }
 
-// former is what an item was before a change.
+// undoEntry holds the state of an item before a change.
 type former struct {
 	at  *item
 	was item
 }
 
-// stood and stands report whether something is shown: before, and now.
+// existed reports whether the item was visible before the procedure ran, and exists whether it is visible
+// with the buffered writes.
 func (i *item) stood() bool  { return i.was.Shows(0) }
 func (i *item) stands() bool { return i.is.Shows(0) }
 
 func (i *item) shown(name string) coordinator.Shown {
 	s, _ := coordinator.ShownOf(name, i.is, bucket.LWW, 0)
-	if i.op.Verb == kv.VerbSet { // a large value is not in the record
+	if i.op.Verb == kv.VerbSet { // the record does not hold a large value, but the operation does
 		s.Data = i.op.Value
 	}
 	if i.of != nil && len(name) == kv.LongNameBytes {
@@ -84,7 +87,7 @@ func (i *item) shown(name string) coordinator.Shown {
 	return s
 }
 
-// stamp is that of what was shown; 0: nothing was.
+// storedStamp returns the timestamp of the item before the procedure ran, or 0 if the item did not exist.
 func (i *item) stamp() kv.HLC {
 	if !i.stood() {
 		return 0
@@ -92,17 +95,19 @@ func (i *item) stamp() kv.HLC {
 	return i.was.LatestStamp()
 }
 
-// collection is the items of a kind.
+// collection holds the buffered state of a key's items of one kind.
 type collection struct {
 	kind  kv.ItemKind
-	stood bool             // there were some before
-	asked bool             // whether there are any
-	known map[string]*item // those that were asked for, or changed
-	whole bool             // no others are there
-	// tails has the tails of the long names that were listed or written. An item that is read by name needs none.
+	stood bool             // the key had items of this kind before the procedure ran
+	asked bool             // the read set records whether the key has items of this kind
+	known map[string]*item // the items that were read or changed, by name
+	whole bool             // known contains every stored item of this kind
+	// tails holds the remainder of each long name that was listed or written, by its shortened name. An item
+	// that is read by name needs no entry.
 	tails map[string]string
 
-	// Counts of the known items, so that a command of a long transaction need not walk over all of them.
+	// These count the items in known, so that a command in a long transaction need not iterate over all of
+	// them.
 	standing, added, removed, changed int
 }
 
@@ -113,7 +118,8 @@ func (c *collection) noteTail(name, tail string) {
 	c.tails[name] = tail
 }
 
-// tally adds an item to the counts of its collection (by = 1) or takes it out (by = -1). An item is out while it changes.
+// adjustCounts adds an item to the counts of its collection (by = 1) or subtracts it (by = -1). Callers
+// subtract an item before they change it, and add it again afterwards.
 func (i *item) tally(by int) {
 	c := i.of
 	if c == nil {
@@ -133,9 +139,11 @@ func (i *item) tally(by int) {
 }
 
 const (
-	// maxCleared is more items than fit into one step, in which each takes at least 64 bytes.
+	// maxCleared is an upper bound on the number of items that one commit can remove, since each takes at
+	// least 64 bytes.
 	maxCleared = coordinator.MaxStepBytes / 64
-	// maxClearedBytes bounds the names and values that are read to remove all items of a key.
+	// maxClearedBytes limits the total size of the names and values that are read to remove all items of a
+	// key.
 	maxClearedBytes = 256 << 20
 )
 
@@ -144,12 +152,12 @@ var errTooLargeToClear = &kv.Error{
 	Message: "the key is too large to be removed atomically: delete it with a DEL of its own, outside of scripts and transactions",
 }
 
-// New returns the draft of a key.
+// New returns an empty write buffer for a key, which reads the stored records from source.
 func New(source Source, key kv.Key, clock *kv.Clock) *Draft {
 	return &Draft{source: source, key: key, clock: clock}
 }
 
-// errOtherKey refuses what a program on one key wants of another.
+// errOtherKey is returned when a procedure on a single key accesses a different key.
 var errOtherKey = refusal("a script changes and reads the one key that it is given in KEYS: " + useGroup +
 	", or keep what belongs together as fields of one hash")
 
@@ -165,6 +173,7 @@ func refusal(why string) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: why}
 }
 
+// open checks that key is the buffer's key, and reads its state from the source on the first call.
 func (d *Draft) open(ctx context.Context, key kv.Key) error {
 	if key != d.key {
 		return errOtherKey
@@ -192,7 +201,8 @@ func (d *Draft) open(ctx context.Context, key kv.Key) error {
 
 var itemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// at returns what stands at a place.
+// loadItem returns the buffered state of an item, or of the key's value. It reads the item from the source if
+// necessary.
 func (d *Draft) at(ctx context.Context, at kv.Item) (*item, error) {
 	if err := d.load(ctx, []kv.Item{at}); err != nil {
 		return nil, err
@@ -204,7 +214,7 @@ func (d *Draft) at(ctx context.Context, at kv.Item) (*item, error) {
 	return d.kinds[at.Kind].known[at.Name], nil
 }
 
-// load makes items known by their names.
+// loadItems adds the given items to the buffer, and reads any that are not there yet from the source.
 func (d *Draft) load(ctx context.Context, items []kv.Item) error {
 	var missing []kv.Item
 	for _, i := range items {
@@ -234,7 +244,7 @@ func (d *Draft) load(ctx context.Context, items []kv.Item) error {
 	return nil
 }
 
-// learn makes an item known as the cluster has it.
+// addStored adds an item with its stored record r to the buffer, unless the buffer already has the item.
 func (d *Draft) learn(at kv.Item, r kv.Record, listed bool) {
 	c := &d.kinds[at.Kind]
 	if tail, ok := r.NameTail(); ok && listed {
@@ -248,7 +258,7 @@ func (d *Draft) learn(at kv.Item, r kv.Record, listed bool) {
 	}
 }
 
-// all makes all items of a kind known, and returns the names of those that are there.
+// loadAll reads all items of a kind into the buffer, and returns the sorted names of the visible ones.
 func (d *Draft) all(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 	c := &d.kinds[kind]
 	d.restOnNone(c)
@@ -278,7 +288,7 @@ func (d *Draft) all(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 	return names, nil
 }
 
-// next is where a range goes on behind a page; empty: it has ended.
+// nextStart returns the name at which a range continues after the page p, or "" if p is the last page.
 func next(p coordinator.Page) string {
 	if !p.More {
 		return ""
@@ -286,7 +296,7 @@ func next(p coordinator.Page) string {
 	return p.Names[len(p.Names)-1] + "\x00"
 }
 
-// stands reports whether there are items of a kind.
+// hasItems reports whether the key has visible items of a kind, including the buffered writes.
 func (d *Draft) stands(ctx context.Context, kind kv.ItemKind) (bool, error) {
 	c := &d.kinds[kind]
 	if c.standing > 0 {
@@ -316,7 +326,7 @@ func (d *Draft) standing(ctx context.Context) (kinds []kv.ItemKind, err error) {
 	return kinds, nil
 }
 
-// Pending returns how many operations the changes are, and about how many bytes they bring along.
+// Pending returns the number of buffered operations and their approximate size in bytes.
 func (d *Draft) Pending() (ops, size int) {
 	add := func(i *item) {
 		if i.op.Verb != 0 {
@@ -332,8 +342,8 @@ func (d *Draft) Pending() (ops, size int) {
 	return ops, size
 }
 
-// Commit makes all changes, in one step. The error matches [coordinator.ErrChanged] if the
-// key is not any more what the program has seen.
+// Commit stores all buffered writes atomically. The error matches [coordinator.ErrChanged] if data that the
+// procedure has read has changed since.
 func (d *Draft) Commit(ctx context.Context) error {
 	if !d.opened {
 		return nil
@@ -343,13 +353,14 @@ func (d *Draft) Commit(ctx context.Context) error {
 	if len(ops) > 0 {
 		return d.source.Edit(ctx, ops, seen)
 	}
-	if d.looks == 0 || d.looks == 1 && !d.asked { // what came at once was so at one moment
+	if d.looks == 0 || d.looks == 1 && !d.asked { // a single read is a consistent snapshot, and needs no validation
 		return nil
 	}
 	return d.source.Confirm(ctx, seen)
 }
 
-// ops are the changes, and what they rest on.
+// collectOps returns the buffered writes as operations, and a read set with the timestamps that their items
+// had.
 func (d *Draft) ops() (ops []kv.Op, seen coordinator.Seen) {
 	seen.Ends = d.own.was.End()
 	for _, kind := range itemKinds {
@@ -370,7 +381,7 @@ func (d *Draft) ops() (ops []kv.Op, seen coordinator.Seen) {
 	if d.ends.Verb != 0 && (d.own.op.Verb != 0 || d.own.is.End() != seen.Ends || d.by.TTL != 0) {
 		add(&d.own, d.ends)
 	}
-	if len(ops) > 1 { // what is taken back alone would leave the rest
+	if len(ops) > 1 { // a conflict would withdraw only the exclusive value, and leave the other writes
 		for i := range ops {
 			ops[i].Exclusive = false
 		}
@@ -378,7 +389,7 @@ func (d *Draft) ops() (ops []kv.Op, seen coordinator.Seen) {
 	return ops, seen
 }
 
-// stays reports whether no operation comes of the item.
+// isUnchanged reports whether the item needs no operation in the commit.
 func (i *item) stays() bool {
 	return i.op.Verb == 0 || i.op.Verb == kv.VerbRemove && !i.stood() && i.was.End() == 0
 }

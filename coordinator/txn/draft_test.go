@@ -19,7 +19,7 @@ import (
 
 var key = kv.Key{Bucket: "redis-0", Name: "a"}
 
-// cluster is a key as a single server would keep it.
+// fakeSource is a [Source] that stores one key in memory, as a single server would.
 type cluster struct {
 	records map[kv.Item]kv.Record
 	clock   *kv.Clock
@@ -27,11 +27,11 @@ type cluster struct {
 	home    bool
 	edits   int
 	looks   int
-	reads   int    // before during is called
-	during  func() // somebody else's write
+	reads   int    // the number of reads left until concurrentWrite is called
+	during  func() // simulates a write by another client
 }
 
-// noon is the time in all clusters: what is told to end does so later.
+// noon is the fixed time of every fakeSource. All expiry times in the tests are later.
 var noon = time.Date(2026, 7, 1, 12, 0, 0, 0, time.UTC)
 
 func newCluster() *cluster {
@@ -55,7 +55,7 @@ func (c *cluster) names(kind kv.ItemKind) (names []string) {
 	return names
 }
 
-// read is called before each reading.
+// countRead is called before each read. It triggers the concurrent write when that is due.
 func (c *cluster) read() {
 	if c.reads--; c.reads == 0 {
 		c.during()
@@ -165,7 +165,7 @@ func (c *cluster) do(ops ...kv.Op) error {
 	return nil
 }
 
-// shown is all that there is, without stamps.
+// dump returns the key's expiry and all its visible data as text, without timestamps.
 func (c *cluster) shown() string {
 	out := fmt.Appendf(nil, "until %d: ", c.records[kv.Item{}].End())
 	for _, kind := range append([]kv.ItemKind{0}, itemKinds...) {
@@ -176,7 +176,7 @@ func (c *cluster) shown() string {
 	return string(out)
 }
 
-// call is an operation on a draft, whose answer is a text.
+// call runs one operation on a write buffer, and returns its result as text.
 type call func(*Draft) string
 
 func drawCall(t *rapid.T) call {
@@ -205,7 +205,7 @@ func drawCall(t *rapid.T) call {
 	case 4:
 		return func(d *Draft) string {
 			kinds, err := d.Stands(ctx, coordinator.Options{}, key)
-			if len(kinds) == 0 || err != nil { // what is not there does not end
+			if len(kinds) == 0 || err != nil { // an empty key cannot get an expiry
 				return fmt.Sprint("nothing, ", err)
 			}
 			ends := int64(0)
@@ -260,7 +260,8 @@ func drawCall(t *rapid.T) call {
 	}
 }
 
-// A program of many steps sees, and leaves, what they would one after the other.
+// Running many operations in one buffer gives the same results and the same final state as committing each of
+// them separately.
 func TestOneStepAsMany(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		apart, together := newCluster(), newCluster()
@@ -269,7 +270,7 @@ func TestOneStepAsMany(t *testing.T) {
 		for range rapid.IntRange(1, 3).Draw(t, "programs") {
 			d, edits := together.draft(), together.edits
 			for range rapid.IntRange(1, 15).Draw(t, "steps") {
-				if rapid.IntRange(0, 3).Draw(t, "undone") == 0 { // as if it had not been
+				if rapid.IntRange(0, 3).Draw(t, "undone") == 0 { // operations that are rolled back must leave no trace
 					d.Keep()
 					drawCall(t)(d)
 					drawCall(t)(d)
@@ -295,14 +296,15 @@ func TestOneStepAsMany(t *testing.T) {
 	})
 }
 
-// A program sees when its bucket has the key end, and what it says itself of the end holds.
+// A procedure sees the expiry that the bucket's default TTL gives a key, and an expiry that the procedure
+// sets overrides it.
 func TestEndOfTheBucket(t *testing.T) {
 	set := kv.Op{Verb: kv.VerbSet, Value: []byte("v")}
 	add := kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemSet, Name: "a"}}
 	stay := kv.Op{Verb: kv.VerbExpire}
 	for name, tt := range map[string]struct {
 		ops  []kv.Op
-		want time.Duration // 0: never
+		want time.Duration // the expected TTL; 0 for no expiry
 	}{
 		"a value":              {[]kv.Op{set}, time.Hour},
 		"an item":              {[]kv.Op{add}, time.Hour},
@@ -332,7 +334,8 @@ func TestEndOfTheBucket(t *testing.T) {
 	}
 }
 
-// A program that others do not leave alone has seen what they wrote, or must run again.
+// If another client writes while a procedure runs, the commit either fails with ErrChanged, or the result is
+// the same as if that write had come first.
 func TestWritesOfOthers(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		apart, alone := newCluster(), newCluster()
@@ -366,7 +369,7 @@ func TestWritesOfOthers(t *testing.T) {
 		for i, step := range steps {
 			answers[i] = step(d)
 		}
-		if apart.reads > 0 { // nobody has written by now
+		if apart.reads > 0 { // the concurrent write has not happened
 			return
 		}
 		err := d.Commit(context.Background())
@@ -396,8 +399,8 @@ func TestWritesOfOthers(t *testing.T) {
 	})
 }
 
-// Whatever a program has read of a field, a write of it from elsewhere has the program run
-// again before it stores another field. Other fields may change where it has named this one.
+// A concurrent write of a field that a procedure has read, by name, in a range or by counting, makes the
+// commit fail. A write of a field that the procedure has not read does not.
 func TestWhatIsReadIsWitnessed(t *testing.T) {
 	field := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
 	write := func(t *testing.T, d *Draft, name, value string) {
@@ -409,7 +412,7 @@ func TestWhatIsReadIsWitnessed(t *testing.T) {
 	}
 	for name, tt := range map[string]struct {
 		read  func(*Draft) error
-		other string // the field that somebody else writes
+		other string // the field that another client writes
 		again bool
 	}{
 		"a field":         {func(d *Draft) error { return looked(d, coordinator.Look{Items: []kv.Item{field("a")}}) }, "a", true},
@@ -502,7 +505,8 @@ func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator
 	return found, more, err
 }
 
-// A program that pops members one by one does not read the popped ones again, and sees them again after an undo.
+// A procedure that pops members one by one does not read the popped members again, and sees them again after
+// a rollback.
 func TestPopsReadFewMembers(t *testing.T) {
 	const members = 100
 	c := &memberCounter{cluster: newCluster()}

@@ -10,18 +10,19 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Group has the keys of one group while a program runs on them, each as a [Draft]. It is for one
-// goroutine.
+// Group is a procedure's private view of a group, which is a set of keys that can change together atomically.
+// It has one [WriteBuffer] for each key. It is not safe for concurrent use.
 type Group struct {
 	turn   *coordinator.Turn
 	drafts map[kv.Key]*Draft
-	order  []*Draft // as the program has asked for them
+	order  []*Draft // the buffers in the order of their first use
 }
 
-// NewGroup returns the drafts of the group for whose key t is.
+// NewGroup returns an empty Group. t must be the transaction on the key that represents the group.
 func NewGroup(t *coordinator.Turn) *Group { return &Group{turn: t, drafts: map[kv.Key]*Draft{}} }
 
-// at returns the draft of a key.
+// bufferFor returns the write buffer of a key, and creates it on first use. It fails for a key outside the
+// group.
 func (g *Group) at(key kv.Key) (*Draft, error) {
 	d := g.drafts[key]
 	if d != nil {
@@ -39,7 +40,7 @@ func (g *Group) at(key kv.Key) (*Draft, error) {
 	return d, nil
 }
 
-// Commit makes all changes, in one step.
+// Commit stores the buffered writes of all keys atomically.
 func (g *Group) Commit(ctx context.Context) error {
 	if len(g.order) == 1 && g.order[0].key == g.turn.Key { // the usual case in a bucket with [kv.GroupSlot]
 		return g.order[0].Commit(ctx)
@@ -59,7 +60,7 @@ func (g *Group) Commit(ctx context.Context) error {
 	return g.turn.EditAll(ctx, changes)
 }
 
-// Keep is [Draft.Keep] for all keys.
+// Savepoint calls [WriteBuffer.Savepoint] for all keys, and reports whether any of them has changed.
 func (g *Group) Keep() (changed bool) {
 	for _, d := range g.order {
 		changed = d.Keep() || changed
@@ -67,14 +68,14 @@ func (g *Group) Keep() (changed bool) {
 	return changed
 }
 
-// Undo takes back all changes since the last [Group.Keep].
+// Rollback discards all writes since the last [Group.Savepoint].
 func (g *Group) Undo() {
 	for _, d := range g.order {
 		d.Undo()
 	}
 }
 
-// Pending is that of all keys.
+// Pending returns the sum of [WriteBuffer.Pending] over all keys.
 func (g *Group) Pending() (ops, size int) {
 	for _, d := range g.order {
 		n, bytes := d.Pending()
@@ -83,7 +84,7 @@ func (g *Group) Pending() (ops, size int) {
 	return ops, size
 }
 
-// Look is [Draft.Look].
+// Query calls [WriteBuffer.Query] on the buffer of the request's key.
 func (g *Group) Look(ctx context.Context, l coordinator.Look) (got coordinator.Looked, err error) {
 	d, err := g.at(l.Key)
 	if err != nil {
@@ -92,7 +93,7 @@ func (g *Group) Look(ctx context.Context, l coordinator.Look) (got coordinator.L
 	return d.Look(ctx, l)
 }
 
-// Edit is [Draft.Edit].
+// Mutate calls [WriteBuffer.Mutate] on the buffer of the request's key.
 func (g *Group) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.Edited, err error) {
 	d, err := g.at(e.Key)
 	if err != nil {
@@ -101,7 +102,7 @@ func (g *Group) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 	return d.Edit(ctx, e)
 }
 
-// Put is [Draft.Put].
+// Put calls [WriteBuffer.Put] on the buffer of the request's key.
 func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
 	d, err := g.at(p.Key)
 	if err != nil {
@@ -110,7 +111,7 @@ func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.Pu
 	return d.Put(ctx, p)
 }
 
-// Clear is [Draft.Clear].
+// Clear calls [WriteBuffer.Clear] on the buffer of the request's key.
 func (g *Group) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
 	d, err := g.at(e.Key)
 	if err != nil {
@@ -119,7 +120,7 @@ func (g *Group) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemK
 	return d.Clear(ctx, e, kinds...)
 }
 
-// Stands is [Draft.Stands].
+// KindsOf calls [WriteBuffer.KindsOf] on the buffer of key.
 func (g *Group) Stands(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	d, err := g.at(key)
 	if err != nil {
@@ -128,7 +129,7 @@ func (g *Group) Stands(ctx context.Context, o coordinator.Options, key kv.Key) (
 	return d.Stands(ctx, o, key)
 }
 
-// ByScore is [Draft.ByScore].
+// ByScore calls [WriteBuffer.ByScore] on the buffer of the request's key.
 func (g *Group) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
 	d, err := g.at(q.Key)
 	if err != nil {
@@ -137,7 +138,7 @@ func (g *Group) ByScore(ctx context.Context, q coordinator.ByScore) (found []coo
 	return d.ByScore(ctx, q)
 }
 
-// CountScores is [Draft.CountScores].
+// CountScores calls [WriteBuffer.CountScores] on the buffer of the request's key.
 func (g *Group) CountScores(ctx context.Context, q coordinator.ByScore) (uint64, error) {
 	d, err := g.at(q.Key)
 	if err != nil {
@@ -146,7 +147,7 @@ func (g *Group) CountScores(ctx context.Context, q coordinator.ByScore) (uint64,
 	return d.CountScores(ctx, q)
 }
 
-// Count is [Draft.Count].
+// Count calls [WriteBuffer.Count] on the buffer of key.
 func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
 	d, err := g.at(key)
 	if err != nil {
@@ -155,7 +156,8 @@ func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, ki
 	return d.Count(ctx, o, key, kind)
 }
 
-// List returns a page of the keys of a bucket that is one group, with the program's changes. The page may exceed l.Limit.
+// List returns a page of the keys of a bucket whose keys all form one group. The page reflects the buffered
+// writes, and may exceed l.Limit.
 func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
 	page, err := g.turn.List(ctx, l)
 	if err != nil {

@@ -8,9 +8,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// What follows are the operations of a [coordinator.Coordinator], done on the draft.
+// This file implements the read methods of [coordinator.Coordinator] for a write buffer.
 
-// Look reads the key's value, and what is asked for besides.
+// Query returns the key's value and the requested items and ranges, with the buffered writes applied.
 func (d *Draft) Look(ctx context.Context, l coordinator.Look) (got coordinator.Looked, err error) {
 	if err = d.open(ctx, l.Key); err != nil {
 		return got, err
@@ -41,7 +41,7 @@ func (d *Draft) Look(ctx context.Context, l coordinator.Look) (got coordinator.L
 	return got, err
 }
 
-// shelf reads a range: from the cluster, with what the program has changed.
+// readRange returns a page of a range of items, merged from the stored records and the buffered writes.
 func (d *Draft) shelf(ctx context.Context, r coordinator.Range) (shelf coordinator.Shelf, err error) {
 	c := &d.kinds[r.Kind]
 	if !c.whole && c.changed == 0 {
@@ -70,8 +70,8 @@ func (d *Draft) shelf(ctx context.Context, r coordinator.Range) (shelf coordinat
 	return shelf, nil
 }
 
-// stretch returns the names of what stands in the beginning of a range, and where the rest begins,
-// which is empty at the end.
+// loadRangePage loads the first page of a range into the buffer. It returns the sorted names of the visible
+// items in that page, and the name at which the range continues, or "" at its end.
 func (d *Draft) stretch(ctx context.Context, c *collection, r coordinator.Range) (names []string, rest string, err error) {
 	d.restOnNone(c)
 	if !c.whole {
@@ -82,7 +82,7 @@ func (d *Draft) stretch(ctx context.Context, c *collection, r coordinator.Range)
 		for n, name := range page.Names {
 			d.learn(kv.Item{Kind: r.Kind, Name: name}, page.Records[n], true)
 		}
-		if r.Any != 0 && len(page.Names) > 0 { // somewhere in the range
+		if r.Any != 0 && len(page.Names) > 0 { // the page starts at a random position in the range
 			r.From = page.Names[0]
 		}
 		if rest = next(page); rest != "" {
@@ -101,7 +101,7 @@ func (d *Draft) stretch(ctx context.Context, c *collection, r coordinator.Range)
 	return names, rest, nil
 }
 
-// Stands lists what is shown under the key: its value, as kind 0, and items of any kind.
+// KindsOf returns the kinds of visible data under the key. Kind 0 is the key's own value.
 func (d *Draft) Stands(ctx context.Context, _ coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
 	if err := d.open(ctx, key); err != nil {
 		return nil, err
@@ -109,7 +109,7 @@ func (d *Draft) Stands(ctx context.Context, _ coordinator.Options, key kv.Key) (
 	return d.standing(ctx)
 }
 
-// Count returns how many items of a kind there are.
+// Count returns the number of visible items of a kind, including the buffered writes.
 func (d *Draft) Count(ctx context.Context, _ coordinator.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	if err := d.open(ctx, key); err != nil {
 		return 0, err
@@ -125,7 +125,7 @@ func (d *Draft) Count(ctx context.Context, _ coordinator.Options, key kv.Key, ki
 	return n + uint64(c.added) - uint64(c.removed), nil
 }
 
-// List is refused: a program sees one key.
+// List always fails, because a procedure on a single key cannot see other keys.
 func (d *Draft) List(context.Context, coordinator.List) (coordinator.Listed, error) {
 	return coordinator.Listed{}, errNoList
 }

@@ -13,23 +13,23 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes.
+// This file tracks the read set of a procedure, which is validated at commit in buckets without homes.
 //
-// A program may rest on more than the items that it names: on a range of them, on their
-// number, or on there being none. Such a reading is kept as the call that made it, which is
-// repeated if items of the kind have changed meanwhile.
+// Besides the items that it reads by name, a procedure may depend on a range of items, on their number, or on
+// their absence. Such a dependency is recorded as the call that read the data. The call is repeated at commit
+// if items of that kind have changed in the meantime.
 
-// reading is something that the program has read of a kind. Its error matches
-// [coordinator.ErrChanged] if it is not the same any more.
+// dependency is a read of items of one kind that the procedure relies on. recheck repeats the read, and
+// returns [coordinator.ErrChanged] if the result differs.
 type reading struct {
 	kind  kv.ItemKind
 	again func(context.Context) error
 }
 
-// shown is what a reading returned.
+// readResult is the result of a tracked read. Two results are compared by their checksums.
 type shown interface{ sum() uint64 }
 
-// rest reads something on which the program then rests.
+// trackRead calls read, and records a dependency on its result.
 func rest[T shown](ctx context.Context, d *Draft, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
 	d.looks++
 	got, err := read(ctx)
@@ -53,7 +53,7 @@ func (d *Draft) restOn(kind kv.ItemKind, holds func(context.Context) (bool, erro
 	}})
 }
 
-// restOnStanding has the program rest on whether there are items of a kind.
+// dependOnExistence records that the procedure depends on whether the key has items of c's kind.
 func (d *Draft) restOnStanding(c *collection) {
 	if c.asked {
 		return
@@ -65,7 +65,8 @@ func (d *Draft) restOnStanding(c *collection) {
 	})
 }
 
-// restOnNone is restOnStanding where there are none, so that nothing else is read of them.
+// dependOnAbsence calls dependOnExistence if the stored collection is empty. No items are read in that case,
+// so no other dependency would detect a concurrent addition.
 func (d *Draft) restOnNone(c *collection) {
 	if !c.stood {
 		d.restOnStanding(c)
@@ -118,7 +119,7 @@ func (s byScore) sum() uint64 {
 	return xxhash.Sum64(b)
 }
 
-// witness adds to seen what the program has read and does not change.
+// completeReadSet adds to the read set all data that the procedure has read but not written.
 func (d *Draft) witness(seen *coordinator.Seen) {
 	if d.own.stays() {
 		seen.Read = append(seen.Read, coordinator.Reading{Stamp: d.own.stamp()})
@@ -143,7 +144,7 @@ func (d *Draft) witness(seen *coordinator.Seen) {
 	seen.Again = d.again
 }
 
-// restOnNames has the program rest on items that are too many to be compared in one step.
+// dependOnItems records dependencies on items that were read by name but do not fit into the read set.
 func (d *Draft) restOnNames(kind kv.ItemKind, read []coordinator.Reading) {
 	for some := range slices.Chunk(read, coordinator.MaxOps) {
 		names := make([]kv.Item, len(some))
@@ -165,7 +166,7 @@ func (d *Draft) restOnNames(kind kv.ItemKind, read []coordinator.Reading) {
 	}
 }
 
-// again reads once more what was not read by name.
+// recheckAll repeats the read of every dependency, and returns the first error.
 func (d *Draft) again(ctx context.Context) error {
 	for _, r := range d.readings {
 		if err := r.again(ctx); err != nil {

@@ -8,16 +8,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file reads sorted sets by score: from the cluster, with what the program has changed.
+// This file reads sorted sets by score. It merges the stored members with the buffered writes.
 
-// moved is a member that the program has changed.
+// changedMember is a member of the sorted set that the procedure has added, rescored or removed.
 type moved struct {
 	was, is       kv.Place
 	stood, stands bool
 	now           coordinator.Scored
 }
 
-// moved lists the members that the program has changed.
+// changedMembers returns the members of the sorted set that the procedure has changed.
 func (d *Draft) moved() (all []moved) {
 	all = make([]moved, 0, d.kinds[kv.ItemZSet].changed)
 	for name, i := range d.kinds[kv.ItemZSet].known {
@@ -43,7 +43,7 @@ func (d *Draft) moved() (all []moved) {
 
 func placeOf(s coordinator.Scored) kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of the sorted set by score.
+// ByScore returns a page of the members of the sorted set in score order, with the buffered writes applied.
 func (d *Draft) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
 	if err := d.open(ctx, q.Key); err != nil {
 		return nil, false, err
@@ -62,7 +62,8 @@ func (d *Draft) ByScore(ctx context.Context, q coordinator.ByScore) (found []coo
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// add has the changed members take their places in the window, and before it.
+// mergeChanges inserts the changed members that fall into the window, and corrects the number of skipped
+// members for changes before the window.
 func (w *window) add(q *kv.Scores, changed []moved) {
 	for _, m := range changed {
 		if w.inside && m.stood && q.Holds(m.was) && q.Order(m.was, w.first) < 0 {
@@ -79,7 +80,7 @@ func (w *window) add(q *kv.Scores, changed []moved) {
 	slices.SortFunc(w.members, func(a, b coordinator.Scored) int { return q.Order(placeOf(a), placeOf(b)) })
 }
 
-// scored reads members from the cluster.
+// readByScore reads stored members from the source, and records a dependency on the result.
 func (d *Draft) scored(ctx context.Context, q kv.Scores) ([]coordinator.Scored, bool, error) {
 	got, err := rest(ctx, d, kv.ItemZSet, func(ctx context.Context) (got byScore, err error) {
 		got.found, got.more, err = d.source.ByScore(ctx, q)
@@ -88,7 +89,8 @@ func (d *Draft) scored(ctx context.Context, q kv.Scores) ([]coordinator.Scored, 
 	return got.found, got.more, err
 }
 
-// CountScores returns how many members of the sorted set are in a range.
+// CountScores returns the number of members of the sorted set in a score range, including the buffered
+// writes.
 func (d *Draft) CountScores(ctx context.Context, q coordinator.ByScore) (n uint64, err error) {
 	if err := d.open(ctx, q.Key); err != nil {
 		return 0, err
@@ -118,25 +120,27 @@ func (d *Draft) CountScores(ctx context.Context, q coordinator.ByScore) (n uint6
 	return n, err
 }
 
-// window is a part of what the cluster has in a range, less what the program has changed.
+// window is a contiguous part of the stored members in a score range, without the members that the procedure
+// has changed.
 type window struct {
 	members     []coordinator.Scored
 	first, last kv.Place
-	inside      bool // there are members before it
-	skipped     int  // so many
-	more        bool // others follow
-	none        bool // the range ends before it
+	inside      bool // the window starts after the beginning of the range
+	skipped     int  // the number of members of the range before the window
+	more        bool // more members of the range follow the window
+	none        bool // the range ends before the window would start
 }
 
-// changedPrefix says that the program has changed all members from one end of a range up to a place. A script that pops
-// members one by one need not read those again that it has popped.
+// changedPrefix records that the procedure has changed all members from one end of a score range up to last.
+// It saves a script that pops members one by one from reading the popped members again.
 type changedPrefix struct {
-	start   float64 // the bound of the range at that end
+	start   float64 // the score bound at that end of the range
 	reverse bool
-	last    *kv.Place // nil: there is no such member
+	last    *kv.Place // the last member of the prefix; nil if the prefix is empty
 }
 
-// prefixOf returns the changed prefix of the range that q asks for.
+// prefixOf returns the changed prefix of the range that q selects. It resets the prefix if q selects a
+// different range than the previous query.
 func (d *Draft) prefixOf(q *kv.Scores) *changedPrefix {
 	p := changedPrefix{start: q.From, reverse: q.Reverse}
 	if q.Reverse {
@@ -153,7 +157,8 @@ func (c *collection) isChanged(name string) bool {
 	return i != nil && i.op.Verb != 0
 }
 
-// window reads enough around the places that are asked for, wherever the changed members were and are.
+// readWindow reads the stored members that q selects, with enough margin on both sides to allow for any
+// positions of the changed members. changed is the number of those members.
 func (d *Draft) window(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
 	c := &d.kinds[kv.ItemZSet]
 	if c.whole {
@@ -189,7 +194,8 @@ func (d *Draft) window(ctx context.Context, q kv.Scores, changed int) (w window,
 	return w, nil
 }
 
-// addPage adds the members of a page that the program has not changed. The changed ones before the first extend prefix.
+// addPage adds the members of a page that the procedure has not changed. Changed members before the first
+// unchanged one extend prefix.
 func (w *window) addPage(page []coordinator.Scored, c *collection, prefix *changedPrefix) {
 	for _, m := range page {
 		if w.last = placeOf(m); !c.isChanged(m.Name) {

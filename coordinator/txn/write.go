@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Edit makes changes in the draft, all of them or none.
+// Mutate applies the operations of e to the buffer. If one of them fails, none takes effect.
 func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.Edited, err error) {
 	if err := d.open(ctx, e.Key); err != nil {
 		return done, err
@@ -43,11 +43,12 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 		done.Ops = append(done.Ops, one)
 		removes = removes || e.Ops[i].Verb == kv.VerbRemove || e.Ops[i].Verb == kv.VerbSettle
 	}
-	if d.by.TTL != 0 { // an entry in the journal counts as a change: see [Draft.Keep]
+	if d.by.TTL != 0 { // journal the value only if needed, because Savepoint treats any entry as a change
 		d.note(&d.own)
 		d.own.is = d.by.Limit(d.own.is, e.Ops)
 	}
-	// Undo needs only the oldest entry of an item. Later ones would keep every intermediate value in memory.
+	// Rollback needs only the oldest journal entry of an item. Later ones would keep every intermediate value
+	// in memory.
 	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f *former) bool { return f.was.noted }))]
 	if removes {
 		err = d.settle(ctx)
@@ -55,13 +56,13 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 	return done, err
 }
 
-// note has the journal know what an item is before a change.
+// saveForUndo appends the current state of an item to the journal.
 func (d *Draft) note(at *item) {
 	d.journal = append(d.journal, &former{at, *at})
 	at.noted = true
 }
 
-// restore takes back the changes since the journal had so many entries.
+// undoTo undoes the most recent changes until the journal has the given number of entries.
 func (d *Draft) restore(entries int) {
 	for _, f := range slices.Backward(d.journal[entries:]) {
 		f.at.tally(-1)
@@ -71,8 +72,8 @@ func (d *Draft) restore(entries int) {
 	d.journal, d.prefix = d.journal[:entries], changedPrefix{}
 }
 
-// Keep has all changes so far stay, whatever becomes of the next program. It reports whether there were
-// any since the last time.
+// Savepoint makes the writes so far immune to [WriteBuffer.Rollback], so that the failure of the next
+// procedure cannot discard them. It reports whether there were any writes since the previous savepoint.
 func (d *Draft) Keep() (changed bool) {
 	changed = len(d.journal) > 0
 	for _, f := range d.journal {
@@ -82,13 +83,13 @@ func (d *Draft) Keep() (changed bool) {
 	return changed
 }
 
-// Undo takes back all changes since the last [Draft.Keep].
+// Rollback discards all writes since the last [WriteBuffer.Savepoint].
 func (d *Draft) Undo() {
 	d.restore(0)
 	d.ends = d.endsAs
 }
 
-// settle takes the key's end away if nothing is left that could end.
+// clearExpiryIfEmpty removes the key's expiry if the key has no data left.
 func (d *Draft) settle(ctx context.Context) error {
 	if d.own.is.End() == 0 {
 		return nil
@@ -100,7 +101,8 @@ func (d *Draft) settle(ctx context.Context) error {
 	return err
 }
 
-// do does one operation, and makes it part of the one that comes of the item in the end.
+// applyOp applies one operation to an item, and folds it into the single operation that the commit will send
+// for that item.
 func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 	if d.isRedundantAdd(at, op) {
 		return kv.OpDone{Was: true}, nil
@@ -128,20 +130,21 @@ func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 		}
 	case sum.Verb == 0 || sum.Verb == kv.VerbAdd:
 		*sum = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: sum.Amount.Plus(op.Amount)}
-	default: // it is written anew, and what others add meanwhile goes with what it was
+	default: // an increment after a set or remove becomes a set, which also replaces concurrent increments
 		sum.Verb, sum.NameTail, sum.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 	return done, nil
 }
 
-// isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. Without a home it
-// must be stored all the same, so that it outlasts a concurrent removal.
+// isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. In a
+// bucket without homes it must be stored anyway, so that it survives a concurrent removal.
 func (d *Draft) isRedundantAdd(at *item, op *kv.Op) bool {
 	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && d.by.Home && d.by.TTL == 0 && !op.Exclusive && at.stands()
 }
 
-// end has the key end at another time. A value that is written anyway brings its end along, so
-// that it stays the only change; the end of the bucket would take the place of none.
+// setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry is
+// folded into that operation, so that the commit still has only one. That is not possible for removing the
+// expiry in a bucket with a default TTL, because a write without an expiry gets the default.
 func (d *Draft) end(op *kv.Op) {
 	if d.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || d.by.TTL == 0) {
 		d.own.op.Ends, d.ends = op.Ends, kv.Op{}
@@ -150,7 +153,7 @@ func (d *Draft) end(op *kv.Op) {
 	d.ends = *op
 }
 
-// Clear removes all that stands under the key of the given kinds.
+// Clear removes all of the key's data of the given kinds, and returns the number of removed entries.
 func (d *Draft) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := d.open(ctx, e.Key); err != nil {
 		return 0, err
@@ -179,7 +182,7 @@ func (d *Draft) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemK
 	return removed, d.settle(ctx)
 }
 
-// Put writes the key's value, or removes it.
+// Put writes the key's value to the buffer, or removes it if p is a delete.
 func (d *Draft) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
 	op := kv.Op{Verb: kv.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta}
 	if p.Tombstone {
