@@ -70,7 +70,7 @@ type Summary struct {
 
 // Written is the result of a successful write.
 type Written struct {
-	// Context is the causal context after the write, for the next read or write of the key.
+	// Context covers this write and the values that it replaced. Pass it to the next read or write of the key.
 	Context string
 	// Siblings is the number of values that the key has now. More than one after a put, or any after a
 	// delete, means that another client wrote concurrently.

@@ -150,7 +150,7 @@ func (c *Client) tryEndpoint(ctx context.Context, e *endpoint, req request) (res
 
 // sendWithTimeout sends req to e and reads the whole response, within the time limit for one attempt.
 func (c *Client) sendWithTimeout(ctx context.Context, e *endpoint, req request) (response, error) {
-	timeoutErr := fmt.Errorf("no answer within %s: %w", req.timeout, context.DeadlineExceeded)
+	timeoutErr := fmt.Errorf("no response within %s: %w", req.timeout, context.DeadlineExceeded)
 	limited, cancel := context.WithTimeoutCause(e.withExpectedNode(ctx), req.timeout, timeoutErr)
 	defer cancel()
 	res, err := c.roundTrip(limited, req.targetURL(e.base), req)
@@ -182,7 +182,7 @@ func (c *Client) roundTrip(ctx context.Context, u *url.URL, req request) (respon
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
-		err = fmt.Errorf("the answer is longer than %d bytes", maxResponseBytes)
+		err = fmt.Errorf("the response is longer than %d bytes", maxResponseBytes)
 	}
 	return response{status: resp.StatusCode, header: resp.Header, length: resp.ContentLength, body: body}, err
 }

@@ -111,7 +111,7 @@ func TestWriteAttempts(t *testing.T) {
 		{"refused connection", []step{{err: errRefused}, ok}, "a b", "", ""},
 		{"lost connection", []step{reset, ok}, "a b", "", ""},
 		{"unavailable", []step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}, ok}, "a b", "", ""},
-		{"late", []step{{status: 504, body: quorumErrorJSON(kv.Unknown)}, ok}, "a b", "", ""},
+		{"timeout", []step{{status: 504, body: quorumErrorJSON(kv.Unknown)}, ok}, "a b", "", ""},
 		{"overloaded", []step{{status: 429}, {status: 429}, {status: 429}, ok}, "a b c a", "", ""},
 		{"bad gateway", []step{{status: 502, body: "<html>"}, ok}, "a b", "", ""},
 		{"unknown for another reason", []step{{status: 500, body: quorumErrorJSON(kv.Unknown)}, ok}, "a b", "", ""},
@@ -121,13 +121,14 @@ func TestWriteAttempts(t *testing.T) {
 		{"condition", []step{{status: 412}}, "a", kv.NotApplied, kv.CodePrecondition},
 		{"too large", []step{{status: 413}}, "a", kv.NotApplied, kv.CodeTooLarge},
 		{"disk full", []step{{status: 507, body: `{"code":"disk_full","outcome":"not_applied"}`}}, "a", kv.NotApplied, kv.CodeDiskFull},
-		{"fault that changed nothing", []step{{status: 500, body: quorumErrorJSON(kv.NotApplied)}}, "a", kv.NotApplied, kv.CodeQuorumUnreached},
-		{"condition after an attempt that may have met it", []step{reset, {status: 412}}, "a b", kv.Unknown, kv.CodePrecondition},
+		{"internal error, not applied", []step{{status: 500, body: quorumErrorJSON(kv.NotApplied)}}, "a", kv.NotApplied, kv.CodeQuorumUnreached},
+		{"condition fails after an unknown attempt", []step{reset, {status: 412}}, "a b", kv.Unknown, kv.CodePrecondition},
 		{
-			"unknown stays unknown", slices.Concat([]step{{hang: true}}, slices.Repeat([]step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}}, 7)),
+			"unknown stays unknown",
+			slices.Concat([]step{{hang: true}}, slices.Repeat([]step{{status: 503, body: quorumErrorJSON(kv.NotApplied)}}, 7)),
 			"a b c b c b a c", kv.Unknown, kv.CodeQuorumUnreached,
 		},
-		{"nobody there", slices.Repeat([]step{{err: errRefused}}, 8), "a b c a b c a b", kv.NotApplied, ""},
+		{"all connections refused", slices.Repeat([]step{{err: errRefused}}, 8), "a b c a b c a b", kv.NotApplied, ""},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -138,7 +139,7 @@ func TestWriteAttempts(t *testing.T) {
 					t.Errorf("put: %v; want outcome %q and code %q", err, tt.outcome, tt.code)
 				}
 				if got := tr.hosts(); got != tt.hosts {
-					t.Errorf("asked %s, want %s", got, tt.hosts)
+					t.Errorf("requests went to %s, want %s", got, tt.hosts)
 				}
 				id := tr.requests[0].header.Get("X-Starling-Write-Id")
 				if _, err := kv.ParseWriteID(id); err != nil {
@@ -146,7 +147,7 @@ func TestWriteAttempts(t *testing.T) {
 				}
 				for i, a := range tr.requests {
 					if a.header.Get("X-Starling-Write-Id") != id || a.body != "v" || a.method != http.MethodPut {
-						t.Errorf("attempt %d is another request: %+v", i+1, a)
+						t.Errorf("attempt %d differs from the first: %+v", i+1, a)
 					}
 				}
 			})
@@ -175,10 +176,10 @@ func TestBackoff(t *testing.T) {
 		step step
 		want []time.Duration
 	}{
-		{"answers", step{status: 503}, []time.Duration{50 * ms, 100 * ms, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
+		{"error responses", step{status: 503}, []time.Duration{50 * ms, 100 * ms, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
 		{"refusals", step{err: errRefused}, []time.Duration{0, 0, 200 * ms, 400 * ms, 800 * ms, 1600 * ms, 2000 * ms}},
 		{
-			"attempts without an answer",
+			"timeouts",
 			step{hang: true},
 			[]time.Duration{10050 * ms, 10100 * ms, 10200 * ms, 10400 * ms, 10800 * ms, 11600 * ms, 12000 * ms},
 		},
@@ -188,7 +189,7 @@ func TestBackoff(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, tr := newScriptedClient(t, slices.Repeat([]step{tt.step}, 8)...)
 				if _, err := c.Get(t.Context(), key, Read{}); err == nil {
-					t.Fatal("the script has no success")
+					t.Fatal("Get succeeded, although every attempt fails")
 				}
 				var got []time.Duration
 				for i := 1; i < len(tr.requests); i++ {
@@ -263,7 +264,7 @@ func TestContextEnds(t *testing.T) {
 		c, tr := newScriptedClient(t)
 		_, err = c.Put(ctx, key, Value{}, Write{Blind: true})
 		if !errors.Is(err, context.Canceled) || OutcomeOf(err) != kv.NotApplied || len(tr.requests) != 0 {
-			t.Errorf("asked %d times: %v", len(tr.requests), err)
+			t.Errorf("%d requests were sent: %v", len(tr.requests), err)
 		}
 	})
 }
@@ -274,7 +275,7 @@ func TestOnRetry(t *testing.T) {
 		tr := &transport{steps: []step{{status: 503}, {err: errRefused}, {status: 204}}}
 		c := newTestClient(t, Config{Transport: tr, OnRetry: func(error) { retries.Add(1) }}, "http://a", "http://b")
 		if _, err := c.Put(t.Context(), key, Value{}, Write{Blind: true}); err != nil || retries.Load() != 2 {
-			t.Errorf("%d retries told, %v; want 2", retries.Load(), err)
+			t.Errorf("OnRetry was called %d times, %v; want 2", retries.Load(), err)
 		}
 	})
 }
@@ -295,14 +296,16 @@ func TestErrorText(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	e := &Error{Op: "put", Key: key, Attempts: 1, Endpoint: "http://a", Outcome: kv.NotApplied, WriteID: id, Err: fmt.Errorf("a: %w", errRefused)}
+	e := &Error{
+		Op: "put", Key: key, Attempts: 1, Endpoint: "http://a", Outcome: kv.NotApplied, WriteID: id, Err: fmt.Errorf("a: %w", errRefused),
+	}
 	if got, want := e.Error(), "put b/k: a: dial tcp: connection refused; outcome not_applied"; got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 	late := &kv.Error{Code: kv.CodeTimeout, Message: "late", Outcome: kv.Unknown}
 	e = &Error{Op: "put", Key: key, Attempts: 3, Endpoint: "http://a", Outcome: kv.Unknown, WriteID: id, Err: late}
 	const want = "put b/k: timeout: late: outcome unknown; after 3 attempts, the last at http://a; " +
-		"repeat it under write id 01890a5d-ac96-774b-bcce-b302099a8057"
+		"retry it with write id 01890a5d-ac96-774b-bcce-b302099a8057"
 	if got := e.Error(); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}

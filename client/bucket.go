@@ -124,13 +124,13 @@ func (c *Client) doBucketRequest(ctx context.Context, req request, into any) err
 	req.header, req.timeout = http.Header{}, bucketTimeout
 	res, err := c.do(ctx, req)
 	if CodeOf(err) == codeNoRoute {
-		kvError(err).Message = "the node runs a release that knows no properties of buckets: upgrade it"
+		kvError(err).Message = "the node runs a release without bucket properties: upgrade it"
 	}
 	if err != nil {
 		return err
 	}
 	if err := json.Unmarshal(res.body, into); err != nil {
-		return &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("the answer is no JSON document: %w", err)}
+		return &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("the response is not valid JSON: %w", err)}
 	}
 	return nil
 }

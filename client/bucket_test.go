@@ -41,12 +41,13 @@ func TestBuckets(t *testing.T) {
 	}
 	const properties = `{"policy":"lww","n":5,"r":"quorum","w":"3","ttl":"36h0m0s","max_value":9,"max_siblings":8}`
 	if !slices.Equal(asked, wantAsked) || tr.requests[0].body != properties {
-		t.Errorf("asked %q, first with %s", asked, tr.requests[0].body)
+		t.Errorf("requests were %q, the first with the body %s", asked, tr.requests[0].body)
 	}
 }
 
 func TestBucketErrors(t *testing.T) {
-	c, _ := newScriptedClient(t, step{status: 404, body: `{"code":"no_route","message":"nothing is served"}`, header: "Content-Type: application/json"})
+	c, _ := newScriptedClient(t,
+		step{status: 404, body: `{"code":"no_route","message":"nothing is served"}`, header: "Content-Type: application/json"})
 	_, err := c.Buckets(t.Context())
 	if text := "list buckets: no_route: the node runs a release"; err == nil || !strings.HasPrefix(err.Error(), text) {
 		t.Errorf("%v, want %s", err, text)

@@ -87,10 +87,10 @@ type Client struct {
 // connection. Call [Client.Close] to release the client's connections and stop discovery.
 func New(endpoints []string, c Config) (*Client, error) {
 	if len(endpoints) == 0 {
-		return nil, errors.New("no endpoint is given: name at least one node, as host:port")
+		return nil, errors.New("no endpoints given: name at least one node, as host:port")
 	}
 	if c.Roots != nil && c.Transport != nil {
-		return nil, errors.New("roots and a transport are both given: have the transport trust the nodes")
+		return nil, errors.New("both Roots and Transport are set: configure the roots in the transport instead")
 	}
 	given := make([]*endpoint, len(endpoints))
 	for i, s := range endpoints {
@@ -133,7 +133,7 @@ func (c Config) parseEndpoint(s string) (*url.URL, error) {
 	case err != nil || c.Roots == nil || base.Scheme == schemeSecure:
 		return base, err
 	case strings.Contains(s, "://"):
-		return nil, fmt.Errorf("endpoint %q: with roots the client speaks HTTPS alone: write %s://%s", s, schemeSecure, base.Host)
+		return nil, fmt.Errorf("endpoint %q: the client uses only HTTPS when Roots is set: write %s://%s", s, schemeSecure, base.Host)
 	}
 	base.Scheme = schemeSecure
 	return base, nil

@@ -93,7 +93,7 @@ func TestHead(t *testing.T) {
 		t.Errorf("no value: %v with context %q, want not_found with c", err, ContextOf(err))
 	}
 	if tr.requests[0].method != http.MethodHead {
-		t.Errorf("asked with %s", tr.requests[0].method)
+		t.Errorf("the method was %s, want HEAD", tr.requests[0].method)
 	}
 }
 
@@ -151,14 +151,14 @@ func TestWriteReadsItsContext(t *testing.T) {
 	}{
 		{"put", put, Write{}, []step{value}, []string{"HEAD", "PUT"}, "seen"},
 		{"put over siblings", put, Write{}, []step{{status: 300, header: "X-Starling-Context: both"}}, []string{"HEAD", "PUT"}, "both"},
-		{"put where a value was", put, Write{}, []step{gone}, []string{"HEAD", "PUT"}, "gone"},
-		{"put where nothing ever was", put, Write{}, []step{{status: 404}}, []string{"HEAD", "PUT"}, ""},
+		{"put of a deleted key", put, Write{}, []step{gone}, []string{"HEAD", "PUT"}, "gone"},
+		{"put of a new key", put, Write{}, []step{{status: 404}}, []string{"HEAD", "PUT"}, ""},
 		{"put with a context", put, Write{Context: "mine"}, nil, []string{"PUT"}, "mine"},
 		{"blind put", put, Write{Blind: true}, nil, []string{"PUT"}, ""},
 		{"overwriting put", put, Write{Overwrite: true}, nil, []string{"PUT"}, ""},
 		{"delete", del, Write{}, []step{value}, []string{"HEAD", "DELETE"}, "seen"},
 		{"delete with a context", del, Write{Context: "mine"}, nil, []string{"DELETE"}, "mine"},
-		{"delete where nothing is", del, Write{}, []step{gone}, []string{"HEAD"}, ""},
+		{"delete of a missing key", del, Write{}, []step{gone}, []string{"HEAD"}, ""},
 		{"put whose read fails", put, Write{}, []step{{status: 400}, {status: 400}}, []string{"HEAD", "GET"}, ""},
 		{
 			"put whose read succeeds at last",
@@ -178,7 +178,7 @@ func TestWriteReadsItsContext(t *testing.T) {
 				methods = append(methods, a.method)
 			}
 			if !slices.Equal(methods, tt.methods) {
-				t.Fatalf("asked %v, want %v", methods, tt.methods)
+				t.Fatalf("methods were %v, want %v", methods, tt.methods)
 			}
 			last := tr.requests[len(tr.requests)-1]
 			if last.method == http.MethodHead || last.method == http.MethodGet {
@@ -214,7 +214,7 @@ func TestHeadFailureIsExplained(t *testing.T) {
 		}
 		c, _ = newScriptedClient(t, step{status: 400}, step{err: errors.New("reset")})
 		if err := do(c); CodeOf(err) != kv.CodeBadRequest {
-			t.Errorf("%s, when the GET gets no answer: %v", op, err)
+			t.Errorf("%s, when the GET gets no response: %v", op, err)
 		}
 		c, tr := newScriptedClient(t, step{status: 400}, seen, step{status: 204})
 		if err := do(c); err != nil {
@@ -226,7 +226,7 @@ func TestHeadFailureIsExplained(t *testing.T) {
 	}
 	c, _ := newScriptedClient(t, step{status: 404})
 	if _, err := c.Delete(t.Context(), key, Write{}); err == nil || err.Error() != "delete b/k: not_found: the key has no value" {
-		t.Errorf("delete of nothing: %v", err)
+		t.Errorf("delete of a missing key: %v", err)
 	}
 }
 
@@ -243,9 +243,9 @@ func TestErrorIsOutermost(t *testing.T) {
 		op    string
 	}{
 		{"get", fail, func(ctx context.Context, c *Client) error { _, err := c.Get(ctx, key, Read{}); return err }, "get"},
-		{"get of no key", nil, func(ctx context.Context, c *Client) error { _, err := c.Get(ctx, kv.Key{}, Read{}); return err }, "get"},
+		{"get, invalid key", nil, func(ctx context.Context, c *Client) error { _, err := c.Get(ctx, kv.Key{}, Read{}); return err }, "get"},
 		{
-			"get of a cut list",
+			"get with a truncated body",
 			[]step{{status: 300, body: "{"}},
 			func(ctx context.Context, c *Client) error { _, err := c.Get(ctx, key, Read{}); return err }, "get",
 		},
@@ -329,7 +329,7 @@ func TestUpdate(t *testing.T) {
 			t.Errorf("last write: %+v", last)
 		}
 		if first.header.Get("X-Starling-Write-Id") == last.header.Get("X-Starling-Write-Id") {
-			t.Error("two writes of different values under one id")
+			t.Error("two different values were written with the same write id")
 		}
 	})
 }
@@ -390,6 +390,6 @@ func TestResponsesFromOtherServers(t *testing.T) {
 	}
 	c, _ := newScriptedClient(t, step{status: 300, body: `{"siblings":`})
 	if _, err := c.Get(t.Context(), key, Read{}); err == nil {
-		t.Error("a cut list of siblings was accepted")
+		t.Error("a truncated list of siblings was accepted")
 	}
 }

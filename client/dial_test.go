@@ -31,7 +31,7 @@ func (n *fakeDNS) dial(context.Context, string, string) (net.Conn, error) {
 	n.queries.Add(1)
 	ip := n.address.Load()
 	if ip == nil {
-		return nil, errors.New("no name server is there")
+		return nil, errors.New("the DNS server is unreachable")
 	}
 	return &lookupConn{ip: *ip}, nil
 }
@@ -116,11 +116,12 @@ func TestAddressChangeAndDNSFailure(t *testing.T) {
 	c.Close()
 	reads("moved")
 	if server.queries.Load() != asked {
-		t.Error("a name that was just not found was looked up again, although its last address answers")
+		t.Error("the name was resolved again right after a DNS failure, although its last address works")
 	}
 	moved.Close()
-	if _, err := newTestClient(t, Config{Transport: transport, Attempts: 1}, "node.test.:"+port).Get(t.Context(), key, Read{}); !isDialError(err) {
-		t.Errorf("with nobody there: %v", err)
+	once := newTestClient(t, Config{Transport: transport, Attempts: 1}, "node.test.:"+port)
+	if _, err := once.Get(t.Context(), key, Read{}); !isDialError(err) {
+		t.Errorf("without a server: got %v, want a dial error", err)
 	}
 }
 
@@ -137,10 +138,10 @@ func TestTimeoutClosesIdleConnections(t *testing.T) {
 
 // The client sends no request to a server with an untrusted certificate.
 func TestUntrustedNode(t *testing.T) {
-	s := httptest.NewTLSServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("a request got there") }))
+	s := httptest.NewTLSServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the server received a request") }))
 	defer s.Close()
 	s.Config.ErrorLog = log.New(io.Discard, "", 0)
-	for name, roots := range map[string]*x509.CertPool{"by the system": nil, "by another cluster's authority": x509.NewCertPool()} {
+	for name, roots := range map[string]*x509.CertPool{"system roots": nil, "another cluster's CA": x509.NewCertPool()} {
 		t.Run(name, func(t *testing.T) {
 			_, err := newTestClient(t, Config{Roots: roots, Attempts: 1}, s.URL).Get(t.Context(), key, Read{})
 			if !isDialError(err) || !strings.Contains(err.Error(), "starling ca") {

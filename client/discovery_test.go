@@ -156,13 +156,13 @@ func TestSubstitutes(t *testing.T) {
 		want  string           // addresses that receive requests after the change
 		back  string           // addresses that receive requests once the change is undone
 	}{
-		{"all is well", "a:1 b:1", nil, "a:1 b:1", "a:1 b:1"},
-		{"one that is gone", "a:1 b:1", map[string]*host{"a:1": nil}, "b:1 c:1", "a:1 b:1"},
-		{"one that is silent", "a:1 b:1", map[string]*host{"a:1": {silent: true}}, "b:1 c:1", "a:1 b:1"},
+		{"no failure", "a:1 b:1", nil, "a:1 b:1", "a:1 b:1"},
+		{"endpoint refuses connections", "a:1 b:1", map[string]*host{"a:1": nil}, "b:1 c:1", "a:1 b:1"},
+		{"endpoint drops packets", "a:1 b:1", map[string]*host{"a:1": {silent: true}}, "b:1 c:1", "a:1 b:1"},
 		{"a proxy that is the only address", "a:1", map[string]*host{"a:1": nil, "b:1": nil}, "c:1", "a:1"},
-		{"a node elsewhere", "a:1 b:1", map[string]*host{"a:1": nil, "c:1": {cluster: "other", name: "node-c:1"}}, "b:1", "a:1 b:1"},
+		{"candidate in another cluster", "a:1 b:1", map[string]*host{"a:1": nil, "c:1": {cluster: "other", name: "node-c:1"}}, "b:1", "a:1 b:1"},
 		{"another node of the cluster", "a:1 b:1", map[string]*host{"a:1": nil, "c:1": {cluster: "c", name: "node-b:1"}}, "b:1", "a:1 b:1"},
-		{"one given that is elsewhere", "a:1 b:1", map[string]*host{"a:1": nil, "b:1": {cluster: "d", name: "node-b:1"}}, "b:1 c:1", "a:1 b:1"},
+		{"endpoint in another cluster", "a:1 b:1", map[string]*host{"a:1": nil, "b:1": {cluster: "d", name: "node-b:1"}}, "b:1 c:1", "a:1 b:1"},
 		{"another server", "a:1 b:1", map[string]*host{"a:1": nil, "c:1": {}}, "b:1", "a:1 b:1"},
 	}
 	for _, tt := range tests {
@@ -201,7 +201,7 @@ func TestCloseDuringARound(t *testing.T) {
 		began := time.Now()
 		c.Close()
 		if took := time.Since(began); n.rosterRequests == 0 || took > 0 {
-			t.Errorf("%d nodes were asked, and closing took %v", n.rosterRequests, took)
+			t.Errorf("%d roster requests were sent, and Close took %v", n.rosterRequests, took)
 		}
 	})
 }
@@ -216,13 +216,13 @@ func TestDiscoveryDefaults(t *testing.T) {
 	}{
 		{name: "by default", endpoint: "a:1", want: true},
 		{name: "turned off", endpoint: "a:1", cfg: Config{Discovery: DiscoveryOff}},
-		{name: "a transport of the program's own", endpoint: "a:1", cfg: Config{Transport: newNetwork()}},
-		{name: "and turned on", endpoint: "a:1", cfg: Config{Transport: newNetwork(), Discovery: DiscoveryOn}, want: true},
+		{name: "custom transport", endpoint: "a:1", cfg: Config{Transport: newNetwork()}},
+		{name: "custom transport, on", endpoint: "a:1", cfg: Config{Transport: newNetwork(), Discovery: DiscoveryOn}, want: true},
 		{name: "TLS", endpoint: "https://a:1"},
 		{name: "TLS and turned on", endpoint: "https://a:1", cfg: Config{Discovery: DiscoveryOn}, want: true},
-		{name: "nodes that are trusted", endpoint: "a:1", cfg: Config{Roots: x509.NewCertPool()}, want: true},
-		{name: "and asked for without TLS", endpoint: "http://a:1", cfg: Config{Roots: x509.NewCertPool()}, refusal: "https://a:1"},
-		{name: "roots for another transport", endpoint: "a:1", cfg: Config{Roots: x509.NewCertPool(), Transport: newNetwork()}, refusal: "both"},
+		{name: "roots", endpoint: "a:1", cfg: Config{Roots: x509.NewCertPool()}, want: true},
+		{name: "roots with http", endpoint: "http://a:1", cfg: Config{Roots: x509.NewCertPool()}, refusal: "https://a:1"},
+		{name: "roots and transport", endpoint: "a:1", cfg: Config{Roots: x509.NewCertPool(), Transport: newNetwork()}, refusal: "both"},
 		{name: "misspelt", endpoint: "a:1", cfg: Config{Discovery: "yes"}, refusal: `"on" or "off"`},
 	}
 	for _, tt := range tests {
@@ -236,7 +236,7 @@ func TestDiscoveryDefaults(t *testing.T) {
 			}
 			defer c.Close()
 			if got := c.discovery.timer != nil; got != tt.want {
-				t.Errorf("it discovers: %v, want %v", got, tt.want)
+				t.Errorf("discovery is on: %v, want %v", got, tt.want)
 			}
 		})
 	}
@@ -251,7 +251,7 @@ func TestDroppedClient(t *testing.T) {
 	runtime.KeepAlive(c)
 	for dropped.Value() != nil {
 		if t.Context().Err() != nil {
-			t.Fatal("a client that nobody uses is kept")
+			t.Fatal("an unreferenced client was not garbage-collected")
 		}
 		runtime.GC()
 	}

@@ -36,14 +36,14 @@ var scriptSteps = regexp.MustCompile(`[a-c][!.~]?|\+`)
 // response with a Retry-After of 3 seconds ("a~"), or the passing of one second ("+").
 func TestPick(t *testing.T) {
 	tests := []struct{ name, endpoints, story string }{
-		{"in turn", "abc", "abcab"},
-		{"one alone", "a", "aaa!aa.a"},
-		{"failed ones are left out", "abc", "aa!bcbc"},
-		{"and tried again by one request after a while", "abc", "aa!bc+abcbc+a"},
-		{"each failure doubles the while", "abc", "a!a!bc+bc+a"},
-		{"an answer forgives all", "abc", "a!a!a!a.abc"},
-		{"busy ones are left out as long as they asked", "ab", "aa~bb+b+b+a"},
-		{"all in trouble: in turn", "ab", "a!b!abab"},
+		{"round robin", "abc", "abcab"},
+		{"single endpoint", "a", "aaa!aa.a"},
+		{"failed endpoints are skipped", "abc", "aa!bcbc"},
+		{"one request probes after the penalty", "abc", "aa!bc+abcbc+a"},
+		{"each failure doubles the penalty", "abc", "a!a!bc+bc+a"},
+		{"a response clears the penalty", "abc", "a!a!a!a.abc"},
+		{"busy endpoints are skipped until Retry-After", "ab", "aa~bb+b+b+a"},
+		{"round robin if all endpoints fail", "ab", "a!b!abab"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -82,7 +82,7 @@ func TestPickPrefersUntried(t *testing.T) {
 		tried[got]++
 	}
 	if p.hasUntried(now, tried) {
-		t.Error("an endpoint in trouble counts as untried")
+		t.Error("a failing endpoint counts as untried")
 	}
 }
 

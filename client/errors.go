@@ -40,7 +40,7 @@ func (e *Error) Error() string {
 		parts = append(parts, fmt.Sprintf("after %d attempts, the last at %s", e.Attempts, e.Endpoint))
 	}
 	if e.Outcome == kv.Unknown {
-		parts = append(parts, "repeat it under write id "+e.WriteID.String())
+		parts = append(parts, "retry it with write id "+e.WriteID.String())
 	}
 	return strings.Join(parts, "; ")
 }

@@ -56,7 +56,7 @@ func (n node) verifyIdentity(ctx context.Context, conn net.Conn, token *bearer.T
 	case err != nil:
 		return err
 	case !found.isFrom(n):
-		return fmt.Errorf("node %s is not there any more", n.name)
+		return fmt.Errorf("the address does not lead to node %s", n.name)
 	case !stop():
 		return ctx.Err()
 	}
@@ -96,7 +96,7 @@ func requestRoster(ctx context.Context, conn net.Conn, host string, token *beare
 	defer resp.Body.Close() //nolint:errcheck // the body is fully read or abandoned
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
 	if err == nil && (resp.Close || in.Buffered() > 0) {
-		err = errors.New("it closes the connection after one answer")
+		err = errors.New("the server does not keep the connection usable after one response")
 	}
 	return parseRoster(response{header: resp.Header, body: body}), err
 }

@@ -21,12 +21,12 @@ func TestReusedAddress(t *testing.T) {
 		served bool
 	}{
 		{"the node", meant, false, true},
-		{"the node, of a release that tells more", `{"cluster_id":"c","node":"n1","layout":{"partitions":[["n1"]]}}`, false, true},
+		{"the node, with a longer response", `{"cluster_id":"c","node":"n1","layout":{"partitions":[["n1"]]}}`, false, true},
 		{"another node of the cluster", `{"cluster_id":"c","node":"n2"}`, false, false},
-		{"a node of that name elsewhere", `{"cluster_id":"d","node":"n1"}`, false, false},
+		{"same name in another cluster", `{"cluster_id":"d","node":"n1"}`, false, false},
 		{"a node that is in no cluster", `{"cluster_id":"","node":"n1"}`, false, false},
 		{"another server", "<html>", false, false},
-		{"one that is asked once a connection", meant, true, false},
+		{"server closes the connection", meant, true, false},
 	}
 	for i := range 2 * len(tests) {
 		tt, scheme := tests[i/2], []string{schemePlain, schemeSecure}[i%2]

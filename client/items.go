@@ -53,13 +53,13 @@ func (c *Client) doTypedRequest(ctx context.Context, kind string, req request, i
 	req.kind, req.op = kind, kind+" "+req.op
 	res, err := c.do(ctx, req)
 	if CodeOf(err) == codeNoRoute {
-		kvError(err).Message = "the node runs a release that knows values alone: upgrade it"
+		kvError(err).Message = "the node runs a release without counters and collections: upgrade it"
 	}
 	if err != nil || into == nil {
 		return err
 	}
 	if err := json.Unmarshal(res.body, into); err != nil {
-		failed := &Error{Op: req.op, Key: req.key, Attempts: 1, WriteID: req.writeID, Err: fmt.Errorf("the answer is not as it should be: %w", err)}
+		failed := &Error{Op: req.op, Key: req.key, Attempts: 1, WriteID: req.writeID, Err: fmt.Errorf("unexpected response: %w", err)}
 		if req.isWrite() {
 			failed.Outcome = kv.Unknown
 		}

@@ -32,7 +32,7 @@ func TestAttemptsAreCounted(t *testing.T) {
 		t.Error(err)
 	}
 	if want := []string{"1", "2", "", "", "", ""}; !slices.Equal(told, want) {
-		t.Errorf("told %q, want %q", told, want)
+		t.Errorf("attempt headers were %q, want %q", told, want)
 	}
 }
 
@@ -47,10 +47,10 @@ func TestUnparsableResponses(t *testing.T) {
 	pages := 0
 	for _, err := range c.Set(key).Items(t.Context(), Span{}, Read{}) {
 		if pages++; err == nil {
-			t.Error("a read of nonsense returns an item")
+			t.Error("an unparsable response yielded an item")
 		}
 	}
 	if pages != 1 {
-		t.Errorf("an error comes %d times", pages)
+		t.Errorf("the iteration yielded %d errors, want 1", pages)
 	}
 }

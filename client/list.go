@@ -63,7 +63,8 @@ type keyPage struct {
 
 func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List) (p keyPage, err error) {
 	req := request{
-		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket, query: l.queryParams(), timeout: attemptTimeout(l.Timeout),
+		op: opList, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/kv/" + bucket,
+		query: l.queryParams(), timeout: attemptTimeout(l.Timeout),
 	}
 	// only the bucket name matters here, so any key name will do
 	if err := (kv.Key{Bucket: bucket, Name: "-"}).Validate(); err != nil {
@@ -74,7 +75,7 @@ func (c *Client) fetchKeyPage(ctx context.Context, bucket string, l List) (p key
 		return keyPage{}, err
 	}
 	if err = json.Unmarshal(res.body, &p); err == nil && p.Next != "" && string(p.Next) <= l.After {
-		err = fmt.Errorf("the list does not go on behind %q", l.After)
+		err = fmt.Errorf("the next page does not start after %q", l.After)
 	}
 	if err != nil {
 		return keyPage{}, &Error{Op: req.op, Key: req.key, Attempts: 1, Err: fmt.Errorf("read the list of keys: %w", err)}

@@ -19,9 +19,9 @@ func TestRoster(t *testing.T) {
 		members, alive []node
 		ready          bool
 	}{
-		{"of a node that is ready", "application/json", `{"cluster_id":"c","node":"n2"` + nodes, []node{n1, n2}, []node{n1}, true},
-		{"of one that is not", "application/json", `{"cluster_id":"c","node":"n1"` + nodes, []node{n1, n2}, []node{n1}, false},
-		{"of one in no cluster", "application/json", `{"cluster_id":"","node":"n2"` + nodes, nil, nil, true},
+		{"ready node", "application/json", `{"cluster_id":"c","node":"n2"` + nodes, []node{n1, n2}, []node{n1}, true},
+		{"node that is not ready", "application/json", `{"cluster_id":"c","node":"n1"` + nodes, []node{n1, n2}, []node{n1}, false},
+		{"node without a cluster", "application/json", `{"cluster_id":"","node":"n2"` + nodes, nil, nil, true},
 		{"not JSON by its type", "text/html", `{"cluster_id":"c","node":"n2"` + nodes, nil, nil, true},
 		{"not JSON", "application/json", `{"cluster_id":"c"`, nil, nil, true},
 		{"something else in JSON", "application/json", `{"nodes":3}`, nil, nil, true},

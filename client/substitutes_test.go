@@ -25,7 +25,7 @@ func TestMarkRecovered(t *testing.T) {
 	}{
 		{"the same cluster", "10.0.0.1:1", "c", 0, true},
 		{"another cluster", "10.0.0.1:1", "d", 0, false},
-		{"nobody knows which", "10.0.0.1:1", "", 0, false},
+		{"unknown cluster", "10.0.0.1:1", "", 0, false},
 		{"another cluster, and the substitute fails", "10.0.0.1:1", "d", 1, true},
 		{"a name that leads to another cluster", "n1:1", "d", 0, true},
 	}
@@ -43,7 +43,7 @@ func TestMarkRecovered(t *testing.T) {
 			other.failures = tt.failures
 			p.markRecovered(given, tt.cluster, now)
 			if back := p.endpoints[0] == given; back != tt.back {
-				t.Errorf("it has its place back: %v", back)
+				t.Errorf("the given endpoint is in use again: %v", back)
 			}
 		})
 	}
@@ -60,7 +60,7 @@ func TestUnusedNodes(t *testing.T) {
 	nodes := []node{{host: "10.0.0.1:1"}, {host: "b"}, {host: "10.0.0.3:1"}, {host: "10.0.0.9:1"}, {host: "10.0.0.10:1"}}
 	want := []node{{host: "10.0.0.3:1"}, {host: "10.0.0.10:1"}} // c is failing, so its name may resolve to another address by now
 	if got := p.unusedNodes(nodes, leads); !slices.Equal(got, want) {
-		t.Errorf("unused are %v, want %v", got, want)
+		t.Errorf("unused nodes are %v, want %v", got, want)
 	}
 }
 
@@ -74,7 +74,7 @@ func TestRetainSubstitutes(t *testing.T) {
 	}
 	p.retainSubstitutes([]node{*substitutes[1].node})
 	if p.endpoints[0] != p.given[0] || p.endpoints[1] != substitutes[1] {
-		t.Errorf("kept are %v", p.endpoints)
+		t.Errorf("endpoints in use are %v", p.endpoints)
 	}
 }
 

@@ -67,7 +67,7 @@ func ParseEndpoint(s string) (*url.URL, error) {
 	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || text != s && u.Port() == "":
 		return nil, fmt.Errorf("endpoint %q: write it as host:port or http://host:port", s)
 	case u.Path != "" && u.Path != "/" || u.RawQuery != "" || u.Fragment != "" || u.User != nil:
-		return nil, fmt.Errorf("endpoint %q: write no more than host:port or http://host:port", s)
+		return nil, fmt.Errorf("endpoint %q: remove the path, query or user name, and write only host:port or http://host:port", s)
 	}
 	return &url.URL{Scheme: u.Scheme, Host: u.Host}, nil
 }

@@ -71,7 +71,7 @@ func TestTargetOnTheWire(t *testing.T) {
 			t.Fatalf("get %q: %v", name, err)
 		}
 		if want := "/kv/b/" + Escape(name) + "?n=3"; got != want {
-			t.Errorf("get %q asked for %q, want %q", name, got, want)
+			t.Errorf("get %q requested %q, want %q", name, got, want)
 		}
 	}
 }
@@ -102,7 +102,7 @@ func TestEndpoints(t *testing.T) {
 		}
 	}
 	if _, err := New(nil, Config{}); err == nil {
-		t.Error("no endpoint was accepted")
+		t.Error("an empty list of endpoints was accepted")
 	}
 }
 

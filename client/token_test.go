@@ -26,21 +26,21 @@ func TestToken(t *testing.T) {
 	c := newTestClient(t, Config{Token: "st_1", Discovery: DiscoveryOff, Attempts: 1}, s.URL)
 	for _, want := range []string{"Bearer st_1", "Bearer st_2", ""} {
 		if _, err := c.Get(t.Context(), key, Read{}); err == nil {
-			t.Fatal("nobody was refused")
+			t.Fatal("Get succeeded, want status 401")
 		}
 		c.http.CloseIdleConnections() // force a new connection, which triggers an identity check
 		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.toEndpoint(schemePlain)
 		if _, err := c.sendWithTimeout(t.Context(), learnt, request{method: http.MethodGet, timeout: time.Minute}); err == nil {
-			t.Fatal("a stranger passed for a node")
+			t.Fatal("an unidentified server was accepted as a node")
 		}
 		mu.Lock()
 		for path, got := range shown {
 			if got != want {
-				t.Errorf("%s shows %q, want %q", path, got, want)
+				t.Errorf("the request for %s has Authorization %q, want %q", path, got, want)
 			}
 		}
 		if len(shown) != 2 {
-			t.Errorf("asked for %v", shown)
+			t.Errorf("requests were %v, want two paths", shown)
 		}
 		mu.Unlock()
 		c.SetToken(map[string]string{"Bearer st_1": "st_2"}[want])
@@ -69,9 +69,9 @@ func TestNoTokenBeforeIdentityCheck(t *testing.T) {
 	token := new(bearer.Token)
 	token.Set("st_1")
 	if err := (node{cluster: "c", name: "n", host: "192.0.2.2:80"}).verifyIdentity(t.Context(), remoteConn{here}, token); err == nil {
-		t.Error("a stranger passed for a node")
+		t.Error("an unidentified server was accepted as a node")
 	}
 	if got, asked := <-shown; got != "" || !asked {
-		t.Errorf("it was shown %q", got)
+		t.Errorf("the server received Authorization %q, want a request without it", got)
 	}
 }

@@ -18,7 +18,7 @@ type Key = kv.Key
 const MaxValue = 16 << 20
 
 // ErrSiblings is wrapped by the error that [Client.GetOne] returns for a key with several values.
-var ErrSiblings = errors.New("writers that had not seen one another left several values: Get returns all, GetMerged and Update merge them")
+var ErrSiblings = errors.New("concurrent writes left several values: use Get to read all, or GetMerged or Update to merge them")
 
 // GetOne returns the only value of key. If the key has several values, the error wraps [ErrSiblings]. If it
 // has none, the error satisfies [IsNotFound].
@@ -46,7 +46,7 @@ func (c *Client) GetMerged(ctx context.Context, key Key, merge func([]Sibling) (
 	return o.Siblings[0].Value, nil
 }
 
-// ReadValue reads r to its end and returns the data as a Value. The data is held in memory, so that a write
+// ReadValue reads r until EOF and returns the data as a Value. The data is held in memory, so that a write
 // can be retried. It returns an error if r has more than [MaxValue] bytes.
 func ReadValue(r io.Reader) (Value, error) {
 	data, err := io.ReadAll(io.LimitReader(r, MaxValue+1))
@@ -54,7 +54,7 @@ func ReadValue(r io.Reader) (Value, error) {
 	case err != nil:
 		return Value{}, fmt.Errorf("read the value: %w", err)
 	case len(data) > MaxValue:
-		return Value{}, fmt.Errorf("a value has at most %d bytes: store it in parts", MaxValue)
+		return Value{}, fmt.Errorf("the value is larger than %d bytes: store it in parts", MaxValue)
 	}
 	return Value{Data: data}, nil
 }

@@ -47,6 +47,6 @@ func TestReadValue(t *testing.T) {
 	}
 	endless := iotest.DataErrReader(io.MultiReader(strings.NewReader(strings.Repeat("x", MaxValue)), strings.NewReader("x")))
 	if _, err := ReadValue(endless); err == nil || !strings.Contains(err.Error(), "in parts") {
-		t.Errorf("a reader without an end: %v", err)
+		t.Errorf("a reader with too much data: %v", err)
 	}
 }

@@ -42,7 +42,7 @@ func expectEvent(t *testing.T, c *client.Client, w client.Watch, name string, da
 			t.Fatal(err)
 		}
 		if e.Key.Name != name || e.Deleted != (data == nil) || data != nil && !bytes.Equal(e.Siblings[0].Data, data) {
-			t.Fatalf("told %v, %.30v, want %s %.30q", e.Key, e, name, data)
+			t.Fatalf("got event %v, %.30v, want %s %.30q", e.Key, e, name, data)
 		}
 		return e.Cursor
 	}

@@ -31,7 +31,7 @@ func TestRealFailures(t *testing.T) {
 		t.Fatalf("got %+v, %v", o, err)
 	}
 	if _, err := newTestClient(t, Config{Attempts: 2}, gone).Get(t.Context(), key, Read{}); !isDialError(err) {
-		t.Errorf("%v is not told as a refused connection", err)
+		t.Errorf("%v is not reported as a dial error", err)
 	}
 }
 

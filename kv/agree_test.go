@@ -20,21 +20,21 @@ func TestAgree(t *testing.T) {
 		hybrid, day time.Duration
 		off         time.Duration
 	}{
-		{"alone", nil, 0, nil, 0, 0, 0},
-		{"all start, this one is far ahead", nil, 0, []Reading{starts(-10 * m), starts(-10 * m)}, -10 * m, -10 * m, 10 * m},
-		{"all start, another one is far ahead", nil, 0, []Reading{starts(0), starts(10 * m)}, 0, 0, 0},
-		{"this one starts, and is ahead", nil, 0, []Reading{reads(-m/2, -m/2), reads(-m/2, -m/2)}, -m / 2, -m / 2, 0},
-		{"the others run ahead of the day", nil, 0, []Reading{reads(0, m/2), reads(0, m/2)}, m / 2, 0, 0},
-		{"the others run far ahead of the day", nil, 0, []Reading{reads(0, 9*m), reads(0, 9*m)}, 9 * m, 0, 0},
-		{"this one starts and is far ahead of the only other one", nil, 0, []Reading{reads(-9*m, -9*m)}, -9 * m, 0, 9 * m},
-		{"all slept", []Reading{reads(0, 0), reads(0, 0)}, 9 * m, []Reading{reads(9*m, 0), reads(9*m, 0)}, 9 * m, 9 * m, 0},
-		{"two start that differ", nil, 0, []Reading{starts(10 * m)}, 0, 0, -10 * m},
-		{"the machine was set", []Reading{reads(0, 0), reads(0, 0)}, 5 * m, []Reading{reads(0, 0), reads(0, 0)}, 0, 0, 5 * m},
-		{"the machine of one that is alone was set a little", []Reading{}, m / 2, nil, 0, m / 2, 0},
-		{"the machine of one that is alone was set", []Reading{}, 5 * m, nil, 5 * m, 5 * m, 0},
-		{"all machines were set back", []Reading{reads(0, 0), reads(0, 0)}, -9 * m, []Reading{reads(-9*m, 0), reads(-9*m, 0)}, 0, -9 * m, 0},
-		{"it slept", []Reading{reads(0, 0), reads(0, 0)}, 5 * m, []Reading{reads(5*m, 5*m), reads(5*m, 5*m)}, 5 * m, 5 * m, 0},
-		{"it ran alone, far ahead", []Reading{}, 0, []Reading{reads(-5*m, -5*m), reads(-5*m, -5*m)}, -5 * m, -5 * m, 5 * m},
+		{"single node", nil, 0, nil, 0, 0, 0},
+		{"all nodes start, this one far ahead", nil, 0, []Reading{starts(-10 * m), starts(-10 * m)}, -10 * m, -10 * m, 10 * m},
+		{"all nodes start, another far ahead", nil, 0, []Reading{starts(0), starts(10 * m)}, 0, 0, 0},
+		{"this node starts with a fast clock", nil, 0, []Reading{reads(-m/2, -m/2), reads(-m/2, -m/2)}, -m / 2, -m / 2, 0},
+		{"hybrid time is ahead of the time of day", nil, 0, []Reading{reads(0, m/2), reads(0, m/2)}, m / 2, 0, 0},
+		{"hybrid time is far ahead of the time of day", nil, 0, []Reading{reads(0, 9*m), reads(0, 9*m)}, 9 * m, 0, 0},
+		{"this node starts far ahead of its only peer", nil, 0, []Reading{reads(-9*m, -9*m)}, -9 * m, 0, 9 * m},
+		{"all nodes were suspended", []Reading{reads(0, 0), reads(0, 0)}, 9 * m, []Reading{reads(9*m, 0), reads(9*m, 0)}, 9 * m, 9 * m, 0},
+		{"two nodes start with different clocks", nil, 0, []Reading{starts(10 * m)}, 0, 0, -10 * m},
+		{"system clock jumps", []Reading{reads(0, 0), reads(0, 0)}, 5 * m, []Reading{reads(0, 0), reads(0, 0)}, 0, 0, 5 * m},
+		{"single node, small clock jump", []Reading{}, m / 2, nil, 0, m / 2, 0},
+		{"single node, large clock jump", []Reading{}, 5 * m, nil, 5 * m, 5 * m, 0},
+		{"all clocks jump backward", []Reading{reads(0, 0), reads(0, 0)}, -9 * m, []Reading{reads(-9*m, 0), reads(-9*m, 0)}, 0, -9 * m, 0},
+		{"this node was suspended", []Reading{reads(0, 0), reads(0, 0)}, 5 * m, []Reading{reads(5*m, 5*m), reads(5*m, 5*m)}, 5 * m, 5 * m, 0},
+		{"this node ran alone, far ahead", []Reading{}, 0, []Reading{reads(-5*m, -5*m), reads(-5*m, -5*m)}, -5 * m, -5 * m, 5 * m},
 	} {
 		c, own := newTestClock()
 		if tt.before != nil {

@@ -94,7 +94,10 @@ func (by Author) Late(v Version) bool {
 // occupiedError returns the error for an exclusive write that finds a value. The outcome of a retry is
 // unknown, because its own first attempt may have written that value.
 func (by Author) occupiedError(at Key) error {
-	e := &Error{Code: CodePrecondition, Outcome: NotApplied, Message: fmt.Sprintf("%v has a value, and exclusive=true asks for none", at)}
+	e := &Error{
+		Code: CodePrecondition, Outcome: NotApplied,
+		Message: fmt.Sprintf("%v already has a value, so the write with exclusive=true failed", at),
+	}
 	if !by.First.IsZero() {
 		e.Outcome = Unknown
 	}
@@ -161,10 +164,10 @@ func (by Author) applyAdd(key Key, op *Op, r Record) (next Record, sum Number, e
 		next, sum, err = by.addByMerging(op, r)
 	}
 	if errors.Is(err, ErrNotNumber) {
-		err = fmt.Errorf("%w: set it to one first", err)
+		err = fmt.Errorf("%w: set it to a number first", err)
 	}
 	if err == nil && op.Whole && sum.Fraction != 0 {
-		err = errors.New("the number has a fraction")
+		err = errors.New("the result is not an integer")
 	}
 	if err != nil {
 		return r, Number{}, &Error{Code: CodeNotNumber, Outcome: NotApplied, Message: fmt.Sprintf("%v: %v", op.Item.Of(key), err)}

@@ -22,21 +22,21 @@ func TestApply(t *testing.T) {
 		ops  []Op
 		want string // the final value, its expiry in seconds, and the error code if an operation failed
 	}{
-		"a value in place of another":     {0, []Op{set("a"), set("b")}, "b 0 "},
-		"a number":                        {0, []Op{set("5"), add(2), add(-1)}, "6 0 "},
-		"added to a text":                 {0, []Op{set("a"), add(1)}, "a 0 not_number"},
-		"added to a removed number":       {0, []Op{set("5"), remove, add(1)}, "1 0 "},
-		"whole numbers only":              {0, []Op{set("0.5"), whole}, "0.5 0 not_number"},
-		"a form that only fractions take": {0, []Op{set("1e3"), whole}, "1e3 0 not_number"},
-		"what was added to":               {0, []Op{set("1e3"), add(1), whole}, "1002 0 "},
-		"exclusive":                       {0, []Op{exclusive, remove, exclusive, exclusive}, "x 0 precondition"},
-		"after its end":                   {0, []Op{set("a"), expire(3), set("b"), exclusive}, "b 0 precondition"},
-		"ended":                           {0, []Op{set("a"), expire(3), remove, exclusive}, "x 0 "},
-		"told to end":                     {0, []Op{set("1"), expire(90), add(1)}, "2 90 "},
-		"told to stay":                    {time.Minute, []Op{set("1"), expire(0), add(1)}, "2 0 "},
-		"the bucket's end":                {time.Minute, []Op{set("a"), set("b")}, "b 62 "},
-		"the bucket's, of a number":       {time.Minute, []Op{add(1), add(1)}, "2 61 "},
-		"nothing is left":                 {0, []Op{expire(90), {Verb: VerbSettle, Ends: 80_000}, {Verb: VerbSettle}, set("a")}, "a 0 "},
+		"overwrite":                            {0, []Op{set("a"), set("b")}, "b 0 "},
+		"a number":                             {0, []Op{set("5"), add(2), add(-1)}, "6 0 "},
+		"increment of text":                    {0, []Op{set("a"), add(1)}, "a 0 not_number"},
+		"increment after a removal":            {0, []Op{set("5"), remove, add(1)}, "1 0 "},
+		"integer increment of a fraction":      {0, []Op{set("0.5"), whole}, "0.5 0 not_number"},
+		"integer increment of 1e3":             {0, []Op{set("1e3"), whole}, "1e3 0 not_number"},
+		"1e3 after an increment":               {0, []Op{set("1e3"), add(1), whole}, "1002 0 "},
+		"exclusive":                            {0, []Op{exclusive, remove, exclusive, exclusive}, "x 0 precondition"},
+		"exclusive write after expiry and set": {0, []Op{set("a"), expire(3), set("b"), exclusive}, "b 0 precondition"},
+		"exclusive write after expiry":         {0, []Op{set("a"), expire(3), remove, exclusive}, "x 0 "},
+		"increment keeps the expiry":           {0, []Op{set("1"), expire(90), add(1)}, "2 90 "},
+		"no expiry overrides bucket TTL":       {time.Minute, []Op{set("1"), expire(0), add(1)}, "2 0 "},
+		"bucket TTL on a value":                {time.Minute, []Op{set("a"), set("b")}, "b 62 "},
+		"bucket TTL on a counter":              {time.Minute, []Op{add(1), add(1)}, "2 61 "},
+		"emptied key loses its expiry":         {0, []Op{expire(90), {Verb: VerbSettle, Ends: 80_000}, {Verb: VerbSettle}, set("a")}, "a 0 "},
 	} {
 		by := Author{N: 3, Session: 1, Mint: func() vclock.Actor { return 7 }, TTL: tt.ttl}
 		var r Record
@@ -70,7 +70,7 @@ func TestApplyWithoutEffect(t *testing.T) {
 	old.Live[0].Value.Stamp = Instant(1000)
 	for _, op := range []Op{{Verb: VerbRemove, Item: Item{Kind: ItemSet, Name: "i"}}, {Verb: VerbSettle}} {
 		if next, _, err := by.Apply(Key{}, &op, old); err != nil || !old.Covers(next) || !next.Holds(old.Live[0].Dot) {
-			t.Errorf("%+v makes %+v, %v", op, next, err)
+			t.Errorf("applying %+v returned %+v, %v; want the record unchanged", op, next, err)
 		}
 	}
 }
@@ -86,6 +86,6 @@ func TestApplyDelayedRetry(t *testing.T) {
 	}
 	_, _, err = by.Apply(Key{}, &Op{Verb: VerbSet, Exclusive: true}, since)
 	if e, ok := errors.AsType[*Error](err); !ok || e.Outcome != Unknown {
-		t.Errorf("its first attempt may have put there what it met: %v", err)
+		t.Errorf("retried exclusive write: got %v, want outcome unknown", err)
 	}
 }

@@ -20,14 +20,14 @@ func TestClock(t *testing.T) {
 	ahead := Instant(own.Add(time.Second).UnixMilli())
 	c.Hear(ahead)
 	if got := c.Now(); got != ahead {
-		t.Errorf("after it heard of %v it shows %v", ahead, got)
+		t.Errorf("after receiving %v, Now returns %v", ahead, got)
 	}
 	if got := c.Stamp(); got <= ahead {
-		t.Errorf("stamp %v is not later than %v, of which it has heard", got, ahead)
+		t.Errorf("timestamp %v is not later than the received timestamp %v", got, ahead)
 	}
 	c.Hear(Instant(own.Add(2 * MaxAhead).UnixMilli()))
 	if got := c.Now(); got.Time().After(own.Add(MaxAhead)) {
-		t.Errorf("it follows a clock that is far ahead, to %v", got.Time())
+		t.Errorf("the clock followed a timestamp beyond MaxAhead, to %v", got.Time())
 	}
 }
 
@@ -38,14 +38,14 @@ func TestClockKeepsItsLead(t *testing.T) {
 	c.Hear(Instant(own.Add(30 * time.Second).UnixMilli()))
 	*own = own.Add(10 * time.Second)
 	if got := c.Time(); !got.Equal(own.Add(30 * time.Second)) {
-		t.Errorf("10 s after it heard of a clock 30 s ahead it is %v ahead", got.Sub(*own))
+		t.Errorf("10 s after receiving a timestamp 30 s ahead, the clock is %v ahead", got.Sub(*own))
 	}
 	day := own.Add(time.Hour).UnixMilli()
 	if end := c.EndAt(day); end != day+30_000 || c.DayOf(end) != day {
-		t.Errorf("the time of day %d ends at %d, and that reads %d", day, end, c.DayOf(end))
+		t.Errorf("time of day %d converts to expiry %d, which converts back to %d", day, end, c.DayOf(end))
 	}
 	if c.EndAt(0) != 0 || c.DayOf(0) != 0 {
-		t.Error("what never ends has an end")
+		t.Error("an expiry of 0 (never) was converted to a time")
 	}
 }
 
@@ -57,7 +57,7 @@ func TestClockIsNotAheadByNoise(t *testing.T) {
 	for _, noise := range []time.Duration{-300 * time.Nanosecond, 300 * time.Nanosecond} {
 		c.Agree(noise, nil)
 		if got := c.Ahead(); got != 0 {
-			t.Errorf("the clock that differs by %v is ahead by %v", noise, got)
+			t.Errorf("with noise of %v, Ahead returns %v, want 0", noise, got)
 		}
 	}
 }

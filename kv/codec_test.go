@@ -65,7 +65,7 @@ func TestGolden(t *testing.T) {
 			r.Mine = Mine{}
 			shared := want[len(want)-len(encoded(r)):]
 			if got, err := DecodeRecord(shared); err != nil || !sameRecord(got, r) {
-				t.Errorf("without mine it decodes to\n%+v, %v\nwant\n%+v", got, err, r)
+				t.Errorf("without Mine, decodes to\n%+v, %v\nwant\n%+v", got, err, r)
 			}
 		})
 	}
@@ -221,7 +221,7 @@ func TestDecodeRefusesTruncated(t *testing.T) {
 		}
 		for i := range local {
 			if got, err := DecodeLocal(local[:i]); err == nil {
-				t.Errorf("%s with mine cut to %d of %d bytes was read as\n%+v", name, i, len(local), got)
+				t.Errorf("%s with Mine, cut to %d of %d bytes was read as\n%+v", name, i, len(local), got)
 			}
 		}
 	}
@@ -361,11 +361,11 @@ func TestDecodeRefusesBytes(t *testing.T) {
 		to   byte
 		want string
 	}{
-		{"mine neither there nor not", 0, 4, "out of range"},
+		{"invalid Mine flags", 0, 4, "out of range"},
 		{"another version", local, 4, "record format 4 is not known"},
 		{"no version", local, 0, "record format 0 is not known"},
 		{"unknown flag", local + 2 + 1 + 3*8 + 4 + 1 + 8 + 2 + 1, siblingHasID | siblingHasType | 1<<4, "out of range"},
-		{"floor neither there nor not", len(typical) - 1, 2, "out of range"},
+		{"invalid floor flag", len(typical) - 1, 2, "out of range"},
 		{"floor announced and missing", len(typical) - 1, 1, "truncated"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -379,14 +379,14 @@ func TestDecodeRefusesBytes(t *testing.T) {
 	mineless := bytes.Clone(typical)
 	clear(mineless[1:9])
 	if got, err := DecodeLocal(mineless); err == nil {
-		t.Errorf("mine without an actor was read as %+v", got)
+		t.Errorf("Mine without an actor was read as %+v", got)
 	}
 	floor := slices.Concat(typical[:len(typical)-1], []byte{1}, make([]byte, len(WriteID{})))
 	if got, err := DecodeLocal(floor); err == nil {
 		t.Errorf("a floor of zero was read as %+v", got)
 	}
 	if got, err := DecodeLocal(append(bytes.Clone(typical), 0)); err == nil {
-		t.Errorf("a byte too many was read as %+v", got)
+		t.Errorf("input with a trailing byte was read as %+v", got)
 	}
 }
 

@@ -10,9 +10,9 @@ func TestDigestDistinguishesRecords(t *testing.T) {
 		t.Error("one record has two digests")
 	}
 	if Digest(a, record) == Digest(b, record) || Digest(a, record) == Digest(a, other) {
-		t.Error("another key or record has the same digest")
+		t.Error("a different key or record has the same digest")
 	}
 	if a.Leaf() != uint8(a.Hash()) {
-		t.Error("the leaf is not the low end of the hash")
+		t.Error("the leaf is not the low byte of the hash")
 	}
 }

@@ -8,7 +8,7 @@ import (
 
 // ErrDamaged is matched by errors that report unreadable records on this node, or Merkle trees that disagree
 // with the records. Other replicas may still have the missing data.
-var ErrDamaged = errors.New("records or trees of this disk are damaged")
+var ErrDamaged = errors.New("records or Merkle trees on this disk are damaged")
 
 // Outcome tells whether a write that returned an error may nevertheless have been applied.
 type Outcome string

@@ -25,11 +25,11 @@ func TestGroupsArePlacedTogether(t *testing.T) {
 	} {
 		a, b := c.a.Hash(), c.b.Hash()
 		if a == b || a>>48 == b>>48 != c.together {
-			t.Errorf("%v and %v: %x, %x, want one place: %v", c.a, c.b, a, b, c.together)
+			t.Errorf("%v and %v: hashes %x and %x, want same partition: %v", c.a, c.b, a, b, c.together)
 		}
 		if group, ok := c.a.Group(); ok {
 			if again, _ := group.Group(); again != group || group.Hash()>>48 != a>>48 {
-				t.Errorf("%v stands for %v, and %v for that, elsewhere", group, c.a, again)
+				t.Errorf("%v represents the group of %v, but its own group is %v or its partition differs", group, c.a, again)
 			}
 		}
 	}

@@ -119,7 +119,7 @@ func (w *world) attempt(t *rapid.T, i, n int) {
 		}
 	}
 	if record.Mine.Session != w.sessions[i] || record.Mine.Actor != dot.Actor {
-		t.Fatalf("mine is %v after dot %v in session %d", record.Mine, dot, w.sessions[i])
+		t.Fatalf("Mine is %v after dot %v in session %d", record.Mine, dot, w.sessions[i])
 	}
 	self := history{event(len(w.attempts)): true}
 	w.attempts = append(w.attempts, attempt{n, in.context.known, dot})
@@ -129,11 +129,11 @@ func (w *world) attempt(t *rapid.T, i, n int) {
 func (w *world) receive(t *rapid.T, i int, o replicaState) {
 	k := w.replicas[i]
 	if k.record.Reused(o.record, w.sessions[i]) {
-		t.Fatalf("false alarm: %v is said to be used twice", k.record.Mine)
+		t.Fatalf("Reused wrongly reports that %v was used twice", k.record.Mine)
 	}
 	w.replicas[i] = k.merge(o)
 	if got := w.replicas[i].record.Mine; got != k.record.Mine {
-		t.Fatalf("a merge changed mine from %v to %v", k.record.Mine, got)
+		t.Fatalf("a merge changed Mine from %v to %v", k.record.Mine, got)
 	}
 }
 
@@ -286,10 +286,10 @@ func (w *world) converge(t *rapid.T) {
 		n := w.attempts[e].write
 		live := slices.ContainsFunc(all.record.Live, func(v Version) bool { return w.attemptAt(v.Dot).write == n })
 		if !live && !w.seenByAnother(all.held, n) {
-			t.Fatalf("write %d is lost: no other had seen any attempt at it", n)
+			t.Fatalf("write %d is lost, although no other write had seen it", n)
 		}
 		if live && w.seenByAnother(all.held, n) {
-			t.Fatalf("write %d was brought back: another had seen an attempt at it", n)
+			t.Fatalf("write %d is live, although another write had seen one of its attempts", n)
 		}
 	}
 }

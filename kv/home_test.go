@@ -37,10 +37,10 @@ func TestLaterHomeWins(t *testing.T) {
 			}
 		}
 		if got, want := visibleValues(merged), visibleValues(last); !slices.Equal(got, want) {
-			t.Fatalf("shows %q, want what the later home wrote last: %q", got, want)
+			t.Fatalf("visible values are %q, want the later home's last write %q", got, want)
 		}
 		if !merged.Clock.Dominates(lost.Clock) {
-			t.Fatal("a client that was shown what is lost could not read any more")
+			t.Fatal("the merged clock does not cover the lost writes, which a client's context may include")
 		}
 	})
 }
@@ -51,18 +51,18 @@ func TestHomeStoresReplies(t *testing.T) {
 	r = putAtHome(r, 5, "c")
 	for id, want := range map[int]string{1: "1", 2: "2"} {
 		if got, ok := r.Answered(idOf(id)); !ok || string(got) != want {
-			t.Errorf("the request %d was answered %q, %v; want %q", id, got, ok, want)
+			t.Errorf("stored reply to request %d is %q, %v; want %q", id, got, ok, want)
 		}
 	}
 	if _, ok := r.Answered(idOf(3)); ok {
-		t.Error("an answer to a request that never was")
+		t.Error("found a reply to a request that was never made")
 	}
 	r = r.By(5, nextStep(r, 5), r, func(a Answer) bool { return a.ID == idOf(1) })
 	if _, ok := r.Answered(idOf(1)); ok {
-		t.Error("an answer is kept whose request cannot come again")
+		t.Error("a reply is kept although its request cannot be retried")
 	}
 	if !r.DroppedAnswer(idOf(1)) || r.DroppedAnswer(idOf(3)) {
-		t.Errorf("the answer under %v was dropped, and the record notes %v", idOf(1), r.Home.Dropped)
+		t.Errorf("after discarding the reply for %v, Dropped is %v", idOf(1), r.Home.Dropped)
 	}
 	if r.Home.Step != 2 {
 		t.Errorf("step %d of the home, want 2", r.Home.Step)
@@ -73,15 +73,15 @@ func TestHomeStoresReplies(t *testing.T) {
 	}
 	long := r.By(5, nextStep(r, 5), r, keepAnswer, Answer{ID: idOf(9), Data: make([]byte, MaxAnswerBytes+1)})
 	if got, err := DecodeRecord(AppendRecord(nil, long)); err != nil {
-		t.Errorf("with an answer that is too long: %v", err)
+		t.Errorf("decoding a record with an oversized reply: %v", err)
 	} else if kept, ok := got.Answered(idOf(9)); !ok || len(kept) != 0 {
-		t.Errorf("an answer that is too long is kept with %d bytes, %v", len(kept), ok)
+		t.Errorf("an oversized reply is kept with %d bytes, %v", len(kept), ok)
 	}
 	for i := range 2 * MaxAnswers {
 		r = r.By(5, nextStep(r, 5), r, keepAnswer, Answer{ID: idOf(10 + i)})
 	}
 	if len(r.Home.Answers) != MaxAnswers {
-		t.Errorf("%d answers are kept, want %d", len(r.Home.Answers), MaxAnswers)
+		t.Errorf("%d replies are kept, want %d", len(r.Home.Answers), MaxAnswers)
 	}
 }
 

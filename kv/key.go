@@ -140,16 +140,16 @@ func (k Key) Spread() uint64 {
 func (k Key) Validate() error {
 	switch {
 	case k.Bucket == "" || len(k.Bucket) > MaxBucketBytes:
-		return fmt.Errorf("a bucket has 1 to %d characters, this one has %d", MaxBucketBytes, len(k.Bucket))
+		return fmt.Errorf("a bucket name must have 1 to %d characters, but this one has %d", MaxBucketBytes, len(k.Bucket))
 	case strings.ContainsFunc(Ungrouped(k.Bucket), notBucketRune):
-		return fmt.Errorf("bucket %q: use letters, digits, '.', '_' and '-' only, and %s, %s or %s at the end if its keys are to be groups",
+		return fmt.Errorf("bucket %q: use letters, digits, '.', '_' and '-' only, plus an optional suffix %s, %s or %s to group its keys",
 			k.Bucket, GroupSlot, GroupTag, GroupAll)
 	case k.Bucket == "." || k.Bucket == "..":
 		return fmt.Errorf("bucket %q: the names '.' and '..' are not allowed", k.Bucket)
 	case k.Name == "":
-		return fmt.Errorf("the key is empty: a key has 1 to %d bytes", MaxKeyBytes)
+		return fmt.Errorf("the key is empty: it must have 1 to %d bytes", MaxKeyBytes)
 	case len(k.Name) > MaxKeyBytes:
-		return fmt.Errorf("a key has at most %d bytes, this one has %d: hash or shorten it", MaxKeyBytes, len(k.Name))
+		return fmt.Errorf("a key may have at most %d bytes, but this one has %d: hash or shorten it", MaxKeyBytes, len(k.Name))
 	}
 	return k.CheckItem()
 }
@@ -168,7 +168,7 @@ func (k Key) CheckItem() error {
 	case k.Item == "":
 		return errors.New("the name of an item is empty: it needs at least 1 byte")
 	case len(k.Item) > limit && !k.HasLongName():
-		return fmt.Errorf("an item is stored under a name of 1 to %d bytes, this one has %d", limit, len(k.Item))
+		return fmt.Errorf("an item name must have 1 to %d bytes, but this one has %d", limit, len(k.Item))
 	}
 	return nil
 }

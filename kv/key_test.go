@@ -75,7 +75,7 @@ func TestKeyEncoding(t *testing.T) {
 	}
 	first := wire.AppendString(wire.AppendString(nil, "carts"), "ann")
 	if got := AppendKey(nil, own); !bytes.Equal(got, first) {
-		t.Errorf("a plain key travels as %q, the first release reads %q", got, first)
+		t.Errorf("a plain key encodes to %q, but the first release expects %q", got, first)
 	}
 	for name, b := range map[string][]byte{
 		"kind 0":        wire.AppendString(wire.AppendString(wire.AppendString(nil, "b\x00\x00"), "k"), "i"),
@@ -98,14 +98,14 @@ func TestReceiptNames(t *testing.T) {
 		}
 	}
 	if _, _, ok := own.Of(ItemSet, strings.Repeat("i", 20)).Received(); ok {
-		t.Error("a member of a set is a receipt")
+		t.Error("a set member was parsed as a receipt")
 	}
 	if _, _, ok := own.Of(ItemReceipt, strings.Repeat("\xff", 20)).Received(); ok {
-		t.Error("a name whose length is wrong is that of a receipt")
+		t.Error("a name with a wrong length field was parsed as a receipt")
 	}
 	for _, other := range []Key{own, own.Of(ItemHash, "login"), own.Of(ItemHash, "logins\x00"), own.Of(ItemZSet, "logins")} {
 		if strings.HasPrefix(other.Receipt(id).Item, own.Of(ItemHash, "logins").Receipts()) {
-			t.Errorf("a receipt for %v is among those for another", other)
+			t.Errorf("a receipt for %v has the prefix of another key's receipts", other)
 		}
 	}
 }
@@ -113,14 +113,14 @@ func TestReceiptNames(t *testing.T) {
 func TestSpread(t *testing.T) {
 	own := Key{Bucket: "b", Name: "k"}
 	if own.Spread() != own.Hash() {
-		t.Error("the slice of a plain key has moved: replicas of the first release compare it")
+		t.Error("Spread differs from Hash for a plain key, but the first release relies on their equality")
 	}
 	a, b := own.Of(ItemSet, "a"), own.Of(ItemHash, "a")
 	if a.Spread() == b.Spread() || Digest(a, nil) == Digest(b, nil) {
-		t.Error("items of one name in two collections are taken for one")
+		t.Error("items with the same name in different collections have the same hash")
 	}
 	if a.Leaf() != own.Leaf() {
-		t.Error("an item lies in another leaf than its key")
+		t.Error("an item is in a different leaf than its key")
 	}
 }
 
@@ -130,11 +130,11 @@ func TestKeyHash(t *testing.T) {
 		t.Errorf("hash %#x, want %#x", got, want)
 	}
 	if (Key{Bucket: "ab", Name: "c"}).Hash() == (Key{Bucket: "a", Name: "bc"}).Hash() {
-		t.Error("bucket and name run into each other")
+		t.Error("moving a byte from the bucket to the name does not change the hash")
 	}
 	long := Key{Bucket: "b", Name: strings.Repeat("k", MaxKeyBytes)}
 	if long.Hash() == (Key{Bucket: "b", Name: long.Name[1:]}).Hash() {
-		t.Error("names beyond the buffer are cut")
+		t.Error("the hash ignores part of a long name")
 	}
 	short := Key{Bucket: "carts", Name: "user-1"}
 	if n := testing.AllocsPerRun(100, func() { short.Hash() }); n != 0 {

@@ -17,8 +17,8 @@ const MaxWhole = 1 << 59
 
 // Errors returned when a number is parsed or incremented.
 var (
-	ErrNotNumber   = errors.New("the value is no number")
-	ErrNumberRange = errors.New("out of range: whole numbers go to 2^59 either way, others are 64-bit floats")
+	ErrNotNumber   = errors.New("the value is not a number")
+	ErrNumberRange = errors.New("number out of range: integers must be within ±2^59, and other numbers must fit a 64-bit float")
 )
 
 // Number is the value of a counter. It equals Whole + Fraction. Integer and floating-point amounts are summed

@@ -111,7 +111,7 @@ func TestWholeNumbersStayExact(t *testing.T) {
 		far = far.Minus(most)
 	}
 	if far != most {
-		t.Errorf("%+v after going far and back, want %+v", far, most)
+		t.Errorf("%+v after overflowing and subtracting again, want %+v", far, most)
 	}
 	half := Number{Fraction: 0.5}
 	if got := most.Plus(half).Plus(Number{Whole: -1}).Minus(half); got.String() != "576460752303423487" {

@@ -33,7 +33,7 @@ type Op struct {
 	Value       []byte
 	ContentType string
 	Meta        []Meta // sorted by name
-	// Exclusive makes VerbSet succeed only if there is no visible value. Of several concurrent exclusive
+	// Exclusive makes VerbSet succeed only if there is no visible value. Among several concurrent exclusive
 	// writes, at most one succeeds. It requires r + w > n, and a client must treat an unknown outcome as a
 	// failure.
 	Exclusive bool

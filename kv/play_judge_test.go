@@ -39,7 +39,7 @@ func (j *historyChecker) add(rec int, e opAttempt) uint64 {
 	for i, o := range j.events[rec] {
 		for n, first := range j.events[0] {
 			if has(e.removed, i) && first.id == e.id && o.id != e.id && has(o.seen, n) {
-				j.failf("operation %d took out %d, which was written after it", e.id, o.id)
+				j.failf("operation %d removed operation %d, which was written after it", e.id, o.id)
 			}
 		}
 	}
@@ -169,13 +169,13 @@ func (p *counterModel) check(i, rec int) {
 	want := p.checker.expect(rec, r.known[rec])
 	switch {
 	case err != nil:
-		p.checker.failf("player %d: %v", i, err)
+		p.checker.failf("replica %d: %v", i, err)
 	case len(want.unsure) > 0:
 		if !isSum(n.Whole-want.sum, want.unsure) {
-			p.checker.failf("player %d shows %v for record %d, its history says %d and perhaps %v", i, n, rec, want.sum, want.unsure)
+			p.checker.failf("replica %d has %v in record %d, want %d plus a subset of %v", i, n, rec, want.sum, want.unsure)
 		}
 	case n.Whole != want.sum || ok != want.exists:
-		p.checker.failf("player %d shows %v (%v) for record %d, its history says %d (%v)", i, n, ok, rec, want.sum, want.exists)
+		p.checker.failf("replica %d has %v (%v) in record %d, want %d (%v)", i, n, ok, rec, want.sum, want.exists)
 	}
 }
 
@@ -187,7 +187,7 @@ func (p *counterModel) finish() {
 			p.checker.failf("record %d differs: %+v %+v", rec, p.replicas[0].recs[rec], p.replicas[1].recs[rec])
 		}
 		if p.replicas[0].known[rec] != 1<<len(p.checker.events[rec])-1 {
-			p.checker.failf("a write of record %d reached nobody", rec)
+			p.checker.failf("a write of record %d did not reach replica 0", rec)
 		}
 	}
 	gone, want := uint64(0), int64(0)
@@ -203,6 +203,6 @@ func (p *counterModel) finish() {
 		}
 	}
 	if end := p.replicas[0].recs[0].End(); end != want {
-		p.checker.failf("the key ends at %d, its history says %d", end, want)
+		p.checker.failf("the key expires at %d, want %d", end, want)
 	}
 }

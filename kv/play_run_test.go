@@ -7,8 +7,8 @@ import (
 
 var (
 	modelRuns      = flag.Int("play.runs", 1000, "random runs of the model of counters")
-	firstSeed      = flag.Uint64("play.seed", 1, "seed of its first run")
-	countFlawRates = flag.Bool("play.rates", false, "count in how many runs each planted mistake shows")
+	firstSeed      = flag.Uint64("play.seed", 1, "seed of the first run")
+	countFlawRates = flag.Bool("play.rates", false, "count the runs that detect each planted bug")
 )
 
 // flaw is a bug that a test plants in a model by leaving out one rule.
@@ -16,17 +16,17 @@ type flaw string
 
 const (
 	flawNone      flaw = ""
-	flawNoBase    flaw = "a removal does not note what the totals were"
+	flawNoBase    flaw = "a removal does not record the removed totals"
 	flawNoVoid    flaw = "all attempts under one write id count"
-	flawVoidLate  flaw = "a receipt that comes before the increments is not honoured"
-	flawVoidEarly flaw = "an increment is void before the one that counts arrives"
-	flawByAge     flaw = "receipts are forgotten by age alone"
+	flawVoidLate  flaw = "a receipt that arrives before its increments is ignored"
+	flawVoidEarly flaw = "a duplicate increment is voided before the original arrives"
+	flawByAge     flaw = "receipts are dropped by age without checking other replicas"
 	flawFoldEarly flaw = "totals are folded while receipts are left"
-	flawTakeOver  flaw = "totals that members continue are folded too"
-	flawFoldClock flaw = "the entries of folded totals leave the clock at once"
-	flawPrune     flaw = "merging drops the values that are not shown"
-	flawResetAll  flaw = "a repeated removal takes what was written since"
-	flawNoNumber  flaw = "what was sent before a round of reaping is taken"
+	flawTakeOver  flaw = "totals of actors in use are folded too"
+	flawFoldClock flaw = "the entries of folded totals leave the clock immediately"
+	flawPrune     flaw = "merging drops all values but the latest"
+	flawResetAll  flaw = "a retried removal also removes later writes"
+	flawNoNumber  flaw = "messages from before a reap round are accepted"
 )
 
 // TestCounterModel checks counters against the reference model in random runs. The flag -play.runs sets the

@@ -266,7 +266,8 @@ func (p *counterModel) step() {
 
 // runCounterModel runs the model with one seed. It returns a description of the first violation, or "".
 func runCounterModel(seed uint64, f flaw, stats map[string]int) string {
-	p := &counterModel{flaw: f, rnd: rand.New(rand.NewPCG(seed, 1)), stats: stats, checker: historyChecker{into: map[vclock.Actor]vclock.Actor{}}}
+	p := &counterModel{flaw: f, rnd: rand.New(rand.NewPCG(seed, 1)), stats: stats}
+	p.checker.into = map[vclock.Actor]vclock.Actor{}
 	for range 3 + p.rnd.IntN(2) {
 		p.minted++
 		p.replicas = append(p.replicas, &modelReplica{session: p.minted, receipts: map[int]Record{}})

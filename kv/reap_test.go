@@ -35,14 +35,14 @@ func TestReaped(t *testing.T) {
 		{"all", deleted, Reaping{Drop: dots(vclock.Dot{Actor: 2, Counter: 1}), Forget: at(6)}, nil, nil, 0, false},
 		{"all but an id", deleted, Reaping{Drop: dots(vclock.Dot{Actor: 2, Counter: 1}), Forget: at(5)}, deleted.Clock, nil, 1, true},
 		{
-			"one of two, whose event stays seen", two,
+			"one of two values, clock kept", two,
 			Reaping{Drop: dots(vclock.Dot{Actor: 1, Counter: 1})},
 			two.Clock,
 			[]string{"w"},
 			0, true,
 		},
 		{
-			"and is folded", two,
+			"one of two values, clock folded", two,
 			Reaping{Drop: dots(vclock.Dot{Actor: 2, Counter: 1}), Fold: true},
 			vclock.Clock{{Actor: 1, Counter: 1}},
 			[]string{"v"},
@@ -50,13 +50,14 @@ func TestReaped(t *testing.T) {
 		},
 		{"nothing to fold", two, Reaping{Fold: true}, two.Clock, []string{"v", "w"}, 0, true},
 		{"ids that are needed", rewritten, Reaping{Fold: true}, rewritten.Clock, []string{"w"}, 3, true},
-		{"one id that is not", rewritten, Reaping{Forget: at(6), Fold: true}, rewritten.Clock[1:], []string{"w"}, 2, true},
+		{"one id that is not needed", rewritten, Reaping{Forget: at(6), Fold: true}, rewritten.Clock[1:], []string{"w"}, 2, true},
 		{"no ids", rewritten, Reaping{Forget: at(8), Fold: true}, rewritten.Clock[2:], []string{"w"}, 0, true},
-		{"of nothing", Record{}, Reaping{Fold: true}, nil, nil, 0, false},
+		{"empty record", Record{}, Reaping{Fold: true}, nil, nil, 0, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			got := tt.record.Reaped(tt.reaping)
-			if !got.Clock.Equal(tt.clock) || !slices.Equal(visibleValues(got), tt.live) || len(got.IDs) != tt.ids || (got.Mine != Mine{}) != tt.mine {
+			if !got.Clock.Equal(tt.clock) || !slices.Equal(visibleValues(got), tt.live) ||
+				len(got.IDs) != tt.ids || (got.Mine != Mine{}) != tt.mine {
 				t.Errorf("%+v", got)
 			}
 			if !got.Absent() && got.NMax != tt.record.NMax {
@@ -102,10 +103,10 @@ func TestReapedProperties(t *testing.T) {
 		other := r
 		other.Mine = Mine{Actor: 99, Session: 3}
 		if !bytes.Equal(AppendRecord(nil, got), AppendRecord(nil, other.Reaped(p))) {
-			t.Error("it depends on who does it")
+			t.Error("the result depends on Mine")
 		}
 		if again := got.Reaped(p); !bytes.Equal(AppendRecord(nil, got), AppendRecord(nil, again)) {
-			t.Errorf("twice is not once: %+v, then %+v", got, again)
+			t.Errorf("not idempotent: %+v, then %+v", got, again)
 		}
 	})
 }

@@ -67,7 +67,7 @@ func readIncrement(rd *wire.Reader) Increment {
 	return Increment{Dot: vclock.ReadDot(rd), Amount: ReadNumber(rd)}
 }
 
-// Honour applies a receipt to r, the record that was incremented. Of the listed attempts that r has seen,
+// Honour applies a receipt to r, the record that was incremented. Among the listed attempts that r has seen,
 // only the one with the smallest dot counts. A replica that merges a receipt must call Honour in the same
 // atomic step, even if the increments have not arrived yet.
 func (r Record) Honour(receipt Record) Record {

@@ -56,7 +56,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 		t.Errorf("attempts %v", got)
 	}
 	if first.Attempts(idOf(2)) != nil {
-		t.Error("attempts at a write that never was")
+		t.Error("found attempts at a write that was never made")
 	}
 
 	// Another client reads only the first attempt and overwrites it.
@@ -69,7 +69,7 @@ func TestRetryAtAnotherReplica(t *testing.T) {
 		"retried there":     put(over, value("v", idOf(1)), nil, 1),
 	} {
 		if got := visibleValues(r); !slices.Equal(got, []string{"w"}) {
-			t.Errorf("%s: shows %q, want what replaced it alone", name, got)
+			t.Errorf("%s: visible values are %q, want only the overwriting value", name, got)
 		}
 	}
 
@@ -105,7 +105,7 @@ func TestVisible(t *testing.T) {
 	}
 	r = put(r, Sibling{Kind: KindTombstone}, nil, 1)
 	if values, deleted := r.Visible(second.Add(time.Hour)); len(values) != 1 || !deleted {
-		t.Errorf("a tombstone beside a value: %v, deleted %v", values, deleted)
+		t.Errorf("with a tombstone and a value as siblings: %v, deleted %v", values, deleted)
 	}
 }
 
@@ -119,23 +119,23 @@ func TestETag(t *testing.T) {
 	ab := put(put(empty, a, nil, 1), b, nil, 2)
 	ba := put(put(empty, b, nil, 1), a, nil, 2)
 	if tag(ab) != tag(ba) {
-		t.Error("differs by which replica took which write")
+		t.Error("the ETag depends on which replica coordinated each write")
 	}
 	if want := Checksum(slices.Concat(a.WriteID[:], b.WriteID[:])); tag(ab) != want {
 		t.Errorf("%x, want the hash of both ids, %x", tag(ab), want)
 	}
 	if retried := put(empty, a, nil, 0xfff).Merge(ab); tag(retried) != tag(ab) {
-		t.Error("differs by which attempts are known")
+		t.Error("the ETag depends on which attempts are known")
 	}
 	if tag(ab) == tag(put(empty, a, nil, 1)) {
-		t.Error("does not change with a sibling")
+		t.Error("the ETag does not change with a new sibling")
 	}
 	anonymous := put(empty, value("a", WriteID{}), nil, 1)
 	if tag(anonymous) == tag(put(anonymous, value("a", WriteID{}), anonymous.Clock, 1)) {
-		t.Error("does not change with a write that has no id")
+		t.Error("the ETag does not change with a write that has no id")
 	}
 	if tag(anonymous) != tag(anonymous.Merge(put(anonymous, Sibling{Kind: KindTombstone}, nil, 2))) {
-		t.Error("changes with what is not shown")
+		t.Error("the ETag changes with a tombstone that is not visible")
 	}
 }
 
@@ -150,8 +150,8 @@ func TestMine(t *testing.T) {
 		{"same session", Mine{Actor: 1, Session: session}, session, Mine{Actor: 1, Session: session}},
 		{"next session", Mine{Actor: 1, Session: session}, session + 1, Mine{Actor: 9, Session: session + 1}},
 		{"earlier session", Mine{Actor: 1, Session: session}, session - 1, Mine{Actor: 9, Session: session - 1}},
-		{"void", Mine{}, session, Mine{Actor: 9, Session: session}},
-		{"void, session zero", Mine{}, 0, Mine{Actor: 9, Session: 0}},
+		{"no actor", Mine{}, session, Mine{Actor: 9, Session: session}},
+		{"no actor, session zero", Mine{}, 0, Mine{Actor: 9, Session: 0}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := Record{Mine: tt.mine}
@@ -180,9 +180,9 @@ func TestReused(t *testing.T) {
 		{"equal", mine, mine, session, false},
 		{"behind", ahead, mine, session, false},
 		{"ahead by another actor", mine, put(mine, value("w", WriteID{}), nil, 2), session, false},
-		{"ahead by mine", mine, ahead, session, true},
-		{"ahead by mine of an earlier session", mine, ahead, session + 1, false},
-		{"ahead, and mine void", Record{}, ahead, session, false},
+		{"ahead by own actor", mine, ahead, session, true},
+		{"ahead by own actor of an earlier session", mine, ahead, session + 1, false},
+		{"ahead, without an own actor", Record{}, ahead, session, false},
 	} {
 		if got := tt.r.Reused(tt.o, tt.session); got != tt.want {
 			t.Errorf("%s: %v, want %v", tt.name, got, tt.want)
@@ -203,10 +203,10 @@ func TestCoversForgotten(t *testing.T) {
 		t.Fatalf("shown: %q and %q", visibleValues(forgot), visibleValues(remembers))
 	}
 	if !forgot.Clock.Equal(remembers.Clock) || forgot.Covers(remembers) || remembers.Covers(forgot) {
-		t.Errorf("each must take something from the other: %v, %v", forgot.Covers(remembers), remembers.Covers(forgot))
+		t.Errorf("want equal clocks and neither record covering the other, got Covers %v, %v", forgot.Covers(remembers), remembers.Covers(forgot))
 	}
 	if got := visibleValues(forgot.Merge(remembers)); !slices.Equal(got, []string{"w"}) {
-		t.Errorf("together they show %q", got)
+		t.Errorf("visible values after the merge: %q", got)
 	}
 }
 
@@ -221,10 +221,10 @@ func TestReplacedWithoutItsID(t *testing.T) {
 	}
 	elsewhere := put(empty, tombstone(), first.Clock, 3) // a delete at a replica that has stored neither attempt
 	for name, r := range map[string]Record{
-		"deleted":                 put(both, tombstone(), first.Clock, 3),
-		"deleted elsewhere":       elsewhere.Merge(both),
-		"heard of it":             both.Merge(elsewhere),
-		"overwritten by its time": both.Replace(func(v Version) bool { return first.Holds(v.Dot) }),
+		"deleted":            put(both, tombstone(), first.Clock, 3),
+		"deleted elsewhere":  elsewhere.Merge(both),
+		"merged delete":      both.Merge(elsewhere),
+		"removed by Replace": both.Replace(func(v Version) bool { return first.Holds(v.Dot) }),
 	} {
 		if got := visibleValues(r); len(got) != 0 {
 			t.Errorf("%s: shows %q", name, got)
@@ -349,9 +349,9 @@ func TestHLC(t *testing.T) {
 		now  time.Time
 		want time.Time
 	}{
-		"clock stands":    {now, now},
+		"clock unchanged": {now, now},
 		"clock goes back": {now.Add(-time.Hour), now},
-		"clock goes on":   {now.Add(time.Hour), now.Add(time.Hour)},
+		"clock advances":  {now.Add(time.Hour), now.Add(time.Hour)},
 		"before 1970":     {time.UnixMilli(-1), now},
 	} {
 		if next := h.Next(tt.now); next <= h || !next.Time().Equal(tt.want) {

@@ -86,10 +86,10 @@ func (w *siblingsWorld) check(s *siblingsReplica) {
 	base := number & puts
 	switch {
 	case number&beside != 0 || number|beside != adds|puts:
-		w.failf("shown are %b and %b beside it, of %b and %b", number, beside, adds, puts)
+		w.failf("got counter %b and siblings %b, want increments %b and values %b", number, beside, adds, puts)
 	case adds == 0:
 	case number&adds != adds || bits.OnesCount64(base) > 1:
-		w.failf("the number %b is not all of %b and one value", number, adds)
+		w.failf("the counter %b is not the increments %b plus at most one value", number, adds)
 	case !w.mixed:
 		w.checkBase(live, adds, puts, base)
 	}
@@ -106,9 +106,9 @@ func (w *siblingsWorld) checkBase(live, adds, puts, base uint64) {
 	}
 	switch {
 	case base != 0 && !seen && !replaced:
-		w.failf("no increment has seen %b, which is taken for the base", base)
+		w.failf("%b is the base value, although no increment has seen it", base)
 	case base == 0 && began && !replaced:
-		w.failf("the value on which the counter began stands beside it")
+		w.failf("the counter's starting value appears as a sibling")
 	case base != 0:
 		w.seen["on a value"]++
 	case puts != 0:
@@ -152,7 +152,7 @@ func (w *siblingsWorld) step() {
 		}
 		s.record = next
 		if is, now, _ := splitCounter(next); counted && !w.mixed && (is != was|uint64(amount) || now != beside) {
-			w.failf("%b is added to %b beside %b: now %b stands beside %b", amount, was, beside, is, now)
+			w.failf("adding %b to counter %b with siblings %b gave counter %b with siblings %b", amount, was, beside, is, now)
 		}
 	}
 	s.known |= 1 << len(w.writes)
@@ -199,7 +199,7 @@ func TestSiblingsOfACounter(t *testing.T) {
 		}
 	}
 	if seen["on a value"] < 1000 || seen["beside a value"] < 1000 {
-		t.Errorf("numbers that were seen: %v", seen)
+		t.Errorf("too few counters of each kind occurred: %v", seen)
 	}
 }
 
@@ -211,9 +211,9 @@ func TestCrowded(t *testing.T) {
 	by.Stamp++
 	beside, _ := by.putSibling(began, value("80", WriteID{}))
 	if began.Crowded() || !beside.Crowded() {
-		t.Errorf("a counter on 7: %v, with 80 beside it: %v", began.Crowded(), beside.Crowded())
+		t.Errorf("Crowded is %v without a sibling and %v with one, want false and true", began.Crowded(), beside.Crowded())
 	}
 	if n, _, err := beside.Number(0); n.Whole != 8 || err != nil || beside.End() != 0 {
-		t.Errorf("it shows %v, %v", n, err)
+		t.Errorf("Number returns %v, %v; want 8", n, err)
 	}
 }

@@ -65,7 +65,7 @@ func (s *testReplica) expectNumber(want string, ms int64) {
 		got = n.String()
 	}
 	if got != want || err != nil {
-		s.t.Errorf("at %d ms it shows %q, %v, want %q", ms, got, err, want)
+		s.t.Errorf("at %d ms the number is %q, %v, want %q", ms, got, err, want)
 	}
 }
 
@@ -94,7 +94,7 @@ func TestIncrementsAddUp(t *testing.T) {
 	a.exchange(b)
 	b.expectNumber("13", 9)
 	if len(a.record.Live) != 2 {
-		t.Errorf("%d siblings, want one an actor", len(a.record.Live))
+		t.Errorf("%d siblings, want one per actor", len(a.record.Live))
 	}
 	a.set("40.5", 0, 8)
 	b.add("1", 8)
@@ -118,7 +118,7 @@ func TestRemovalKeepsConcurrentIncrements(t *testing.T) {
 	a.exchange(b)
 	a.add("0.25", 4)
 	if n := a.record.Notes; n != nil {
-		t.Errorf("an actor that begins at zero needs no notes, there are %+v", n)
+		t.Errorf("an actor that starts from zero needs no notes, got %+v", n)
 	}
 	a.expectNumber("0.25", 9)
 }
@@ -146,10 +146,10 @@ func TestAddRefuses(t *testing.T) {
 		want   error
 	}{
 		{"to text", a.record, Number{Whole: 1}, ErrNotNumber},
-		{"to text beside a total", a.record.Merge(b.record), Number{Whole: 1}, ErrNotNumber},
+		{"to text with a concurrent total", a.record.Merge(b.record), Number{Whole: 1}, ErrNotNumber},
 		{"to a large value", put(Record{}, large, nil, 1), Number{Whole: 1}, ErrNotNumber},
-		{"too much", Record{}, Number{Whole: MaxWhole + 1}, ErrNumberRange},
-		{"too much in all", b.record, Number{Whole: MaxWhole}, ErrNumberRange},
+		{"amount out of range", Record{}, Number{Whole: MaxWhole + 1}, ErrNumberRange},
+		{"sum out of range", b.record, Number{Whole: MaxWhole}, ErrNumberRange},
 	} {
 		r, dot, err := tt.r.Add(tt.amount, a.authorAt(2))
 		if !errors.Is(err, tt.want) || !dot.IsZero() || !sameRecord(r, tt.r) {
@@ -158,7 +158,7 @@ func TestAddRefuses(t *testing.T) {
 	}
 }
 
-// Of several concurrent expiries the latest wins, and "never" wins over all.
+// If several expiries are set concurrently, the latest wins, and "never" wins over all.
 func TestConcurrentExpiries(t *testing.T) {
 	a, b := twoReplicas(t)
 	c := &testReplica{t: t, actor: 3}
@@ -176,7 +176,7 @@ func TestConcurrentExpiries(t *testing.T) {
 	a.exchange(c)
 	a.expectNumber("1", 60)
 	if end := a.record.End(); end != 0 {
-		t.Errorf("the key ends at %d, want never", end)
+		t.Errorf("the key expires at %d, want never", end)
 	}
 }
 
@@ -195,16 +195,16 @@ func TestExpiryIsFinal(t *testing.T) {
 	a.expectNumber("1", 12)
 	b.expectNumber("1", 12)
 	if end := a.record.End(); end != 0 {
-		t.Errorf("what was written after the end ends at %d", end)
+		t.Errorf("data written after the expiry expires at %d, want never", end)
 	}
 	since := a.record.Over(Instant(12))
 	if n, ok, _ := item.record.Number(since); ok {
-		t.Errorf("the item shows %v after its key's end", n)
+		t.Errorf("the item has the value %v after its key expired", n)
 	}
 	item.record = item.record.Before(since)
 	item.add("4", 12)
 	if n, _, _ := item.record.Number(since); n.Whole != 4 {
-		t.Errorf("the item shows %v, want what was added since", n)
+		t.Errorf("the item has the value %v, want only the increment after the expiry", n)
 	}
 }
 
@@ -214,7 +214,7 @@ func TestEmptiedClearsExpiry(t *testing.T) {
 	a.expire(10, 1)
 	a.record, _ = a.record.Emptied(a.authorAt(2))
 	if end := a.record.End(); end != 0 || len(a.record.Live) != 1 {
-		t.Errorf("ends at %d with %d siblings", end, len(a.record.Live))
+		t.Errorf("expires at %d with %d siblings, want never and 1", end, len(a.record.Live))
 	}
 }
 
@@ -246,10 +246,10 @@ func TestReceiptsMakeOneIncrement(t *testing.T) {
 	a.record = a.record.Honour(both)
 	a.expectNumber("6", 9)
 	if got := early.Merge(b.record); !sameRecord(got, Record{Set: a.record.Set, NMax: 3, Notes: a.record.Notes}) {
-		t.Errorf("who hears of the receipt first ends as\n%+v", got)
+		t.Errorf("a replica that receives the receipt first ends up with\n%+v", got)
 	}
 	if one := b.record.Honour(receipt(b)); !sameRecord(one, b.record) {
-		t.Error("one attempt changes something")
+		t.Error("a receipt with a single attempt changed the record")
 	}
 }
 
@@ -291,12 +291,12 @@ func TestVisibleReturnsOnlyValues(t *testing.T) {
 	a, b := twoReplicas(t)
 	a.add("1", 1)
 	if values, deleted := a.record.Visible(time.Time{}); len(values) != 0 || deleted {
-		t.Errorf("a total shows as %+v, deleted %v", values, deleted)
+		t.Errorf("a total is visible as %+v, deleted %v", values, deleted)
 	}
 	b.set("v", 0, 2)
 	b.expire(10, 3)
 	if values, _ := b.record.Merge(a.record).Visible(time.Time{}); len(values) != 1 {
-		t.Errorf("beside a value %d values are visible", len(values))
+		t.Errorf("with one value, a total and an expiry, %d values are visible", len(values))
 	}
 }
 
@@ -307,10 +307,10 @@ func TestValueStampedAfterItsExpiry(t *testing.T) {
 	r, _ := Record{}.Put(v, nil, session, fixedActor(1), time.Time{})
 	for now, want := range map[int64]bool{989: true, 990: false, 2000: false} {
 		if got := r.Shows(r.Over(Instant(now))); got != want {
-			t.Errorf("at %d it is shown: %v, want %v", now, got, want)
+			t.Errorf("at %d the value is visible: %v, want %v", now, got, want)
 		}
 	}
 	if r.Conclude(Instant(2000)).Shows(0) {
-		t.Error("it is shown once its end is final")
+		t.Error("the value is visible after its expiry became final")
 	}
 }

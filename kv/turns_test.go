@@ -17,11 +17,11 @@ import (
 // must see what a single server would return.
 
 const (
-	flawNoQuorum flaw = "an operation goes by what one replica holds"
-	flawNoHybrid flaw = "stamps follow the wall clock alone"
-	flawNoCut    flaw = "who writes after the end does not make it final"
-	flawKeepTTL  flaw = "the last item leaves its end behind"
-	flawWallEnd  flaw = "what has ended is judged by wall clocks"
+	flawNoQuorum flaw = "an operation reads only one replica"
+	flawNoHybrid flaw = "timestamps use only the wall clock"
+	flawNoCut    flaw = "a write after the expiry does not make it final"
+	flawKeepTTL  flaw = "removing the last item keeps the expiry"
+	flawWallEnd  flaw = "expiry is checked against wall clocks"
 	flawHead     flaw = "the key's record is reaped before its items"
 )
 
@@ -147,7 +147,7 @@ func (s *sequentialModel) check(what string) {
 		end = 0
 	}
 	if !s.empty() && end != s.end {
-		s.failf("after %s the key ends at %d, want %d", what, end, s.end)
+		s.failf("after %s the key expires at %d, want %d", what, end, s.end)
 	}
 }
 
@@ -170,7 +170,7 @@ func (s *sequentialModel) advance(ms int64) {
 	}
 	s.now = max(s.now, s.end+partial)
 	s.clear()
-	s.stats["ends"]++
+	s.stats["expiries"]++
 }
 
 // writeAtExpiry simulates a client that sees the key expire at a node with a fast clock, and then writes at
@@ -187,10 +187,10 @@ func (s *sequentialModel) writeAtExpiry() bool {
 		s.nodes[i].clock = max(s.nodes[i].clock, seen) // the request carries the timestamp that the client saw
 	}
 	s.readQuorum(i)
-	s.stats["writes just after the end"]++
+	s.stats["writes just after the expiry"]++
 	s.setItem(i, 1, 7)
 	s.now += 4*maxSkew + 20
-	s.check("a write just after the end")
+	s.check("a write just after the expiry")
 	return true
 }
 
@@ -305,7 +305,7 @@ func (s *sequentialModel) step() {
 	s.advance(1 + s.rnd.Int64N(3))
 	i, item, val := s.rnd.IntN(3), 1+s.rnd.IntN(2), int64(1)<<s.rnd.IntN(8)
 	s.readQuorum(i)
-	what := "an end"
+	what := "an expiry"
 	switch op := s.rnd.IntN(10); {
 	case op < 3 && s.text:
 		what = "a set"
@@ -374,7 +374,7 @@ func runSequentialModel(seed uint64, f flaw, stats map[string]int) string {
 // TestSequentialModel checks that sequential clients see the behavior of a single server. The flag -play.runs
 // sets the number of runs, and -play.seed replays a run.
 func TestSequentialModel(t *testing.T) {
-	runSeeds(t, runSequentialModel, "ends", "records reaped", "writes just after the end")
+	runSeeds(t, runSequentialModel, "expiries", "records reaped", "writes just after the expiry")
 }
 
 // TestSequentialModelFindsFlaws checks that the model detects each planted bug.

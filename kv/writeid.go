@@ -16,7 +16,7 @@ import (
 type WriteID [16]byte
 
 // ErrWriteID is wrapped by the errors of [ParseWriteID].
-var ErrWriteID = errors.New("a write id is a UUID of version 7")
+var ErrWriteID = errors.New("a write id must be a UUID of version 7")
 
 // NewWriteID returns an id issued at now, with 74 bits taken from random.
 func NewWriteID(now time.Time, random func() uint64) WriteID {
@@ -45,7 +45,7 @@ func ParseWriteID(s string) (WriteID, error) {
 		return WriteID{}, fmt.Errorf("%w, not %q", ErrWriteID, s)
 	}
 	if id[6]>>4 != 7 || id[8]>>6 != 2 {
-		return WriteID{}, fmt.Errorf("%w, %q is of another", ErrWriteID, s)
+		return WriteID{}, fmt.Errorf("%w, but %q has another version or variant", ErrWriteID, s)
 	}
 	return id, nil
 }

@@ -26,7 +26,7 @@ func TestWriteIDShape(t *testing.T) {
 	for _, random := range []uint64{0, math.MaxUint64} {
 		id := NewWriteID(issued, func() uint64 { return random })
 		if got, err := ParseWriteID(id.String()); err != nil || got != id || !id.Issued().Equal(issued) {
-			t.Errorf("random %#x: %v is no UUID of version 7 of that time: %v", random, id, err)
+			t.Errorf("random %#x: %v is not a version 7 UUID with the right time: %v", random, id, err)
 		}
 	}
 	if id := NewWriteID(time.UnixMilli(-5), func() uint64 { return 1 }); id.Issued().UnixMilli() != 0 {
@@ -44,7 +44,7 @@ func TestWriteIDOrder(t *testing.T) {
 			t.Errorf("%v, %v: order %d, by time %d", a, b, a.Compare(b), byTime)
 		}
 		if a.Compare(b) != -b.Compare(a) || (a.Compare(b) == 0) != (a == b) || a.Compare(b) != strings.Compare(a.String(), b.String()) {
-			t.Errorf("%v, %v: no order, or not that of their texts", a, b)
+			t.Errorf("%v, %v: the order is inconsistent, or differs from the order of the texts", a, b)
 		}
 		if got, err := ParseWriteID(a.String()); err != nil || got != a {
 			t.Errorf("%v came back as %v, %v", a, got, err)

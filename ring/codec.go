@@ -129,7 +129,7 @@ func checkHeader(l *Layout) error {
 	}
 	sorted := slices.SortedFunc(slices.Values(l.ancestors), compareHash)
 	if len(slices.Compact(sorted)) != len(l.ancestors) {
-		return fmt.Errorf("ancestor named twice: %w", wire.ErrBadValue)
+		return fmt.Errorf("duplicate ancestor: %w", wire.ErrBadValue)
 	}
 	return nil
 }
@@ -141,9 +141,9 @@ func checkTable(l *Layout) error {
 		p := i / l.width
 		switch {
 		case int(m) >= len(l.members) || l.members[m].Weight == 0:
-			return fmt.Errorf("partition %d: owner %d is no member with a weight: %w", p, m, wire.ErrBadValue)
+			return fmt.Errorf("partition %d: owner %d is not a member with a nonzero weight: %w", p, m, wire.ErrBadValue)
 		case seen[m] == p+1:
-			return fmt.Errorf("partition %d: owner %d stands twice: %w", p, m, wire.ErrBadValue)
+			return fmt.Errorf("partition %d: owner %d appears twice: %w", p, m, wire.ErrBadValue)
 		}
 		seen[m] = p + 1
 	}

@@ -31,10 +31,10 @@ func TestLayoutRoundTrip(t *testing.T) {
 		}
 		if got.Hash() != l.Hash() || !slices.Equal(got.owners, l.owners) || !slices.Equal(got.Members(), l.Members()) ||
 			!slices.Equal(got.Ancestors(), l.Ancestors()) || got.Version() != l.Version() || got.Cluster() != l.Cluster() {
-			t.Fatal("another layout came back")
+			t.Fatal("the decoded layout differs")
 		}
 		if !bytes.Equal(got.Append(nil), encoded) {
-			t.Fatal("another encoding came back")
+			t.Fatal("the decoded layout has a different encoding")
 		}
 	})
 }
@@ -177,13 +177,13 @@ func FuzzDecodeLayout(f *testing.F) {
 			return
 		}
 		if !bytes.Equal(l.Append(nil), b) {
-			t.Fatal("one layout, two encodings")
+			t.Fatal("the decoder accepted a non-canonical encoding")
 		}
 		for p := range l.Partitions() {
 			l.Owners(Partition(p))
 		}
 		if _, err := Compute(l.Cluster(), l.Version(), l.Members(), l.Partitions(), nil); err != nil {
-			t.Fatalf("read what Compute refuses: %v", err)
+			t.Fatalf("the decoder accepted members that Compute rejects: %v", err)
 		}
 	})
 }

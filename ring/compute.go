@@ -45,21 +45,21 @@ func checkSuccession(cluster ClusterID, version uint64, partitions int, prev *La
 	case prev == nil:
 		return nil
 	case cluster != prev.cluster:
-		return invalidError("cluster %s: the layout before it belongs to %s, and clusters never merge", cluster, prev.cluster)
+		return invalidError("cluster %s: the previous layout belongs to cluster %s, and clusters never merge", cluster, prev.cluster)
 	case version <= prev.version:
-		return invalidError("version %d: the layout before it has %d, use %d", version, prev.version, prev.version+1)
+		return invalidError("version %d: the previous layout has version %d; use %d", version, prev.version, prev.version+1)
 	case partitions != prev.partitions:
-		return invalidError("%d partitions: the cluster was made with %d, which never changes", partitions, prev.partitions)
+		return invalidError("%d partitions: the cluster was created with %d, and that number cannot change", partitions, prev.partitions)
 	}
 	return nil
 }
 
 func checkIdentity(cluster ClusterID, version uint64) error {
 	if cluster == (ClusterID{}) {
-		return invalidError("cluster id 0 stands for no cluster: draw a random one at bootstrap")
+		return invalidError("cluster id 0 is reserved: draw a random one at bootstrap")
 	}
 	if version == 0 {
-		return invalidError("version 0: the first layout of a cluster has version 1")
+		return invalidError("version 0: use version 1 for the first layout of a cluster")
 	}
 	return nil
 }

@@ -46,7 +46,7 @@ func TestComputeRefuses(t *testing.T) {
 		{"version 0", testCluster, 0, three, 64, nil, "version 1"},
 		{"old version", testCluster, 1, three, 64, prev, "use 2"},
 		{"other cluster", ClusterID{1}, 2, three, 64, prev, "never merge"},
-		{"other partitions", testCluster, 2, three, 128, prev, "made with 64"},
+		{"other partitions", testCluster, 2, three, 128, prev, "created with 64"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			_, err := Compute(tc.cluster, tc.version, tc.members, tc.partitions, tc.prev)
@@ -123,7 +123,7 @@ func TestAncestors(t *testing.T) {
 		l = compute(t, members(3), 1, l)
 	}
 	if got, want := l.Ancestors(), all[len(all)-MaxAncestors:]; !slices.Equal(got, want) {
-		t.Errorf("%d ancestors, want the youngest %d, oldest first", len(got), len(want))
+		t.Errorf("%d ancestors, want the most recent %d, oldest first", len(got), len(want))
 	}
 }
 
@@ -139,10 +139,10 @@ func TestLookups(t *testing.T) {
 		}
 	}
 	if _, ok := l.Member(1); ok {
-		t.Error("found a member that there is not")
+		t.Error("found a member that does not exist")
 	}
 	if _, ok := l.MemberByName("nobody"); ok {
-		t.Error("found a name that there is not")
+		t.Error("found a name that does not exist")
 	}
 }
 

@@ -79,7 +79,7 @@ func checkMembers(members []Member) error {
 		names[m.Name], addresses[m.Address] = m.ID, m.Name
 	}
 	if countOwners(members) == 0 {
-		return invalidError("every member has weight 0, so nobody would own data: give at least one a weight of 1 or more")
+		return invalidError("every member has weight 0, so no node would store data: give at least one a weight of 1 or more")
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func (m Member) validate() error {
 		return invalidError("node %s: name %q: use 1 to %d of A-Z a-z 0-9 . _ -", m.ID, m.Name, MaxNameLen)
 	}
 	if m.ID == 0 {
-		return invalidError("member %q: node id 0 stands for no node: draw a random one", m.Name)
+		return invalidError("member %q: node id 0 is reserved: draw a random one", m.Name)
 	}
 	if !isName(m.Zone) {
 		return invalidError("member %q: zone %q: use at most %d of A-Z a-z 0-9 . _ -", m.Name, m.Zone, MaxNameLen)

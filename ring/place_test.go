@@ -57,7 +57,7 @@ func checkGuarantees(t *rapid.T, l *Layout) {
 		seen := make(map[kv.NodeID]bool)
 		for _, id := range owners {
 			if m, ok := l.Member(id); !ok || m.Weight == 0 {
-				t.Fatalf("partition %d: owner %s is no member with a weight", p, id)
+				t.Fatalf("partition %d: owner %s is not a member with a nonzero weight", p, id)
 			}
 			seen[id] = true
 		}
@@ -173,7 +173,7 @@ func checkNearOptimum(t *rapid.T, before, after []Member) {
 		t.Fatal("the checker finds no table with these loads")
 	}
 	if got > least+least/50+2 {
-		t.Fatalf("moved %d places, %d would do", got, least)
+		t.Fatalf("moved %d slots, but the optimum is %d", got, least)
 	}
 }
 
@@ -227,9 +227,9 @@ func TestFiftyChanges(t *testing.T) {
 			}
 			for _, n := range []int{1, 2, 3, 5} {
 				ratio := float64(sumMoved[n]) / float64(sumLeast[n])
-				t.Logf("n=%d: moved %d places in all, at least %d: %.3f", n, sumMoved[n], sumLeast[n], ratio)
+				t.Logf("n=%d: moved %d slots in total, lower bound %d: %.3f", n, sumMoved[n], sumLeast[n], ratio)
 				if n == setSize && ratio > 1.10 {
-					t.Errorf("moved %.3f of the least, goal 1.10", ratio)
+					t.Errorf("moved %.3f times the lower bound, goal 1.10", ratio)
 				}
 			}
 		})
@@ -246,7 +246,7 @@ func TestReplacementMovesNothingElse(t *testing.T) {
 	for n := 1; n <= before.Width(); n++ {
 		got, want := countMoved(before, after, n), loads(before, n)[gone]
 		if n <= setSize && got != want || float64(got) > 1.05*float64(want) {
-			t.Errorf("n=%d: moved %d places, the node that went had %d", n, got, want)
+			t.Errorf("n=%d: moved %d slots, but the replaced node had %d", n, got, want)
 		}
 	}
 }

@@ -204,7 +204,7 @@ func decodeProspect(r *wire.Reader) (p Prospect, err error) {
 		return p, err
 	}
 	if !isAscending(p.Gone) || len(p.Gone) > 0 && p.Gone[0] == 0 || p.Proposed == nil && p.Pauses > 0 {
-		return p, errors.Join(errors.New("ids out of order, or pauses of nothing"), wire.ErrBadValue)
+		return p, errors.Join(errors.New("invalid list of gone nodes, or a pause count without a proposal"), wire.ErrBadValue)
 	}
 	return p, p.checkRemovals()
 }

@@ -44,25 +44,25 @@ func TestAhead(t *testing.T) {
 	}
 	ahead := v.Ahead(Prospect{Proposed: next, Gone: []kv.NodeID{3, 9}})
 	if _, is := ahead.Member(4); !is || ahead.Digest() == v.Digest() {
-		t.Error("the newcomer of a proposal is a member ahead, and the digest another one")
+		t.Error("the pending view must contain the joining node and have a different digest")
 	}
 	if _, is := ahead.Member(3); is || len(ahead.Members()) != 3 {
-		t.Errorf("who is gone is no member ahead: %v", ahead.Members())
+		t.Errorf("a gone node is a member of the pending view: %v", ahead.Members())
 	}
 	for p := range Partition(8) {
 		if slices.Contains(ahead.Owners(p, 3), 3) || ahead.Owns(3, p, 3) {
-			t.Errorf("partition %d: who is gone owns nothing", p)
+			t.Errorf("partition %d: a gone node is an owner in the pending view", p)
 		}
 		if !slices.Contains(v.Owners(p, 3), 3) {
-			t.Errorf("partition %d: requests go by the layout alone", p)
+			t.Errorf("partition %d: the original view lost an owner", p)
 		}
 	}
 	if got := v.Ahead(Prospect{Gone: []kv.NodeID{9}}); got.Digest() != v.Digest() {
-		t.Error("who is no member any more makes no difference: nodes that never heard of it go by the same view")
+		t.Error("a gone node that is not a member changed the digest of the pending view")
 	}
 	became := viewWith(t, v.Active()[0], next)
 	if got := became.Ahead(Prospect{Proposed: next}); got.Digest() != became.Digest() {
-		t.Error("a proposal that became a layout is none")
+		t.Error("a proposal that is already active changed the digest of the pending view")
 	}
 }
 
@@ -101,7 +101,7 @@ func TestProspectsMergeInAnyOrder(t *testing.T) {
 	}
 	for cut := range len(want.Append(nil)) {
 		if _, err := DecodeProspect(want.Append(nil)[:cut]); err == nil {
-			t.Fatalf("the first %d bytes are taken for a whole prospect", cut)
+			t.Fatalf("the first %d bytes were decoded as a complete prospect", cut)
 		}
 	}
 }
@@ -119,6 +119,6 @@ func TestWithdrawn(t *testing.T) {
 		t.Error("a proposal that was withdrawn is still there")
 	}
 	if v = viewWith(t, v.Active()[0], next); len(v.Active()) != 2 {
-		t.Fatal("the layout that was never withdrawn is active")
+		t.Fatal("a view without the withdrawal must have both layouts active")
 	}
 }

@@ -56,11 +56,11 @@ func TestQuotas(t *testing.T) {
 	}{
 		{"equal", []uint32{1, 1, 1, 1}, nil, 3, nil, []int{48, 48, 48, 48}},
 		{"by weight", []uint32{2, 1, 1}, nil, 1, nil, []int{32, 16, 16}},
-		{"once a partition at most", []uint32{8, 1, 1}, nil, 2, nil, []int{64, 32, 32}},
+		{"at most once per partition", []uint32{8, 1, 1}, nil, 2, nil, []int{64, 32, 32}},
 		{"nothing for weight 0", []uint32{1, 0, 1}, nil, 1, nil, []int{32, 0, 32}},
 		{"the remainder stays where it is", []uint32{1, 1, 1}, nil, 1, []int{21, 21, 22}, []int{21, 21, 22}},
-		{"a zone once a partition at most", []uint32{1, 1, 1, 1}, []string{"a", "a", "b", "c"}, 3, nil, []int{32, 32, 64, 64}},
-		{"a light zone once a partition at least", []uint32{9, 9, 1}, []string{"a", "a", "b"}, 2, nil, []int{32, 32, 64}},
+		{"a zone at most once per partition", []uint32{1, 1, 1, 1}, []string{"a", "a", "b", "c"}, 3, nil, []int{32, 32, 64, 64}},
+		{"a light zone at least once per partition", []uint32{9, 9, 1}, []string{"a", "a", "b"}, 2, nil, []int{32, 32, 64}},
 		{"huge weights", []uint32{1<<32 - 1, 1<<32 - 1}, nil, 1, nil, []int{32, 32}},
 		{"one far heavier", []uint32{1<<32 - 1, 1}, nil, 1, nil, []int{64, 0}},
 	} {

@@ -114,7 +114,8 @@ func (p Prospect) Foreign(v, other View, self kv.NodeID) bool {
 	}
 	return slices.ContainsFunc(other.active, func(l *Layout) bool {
 		_, named := l.Member(self)
-		return !named && !v.Knows(l.hash) && slices.ContainsFunc(l.members, func(m Member) bool { return p.IsGone(m.ID) }) && !p.hasMostMembers(v, l)
+		return !named && !v.Knows(l.hash) &&
+			slices.ContainsFunc(l.members, func(m Member) bool { return p.IsGone(m.ID) }) && !p.hasMostMembers(v, l)
 	})
 }
 
@@ -147,7 +148,7 @@ func (r Removal) compare(id kv.NodeID) int { return cmp.Compare(r.ID, id) }
 
 func (r Removal) equal(o Removal) bool { return r.ID == o.ID && slices.Equal(r.By, o.By) }
 
-// mergeRemovals returns the union of two lists of removals, sorted by node id. Of two removals of the same
+// mergeRemovals returns the union of two lists of removals, sorted by node id. Given two removals of the same
 // node, it keeps the one that more members supported.
 func mergeRemovals(a, b []Removal) []Removal {
 	if len(b) == 0 {
@@ -191,7 +192,7 @@ func readRemovals(r *wire.Reader) []Removal {
 	return few
 }
 
-var errRemovals = errors.New("removals out of order, by nobody, or of nodes that are not gone")
+var errRemovals = errors.New("removals are unsorted, have no supporters, or name nodes that are not gone")
 
 // checkRemovals returns an error if the decoded removals are unsorted, have no supporters, or name a node
 // that is not gone.

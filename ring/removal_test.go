@@ -31,16 +31,16 @@ func TestYields(t *testing.T) {
 		by   []kv.NodeID
 		want bool
 	}{
-		{"more than half took it out", Prospect{}, nil, true},
-		{"more than half took it out, and few took out them", prospectAfterRemoval(ids(4, 5), ids(1, 2, 3), true), nil, true},
-		{"its side took nobody out", Prospect{}, ids(4, 5), true},
-		{"its side took out somebody else", prospectAfterRemoval(ids(1, 2, 3), ids(9), false), ids(4, 5), true},
-		{"more than half took them out", prospectAfterRemoval(ids(1, 2, 3), ids(4, 5), false), ids(4, 5), false},
-		{"more than half took out one of them", prospectAfterRemoval(ids(1, 2, 3), ids(4), false), ids(4, 5), false},
+		{"removed by a majority", Prospect{}, nil, true},
+		{"removed by a majority that a minority removed", prospectAfterRemoval(ids(4, 5), ids(1, 2, 3), true), nil, true},
+		{"own side removed no node", Prospect{}, ids(4, 5), true},
+		{"own side removed an unrelated node", prospectAfterRemoval(ids(1, 2, 3), ids(9), false), ids(4, 5), true},
+		{"a majority removed the removers", prospectAfterRemoval(ids(1, 2, 3), ids(4, 5), false), ids(4, 5), false},
+		{"a majority removed one of the removers", prospectAfterRemoval(ids(1, 2, 3), ids(4), false), ids(4, 5), false},
 		{"the larger of two small sides", prospectAfterRemoval(ids(3, 4), ids(1, 5), true), ids(1), false},
 		{"the smaller of two small sides", prospectAfterRemoval(ids(1), ids(3, 4), true), ids(3, 4), true},
-		{"as many, with the smallest id", prospectAfterRemoval(ids(1, 4), ids(2, 3), true), ids(2, 3), false},
-		{"as many, without", prospectAfterRemoval(ids(2, 3), ids(1, 4), true), ids(1, 4), true},
+		{"equal sides, with the smallest id", prospectAfterRemoval(ids(1, 4), ids(2, 3), true), ids(2, 3), false},
+		{"equal sides, without the smallest id", prospectAfterRemoval(ids(2, 3), ids(1, 4), true), ids(1, 4), true},
 	} {
 		if got := c.own.Yields(8, c.by); got != c.want {
 			t.Errorf("%s: yields %t", c.name, got)
@@ -76,7 +76,7 @@ func TestSidesNeverBothYield(t *testing.T) {
 			continue
 		}
 		if knows[0].Yields(b, knows[1].RemovedBy(a)) && knows[1].Yields(a, knows[0].RemovedBy(b)) {
-			t.Fatalf("%v and %v both end: %+v, %+v", a, b, knows[0], knows[1])
+			t.Fatalf("%v and %v both yield: %+v, %+v", a, b, knows[0], knows[1])
 		}
 	}
 }
@@ -85,7 +85,7 @@ func TestRemovalsMergeAndRoundTrip(t *testing.T) {
 	a, b := prospectAfterRemoval(ids(4), ids(1, 2), true), prospectAfterRemoval(ids(4, 5), ids(2, 3), true)
 	both := a.Merge(b)
 	if !both.Equal(b.Merge(a)) || !both.Equal(both.Merge(a)) {
-		t.Error("the order matters")
+		t.Error("the merge is not commutative and idempotent")
 	}
 	if got := both.RemovedBy(2); !slices.Equal(got, ids(4, 5)) {
 		t.Errorf("2 was removed by %v", got)
@@ -95,12 +95,12 @@ func TestRemovalsMergeAndRoundTrip(t *testing.T) {
 		t.Fatalf("came back as %+v, %v", again, err)
 	}
 	if left := both.Merge(Prospect{Gone: ids(9)}).Repented(2); !left.Equal(Prospect{Gone: ids(2, 9)}) {
-		t.Errorf("left is %+v", left)
+		t.Errorf("Repented returned %+v", left)
 	}
 	for name, bad := range map[string]Prospect{
-		"not gone":     {Few: a.Few},
-		"by nobody":    {Gone: ids(1), Few: []Removal{{ID: 1}}},
-		"out of order": {Gone: ids(1, 2), Few: []Removal{a.Few[1], a.Few[0]}},
+		"not gone":      {Few: a.Few},
+		"no supporters": {Gone: ids(1), Few: []Removal{{ID: 1}}},
+		"out of order":  {Gone: ids(1, 2), Few: []Removal{a.Few[1], a.Few[0]}},
 	} {
 		if _, err := DecodeProspect(bad.Append(nil)); !errors.Is(err, wire.ErrBadValue) {
 			t.Errorf("%s: %v", name, err)
@@ -117,13 +117,13 @@ func TestForeign(t *testing.T) {
 	}
 	theirs := viewWith(t, next)
 	if !(Prospect{Gone: ids(4)}).Foreign(v, theirs, 1) {
-		t.Error("1 would learn that it is removed, by nodes of which its side removed one")
+		t.Error("the view must be foreign to node 1, whose side removed one of its members")
 	}
 	if (Prospect{}).Foreign(v, theirs, 1) || (Prospect{Gone: ids(9)}).Foreign(v, theirs, 1) {
-		t.Error("1 must learn that it is removed: its side removed nobody of theirs")
+		t.Error("the view must not be foreign to node 1 if its side removed none of its members")
 	}
 	if (Prospect{Gone: ids(1, 2, 3)}).Foreign(v, theirs, 5) || (Prospect{Gone: ids(4)}).Foreign(v, theirs, 9) {
-		t.Error("5 is a member of it, and 9 of none")
+		t.Error("the view must not be foreign to node 5, which it contains, or to node 9, which is not a member")
 	}
 }
 
@@ -137,6 +137,6 @@ func TestLayoutFromUninformedNodeIsNotForeign(t *testing.T) {
 	}
 	v = viewWith(t, old, joined)
 	if (Prospect{Gone: ids(3)}).Foreign(v, viewWith(t, v.Restore(old)), 5) {
-		t.Error("5 never learns that it is to leave")
+		t.Error("the view that cancels the join of node 5 is foreign to that node")
 	}
 }

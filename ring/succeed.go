@@ -62,10 +62,10 @@ func (v View) Replace(old, by kv.NodeID, members []Member) (*Layout, error) {
 		return nil, invalidError("there is no layout to follow: bootstrap the cluster first")
 	}
 	if _, ok := newest.Member(old); !ok {
-		return nil, invalidError("node %s is no member: name one that is", old)
+		return nil, invalidError("node %s is not a member: name a current member to replace", old)
 	}
 	if _, ok := newest.Member(by); ok {
-		return nil, invalidError("node %s is a member, and keeps its own place: name one that is none", by)
+		return nil, invalidError("node %s is already a member: name a new node as the replacement", by)
 	}
 	next, err := Compute(v.cluster, newest.version+1, members, newest.partitions, newest.withReplacedID(old, by))
 	if err != nil {

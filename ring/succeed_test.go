@@ -31,7 +31,7 @@ func TestHeadsAndRoots(t *testing.T) {
 	}
 	for _, l := range both.Active() {
 		if !merged.DescendsFrom(l.Hash()) {
-			t.Errorf("a merge descends from %v", l.Hash())
+			t.Errorf("the merged layout does not descend from %v", l.Hash())
 		}
 	}
 	if heads := viewWith(t, first, a, b, merged).Heads(); len(heads) != 1 || heads[0] != merged {
@@ -52,7 +52,7 @@ func TestReplaceMovesOneShare(t *testing.T) {
 				id = 1
 			}
 			if got := next.Owners(p)[at]; got != id {
-				t.Errorf("partition %d, place %d: %v, want %v", p, at, got, id)
+				t.Errorf("partition %d, position %d: %v, want %v", p, at, got, id)
 			}
 		}
 	}
@@ -64,13 +64,13 @@ func TestReplaceMovesOneShare(t *testing.T) {
 	}
 	for _, c := range []struct{ old, by kv.NodeID }{{9, 1}, {3, 4}} {
 		if _, err := v.Replace(c.old, c.by, membersOf(1, 2, 4, 5)); err == nil {
-			t.Errorf("%v took the place of %v", c.by, c.old)
+			t.Errorf("%v was allowed to replace %v", c.by, c.old)
 		}
 	}
 	heavier := membersOf(1, 2, 4, 5)
 	heavier[0].Weight = 2
 	if next, err = v.Replace(3, 1, heavier); err != nil || next.Replicas(3)[1] <= before.Replicas(3)[3] {
-		t.Errorf("%v, a heavier one owns %d, want more than %d", err, next.Replicas(3)[1], before.Replicas(3)[3])
+		t.Errorf("%v, a heavier replacement owns %d, want more than %d", err, next.Replicas(3)[1], before.Replicas(3)[3])
 	}
 }
 
@@ -92,7 +92,7 @@ func TestRestore(t *testing.T) {
 		}
 	}
 	if _, is := back.Member(kv.NodeID(4)); is {
-		t.Error("who came with the change that is undone is a member")
+		t.Error("the node that joined in the undone change is still a member")
 	}
 	if _, err := DecodeLayout(back.Append(nil)); err != nil {
 		t.Error(err)
@@ -114,6 +114,6 @@ func TestSucceedAfterWithdrawal(t *testing.T) {
 		t.Fatal(err)
 	}
 	if v.Knows(again.Hash()) || again.Version() != first.Version()+1 {
-		t.Errorf("layout %d is known as withdrawn", again.Version())
+		t.Errorf("layout %d has the hash of the withdrawn one, or the wrong version", again.Version())
 	}
 }

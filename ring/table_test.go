@@ -114,7 +114,7 @@ func (r *row) checkGoals(t *testing.T) {
 		t.Errorf("%d nodes: a node has %.3f of its share, goal 1.05", r.nodes, r.share)
 	}
 	if worst := max(r.join, r.leave, r.double, r.half); worst > 1.10 {
-		t.Errorf("%d nodes: a change moves %.3f of the least possible, goal 1.10", r.nodes, worst)
+		t.Errorf("%d nodes: a change moves %.3f times the lower bound, goal 1.10", r.nodes, worst)
 	}
 	if r.zones > 0 || r.allocs > 0 {
 		t.Errorf("%d nodes: %d zone violations, %g allocations, goal 0", r.nodes, r.zones, r.allocs)

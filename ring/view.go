@@ -228,10 +228,10 @@ func canonicalView(cluster ClusterID, known []*Layout, retired []Hash) (View, er
 		return View{}, err
 	}
 	if !slices.Equal(v.active, known) || !slices.Equal(v.retired, retired) {
-		return View{}, fmt.Errorf("layouts out of order or twice: %w", wire.ErrBadValue)
+		return View{}, fmt.Errorf("layouts are unsorted or duplicated: %w", wire.ErrBadValue)
 	}
 	if cluster == (ClusterID{}) && len(known)+len(retired) > 0 {
-		return View{}, fmt.Errorf("layouts of no cluster: %w", wire.ErrBadValue)
+		return View{}, fmt.Errorf("layouts without a cluster id: %w", wire.ErrBadValue)
 	}
 	return v, nil
 }

@@ -97,7 +97,7 @@ func TestViewModel(t *testing.T) {
 				t.Fatal("the union lost or gained a layout")
 			}
 			if slices.Contains(union.Active(), l) != (known && !retired) {
-				t.Fatal("active is not known less retired")
+				t.Fatal("the active layouts are not the known layouts minus the retired ones")
 			}
 		}
 	})
@@ -112,7 +112,7 @@ func TestViewRoundTrip(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !sameView(got, v) || got.Cluster() != v.Cluster() {
-			t.Fatal("another view came back")
+			t.Fatal("the decoded view differs")
 		}
 	})
 }
@@ -132,7 +132,7 @@ func TestActiveIsNewestFirst(t *testing.T) {
 	}
 	a, b := v.Active()[0].Hash(), v.Active()[1].Hash()
 	if compareHash(a, b) <= 0 {
-		t.Error("of two heads the higher hash comes first")
+		t.Error("layouts with equal versions are not sorted by descending hash")
 	}
 }
 
@@ -155,10 +155,10 @@ func TestViewErrors(t *testing.T) {
 		t.Errorf("a layout that is not there: %v", err)
 	}
 	if v.Digest() == (View{}).Digest() || (View{}).Digest() != 0 {
-		t.Error("digest of nothing")
+		t.Error("only the zero view may have the digest 0")
 	}
 	if got := must(t, View{}.Merge, v); !sameView(got, v) || got.Cluster() != testCluster {
-		t.Error("merging into nothing")
+		t.Error("merging into the zero view gave a different view")
 	}
 }
 
@@ -243,7 +243,7 @@ func FuzzDecodeView(f *testing.F) {
 			return
 		}
 		if !bytes.Equal(v.Append(nil), b) {
-			t.Fatal("one view, two encodings")
+			t.Fatal("the decoder accepted a non-canonical encoding")
 		}
 		if !v.Contains(v) || !sameView(must(t, v.Merge, v), v) {
 			t.Fatal("a view that is not equal to itself")

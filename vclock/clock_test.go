@@ -46,8 +46,8 @@ func TestClockMergeAndDominates(t *testing.T) {
 		{"one empty", Clock{{1, 1}}, nil, Clock{{1, 1}}, true, false},
 		{"equal", Clock{{1, 1}, {2, 3}}, Clock{{1, 1}, {2, 3}}, Clock{{1, 1}, {2, 3}}, true, true},
 		{"later", Clock{{1, 1}, {2, 3}}, Clock{{2, 2}}, Clock{{1, 1}, {2, 3}}, true, false},
-		{"crossed", Clock{{1, 5}, {2, 1}}, Clock{{1, 1}, {2, 5}}, Clock{{1, 5}, {2, 5}}, false, false},
-		{"apart", Clock{{2, 1}}, Clock{{1, 1}, {3, 1}}, Clock{{1, 1}, {2, 1}, {3, 1}}, false, false},
+		{"concurrent", Clock{{1, 5}, {2, 1}}, Clock{{1, 1}, {2, 5}}, Clock{{1, 5}, {2, 5}}, false, false},
+		{"disjoint", Clock{{2, 1}}, Clock{{1, 1}, {3, 1}}, Clock{{1, 1}, {2, 1}, {3, 1}}, false, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			if got := tt.a.Merge(tt.b); !got.Equal(tt.merged) {

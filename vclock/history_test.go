@@ -96,7 +96,7 @@ func (w *world) check(t *rapid.T, k replicaState) {
 	for _, v := range k.set.Live {
 		live[v.Value] = true
 		if v.Dot != w.dots[v.Value] || !k.set.Clock.Covers(v.Dot) {
-			t.Fatalf("event %d stands under dot %v in %v", v.Value, v.Dot, k.set)
+			t.Fatalf("event %d has the wrong or uncovered dot %v in %v", v.Value, v.Dot, k.set)
 		}
 	}
 	if want := w.live(k.model); !maps.Equal(live, want) {

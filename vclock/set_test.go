@@ -44,7 +44,7 @@ func TestSetMerge(t *testing.T) {
 			set(Clock{{1, 1}}),
 		},
 		{
-			"written at the same time",
+			"written concurrently",
 			set(Clock{{1, 1}}, Dot{1, 1}), set(Clock{{2, 1}}, Dot{2, 1}),
 			set(Clock{{1, 1}, {2, 1}}, Dot{1, 1}, Dot{2, 1}),
 		},
@@ -54,7 +54,7 @@ func TestSetMerge(t *testing.T) {
 			set(Clock{{1, 3}}, Dot{1, 1}, Dot{1, 3}),
 		},
 		{
-			"each replaced what the other did not know",
+			"each side replaced a different value",
 			set(Clock{{1, 2}, {2, 1}}, Dot{1, 2}), set(Clock{{1, 1}, {2, 2}}, Dot{1, 1}, Dot{2, 2}),
 			set(Clock{{1, 2}, {2, 2}}, Dot{1, 2}, Dot{2, 2}),
 		},
@@ -84,7 +84,7 @@ func TestSetWrite(t *testing.T) {
 		{"having seen all", held.Clock, 2, Dot{2, 2}, set(Clock{{1, 2}, {2, 2}}, Dot{2, 2})},
 		{"having seen an earlier one", Clock{{1, 1}}, 2, Dot{2, 2}, set(Clock{{1, 2}, {2, 2}}, Dot{1, 2}, Dot{2, 1}, Dot{2, 2})},
 		{"new actor", Clock{{1, 2}}, 3, Dot{3, 1}, set(Clock{{1, 2}, {2, 1}, {3, 1}}, Dot{2, 1}, Dot{3, 1})},
-		{"having seen what is not here", Clock{{4, 2}}, 1, Dot{1, 3}, set(Clock{{1, 3}, {2, 1}, {4, 2}}, Dot{1, 2}, Dot{1, 3}, Dot{2, 1})},
+		{"having seen an unknown write", Clock{{4, 2}}, 1, Dot{1, 3}, set(Clock{{1, 3}, {2, 1}, {4, 2}}, Dot{1, 2}, Dot{1, 3}, Dot{2, 1})},
 		{"having seen this actor ahead", Clock{{1, 9}}, 1, Dot{1, 10}, set(Clock{{1, 10}, {2, 1}}, Dot{1, 10}, Dot{2, 1})},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -106,7 +106,7 @@ func TestSetWithoutHoldsReplaced(t *testing.T) {
 		t.Errorf("Without left %v, want %v", less, want)
 	}
 	if !equal(less.Merge(s), less) {
-		t.Error("a merge brought back what was taken out")
+		t.Error("a merge brought back a removed value")
 	}
 	for _, tt := range []struct {
 		dot             Dot
@@ -148,17 +148,17 @@ func TestChainedWritesSpareTheUnseen(t *testing.T) {
 	chain(1, seen)
 	chain(2, seen)
 	if got := values(s); !slices.Equal(got, []int{2}) {
-		t.Fatalf("alone, the second write left %v, want it to replace the first", got)
+		t.Fatalf("without other writers, the second write left %v, want it to replace the first", got)
 	}
 	s, _ = s.Write(nil, 1, 100) // a write by another client, which the first client has not seen
 	chain(3, seen)
 	chain(4, seen)
 	if got := values(s); !slices.Equal(got, []int{100, 3, 4}) {
-		t.Errorf("seen spared %v, want the unseen 100 kept and 3 and 4 beside it", got)
+		t.Errorf("got %v, want the unseen 100 with 3 and 4 as siblings", got)
 	}
 	chain(5, func(t Token) Clock { return t.Floor })
 	if got := values(s); !slices.Equal(got, []int{5}) {
-		t.Errorf("had writes replaced by the floor, 100 were lost: got %v", got)
+		t.Errorf("a write with Floor as its context must replace all values, got %v", got)
 	}
 }
 
@@ -192,7 +192,7 @@ func TestOnlyWhatWasShownIsReplaced(t *testing.T) {
 				c.token = tokenAfterWrite(c.token, replicas[at], dot)
 				c.shown[v] = true
 			},
-			"hear": func(t *rapid.T) {
+			"merge": func(t *rapid.T) {
 				to, from := replica.Draw(t, "to"), replica.Draw(t, "from")
 				replicas[to] = replicas[to].Merge(replicas[from])
 			},
@@ -201,7 +201,7 @@ func TestOnlyWhatWasShownIsReplaced(t *testing.T) {
 				for v := range writerHadSeen {
 					shown := slices.ContainsFunc(writerHadSeen, func(seen map[int]bool) bool { return seen[v] })
 					if !shown && !slices.Contains(values(all), v) {
-						t.Fatalf("value %d is gone, and nobody who wrote after it had been shown it", v)
+						t.Fatalf("value %d is gone, although no later writer had read it", v)
 					}
 				}
 			},

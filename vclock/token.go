@@ -158,7 +158,7 @@ func (k *Keyring) open(text, bucket, key string) (Token, error) {
 	body, mac := b[:len(b)-macSize], b[len(b)-macSize:]
 	r := wire.NewReader(body)
 	if v := r.Byte(); v != tokenVersion {
-		return Token{}, fmt.Errorf("%w: version %d is not known here", ErrTokenMalformed, v)
+		return Token{}, fmt.Errorf("%w: unknown version %d", ErrTokenMalformed, v)
 	}
 	epoch := r.Uint32()
 	if r.Uint32() != k.bindingHash(bucket, key) {

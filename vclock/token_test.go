@@ -100,7 +100,7 @@ func TestTokenExpires(t *testing.T) {
 		sealed, opened time.Time
 		want           error
 	}{
-		{"at once", midEpoch, midEpoch, nil},
+		{"immediately", midEpoch, midEpoch, nil},
 		{"after 30 days", midEpoch, midEpoch.Add(30 * day), nil},
 		{"after 61 days", midEpoch, midEpoch.Add(61 * day), ErrTokenExpired},
 		{"first second of an epoch, after 60 days less a second", start, start.Add(60*day - time.Second), nil},
@@ -140,7 +140,7 @@ func TestKeyringRotatesKeys(t *testing.T) {
 	// The keyring must not use a cached signing key for a later epoch.
 	startedNow := NewKeyring([]byte("secret"), []byte("cluster"), at(now))
 	if _, err := startedNow.Open(ring.Seal(sampleToken(), "b", "k"), "b", "k"); err != nil {
-		t.Errorf("another node refuses what is sealed in the third epoch: %v", err)
+		t.Errorf("another node rejects a token sealed in the third epoch: %v", err)
 	}
 }
 
@@ -189,8 +189,8 @@ func TestTokenRefusesNoncanonical(t *testing.T) {
 		"neither counter":    append([]byte{1}, append(entry(1, 0, 0), 0)...),
 		"repeated actor":     append(append([]byte{2}, entry(1, 1, 1)...), append(entry(1, 1, 1), 0)...),
 		"descending actors":  append(append([]byte{2}, entry(2, 1, 1)...), append(entry(1, 1, 1), 0)...),
-		"fewer than said":    append([]byte{2}, entry(1, 1, 1)...),
-		"more than said":     append(append([]byte{1}, entry(1, 1, 1)...), 0, 0),
+		"too few entries":    append([]byte{2}, entry(1, 1, 1)...),
+		"trailing bytes":     append(append([]byte{1}, entry(1, 1, 1)...), 0, 0),
 		"no reap number":     append([]byte{1}, entry(1, 1, 1)...),
 		"count not minimal":  append(append([]byte{0x81, 0}, entry(1, 1, 1)...), 0),
 		"count out of bound": {0xff, 0xff, 0xff, 0xff, 0x0f},
@@ -303,7 +303,7 @@ func TestTokensOfTwoSecrets(t *testing.T) {
 		t.Errorf("for another key: %v", err)
 	}
 	if _, err := NewKeyring(next, cluster, clock).Open(both.Seal(Token{}, "carts", "ann"), "carts", "ann"); err != nil {
-		t.Errorf("the first secret does not seal: %v", err)
+		t.Errorf("the token was not sealed with the first secret: %v", err)
 	}
 	now = TokenExpiry(midEpoch).Add(-time.Second)
 	if _, err := both.Open(sealed, "carts", "ann"); err != nil {

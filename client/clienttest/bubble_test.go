@@ -22,7 +22,7 @@ func TestBubble(t *testing.T) {
 			}
 			c.Advance(time.Hour)
 			if v, err := c.Client.GetOne(t.Context(), ann, client.Read{}); !client.IsNotFound(err) {
-				t.Errorf("after its time: %+v, %v", v, err)
+				t.Errorf("after the TTL: %+v, %v", v, err)
 			}
 		})
 	}

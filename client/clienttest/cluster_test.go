@@ -37,28 +37,28 @@ func TestCluster(t *testing.T) {
 	}
 	defer own.Close()
 	if v, err := own.GetOne(t.Context(), ann, client.Read{}); err != nil || string(v.Data) != "milk" {
-		t.Errorf("by a client of the program's own: %+v, %v", v, err)
+		t.Errorf("read with a separate client: %+v, %v", v, err)
 	}
 	c.Advance(time.Hour)
 	if v, err := own.GetOne(t.Context(), ann, client.Read{}); !client.IsNotFound(err) {
-		t.Errorf("after its time: %+v, %v", v, err)
+		t.Errorf("after the TTL: %+v, %v", v, err)
 	}
 	id := kv.NewWriteID(time.Now(), rand.Uint64)
 	for range 2 {
 		w, err := own.Put(t.Context(), ann, client.Value{Data: []byte("eggs")}, client.Write{N: 5, W: "4", Blind: true, WriteID: id})
 		if err != nil || w.Siblings > 1 {
-			t.Errorf("a write at a later time: %+v, %v", w, err)
+			t.Errorf("write after Advance: %+v, %v", w, err)
 		}
 	}
 	at, err := own.Expire(t.Context(), ann, time.Hour, client.Write{})
 	if left := time.Until(at).Round(time.Minute); err != nil || left != 2*time.Hour {
-		t.Errorf("ends in %v, %v", left, err)
+		t.Errorf("the key expires in %v, %v; want 2h", left, err)
 	}
 	if _, err := own.Put(t.Context(), lock, client.Value{}, client.Write{Exclusive: true, TTL: time.Hour}); err != nil {
 		t.Error(err)
 	}
 	if v, err := own.GetOne(t.Context(), lock, client.Read{}); err != nil || time.Until(v.Expires).Round(time.Minute) != 2*time.Hour {
-		t.Errorf("a lock at a later time: %+v, %v", v, err)
+		t.Errorf("lock after Advance: %+v, %v", v, err)
 	}
 	if _, err := clienttest.New(t).Client.Get(t.Context(), ann, client.Read{}); !client.IsNotFound(err) {
 		t.Errorf("another cluster: %v", err)
@@ -129,7 +129,7 @@ func TestRefuse(t *testing.T) {
 	defer twice.Close()
 	_, err = twice.Put(t.Context(), ann, client.Value{}, client.Write{Blind: true})
 	if failed := (*client.Error)(nil); !errors.As(err, &failed) || failed.Outcome != kv.Unknown || failed.Attempts != 2 {
-		t.Errorf("refused, perhaps: %v", err)
+		t.Errorf("refusal with outcome unknown: %v", err)
 	}
 	full.Code, full.Outcome = kv.CodeQuorumUnreached, ""
 	_, err = c.Client.Delete(t.Context(), ann, client.Write{Overwrite: true})
@@ -138,7 +138,7 @@ func TestRefuse(t *testing.T) {
 	}
 	_, err = twice.Put(t.Context(), ann, client.Value{}, client.Write{Blind: true})
 	if e := (*kv.Error)(nil); !errors.As(err, &e) || e.Outcome != kv.NotApplied || e.RetryAfter != 0 {
-		t.Errorf("refused for now: %+v", e)
+		t.Errorf("temporary refusal: %+v", e)
 	}
 	c.Refuse(nil)
 	if _, err := c.Client.Put(t.Context(), ann, client.Value{}, client.Write{}); err != nil {

@@ -14,7 +14,7 @@ import (
 )
 
 // ErrRecord is matched by the errors returned for JSON that does not describe a valid record.
-var ErrRecord = errors.New("this is no record as JSON")
+var ErrRecord = errors.New("invalid JSON record")
 
 // Complete prepares j, the JSON form of r, for a backup, and returns j. It clears the replica-local Mine, and
 // sets Encoded if the other fields cannot reproduce r. That is the case for counters and expiries, which they
@@ -93,7 +93,7 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 		return kv.Record{}, nil, err
 	}
 	if r.Hash() != j.Hash {
-		return kv.Record{}, nil, fmt.Errorf("%w: its hash is not that of its content", ErrRecord)
+		return kv.Record{}, nil, fmt.Errorf("%w: the hash does not match the content", ErrRecord)
 	}
 	return r, blobs, nil
 }
@@ -107,12 +107,12 @@ func attachValues(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, er
 			continue
 		}
 		if v.Value.Length > uint64(len(values)) {
-			return nil, fmt.Errorf("%w: its values are too short", ErrRecord)
+			return nil, fmt.Errorf("%w: the value data is truncated", ErrRecord)
 		}
 		data := values[:v.Value.Length:v.Value.Length]
 		values = values[v.Value.Length:]
 		if kv.Checksum(data) != v.Value.Checksum {
-			return nil, fmt.Errorf("%w: value %v has another checksum", ErrRecord, v.Dot)
+			return nil, fmt.Errorf("%w: checksum mismatch for value %v", ErrRecord, v.Dot)
 		}
 		switch {
 		case v.Value.External:
@@ -122,7 +122,7 @@ func attachValues(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, er
 		}
 	}
 	if len(values) > 0 {
-		return nil, fmt.Errorf("%w: %d bytes follow its values", ErrRecord, len(values))
+		return nil, fmt.Errorf("%w: %d extra bytes after the value data", ErrRecord, len(values))
 	}
 	return blobs, nil
 }
@@ -139,7 +139,7 @@ func (p *parser) fail(err error) {
 func (p *parser) parseHex64(s string) uint64 {
 	v, err := strconv.ParseUint(s, 16, 64)
 	if err != nil || len(s) != 16 {
-		p.fail(fmt.Errorf("%q is no word of sixteen hexadecimal digits", s))
+		p.fail(fmt.Errorf("%q is not a number of sixteen hexadecimal digits", s))
 	}
 	return v
 }

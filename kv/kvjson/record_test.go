@@ -91,7 +91,7 @@ func TestRecordRoundTrip(t *testing.T) {
 				i++
 			}
 			if kv.Checksum(b.Data) != r.Live[i].Value.Checksum {
-				t.Fatalf("value %v has other bytes", b.Dot)
+				t.Fatalf("value %v has the wrong content", b.Dot)
 			}
 		}
 	})

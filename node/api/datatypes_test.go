@@ -236,7 +236,7 @@ func TestDataTypeRequestsRefused(t *testing.T) {
 		{"POST", "/set/a/b", `{"add": ["` + strings.Repeat("x", mutationLimit) + `"]}`, 413, `send several`},
 		{"POST", "/hash/a/b", `{"set": {"base64:?": "x"}}`, 400, `not in base64`},
 		{"POST", "/hash/a/b", `{"set": {"x": true}}`, 400, `put it in quotes`},
-		{"POST", "/zset/a/b", `{"set": {"x": "much"}}`, 400, `is no number`},
+		{"POST", "/zset/a/b", `{"set": {"x": "much"}}`, 400, `is not a number`},
 		{"POST", "/expire/a/b", `{}`, 400, `missing field \"ttl\"`},
 		{"POST", "/expire/a/b", `{"ttl": "1ms"}`, 400, `or never`},
 		{"PUT", "/expire/a/b", `{"ttl": "1m"}`, 405, `one of GET, HEAD, POST`},
