@@ -186,3 +186,6 @@ func newTransport(d *dialer) *http.Transport {
 		DisableCompression:  true, // return values exactly as they are stored
 	}
 }
+
+// SetToken sets the access token for later requests. With an empty token, requests are sent without one.
+func (c *Client) SetToken(token string) { c.token.Set(token) }

@@ -3,23 +3,9 @@ package kv
 import (
 	"encoding/binary"
 	"fmt"
-	"math"
 
 	"github.com/cespare/xxhash/v2"
 )
-
-// Quarantine is the [Slot] target under which a node keeps the records of a rolled-back disk. The node
-// neither serves nor discards these records. No real node has this id.
-const Quarantine NodeID = math.MaxUint64
-
-// Parcel is an encoded record in transit between nodes. It does not include external values.
-type Parcel struct {
-	Key Key
-	// Reap is the reap number (tombstone garbage collection round) of the key's partition, read before the
-	// record. A receiver with a higher number must reject the record.
-	Reap   uint64
-	Record []byte // canonical encoding; empty if the sender has no record
-}
 
 // Leaf returns the key's leaf in the Merkle tree of its partition. The low bits of [Key.Hash] select the
 // leaf, and the high bits select the partition.

@@ -1,8 +1,14 @@
 package kv
 
 import (
+	"bytes"
+	"encoding/binary"
+	"encoding/hex"
+	"errors"
 	"fmt"
 	"strconv"
+	"strings"
+	"time"
 )
 
 // NodeID identifies a node. It consists of 64 random bits that are drawn when the node's data directory is
@@ -31,6 +37,76 @@ func (id NodeID) MarshalText() ([]byte, error) { return []byte(id.String()), nil
 // UnmarshalText decodes the output of [NodeID.MarshalText].
 func (id *NodeID) UnmarshalText(b []byte) error {
 	v, err := ParseNodeID(string(b))
+	if err != nil {
+		return err
+	}
+	*id = v
+	return nil
+}
+
+// WriteID identifies one write across all its attempts, which makes retries idempotent. It is a version 7
+// UUID (RFC 9562). The first 48 bits are the time of issue in Unix milliseconds, so ids sort by time. The
+// zero WriteID means that a write has no id.
+type WriteID [16]byte
+
+// ErrWriteID is wrapped by the errors of [ParseWriteID].
+var ErrWriteID = errors.New("a write id must be a UUID of version 7")
+
+// NewWriteID returns an id issued at now, with 74 bits taken from random.
+func NewWriteID(now time.Time, random func() uint64) WriteID {
+	var id WriteID
+	ms := uint64(max(0, now.UnixMilli()))
+	binary.BigEndian.PutUint64(id[:8], ms<<16|0x7000|random()&0x0fff)
+	binary.BigEndian.PutUint64(id[8:], 1<<63|random()>>2)
+	return id
+}
+
+// Maker returns the last 64 bits of the id, which identify its generator. All ids that a node generates for
+// its own requests between two restarts have the same Maker.
+func (id WriteID) Maker() uint64 { return binary.BigEndian.Uint64(id[8:]) }
+
+// SameMaker reports whether both ids have the same [WriteID.Maker].
+func (id WriteID) SameMaker(o WriteID) bool { return id.Maker() == o.Maker() }
+
+// ParseWriteID parses a version 7 UUID in the standard text form.
+func ParseWriteID(s string) (WriteID, error) {
+	var id WriteID
+	digits := strings.ReplaceAll(s, "-", "")
+	if len(s) != 36 || len(digits) != 32 || s[8] != '-' || s[13] != '-' || s[18] != '-' || s[23] != '-' {
+		return WriteID{}, fmt.Errorf("%w, not %q", ErrWriteID, s)
+	}
+	if _, err := hex.Decode(id[:], []byte(digits)); err != nil {
+		return WriteID{}, fmt.Errorf("%w, not %q", ErrWriteID, s)
+	}
+	if id[6]>>4 != 7 || id[8]>>6 != 2 {
+		return WriteID{}, fmt.Errorf("%w, but %q has another version or variant", ErrWriteID, s)
+	}
+	return id, nil
+}
+
+// String returns the id in the standard text form of a UUID.
+func (id WriteID) String() string {
+	h := hex.EncodeToString(id[:])
+	return strings.Join([]string{h[:8], h[8:12], h[12:16], h[16:20], h[20:]}, "-")
+}
+
+// IsZero reports whether id is the zero WriteID.
+func (id WriteID) IsZero() bool { return id == WriteID{} }
+
+// Issued returns the time at which the id was generated, according to the generator's clock.
+func (id WriteID) Issued() time.Time {
+	return time.UnixMilli(int64(binary.BigEndian.Uint64(id[:8]) >> 16))
+}
+
+// Compare orders ids by time of issue, then by their random part.
+func (id WriteID) Compare(o WriteID) int { return bytes.Compare(id[:], o[:]) }
+
+// MarshalText encodes the id in the standard text form of a UUID.
+func (id WriteID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
+
+// UnmarshalText decodes the output of [WriteID.MarshalText].
+func (id *WriteID) UnmarshalText(b []byte) error {
+	v, err := ParseWriteID(string(b))
 	if err != nil {
 		return err
 	}

@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
@@ -23,42 +25,6 @@ const (
 	// MaxN is the largest replication factor that a request may use.
 	MaxN = 16
 )
-
-// ItemKind is the type of the collection that an item belongs to. Its values are stored on disk and sent
-// between nodes, so they must never be reused.
-type ItemKind uint8
-
-// The kinds of items. The zero ItemKind denotes the key's own record, which is not an item.
-const (
-	ItemSet     ItemKind = 1 // a member of a set
-	ItemHash    ItemKind = 2 // a field of a hash
-	ItemZSet    ItemKind = 3 // a member of a sorted set, whose value is its score
-	ItemReceipt ItemKind = 4 // the receipt of an increment: see [Record.Receive]
-	ItemList    ItemKind = 5 // the head or a chunk of a list
-	ItemStream  ItemKind = 6 // the head or a chunk of a stream
-
-	lastItemKind = ItemStream
-)
-
-var itemKindNames = [...]string{"value", "set", "hash", "zset", "receipt", "list", "stream"}
-
-// String returns the name of the collection type, such as "set".
-func (k ItemKind) String() string {
-	if int(k) < len(itemKindNames) {
-		return itemKindNames[k]
-	}
-	return fmt.Sprintf("kind %d", uint8(k))
-}
-
-// ParseItemKind parses the output of [ItemKind.String].
-func ParseItemKind(s string) (ItemKind, error) {
-	for kind := ItemSet; kind <= lastItemKind; kind++ {
-		if itemKindNames[kind] == s {
-			return kind, nil
-		}
-	}
-	return 0, fmt.Errorf("items of kind %q are not known to this version", s)
-}
 
 // Key identifies a record by its bucket and a name, which may contain any bytes.
 //
@@ -219,4 +185,30 @@ type Slot struct {
 	Target    NodeID
 	Partition uint16
 	Key       Key
+}
+
+// Quarantine is the [Slot] target under which a node keeps the records of a rolled-back disk. The node
+// neither serves nor discards these records. No real node has this id.
+const Quarantine NodeID = math.MaxUint64
+
+// EscapeName percent-encodes a key name, which may contain any bytes, for use in a URL path. The unreserved
+// characters of RFC 3986 and slashes are left as they are. If an HTTP client might normalize the path because
+// a segment is empty, "." or "..", dots and slashes are encoded too.
+func EscapeName(name string) string {
+	const digits = "0123456789ABCDEF"
+	needsEscaping := slices.ContainsFunc(strings.Split(name, "/"), func(s string) bool { return s == "" || s == "." || s == ".." })
+	var out strings.Builder
+	for i := range len(name) {
+		switch c := name[i]; {
+		case isUnreserved(c), !needsEscaping && (c == '.' || c == '/'):
+			out.WriteByte(c)
+		default:
+			out.Write([]byte{'%', digits[c>>4], digits[c&15]})
+		}
+	}
+	return out.String()
+}
+
+func isUnreserved(c byte) bool {
+	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '~'
 }

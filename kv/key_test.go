@@ -2,7 +2,6 @@ package kv
 
 import (
 	"bytes"
-	"encoding/json"
 	"strings"
 	"testing"
 
@@ -139,30 +138,5 @@ func TestKeyHash(t *testing.T) {
 	short := Key{Bucket: "carts", Name: "user-1"}
 	if n := testing.AllocsPerRun(100, func() { short.Hash() }); n != 0 {
 		t.Errorf("%v allocations", n)
-	}
-}
-
-func TestNodeID(t *testing.T) {
-	id := NodeID(0xabc)
-	if got := id.String(); got != "0000000000000abc" {
-		t.Error(got)
-	}
-	b, err := json.Marshal(id)
-	if err != nil || string(b) != `"0000000000000abc"` {
-		t.Errorf("%s, %v", b, err)
-	}
-	var back NodeID
-	if err := json.Unmarshal(b, &back); err != nil || back != id {
-		t.Errorf("%v, %v", back, err)
-	}
-	for _, bad := range []string{
-		"", "abc", "0000000000000abcd", "000000000000xabc", "+000000000000abc", "0x00000000000abc", "0_00000000000abc",
-	} {
-		if got, err := ParseNodeID(bad); err == nil {
-			t.Errorf("%q was read as %v", bad, got)
-		}
-	}
-	if err := json.Unmarshal([]byte(`"abc"`), &back); err == nil || back != id {
-		t.Errorf("a bad text gave %v, %v", back, err)
 	}
 }

@@ -1,14 +1,13 @@
 package kv
 
-// Item identifies one element of a collection under a key, such as a set member or a hash field. The zero
-// Item denotes the key's own value.
-type Item struct {
-	Kind ItemKind
-	Name string
-}
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
 
-// Of returns the key of the item's record, given the key that the item belongs to.
-func (i Item) Of(key Key) Key { return key.Of(i.Kind, i.Name) }
+	"github.com/starling-kv/starling/vclock"
+)
 
 // Verb is the type of an [Op]. Its values are sent between nodes, so they must never be reused.
 type Verb uint8
@@ -56,4 +55,170 @@ func (op Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.V
 type OpDone struct {
 	Was    bool   // whether the value or item existed before the operation
 	Number Number // the number after a VerbAdd
+}
+
+// Author describes the replica that applies a write: how it assigns dots, the timestamp that it uses, and the
+// settings of the key and its bucket.
+type Author struct {
+	N       uint8 // replication factor that the write requests
+	Stamp   HLC   // timestamp of the write, later than every timestamp that the replica has seen
+	Session uint64
+	Mint    func() vclock.Actor
+	// Siblings reports whether the bucket keeps concurrent values as siblings. If so, a value may exist next
+	// to a counter.
+	Siblings bool
+	TTL      time.Duration // the bucket's default TTL, for keys without an explicit expiry; 0 means none
+	// Home reports whether this replica is the record's only writer. If so, the result of an increment can be
+	// stored as an ordinary value.
+	Home bool
+
+	// Over is the result of [Record.Over] for the key's own record. Items written before this time have
+	// expired with the key.
+	Over HLC
+	// WriteID is the id of the write, if it has one. First is the time of the write's first attempt, or zero
+	// if this is the first attempt. Forget has the same meaning as in [Record.Put].
+	WriteID       WriteID
+	First, Forget time.Time
+}
+
+// Apply applies op to r, the record of op.Item under key, and returns the new record. It returns r unchanged
+// if the operation has no effect.
+func (by Author) Apply(key Key, op *Op, r Record) (Record, OpDone, error) {
+	live := by.Lives(op.Item, r)
+	done := OpDone{Was: live.Shows(0)}
+	var err error
+	switch op.Verb {
+	case VerbSet:
+		if op.Exclusive && done.Was {
+			return r, done, by.occupiedError(op.Item.Of(key))
+		}
+		r = by.replaceAll(op, live)
+	case VerbAdd:
+		r, done.Number, err = by.applyAdd(key, op, live)
+	case VerbRemove:
+		if done.Was || live.End() != 0 {
+			r = by.replaceAll(op, live)
+		}
+	case VerbExpire:
+		r, _ = live.Expire(op.Ends, by)
+	case VerbSettle:
+		if end := live.End(); end != 0 && (op.Ends == 0 || op.Ends == end) {
+			r, _ = live.Emptied(by)
+		}
+	}
+	return r, done, err
+}
+
+// Lives returns r, the record of the given item, without the siblings that have expired by the time of the
+// write.
+func (by Author) Lives(at Item, r Record) Record {
+	if at.Kind == 0 {
+		return r.Conclude(by.Stamp)
+	}
+	return r.Before(by.Over)
+}
+
+// Limit applies the bucket's default TTL to own, the key's own record, after ops have been applied. The TTL
+// starts at the first write, and does not apply if the key has an explicit expiry.
+func (by Author) Limit(own Record, ops []Op) Record {
+	writes := func(op Op) bool { return op.Verb == VerbSet || op.Verb == VerbAdd }
+	if by.TTL == 0 || !slices.ContainsFunc(ops, writes) {
+		return own
+	}
+	if r := own.Conclude(by.Stamp); r.Told() == 0 && r.End() == 0 {
+		own, _ = r.Expire(by.defaultExpiry(), by)
+	}
+	return own
+}
+
+func (by Author) defaultExpiry() int64 { return by.Stamp.Time().Add(by.TTL).UnixMilli() }
+
+// Late reports whether v was written after the first attempt of this write. In that case this attempt may be
+// a delayed retry, which must not replace v.
+func (by Author) Late(v Version) bool {
+	return !by.First.IsZero() && v.Value.Stamp.Time().After(by.First)
+}
+
+// occupiedError returns the error for an exclusive write that finds a value. The outcome of a retry is
+// unknown, because its own first attempt may have written that value.
+func (by Author) occupiedError(at Key) error {
+	e := &Error{
+		Code: CodePrecondition, Outcome: NotApplied,
+		Message: fmt.Sprintf("%v already has a value, so the write with exclusive=true failed", at),
+	}
+	if !by.First.IsZero() {
+		e.Outcome = Unknown
+	}
+	return e
+}
+
+// replaceAll replaces the siblings of r with the value of op, or with a tombstone.
+func (by Author) replaceAll(op *Op, r Record) Record {
+	s := Sibling{Kind: KindTombstone, Checksum: Checksum(nil)}
+	if op.Verb == VerbSet {
+		s = ValueOf(op.Value)
+		s.Expires, s.ContentType, s.Meta = op.Ends, op.ContentType, op.Meta
+		if op.Item.Kind == 0 && op.Ends == 0 && by.TTL > 0 {
+			s.Expires = by.defaultExpiry()
+		}
+	}
+	s.N, s.Stamp, s.WriteID = by.N, by.Stamp, by.WriteID
+	r = by.putNameTail(op, r.Replace(func(v Version) bool { return !by.Late(v) }))
+	r, _ = r.Put(s, nil, by.Session, by.Mint, by.Forget)
+	return r
+}
+
+// addByReplacing adds op.Amount to the current number and stores the sum as a value that replaces all
+// siblings.
+func (by Author) addByReplacing(op *Op, r Record) (next Record, sum Number, err error) {
+	now, _, err := r.Number(0)
+	if err != nil {
+		return r, sum, err
+	}
+	if _, added := r.Added(0); added { // increments from before the bucket had homes
+		now = now.foldFraction()
+	}
+	sum = now.Plus(op.Amount)
+	if !op.Amount.inRange() || !sum.inRange() {
+		return r, sum, ErrNumberRange
+	}
+	set := Op{Verb: VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(sum.String())}
+	if last, found := r.Latest(0); found {
+		set.ContentType, set.Meta = last.Value.ContentType, last.Value.Meta
+	}
+	if op.Item.Kind == 0 {
+		set.Ends = r.End()
+	}
+	return by.replaceAll(&set, r), sum, nil
+}
+
+// addByMerging records op.Amount as an increment, which merges with concurrent increments at other replicas.
+func (by Author) addByMerging(op *Op, r Record) (next Record, sum Number, err error) {
+	next, _, err = by.putNameTail(op, r).Add(op.Amount, by)
+	if err == nil {
+		sum, _, err = next.Number(0)
+	}
+	if _, added := r.Added(0); added { // after an increment, a base value such as 1e3 does not keep the sum from being an integer
+		sum = sum.foldFraction()
+	}
+	return next, sum, err
+}
+
+func (by Author) applyAdd(key Key, op *Op, r Record) (next Record, sum Number, err error) {
+	by.Siblings = by.Siblings && op.Item.Kind == 0
+	if by.Home && !by.Siblings && by.TTL == 0 {
+		next, sum, err = by.addByReplacing(op, r)
+	} else {
+		next, sum, err = by.addByMerging(op, r)
+	}
+	if errors.Is(err, ErrNotNumber) {
+		err = fmt.Errorf("%w: set it to a number first", err)
+	}
+	if err == nil && op.Whole && sum.Fraction != 0 {
+		err = errors.New("the result is not an integer")
+	}
+	if err != nil {
+		return r, Number{}, &Error{Code: CodeNotNumber, Outcome: NotApplied, Message: fmt.Sprintf("%v: %v", op.Item.Of(key), err)}
+	}
+	return next, sum, nil
 }

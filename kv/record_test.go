@@ -338,27 +338,3 @@ func TestRecordTotals(t *testing.T) {
 		t.Errorf("absent %v, %d bytes, stamp %d, want 8 and 20", r.Absent(), r.Bytes(), r.LatestStamp())
 	}
 }
-
-func TestHLC(t *testing.T) {
-	now := time.UnixMilli(1_700_000_000_123)
-	h := HLC(0).Next(now)
-	if !h.Time().Equal(now) {
-		t.Errorf("time %v, want %v", h.Time(), now)
-	}
-	for name, tt := range map[string]struct {
-		now  time.Time
-		want time.Time
-	}{
-		"clock unchanged": {now, now},
-		"clock goes back": {now.Add(-time.Hour), now},
-		"clock advances":  {now.Add(time.Hour), now.Add(time.Hour)},
-		"before 1970":     {time.UnixMilli(-1), now},
-	} {
-		if next := h.Next(tt.now); next <= h || !next.Time().Equal(tt.want) {
-			t.Errorf("%s: %v after %v, time %v, want %v", name, next, h, next.Time(), tt.want)
-		}
-	}
-	if next := HLC(5).Next(time.UnixMilli(-1)); next != 6 {
-		t.Errorf("before 1970: %v after 5, want 6", next)
-	}
-}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -121,4 +122,9 @@ func TestWithdrawn(t *testing.T) {
 	if v = viewWith(t, v.Active()[0], next); len(v.Active()) != 2 {
 		t.Fatal("a view without the withdrawal must have both layouts active")
 	}
+}
+
+func FuzzDecodeProspect(f *testing.F) {
+	wiretest.Fuzz(f, wiretest.Message(DecodeProspect,
+		Prospect{Gone: []kv.NodeID{5, 7}}, Prospect{Proposed: layoutOf(f, 1, 2, 3), Gone: []kv.NodeID{4}, Pauses: 3}))
 }

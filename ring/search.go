@@ -1,6 +1,65 @@
 package ring
 
-import "slices"
+import (
+	"math"
+	"slices"
+)
+
+// balance moves slots between members to bring their loads close to their quotas.
+//
+// Transfers that move no data are free. Transfers that move data are made only for unbalanced members, which
+// miss their quota by more than the slack, and bring those members exactly to their quota. For the first
+// three owners, balance prefers chains that move data only once, even if that takes other members to the edge
+// of their slack.
+func (st *stage) balance() {
+	s := newSearch(st)
+	switch {
+	case !st.open:
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
+	case st.first > 0:
+		s.applyForUnbalanced(chainFilter{})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt, behind: true})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
+	default:
+		s.applyAll(chainFilter{})
+		s.alignPositions(true)
+		s.alignPositions(false)
+		s.applyForUnbalanced(chainFilter{moves: 1})
+		s.applyForUnbalanced(chainFilter{moves: 1, loose: true})
+		s.applyForUnbalanced(chainFilter{moves: math.MaxInt})
+	}
+}
+
+// slackOf returns by how many slots m may miss its quota before data is moved for it. The slack is under 2%,
+// well within the balance goal of 5%.
+func (st *stage) slackOf(m uint16) int { return st.quota[m] / 64 }
+
+// alignPositions prefers transfers in which the giver is over its quota at the slot's own position in the
+// owner list, so that balance also improves for n below three. If both is true, the receiver must also be
+// under its quota at that position.
+func (s *search) alignPositions(both bool) {
+	for pos, short := range s.deficit {
+		s.applyForUnbalanced(chainFilter{
+			moves: 1,
+			slot:  func(slot int) bool { return s.positionOf(slot) == pos },
+			from:  func(u uint16) bool { return short[u] < 0 },
+			to:    func(v uint16) bool { return short[v] > 0 || !both },
+		})
+	}
+}
+
+// applyForUnbalanced applies the chains matching c that start or end at an unbalanced member. It begins with
+// the chains that do both.
+func (s *search) applyForUnbalanced(c chainFilter) {
+	from, to := c, c
+	from.from = func(u uint16) bool { return s.unbalanced[u] && c.canStart(u) }
+	to.to = func(v uint16) bool { return s.unbalanced[v] && c.canEnd(v) }
+	both := from
+	both.to = to.to
+	s.applyAll(both)
+	s.applyAll(from)
+	s.applyAll(to)
+}
 
 // chainFilter selects the chains that a search may apply. A chain evens out loads through a series of
 // transfers: member u gives a slot to v, v gives one of its other slots to w, and so on. It leads from a
@@ -16,7 +75,8 @@ type chainFilter struct {
 }
 
 func (c *chainFilter) canStart(m uint16) bool { return c.from == nil || c.from(m) }
-func (c *chainFilter) canEnd(m uint16) bool   { return c.to == nil || c.to(m) }
+
+func (c *chainFilter) canEnd(m uint16) bool { return c.to == nil || c.to(m) }
 
 // search applies chains of slot transfers, preferring those that move the least data and then the shortest.
 // It works in phases, like Dinic's maximum flow algorithm ("Algorithm for solution of a problem of maximum
@@ -56,6 +116,7 @@ func (s *search) applyAll(c chainFilter) {
 }
 
 func (s *search) canGive(u uint16) bool { return s.excessLoad(u) > -s.toleranceOf(u) && s.canStart(u) }
+
 func (s *search) canTake(v uint16) bool { return s.excessLoad(v) < s.toleranceOf(v) && s.canEnd(v) }
 
 func (s *search) toleranceOf(m uint16) int {

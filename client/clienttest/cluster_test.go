@@ -5,9 +5,8 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
-	"os/exec"
-	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -146,15 +145,21 @@ func TestRefuse(t *testing.T) {
 	}
 }
 
-// Users' tests import this package, so it must not pull in the disk engine or gossip.
-func TestImportsNeitherBadgerNorMemberlist(t *testing.T) {
-	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
-	if err != nil {
-		t.Fatalf("go list: %v", err)
-	}
-	for path := range strings.FieldsSeq(string(out)) {
-		if strings.HasPrefix(path, "github.com/dgraph-io/") || strings.HasPrefix(path, "github.com/hashicorp/") {
-			t.Errorf("clienttest depends on %s", path)
-		}
+// A cluster works inside a synctest bubble, also when one process runs several bubbles.
+func TestBubble(t *testing.T) {
+	for range 2 {
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.New(t)
+			if _, err := c.Client.Put(t.Context(), ann, client.Value{Data: []byte("milk")}, client.Write{TTL: time.Hour}); err != nil {
+				t.Fatal(err)
+			}
+			if v, err := c.Client.GetOne(t.Context(), ann, client.Read{}); err != nil || string(v.Data) != "milk" {
+				t.Errorf("%+v, %v", v, err)
+			}
+			c.Advance(time.Hour)
+			if v, err := c.Client.GetOne(t.Context(), ann, client.Read{}); !client.IsNotFound(err) {
+				t.Errorf("after the TTL: %+v, %v", v, err)
+			}
+		})
 	}
 }

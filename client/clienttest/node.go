@@ -120,21 +120,30 @@ func (n *node) close() {
 type inspector struct{ admin.Inspector }
 
 func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
-func (inspector) Checks() []schema.Check  { return nil }
+
+func (inspector) Checks() []schema.Check { return nil }
 
 // singleMember is the cluster state of one member that is always in sync. It implements [message.Cluster],
 // [peer.Views] and [replica.Standing].
 type singleMember struct{ view ring.View }
 
-func (a singleMember) View() ring.View                 { return a.view }
-func (singleMember) Learn(ring.View) error             { return nil }
-func (singleMember) Alive(kv.NodeID) bool              { return true }
-func (singleMember) Registered() bool                  { return true }
+func (a singleMember) View() ring.View { return a.view }
+
+func (singleMember) Learn(ring.View) error { return nil }
+
+func (singleMember) Alive(kv.NodeID) bool { return true }
+
+func (singleMember) Registered() bool { return true }
+
 func (singleMember) Standing(uint16, []kv.NodeID) bool { return true }
-func (singleMember) Doubted(uint16, uint8) bool        { return false }
-func (singleMember) Doubts() int                       { return 0 }
-func (singleMember) Doubt(uint16, uint8)               {}
-func (singleMember) BeforeUnsynced() error             { return nil }
+
+func (singleMember) Doubted(uint16, uint8) bool { return false }
+
+func (singleMember) Doubts() int { return 0 }
+
+func (singleMember) Doubt(uint16, uint8) {}
+
+func (singleMember) BeforeUnsynced() error { return nil }
 
 // buckets holds the properties of buckets. It implements [api.Buckets].
 type buckets struct {
@@ -181,3 +190,34 @@ func (b *buckets) Delete(ctx context.Context, name string, keepKeys bool) (unhea
 
 // Pending implements [api.Buckets].
 func (*buckets) Pending(bucket.Entry) []string { return nil }
+
+// watchNodes presents the single node as the cluster that watches read from. It implements [watch.Nodes].
+type watchNodes struct {
+	singleMember
+
+	node *node
+}
+
+func (watchNodes) Members() []kv.NodeID { return []kv.NodeID{self} }
+
+func (w watchNodes) Partitions() int { return w.view.Partitions() }
+
+func (w watchNodes) Partition(key kv.Key) uint16 { return uint16(w.view.Partition(key.Hash())) }
+
+func (watchNodes) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
+
+func (w watchNodes) News(ctx context.Context, _ kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
+	return w.node.watches.News(ctx, req)
+}
+
+func (w watchNodes) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
+	return w.node.watches.Scan(ctx, req)
+}
+
+// CanWatch implements [api.Watch].
+func (*node) CanWatch(context.Context) error { return nil }
+
+// Watch implements [api.Watch].
+func (n *node) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+	return n.watches.Follow(ctx, q, from, take)
+}

@@ -27,9 +27,7 @@ func sizeLimit(folder string) size {
 
 // oversized lists the packages that are still to be split, each with the size that it must not exceed until then.
 // The list only shrinks: add no package, and raise no number.
-var oversized = map[string]size{
-	"kv": {files: 34, lines: 5000},
-}
+var oversized = map[string]size{}
 
 func TestPackageSizes(t *testing.T) {
 	sizes := make(map[string]size)

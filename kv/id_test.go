@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"encoding/json"
 	"errors"
 	"math"
 	"strings"
@@ -9,6 +10,31 @@ import (
 
 	"pgregory.net/rapid"
 )
+
+func TestNodeID(t *testing.T) {
+	id := NodeID(0xabc)
+	if got := id.String(); got != "0000000000000abc" {
+		t.Error(got)
+	}
+	b, err := json.Marshal(id)
+	if err != nil || string(b) != `"0000000000000abc"` {
+		t.Errorf("%s, %v", b, err)
+	}
+	var back NodeID
+	if err := json.Unmarshal(b, &back); err != nil || back != id {
+		t.Errorf("%v, %v", back, err)
+	}
+	for _, bad := range []string{
+		"", "abc", "0000000000000abcd", "000000000000xabc", "+000000000000abc", "0x00000000000abc", "0_00000000000abc",
+	} {
+		if got, err := ParseNodeID(bad); err == nil {
+			t.Errorf("%q was read as %v", bad, got)
+		}
+	}
+	if err := json.Unmarshal([]byte(`"abc"`), &back); err == nil || back != id {
+		t.Errorf("a bad text gave %v, %v", back, err)
+	}
+}
 
 // TestWriteIDShape checks the fields of a write id against RFC 9562, section 5.7, and the example in its
 // appendix A.6.

@@ -1,17 +1,20 @@
 package client
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"crypto/x509"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -148,5 +151,123 @@ func TestUntrustedNode(t *testing.T) {
 				t.Errorf("error %v", err)
 			}
 		})
+	}
+}
+
+// If another server takes over a discovered address, the client sends it no data.
+func TestReusedAddress(t *testing.T) {
+	const meant = `{"cluster_id":"c","node":"n1"}`
+	tests := []struct {
+		name   string
+		result string // the server's response to the identity check
+		once   bool   // whether the server closes the connection after that response
+		served bool
+	}{
+		{"the node", meant, false, true},
+		{"the node, with a longer response", `{"cluster_id":"c","node":"n1","layout":{"partitions":[["n1"]]}}`, false, true},
+		{"another node of the cluster", `{"cluster_id":"c","node":"n2"}`, false, false},
+		{"same name in another cluster", `{"cluster_id":"d","node":"n1"}`, false, false},
+		{"a node that is in no cluster", `{"cluster_id":"","node":"n1"}`, false, false},
+		{"another server", "<html>", false, false},
+		{"server closes the connection", meant, true, false},
+	}
+	for i := range 2 * len(tests) {
+		tt, scheme := tests[i/2], []string{schemePlain, schemeSecure}[i%2]
+		t.Run(tt.name+" by "+scheme, func(t *testing.T) {
+			var requests atomic.Int32
+			s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				w.Header().Set("Content-Type", typeJSON)
+				if r.URL.Path != rosterPath {
+					requests.Add(1)
+					return
+				}
+				if tt.once {
+					w.Header().Set("Connection", "close")
+				}
+				_, _ = fmt.Fprint(w, tt.result)
+			}))
+			defer s.Close()
+			cfg, given := Config{Discovery: DiscoveryOff}, closedPortURL(t)
+			if scheme == schemePlain {
+				s.Start()
+			} else {
+				s.StartTLS()
+				cfg.Roots = x509.NewCertPool()
+				cfg.Roots.AddCert(s.Certificate())
+				given = strings.Replace(given, schemePlain, schemeSecure, 1)
+			}
+			c := newTestClient(t, cfg, given)
+			e := node{cluster: "c", name: "n1", host: s.Listener.Addr().String()}.toEndpoint(scheme)
+			req := request{method: http.MethodPut, timeout: 10 * time.Second}
+			_, err := c.sendWithTimeout(t.Context(), e, req)
+			if served := requests.Load() == 1; served != tt.served || served != (err == nil) || !served && !isDialError(err) {
+				t.Errorf("%d requests arrived, %v", requests.Load(), err)
+			}
+		})
+	}
+}
+
+// Both ordinary requests and identity checks carry the client's current token.
+func TestToken(t *testing.T) {
+	var mu sync.Mutex
+	shown := map[string]string{}
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		mu.Lock()
+		defer mu.Unlock()
+		shown[r.URL.Path] = r.Header.Get("Authorization")
+		w.WriteHeader(http.StatusUnauthorized)
+	}))
+	defer s.Close()
+	c := newTestClient(t, Config{Token: "st_1", Discovery: DiscoveryOff, Attempts: 1}, s.URL)
+	for _, want := range []string{"Bearer st_1", "Bearer st_2", ""} {
+		if _, err := c.Get(t.Context(), key, Read{}); err == nil {
+			t.Fatal("Get succeeded, want status 401")
+		}
+		c.http.CloseIdleConnections() // force a new connection, which triggers an identity check
+		learnt := node{cluster: "c", name: "n", host: s.Listener.Addr().String()}.toEndpoint(schemePlain)
+		if _, err := c.sendWithTimeout(t.Context(), learnt, request{method: http.MethodGet, timeout: time.Minute}); err == nil {
+			t.Fatal("an unidentified server was accepted as a node")
+		}
+		mu.Lock()
+		for path, got := range shown {
+			if got != want {
+				t.Errorf("the request for %s has Authorization %q, want %q", path, got, want)
+			}
+		}
+		if len(shown) != 2 {
+			t.Errorf("requests were %v, want two paths", shown)
+		}
+		mu.Unlock()
+		c.SetToken(map[string]string{"Bearer st_1": "st_2"}[want])
+	}
+}
+
+// remoteConn is a connection that appears to lead to another machine.
+type remoteConn struct{ net.Conn }
+
+func (remoteConn) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)} }
+
+func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
+
+// The identity check sends no token over plain HTTP to another machine, which may have taken over a node's
+// address.
+func TestNoTokenBeforeIdentityCheck(t *testing.T) {
+	here, there := net.Pipe()
+	defer here.Close()
+	shown := make(chan string, 1)
+	go func() {
+		defer there.Close()
+		defer close(shown)
+		if r, err := http.ReadRequest(bufio.NewReader(there)); err == nil {
+			shown <- r.Header.Get("Authorization")
+		}
+	}()
+	token := new(bearer.Token)
+	token.Set("st_1")
+	if err := (node{cluster: "c", name: "n", host: "192.0.2.2:80"}).verifyIdentity(t.Context(), remoteConn{here}, token); err == nil {
+		t.Error("an unidentified server was accepted as a node")
+	}
+	if got, asked := <-shown; got != "" || !asked {
+		t.Errorf("the server received Authorization %q, want a request without it", got)
 	}
 }

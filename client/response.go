@@ -25,60 +25,6 @@ const (
 
 const typeJSON = "application/json"
 
-// Value is the data stored under a key, with its content type and metadata.
-type Value struct {
-	Data        []byte
-	ContentType string
-	// Meta is user-defined metadata. Reads return the names in lower case.
-	Meta map[string]string
-}
-
-// Sibling is one version of a key's value, as returned by a read.
-type Sibling struct {
-	Value
-
-	Dot      string    // identifies the write that stored the value; empty if the key has a single value
-	Checksum string    // checksum of Data, in the form xxh64:<16 hexadecimal digits>
-	Modified time.Time // time of the write, by the coordinating replica's clock; zero if not reported
-	Expires  time.Time // expiry time; zero if the value never expires or the time was not reported
-}
-
-// Object is the result of reading a key.
-type Object struct {
-	// Siblings holds the key's value, or several values if they were written concurrently. It is empty only
-	// when [Client.Update] or an [Event] reports a key without a value.
-	Siblings []Sibling
-	// Context is the causal context of this read. Pass it as [Write.Context] to replace exactly these values.
-	Context string
-	ETag    string
-}
-
-// Summary describes a key without its data. It is the result of [Client.Head].
-type Summary struct {
-	Siblings int
-	// Length and the following fields up to Expires describe the key's value. They are zero if the key has
-	// several siblings.
-	Length      int64
-	ContentType string
-	Meta        map[string]string
-	Checksum    string
-	Modified    time.Time
-	Expires     time.Time // expiry time; zero if the value never expires
-	Context     string
-	ETag        string
-}
-
-// Written is the result of a successful write.
-type Written struct {
-	// Context covers this write and the values that it replaced. Pass it to the next read or write of the key.
-	Context string
-	// Siblings is the number of values that the key has now. More than one after a put, or any after a
-	// delete, means that another client wrote concurrently.
-	Siblings int
-	WriteID  kv.WriteID
-	ETag     string
-}
-
 // response is an HTTP response whose body has been read completely.
 type response struct {
 	status int

@@ -1,0 +1,237 @@
+package kv
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/wire"
+)
+
+// HasLongName reports whether the item's name is the stored form of a long name.
+func (i Item) HasLongName() bool {
+	return len(i.Name) == LongNameBytes && i.Kind >= ItemSet && i.Kind <= ItemZSet
+}
+
+// Item identifies one element of a collection under a key, such as a set member or a hash field. The zero
+// Item denotes the key's own value.
+type Item struct {
+	Kind ItemKind
+	Name string
+}
+
+// Of returns the key of the item's record, given the key that the item belongs to.
+func (i Item) Of(key Key) Key { return key.Of(i.Kind, i.Name) }
+
+// ItemKind is the type of the collection that an item belongs to. Its values are stored on disk and sent
+// between nodes, so they must never be reused.
+type ItemKind uint8
+
+// String returns the name of the collection type, such as "set".
+func (k ItemKind) String() string {
+	if int(k) < len(itemKindNames) {
+		return itemKindNames[k]
+	}
+	return fmt.Sprintf("kind %d", uint8(k))
+}
+
+// The kinds of items. The zero ItemKind denotes the key's own record, which is not an item.
+const (
+	ItemSet     ItemKind = 1 // a member of a set
+	ItemHash    ItemKind = 2 // a field of a hash
+	ItemZSet    ItemKind = 3 // a member of a sorted set, whose value is its score
+	ItemReceipt ItemKind = 4 // the receipt of an increment: see [Record.Receive]
+	ItemList    ItemKind = 5 // the head or a chunk of a list
+	ItemStream  ItemKind = 6 // the head or a chunk of a stream
+
+	lastItemKind = ItemStream
+)
+
+var itemKindNames = [...]string{"value", "set", "hash", "zset", "receipt", "list", "stream"}
+
+// ParseItemKind parses the output of [ItemKind.String].
+func ParseItemKind(s string) (ItemKind, error) {
+	for kind := ItemSet; kind <= lastItemKind; kind++ {
+		if itemKindNames[kind] == s {
+			return kind, nil
+		}
+	}
+	return 0, fmt.Errorf("items of kind %q are not known to this version", s)
+}
+
+// A member of a set or sorted set, or the name of a hash field, may be as long as a value. The name of a record may
+// not, because indexes, hints and messages hold thousands of them. So an item with a long name is stored under the first
+// [MaxItemBytes] of that name, followed by the SHA-256 hash of the whole name. The rest of the name, its tail, is a
+// sibling in the item's record. Repairs copy it with the value, and a removal replaces both.
+//
+// Stored names sort like full names, except among long names that begin with the same MaxItemBytes. Readers that
+// need the exact order sort these by their tails.
+
+// LongNameBytes is the length of the stored form of every name that is longer than [MaxItemBytes].
+const LongNameBytes = MaxItemBytes + sha256.Size
+
+// StoredName returns the name under which a member or a field is stored.
+func StoredName(name string) string {
+	if len(name) <= MaxItemBytes {
+		return name
+	}
+	hash := sha256.Sum256([]byte(name))
+	return name[:MaxItemBytes] + string(hash[:])
+}
+
+// FullName is the inverse of [StoredName]. The tail is empty unless the name is long.
+func FullName(stored, tail string) string {
+	if tail == "" {
+		return stored
+	}
+	return stored[:MaxItemBytes] + tail
+}
+
+// Named returns op as an operation on the member or field with the given full name.
+func (op Op) Named(kind ItemKind, name string) Op {
+	op.Item = Item{Kind: kind, Name: StoredName(name)}
+	if len(name) > MaxItemBytes && op.Verb != VerbRemove {
+		op.NameTail = name[MaxItemBytes:]
+	}
+	return op
+}
+
+// NameTail returns the sibling that holds the tail of the item's name. Concurrent writes leave several, which are equal.
+func (r Record) NameTail() (Version, bool) {
+	if i := slices.IndexFunc(r.Live, IsNameTail); i >= 0 {
+		return r.Live[i], true
+	}
+	return Version{}, false
+}
+
+// IsNameTail reports whether a sibling holds the tail of a long name.
+func IsNameTail(v Version) bool { return v.Value.Kind == KindNameTail }
+
+// putNameTail writes op.NameTail to r, replacing earlier copies. Every write of the item does so, with the
+// same timestamp as its value. A removal or an expiry that spares the value therefore spares the tail too.
+func (by Author) putNameTail(op *Op, r Record) Record {
+	if op.NameTail == "" {
+		return r
+	}
+	tail := ValueOf([]byte(op.NameTail))
+	tail.Kind = KindNameTail
+	r, _ = by.putSibling(r.Replace(IsNameTail), tail)
+	return r
+}
+
+// Items summarizes the items of one collection as stored on one node. The summary is stored next to the
+// items, so that they can be counted without being read.
+type Items struct {
+	Records uint64 // number of item records, including those of removed items
+	Sum     uint64 // XOR of the records' digests; replicas with equal sums hold the same items
+	Shown   uint64 // number of items that have not been removed
+	// First and Last are bounds, not necessarily tight, on the timestamps of the visible items. They tell
+	// whether an expiry of the key removes all items or none. See [Record.Over].
+	First, Last HLC
+}
+
+// ItemsOf returns the summary of a single item, given its record and the record's digest.
+func ItemsOf(r Record, digest uint64) Items {
+	if r.Absent() {
+		return Items{}
+	}
+	i := Items{Records: 1, Sum: digest}
+	if last, ok := r.LastShown(); ok {
+		i.Shown, i.First, i.Last = 1, last, last
+	}
+	return i
+}
+
+// Count returns the number of visible items that were written at or after since. The result known is false if
+// the summary cannot tell, and the items must be read.
+func (i Items) Count(since HLC) (n uint64, known bool) {
+	switch {
+	case i.Shown == 0 || since > i.Last:
+		return 0, true
+	case since <= i.First:
+		return i.Shown, true
+	}
+	return 0, false
+}
+
+// Alike reports whether the summaries i and o describe the same items.
+func (i Items) Alike(o Items) bool { return i.Records == o.Records && i.Sum == o.Sum }
+
+// Plus returns i with the change by applied. See [Replaced]. The counts are unsigned, and may wrap around
+// temporarily while changes are summed.
+func (i Items) Plus(by Items) Items {
+	switch {
+	case i.Last == 0:
+		i.First, i.Last = by.First, by.Last
+	case by.Last != 0:
+		i.First, i.Last = min(i.First, by.First), max(i.Last, by.Last)
+	}
+	i.Records, i.Sum, i.Shown = i.Records+by.Records, i.Sum^by.Sum, i.Shown+by.Shown
+	return i
+}
+
+// Replaced returns the change to a collection's summary when an item's summary goes from old to next. Apply
+// it with [Items.Plus].
+func Replaced(old, next Items) Items {
+	next.Records, next.Sum, next.Shown = next.Records-old.Records, next.Sum^old.Sum, next.Shown-old.Shown
+	return next
+}
+
+// MaxItemsBytes is the maximum encoded size of an [Items].
+const MaxItemsBytes = 8 + 4*binary.MaxVarintLen64
+
+// AppendItems appends the encoding of i.
+func AppendItems(dst []byte, i Items) []byte {
+	dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(dst, i.Records), i.Sum)
+	for _, n := range []uint64{i.Shown, uint64(i.First), uint64(i.Last)} {
+		dst = binary.AppendUvarint(dst, n)
+	}
+	return dst
+}
+
+// ReadItems decodes the output of [AppendItems].
+func ReadItems(r *wire.Reader) Items {
+	return Items{Records: r.Uvarint(), Sum: r.Uint64(), Shown: r.Uvarint(), First: HLC(r.Uvarint()), Last: HLC(r.Uvarint())}
+}
+
+// Place is the position of a member in a sorted set. Members are ordered by score, then by name.
+type Place struct {
+	Score float64
+	Name  string
+}
+
+// Compare orders places by score, then by name.
+func (p Place) Compare(o Place) int {
+	return cmp.Or(cmp.Compare(p.Score, o.Score), cmp.Compare(p.Name, o.Name))
+}
+
+// Scores is a query for up to Limit members of a sorted set within a range of scores.
+type Scores struct {
+	From, To float64 // lowest and highest score, both inclusive
+	Reverse  bool    // return the highest scores first
+	After    *Place  // last member of the previous page; nil for the first page
+	Skip     int     // number of members to skip
+	Limit    int
+}
+
+// Order compares two places in the direction that the query requests.
+func (q *Scores) Order(a, b Place) int {
+	if q.Reverse {
+		return b.Compare(a)
+	}
+	return a.Compare(b)
+}
+
+// Holds reports whether p is within the score range and comes after q.After.
+func (q *Scores) Holds(p Place) bool {
+	return p.Score >= q.From && p.Score <= q.To && (q.After == nil || q.Order(p, *q.After) > 0)
+}
+
+// Score returns the score stored in r, the record of a sorted set member. It does not consider the expiry of
+// the key. The result ok is false if the record holds no score.
+func (r Record) Score() (score float64, ok bool) {
+	n, found, err := r.Number(0)
+	return n.Float(), found && err == nil
+}
