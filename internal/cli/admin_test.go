@@ -216,7 +216,7 @@ func TestBeforeStart(t *testing.T) {
 		{"", 0, "ok    seeds where no node runs yet: 127.0.0.1:1\n"},
 		{"names = \"n1\"", 1, `FAIL  the node cannot start: `},
 		{"listen = \"" + taken.Addr().String() + "\"", 1, "address already in use"},
-		{"tls-cert = \"" + foreign + "\"\ntls-key = \"" + foreign + "\"", 1, "are no certificate and its key"},
+		{"tls-cert = \"" + foreign + "\"\ntls-key = \"" + foreign + "\"", 1, "are not a valid certificate and key"},
 		{"dir = \"" + filepath.Dir(foreign) + "\"", 1, "choose an empty directory"},
 		{"min-free = \"900TB\"", 1, "FAIL  "},
 		{"memory-limit = \"900TB\"", 1, "WARN  memory-limit is more than the machine has"},

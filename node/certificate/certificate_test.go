@@ -79,7 +79,7 @@ func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 	first := currentLeaf(t, source)
 	secrets = secret.Set{secretOf(1), secretOf(2)}
 	if !currentLeaf(t, source).Equal(first) {
-		t.Error("a second secret, which is not yet used, signs")
+		t.Error("adding a second secret replaced the certificate")
 	}
 	secrets = secret.Set{secretOf(2), secretOf(1)}
 	roots, err := secret.Set{secretOf(2)}.Roots()
@@ -87,7 +87,7 @@ func TestOwnCertificateFollowsTheSecret(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := currentLeaf(t, source).Verify(x509.VerifyOptions{Roots: roots, CurrentTime: now}); err != nil {
-		t.Error("the secret in use does not sign: ", err)
+		t.Error("the certificate is not signed by the CA of the first secret: ", err)
 	}
 }
 
@@ -119,7 +119,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 	certFile, keyFile := filepath.Join(t.TempDir(), "cert.pem"), filepath.Join(t.TempDir(), "key.pem")
 	clock := func() time.Time { return now }
 	if _, err := certificate.ReadFiles(t.Context(), certFile, keyFile, clock); err == nil || !strings.Contains(err.Error(), certFile) {
-		t.Errorf("of files that are not there: %v", err)
+		t.Errorf("missing files: got %v, want an error that names the file", err)
 	}
 	first := writeKeyPair(t, newIssuer(&now, &secret.Set{secretOf(1)}), certFile, keyFile)
 	files, err := certificate.ReadFiles(t.Context(), certFile, keyFile, clock)
@@ -127,7 +127,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !currentLeaf(t, files).Equal(first) {
-		t.Fatal("another certificate than in the file")
+		t.Fatal("the certificate differs from the one in the file")
 	}
 
 	whole, err := os.ReadFile(keyFile)
@@ -139,10 +139,10 @@ func TestFilesAreReadAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !currentLeaf(t, files).Equal(first) {
-		t.Error("a broken pair took the place of a good one")
+		t.Error("an invalid key pair replaced the valid one")
 	}
 	if state, good := files.State(); good || !strings.Contains(state, "stays in use") || !strings.Contains(state, keyFile) {
-		t.Errorf("nobody is told of the broken pair: %s", state)
+		t.Errorf("State does not report the invalid key pair: %s", state)
 	}
 
 	second := writeKeyPair(t, newIssuer(&now, &secret.Set{secretOf(2)}), certFile, keyFile)
@@ -157,7 +157,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 	}
 	now = now.Add(85 * 24 * time.Hour)
 	if state, good := files.State(); good {
-		t.Errorf("it ends soon, and nobody is told: %s", state)
+		t.Errorf("State does not report the upcoming expiry: %s", state)
 	}
 }
 
@@ -199,7 +199,7 @@ func TestHungFiles(t *testing.T) {
 	go func() { ended <- files.Refresh(ctx) }()
 	for range 100 {
 		if !currentLeaf(t, files).Equal(first) {
-			t.Fatal("another certificate")
+			t.Fatal("the certificate changed while the read was hanging")
 		}
 		files.State()
 	}
@@ -209,7 +209,7 @@ func TestHungFiles(t *testing.T) {
 	}
 	cancel()
 	if err := <-ended; !errors.Is(err, context.Canceled) {
-		t.Errorf("the end waits for the mount: %v", err)
+		t.Errorf("Refresh after cancellation: got %v, want context.Canceled", err)
 	}
 	if err := writer.Close(); err != nil {
 		t.Error(err)

@@ -46,7 +46,8 @@ type version struct {
 func ReadFiles(ctx context.Context, certificate, key string, now func() time.Time) (*Files, error) {
 	f := &Files{certificate: certificate, key: key, now: now}
 	f.content = filewatch.New(content{}, f.reloadIfChanged)
-	late := fmt.Errorf("%s or %s was not read within %v: is the mount there on which it lies?", certificate, key, firstReadTimeout)
+	late := fmt.Errorf("reading %s or %s timed out after %v: check that the file system is mounted and responding",
+		certificate, key, firstReadTimeout)
 	ctx, cancel := context.WithTimeoutCause(ctx, firstReadTimeout, late)
 	defer cancel()
 	return f, errors.Join(f.Refresh(ctx), f.content.Last().err)
@@ -72,7 +73,8 @@ func (f *Files) reloadIfChanged(c content) content {
 	// An invalid pair is read again on every poll, because the two files are not replaced atomically.
 	pair, err := tls.LoadX509KeyPair(f.certificate, f.key)
 	if err != nil {
-		return content{last: c.last, versions: present, err: fmt.Errorf("%s and %s are no certificate and its key: %w", f.certificate, f.key, err)}
+		err = fmt.Errorf("%s and %s are not a valid certificate and key: %w", f.certificate, f.key, err)
+		return content{last: c.last, versions: present, err: err}
 	}
 	return content{last: &pair, versions: present}
 }
@@ -99,10 +101,10 @@ func (f *Files) State() (status string, good bool) {
 		status = "expired on " + end.UTC().Format(time.RFC3339)
 	}
 	if waited := f.content.Silent(); waited > hungAfter {
-		c.err = fmt.Errorf("%s or %s has not been read for %v", f.certificate, f.key, waited.Truncate(time.Second))
+		c.err = fmt.Errorf("reading %s or %s has been hanging for %v", f.certificate, f.key, waited.Truncate(time.Second))
 	}
 	if c.err != nil {
-		return fmt.Sprintf("%v: the one before stays in use, %s", c.err, status), false
+		return fmt.Sprintf("%v: the previous certificate stays in use, %s", c.err, status), false
 	}
 	return status, end.Sub(f.now()) > expiresSoon
 }

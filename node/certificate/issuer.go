@@ -58,7 +58,7 @@ func (o *Own) Get(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	}
 	cert, err := o.issueCertificate(signer, now)
 	if err != nil {
-		return nil, fmt.Errorf("make a certificate for this node: %w", err)
+		return nil, fmt.Errorf("issue a certificate for this node: %w", err)
 	}
 	o.last, o.signer, o.issuedAt = cert, signer, now
 	return cert, nil
@@ -94,7 +94,7 @@ func (o *Own) issueCertificate(signer []byte, now time.Time) (*tls.Certificate, 
 
 // State describes the certificate in use. good is always true, because the certificate renews itself.
 func (o *Own) State() (status string, good bool) {
-	return "signed by the cluster's authority " + secret.Fingerprint(o.Secrets()[0]), true
+	return "signed by the cluster's CA " + secret.Fingerprint(o.Secrets()[0]), true
 }
 
 // Names lists the node name, host names and IP addresses for which a certificate is issued.

@@ -30,52 +30,49 @@ import (
 // The method numbers identify requests on the wire. Number 21 must stay unused: an older release uses it to
 // fetch several keys, and fetches them one by one if the method is rejected.
 const (
-	methodFetch   transport.Method = 1
-	methodStore   transport.Method = 2
-	methodValue   transport.Method = 3
-	methodForward transport.Method = 4
-
-	methodPull        transport.Method = 5
-	methodRepair      transport.Method = 6
-	methodAnnounce    transport.Method = 7
-	methodCompare     transport.Method = 8
-	methodChildren    transport.Method = 9
-	methodKeys        transport.Method = 10
-	methodConfirm     transport.Method = 11
-	methodApply       transport.Method = 12
-	methodReapNumbers transport.Method = 13
-	methodLayouts     transport.Method = 14
-	methodLag         transport.Method = 15
-	methodBuckets     transport.Method = 16
-	methodSchemaItems transport.Method = 17
-	methodSlices      transport.Method = 18
-	methodNames       transport.Method = 19
-	methodAccess      transport.Method = 20
-	methodFallback    transport.Method = 22
-	methodFetchUnless transport.Method = 23
-	methodClocks      transport.Method = 24
-	methodFetchByHome transport.Method = 25 // a fetch on behalf of a key's home node
-	methodStoreByHome transport.Method = 26
-	methodSchemaHomes transport.Method = 27
-	methodHomeEpochs  transport.Method = 28
-	methodFetchAll    transport.Method = 29
-	methodExact       transport.Method = 35
-	methodLease       transport.Method = 30
-	methodRun         transport.Method = 31
-	methodScript      transport.Method = 32
-	methodPublish     transport.Method = 33
-	methodAudience    transport.Method = 34
-	methodSchemaLists transport.Method = 36
-
-	methodWakeClient  transport.Method = 37
-	methodHeartbeat   transport.Method = 38
-	methodChanges     transport.Method = 39
-	methodScan        transport.Method = 40
-	methodSchemaTimes transport.Method = 41
-	methodProgress    transport.Method = 50
-
-	methodPublishBatches transport.Method = 60
+	methodFetch          transport.Method = 1
+	methodStore          transport.Method = 2
+	methodValue          transport.Method = 3
+	methodForward        transport.Method = 4
+	methodPull           transport.Method = 5
+	methodRepair         transport.Method = 6
+	methodAnnounce       transport.Method = 7
+	methodCompare        transport.Method = 8
+	methodChildren       transport.Method = 9
+	methodKeys           transport.Method = 10
+	methodConfirm        transport.Method = 11
+	methodApply          transport.Method = 12
+	methodReapNumbers    transport.Method = 13
+	methodLayouts        transport.Method = 14
+	methodLag            transport.Method = 15
+	methodBuckets        transport.Method = 16
+	methodSchemaItems    transport.Method = 17
+	methodSlices         transport.Method = 18
+	methodNames          transport.Method = 19
+	methodAccess         transport.Method = 20
+	methodFallback       transport.Method = 22
+	methodFetchUnless    transport.Method = 23
+	methodClocks         transport.Method = 24
+	methodFetchByHome    transport.Method = 25 // a fetch on behalf of a key's home node
+	methodStoreByHome    transport.Method = 26
+	methodSchemaHomes    transport.Method = 27
+	methodHomeEpochs     transport.Method = 28
+	methodFetchAll       transport.Method = 29
+	methodLease          transport.Method = 30
+	methodRun            transport.Method = 31
+	methodScript         transport.Method = 32
+	methodPublish        transport.Method = 33
+	methodAudience       transport.Method = 34
+	methodExact          transport.Method = 35
+	methodSchemaLists    transport.Method = 36
+	methodWakeClient     transport.Method = 37
+	methodHeartbeat      transport.Method = 38
+	methodChanges        transport.Method = 39
+	methodScan           transport.Method = 40
+	methodSchemaTimes    transport.Method = 41
 	methodSchemaLarge    transport.Method = 47
+	methodProgress       transport.Method = 50
+	methodPublishBatches transport.Method = 60
 )
 
 // maxPooled is the capacity of the largest buffer that is returned to a pool for reuse.
@@ -88,7 +85,7 @@ const (
 	replyStale = 2 // the replica has a different view; the digest of that view follows
 )
 
-var errEmptyReply = errors.New("a peer answered with an empty reply")
+var errEmptyReply = errors.New("the peer sent an empty reply")
 
 // Replica serves requests from this node's own records.
 type Replica interface {
@@ -181,6 +178,7 @@ func (c *Client) Fetch(
 	c.fetchRemote(ctx, to, req, done)
 }
 
+// fetchRemote sends a fetch to another node, using the method whose encoding has the fields that req needs.
 func (c *Client) fetchRemote(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
@@ -367,7 +365,7 @@ func (c *Client) FetchAll(
 	sendAsync(ctx, c, to, methodFetchAll, reqs, decodeCallback(c, message.DecodeFetchReplies, done))
 }
 
-// fetchAllNow is the non-blocking form of handleFetchAll. If any fetch would block, it returns waits and no
+// fetchAllNow is the non-blocking form of fetchAll. If any fetch would block, it returns waits and no
 // replies.
 func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
 	all = make([]message.FetchReply, len(reqs))

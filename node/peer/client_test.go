@@ -187,7 +187,7 @@ func TestCalls(t *testing.T) {
 			}
 			asked := want.recordedCalls()
 			if !slices.Equal(asked[:3], []string{"fetch k", "value k", "store k"}) || to == 2 && asked[3] != "forward k" {
-				t.Errorf("%v was asked %q", to, asked)
+				t.Errorf("node %v received calls %q", to, asked)
 			}
 			if err := p.client.Reachable(p.ctx, to); err != nil || !p.client.Connected(to) {
 				t.Errorf("%v cannot be reached: %v", to, err)
@@ -247,14 +247,14 @@ func TestCallsThatFail(t *testing.T) {
 			}
 		}
 		if p.client.Connected(2) || p.client.Reachable(p.ctx, 2) == nil {
-			t.Error("a node that is down can be reached")
+			t.Error("a node that is down is reported as reachable")
 		}
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
 		for call, err := range p.callAll(2, message.Fence{}) {
 			// The first call uses up the deadline, so the later calls are never sent.
 			if err == nil || call == "fetch" && message.NotRun(err) {
-				t.Errorf("%s whose answer is lost: %v", call, err)
+				t.Errorf("%s whose reply is lost: %v", call, err)
 			}
 		}
 	})
@@ -279,7 +279,7 @@ func TestAttachedViews(t *testing.T) {
 			}
 		}
 		if len(p.remote.views) != 1 || p.remote.views[0].Digest() != view.Digest() {
-			t.Errorf("learnt %d views", len(p.remote.views))
+			t.Errorf("merged %d views, want 1", len(p.remote.views))
 		}
 	})
 	refused := func(p *pair, f message.Fence) {
@@ -289,7 +289,7 @@ func TestAttachedViews(t *testing.T) {
 			}
 		}
 		if asked := p.remote.recordedCalls(); len(asked) > 0 {
-			t.Errorf("served %q all the same", asked)
+			t.Errorf("served %q although the view was not merged", asked)
 		}
 	}
 	withPair(t, func(p *pair) {
@@ -354,7 +354,7 @@ func TestSlowFetch(t *testing.T) {
 			t.Error(err)
 		}
 		if asked := p.remote.recordedCalls(); !slices.Equal(asked, []string{"fetch k", "store k"}) {
-			t.Errorf("asked %q", asked)
+			t.Errorf("received calls %q", asked)
 		}
 		close(p.remote.wait)
 		waiting.Wait()
@@ -374,7 +374,7 @@ func TestSlowLocalFetch(t *testing.T) {
 		})
 		synctest.Wait()
 		if len(done) > 0 {
-			t.Error("it did not wait")
+			t.Error("the fetch returned before it was unblocked")
 		}
 		close(p.local.wait)
 		if got := <-done; got.Reap != 7 {
@@ -436,7 +436,7 @@ func TestRunAndLease(t *testing.T) {
 		}
 		p.remote.err = message.ErrLeased
 		if err := p.client.Lease(p.ctx, 2, message.LeaseRequest{Key: key, ID: 1}); !errors.Is(err, message.ErrLeased) {
-			t.Errorf("a key that another node has the lease of: %v", err)
+			t.Errorf("lease held by another node: got %v, want ErrLeased", err)
 		}
 	})
 }
@@ -461,7 +461,7 @@ func TestScriptsAreExchanged(t *testing.T) {
 			t.Errorf("found %q after a flush", got)
 		}
 		if _, err := p.client.Script(p.ctx, 2, ScriptRequest{ScriptLoad, "return ("}); err == nil {
-			t.Error("a script without an end was kept")
+			t.Error("a script with a syntax error was cached")
 		}
 	})
 }

@@ -146,7 +146,7 @@ func (emptyRequest) Append(dst []byte) []byte { return dst }
 
 func decodeEmptyRequest(b []byte) (emptyRequest, error) {
 	rd := wire.NewReader(b)
-	return emptyRequest{}, closeMessage(rd, "request without a body")
+	return emptyRequest{}, closeMessage(rd, "empty request")
 }
 
 // lagReply carries a node's scheduler lag (how late its timers fire) as a varint of nanoseconds. The decoder
@@ -249,7 +249,7 @@ func DecodeRepairRequest(b []byte) (RepairRequest, error) {
 	if len(r.Keys) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	return r, closeMessage(rd, "nudge")
+	return r, closeMessage(rd, "repair request")
 }
 
 // Append appends the encoding of r.
@@ -273,7 +273,7 @@ func DecodeRepairReply(b []byte) (RepairReply, error) {
 	}
 	r.Capacity = rd.Count(0, maxKeys)
 	r.Pause = time.Duration(rd.Count(0, int(maxPause.Milliseconds()))) * time.Millisecond
-	return r, closeMessage(rd, "answer to a nudge")
+	return r, closeMessage(rd, "repair reply")
 }
 
 func appendKeys(dst []byte, keys []kv.Key) []byte {

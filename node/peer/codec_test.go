@@ -102,7 +102,7 @@ func anyNumbers(t *rapid.T) []PartitionNumber {
 
 var anyMessage = map[string]func(*rapid.T) encodable{
 	"pull-keys": func(t *rapid.T) encodable {
-		return PullRequest{Fence: anyFence(t), Reap: anyNumbers(t), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "stand-in")}
+		return PullRequest{Fence: anyFence(t), Reap: anyNumbers(t), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "fallback")}
 	},
 	"pull-leaves": func(t *rapid.T) encodable {
 		leaves := rapid.SliceOfNDistinct(rapid.Byte(), 1, 9, rapid.ID[byte]).Draw(t, "leaves")
@@ -128,12 +128,12 @@ var anyMessage = map[string]func(*rapid.T) encodable{
 	},
 	"nudge": func(t *rapid.T) encodable {
 		return RepairRequest{
-			Fence: anyFence(t), From: kv.NodeID(rapid.Uint64().Draw(t, "from")), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "stand-in"),
+			Fence: anyFence(t), From: kv.NodeID(rapid.Uint64().Draw(t, "from")), Keys: anyKeys(t, 1), Fallback: rapid.Bool().Draw(t, "fallback"),
 		}
 	},
 	"nudge-reply": func(t *rapid.T) encodable {
 		return RepairReply{
-			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Capacity: rapid.IntRange(0, maxKeys).Draw(t, "room"),
+			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Capacity: rapid.IntRange(0, maxKeys).Draw(t, "capacity"),
 			Pause: time.Duration(rapid.IntRange(0, 10_000).Draw(t, "pause")) * time.Millisecond,
 		}
 	},
@@ -154,7 +154,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 					t.Fatalf("%d of %d bytes decode to %+v", cut-6, len(b)-6, got)
 				}
 				if got, err := decoders[name](append(b[6:], 0)); err == nil {
-					t.Fatalf("one byte more decodes to %+v", got)
+					t.Fatalf("input with a trailing byte decodes to %+v", got)
 				}
 			})
 		})
@@ -164,24 +164,24 @@ func TestMessagesRoundTrip(t *testing.T) {
 // The decoders reject requests that are well-formed but invalid.
 func TestMessagesRefused(t *testing.T) {
 	for name, m := range map[string]encodable{
-		"nothing asked for":   PullRequest{},
-		"numbers out of turn": PullRequest{Keys: []kv.Key{key}, Reap: []PartitionNumber{{Partition: 2}, {Partition: 1}}},
-		"leaves out of turn":  PullRequest{Leaves: []byte{2, 1}},
-		"a leaf twice":        PullRequest{Leaves: []byte{2, 2}},
-		"too many keys":       PullRequest{Keys: slices.Repeat([]kv.Key{key}, maxKeys+1)},
-		"a bad key":           PullRequest{Keys: []kv.Key{{Bucket: "a/b", Name: "k"}}},
-		"a bad place":         PullRequest{Leaves: []byte{1}, After: kv.Key{Bucket: "b"}},
+		"no keys or leaves":     PullRequest{},
+		"unsorted reap numbers": PullRequest{Keys: []kv.Key{key}, Reap: []PartitionNumber{{Partition: 2}, {Partition: 1}}},
+		"unsorted leaves":       PullRequest{Leaves: []byte{2, 1}},
+		"a leaf twice":          PullRequest{Leaves: []byte{2, 2}},
+		"too many keys":         PullRequest{Keys: slices.Repeat([]kv.Key{key}, maxKeys+1)},
+		"a bad key":             PullRequest{Keys: []kv.Key{{Bucket: "a/b", Name: "k"}}},
+		"a bad resume key":      PullRequest{Leaves: []byte{1}, After: kv.Key{Bucket: "b"}},
 	} {
 		if got, err := DecodePullRequest(m.Append(nil)); err == nil {
 			t.Errorf("%s: decodes to %+v", name, got)
 		}
 	}
 	if got, err := DecodeRepairRequest(RepairRequest{}.Append(nil)); err == nil {
-		t.Errorf("a nudge for nothing: %+v", got)
+		t.Errorf("a repair request without keys decodes to %+v", got)
 	}
 	whole := samples["pull-keys"].Append(nil)
 	if got, err := DecodePullRequest(append([]byte{whole[0] + 1}, whole[1:]...)); err == nil {
-		t.Errorf("another version: %+v", got)
+		t.Errorf("an unknown message version decodes to %+v", got)
 	}
 }
 
@@ -221,7 +221,8 @@ func FuzzSmallMessages(f *testing.F) {
 		wiretest.Message(decodeClocks, Clocks{Machine: time.Unix(1_700_000_000, 0), Hybrid: 300, Run: true}),
 		wiretest.Message(decodeLagReply, lagReply(time.Millisecond)),
 		wiretest.Message(decodeBoolReply, boolReply(true)),
-		wiretest.Of(decodeNumbers, func(n []PartitionNumber) []byte { return partitionNumbers(n).Append(nil) }, []PartitionNumber{{Partition: 1, Number: 300}}),
+		wiretest.Of(decodeNumbers, func(n []PartitionNumber) []byte { return partitionNumbers(n).Append(nil) },
+			[]PartitionNumber{{Partition: 1, Number: 300}}),
 		wiretest.Decoder(func(b []byte) (bool, error) { return true, decodeStaleDigest(b) }),
 	)
 }

@@ -49,13 +49,14 @@ func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactReque
 
 // Progress implements [message.Owners].
 func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
-	sendAsync(ctx, c, to, methodProgress, emptyRequest{}, decodeCallback(c, decodeProgress, func(n uint64, err error) { done(n, markOutdated(err)) }))
+	receive := decodeCallback(c, decodeProgress, func(n uint64, err error) { done(n, markOutdated(err)) })
+	sendAsync(ctx, c, to, methodProgress, emptyRequest{}, receive)
 }
 
 func decodeProgress(b []byte) (uint64, error) {
 	rd := wire.NewReader(b)
 	n := rd.Uvarint()
-	return n, closeMessage(rd, "progress of a home")
+	return n, closeMessage(rd, "progress reply")
 }
 
 // decodeCallback returns a transport callback that unwraps and decodes a reply, and passes the result to

@@ -50,7 +50,7 @@ const (
 	fullPause = 500 * time.Millisecond
 )
 
-var errSelfPull = errors.New("a node does not pull from itself")
+var errSelfPull = errors.New("a node cannot pull records from itself")
 
 // Pull fetches the records of keys from another node and merges them into the local store. If fallback is
 // set, it includes the records that the source keeps as a fallback node for other replicas.
@@ -125,7 +125,7 @@ func (p *pull) runRound(ctx context.Context, keys []kv.Key, left []int, held []b
 			return nil, err
 		}
 		if reply.Taken < 1 || reply.Taken > len(req.Keys) {
-			return nil, fmt.Errorf("node %v answered %d of %d keys", p.from, reply.Taken, len(req.Keys))
+			return nil, fmt.Errorf("invalid pull reply from node %v: it covers %d of %d keys", p.from, reply.Taken, len(req.Keys))
 		}
 		parcels := reply.Parcels
 		for _, i := range left[:reply.Taken] {
@@ -301,7 +301,7 @@ func (p *leafPull) run(ctx context.Context) error {
 		}
 	}
 	if damaged {
-		return fmt.Errorf("node %v cannot read all records of the leaves: its scrub repairs them", p.from)
+		return fmt.Errorf("node %v has damaged records in the requested leaves; its scrub will repair them", p.from)
 	}
 	return nil
 }
@@ -309,13 +309,13 @@ func (p *leafPull) run(ctx context.Context) error {
 // nextRequest returns the request for the page that follows g.
 func (g page) nextRequest() (PullRequest, error) {
 	if len(g.reply.Parcels) == 0 {
-		return PullRequest{}, errors.New("an empty page, and more to come")
+		return PullRequest{}, errors.New("invalid pull reply: the page is empty but not the last")
 	}
 	next := g.req
 	next.After = g.reply.Parcels[len(g.reply.Parcels)-1].Key
 	at := slices.Index(next.Leaves, next.After.Leaf())
 	if at < 0 || next.After == g.req.After {
-		return PullRequest{}, fmt.Errorf("%v, which was not asked for", next.After)
+		return PullRequest{}, fmt.Errorf("invalid pull reply: the page ends with %v, which was not requested", next.After)
 	}
 	next.Leaves = next.Leaves[at:]
 	return next, nil
@@ -339,7 +339,7 @@ func (p *leafPull) mergePage(ctx context.Context, got page) error {
 	}
 	held, err := p.pullKeys(ctx, retry)
 	if i := slices.Index(held, false); err == nil && i >= 0 {
-		return fmt.Errorf("node %v told of %v, and this node could not take it", p.from, retry[i])
+		return fmt.Errorf("node %v sent a record of %v that this node could not merge", p.from, retry[i])
 	}
 	p.records += len(retry)
 	return err
@@ -383,7 +383,7 @@ func (c *Client) withAgreedView(call func(message.Fence) error) (err error) {
 			full = true
 		default:
 			if err := c.views.Learn(stale.View); err != nil {
-				return fmt.Errorf("learn the layouts of a peer: %w", err)
+				return fmt.Errorf("merge the peer's view: %w", err)
 			}
 		}
 	}
@@ -401,7 +401,7 @@ func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, f
 	held []bool, capacity int, pause time.Duration, err error,
 ) {
 	if len(keys) == 0 || len(keys) > maxKeys {
-		return nil, 0, 0, fmt.Errorf("a nudge for %d keys: 1 to %d can be named", len(keys), maxKeys)
+		return nil, 0, 0, fmt.Errorf("repair request for %d keys: the number of keys must be between 1 and %d", len(keys), maxKeys)
 	}
 	req := RepairRequest{From: from, Keys: keys, Fallback: fallback}
 	var reply RepairReply
@@ -418,7 +418,7 @@ func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, f
 		return err
 	})
 	if err == nil && len(reply.Held) != len(keys) {
-		err = fmt.Errorf("node %v answered for %d of %d keys", to, len(reply.Held), len(keys))
+		err = fmt.Errorf("node %v replied to a repair request with %d results for %d keys", to, len(reply.Held), len(keys))
 	}
 	if err != nil {
 		return nil, 0, 0, err
@@ -438,7 +438,7 @@ func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRe
 			<-c.repairSlots
 		}()
 	default:
-		return RepairReply{}, errBusy("it pulls from others already")
+		return RepairReply{}, errBusy("too many repairs are running")
 	}
 	v := c.views.View()
 	from := cmp.Or(req.From, caller)
@@ -448,7 +448,7 @@ func (c *Client) ServeRepair(ctx context.Context, caller kv.NodeID, req RepairRe
 	case from == c.self && !req.Fallback:
 		return RepairReply{}, errNotApplied(errSelfPull)
 	case !c.isMember(from):
-		return RepairReply{}, errNotApplied(fmt.Errorf("node %v, from which to pull, is not a member of the cluster", from))
+		return RepairReply{}, errNotApplied(fmt.Errorf("cannot pull from node %v: it is not a member of the cluster", from))
 	case c.merger.Capacity() == 0:
 		return RepairReply{}, errFull()
 	}
@@ -480,6 +480,7 @@ func errBusy(why string) error {
 // it has not registered with the cluster yet. These conditions last longer, so the retry delay is longer.
 func errFull() error {
 	return &kv.Error{
-		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: fullPause, Message: "the node takes no more records at the moment",
+		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: fullPause,
+		Message: "the node currently accepts no records: it is starting, or its write queue or disk is full",
 	}
 }

@@ -26,14 +26,14 @@ func TestPull(t *testing.T) {
 			t.Errorf("held %v, %v", held, err)
 		}
 		if len(here.records) != 3 || here.records[keys[1]] != "A" || here.records[keys[4]] != "value" {
-			t.Errorf("here is %v", here.records)
+			t.Errorf("local records: %v", here.records)
 		}
 		if !slices.Equal(here.calls, []string{"sync"}) || !slices.Equal(c.stubs[1].recordedCalls(), []string{"value external"}) {
-			t.Errorf("asked here %q, there %q", here.calls, c.stubs[1].recordedCalls())
+			t.Errorf("local calls %q, remote calls %q", here.calls, c.stubs[1].recordedCalls())
 		}
 		held, err = c.clients[0].Pull(c.ctx, nodeID(1), keys[1:2], true)
 		if err != nil || !held[0] || here.records[keys[1]] != "A and hints" {
-			t.Errorf("as a stand-in: held %v, %v, here is %v", held, err, here.records)
+			t.Errorf("with fallback records: held %v, error %v, local records %v", held, err, here.records)
 		}
 		if _, err := c.clients[0].Pull(c.ctx, nodeID(0), keys, false); !errors.Is(err, errSelfPull) {
 			t.Errorf("from itself: %v", err)
@@ -51,7 +51,7 @@ func TestPullInPages(t *testing.T) {
 		c.stores[1].pageLen = 1000
 		held, err := c.clients[0].Pull(c.ctx, nodeID(1), keys, false)
 		if err != nil || slices.Contains(held, false) || len(c.stores[0].records) != len(keys) {
-			t.Errorf("here are %d, %v", len(c.stores[0].records), err)
+			t.Errorf("%d local records, error %v", len(c.stores[0].records), err)
 		}
 		if pages := len(c.stores[1].calls); pages != 3 {
 			t.Errorf("%d pages", pages)
@@ -74,7 +74,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 		{"equal", 5, 5, false, true, 5, []string{"keys"}},
 		{"the source is ahead", 4, 5, false, true, 5, []string{"keys"}},
 		{"the source is behind", 6, 5, false, true, 6, []string{"keys", "raise", "keys"}},
-		{"and does not raise", 6, 5, true, false, 5, []string{"keys", "raise", "keys", "raise", "keys"}},
+		{"the source is behind and cannot catch up", 6, 5, true, false, 5, []string{"keys", "raise", "keys", "raise", "keys"}},
 	} {
 		withTrio(t, func(c *trio) {
 			here, there := c.stores[0], c.stores[1]
@@ -85,7 +85,7 @@ func TestPullAndReapNumbers(t *testing.T) {
 				t.Errorf("%s: held %v, %v", tt.name, held, err)
 			}
 			if there.reap != tt.after || here.reap != tt.here || !slices.Equal(there.calls, tt.asked) {
-				t.Errorf("%s: numbers %d here, %d there, asked %q", tt.name, here.reap, there.reap, there.calls)
+				t.Errorf("%s: local reap number %d, remote %d, remote calls %q", tt.name, here.reap, there.reap, there.calls)
 			}
 		})
 	}
@@ -113,7 +113,7 @@ func TestPullAgreesOnTheView(t *testing.T) {
 				t.Errorf("%s: held %v, %v", tt.name, held, err)
 			}
 			if !slices.Equal(c.stores[0].calls, tt.askedHere) || !slices.Equal(c.stores[1].calls, tt.askedThere) {
-				t.Errorf("%s: asked here %q, there %q", tt.name, c.stores[0].calls, c.stores[1].calls)
+				t.Errorf("%s: local calls %q, remote calls %q", tt.name, c.stores[0].calls, c.stores[1].calls)
 			}
 		})
 	}
@@ -132,10 +132,10 @@ func TestPullThatFails(t *testing.T) {
 		held []bool
 		err  error
 	}{
-		{"once", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged} }, []bool{true, true, true}, nil},
-		{"a view is learnt meanwhile", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{stale(c)} }, []bool{true, true, true}, nil},
+		{"one key fails temporarily", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged} }, []bool{true, true, true}, nil},
+		{"the view changes meanwhile", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{stale(c)} }, []bool{true, true, true}, nil},
 		{
-			"for ever", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged, errChanged, nil} },
+			"one key always fails", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged, errChanged, nil} },
 			[]bool{true, false, true},
 			nil,
 		},
@@ -146,13 +146,13 @@ func TestPullThatFails(t *testing.T) {
 		},
 		{"this node is busy", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{busy} }, []bool{true, false, false}, busy},
 		{
-			"the time is over", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{context.DeadlineExceeded} },
+			"the deadline passes", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{context.DeadlineExceeded} },
 			[]bool{true, false, false},
 			context.DeadlineExceeded,
 		},
 		{"the disk fails", func(c *trio) { c.stores[0].syncErr = errChanged }, []bool{false, false, false}, errChanged},
 		{
-			"the source is gone", func(c *trio) { c.net.SetDown(nodeID(1), true) },
+			"the source is down", func(c *trio) { c.net.SetDown(nodeID(1), true) },
 			[]bool{false, false, false},
 			transport.ErrRefused,
 		},
@@ -226,7 +226,7 @@ func TestPullLeaves(t *testing.T) {
 			there.records[keys[5]] = "external"
 			records, bytes, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
 			if err != nil || records != 1000 || len(here.records) != 1000 {
-				t.Errorf("pages of %d: %d records, here are %d, %v", pageLen, records, len(here.records), err)
+				t.Errorf("pages of %d: %d records pulled, %d stored, error %v", pageLen, records, len(here.records), err)
 			}
 			if bytes < 5000 || bytes > 5020 || here.merged != 0 {
 				t.Errorf("pages of %d: %d bytes, %d not synced", pageLen, bytes, here.merged)
@@ -249,18 +249,18 @@ func TestPullLeavesThatFails(t *testing.T) {
 		here int // expected number of local records; -1 means any
 		ok   bool
 	}{
-		{"once", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged} }, 10, true},
-		{"for ever", func(c *trio) {
+		{"one key fails temporarily", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged} }, 10, true},
+		{"one key always fails", func(c *trio) {
 			c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged, errChanged, errChanged}
 		}, -1, false},
 		{"not owned", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{message.ErrNotOwner} }, 9, true},
-		{"the number of the source is behind", func(c *trio) { c.stores[0].reap = 3 }, 10, true},
-		{"and stays so", func(c *trio) { c.stores[0].reap, c.stores[1].failRaise = 3, true }, 0, false},
+		{"the source's reap number is low", func(c *trio) { c.stores[0].reap = 3 }, 10, true},
+		{"the source's reap number stays low", func(c *trio) { c.stores[0].reap, c.stores[1].failRaise = 3, true }, 0, false},
 		{"the source has damaged records", func(c *trio) { c.stores[1].unreadable[keys[3]] = true }, 9, false},
 		{"this node is busy", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errBusy("a test")} }, -1, false},
 		{"the disk fails", func(c *trio) { c.stores[0].syncErr = errChanged }, 10, false},
-		{"the source is gone", func(c *trio) { c.net.SetDown(nodeID(1), true) }, 0, false},
-		{"pages without an end", func(c *trio) { c.stores[1].endless = true }, 10, false},
+		{"the source is down", func(c *trio) { c.net.SetDown(nodeID(1), true) }, 0, false},
+		{"endless pages", func(c *trio) { c.stores[1].endless = true }, 10, false},
 	} {
 		withTrio(t, func(c *trio) {
 			here, there := c.stores[0], c.stores[1]
@@ -271,7 +271,7 @@ func TestPullLeavesThatFails(t *testing.T) {
 			tt.plan(c)
 			records, _, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
 			if (err == nil) != tt.ok || tt.here >= 0 && len(here.records) != tt.here || tt.ok && records != tt.here {
-				t.Errorf("%s: %d records, here are %d, %v", tt.name, records, len(here.records), err)
+				t.Errorf("%s: %d records pulled, %d stored, error %v", tt.name, records, len(here.records), err)
 			}
 			if here.merged != 0 {
 				t.Errorf("%s: %d merged, not synced", tt.name, here.merged)
@@ -288,9 +288,9 @@ func TestRequestRepair(t *testing.T) {
 		source   int
 	}{
 		{"from the caller", 1, -1, 0},
-		{"from the caller, by name", 1, 0, 0},
-		{"from a third", 1, 2, 2},
-		{"this node itself", 0, 2, 2},
+		{"from the caller, by id", 1, 0, 0},
+		{"from a third node", 1, 2, 2},
+		{"the caller repairs itself", 0, 2, 2},
 	} {
 		withTrio(t, func(c *trio) {
 			source, to := c.stores[tt.source], c.stores[tt.to]
@@ -299,7 +299,7 @@ func TestRequestRepair(t *testing.T) {
 			to.capacity = 7
 			held, capacity, pause, err := c.clients[0].Nudge(c.ctx, nodeID(tt.to), kv.NodeID(tt.from+1), keys, false)
 			if err != nil || !slices.Equal(held, []bool{true, false}) || capacity != 7 || pause != 0 {
-				t.Errorf("%s: held %v, room %d, pause %v, %v", tt.name, held, capacity, pause, err)
+				t.Errorf("%s: held %v, capacity %d, pause %v, %v", tt.name, held, capacity, pause, err)
 			}
 			if to.records[keys[0]] != "A" || to.merged != 0 {
 				t.Errorf("%s: holds %v, %d not synced", tt.name, to.records, to.merged)
@@ -318,7 +318,7 @@ func TestRepairFromSelf(t *testing.T) {
 			t.Errorf("held %v, %v, holds %v, %d not synced", held, err, me.records, me.merged)
 		}
 		if _, _, _, err := c.clients[0].Nudge(c.ctx, nodeID(0), 0, keys, false); err == nil {
-			t.Error("pulled from itself")
+			t.Error("a node pulled its own records from itself")
 		}
 	})
 }
@@ -332,15 +332,15 @@ func TestRepairRejected(t *testing.T) {
 		reason string
 		busy   bool
 	}{
-		{"nothing named", 0, nil, nil, "0 keys", false},
-		{"too much named", 0, slices.Repeat(keysNamed("a"), maxKeys+1), nil, "4097 keys", false},
-		{"from the one who is asked", nodeID(1), keysNamed("a"), nil, errSelfPull.Error(), false},
-		{"from a stranger", 0xabc, keysNamed("a"), nil, "0000000000000abc", false},
-		{"no room", 0, keysNamed("a"), func(c *trio) { c.stores[1].capacity = 0 }, "takes no more", true},
+		{"no keys", 0, nil, nil, "0 keys", false},
+		{"too many keys", 0, slices.Repeat(keysNamed("a"), maxKeys+1), nil, "4097 keys", false},
+		{"the source is the target", nodeID(1), keysNamed("a"), nil, errSelfPull.Error(), false},
+		{"the source is not a member", 0xabc, keysNamed("a"), nil, "0000000000000abc", false},
+		{"no capacity", 0, keysNamed("a"), func(c *trio) { c.stores[1].capacity = 0 }, "accepts no records", true},
 		{"the source is down", nodeID(2), keysNamed("a"), func(c *trio) { c.net.SetDown(nodeID(2), true) }, "0000000000000003", false},
-		{"it is down", 0, keysNamed("a"), func(c *trio) { c.net.SetDown(nodeID(1), true) }, "refused", false},
+		{"the target is down", 0, keysNamed("a"), func(c *trio) { c.net.SetDown(nodeID(1), true) }, "refused", false},
 		{
-			"its disk does not keep up", 0, keysNamed("a"),
+			"the target's store is busy", 0, keysNamed("a"),
 			func(c *trio) { c.stores[1].mergeErrs[keysNamed("a")[0]] = []error{errBusy("a test")} },
 			"a test", true,
 		},
@@ -351,10 +351,10 @@ func TestRepairRejected(t *testing.T) {
 			}
 			_, capacity, _, err := c.clients[0].Nudge(c.ctx, nodeID(1), tt.from, tt.keys, false)
 			if err == nil || !strings.Contains(err.Error(), tt.reason) || isOverloadedError(err) != tt.busy || capacity != 0 {
-				t.Errorf("%s: room %d, %v", tt.name, capacity, err)
+				t.Errorf("%s: capacity %d, error %v", tt.name, capacity, err)
 			}
 			if len(c.stores[1].records) > 0 {
-				t.Errorf("%s: something was taken", tt.name)
+				t.Errorf("%s: the target stored a record", tt.name)
 			}
 		})
 	}
@@ -379,16 +379,16 @@ func TestRepairsAreBounded(t *testing.T) {
 		}
 		synctest.Wait()
 		if err := nudge(); !isOverloadedError(err) {
-			t.Errorf("nudge %d: %v", maxRepairs+1, err)
+			t.Errorf("repair request %d: got %v, want an overload error", maxRepairs+1, err)
 		}
 		close(c.stores[0].wait)
 		waiting.Wait()
 		if asked := c.stores[0].calls; len(asked) != maxRepairs {
-			t.Errorf("asked %q", asked)
+			t.Errorf("received calls %q", asked)
 		}
 		c.stores[1].capacity = 1
 		if _, capacity, pause, err := c.clients[0].Nudge(c.ctx, nodeID(1), 0, keysNamed("a"), false); err != nil || capacity != 1 || pause != 0 {
-			t.Errorf("room %d, pause %v, %v", capacity, pause, err)
+			t.Errorf("capacity %d, pause %v, error %v", capacity, pause, err)
 		}
 	})
 }

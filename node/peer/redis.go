@@ -37,7 +37,7 @@ func (r ScriptRequest) Append(dst []byte) []byte {
 func decodeScriptRequest(b []byte) (ScriptRequest, error) {
 	rd := wire.NewReader(b)
 	r := ScriptRequest{Verb: ScriptVerb(rd.Byte()), Text: rd.String(lua.MaxSource)}
-	return r, closeMessage(rd, "request about scripts")
+	return r, closeMessage(rd, "script request")
 }
 
 // Script sends a request to a node's script cache. For [ScriptFind] it returns the source. For [ScriptKnown]
@@ -112,7 +112,7 @@ const maxPublication = 16 << 20 // size limit in bytes, for the channel and for 
 func decodePublication(b []byte) (Publication, error) {
 	rd := wire.NewReader(b)
 	p := Publication{Bucket: rd.String(kv.MaxBucketBytes), Channel: rd.Bytes(maxPublication), Message: rd.Bytes(maxPublication)}
-	return p, closeMessage(rd, "message to clients")
+	return p, closeMessage(rd, "pub/sub message")
 }
 
 // Publish asks a node to deliver a pub/sub message, and returns the number of its clients that received the
@@ -123,7 +123,7 @@ func (c *Client) Publish(ctx context.Context, to kv.NodeID, p Publication) (rece
 		return 0, err
 	}
 	rd := wire.NewReader(b)
-	return int(rd.Uvarint()), closeMessage(rd, "answer to a message to clients")
+	return int(rd.Uvarint()), closeMessage(rd, "publish reply")
 }
 
 func (s *Server) handlePublish(req *transport.Request) {
@@ -168,7 +168,7 @@ func decodeBatches(body []byte) (all Batches, err error) {
 		}
 		all = append(all, b)
 	}
-	return all, closeMessage(rd, "messages of scripts")
+	return all, closeMessage(rd, "pub/sub batches")
 }
 
 // PublishBatches asks a node to deliver batches of pub/sub messages to its clients. A node of release 0.3
@@ -211,7 +211,7 @@ func (p rawMessage) Append(dst []byte) []byte { return append(dst, p...) }
 
 func (s *Server) handleAudience(req *transport.Request) {
 	if s.Hub == nil {
-		req.Refuse("this node has no clients that listen")
+		req.Refuse("this node does not serve pub/sub clients")
 		return
 	}
 	s.runOnWorker(req, func() { s.replyBytes(req, s.Hub.Audience(req.Body), nil) })
@@ -253,7 +253,7 @@ func decodeHeartbeat(b []byte) (Visit, error) {
 	for range rd.Count(1, maxGone) {
 		v.Gone = append(v.Gone, rd.Uvarint())
 	}
-	return v, closeMessage(rd, "message about waiting clients")
+	return v, closeMessage(rd, "heartbeat")
 }
 
 // WakeClient asks another node to make one of its blocked clients retry its command. done is called after the
@@ -268,7 +268,7 @@ func (c *Client) CallClient(ctx context.Context, to kv.NodeID, ticket uint64, do
 func (s *Server) handleWakeClient(req *transport.Request) {
 	rd := wire.NewReader(req.Body)
 	ticket := rd.Uvarint()
-	if err := closeMessage(rd, "call of a client"); err != nil || s.Waits == nil {
+	if err := closeMessage(rd, "wake request"); err != nil || s.Waits == nil {
 		s.replyBytes(req, nil, err)
 		return
 	}
@@ -283,7 +283,7 @@ func (c *Client) Visit(ctx context.Context, to kv.NodeID, v Visit) (known bool, 
 		return false, err
 	}
 	rd := wire.NewReader(b)
-	return rd.Bool(), closeMessage(rd, "answer about waiting clients")
+	return rd.Bool(), closeMessage(rd, "heartbeat reply")
 }
 
 func (s *Server) handleHeartbeat(req *transport.Request) {

@@ -99,16 +99,16 @@ func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w tablesync.Word[
 	return callDecoded(ctx, c, to, methodAccess, w, decodeAccess)
 }
 
-// Tell sends a node the cluster layouts and their pending changes, and returns that node's rebalancing
-// status.
+// ExchangeLayouts sends a node the cluster layouts and their pending changes, and returns that node's
+// rebalancing status.
 func (c *Client) Tell(ctx context.Context, to kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
 	return callDecoded(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
 // schemaMethods maps each storage schema to the method that asks a node whether it supports that schema.
 var schemaMethods = map[kv.Schema]transport.Method{
-	kv.SchemaItems: methodSchemaItems, kv.SchemaHomes: methodSchemaHomes, kv.SchemaLists: methodSchemaLists, kv.SchemaTimes: methodSchemaTimes,
-	kv.SchemaLarge: methodSchemaLarge,
+	kv.SchemaItems: methodSchemaItems, kv.SchemaHomes: methodSchemaHomes, kv.SchemaLists: methodSchemaLists,
+	kv.SchemaTimes: methodSchemaTimes, kv.SchemaLarge: methodSchemaLarge,
 }
 
 // QuerySchema asks a node whether its release supports a storage schema, and whether the node has enabled it.
@@ -273,7 +273,7 @@ func newHandler[Req any, Reply encodable](
 				case limit <- struct{}{}:
 					defer func() { <-limit }()
 				default:
-					s.replyBytes(req, nil, errBusy("it serves as many others as it can"))
+					s.replyBytes(req, nil, errBusy("it is serving the maximum number of such requests"))
 					return
 				}
 			}
@@ -363,7 +363,7 @@ func (s *Server) serveRepair(ctx context.Context, from kv.NodeID, m RepairReques
 	return s.Nudges.ServeRepair(ctx, from, m)
 }
 
-var errWrongAnnouncer = errors.New("a node announces another: two processes use one data directory, or one name")
+var errWrongAnnouncer = errors.New("the announcement names another node: two processes share a data directory or a name")
 
 // handleAnnouncement serves a start announcement. It takes the generation of the sender's data directory from
 // the connection's handshake.

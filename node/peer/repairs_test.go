@@ -77,7 +77,7 @@ func (c *trio) callRepairMethods() map[string]error {
 		"announce": announce, "compare": compare, "children": children, "keys": keys, "confirm": confirm, "apply": apply,
 	}
 	if errors.Join(announce, compare, children, keys, confirm, apply) == nil && !whole {
-		c.t.Errorf("answered %+v, %+v, %+v, %+v, %+v, %+v", known, roots, leaves, listed, confirmed, applied)
+		c.t.Errorf("unexpected replies: %+v, %+v, %+v, %+v, %+v, %+v", known, roots, leaves, listed, confirmed, applied)
 	}
 	return errs
 }
@@ -94,7 +94,7 @@ func TestRepairMethods(t *testing.T) {
 		me := nodeID(0).String()
 		want := []string{"announced " + me, "compare " + me, "children " + me, "keys " + me, "confirm k", "apply k"}
 		if asked := c.stubs[1].recordedCalls(); !slices.Equal(asked, want) {
-			t.Errorf("asked %q", asked)
+			t.Errorf("received calls %q", asked)
 		}
 		c.stubs[1].err = errors.New("input/output error")
 		for name, err := range c.callRepairMethods() {
@@ -121,7 +121,8 @@ func TestBuckets(t *testing.T) {
 	}
 	withTrio(t, func(c *trio) {
 		c.stubs[1].table = known
-		if got, err := c.clients[0].TellBuckets(c.ctx, nodeID(1), tablesync.Word[bucket.Table]{}); err != nil || got.Table.Digest() != known.Digest() {
+		got, err := c.clients[0].TellBuckets(c.ctx, nodeID(1), tablesync.Word[bucket.Table]{})
+		if err != nil || got.Table.Digest() != known.Digest() {
 			t.Errorf("%+v, %v", got, err)
 		}
 	})
@@ -133,7 +134,7 @@ func TestAnnouncementForAnotherNode(t *testing.T) {
 		history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
 		_, err := c.clients[0].Announce(c.ctx, nodeID(1), recovery.Announcement{From: nodeID(2), History: history})
 		if err == nil || len(c.stubs[1].recordedCalls()) > 0 {
-			t.Errorf("believed it: %v", err)
+			t.Errorf("an announcement for another node was accepted: %v", err)
 		}
 	})
 }
@@ -147,7 +148,7 @@ func TestMalformedRepairRequests(t *testing.T) {
 			}
 		}
 		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !isOverloadedError(err) || !message.NotRun(err) {
-			t.Errorf("declined by the transport: %v", err)
+			t.Errorf("call rejected by the transport: got %v, want an overload error", err)
 		}
 	})
 	withTrio(t, func(c *trio) {

@@ -148,6 +148,7 @@ func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 	}
 }
 
+// handleRare dispatches the less frequent methods, and rejects unknown ones.
 func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	switch req.Method {
 	case methodExact:
@@ -283,7 +284,7 @@ func (s *Server) handleOnce(req *transport.Request, handle func(body []byte)) {
 	rd := wire.NewReader(req.Body)
 	number, body := rd.Uvarint(), rd.Rest()
 	if rd.Err() == nil && !s.forwards.accept(req.From, number) {
-		req.Refuse("a duplicate of a call that came before, or one that is very late")
+		req.Refuse("the call is a duplicate, or arrived too late to rule that out")
 		return
 	}
 	handle(body)

@@ -16,18 +16,18 @@ func TestWindow(t *testing.T) {
 	}{
 		{"in order", []uint64{1, 2, 3}, []bool{true, true, true}},
 		{"a duplicate", []uint64{1, 1}, []bool{true, false}},
-		{"overtaken", []uint64{2, 1, 1, 2}, []bool{true, true, false, false}},
-		{"the first after a leap", []uint64{1, 1 << 40, 1<<40 - 5, 1<<40 - 5}, []bool{true, true, true, false}},
-		{"the last that is remembered", []uint64{windowBits, 1, 1}, []bool{true, true, false}},
-		{"too old to be known", []uint64{windowBits + 1, 1}, []bool{true, false}},
-		{"a number whose bit another had", []uint64{5, windowBits + 5, windowBits + 5}, []bool{true, true, false}},
+		{"reordered", []uint64{2, 1, 1, 2}, []bool{true, true, false, false}},
+		{"after a large gap", []uint64{1, 1 << 40, 1<<40 - 5, 1<<40 - 5}, []bool{true, true, true, false}},
+		{"oldest number in the window", []uint64{windowBits, 1, 1}, []bool{true, true, false}},
+		{"older than the window", []uint64{windowBits + 1, 1}, []bool{true, false}},
+		{"bit reused by a later number", []uint64{5, windowBits + 5, windowBits + 5}, []bool{true, true, false}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			var w replayWindow
 			for i, n := range tt.give {
 				if got := w.accept(n); got != tt.want[i] {
-					t.Errorf("take(%d), the %dth: %v, want %v", n, i+1, got, tt.want[i])
+					t.Errorf("accept(%d), call %d: got %v, want %v", n, i+1, got, tt.want[i])
 				}
 			}
 		})
@@ -45,7 +45,7 @@ func TestWindowAgainstASet(t *testing.T) {
 			last = max(last, n)
 			want := !taken[n] && n+windowBits > last
 			if got := w.accept(n); got != want {
-				t.Fatalf("take(%d) after %d: %v, want %v", n, last, got, want)
+				t.Fatalf("accept(%d) after %d: got %v, want %v", n, last, got, want)
 			}
 			taken[n] = true
 		}
@@ -57,6 +57,6 @@ func TestDuplicateFilterPerSender(t *testing.T) {
 	a, b := transport.Peer{ID: 1, Start: 1}, transport.Peer{ID: 2, Start: 1}
 	retry := transport.Peer{ID: 1, Start: 2}
 	if !c.accept(a, 7) || c.accept(a, 7) || !c.accept(b, 7) || !c.accept(retry, 7) || c.accept(retry, 7) {
-		t.Error("a number is taken once of each process of each node")
+		t.Error("want each number accepted exactly once per process of each node")
 	}
 }

@@ -39,13 +39,13 @@ const sentViewTTL = time.Second
 type staleDigestError struct{ digest uint64 }
 
 func (e *staleDigestError) Error() string {
-	return fmt.Sprintf("the replica knows another set of layouts, %x", e.digest)
+	return fmt.Sprintf("the replica has a different view of the cluster, with digest %x", e.digest)
 }
 
 func decodeStaleDigest(b []byte) error {
 	rd := wire.NewReader(b)
 	named := &staleDigestError{rd.Uint64()}
-	return cmp.Or(closeMessage(rd, "refusal"), error(named))
+	return cmp.Or(closeMessage(rd, "stale view reply"), error(named))
 }
 
 // viewExchange records the views that a client has received from its peers and sent to them. It is safe for
@@ -147,6 +147,7 @@ func sendViewOnceSync[R any](c *Client, to kv.NodeID, f message.Fence, call func
 	return got, err
 }
 
+// fetchWithView sends a fetch whose fence carries a full view.
 func (c *Client) fetchWithView(
 	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
@@ -156,6 +157,7 @@ func (c *Client) fetchWithView(
 	}, done)
 }
 
+// storeWithView sends a store request whose fence carries a full view.
 func (c *Client) storeWithView(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	sendViewOnce(c, to, req.Fence, func(f message.Fence, done func(struct{}, error)) {
 		req.Fence = f
@@ -216,7 +218,7 @@ func (s *Server) learnView(from kv.NodeID, f message.Fence) error {
 	s.replied.forget(from) // the peer may have missed the reply with this node's view
 	v, err := ring.DecodeView(f.Full)
 	if err != nil {
-		err = fmt.Errorf("view of a peer: %w", err)
+		err = fmt.Errorf("decode the peer's view: %w", err)
 	} else {
 		err = s.Learn(v)
 	}

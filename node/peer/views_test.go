@@ -151,9 +151,9 @@ func TestViewIsSentOnce(t *testing.T) {
 		caller, other ring.View
 		there, back   int64 // maximum number of full views sent and received
 	}{
-		"the caller knows more": {newer, old, 1, 1},
-		"the caller knows less": {old, newer, 0, 1},
-		"each knows another":    {newer.Without(func(h ring.Hash) bool { return h == old.Newest().Hash() }), old, 1, 2},
+		"the caller's view is newer":             {newer, old, 1, 1},
+		"the caller's view is older":             {old, newer, 0, 1},
+		"each has a layout that the other lacks": {newer.Without(func(h ring.Hash) bool { return h == old.Newest().Hash() }), old, 1, 2},
 	} {
 		withViewPair(t, tt.caller, tt.other, 7, func(ctx context.Context, m *viewPair) {
 			start := time.Now()
@@ -163,9 +163,9 @@ func TestViewIsSentOnce(t *testing.T) {
 			if took, most := time.Since(start), time.Duration(3*size)*m.net.factor+time.Millisecond; took > most {
 				t.Errorf("%s: took %v, more than %v", name, took, most)
 			}
-			t.Logf("%s: %d bytes there, %d back", name, m.net.sent.Load(), m.net.received.Load())
+			t.Logf("%s: %d bytes sent, %d received", name, m.net.sent.Load(), m.net.received.Load())
 			if there, back := m.net.sent.Load(), m.net.received.Load(); there > tt.there*size+small || back > tt.back*size+small {
-				t.Errorf("%s: %d bytes there, %d back, with views of %d", name, there, back, size)
+				t.Errorf("%s: %d bytes sent, %d received, with views of %d bytes", name, there, back, size)
 			}
 		})
 	}
@@ -175,11 +175,11 @@ func TestViewIsSentOnce(t *testing.T) {
 func TestLostView(t *testing.T) {
 	old := viewOf(t, 100, nil)
 	newer := viewOf(t, 99, old.Newest())
-	for name, views := range map[string][2]ring.View{"shown": {old, newer}, "brought": {newer, old}} {
+	for name, views := range map[string][2]ring.View{"newer server": {old, newer}, "newer caller": {newer, old}} {
 		withViewPair(t, views[0], views[1], 7, func(ctx context.Context, m *viewPair) {
 			m.net.lose.Store(true)
 			if failed := m.callConcurrently(ctx); failed > 1 {
-				t.Errorf("%s: %d requests failed, and not only the one whose answer was lost", name, failed)
+				t.Errorf("%s: %d requests failed, want only the one whose reply was lost", name, failed)
 			}
 		})
 	}

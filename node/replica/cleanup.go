@@ -10,7 +10,7 @@ import (
 )
 
 // errViewChanged rejects a removal that was decided under a different view of the cluster layout.
-var errViewChanged = errors.New("the layouts have changed since")
+var errViewChanged = errors.New("the cluster layout has changed since the records were selected")
 
 // GiveUp removes records that this node has ceased to own, and returns the number removed. It skips a record
 // whose digest has changed. Once the digest of the pending view differs from view, it removes nothing more,

@@ -27,10 +27,10 @@ func TestGiveUp(t *testing.T) {
 	}
 	view := r.view
 	if n, err := r.GiveUp(t.Context(), view.Digest()+1, records); n != 0 || !errors.Is(err, errViewChanged) {
-		t.Errorf("under another view %d went: %v", n, err)
+		t.Errorf("removed %d records under a different view, error %v", n, err)
 	}
 	if n, err := r.GiveUp(t.Context(), view.Digest(), records); n != 2 || err != nil {
-		t.Errorf("%d went: %v", n, err)
+		t.Errorf("removed %d records, want 2, error %v", n, err)
 	}
 	for i, rec := range records {
 		if got, err := r.store.Get(r.slot(rec.Key)); err != nil || got.Absent() != (i != 1) {

@@ -46,7 +46,7 @@ func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) er
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
 // errNoHome rejects a write that bypassed the key's home node.
-var errNoHome = message.MarkNotRun(errors.New("the bucket has homes, and the request comes from none"))
+var errNoHome = message.MarkNotRun(errors.New("the bucket is linearizable, and the write did not come from the key's home node"))
 
 // checkHomeEpoch returns an error unless a request comes from the latest home of the key, or the key needs no
 // home. epoch is 0 for a request that does not come from a home.
@@ -76,8 +76,9 @@ func (r *Replica) isFenced(bucket string) bool {
 	return fenced || r.homeBuckets == nil
 }
 
-// fenceBucket makes [Replica.isFenced] true. The home of a bucket that was just switched on must see every write
-// that this node acknowledges without a home, including those that are still in the store's queue.
+// fenceBucket makes this node reject writes without a home in a bucket, and waits for those that it has
+// already accepted. When homes are enabled, the first home must see every such write, including the ones
+// still in the store's queue.
 func (r *Replica) fenceBucket(bucket string) error {
 	if !r.homeBuckets.Homed(bucket) {
 		if err := r.homeBuckets.NoteHomed(bucket); err != nil {

@@ -75,7 +75,7 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	r, table := newTestReplica(t, storage.Options{}), &fakeHomeBuckets{}
 	r.homeBuckets = table
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
-		t.Fatalf("before there are homes: %v", err)
+		t.Fatalf("write before homes are enabled: %v", err)
 	}
 	if err := homeRequests(rec)["read"](r, 7); err != nil || table.noted != 1 {
 		t.Fatalf("a read for a home: %v, noted %d times", err, table.noted)
@@ -83,7 +83,7 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 	write := func(slotState) (kv.Record, []kv.Blob, error) { return rec, nil, nil }
 	for name, err := range map[string]error{"store": r.put(message.StoreRequest{}, rec), "assign": r.assign(write)} {
 		if !errors.Is(err, errNoHome) || !message.NotRun(err) {
-			t.Errorf("%s without a number: %v", name, err)
+			t.Errorf("%s without a home epoch: got %v, want errNoHome", name, err)
 		}
 	}
 }
@@ -93,8 +93,8 @@ func TestWritesWithoutHomeAreRejected(t *testing.T) {
 func TestReadersWaitForAcceptedWrites(t *testing.T) {
 	rec, _ := withValue(kv.Record{}, 1, "v", 3)
 	for name, prepare := range map[string]func(*testing.T, *testReplica) error{
-		"a home": func(_ *testing.T, r *testReplica) error { return homeRequests(rec)["read"](r, 7) },
-		"a copy": func(t *testing.T, r *testReplica) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
+		"a home":               func(_ *testing.T, r *testReplica) error { return homeRequests(rec)["read"](r, 7) },
+		"a recovering replica": func(t *testing.T, r *testReplica) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
@@ -133,7 +133,7 @@ func TestStaleReplicaRejectsHomeWrites(t *testing.T) {
 		t.Errorf("a write for a home: %v", err)
 	}
 	if err := r.put(message.StoreRequest{}, rec); err != nil {
-		t.Errorf("a write that merges: %v", err)
+		t.Errorf("a write without a home: %v", err)
 	}
 }
 
@@ -173,7 +173,7 @@ func TestMergedRecordRaisesHomeEpoch(t *testing.T) {
 	}
 	for name, request := range homeRequests(rec.By(6, 1, kv.Record{}, nil)) {
 		if err := request(r, 6); rejectedEpoch(err) != 7 {
-			t.Errorf("a %s for home 6 beside a record of home 7: %v", name, err)
+			t.Errorf("a %s for home 6 after merging a record of home 7: %v", name, err)
 		}
 	}
 }

@@ -19,7 +19,7 @@ const removedInFirstPage = 16
 
 // errWouldBlock reports that a read is too slow for a connection's read loop and must run on a worker
 // goroutine.
-var errWouldBlock = errors.New("more than a look at what is in memory")
+var errWouldBlock = errors.New("the read would block")
 
 // queryItems reads the collection items of a key that u selects. If noWait is set, it fails with
 // errWouldBlock when the query needs a scan.
@@ -142,8 +142,8 @@ func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate
 	return page, err
 }
 
-// scanItems calls fn with the items of a range and at least one more, if there is any. A node that is up to date may
-// leave out removed items, because its page is merged with no other.
+// scanItems calls fn with the items of a range, and with at least one more item if there is one. If upToDate
+// is set it may skip removed items, because the page will not be merged with another replica's.
 func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
 	var names []string
 	if upToDate {
@@ -251,7 +251,7 @@ func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 	return page
 }
 
-var errPageEnd = errors.New("the page ends here")
+var errPageEnd = errors.New("end of page")
 
 // mayHaveLost reports whether the reply lacks a requested record or item that this node may once have stored.
 // The caller must then verify the Merkle tree leaf to find out whether the disk lost it.

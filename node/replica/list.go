@@ -65,7 +65,7 @@ func listError(err error) error {
 		return err
 	}
 	return &kv.Error{
-		Code: kv.CodeNotReady, RetryAfter: 5 * time.Second, Message: fmt.Sprintf("%v: try again later, or ask for a smaller r", indexErr),
+		Code: kv.CodeNotReady, RetryAfter: 5 * time.Second, Message: fmt.Sprintf("%v: try again later, or use a smaller r", indexErr),
 	}
 }
 
@@ -119,7 +119,8 @@ func (r *Replica) describeKey(l *storage.Listed, req *message.ListRequest) (s me
 	return s, !l.Record.Absent() || l.Items != nil
 }
 
-// countValues returns how many values a client sees in r. Versions stamped before since have expired.
+// countValues returns the number of values that a client sees in r. Versions with a timestamp before since
+// have expired.
 func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
 	if !req.Latest {
 		values, _ := r.Visible(req.At.Time())

@@ -55,7 +55,7 @@ func TestNames(t *testing.T) {
 	}
 	r.fake.set(func() { r.fake.behind = true })
 	if _, reply := r.listNames(3); len(reply.Behind) != r.view.Partitions() {
-		t.Errorf("behind in %v", reply.Behind)
+		t.Errorf("stale partitions: got %v, want all", reply.Behind)
 	}
 	r.fake.set(func() { r.fake.unregistered = true })
 	_, err = r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2})

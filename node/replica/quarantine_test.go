@@ -65,7 +65,8 @@ func TestQuarantineLargestRecords(t *testing.T) {
 	for _, slot := range slots {
 		own, err1 := s.store.Get(slot)
 		quarantined, err2 := s.store.Get(quarantineSlot(slot))
-		if err := errors.Join(err1, err2); err != nil || !own.Absent() || len(quarantined.Live) != 1 || !bytes.Equal(quarantined.Live[0].Value.Inline, value) {
+		if err := errors.Join(err1, err2); err != nil || !own.Absent() || len(quarantined.Live) != 1 ||
+			!bytes.Equal(quarantined.Live[0].Value.Inline, value) {
 			t.Fatalf("%.5s: %v, still there: %t, in quarantine: %d values", slot.Key.Name, err, !own.Absent(), len(quarantined.Live))
 		}
 	}
@@ -84,7 +85,7 @@ func TestQuarantineOverDamagedRecord(t *testing.T) {
 		t.Fatal("nothing is in quarantine")
 	}
 	if _, err := s.store.Get(quarantineSlot(slot)); !errors.Is(err, storage.ErrCorrupt) {
-		t.Fatalf("the damage is not noticed: %v", err)
+		t.Fatalf("the damage was not detected: %v", err)
 	}
 	if err := s.PutAway(t.Context(), []kv.Slot{slot}); err != nil {
 		t.Fatal(err)

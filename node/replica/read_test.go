@@ -109,7 +109,7 @@ func TestUnregistered(t *testing.T) {
 		t.Errorf("fetched %+v, %v", got, err)
 	}
 	if r.Capacity() != 0 {
-		t.Errorf("has room for %d keys", r.Capacity())
+		t.Errorf("capacity is %d, want 0", r.Capacity())
 	}
 }
 
@@ -121,12 +121,12 @@ func TestFetchReportsSyncState(t *testing.T) {
 		change func(r *testReplica)
 		stands bool
 	}{
-		{"all is well", key, func(*testReplica) {}, true},
-		{"nothing is there", absent, func(*testReplica) {}, true},
-		{"it is catching up", key, func(r *testReplica) { r.fake.behind = true }, false},
-		{"the leaf is doubted", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()) }, false},
-		{"another leaf is", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()+1) }, true},
-		{"that of another partition is", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition+1, key.Leaf()) }, true},
+		{"in sync", key, func(*testReplica) {}, true},
+		{"absent key", absent, func(*testReplica) {}, true},
+		{"catching up", key, func(r *testReplica) { r.fake.behind = true }, false},
+		{"the leaf is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()) }, false},
+		{"another leaf is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition, key.Leaf()+1) }, true},
+		{"other partition is suspect", key, func(r *testReplica) { r.fake.Doubt(r.slot(key).Partition+1, key.Leaf()) }, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
@@ -167,7 +167,7 @@ func TestSyncStateCoversAllOwners(t *testing.T) {
 			}
 		}
 		if !slices.Equal(r.fake.lastOwners, want) {
-			t.Errorf("%s: asked for %v, want %v", name, r.fake.lastOwners, want)
+			t.Errorf("%s: checked against owners %v, want %v", name, r.fake.lastOwners, want)
 		}
 	}
 }
@@ -190,11 +190,11 @@ func TestFetchNow(t *testing.T) {
 	}{
 		{"found", message.FetchRequest{Key: key}, false, false},
 		{"not found, in a leaf that may have lost it", message.FetchRequest{Key: beside}, false, true},
-		{"not found, and it is known that it never was there", message.FetchRequest{Key: beside}, false, false},
-		{"a number to be learnt", message.FetchRequest{Key: key, Reap: 1}, false, true},
+		{"not found, and known never to have existed", message.FetchRequest{Key: beside}, false, false},
+		{"a higher reap number is required", message.FetchRequest{Key: key, Reap: 1}, false, true},
 		{"not found, in an empty leaf", message.FetchRequest{Key: elsewhere}, false, false},
-		{"which does not count anyway", message.FetchRequest{Key: beside}, true, false},
-		{"nor for a stand-in", message.FetchRequest{Key: beside, StandIn: true}, false, false},
+		{"not found, while catching up", message.FetchRequest{Key: beside}, true, false},
+		{"not found, as a fallback node", message.FetchRequest{Key: beside, StandIn: true}, false, false},
 	} {
 		r.fake.set(func() { r.fake.behind = tt.behind })
 		tt.req.Fence = r.fence()
@@ -214,7 +214,7 @@ func TestFetchNow(t *testing.T) {
 	for known, same := range map[uint64]bool{held.Digest: true, held.Digest + 1: false} {
 		got, waits, err := r.FetchNow(message.FetchRequest{Fence: r.fence(), Key: key, Known: known})
 		if err != nil || waits || got.Same != same || got.Record.Absent() != same || !got.Standing {
-			t.Errorf("the same %v: %+v, waits %v, %v", same, got, waits, err)
+			t.Errorf("same digest %v: %+v, waits %v, %v", same, got, waits, err)
 		}
 	}
 }
@@ -231,7 +231,7 @@ func TestLostValue(t *testing.T) {
 	other := req
 	other.Dot.Counter++
 	if _, err := r.Value(other); !errors.Is(err, storage.ErrNotFound) || len(r.suspects) > 0 {
-		t.Errorf("a value that it never had: %v, suspects %v", err, r.suspects)
+		t.Errorf("a value that was never stored: %v, suspects %v", err, r.suspects)
 	}
 	r.disk.Flip("v", 0, 777)
 	if _, err := r.Value(req); !errors.Is(err, storage.ErrCorrupt) {
@@ -241,10 +241,10 @@ func TestLostValue(t *testing.T) {
 		t.Errorf("suspects %v, want %v", r.suspects, want)
 	}
 	if r.fake.Doubted(r.partition(), key.Leaf()) {
-		t.Error("records are doubted for a value")
+		t.Error("a damaged value marked the whole leaf as suspect")
 	}
 	if err := r.RepairValue(t.Context(), key, rec.Live[0], big[1:]); err == nil {
-		t.Error("another value was taken")
+		t.Error("a value with a wrong checksum was accepted")
 	}
 	if err := r.RepairValue(t.Context(), key, rec.Live[0], big); err != nil {
 		t.Fatal(err)

@@ -57,14 +57,14 @@ func (n *numberTable) load(store *storage.Store, prefix string) error {
 	err := store.ScanMeta(prefix, func(name string, value []byte) error {
 		partition, err := strconv.ParseUint(strings.TrimPrefix(name, prefix), 16, 16)
 		if err != nil {
-			return fmt.Errorf("fact %q: %w", name, err)
+			return fmt.Errorf("metadata key %q: %w", name, err)
 		}
 		to, err := decodeNumber(value)
 		n.byPartition[uint16(partition)] = partitionNumber{known: to, stored: to}
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("load the numbers of partitions: %w", err)
+		return fmt.Errorf("load reap numbers and home epochs: %w", err)
 	}
 	return nil
 }
@@ -189,7 +189,7 @@ func (n *numberTable) raiseAndWait(ctx context.Context, partition uint16, to uin
 	case err := <-done:
 		return clientError(err)
 	case <-ctx.Done():
-		return fmt.Errorf("raise the number of partition %d: %w", partition, ctx.Err())
+		return fmt.Errorf("raise the reap number or home epoch of partition %d: %w", partition, ctx.Err())
 	}
 }
 
@@ -232,7 +232,7 @@ func decodeNumber(meta []byte) (uint64, error) {
 	rd := wire.NewReader(meta)
 	to := rd.Uvarint()
 	if err := rd.Close(); err != nil {
-		return 0, errors.Join(errors.New("a stored number of a partition is damaged"), err)
+		return 0, errors.Join(errors.New("a stored reap number or home epoch is damaged"), err)
 	}
 	return to, nil
 }
@@ -267,7 +267,7 @@ func (r *Replica) Step(ctx context.Context, sync bool, fn func(reap.Tx) error) e
 		}
 		return clientError(err)
 	case <-ctx.Done():
-		return fmt.Errorf("a step of reaping: %w", ctx.Err())
+		return fmt.Errorf("tombstone garbage collection step: %w", ctx.Err())
 	}
 }
 

@@ -34,7 +34,7 @@ func staleNumber(err error) uint64 {
 func TestNumbersAreDurable(t *testing.T) {
 	r := newTestReplica(t, storage.Options{})
 	if n := r.Number(r.partition()); n != 0 {
-		t.Fatalf("begins at %d", n)
+		t.Fatalf("initial reap number is %d, want 0", n)
 	}
 	for _, to := range []uint64{3, 2, 3, 300} {
 		r.raiseTo(to)
@@ -42,10 +42,10 @@ func TestNumbersAreDurable(t *testing.T) {
 	r.disk.Crash(memory.LoseAll)
 	r.open(storage.Options{})
 	if n := r.Number(r.partition()); n != 300 {
-		t.Errorf("%d after a crash", n)
+		t.Errorf("reap number after a crash is %d, want 300", n)
 	}
 	if n := r.Number(r.partition() + 1); n != 0 {
-		t.Errorf("%d of another partition", n)
+		t.Errorf("reap number of another partition is %d, want 0", n)
 	}
 	if rec, n, err := r.Read(r.slot(key)); !rec.Absent() || n != 300 || err != nil {
 		t.Errorf("read %v, %d, %v", rec, n, err)
@@ -68,7 +68,7 @@ func TestFetchAdoptsReapNumber(t *testing.T) {
 			}
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Reap: tt.asked})
 			if err != nil || got.Reap != tt.want || r.Number(r.partition()) != tt.want {
-				t.Errorf("unregistered %v, asked for %d: %d, %v", unregistered, tt.asked, got.Reap, err)
+				t.Errorf("unregistered %v, required reap number %d: %d, %v", unregistered, tt.asked, got.Reap, err)
 			}
 		}
 	}
@@ -85,10 +85,10 @@ func TestDamagedNumber(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := r.Raise(t.Context(), r.partition(), 9); err == nil {
-		t.Error("raised what cannot be read")
+		t.Error("Raise succeeded on a damaged number")
 	}
 	if _, err := New(Config{Store: r.store}); err == nil {
-		t.Error("opened with a number that cannot be read")
+		t.Error("New succeeded with a damaged number")
 	}
 }
 
@@ -184,10 +184,10 @@ func TestNumbersInOneRound(t *testing.T) {
 		t.Error(err)
 	}
 	if err := <-stored; staleNumber(err) != 5 {
-		t.Errorf("a record that comes behind the number: %v", err)
+		t.Errorf("store after the raise: got %v, want StaleReapError", err)
 	}
 	if !slices.Equal(seen, []uint64{5, 0, 5, 5}) {
-		t.Errorf("known and going out in the same round, then decided under and known: %v", seen)
+		t.Errorf("known and stored number in the same round, then Assign's and known number: got %v, want [5 0 5 5]", seen)
 	}
 }
 

@@ -94,7 +94,7 @@ func TestParcels(t *testing.T) {
 			t.Fatalf("%v, %d, %v", got, taken, err)
 		}
 		if len(got[0].Record) != 0 || got[0].Reap != 0 || got[1].Reap != 4 || !bytes.Equal(got[1].Record, kv.AppendRecord(nil, want)) {
-			t.Errorf("stand-in %v: %v", fallback, got)
+			t.Errorf("fallback %v: %v", fallback, got)
 		}
 	}
 	// An unregistered replica still serves records, but only under its own view.
@@ -105,7 +105,7 @@ func TestParcels(t *testing.T) {
 	_, _, byKey := r.Parcels(1, []kv.Key{key}, false)
 	page, _, _, byLeaf := r.LeafParcels(1, 2, 0, []uint8{0}, kv.Key{})
 	if len(page) > 0 {
-		t.Errorf("told of %v", page)
+		t.Errorf("returned %v under a different view", page)
 	}
 	for _, err := range []error{byKey, byLeaf} {
 		if stale, ok := errors.AsType[*message.StaleViewError](err); !ok || stale.View.Digest() != r.view.Digest() {
@@ -177,7 +177,7 @@ func TestScanOfSeveralLeaves(t *testing.T) {
 	}
 	for leaf := range 256 {
 		if r.fake.Doubted(r.partition(), uint8(leaf)) != (uint8(leaf) == keys[4].Leaf()) {
-			t.Errorf("leaf %d is doubted, or the one of %v is not", leaf, keys[4])
+			t.Errorf("leaf %d has the wrong state: only the leaf of %v should be suspect", leaf, keys[4])
 		}
 	}
 }
@@ -239,18 +239,18 @@ func TestDamagedRecords(t *testing.T) {
 				t.Errorf("fetched %+v, %v", got, err)
 			}
 			if !r.fake.Doubted(r.partition(), key.Leaf()) {
-				t.Error("the leaf is not doubted")
+				t.Error("the leaf is not marked suspect")
 			}
 			if hidden {
 				return
 			}
 			parcels, taken, err := r.Parcels(r.view.Digest(), []kv.Key{key}, false)
 			if len(parcels) != 0 || taken != 1 || err != nil {
-				t.Errorf("told of %v, %d, %v", parcels, taken, err)
+				t.Errorf("returned %v, %d, %v", parcels, taken, err)
 			}
 			parcels, _, damaged, err := r.LeafParcels(r.view.Digest(), 2, r.partition(), []uint8{key.Leaf()}, kv.Key{})
 			if len(parcels) != 0 || !damaged || err != nil {
-				t.Errorf("told of %v, damaged %v, %v", parcels, damaged, err)
+				t.Errorf("returned %v, damaged %v, %v", parcels, damaged, err)
 			}
 		})
 	}
@@ -316,7 +316,7 @@ func TestMergeParcels(t *testing.T) {
 	}
 	errs := r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key, Record: []byte{9}}, {Key: key}}, nil)
 	if errs[0] == nil || errs[1] != nil {
-		t.Errorf("a parcel that does not decode, and an empty one: %v", errs)
+		t.Errorf("merge of an invalid and an empty record: got %v, want an error and nil", errs)
 	}
 	stale := r.MergeParcels(t.Context(), 1, []kv.Parcel{{Key: key}}, nil)
 	if _, ok := errors.AsType[*message.StaleViewError](stale[0]); !ok {
@@ -371,7 +371,7 @@ func TestMergeOfUnownedKey(t *testing.T) {
 	}
 	errs := r.MergeParcels(t.Context(), old.Digest(), []kv.Parcel{{Key: k, Record: kv.AppendRecord(nil, narrow)}}, nil)
 	if _, ok := errors.AsType[*message.StaleViewError](errs[0]); !ok {
-		t.Errorf("a layout was learnt meanwhile: %v", errs)
+		t.Errorf("the view changed before the commit: got %v, want StaleViewError", errs)
 	}
 }
 
@@ -393,7 +393,7 @@ func TestMergeFetchesValues(t *testing.T) {
 	}
 	other, _ := withValue(kv.Record{}, 5, big+"d", 3)
 	if err := r.mergeRecords([]kv.Blob{{Dot: other.Live[0].Dot, Data: []byte("other")}}, other)[0]; !errors.Is(err, storage.ErrBadBlob) {
-		t.Errorf("took another value in its place: %v", err)
+		t.Errorf("merge with a wrong value: got %v, want ErrBadBlob", err)
 	}
 	held := r.fetch(false)
 	for _, blob := range []kv.Blob{blobA, blobB} {
@@ -431,7 +431,7 @@ func TestFetchesAreBounded(t *testing.T) {
 		return valuesOf(blobs)(ctx, k, v)
 	})
 	if err := errors.Join(errs...); err != nil || limit > maxValueFetches {
-		t.Errorf("%d at once, %v", limit, err)
+		t.Errorf("%d concurrent fetches, error %v", limit, err)
 	}
 }
 
@@ -445,7 +445,7 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 	}
 	r.corruptRecord(key, false)
 	if err := r.mergeRecords(nil, rec)[0]; !errors.Is(err, storage.ErrCorrupt) {
-		t.Errorf("replaced what nobody knew to be damaged: %v", err)
+		t.Errorf("first merge into a damaged record: got %v, want ErrCorrupt", err)
 	}
 	if err := r.mergeRecords(nil, rec)[0]; err != nil {
 		t.Fatal(err)
@@ -481,7 +481,7 @@ func TestMergeIntoABusyStore(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 	if room := r.Capacity(); room != maxRepairKeys-1 {
-		t.Errorf("room for %d keys beside 4 updates", room)
+		t.Errorf("capacity with 4 queued updates is %d", room)
 	}
 	release()
 }
@@ -530,11 +530,11 @@ func TestUnsynced(t *testing.T) {
 			r.fake.set(func() { r.fake.unsynced, r.fake.unsyncedErr = 0, refusal })
 			for name, err := range map[string]error{"store": r.put(message.StoreRequest{Durability: tt.choice}, rec), "assign": assign()} {
 				if refused := err != nil; refused != (tt.noted && refusal != nil) || refused && !errors.Is(err, refusal) {
-					t.Errorf("sync %v, asked %v: %s: %v", tt.sync, tt.choice, name, err)
+					t.Errorf("default sync %v, durability %v: %s: %v", tt.sync, tt.choice, name, err)
 				}
 			}
 			if noted := r.fake.unsynced == 2; noted != tt.noted {
-				t.Errorf("sync %v, asked %v: noted %d times", tt.sync, tt.choice, r.fake.unsynced)
+				t.Errorf("default sync %v, durability %v: noted %d times", tt.sync, tt.choice, r.fake.unsynced)
 			}
 		}
 	}

@@ -177,7 +177,7 @@ func (r *Replica) admitWrite(digest uint64) (ring.View, error) {
 func errNotRegistered() error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the node has started and waits for a majority of the members to know it: try again later",
+		Message: "the node is starting and has not yet registered with a majority of the members: try again later",
 	}
 }
 

@@ -64,7 +64,8 @@ func (r *testReplica) open(o storage.Options) {
 	}
 	r.tb.Cleanup(func() { _ = store.Close() })
 	r.Replica, err = New(Config{
-		Self: self, Store: store, View: r.currentView, Ahead: func() ring.View { return r.view }, Sync: true, Standing: r.fake, Log: zap.NewNop(),
+		Self: self, Store: store, View: r.currentView, Ahead: func() ring.View { return r.view },
+		Sync: true, Standing: r.fake, Log: zap.NewNop(),
 		Suspect: func(partition uint16, leaf uint8) { r.suspects = append(r.suspects, [2]int{int(partition), int(leaf)}) },
 	})
 	if err != nil {
@@ -209,7 +210,7 @@ func TestStoreMerges(t *testing.T) {
 		t.Errorf("holds %q", got)
 	}
 	if rec := r.fetch(false); rec.Mine != (kv.Mine{}) || rec.NMax != 3 {
-		t.Errorf("answers %+v", rec)
+		t.Errorf("fetched %+v", rec)
 	}
 	if err := r.put(message.StoreRequest{}, kv.Record{NMax: 3}); err != nil {
 		t.Error(err)
@@ -217,7 +218,7 @@ func TestStoreMerges(t *testing.T) {
 	done := make(chan error, 1)
 	r.Store(message.StoreRequest{Fence: r.fence(), Key: key, Record: []byte{9}}, func(err error) { done <- err })
 	if err := <-done; err == nil {
-		t.Error("took a record that does not decode")
+		t.Error("an invalid record was accepted")
 	}
 }
 
@@ -258,7 +259,7 @@ func TestStoreIsTheMerge(t *testing.T) {
 			}
 		}
 		if r.ReusedDots() > 0 {
-			rt.Fatal("an alarm without a reason")
+			rt.Fatal("a dot was wrongly reported as reused")
 		}
 	})
 }
@@ -276,7 +277,7 @@ func TestStoreAsksForValues(t *testing.T) {
 		t.Error("something was stored")
 	}
 	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{{Dot: blob.Dot, Data: []byte("other")}}}, a); err == nil {
-		t.Error("took another value in its place")
+		t.Error("a value with a wrong checksum was accepted")
 	}
 	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, a); err != nil {
 		t.Fatal(err)
@@ -325,10 +326,10 @@ func TestStoreOfUnownedKey(t *testing.T) {
 		taken  bool
 	}{
 		{"not owned", 0, 3, false},
-		{"owned by a wide record", 0, 4, true},
+		{"owned because the record has a larger n", 0, 4, true},
 		{"for an owner", owner, 3, true},
-		{"for a node that owns nothing of it", self, 3, false},
-		{"for a node that nobody knows", 99, 3, false},
+		{"for a node that does not own the key", self, 3, false},
+		{"for an unknown node", 99, 3, false},
 	} {
 		rec.NMax = tt.n
 		err := r.put(message.StoreRequest{Key: k, Target: tt.target}, rec)
@@ -350,14 +351,14 @@ func TestHints(t *testing.T) {
 		}
 	}
 	if got := inlineValues(r.fetch(false)); !slices.Equal(got, []string{"own"}) {
-		t.Errorf("as an owner it holds %q", got)
+		t.Errorf("own record holds %q", got)
 	}
 	if got := inlineValues(r.fetch(true)); !slices.Equal(got, []string{"", "for 2", "own"}) {
-		t.Errorf("as a stand-in it holds %q", got)
+		t.Errorf("with fallback copies, the record holds %q", got)
 	}
 	req := message.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
 	if _, err := r.Value(req); err == nil {
-		t.Error("gave the value of a hint as an owner")
+		t.Error("a fallback copy's value was returned for a regular read")
 	}
 	req.StandIn = true
 	if got, err := r.Value(req); err != nil || string(got) != big {
@@ -397,7 +398,7 @@ func TestFence(t *testing.T) {
 				err := r.Assign(message.AssignRequest{
 					Slots: []kv.Slot{slotOf(old, key, 0)}, Fence: old.Digest(), Done: func(err error) { done <- err },
 					Decide: decideOne(slotOf(old, key, 0), func(slotState) (kv.Record, []kv.Blob, error) {
-						t.Error("decided under another view")
+						t.Error("Decide ran under a different view")
 						return rec, nil, nil
 					}),
 				})
@@ -416,7 +417,7 @@ func TestFence(t *testing.T) {
 			}
 			var stale *message.StaleViewError
 			if err := call(); !errors.As(err, &stale) || stale.View.Digest() != next.Digest() {
-				t.Errorf("%s, learnt at look %d: %v", name, changeAt, err)
+				t.Errorf("%s, view changed at read %d: %v", name, changeAt, err)
 			}
 		}
 		r.onViewRead = nil
@@ -446,7 +447,7 @@ func TestAssign(t *testing.T) {
 	refusal := errors.New("no")
 	err := r.assign(func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, refusal })
 	if !errors.Is(err, refusal) {
-		t.Errorf("a refusal: %v", err)
+		t.Errorf("got %v, want the error from Decide", err)
 	}
 	err = r.assign(func(old slotState) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil })
 	if err != nil {
@@ -461,9 +462,9 @@ func TestDotsAreNotAssignedTwice(t *testing.T) {
 		blobs []kv.Blob
 		plan  func(*memory.Disk)
 	}{
-		"the commit fails":       {nil, func(d *memory.Disk) { d.FailCommit(1, errors.New("input/output error")) }},
-		"the disk is full":       {nil, func(d *memory.Disk) { d.SetCapacity(1) }},
-		"the value is not right": {[]kv.Blob{{Dot: vclock.Dot{Actor: 1, Counter: 1}, Data: []byte("other")}}, func(*memory.Disk) {}},
+		"the commit fails":     {nil, func(d *memory.Disk) { d.FailCommit(1, errors.New("input/output error")) }},
+		"the disk is full":     {nil, func(d *memory.Disk) { d.SetCapacity(1) }},
+		"the value is invalid": {[]kv.Blob{{Dot: vclock.Dot{Actor: 1, Counter: 1}, Data: []byte("other")}}, func(*memory.Disk) {}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newTestReplica(t, storage.Options{})
@@ -482,11 +483,11 @@ func TestDotsAreNotAssignedTwice(t *testing.T) {
 			}
 			fail.plan(r.disk)
 			if err := write(fail.blobs); err == nil {
-				t.Fatal("it succeeded")
+				t.Fatal("the write succeeded, want an error")
 			}
 			r.disk.SetCapacity(0)
 			if err := write(nil); err == nil && sessions[0] == sessions[1] {
-				t.Error("the next write goes on under the same session")
+				t.Error("the next write reuses the session of the failed one")
 			}
 		})
 	}
@@ -513,7 +514,7 @@ func TestReusedDots(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := r.ReusedDots(); n != 1 {
-		t.Errorf("%d alarms", n)
+		t.Errorf("%d reused dots, want 1", n)
 	}
 	own, _, err := r.Holds(key)
 	if err != nil || own.Mine != (kv.Mine{}) || len(own.Live) != 2 {
@@ -541,7 +542,7 @@ func TestDurability(t *testing.T) {
 		r.disk.Crash(memory.LoseAll)
 		r.open(storage.Options{})
 		if kept := !r.fetch(false).Absent(); kept != tt.kept {
-			t.Errorf("sync %v, asked %v: kept %v", tt.sync, tt.choice, kept)
+			t.Errorf("default sync %v, durability %v: kept %v", tt.sync, tt.choice, kept)
 		}
 	}
 }
@@ -565,7 +566,7 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 	partly.Mine = kv.Mine{}
 	done := make(chan error, 1)
 	for what, rec := range map[string]kv.Record{
-		"a delete": deleted, "an end": ending, "a delete that leaves a value": partly, "a value": more,
+		"a delete": deleted, "an expiry": ending, "a delete that leaves a value": partly, "a value": more,
 	} {
 		removes := what != "a value"
 		err := r.put(message.StoreRequest{}, rec)
@@ -580,7 +581,7 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 			err = <-done
 		}
 		if err == nil != removes {
-			t.Errorf("here, %s: %v", what, err)
+			t.Errorf("local write, %s: %v", what, err)
 		}
 	}
 }
@@ -635,7 +636,7 @@ func TestLeasesAfterARestart(t *testing.T) {
 		t.Errorf("at the first start: %v", err)
 	}
 	if err := ask(2); !errors.Is(err, message.ErrLeased) {
-		t.Errorf("while another node has it: %v", err)
+		t.Errorf("while another node holds the lease: %v", err)
 	}
 	r.open(storage.Options{})
 	if err := ask(2); !errors.Is(err, message.ErrLeased) {

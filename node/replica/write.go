@@ -15,7 +15,7 @@ import (
 
 // errNumberPending reports that the partition's reap number (its tombstone garbage collection round) is not
 // on disk yet.
-var errNumberPending = errors.New("a reap round is being confirmed")
+var errNumberPending = errors.New("a tombstone garbage collection round is being confirmed")
 
 // Assign runs the coordinator's read-modify-write function, req.Decide, atomically in the store's commit
 // order. This is where a write is assigned its dot (its version id).
@@ -173,6 +173,7 @@ type incomingRecord struct {
 	encoded  []byte
 }
 
+// buildStep validates the request, decodes its records and returns the store step that merges them.
 func (s *storeCall) buildStep() (step storage.Step, err error) {
 	incoming, err := kv.DecodeRecord(s.req.Record)
 	if err != nil {
@@ -209,7 +210,8 @@ func (s *storeCall) run(tx *storage.Tx) error {
 	if _, err := s.checkFence(s.req.Fence.Digest); err != nil {
 		return err
 	}
-	if err := cmp.Or(s.checkHomeEpoch(s.parts[0].slot, s.req.Home), s.reapNumbers.checkReap(s.parts[0].slot.Partition, s.req.Reap)); err != nil {
+	slot := s.parts[0].slot
+	if err := cmp.Or(s.checkHomeEpoch(slot, s.req.Home), s.reapNumbers.checkReap(slot.Partition, s.req.Reap)); err != nil {
 		return err
 	}
 	for _, p := range s.parts {
@@ -299,8 +301,8 @@ func (r *Replica) computeChange(
 ) (storage.Change, error) {
 	if old.Reused(incoming, session) {
 		r.reused.Add(1)
-		r.log.Error("a dot of this node was given twice: another process runs on a copy of its data directory, or its "+
-			"disk was rolled back under it; stop the copy", zap.Stringer("key", key), zap.Stringer("actor", old.Mine.Actor))
+		r.log.Error("a version id (dot) of this node was assigned twice: another process is running on a copy of its data directory, "+
+			"or its disk was rolled back while it ran; stop the copy", zap.Stringer("key", key), zap.Stringer("actor", old.Mine.Actor))
 		old.Mine = kv.Mine{}
 	}
 	if old.Covers(incoming) {

@@ -67,7 +67,9 @@ func (t *callTable) close() map[uint64]*call {
 
 // sendRequest queues a request without waiting. done is called exactly once, unless sendRequest returns an
 // error. The error wraps errLinkEnded if the link ended before the request was queued.
-func (k *link) sendRequest(ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error)) (id uint64, err error) {
+func (k *link) sendRequest(
+	ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error),
+) (id uint64, err error) {
 	c := &call{ctx: ctx, deadline: deadline, done: done, lane: k.laneFor(len(body), nil)}
 	if id, err = k.calls.add(c, k.limits.MaxCalls); err != nil {
 		return 0, notRun(k.remote.ID, err)
@@ -143,7 +145,7 @@ func handleReplyFrame(l *lane, f frame) error {
 		}
 		return nil
 	default:
-		return fmt.Errorf("%w: kind %d from an accepter", errFrameKind, f.kind)
+		return fmt.Errorf("%w: kind %d from the accepting side", errFrameKind, f.kind)
 	}
 }
 

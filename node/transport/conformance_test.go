@@ -109,7 +109,7 @@ func (p *pair) call(ctx context.Context) <-chan error {
 func wantLost(t *testing.T, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) || transport.NotRun(err) {
-		t.Errorf("call: %v, want that it may have run, and %v", err, want)
+		t.Errorf("call: %v, want %v and MayHaveRun", err, want)
 	}
 }
 
@@ -131,7 +131,7 @@ func TestNetworkPartitionDropsRequests(t *testing.T) {
 		done := p.call(timeoutContext(t, time.Minute))
 		(<-p.requests).Reply(nil)
 		if err := <-done; err != nil {
-			t.Errorf("after the cut: %v", err)
+			t.Errorf("after the partition healed: %v", err)
 		}
 	})
 }

@@ -24,7 +24,7 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 		err  error
 		want []int64 // delays in milliseconds, at the largest jitter
 	}{
-		{"nobody answers", ErrUnreachable, []int64{50, 100, 200, 400, 800, 1600, 2000, 2000}},
+		{"no response", ErrUnreachable, []int64{50, 100, 200, 400, 800, 1600, 2000, 2000}},
 		{"refused", ErrRefused, []int64{50, 100, 200, 400, 500, 500}},
 		{"reset", fmt.Errorf("%w: %w", ErrUnreachable, syscall.ECONNRESET), []int64{50, 100, 200, 400, 500, 500}},
 		{"declined", &HandshakeError{Reason: ReasonCluster}, []int64{50, 100, 200, 400, 500, 500}},
@@ -45,7 +45,7 @@ func TestRedialDoublesUpToItsBound(t *testing.T) {
 func TestRedialSilent(t *testing.T) {
 	var r backoff
 	if r.checkSilent("addr") != nil {
-		t.Error("nothing has failed yet")
+		t.Error("the zero backoff returned an error")
 	}
 	for err, silent := range map[error]bool{
 		ErrUnreachable: true, &HandshakeError{Reason: ReasonTimeout}: true,
@@ -58,7 +58,7 @@ func TestRedialSilent(t *testing.T) {
 	}
 	r = backoffAfterSilence(now, "addr", errSilent)
 	if !errors.Is(r.checkSilent("addr"), errSilent) || r.checkDelay(now, "addr") != nil {
-		t.Errorf("after a link fell silent: %v, veto %v", r.checkSilent("addr"), r.checkDelay(now, "addr"))
+		t.Errorf("after a link went silent: checkSilent %v, checkDelay %v", r.checkSilent("addr"), r.checkDelay(now, "addr"))
 	}
 }
 
@@ -66,7 +66,7 @@ func TestRedialDelay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var r backoff
 		if r.checkDelay(now, "addr") != nil || r.checkRefused(now, "addr") != nil {
-			t.Fatal("nothing has failed yet")
+			t.Fatal("the zero backoff returned an error")
 		}
 		cause := rapid.SampledFrom([]error{ErrRefused, ErrUnreachable}).Draw(t, "cause")
 		for range rapid.IntRange(1, 200).Draw(t, "failures") {
@@ -77,14 +77,14 @@ func TestRedialDelay(t *testing.T) {
 		}
 		later := now.Add(time.Duration(rapid.Int64Range(0, int64(3*time.Second)).Draw(t, "later")))
 		if vetoed := errors.Is(r.checkDelay(later, "addr"), cause); vetoed != (later.Sub(now) < r.wait) {
-			t.Fatalf("after %v of %v: veto %v", later.Sub(now), r.wait, vetoed)
+			t.Fatalf("after %v of a delay of %v: blocked %v", later.Sub(now), r.wait, vetoed)
 		}
 		brief := errors.Is(cause, ErrRefused) && later.Sub(now) < refusalMemory
 		if fresh := r.checkRefused(later, "addr") != nil; fresh != brief {
-			t.Fatalf("after %v: fresh %v", later.Sub(now), fresh)
+			t.Fatalf("after %v: cached refusal %v", later.Sub(now), fresh)
 		}
 		if r.checkDelay(now, "elsewhere") != nil || r.checkRefused(now, "elsewhere") != nil {
-			t.Fatal("a failure at one address speaks for another")
+			t.Fatal("a failure at one address delays dialing another")
 		}
 	})
 }

@@ -20,33 +20,33 @@ var (
 	// ErrUnknownPeer means that no address is known for the node.
 	ErrUnknownPeer = errors.New("unknown node")
 	// ErrQueueFull means that too many calls or bytes are already queued for the node.
-	ErrQueueFull = errors.New("queue to node full")
+	ErrQueueFull = errors.New("send queue to the node is full")
 	// ErrBusy means that the node rejected the call without running it.
 	ErrBusy = errors.New("node busy")
 	// ErrTooLarge means that the request or the reply exceeds the size limit.
-	ErrTooLarge = errors.New("body over the limit")
+	ErrTooLarge = errors.New("body exceeds the size limit")
 	// ErrReplyDropped means that the call ran, but the node dropped the reply because its send queue was
 	// full.
-	ErrReplyDropped = errors.New("reply dropped, queue from node full")
+	ErrReplyDropped = errors.New("reply dropped because the node's send queue was full")
 	// ErrLost means that the connection ended before the reply arrived.
 	ErrLost = errors.New("connection lost")
 	// ErrClosed means that the local transport is closed.
 	ErrClosed = errors.New("transport closed")
 	// ErrGone means that a node's id is permanently retired. If an error from [Options.Admit] matches
 	// ErrGone, and only then, the node is rejected with [ReasonGone]. The error may be a [*RemovedError].
-	ErrGone = errors.New("the node's id is gone for good")
+	ErrGone = errors.New("the node's id is permanently retired")
 	// ErrNoDeadline means that the caller's context has no deadline.
-	ErrNoDeadline = errors.New("context without a deadline: give the call one")
+	ErrNoDeadline = errors.New("the call's context has no deadline")
 )
 
-// RemovedError reports that a node was removed by at most half of the members. The node is told which members
-// removed it, because it may be on the larger side of a partition and have the right to continue.
+// RemovedError reports that a node was removed by at most half of the members. The rejection lists those
+// members, because the node may be on the larger side of a partition and have the right to continue.
 // RemovedError matches [ErrGone].
 type RemovedError struct{ By []kv.NodeID }
 
 // Error reports how many members removed the node.
 func (e *RemovedError) Error() string {
-	return fmt.Sprintf("%v: %d members removed it, half of all or fewer", ErrGone, len(e.By))
+	return fmt.Sprintf("%v: it was removed by %d members, which is not a majority", ErrGone, len(e.By))
 }
 
 // Unwrap returns [ErrGone].

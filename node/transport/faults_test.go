@@ -29,7 +29,7 @@ func TestADeadLinkIsNoticed(t *testing.T) {
 	lanes := startRawNode(t, c)
 	a := c.start(1, echoHandler, "127.0.0.1:0", withShortTimeouts)
 	_, err := a.Call(timeoutContext(t, testTimeout), 2, 1, []byte("anybody?"))
-	if !errors.Is(err, transport.ErrLost) || transport.NotRun(err) || !strings.Contains(err.Error(), "nothing heard") {
+	if !errors.Is(err, transport.ErrLost) || transport.NotRun(err) || !strings.Contains(err.Error(), "nothing received") {
 		t.Errorf("call: %v", err)
 	}
 	(<-lanes).Close()
@@ -100,7 +100,7 @@ func TestAStalledPeerIsGivenUp(t *testing.T) {
 	notRun := 0
 	for range calls {
 		err := <-errs
-		if !errors.Is(err, transport.ErrLost) || !strings.Contains(err.Error(), "no more bytes") {
+		if !errors.Is(err, transport.ErrLost) || !strings.Contains(err.Error(), "stopped reading") {
 			t.Errorf("call: %v", err)
 		}
 		if transport.NotRun(err) {
@@ -236,13 +236,13 @@ func TestErrorsTellTheTruthWhileConnectionsBreak(t *testing.T) {
 			case err == nil && ran != 1:
 				t.Errorf("call %d/%d succeeded and ran %d times", i, n, ran)
 			case err != nil && transport.NotRun(err) && ran != 0:
-				t.Errorf("call %d/%d ran, in spite of %v", i, n, err)
+				t.Errorf("call %d/%d ran, but its error says that it did not: %v", i, n, err)
 			}
 		}
 	}
 	t.Logf("%d links, outcomes %v", a.Stats().Dials/2, counts)
 	if counts["reply"] == 0 || counts["may have run"] == 0 || counts["not run"] == 0 {
-		t.Errorf("the test tests nothing: %v", counts)
+		t.Errorf("the test did not produce all three outcomes: %v", counts)
 	}
 }
 
@@ -276,7 +276,7 @@ func tracedCall(t *testing.T, a transport.Transport, caller, n int) error {
 		t.Errorf("call %d/%d got a reply of %d bytes that is not its own", caller, n, len(reply))
 	}
 	if ctx.Err() != nil {
-		t.Errorf("call %d/%d was left to its deadline: %v", caller, n, err)
+		t.Errorf("call %d/%d hung until its deadline: %v", caller, n, err)
 	}
 	return err
 }

@@ -41,8 +41,8 @@ const (
 // closed.
 var (
 	errFrameLength = errors.New("frame length out of bounds")
-	errFrameSum    = errors.New("frame checksum wrong")
-	errFrameKind   = errors.New("frame out of place")
+	errFrameSum    = errors.New("frame checksum mismatch")
+	errFrameKind   = errors.New("unexpected frame")
 )
 
 // isCorruptFrame reports whether err means that a stream contained invalid bytes, as opposed to having ended.

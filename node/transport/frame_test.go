@@ -45,7 +45,7 @@ func TestFramesSurviveAnySplit(t *testing.T) {
 			}
 		}
 		if _, err := r.next(); !errors.Is(err, io.EOF) {
-			t.Fatalf("behind the last frame: %v", err)
+			t.Fatalf("after the last frame: got %v, want EOF", err)
 		}
 	})
 }

@@ -54,7 +54,7 @@ func readMessage(r io.Reader, want messageKind) ([]byte, error) {
 	}
 	kind, size := messageKind(head[0]), int(binary.BigEndian.Uint16(head[1:]))
 	if kind != want && kind != messageRefuse || kind != messageRefuse && size > maxMessage || size > maxRefusal {
-		return nil, newHandshakeError(ReasonMalformed, "message of kind %d and %d bytes where kind %d belongs", kind, size, want)
+		return nil, newHandshakeError(ReasonMalformed, "got a message of kind %d with %d bytes, want kind %d", kind, size, want)
 	}
 	body := make([]byte, size)
 	if _, err := io.ReadFull(r, body); err != nil {
@@ -91,7 +91,7 @@ func readRefusal(body []byte) error {
 			e.By[i] = kv.NodeID(r.Uint64())
 		}
 		if r.Err() != nil || len(e.By) == 0 { // an empty list must not be mistaken for a removal by a majority
-			return &HandshakeError{Reason: ReasonMalformed, Text: "a removal by nobody", Remote: true}
+			return &HandshakeError{Reason: ReasonMalformed, Text: "the removal names no members", Remote: true}
 		}
 	}
 	text := r.Rest()
@@ -161,7 +161,7 @@ func (s *handshaker) dialSteps(nc net.Conn, want kv.NodeID, id laneID, binding [
 		refused.Proven = refused.Remote
 	}
 	if err == nil && refusal != nil {
-		return Hello{}, fmt.Errorf("it does not know yet that it is gone: %w", ErrGone)
+		return Hello{}, fmt.Errorf("the peer has not learned of its removal yet: %w", ErrGone)
 	}
 	return other.Hello, err
 }
@@ -242,7 +242,7 @@ func (*handshaker) verifyProof(nc net.Conn, keys []proofKey, want func(proofKey)
 			return k, nil
 		}
 	}
-	return proofKey{}, newHandshakeError(ReasonSecret, "wrong proof: give all nodes of a cluster the same secret")
+	return proofKey{}, newHandshakeError(ReasonSecret, "authentication failed: give all nodes of a cluster the same secret")
 }
 
 // sendRefusal tells the peer why this node rejected the handshake. It ignores write errors.
@@ -256,7 +256,7 @@ func (*handshaker) sendRefusal(nc net.Conn, err error) {
 // unchanged.
 func wrapTimeout(err error) error {
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		return newHandshakeError(ReasonTimeout, "no handshake in time: %v", err)
+		return newHandshakeError(ReasonTimeout, "handshake timed out: %v", err)
 	}
 	return err
 }

@@ -30,15 +30,15 @@ func TestHandshakeRefusals(t *testing.T) {
 		accept func(*transport.Options)
 	}{
 		{"other cluster", transport.ReasonCluster, true, withHello(func(h *transport.Hello) { h.Cluster[0] = 9 }), nil},
-		{"dialler without a cluster", transport.ReasonNoCluster, true, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} }), nil},
-		{"accepter without a cluster", transport.ReasonNoCluster, true, nil, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} })},
+		{"dialer without a cluster", transport.ReasonNoCluster, true, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} }), nil},
+		{"acceptor without a cluster", transport.ReasonNoCluster, true, nil, withHello(func(h *transport.Hello) { h.Cluster = [16]byte{} })},
 		{"another node answers", transport.ReasonWrongNode, true, nil, withHello(func(h *transport.Hello) { h.Node = 9 })},
 		{"the same id", transport.ReasonOwnID, true, withHello(func(h *transport.Hello) { h.Node = 2 }), nil},
 		{"wrong secret", transport.ReasonSecret, false, func(o *transport.Options) { o.Secrets = secretsOf([]byte("some other secret")) }, nil},
-		{"dialler not admitted", transport.ReasonNotAdmitted, true, nil, func(o *transport.Options) { o.Admit = no }},
-		{"accepter not admitted", transport.ReasonNotAdmitted, false, func(o *transport.Options) { o.Admit = no }, nil},
-		{"dialler gone", transport.ReasonGone, true, nil, func(o *transport.Options) { o.Admit = gone }},
-		{"accepter gone", transport.ReasonGone, false, func(o *transport.Options) { o.Admit = gone }, nil},
+		{"dialer not admitted", transport.ReasonNotAdmitted, true, nil, func(o *transport.Options) { o.Admit = no }},
+		{"acceptor not admitted", transport.ReasonNotAdmitted, false, func(o *transport.Options) { o.Admit = no }, nil},
+		{"dialer retired", transport.ReasonGone, true, nil, func(o *transport.Options) { o.Admit = gone }},
+		{"acceptor retired", transport.ReasonGone, false, func(o *transport.Options) { o.Admit = gone }, nil},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := newCluster(t)
@@ -54,10 +54,10 @@ func TestHandshakeRefusals(t *testing.T) {
 			}
 			eventually(t, func() bool { return b.Stats().HandshakesRefused[test.want] > 0 })
 			if proven := test.remote && (test.want == transport.ReasonNotAdmitted || test.want == transport.ReasonGone); refused.Proven != proven {
-				t.Errorf("the accepter had proven the secret: %t", refused.Proven)
+				t.Errorf("unexpected Proven = %t", refused.Proven)
 			}
 			if a.Stats().HandshakesRefused[test.want] == 0 {
-				t.Errorf("the dialler counted %v", a.Stats().HandshakesRefused)
+				t.Errorf("the dialer counted %v", a.Stats().HandshakesRefused)
 			}
 		})
 	}
@@ -84,14 +84,14 @@ func TestRecheckPeersEndsConnections(t *testing.T) {
 	}
 	b.Review()
 	if !a.Connected(2) {
-		t.Error("a review ended the connection of a node that is admitted")
+		t.Error("RecheckPeers closed the connection of an admitted node")
 	}
 	gone.Store(true)
 	b.Review()
 	eventually(t, func() bool { return !a.Connected(2) })
 	refused, ok := errors.AsType[*transport.HandshakeError](a.Reachable(ctx, 2))
 	if !ok || refused.Reason != transport.ReasonGone {
-		t.Errorf("it is told %v", refused)
+		t.Errorf("got %v, want ReasonGone", refused)
 	}
 	if !other.Connected(2) {
 		t.Error("another node lost its connection")
@@ -123,7 +123,7 @@ func TestOneProcessOfANode(t *testing.T) {
 	_, err = b.Call(timeoutContext(t, testTimeout), 1, 1, nil)
 	turnedAway(err, false)
 	if _, err := first.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
-		t.Errorf("the first one: %v", err)
+		t.Errorf("call from the first process: %v", err)
 	}
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
@@ -133,7 +133,7 @@ func TestOneProcessOfANode(t *testing.T) {
 		return err == nil
 	})
 	if _, err := b.Call(timeoutContext(t, testTimeout), 1, 1, nil); err != nil {
-		t.Errorf("to the one that is left: %v", err)
+		t.Errorf("call to the remaining process: %v", err)
 	}
 }
 
@@ -156,7 +156,7 @@ func eventually(t *testing.T, done func() bool) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			t.Fatal("never came true")
+			t.Fatal("timed out waiting for the condition")
 		}
 	}
 }
@@ -269,7 +269,7 @@ func TestAReplayedHandshakeIsRefused(t *testing.T) {
 	write(t, replayed, genuine.written)
 	awaitClosed(t, replayed)
 	if n := b.Stats().HandshakesRefused[transport.ReasonSecret]; n != 1 {
-		t.Errorf("%d handshakes refused for the secret", n)
+		t.Errorf("%d handshakes refused with ReasonSecret, want 1", n)
 	}
 }
 
@@ -308,7 +308,7 @@ func TestASlowHandshakeIsClosed(t *testing.T) {
 		awaitClosed(t, nc)
 	}
 	if n := b.Stats().HandshakesRefused[transport.ReasonTimeout]; n != 4 {
-		t.Errorf("%d handshakes refused for their time", n)
+		t.Errorf("%d handshakes timed out, want 4", n)
 	}
 }
 
@@ -342,7 +342,7 @@ func TestGarbageInPlaceOfAHandshake(t *testing.T) {
 	}
 	eventually(t, func() bool { return b.Stats().HandshakesRefused[transport.ReasonMalformed] == 6 })
 	if n := b.Stats().Connections; n != 0 {
-		t.Errorf("%d connections stand", n)
+		t.Errorf("%d connections are open, want 0", n)
 	}
 }
 
@@ -368,11 +368,11 @@ func TestAnAttemptOutlivesItsCaller(t *testing.T) {
 	<-dialling
 	cancel()
 	if err := <-gone; !errors.Is(err, context.Canceled) || !transport.NotRun(err) {
-		t.Errorf("the caller that left: %v", err)
+		t.Errorf("the canceled call: %v", err)
 	}
 	close(dial)
 	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); err != nil {
-		t.Errorf("the caller that stayed: %v", err)
+		t.Errorf("the second call: %v", err)
 	}
 	if n := a.Stats().Dials; n != 2 {
 		t.Errorf("%d dials for the two lanes of one link", n)

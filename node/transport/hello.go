@@ -209,7 +209,7 @@ func newHandshakeError(r Reason, format string, args ...any) error {
 // checkVersion returns an error if the two nodes have no protocol version in common. It uses only the version
 // fields of other, so it also works for a hello that failed to decode.
 func checkVersion(self, other wireHello) error {
-	const text = "node %v speaks protocol %d to %d, its peer %d to %d: upgrade %s"
+	const text = "node %v supports protocol versions %d to %d, and its peer %d to %d: upgrade %s"
 	switch {
 	case other.newest < self.oldest:
 		return newHandshakeError(ReasonVersion, text, self.Node, self.oldest, self.newest, other.oldest, other.newest,
@@ -227,28 +227,30 @@ func checkHellos(self, other wireHello, secured bool) error {
 		return err
 	}
 	if !secured && self.newest >= protocolTLS && other.newest >= protocolTLS {
-		return newHandshakeError(ReasonPlain, "nodes %v and %v both speak TLS, and this connection is without", self.Node, other.Node)
+		return newHandshakeError(ReasonPlain, "nodes %v and %v both support TLS, but this connection does not use it", self.Node, other.Node)
 	}
 	none := [16]byte{}
 	switch {
 	case self.Cluster == none:
-		return newHandshakeError(ReasonNoCluster, "node %v has joined no cluster yet", self.Node)
+		return newHandshakeError(ReasonNoCluster, "node %v has not joined a cluster yet", self.Node)
 	case other.Cluster == none:
-		return newHandshakeError(ReasonNoCluster, "node %v has joined no cluster yet", other.Node)
+		return newHandshakeError(ReasonNoCluster, "node %v has not joined a cluster yet", other.Node)
 	case other.Cluster != self.Cluster:
-		return newHandshakeError(ReasonCluster, "node %v is of cluster %x, node %v of cluster %x; clusters never merge",
+		return newHandshakeError(ReasonCluster, "node %v belongs to cluster %x and node %v to cluster %x; clusters never merge",
 			self.Node, self.Cluster, other.Node, other.Cluster)
 	case other.Node == self.Node:
-		return newHandshakeError(ReasonOwnID, "both ends are node %v: an address leads back to its node, or a data directory was copied", self.Node)
+		return newHandshakeError(ReasonOwnID,
+			"both ends are node %v: a peer address points to the node itself, or a data directory was copied", self.Node)
 	case other.Node != self.want:
-		return newHandshakeError(ReasonWrongNode, "dialled node %v, but node %v answered: its address is out of date", self.want, other.Node)
+		return newHandshakeError(ReasonWrongNode, "dialed node %v, but node %v answered: its address is out of date", self.want, other.Node)
 	case other.want != self.Node:
-		return newHandshakeError(ReasonWrongNode, "node %v was dialled, but this is node %v: the address is out of date", other.want, self.Node)
+		return newHandshakeError(ReasonWrongNode, "node %v was dialed, but this is node %v: the address is out of date", other.want, self.Node)
 	}
 	return nil
 }
 
 // role is included in a proof, so that an attacker cannot reflect one side's proof back as the other side's.
+// The strings are part of the protocol and must not change.
 type role string
 
 const (

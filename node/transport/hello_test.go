@@ -94,25 +94,25 @@ func TestCheckHellos(t *testing.T) {
 		want   Reason // expected reason; 0 means that the hellos are compatible
 		text   string
 	}{
-		{"they fit", func(_, _ *wireHello) {}, 0, ""},
-		{"both could", func(s, o *wireHello) { s.newest, o.newest = protocolTLS, 9 }, ReasonPlain, "both speak TLS"},
-		{"one could", func(s, _ *wireHello) { s.newest = protocolTLS }, 0, ""},
-		{"newer, but still speaks ours", func(_, o *wireHello) { o.newest = 9 }, 0, ""},
+		{"compatible", func(_, _ *wireHello) {}, 0, ""},
+		{"both have TLS", func(s, o *wireHello) { s.newest, o.newest = protocolTLS, 9 }, ReasonPlain, "both support TLS"},
+		{"one has TLS", func(s, _ *wireHello) { s.newest = protocolTLS }, 0, ""},
+		{"peer newer but compatible", func(_, o *wireHello) { o.newest = 9 }, 0, ""},
 		{"peer too old", func(s, _ *wireHello) { s.oldest, s.newest = 2, 3 }, ReasonVersion, "which runs release 0.1, to 0.2 first"},
 		{"we are too old", func(_, o *wireHello) { o.oldest, o.newest = 2, 3 }, ReasonVersion, "upgrade 000000000000000a"},
 		{"we have no cluster", func(s, _ *wireHello) { s.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000a"},
 		{"peer has no cluster", func(_, o *wireHello) { o.Cluster = [16]byte{} }, ReasonNoCluster, "node 000000000000000b"},
-		{"neither has one", func(s, o *wireHello) { s.Cluster, o.Cluster = [16]byte{}, [16]byte{} }, ReasonNoCluster, ""},
+		{"neither has a cluster", func(s, o *wireHello) { s.Cluster, o.Cluster = [16]byte{}, [16]byte{} }, ReasonNoCluster, ""},
 		{"another cluster", func(_, o *wireHello) { o.Cluster[15] = 9 }, ReasonCluster, "never merge"},
-		{"ourselves", func(_, o *wireHello) { o.Node = a }, ReasonOwnID, "both ends"},
-		{"another node answers", func(_, o *wireHello) { o.Node = 0xc }, ReasonWrongNode, "dialled node 000000000000000b"},
+		{"same node id", func(_, o *wireHello) { o.Node = a }, ReasonOwnID, "both ends"},
+		{"another node answers", func(_, o *wireHello) { o.Node = 0xc }, ReasonWrongNode, "dialed node 000000000000000b"},
 		{"another node was meant", func(_, o *wireHello) { o.want = 0xc }, ReasonWrongNode, "this is node 000000000000000a"},
 	} {
 		self := wireHello{Hello: Hello{Cluster: [16]byte{1}, Node: a}, oldest: 1, newest: 1, want: b}
 		other := wireHello{Hello: Hello{Cluster: [16]byte{1}, Node: b}, oldest: 1, newest: 1, want: a}
 		test.change(&self, &other)
 		if err := checkHellos(self, other, true); test.want == ReasonPlain && err != nil {
-			t.Errorf("%s, and do: %v", test.name, err)
+			t.Errorf("%s, over TLS: %v", test.name, err)
 		}
 		err := checkHellos(self, other, false)
 		var got HandshakeError

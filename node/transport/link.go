@@ -22,8 +22,8 @@ const (
 )
 
 var (
-	errSilent    = errors.New("nothing heard for too long")
-	errStalled   = errors.New("peer takes no more bytes")
+	errSilent    = errors.New("nothing received from the peer for too long")
+	errStalled   = errors.New("the peer has stopped reading")
 	errLinkEnded = fmt.Errorf("%w: link has ended", ErrLost)
 )
 

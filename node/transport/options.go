@@ -78,9 +78,9 @@ func (o *Options) applyDefaults() error {
 	case o.Listener == nil, o.Handler == nil, o.Secrets == nil, o.Local == nil, o.Resolve == nil, o.Rand == nil:
 		return errors.New("transport options: Listener, Handler, Secrets, Local, Resolve and Rand must be set")
 	case len(o.Secrets()) == 0:
-		return errors.New("transport options: there is no secret")
+		return errors.New("transport options: Secrets returns no secret")
 	case len(o.Local().Name) > maxName:
-		return fmt.Errorf("transport options: node name of %d bytes: at most %d", len(o.Local().Name), maxName)
+		return fmt.Errorf("transport options: the node name has %d bytes, and the limit is %d", len(o.Local().Name), maxName)
 	}
 	if o.Log == nil {
 		o.Log = zap.NewNop()

@@ -53,7 +53,7 @@ func newOutbox(limit int) *outbox {
 	return o
 }
 
-// add queues a frame and returns the stream offset of its end. The frame has been written completely once
+// add queues a frame and returns the stream offset just past it. The frame has been written completely once
 // sent reaches that offset. add never blocks; at the limit it returns [ErrQueueFull].
 func (o *outbox) add(h header, body []byte) (end uint64, err error) {
 	return o.enqueueFrame(h, body, o.limit)

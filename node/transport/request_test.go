@@ -43,11 +43,11 @@ func TestRequestContextEnds(t *testing.T) {
 			defer lose()
 			req, _ := newTestRequest(parent, time.Minute)
 			if err := req.ctx.Err(); err != nil {
-				t.Errorf("%s: over before its end: %v", name, err)
+				t.Errorf("%s: the context ended too early: %v", name, err)
 			}
 			end(req, lose)
 			if err := req.ctx.Err(); err == nil {
-				t.Errorf("%s: not over", name)
+				t.Errorf("%s: the context did not end", name)
 			}
 			<-req.ctx.Done()
 		})

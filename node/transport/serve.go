@@ -112,7 +112,7 @@ func (t *TCP) admitPeer(other Hello) error {
 func (t *TCP) checkSingleProcess(p Peer) error {
 	for k := range t.links {
 		if q := k.remote; q.ID == p.ID && q.Process != p.Process && k.ctx.Err() == nil {
-			return newHandshakeError(ReasonOtherProcess, "it is connected from %s", k.remoteHost())
+			return newHandshakeError(ReasonOtherProcess, "another process with the same node id is connected from %s", k.remoteHost())
 		}
 	}
 	return nil
@@ -183,7 +183,7 @@ func (s *requestTable) add(req *Request, maxOpen, maxBytes int) (full bool, err 
 	defer s.mu.Unlock()
 	switch {
 	case s.open[req.id] != nil:
-		return false, fmt.Errorf("%w: request %d twice", errFrameKind, req.id)
+		return false, fmt.Errorf("%w: duplicate request id %d", errFrameKind, req.id)
 	case len(s.open) >= maxOpen || s.bytes+req.size > maxBytes:
 		return true, nil
 	}
@@ -218,7 +218,7 @@ func (t *TCP) handleRequestFrame(l *lane, f frame) error {
 		}
 		return nil
 	default:
-		return fmt.Errorf("%w: kind %d from a dialler", errFrameKind, f.kind)
+		return fmt.Errorf("%w: kind %d from the dialing side", errFrameKind, f.kind)
 	}
 }
 

@@ -229,7 +229,7 @@ func (t *TCP) Review() {
 	}
 	for _, k := range t.allLinks() {
 		if err := t.opts.Admit(k.remote.toHello()); err != nil {
-			k.fail(fmt.Errorf("admitted no longer: %w", err))
+			k.fail(fmt.Errorf("the node is not admitted anymore: %w", err))
 		}
 	}
 }

@@ -70,7 +70,7 @@ func TestDamagedFramesDeliverNothing(t *testing.T) {
 		streams = append(streams, flipped)
 	}
 	streams = append(streams,
-		[]byte("garbage that is no frame at all, and long enough to be one"),
+		[]byte("arbitrary garbage that is long enough to look like a frame"),
 		[]byte("\xff\xff\xff\xff"),
 		transport.RawFrame{Kind: 99}.Encode(),
 		transport.RawFrame{Kind: transport.RawReply, ID: 1}.Encode(),
@@ -184,7 +184,7 @@ func TestLargeRequestsTakeTheBulkLane(t *testing.T) {
 		nc := <-lanes // lanes arrive in the order in which they were dialed
 		defer nc.Close()
 		if f, err := transport.RawFrames(nc)(); err != nil || len(f.Body) != size {
-			t.Errorf("%d bytes came where %d belong, error %v", len(f.Body), size, err)
+			t.Errorf("got %d bytes, want %d, error %v", len(f.Body), size, err)
 		}
 	}
 }
@@ -236,7 +236,7 @@ func TestAnUnreachablePeer(t *testing.T) {
 	})
 	_, err := a.Call(timeoutContext(t, 10*time.Millisecond), 2, 1, nil)
 	if !errors.Is(err, context.DeadlineExceeded) || !transport.NotRun(err) {
-		t.Errorf("impatient call: %v", err)
+		t.Errorf("call with a short deadline: %v", err)
 	}
 	for range 2 {
 		if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); !errors.Is(err, transport.ErrUnreachable) || !transport.NotRun(err) {
@@ -370,7 +370,7 @@ func TestANodeThatConnectedIsCalledAtOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := a.Call(timeoutContext(t, testTimeout), 2, 1, nil); !errors.Is(err, transport.ErrRefused) {
-		t.Fatalf("a call to nobody: %v", err)
+		t.Fatalf("call to a closed node: got %v, want ErrRefused", err)
 	}
 	b = c.start(2, echoHandler, addr, nil)
 	if _, err := b.Call(timeoutContext(t, testTimeout), 1, 1, nil); err != nil {
@@ -411,12 +411,12 @@ func TestStream(t *testing.T) {
 	if here, err = caller.DialStream(timeoutContext(t, 5*time.Second), 3); err == nil {
 		_ = here.SetReadDeadline(time.Now().Add(5 * time.Second))
 		if _, err := here.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
-			t.Errorf("a node that takes no streams: %v", err)
+			t.Errorf("node without a stream handler: got %v, want EOF", err)
 		}
 		_ = here.Close()
 	}
 	if _, err := caller.DialStream(timeoutContext(t, 5*time.Second), 4); !errors.Is(err, transport.ErrUnknownPeer) {
-		t.Errorf("a node that nobody knows: %v", err)
+		t.Errorf("unknown node: got %v, want ErrUnknownPeer", err)
 	}
 }
 

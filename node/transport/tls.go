@@ -30,7 +30,7 @@ import (
 const bindingLabel = "EXPORTER-starling-node-transport"
 
 // errPeerWithoutTLS reports that the peer does not appear to use TLS.
-var errPeerWithoutTLS = errors.New("no TLS there")
+var errPeerWithoutTLS = errors.New("the peer does not use TLS")
 
 // newTLSConfig returns a TLS configuration with a new self-signed certificate.
 func newTLSConfig() (*tls.Config, error) {
@@ -41,7 +41,7 @@ func newTLSConfig() (*tls.Config, error) {
 	template := &x509.Certificate{SerialNumber: big.NewInt(1)}
 	signed, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("make a certificate: %w", err)
+		return nil, fmt.Errorf("create a TLS certificate: %w", err)
 	}
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,

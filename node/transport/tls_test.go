@@ -97,7 +97,7 @@ func TestAReplayedProofIsRefused(t *testing.T) {
 	write(t, replayed, genuine.written)
 	awaitClosed(t, replayed)
 	if n := b.Stats().HandshakesRefused[transport.ReasonSecret]; n != 1 {
-		t.Errorf("%d handshakes refused for the secret", n)
+		t.Errorf("%d handshakes refused with ReasonSecret, want 1", n)
 	}
 	foreign := []byte("the secret of another cluster")
 	wantRefusal(t, transport.RawDialTLS(dialRaw(t, b), c.hello(1), foreign, 2, tape), transport.ReasonSecret)
@@ -123,8 +123,8 @@ func TestNoDowngrade(t *testing.T) {
 // An eavesdropper cannot read request bodies, unless one of the nodes has TLS disabled.
 func TestTrafficIsEncrypted(t *testing.T) {
 	for name, change := range map[string]func(*transport.Options){
-		"both speak TLS":     nil,
-		"one speaks without": func(o *transport.Options) { o.Plain = true },
+		"both support TLS":     nil,
+		"one has TLS disabled": func(o *transport.Options) { o.Plain = true },
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)
@@ -145,7 +145,7 @@ func TestTrafficIsEncrypted(t *testing.T) {
 			}
 			read := bytes.Contains(append(<-tape, <-tape...), []byte(body))
 			if plain := change != nil; read != plain {
-				t.Errorf("it can be read on the way: %v, want %v", read, plain)
+				t.Errorf("body visible to an eavesdropper: %v, want %v", read, plain)
 			}
 		})
 	}
@@ -182,14 +182,14 @@ func TestSecretsInCommon(t *testing.T) {
 		dialer, acceptor [][]byte
 		want             transport.Reason // expected reason; 0 means that the handshake succeeds
 	}{
-		"the accepter knows the next":   {[][]byte{old}, [][]byte{old, next}, 0},
-		"the accepter uses it":          {[][]byte{old}, [][]byte{next, old}, 0},
-		"the dialler uses it":           {[][]byte{next, old}, [][]byte{old}, 0},
-		"each uses another":             {[][]byte{next, old}, [][]byte{old, next}, 0},
-		"the accepter has no old one":   {[][]byte{old, next}, [][]byte{next}, 0},
-		"the dialler has no old one":    {[][]byte{next}, [][]byte{old, next}, 0},
-		"one of them was left out":      {[][]byte{old}, [][]byte{next}, transport.ReasonSecret},
-		"one of them was left far back": {[][]byte{old}, [][]byte{next, []byte("and that of next year")}, transport.ReasonSecret},
+		"the acceptor knows the new one":   {[][]byte{old}, [][]byte{old, next}, 0},
+		"the acceptor prefers the new one": {[][]byte{old}, [][]byte{next, old}, 0},
+		"the dialer prefers the new one":   {[][]byte{next, old}, [][]byte{old}, 0},
+		"different preferences":            {[][]byte{next, old}, [][]byte{old, next}, 0},
+		"the acceptor dropped the old one": {[][]byte{old, next}, [][]byte{next}, 0},
+		"the dialer dropped the old one":   {[][]byte{next}, [][]byte{old, next}, 0},
+		"no secret in common":              {[][]byte{old}, [][]byte{next}, transport.ReasonSecret},
+		"two rotations apart":              {[][]byte{old}, [][]byte{next, []byte("and that of next year")}, transport.ReasonSecret},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)

@@ -103,10 +103,10 @@ func testNoSharedMemory(t caseRun) {
 		clear(req.Body)
 		got := receive(t, done, "the reply")
 		if got.err != nil || !bytes.Equal(got.reply, bytes.Repeat([]byte{2}, size)) {
-			t.Errorf("%d bytes: the reply changed after it was given, error %v", size, got.err)
+			t.Errorf("%d bytes: the reply changed after Reply returned, error %v", size, got.err)
 		}
 		if !bytes.Equal(body, sent) || sent[0] != 1 {
-			t.Errorf("%d bytes: the handler's body is the caller's", size)
+			t.Errorf("%d bytes: the handler's body aliases the caller's", size)
 		}
 	}
 }
@@ -130,7 +130,7 @@ func testContextAlreadyDone(t caseRun) {
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	cancel()
 	if _, err := a.Call(ctx, bob, 1, nil); !errors.Is(err, context.Canceled) || !transport.NotRun(err) {
-		t.Errorf("cancelled before: %v", err)
+		t.Errorf("call with a canceled context: %v", err)
 	}
 }
 
@@ -143,10 +143,10 @@ func testDeadlinePropagates(t caseRun) {
 		req := receive(t, requests, "the request")
 		deadline, ok := req.ctx.Deadline()
 		if left := time.Until(deadline); !ok || left <= 0 || left > budget {
-			t.Errorf("of %v, %v are left to the handler", budget, left)
+			t.Errorf("with a timeout of %v, the handler has %v left", budget, left)
 		}
 		if err := req.ctx.Err(); err != nil {
-			t.Errorf("context is over at once: %v", err)
+			t.Errorf("the handler's context is already done: %v", err)
 		}
 		req.Reply(nil)
 		receive(t, call, "the reply")
@@ -233,10 +233,10 @@ func wantNotRun(t caseRun, from transport.Transport, to kv.NodeID, want error) {
 		t.Errorf("reachable: %v, want %v", err, want)
 	}
 	if from.Connected(to) {
-		t.Error("connected")
+		t.Error("Connected returned true")
 	}
 	if ctx.Err() != nil {
-		t.Error("the answer took until the deadline")
+		t.Error("the failure was not reported before the deadline")
 	}
 }
 
@@ -418,7 +418,7 @@ func testStalledNode(t caseRun) {
 	also := startCall(timeoutContext(t, testTimeout), a, "")
 	for range 100 {
 		if _, err := a.Call(timeoutContext(t, testTimeout), carol, 1, nil); err != nil {
-			t.Fatalf("call to the node that is well: %v", err)
+			t.Fatalf("call to the healthy node: %v", err)
 		}
 	}
 	close(release)

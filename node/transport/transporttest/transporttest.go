@@ -58,7 +58,7 @@ type caseRun struct {
 func Cases() []Case {
 	all := baseCases()
 	for _, c := range baseCases() {
-		c.Name, c.async = c.Name+", of calls that nobody waits for", true
+		c.Name, c.async = c.Name+", asynchronously", true
 		all = append(all, c)
 	}
 	return all
@@ -66,28 +66,28 @@ func Cases() []Case {
 
 func baseCases() []Case {
 	return []Case{
-		{Name: "a call brings the reply and who asks", run: testEcho},
-		{Name: "many calls at once are not mixed up", run: testConcurrentCalls},
+		{Name: "a call carries the sender and returns the reply", run: testEcho},
+		{Name: "concurrent calls are not mixed up", run: testConcurrentCalls},
 		{Name: "bodies of every size arrive whole", run: testBodySizes},
 		{Name: "bodies over the limit are refused", run: testBodyLimit},
 		{Name: "nodes share no memory", run: testNoSharedMemory},
 		{Name: "a call needs a deadline", run: testDeadlineRequired},
-		{Name: "a call whose context is over is not run", run: testContextAlreadyDone},
-		{Name: "the deadline travels", run: testDeadlinePropagates},
+		{Name: "a call with a canceled context is not run", run: testContextAlreadyDone},
+		{Name: "the deadline reaches the handler", run: testDeadlinePropagates},
 		{Name: "a call ends at its deadline", run: testDeadlineEndsCall},
 		{Name: "a cancellation reaches the handler", run: testCancellation},
-		{Name: "the handler's context ends with the answer", run: testContextEndsWithReply},
+		{Name: "the handler's context ends with the reply", run: testContextEndsWithReply},
 		{Name: "an unknown node", run: testUnknownNode},
-		{Name: "a node that is not there", run: testConnectionRefused},
-		{Name: "a node that comes back", run: testNodeRestarts},
-		{Name: "a node that dies with the request", run: testPeerClosesMidCall},
+		{Name: "a node that is down", run: testConnectionRefused},
+		{Name: "a node that restarts", run: testNodeRestarts},
+		{Name: "a node that closes during a call", run: testPeerClosesMidCall},
 		{Name: "the caller closes", run: testCallerCloses},
 		{Name: "a busy node", run: testBusyNode},
-		{Name: "only the first answer counts", run: testFirstReplyWins},
-		{Name: "an answer after the caller has gone", run: testLateReply},
-		{Name: "an answer after the node has closed", run: testReplyAfterClose},
-		{Name: "slow requests delay nobody", run: testSlowRequests},
-		{Name: "a stalled node delays no other", run: testStalledNode},
+		{Name: "only the first reply counts", run: testFirstReplyWins},
+		{Name: "a reply after the caller has given up", run: testLateReply},
+		{Name: "a reply after the node has closed", run: testReplyAfterClose},
+		{Name: "slow requests do not delay others", run: testSlowRequests},
+		{Name: "a stalled node does not delay calls to others", run: testStalledNode},
 	}
 }
 
@@ -126,7 +126,7 @@ func receive[T any](t caseRun, from <-chan T, what string) T {
 	case v := <-from:
 		return v
 	case <-timer.C:
-		t.Fatalf("never came: %s", what)
+		t.Fatalf("timed out waiting for %s", what)
 		panic("unreachable")
 	}
 }
