@@ -129,13 +129,13 @@ func withPair(t *testing.T, fn func(p *pair)) {
 		p := &pair{local: &stub{}, remote: &stub{}, net: transporttest.NewNetwork()}
 		p.server = NewServer(Handlers{Replica: p.remote, Coordinator: p.remote, Learn: p.remote.Learn})
 		p.raw = p.net.Join(1, NewServer(Handlers{Replica: p.local, Coordinator: p.local, Learn: p.local.Learn}))
-		there := p.net.Join(2, p.server)
+		remote := p.net.Join(2, p.server)
 		p.client = NewClient(Config{Self: 1, Local: p.local, Transport: p.raw})
 		var cancel context.CancelFunc
 		p.ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		fn(p)
 		cancel()
-		if err := errors.Join(p.raw.Close(), there.Close()); err != nil {
+		if err := errors.Join(p.raw.Close(), remote.Close()); err != nil {
 			t.Error(err)
 		}
 		p.server.Wait()

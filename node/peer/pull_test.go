@@ -17,23 +17,23 @@ import (
 
 func TestPull(t *testing.T) {
 	withTrio(t, func(c *trio) {
-		here, there := c.stores[0], c.stores[1]
+		local, remote := c.stores[0], c.stores[1]
 		keys := keysNamed("absent", "a", "unreadable", "b", "external")
-		there.records[keys[1]], there.records[keys[2]], there.records[keys[3]], there.records[keys[4]] = "A", "U", "B", "external"
-		there.unreadable[keys[2]] = true
+		remote.records[keys[1]], remote.records[keys[2]], remote.records[keys[3]], remote.records[keys[4]] = "A", "U", "B", "external"
+		remote.unreadable[keys[2]] = true
 		held, err := c.clients[0].Pull(c.ctx, nodeID(1), keys, false)
 		if err != nil || !slices.Equal(held, []bool{true, true, false, true, true}) {
 			t.Errorf("held %v, %v", held, err)
 		}
-		if len(here.records) != 3 || here.records[keys[1]] != "A" || here.records[keys[4]] != "value" {
-			t.Errorf("local records: %v", here.records)
+		if len(local.records) != 3 || local.records[keys[1]] != "A" || local.records[keys[4]] != "value" {
+			t.Errorf("local records: %v", local.records)
 		}
-		if !slices.Equal(here.calls, []string{"sync"}) || !slices.Equal(c.stubs[1].recordedCalls(), []string{"value external"}) {
-			t.Errorf("local calls %q, remote calls %q", here.calls, c.stubs[1].recordedCalls())
+		if !slices.Equal(local.calls, []string{"sync"}) || !slices.Equal(c.stubs[1].recordedCalls(), []string{"value external"}) {
+			t.Errorf("local calls %q, remote calls %q", local.calls, c.stubs[1].recordedCalls())
 		}
 		held, err = c.clients[0].Pull(c.ctx, nodeID(1), keys[1:2], true)
-		if err != nil || !held[0] || here.records[keys[1]] != "A and hints" {
-			t.Errorf("with fallback records: held %v, error %v, local records %v", held, err, here.records)
+		if err != nil || !held[0] || local.records[keys[1]] != "A and hints" {
+			t.Errorf("with fallback records: held %v, error %v, local records %v", held, err, local.records)
 		}
 		if _, err := c.clients[0].Pull(c.ctx, nodeID(0), keys, false); !errors.Is(err, errSelfPull) {
 			t.Errorf("from itself: %v", err)
@@ -64,12 +64,12 @@ func TestPullInPages(t *testing.T) {
 func TestPullAndReapNumbers(t *testing.T) {
 	keys := keysNamed("a", "b")
 	for _, tt := range []struct {
-		name        string
-		here, there uint64
-		stubborn    bool
-		held        bool
-		after       uint64 // reap number of the source after the pull
-		asked       []string
+		name          string
+		local, remote uint64
+		stubborn      bool
+		held          bool
+		after         uint64 // reap number of the source after the pull
+		asked         []string
 	}{
 		{"equal", 5, 5, false, true, 5, []string{"keys"}},
 		{"the source is ahead", 4, 5, false, true, 5, []string{"keys"}},
@@ -77,15 +77,15 @@ func TestPullAndReapNumbers(t *testing.T) {
 		{"the source is behind and cannot catch up", 6, 5, true, false, 5, []string{"keys", "raise", "keys", "raise", "keys"}},
 	} {
 		withTrio(t, func(c *trio) {
-			here, there := c.stores[0], c.stores[1]
-			here.reap, there.reap, there.failRaise = tt.here, tt.there, tt.stubborn
-			there.records[keys[0]], there.records[keys[1]] = "A", "B"
+			local, remote := c.stores[0], c.stores[1]
+			local.reap, remote.reap, remote.failRaise = tt.local, tt.remote, tt.stubborn
+			remote.records[keys[0]], remote.records[keys[1]] = "A", "B"
 			held, err := c.clients[0].Pull(c.ctx, nodeID(1), keys, false)
-			if err != nil || held[0] != tt.held || held[1] != tt.held || (len(here.records) == 2) != tt.held {
+			if err != nil || held[0] != tt.held || held[1] != tt.held || (len(local.records) == 2) != tt.held {
 				t.Errorf("%s: held %v, %v", tt.name, held, err)
 			}
-			if there.reap != tt.after || here.reap != tt.here || !slices.Equal(there.calls, tt.asked) {
-				t.Errorf("%s: local reap number %d, remote %d, remote calls %q", tt.name, here.reap, there.reap, there.calls)
+			if remote.reap != tt.after || local.reap != tt.local || !slices.Equal(remote.calls, tt.asked) {
+				t.Errorf("%s: local reap number %d, remote %d, remote calls %q", tt.name, local.reap, remote.reap, remote.calls)
 			}
 		})
 	}
@@ -177,8 +177,8 @@ func TestPullThatFails(t *testing.T) {
 // A source serves a limited number of pulls concurrently, and rejects further ones as busy.
 func TestSourceIsBounded(t *testing.T) {
 	withTrio(t, func(c *trio) {
-		there := c.stores[1]
-		there.wait = make(chan bool)
+		remote := c.stores[1]
+		remote.wait = make(chan bool)
 		ask := func() error {
 			_, err := c.clients[0].Pull(c.ctx, nodeID(1), keysNamed("a"), false)
 			return err
@@ -195,7 +195,7 @@ func TestSourceIsBounded(t *testing.T) {
 		if err := ask(); !isOverloadedError(err) {
 			t.Errorf("pull %d: %v", maxPulls+1, err)
 		}
-		close(there.wait)
+		close(remote.wait)
 		waiting.Wait()
 		if err := ask(); err != nil {
 			t.Error(err)
@@ -218,18 +218,18 @@ func TestPullLeaves(t *testing.T) {
 	keys, leaves := leafKeys(1000)
 	for _, pageLen := range []int{1, 7, 1000, 2000} {
 		withTrio(t, func(c *trio) {
-			here, there := c.stores[0], c.stores[1]
-			there.pageLen = pageLen
+			local, remote := c.stores[0], c.stores[1]
+			remote.pageLen = pageLen
 			for _, k := range keys {
-				there.records[k] = "value"
+				remote.records[k] = "value"
 			}
-			there.records[keys[5]] = "external"
+			remote.records[keys[5]] = "external"
 			records, bytes, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
-			if err != nil || records != 1000 || len(here.records) != 1000 {
-				t.Errorf("pages of %d: %d records pulled, %d stored, error %v", pageLen, records, len(here.records), err)
+			if err != nil || records != 1000 || len(local.records) != 1000 {
+				t.Errorf("pages of %d: %d records pulled, %d stored, error %v", pageLen, records, len(local.records), err)
 			}
-			if bytes < 5000 || bytes > 5020 || here.merged != 0 {
-				t.Errorf("pages of %d: %d bytes, %d not synced", pageLen, bytes, here.merged)
+			if bytes < 5000 || bytes > 5020 || local.merged != 0 {
+				t.Errorf("pages of %d: %d bytes, %d not synced", pageLen, bytes, local.merged)
 			}
 			if _, _, err := c.clients[0].PullLeaves(c.ctx, nodeID(0), 0, leaves); !errors.Is(err, errSelfPull) {
 				t.Errorf("from itself: %v", err)
@@ -244,10 +244,10 @@ func TestPullLeavesThatFails(t *testing.T) {
 	keys, leaves := leafKeys(10)
 	errChanged := errors.New("changed meanwhile")
 	for _, tt := range []struct {
-		name string
-		plan func(c *trio)
-		here int // expected number of local records; -1 means any
-		ok   bool
+		name  string
+		plan  func(c *trio)
+		local int // expected number of local records; -1 means any
+		ok    bool
 	}{
 		{"one key fails temporarily", func(c *trio) { c.stores[0].mergeErrs[keys[1]] = []error{errChanged, errChanged} }, 10, true},
 		{"one key always fails", func(c *trio) {
@@ -263,18 +263,18 @@ func TestPullLeavesThatFails(t *testing.T) {
 		{"endless pages", func(c *trio) { c.stores[1].endless = true }, 10, false},
 	} {
 		withTrio(t, func(c *trio) {
-			here, there := c.stores[0], c.stores[1]
-			there.pageLen = 3
+			local, remote := c.stores[0], c.stores[1]
+			remote.pageLen = 3
 			for _, k := range keys {
-				there.records[k] = "v"
+				remote.records[k] = "v"
 			}
 			tt.plan(c)
 			records, _, err := c.clients[0].PullLeaves(c.ctx, nodeID(1), 0, leaves)
-			if (err == nil) != tt.ok || tt.here >= 0 && len(here.records) != tt.here || tt.ok && records != tt.here {
-				t.Errorf("%s: %d records pulled, %d stored, error %v", tt.name, records, len(here.records), err)
+			if (err == nil) != tt.ok || tt.local >= 0 && len(local.records) != tt.local || tt.ok && records != tt.local {
+				t.Errorf("%s: %d records pulled, %d stored, error %v", tt.name, records, len(local.records), err)
 			}
-			if here.merged != 0 {
-				t.Errorf("%s: %d merged, not synced", tt.name, here.merged)
+			if local.merged != 0 {
+				t.Errorf("%s: %d merged, not synced", tt.name, local.merged)
 			}
 		})
 	}

@@ -89,8 +89,8 @@ func withViewPair(t *testing.T, caller, other ring.View, process uint64, fn func
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		m := &viewPair{caller: newFakeStore(caller), other: newFakeStore(other)}
-		there := &fencedReplica{store: m.other}
-		server := NewServer(Handlers{Replica: there, Coordinator: there, Learn: m.other.Learn, Source: m.other})
+		remote := &fencedReplica{store: m.other}
+		server := NewServer(Handlers{Replica: remote, Coordinator: remote, Learn: m.other.Learn, Source: m.other})
 		wire := transporttest.NewNetwork()
 		a := wire.Join(1, NewServer(Handlers{Replica: &stub{}, Coordinator: &stub{}}))
 		b := wire.Join(2, transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
@@ -149,7 +149,7 @@ func TestViewIsSentOnce(t *testing.T) {
 	const small = 60 * 2 * 64 // allowance in bytes for everything except views
 	for name, tt := range map[string]struct {
 		caller, other ring.View
-		there, back   int64 // maximum number of full views sent and received
+		remote, back  int64 // maximum number of full views sent and received
 	}{
 		"the caller's view is newer":             {newer, old, 1, 1},
 		"the caller's view is older":             {old, newer, 0, 1},
@@ -164,8 +164,8 @@ func TestViewIsSentOnce(t *testing.T) {
 				t.Errorf("%s: took %v, more than %v", name, took, most)
 			}
 			t.Logf("%s: %d bytes sent, %d received", name, m.net.sent.Load(), m.net.received.Load())
-			if there, back := m.net.sent.Load(), m.net.received.Load(); there > tt.there*size+small || back > tt.back*size+small {
-				t.Errorf("%s: %d bytes sent, %d received, with views of %d bytes", name, there, back, size)
+			if remote, back := m.net.sent.Load(), m.net.received.Load(); remote > tt.remote*size+small || back > tt.back*size+small {
+				t.Errorf("%s: %d bytes sent, %d received, with views of %d bytes", name, remote, back, size)
 			}
 		})
 	}

@@ -110,15 +110,15 @@ func (q Quarantined) moveRecord(tx *storage.Tx, slot kv.Slot) (size int, err err
 		return 0, wrapDamaged(slot, err)
 	}
 	quarantined := kv.Slot{Target: kv.Quarantine, Partition: slot.Partition, Key: slot.Key}
-	there, err := tx.Get(quarantined)
+	dest, err := tx.Get(quarantined)
 	if err != nil {
 		return 0, wrapDamaged(quarantined, err)
 	}
-	blobs, size, err := q.readMissingValues(slot, old, there)
+	blobs, size, err := q.readMissingValues(slot, old, dest)
 	if err != nil {
 		return 0, wrapDamaged(slot, err)
 	}
-	tx.Put(quarantined, storage.Change{Record: there.Merge(old), Blobs: blobs})
+	tx.Put(quarantined, storage.Change{Record: dest.Merge(old), Blobs: blobs})
 	tx.Put(slot, storage.Change{Quiet: true})
 	return size, nil
 }

@@ -119,7 +119,7 @@ func TestFetchReportsSyncState(t *testing.T) {
 		name   string
 		key    kv.Key
 		change func(r *testReplica)
-		stands bool
+		inSync bool
 	}{
 		{"in sync", key, func(*testReplica) {}, true},
 		{"absent key", absent, func(*testReplica) {}, true},
@@ -136,7 +136,7 @@ func TestFetchReportsSyncState(t *testing.T) {
 			}
 			tt.change(r)
 			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: tt.key})
-			if err != nil || got.Standing != tt.stands || got.Record.Absent() != (tt.key == absent) {
+			if err != nil || got.Standing != tt.inSync || got.Record.Absent() != (tt.key == absent) {
 				t.Errorf("%+v, %v", got, err)
 			}
 		})
@@ -180,7 +180,7 @@ func TestFetchNow(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.open(storage.Options{}) // after a restart the store does not know which keys never existed
-	beside := r.keyInSameLeaf(key)
+	neighbor := r.keyInSameLeaf(key)
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {
 		name   string
@@ -189,12 +189,12 @@ func TestFetchNow(t *testing.T) {
 		waits  bool
 	}{
 		{"found", message.FetchRequest{Key: key}, false, false},
-		{"not found, in a leaf that may have lost it", message.FetchRequest{Key: beside}, false, true},
-		{"not found, and known never to have existed", message.FetchRequest{Key: beside}, false, false},
+		{"not found, in a leaf that may have lost it", message.FetchRequest{Key: neighbor}, false, true},
+		{"not found, and known never to have existed", message.FetchRequest{Key: neighbor}, false, false},
 		{"a higher reap number is required", message.FetchRequest{Key: key, Reap: 1}, false, true},
 		{"not found, in an empty leaf", message.FetchRequest{Key: elsewhere}, false, false},
-		{"not found, while catching up", message.FetchRequest{Key: beside}, true, false},
-		{"not found, as a fallback node", message.FetchRequest{Key: beside, StandIn: true}, false, false},
+		{"not found, while catching up", message.FetchRequest{Key: neighbor}, true, false},
+		{"not found, as a fallback node", message.FetchRequest{Key: neighbor, StandIn: true}, false, false},
 	} {
 		r.fake.set(func() { r.fake.behind = tt.behind })
 		tt.req.Fence = r.fence()

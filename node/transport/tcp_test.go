@@ -394,26 +394,26 @@ func TestStream(t *testing.T) {
 	})
 	c.start(3, echoHandler, "127.0.0.1:0", nil)
 
-	here, err := caller.DialStream(timeoutContext(t, 5*time.Second), 2)
+	dialed, err := caller.DialStream(timeoutContext(t, 5*time.Second), 2)
 	if err != nil {
 		t.Fatal(err)
 	}
-	there := <-taken
-	if _, err := io.WriteString(here, "anything"); err != nil {
+	accepted := <-taken
+	if _, err := io.WriteString(dialed, "anything"); err != nil {
 		t.Fatal(err)
 	}
-	_ = here.Close()
-	if got, err := io.ReadAll(there); err != nil || string(got) != "anything" {
+	_ = dialed.Close()
+	if got, err := io.ReadAll(accepted); err != nil || string(got) != "anything" {
 		t.Errorf("%q, %v", got, err)
 	}
-	_ = there.Close()
+	_ = accepted.Close()
 
-	if here, err = caller.DialStream(timeoutContext(t, 5*time.Second), 3); err == nil {
-		_ = here.SetReadDeadline(time.Now().Add(5 * time.Second))
-		if _, err := here.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+	if dialed, err = caller.DialStream(timeoutContext(t, 5*time.Second), 3); err == nil {
+		_ = dialed.SetReadDeadline(time.Now().Add(5 * time.Second))
+		if _, err := dialed.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 			t.Errorf("node without a stream handler: got %v, want EOF", err)
 		}
-		_ = here.Close()
+		_ = dialed.Close()
 	}
 	if _, err := caller.DialStream(timeoutContext(t, 5*time.Second), 4); !errors.Is(err, transport.ErrUnknownPeer) {
 		t.Errorf("unknown node: got %v, want ErrUnknownPeer", err)
