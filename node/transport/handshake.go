@@ -242,7 +242,7 @@ func (*handshaker) verifyProof(nc net.Conn, keys []proofKey, want func(proofKey)
 			return k, nil
 		}
 	}
-	return proofKey{}, newHandshakeError(ReasonSecret, "authentication failed: give all nodes of a cluster the same secret")
+	return proofKey{}, newHandshakeError(ReasonSecret, "wrong proof of the cluster secret: give all nodes the same secret")
 }
 
 // sendRefusal tells the peer why this node rejected the handshake. It ignores write errors.
