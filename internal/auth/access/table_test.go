@@ -10,6 +10,8 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/tablesync"
+	"github.com/starling-kv/starling/internal/wire/wiretest"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -213,4 +215,24 @@ func TestFull(t *testing.T) {
 	if left := filled(MaxTokens, revoked).Tidied(month.Until.Add(keepEnded)); left.size > 0 {
 		t.Errorf("%d bytes are left of tokens that have ended", left.size)
 	}
+}
+
+func FuzzTable(f *testing.F) {
+	b, err := hex.DecodeString(golden)
+	if err != nil {
+		f.Fatal(err)
+	}
+	known, err := Decode(b)
+	if err != nil {
+		f.Fatal(err)
+	}
+	merged := func(b []byte) (Table, error) {
+		table, err := Decode(b)
+		return table.Merge(known), err
+	}
+	wiretest.Fuzz(f,
+		wiretest.Message(Decode, known),
+		wiretest.Message(merged),
+		wiretest.Message(tablesync.Decoder(Decode), tablesync.Word[Table]{Digest: 1, Table: known}),
+	)
 }

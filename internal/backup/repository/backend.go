@@ -1,3 +1,9 @@
+// Package repository stores backups in a directory or an S3 object store, compressed and optionally
+// encrypted. It creates, verifies, restores and prunes them. Package backup defines the format.
+//
+// Packs, indexes and manifests are named by their SHA-256, and are checked against it when they are read. A
+// manifest is written after all files that it refers to, and removed before them, so an interrupted command
+// never leaves a listed backup incomplete.
 package repository
 
 import (
@@ -13,6 +19,63 @@ import (
 	"syscall"
 	"time"
 )
+
+// Backend stores the files of a repository under slash-separated names. Its methods are safe for concurrent
+// use.
+type Place interface {
+	// Put stores a file atomically and durably.
+	Put(ctx context.Context, name string, data []byte) error
+	// Get returns the contents of a file, or an error that wraps [ErrNoFile] if it does not exist.
+	Get(ctx context.Context, name string) ([]byte, error)
+	// List returns the files whose names begin with prefix, sorted by name.
+	List(ctx context.Context, prefix string) ([]File, error)
+	// Remove removes a file. It is not an error if the file does not exist.
+	Remove(ctx context.Context, name string) error
+	// RemovePartial removes the leftovers of writes that were interrupted before the given time.
+	Tidy(before time.Time) error
+	// String returns the location, for messages.
+	String() string
+}
+
+// File describes a file in a [Backend].
+type File struct {
+	Name string
+	Size int64
+	Time time.Time // when the file was stored
+}
+
+// ErrNoFile means that a file does not exist.
+var ErrNoFile = errors.New("there is no such file")
+
+// Options configures access to an object store.
+type Options struct {
+	// Getenv looks up the standard AWS environment variables.
+	Getenv func(string) string
+	// Addressing selects how a request names the bucket: "path" puts it in the URL path, and "virtual" in the
+	// host name. With any other value, the choice depends on the store.
+	Addressing string
+	// OnWait receives a progress message when a request is slow or is retried. It may be called concurrently.
+	Waits func(what string)
+
+	dial dialer // set by tests; nil dials TCP
+}
+
+// Open returns the backend for a directory or for s3://bucket/prefix.
+func Open(name string, o Options) (Place, error) {
+	switch {
+	case name == "":
+		return nil, errors.New("name a directory, or s3://BUCKET/PREFIX")
+	case strings.HasPrefix(name, "s3://"):
+		return openBucket(name, o)
+	case strings.Contains(name, "://"):
+		return nil, errors.New(name + ": backups are kept in a directory or at s3://BUCKET/PREFIX")
+	}
+	path, err := filepath.Abs(name)
+	if info, missing := os.Stat(path); missing == nil && !info.IsDir() {
+		return nil, errors.New(name + " is a file: name a directory")
+	}
+	return Dir(path), err
+}
 
 // Dir is a [Backend] in a local directory. Only the owner can read its files.
 type Dir string
