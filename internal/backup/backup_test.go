@@ -24,7 +24,7 @@ import (
 // cluster models a cluster as a map from keys to digests.
 type cluster map[kv.Key]uint64
 
-func (c cluster) looks(space backup.Space) []backup.Look {
+func (c cluster) summaries(space backup.Space) []backup.Look {
 	out := make([]backup.Look, space)
 	for p := range out {
 		out[p].Partition = p
@@ -37,7 +37,7 @@ func (c cluster) looks(space backup.Space) []backup.Look {
 
 // backUp runs a backup, and returns the new index and the number of records written.
 func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x backup.Index, written int) {
-	u := backup.NewUpdate(old, space, c.looks(space))
+	u := backup.NewUpdate(old, space, c.summaries(space))
 	var read []kv.Key
 	for _, w := range u.Wants {
 		for key := range c {
@@ -48,12 +48,12 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 	}
 	slices.SortFunc(read, kv.Key.Compare)
 	for _, key := range read {
-		if u.Take(backup.Record{Key: key, Digest: c[key]}) {
+		if u.AddRecord(backup.Record{Key: key, Digest: c[key]}) {
 			written++
 		}
 	}
 	if written > 0 {
-		u.Packed(backup.Pack{Name: fmt.Sprint(len(old.Packs), written), Records: written})
+		u.AddPack(backup.Pack{Name: fmt.Sprint(len(old.Packs), written), Records: written})
 	}
 	x = u.Index()
 	text, err := x.Encode()
@@ -86,11 +86,11 @@ func TestIndexFollowsCluster(t *testing.T) {
 					delete(c, key)
 				}
 			}
-			renewed := x.Renew()
-			worn := len(x.Entries) - len(renewed.Entries)
+			renewed := x.WithoutStalePacks()
+			stale := len(x.Entries) - len(renewed.Entries)
 			next, written := c.backUp(t, renewed, space)
-			if written > len(changed)+worn {
-				t.Fatalf("%d records written, %d changed, %d in worn packs", written, len(changed), worn)
+			if written > len(changed)+stale {
+				t.Fatalf("%d records written, %d changed, %d in worn packs", written, len(changed), stale)
 			}
 			got := cluster{}
 			for _, e := range next.Entries {
@@ -108,7 +108,7 @@ func TestIndexFollowsCluster(t *testing.T) {
 }
 
 // Records in the format that nodes send are passed through without being parsed.
-func TestSent(t *testing.T) {
+func TestSentRecords(t *testing.T) {
 	var sent []byte
 	keys := []kv.Key{{Bucket: "b", Name: "k"}, {Bucket: "b", Name: "a b/\xff", Kind: kv.ItemSet, Item: " "}}
 	for i, key := range keys {
@@ -130,7 +130,7 @@ func TestSent(t *testing.T) {
 	}
 }
 
-func TestCut(t *testing.T) {
+func TestDivideSpans(t *testing.T) {
 	for _, c := range []struct {
 		space   backup.Space
 		records uint64
@@ -147,9 +147,9 @@ func TestCut(t *testing.T) {
 		{1024, 10, 2, 2},
 		{1024, 10, 64, 1},
 	} {
-		spans := backup.Cut(c.space, c.records, backup.Cut(c.space, uint64(c.before)*16384-1, nil))
+		spans := backup.DivideSpans(c.space, c.records, backup.DivideSpans(c.space, uint64(c.before)*16384-1, nil))
 		if c.before == 0 {
-			spans = backup.Cut(c.space, c.records, nil)
+			spans = backup.DivideSpans(c.space, c.records, nil)
 		}
 		if len(spans) != c.want || spans[0].First != 0 || spans[len(spans)-1].Last != int(c.space)-1 {
 			t.Errorf("%+v: %d spans", c, len(spans))
@@ -157,20 +157,20 @@ func TestCut(t *testing.T) {
 	}
 }
 
-func TestOver(t *testing.T) {
+func TestMapRange(t *testing.T) {
 	for _, c := range []struct {
 		space, other     backup.Space
 		first, last      int
 		wantFrom, wantTo int
 	}{{4, 4, 1, 2, 1, 2}, {4, 16, 1, 2, 4, 11}, {16, 4, 4, 11, 1, 2}, {16, 4, 5, 6, 1, 1}, {16, 1, 0, 15, 0, 0}} {
-		if from, to := c.space.Over(c.first, c.last, c.other); from != c.wantFrom || to != c.wantTo {
+		if from, to := c.space.MapRange(c.first, c.last, c.other); from != c.wantFrom || to != c.wantTo {
 			t.Errorf("%+v: %d to %d", c, from, to)
 		}
 	}
 }
 
 // The reap numbers in a backup do not apply to another cluster.
-func TestThen(t *testing.T) {
+func TestReapNumber(t *testing.T) {
 	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
 	if m.Then("a", 1) != 7 || m.Then("b", 1) != 0 || m.Then("a", 9) != 0 {
 		t.Errorf("%d %d %d", m.Then("a", 1), m.Then("b", 1), m.Then("a", 9))
@@ -184,7 +184,7 @@ func TestDamagedTextIsRefused(t *testing.T) {
 			t.Errorf("%q: %v", text, err)
 		}
 	}
-	good := backup.Manifest{Parts: make([]backup.Part, 4), Spans: backup.Cut(4, 0, nil)}
+	good := backup.Manifest{Parts: make([]backup.Part, 4), Spans: backup.DivideSpans(4, 0, nil)}
 	text, err := good.Encode()
 	if _, bad := backup.DecodeManifest(text); err != nil || bad != nil {
 		t.Errorf("%v, %v", err, bad)

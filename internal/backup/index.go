@@ -47,7 +47,7 @@ func (s Space) Partition(k kv.Key) int {
 }
 
 // indexHeader is the first line of an index.
-type indexHead struct {
+type indexHeader struct {
 	Packs []Pack `json:"packs"`
 }
 
@@ -56,7 +56,7 @@ type indexHead struct {
 // key and, for a collection item, its kind and name.
 func (x Index) Encode() ([]byte, error) {
 	var out bytes.Buffer
-	head, err := json.Marshal(indexHead{x.Packs})
+	head, err := json.Marshal(indexHeader{x.Packs})
 	if err != nil {
 		return nil, err
 	}
@@ -87,9 +87,9 @@ func ReadIndex(text io.Reader, fileSize int) (Index, error) {
 	if !lines.Scan() {
 		return x, indexError(cmp.Or(lines.Err(), errors.New("an empty index")), fileSize)
 	}
-	var head indexHead
+	var head indexHeader
 	if err := json.Unmarshal(lines.Bytes(), &head); err != nil {
-		return x, damaged(err)
+		return x, wrapDamaged(err)
 	}
 	x.Packs = head.Packs
 	for lines.Scan() {
@@ -101,7 +101,7 @@ func ReadIndex(text io.Reader, fileSize int) (Index, error) {
 			err = fmt.Errorf("pack %d is not listed", e.Pack)
 		}
 		if err != nil {
-			return x, damaged(fmt.Errorf("index line %.100q: %w", lines.Text(), err))
+			return x, wrapDamaged(fmt.Errorf("index line %.100q: %w", lines.Text(), err))
 		}
 		x.Entries = append(x.Entries, e)
 	}
@@ -115,7 +115,7 @@ func indexError(err error, fileSize int) error {
 	if errors.Is(err, bufio.ErrTooLong) {
 		err = fmt.Errorf("an index expands beyond the limit for a file of %d bytes", fileSize)
 	}
-	return damaged(err)
+	return wrapDamaged(err)
 }
 
 func parseEntry(line string) (e Entry, err error) {
@@ -146,7 +146,7 @@ func parseEntry(line string) (e Entry, err error) {
 }
 
 // ByPartition groups the entries of the partitions first to last by partition.
-func (x Index) Of(space Space, first, last int) map[int][]Entry {
+func (x Index) ByPartition(space Space, first, last int) map[int][]Entry {
 	out := make(map[int][]Entry)
 	for _, e := range x.Entries {
 		if p := space.Partition(e.Key); first <= p && p <= last {
@@ -181,18 +181,18 @@ func TreeOf(entries []Entry) (t merkle.Tree) {
 }
 
 // Compact returns x without unreferenced packs, and with its entries sorted by key, which compresses best.
-func (x Index) Tidy() Index {
-	used := x.used()
-	place := make([]int, len(x.Packs))
+func (x Index) Compact() Index {
+	used := x.entriesPerPack()
+	position := make([]int, len(x.Packs))
 	out := Index{Entries: slices.Clone(x.Entries)}
 	for i, p := range x.Packs {
 		if used[i] > 0 {
-			place[i] = len(out.Packs)
+			position[i] = len(out.Packs)
 			out.Packs = append(out.Packs, p)
 		}
 	}
 	for i := range out.Entries {
-		out.Entries[i].Pack = place[out.Entries[i].Pack]
+		out.Entries[i].Pack = position[out.Entries[i].Pack]
 	}
 	slices.SortFunc(out.Entries, func(a, b Entry) int { return a.Key.Compare(b.Key) })
 	return out
@@ -217,7 +217,7 @@ func (x Index) Join(o Index) Index {
 }
 
 // entriesPerPack counts the entries that refer to each pack.
-func (x Index) used() []int {
+func (x Index) entriesPerPack() []int {
 	n := make([]int, len(x.Packs))
 	for _, e := range x.Entries {
 		n[e.Pack]++
@@ -227,31 +227,31 @@ func (x Index) used() []int {
 
 // Thresholds for merging packs. Many small packs make a restore slow.
 const (
-	manyPacks = 16 // number of packs in an index above which some are merged
-	mergeAt   = 2  // number of packs that one backup rewrites in that case
+	manyPacks     = 16 // number of packs in an index above which some are merged
+	packsPerMerge = 2  // number of packs that one backup rewrites in that case
 )
 
 // WithoutStalePacks returns x without the entries of the packs that should be rewritten, so that the next
 // backup writes those records again. These are the packs in which most records are superseded and, if there
 // are many packs, the smallest ones.
-func (x Index) Renew() Index {
-	used := x.used()
-	worn := make([]bool, len(x.Packs))
+func (x Index) WithoutStalePacks() Index {
+	used := x.entriesPerPack()
+	stale := make([]bool, len(x.Packs))
 	order := make([]int, 0, len(x.Packs)) // positions of the packs that are at least half current
 	for i, p := range x.Packs {
-		if worn[i] = 2*used[i] < p.Records; !worn[i] {
+		if stale[i] = 2*used[i] < p.Records; !stale[i] {
 			order = append(order, i)
 		}
 	}
 	if len(order) > manyPacks {
 		slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(used[a], used[b]) })
-		for _, i := range order[:mergeAt] {
-			worn[i] = true
+		for _, i := range order[:packsPerMerge] {
+			stale[i] = true
 		}
 	}
 	out := Index{Packs: x.Packs}
 	for _, e := range x.Entries {
-		if !worn[e.Pack] {
+		if !stale[e.Pack] {
 			out.Entries = append(out.Entries, e)
 		}
 	}

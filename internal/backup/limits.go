@@ -47,7 +47,7 @@ func checkElements(text []byte, limit int) error {
 		}
 	}
 	if commas >= limit {
-		return damaged(fmt.Errorf("its JSON has more than the limit of %d elements", limit))
+		return wrapDamaged(fmt.Errorf("its JSON has more than the limit of %d elements", limit))
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // HashVersion is the version of the digests that this release computes.
-const Hashes = merkle.HashVersion
+const HashVersion = merkle.HashVersion
 
 // Format versions of a manifest and the files that it refers to. A backup uses the lowest version that can
 // hold its records, so that release 0.3 can restore it if possible.
@@ -81,24 +81,24 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 	}
 	var m Manifest
 	if err := json.Unmarshal(b, &m); err != nil {
-		return nil, damaged(err)
+		return nil, wrapDamaged(err)
 	}
 	switch space := len(m.Parts); {
 	case m.Format < formatVersion || m.Format > formatLongNames:
 		return nil, fmt.Errorf("the backup has format %d, this release knows formats up to %d: use the release that made it, %s",
 			m.Format, formatLongNames, m.Release)
 	case space == 0 || space > maxPartitions || space&(space-1) != 0:
-		return nil, damaged(fmt.Errorf("%d partitions", space))
+		return nil, wrapDamaged(fmt.Errorf("%d partitions", space))
 	}
 	next := 0
 	for _, s := range m.Spans {
 		if s.First != next || s.Last < s.First || s.Last >= len(m.Parts) {
-			return nil, damaged(errors.New("its spans do not follow one another"))
+			return nil, wrapDamaged(errors.New("its spans do not follow one another"))
 		}
 		next = s.Last + 1
 	}
 	if next != len(m.Parts) {
-		return nil, damaged(errors.New("its spans do not hold all partitions"))
+		return nil, wrapDamaged(errors.New("its spans do not hold all partitions"))
 	}
 	return &m, nil
 }
@@ -118,7 +118,7 @@ func (m *Manifest) Then(cluster string, partition int) uint64 {
 
 // MapRange returns the range of partitions in the other space that overlaps the partitions first to last of
 // s.
-func (s Space) Over(first, last int, other Space) (from, to int) {
+func (s Space) MapRange(first, last int, other Space) (from, to int) {
 	if other >= s {
 		wide := int(other / s)
 		return first * wide, (last+1)*wide - 1
@@ -133,7 +133,7 @@ const spanRecords = 1 << 14
 // DivideSpans divides the partitions into spans of about spanRecords records. It keeps the boundaries of the
 // previous backup's spans while their number is within a factor of four of the ideal, because an unchanged
 // span need not be written again.
-func Cut(space Space, records uint64, before []Span) []Span {
+func DivideSpans(space Space, records uint64, before []Span) []Span {
 	want := 1 << bits.Len64(records/spanRecords)
 	want = min(want, int(space))
 	if n := len(before); n > 0 && n <= 4*want && want <= 4*n && before[n-1].Last == int(space)-1 {

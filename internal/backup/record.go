@@ -55,16 +55,16 @@ func AppendSent(dst []byte, key kv.Key, digest uint64, record []byte) []byte {
 // returns the same errors as [Reader.Next].
 func (r *Reader) NextSent() (Record, error) {
 	r.raw.Reset()
-	if err := r.line(); err != nil {
+	if err := r.readLine(); err != nil {
 		return Record{}, err
 	}
 	e, err := parseEntry(strings.TrimSuffix(r.raw.String(), "\n"))
 	if err != nil {
-		return Record{}, damaged(err)
+		return Record{}, wrapDamaged(err)
 	}
 	r.raw.Reset()
 	if _, err := io.CopyN(&r.raw, r.in, int64(e.Pack)); err != nil {
-		return Record{}, r.cut(err)
+		return Record{}, r.unexpectedEOF(err)
 	}
 	return Record{Key: e.Key, Digest: e.Digest, Raw: r.raw.Bytes()}, nil
 }
@@ -82,7 +82,7 @@ func NewReader(in io.Reader) *Reader { return &Reader{in: bufio.NewReaderSize(in
 // and wraps [ErrDamaged] if the input is not a valid record.
 func (r *Reader) Next() (Record, error) {
 	r.raw.Reset()
-	if err := r.line(); err != nil {
+	if err := r.readLine(); err != nil {
 		return Record{}, err
 	}
 	if err := checkElements(r.raw.Bytes(), maxRecordElements); err != nil {
@@ -90,31 +90,31 @@ func (r *Reader) Next() (Record, error) {
 	}
 	var j kvjson.Record
 	if err := json.Unmarshal(r.raw.Bytes(), &j); err != nil {
-		return Record{}, damaged(err)
+		return Record{}, wrapDamaged(err)
 	}
 	head, length := r.raw.Len(), j.Bytes()
 	if length > maxValues {
-		return Record{}, damaged(fmt.Errorf("a record has %d bytes of values, more than the limit of %d MiB", length, maxValues>>20))
+		return Record{}, wrapDamaged(fmt.Errorf("a record has %d bytes of values, more than the limit of %d MiB", length, maxValues>>20))
 	}
 	if _, err := io.CopyN(&r.raw, r.in, int64(length)+1); err != nil {
-		return Record{}, r.cut(err)
+		return Record{}, r.unexpectedEOF(err)
 	}
 	raw := r.raw.Bytes()
 	if raw[len(raw)-1] != '\n' {
-		return Record{}, damaged(errors.New("no line ends after its values"))
+		return Record{}, wrapDamaged(errors.New("no line ends after its values"))
 	}
 	out := Record{Partition: j.Partition, Raw: raw}
 	var err error
 	if out.Key, err = j.ParseKey(); err != nil {
-		return Record{}, damaged(err)
+		return Record{}, wrapDamaged(err)
 	}
 	// Copy the values, so that the record does not refer to the reader's buffer.
 	if out.Record, out.Blobs, err = j.Parse(bytes.Clone(raw[head : len(raw)-1])); err != nil {
-		return Record{}, damaged(err)
+		return Record{}, wrapDamaged(err)
 	}
 	attachments, err := readAttachments(&j, out.Record)
 	if err != nil {
-		return Record{}, damaged(err)
+		return Record{}, wrapDamaged(err)
 	}
 	out.Blobs = append(out.Blobs, attachments...)
 	out.Digest = kv.Digest(out.Key, kv.AppendRecord(nil, out.Record))
@@ -122,7 +122,7 @@ func (r *Reader) Next() (Record, error) {
 }
 
 // readLine reads one line into r.raw.
-func (r *Reader) line() error {
+func (r *Reader) readLine() error {
 	for {
 		part, err := r.in.ReadSlice('\n')
 		r.raw.Write(part)
@@ -132,19 +132,19 @@ func (r *Reader) line() error {
 		case errors.Is(err, io.EOF) && r.raw.Len() == 0:
 			return io.EOF
 		case !errors.Is(err, bufio.ErrBufferFull):
-			return r.cut(err)
+			return r.unexpectedEOF(err)
 		case r.raw.Len() > maxLine:
-			return damaged(fmt.Errorf("a line is longer than the limit of %d MiB", maxLine>>20))
+			return wrapDamaged(fmt.Errorf("a line is longer than the limit of %d MiB", maxLine>>20))
 		}
 	}
 }
 
 // unexpectedEOF converts io.EOF in the middle of a record to io.ErrUnexpectedEOF.
-func (*Reader) cut(err error) error {
+func (*Reader) unexpectedEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		err = io.ErrUnexpectedEOF
 	}
 	return err
 }
 
-func damaged(err error) error { return fmt.Errorf("%w: %w", ErrDamaged, err) }
+func wrapDamaged(err error) error { return fmt.Errorf("%w: %w", ErrDamaged, err) }

@@ -66,12 +66,12 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 	records = slices.DeleteFunc(records, func(r Record) bool {
 		return r.Key.Kind != 0 && r.Record.Shows(0) && !r.Record.Shows(since)
 	})
-	chained := 0
+	listRecords := 0
 	for i := range records {
 		if r := &records[i]; r.Record.Shows(since) {
 			whole.Kinds |= 1 << r.Key.Kind
 			if IsChain(r.Key) {
-				chained++
+				listRecords++
 			}
 		}
 	}
@@ -85,7 +85,7 @@ func SplitKey(records []Record, now kv.HLC) (batches []KeyBatch, expired int) {
 		}
 		b := whole
 		b.Records, b.Count = records[from:to], to-from
-		b.ChainBegun, b.ChainUnfinished = from > 0 && chained > 0, to < chained
+		b.ChainBegun, b.ChainUnfinished = from > 0 && listRecords > 0, to < listRecords
 		batches, from = append(batches, b), to
 	}
 	return batches, all - len(records)
@@ -147,14 +147,14 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 	for i := range records {
 		position[records[i].Key] = i
 	}
-	for _, due := range log.Record.Pending() {
-		target := due.Of(log.Key)
+	for _, write := range log.Record.Pending() {
+		target := write.Of(log.Key)
 		if target.Own() != key {
 			continue
 		}
-		pending, err := kv.DecodeRecord(due.Record)
+		pending, err := kv.DecodeRecord(write.Record)
 		if err != nil {
-			return nil, damaged(err)
+			return nil, wrapDamaged(err)
 		}
 		i, exists := position[target]
 		if !exists {
@@ -165,8 +165,8 @@ func ApplyPending(log Record, key kv.Key, records []Record) ([]Record, error) {
 			return records, nil
 		case exists && kv.CompareVersions(stored.Record, pending) >= 0:
 		default:
-			if applied[i], err = replaceRecord(stored, pending, slices.Concat([]kv.Blob{{Data: due.Value}}, log.Blobs, stored.Blobs)); err != nil {
-				return nil, damaged(err)
+			if applied[i], err = replaceRecord(stored, pending, slices.Concat([]kv.Blob{{Data: write.Value}}, log.Blobs, stored.Blobs)); err != nil {
+				return nil, wrapDamaged(err)
 			}
 		}
 	}

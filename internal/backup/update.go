@@ -45,13 +45,13 @@ type Update struct {
 
 // NewUpdate starts an update from the index of the last backup, which may be empty, and the current summaries
 // of the span's partitions.
-func NewUpdate(old Index, space Space, looks []Look) *Update {
+func NewUpdate(old Index, space Space, summaries []Look) *Update {
 	u := &Update{index: Index{Packs: slices.Clone(old.Packs)}, known: make(map[kv.Key]Entry)}
-	if len(looks) == 0 {
+	if len(summaries) == 0 {
 		return u
 	}
-	parts := old.Of(space, looks[0].Partition, looks[len(looks)-1].Partition)
-	for _, l := range looks {
+	parts := old.ByPartition(space, summaries[0].Partition, summaries[len(summaries)-1].Partition)
+	for _, l := range summaries {
 		entries := parts[l.Partition]
 		tree := TreeOf(entries)
 		leaves := tree.Diff(&l.Tree)
@@ -71,7 +71,7 @@ func NewUpdate(old Index, space Space, looks []Look) *Update {
 
 // AddRecord adds a record of a wanted leaf to the index, and reports whether the caller must write it. If so,
 // it must be in the next pack passed to [Update.AddPack].
-func (u *Update) Take(r Record) (write bool) {
+func (u *Update) AddRecord(r Record) (write bool) {
 	if e, ok := u.known[r.Key]; ok && e.Digest == r.Digest {
 		u.index.Entries = append(u.index.Entries, e)
 		return false
@@ -81,13 +81,13 @@ func (u *Update) Take(r Record) (write bool) {
 }
 
 // AddPack registers the pack that holds the records written since the previous pack.
-func (u *Update) Packed(p Pack) { u.index.Packs = append(u.index.Packs, p) }
+func (u *Update) AddPack(p Pack) { u.index.Packs = append(u.index.Packs, p) }
 
 // Index returns the updated index. All written records must have been covered by AddPack.
-func (u *Update) Index() Index { return u.index.Tidy() }
+func (u *Update) Index() Index { return u.index.Compact() }
 
 // Matches reports whether the partition is unchanged since p was recorded.
-func (p Part) Same(l Look) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
+func (p Part) Matches(l Look) bool { return p.Root == l.Tree.Root() && p.Records == l.Tree.Count() }
 
 // PartOf returns the manifest's entry for a partition with the given summary and records.
 func PartOf(l Look, entries []Entry) Part {

@@ -53,8 +53,8 @@ func (g *Gate) Closed() bool {
 // AllowsAll reports whether requests that need the given role are allowed without a token. That requires
 // authentication to be off, and the node to be sure of it.
 func (g *Gate) LetsAll(needs Role) bool {
-	t, heard := g.cfg.Table()
-	return !t.Closed() && (heard == Heard || heard == Apart && (needs == Any || needs == Metrics))
+	t, state := g.cfg.Table()
+	return !t.Closed() && (state == Heard || state == Apart && (needs == Any || needs == Metrics))
 }
 
 // NewSession returns the session of a new connection, which has presented no token yet.
@@ -83,30 +83,30 @@ type Visitor struct {
 	gate *Gate
 	// The token that the client presented. Copies of the session share the slice, so it is replaced and never
 	// modified.
-	shown []byte
+	presented []byte
 
 	hash    Hash
 	hashed  bool
 	token   Token // cached table entry for hash; valid while the table's digest equals digest
-	known   bool
+	found   bool
 	digest  uint64
 	limiter *rate.Limiter
 }
 
 // SetToken sets the token for later requests. An empty token clears it.
 func (v *Visitor) Show(token []byte) {
-	if !bytes.Equal(token, v.shown) {
-		*v = Visitor{gate: v.gate, shown: bytes.Clone(token)}
+	if !bytes.Equal(token, v.presented) {
+		*v = Visitor{gate: v.gate, presented: bytes.Clone(token)}
 	}
 }
 
 // HasToken reports whether the client has presented a token.
-func (v *Visitor) Shows() bool { return len(v.shown) > 0 }
+func (v *Visitor) Shows() bool { return len(v.presented) > 0 }
 
 // Name returns the identity that the client claims, for logs: the public prefix of its token, or "secret" for
 // the admin token.
 func (v *Visitor) Name() string {
-	switch text := string(v.shown); {
+	switch text := string(v.presented); {
 	case text == "":
 		return "nobody"
 	case IsName(NameOf(text)):
@@ -150,7 +150,7 @@ func (v *Visitor) Proves(needs Role, bucket string) error {
 	if !v.token.May(needs, bucket) {
 		return &RefusedError{Why: Lacks, Needs: needs, Bucket: bucket, Token: v.token}
 	}
-	return v.count()
+	return v.checkRate()
 }
 
 // Authenticate returns nil if the client's token is valid or none is needed, and a [*RefusedError] otherwise.
@@ -168,33 +168,33 @@ func (v *Visitor) Known() error {
 // identify reports whether the client presented the admin token of the cluster secret. Otherwise it looks the
 // token up in the table, and returns an error unless the token is valid.
 func (v *Visitor) identify() (admin bool, err error) {
-	t, heard := v.gate.cfg.Table()
+	t, state := v.gate.cfg.Table()
 	switch {
-	case len(v.shown) > 0 && !bytes.HasPrefix(v.shown, []byte(tokenPrefix)) && v.gate.cfg.Admin(string(v.shown)):
+	case len(v.presented) > 0 && !bytes.HasPrefix(v.presented, []byte(tokenPrefix)) && v.gate.cfg.Admin(string(v.presented)):
 		return true, nil
-	case heard != Heard:
+	case state != Heard:
 		return false, &RefusedError{Why: NotHeard, After: time.Second}
-	case len(v.shown) == 0:
+	case len(v.presented) == 0:
 		return false, &RefusedError{Why: ShowsNone}
 	}
 	if !v.hashed {
-		v.hash, v.hashed = HashOf(v.shown), true
+		v.hash, v.hashed = HashOf(v.presented), true
 	}
-	if v.digest != t.digest || !v.known {
-		v.token, v.known = t.tokens[v.hash]
+	if v.digest != t.digest || !v.found {
+		v.token, v.found = t.tokens[v.hash]
 		v.digest, v.limiter = t.digest, nil
 	}
 	switch {
-	case !v.known || v.token.Revoked:
+	case !v.found || v.token.Revoked:
 		return false, &RefusedError{Why: Unknown}
-	case v.token.ended(v.gate.cfg.Now(), 0):
+	case v.token.isExpired(v.gate.cfg.Now(), 0):
 		return false, &RefusedError{Why: Expired, Token: v.token}
 	}
 	return false, nil
 }
 
 // checkRate counts a request, and refuses it if it exceeds the token's rate limit.
-func (v *Visitor) count() error {
+func (v *Visitor) checkRate() error {
 	if v.token.Rate == 0 {
 		return nil
 	}
@@ -213,12 +213,12 @@ func (v *Visitor) count() error {
 }
 
 // Reason is the reason why a request was refused.
-type Why uint8
+type Reason uint8
 
 // The reasons for a refusal.
 const (
-	ShowsNone Why = iota + 1 // the client presented no token
-	Unknown                  // the token does not exist or was revoked
+	ShowsNone Reason = iota + 1 // the client presented no token
+	Unknown                     // the token does not exist or was revoked
 	Expired
 	Lacks    // the token does not allow the request
 	TooMany  // the token's rate limit was exceeded
@@ -227,7 +227,7 @@ const (
 
 // RefusedError explains why a request was refused, and what the client can do about it.
 type RefusedError struct {
-	Why    Why
+	Why    Reason
 	Needs  Role          // the missing role, if the reason is Forbidden
 	Bucket string        // the bucket in which the role is missing; empty means all buckets
 	Token  Token         // the presented token, if it is in the table
@@ -245,7 +245,7 @@ func (r *RefusedError) Error() string {
 		return fmt.Sprintf("the access token %s... expired on %s: an admin makes another with starling token create",
 			r.Token.Name, r.Token.Until.UTC().Format(time.DateTime))
 	case Lacks:
-		return fmt.Sprintf("this needs the role %v for %s: the access token %s... has %v", r.Needs, r.where(), r.Token.Name, r.Token.Grant)
+		return fmt.Sprintf("this needs the role %v for %s: the access token %s... has %v", r.Needs, r.scope(), r.Token.Name, r.Token.Grant)
 	case TooMany:
 		return fmt.Sprintf("the access token %s... allows %d requests a second at each node", r.Token.Name, r.Token.Rate)
 	case NotHeard:
@@ -261,7 +261,7 @@ func Passes(err error) bool {
 	return ok && r.Why == NotHeard
 }
 
-func (r *RefusedError) where() string {
+func (r *RefusedError) scope() string {
 	if r.Bucket == "" {
 		return "all buckets"
 	}

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestJudgement(t *testing.T) {
+func TestGrantAllows(t *testing.T) {
 	all := []Role{Read, Write, Admin, Metrics, Any}
 	for _, c := range []struct {
 		grant  Grant
@@ -38,27 +38,27 @@ func TestJudgement(t *testing.T) {
 }
 
 // fixture is a gate whose table and clock the test controls.
-type world struct {
+type fixture struct {
 	*Gate
 	table Table
-	heard Hearing
+	state Hearing
 	now   time.Time
 }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	w := &world{now: begin, heard: Heard, table: Table{}.SetByDefault()}
+	w := &fixture{now: epoch, state: Heard, table: Table{}.SetByDefault()}
 	w.Gate = NewGate(Config{
-		Table: func() (Table, Hearing) { return w.table, w.heard },
+		Table: func() (Table, Hearing) { return w.table, w.state },
 		Admin: func(token string) bool { return token == "sa_x" },
 		Now:   func() time.Time { return w.now },
 	})
 	return w
 }
 
-func (w *world) create(t *testing.T, i int, g Grant) string {
+func (w *fixture) createToken(t *testing.T, i int, g Grant) string {
 	t.Helper()
-	text, hash := made(i)
+	text, hash := testToken(i)
 	next, err := w.table.Create(hash, NameOf(text), g, w.now)
 	if err != nil {
 		t.Fatal(err)
@@ -67,7 +67,7 @@ func (w *world) create(t *testing.T, i int, g Grant) string {
 	return text
 }
 
-func refused(t *testing.T, err error, why Why) (r RefusedError) {
+func wantRefusal(t *testing.T, err error, why Reason) (r RefusedError) {
 	t.Helper()
 	if is, ok := errors.AsType[*RefusedError](err); ok {
 		r = *is
@@ -78,79 +78,79 @@ func refused(t *testing.T, err error, why Why) (r RefusedError) {
 	return r
 }
 
-func TestVisitors(t *testing.T) {
-	w := newWorld(t)
+func TestSession(t *testing.T) {
+	w := newFixture(t)
 	v := w.Visitor()
-	refused(t, v.May(Any, ""), ShowsNone)
+	wantRefusal(t, v.May(Any, ""), ShowsNone)
 	v.Show([]byte("st_wrong"))
-	refused(t, v.Known(), Unknown)
+	wantRefusal(t, v.Known(), Unknown)
 	v.Show([]byte("sa_x"))
 	if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil || v.Name() != "secret" {
 		t.Errorf("an admin by the secret: %v, %s", err, v.Name())
 	}
 
-	text := w.create(t, 1, Grant{Role: Read, Until: begin.Add(time.Hour)})
+	text := w.createToken(t, 1, Grant{Role: Read, Until: epoch.Add(time.Hour)})
 	v.Show([]byte(text))
 	if err := errors.Join(v.Known(), v.May(Read, "b")); err != nil || v.Name() != text[:11] {
 		t.Errorf("with a token: %v, %s", err, v.Name())
 	}
-	if r := refused(t, v.May(Write, "b"), Lacks); !strings.Contains(r.Error(), "role write for bucket b") {
+	if r := wantRefusal(t, v.May(Write, "b"), Lacks); !strings.Contains(r.Error(), "role write for bucket b") {
 		t.Error(r)
 	}
 	copied := v
-	w.now = begin.Add(time.Hour)
-	refused(t, v.May(Read, "b"), Expired)
-	w.now = begin
+	w.now = epoch.Add(time.Hour)
+	wantRefusal(t, v.May(Read, "b"), Expired)
+	w.now = epoch
 	var err error
 	if w.table, err = w.table.Revoke(NameOf(text), w.now); err != nil {
 		t.Fatal(err)
 	}
-	refused(t, v.May(Read, "b"), Unknown)
-	refused(t, copied.May(Read, "b"), Unknown)
+	wantRefusal(t, v.May(Read, "b"), Unknown)
+	wantRefusal(t, copied.May(Read, "b"), Unknown)
 
 	w.table = w.table.Set(false, 1, w.now)
 	if err := errors.Join(v.May(Admin, ""), v.Known()); err != nil {
 		t.Errorf("in an open cluster: %v", err)
 	}
-	refused(t, v.Proves(Admin, ""), Unknown)
+	wantRefusal(t, v.Proves(Admin, ""), Unknown)
 }
 
 // A node that has just started does not trust its stored table, whether authentication is on or off, and
 // accepts only the admin token of the secret. A node without a cluster still serves its own status.
-func TestUnheard(t *testing.T) {
-	w := newWorld(t)
-	text := w.create(t, 1, Grant{Role: Admin})
+func TestUnsyncedNode(t *testing.T) {
+	w := newFixture(t)
+	text := w.createToken(t, 1, Grant{Role: Admin})
 	for _, closed := range []bool{false, true} {
 		w.table = w.table.Set(closed, 1, w.now)
-		for _, heard := range []Hearing{Unheard, Apart} {
-			w.heard = heard
+		for _, state := range []Hearing{Unheard, Apart} {
+			w.state = state
 			v := w.Visitor()
 			v.Show([]byte("sa_x"))
 			if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil {
-				t.Errorf("closed %t, %d: an admin by the secret: %v", closed, heard, err)
+				t.Errorf("closed %t, %d: an admin by the secret: %v", closed, state, err)
 			}
 			v.Show([]byte(text))
-			refused(t, v.May(Read, "b"), NotHeard)
-			refused(t, v.Proves(Admin, ""), NotHeard)
-			if heard == Apart && !closed {
+			wantRefusal(t, v.May(Read, "b"), NotHeard)
+			wantRefusal(t, v.Proves(Admin, ""), NotHeard)
+			if state == Apart && !closed {
 				if err := errors.Join(v.Known(), v.May(Any, ""), v.May(Metrics, "")); err != nil {
 					t.Errorf("of itself: %v", err)
 				}
 				continue
 			}
-			refused(t, v.Known(), NotHeard)
-			refused(t, v.May(Any, ""), NotHeard)
-			refused(t, v.May(Metrics, ""), NotHeard)
+			wantRefusal(t, v.Known(), NotHeard)
+			wantRefusal(t, v.May(Any, ""), NotHeard)
+			wantRefusal(t, v.May(Metrics, ""), NotHeard)
 			if v.Sees("b") {
-				t.Errorf("closed %t, %d: it lists buckets", closed, heard)
+				t.Errorf("closed %t, %d: it lists buckets", closed, state)
 			}
 		}
 	}
 }
 
 func TestRate(t *testing.T) {
-	w := newWorld(t)
-	text := w.create(t, 1, Grant{Role: Read, Rate: 2})
+	w := newFixture(t)
+	text := w.createToken(t, 1, Grant{Role: Read, Rate: 2})
 	a, b := w.Visitor(), w.Visitor()
 	for _, v := range []*Visitor{&a, &b} {
 		v.Show([]byte(text))
@@ -158,7 +158,7 @@ func TestRate(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if r := refused(t, a.May(Read, "b"), TooMany); r.After != time.Second/2 {
+	if r := wantRefusal(t, a.May(Read, "b"), TooMany); r.After != time.Second/2 {
 		t.Errorf("after %v", r.After)
 	}
 	w.now = w.now.Add(time.Second / 2)
@@ -168,9 +168,9 @@ func TestRate(t *testing.T) {
 }
 
 // BenchmarkAuthorize measures the check of a request whose connection repeats the same token.
-func BenchmarkMay(b *testing.B) {
-	text, hash := made(1)
-	table, err := Table{}.SetByDefault().Create(hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts"}}, begin)
+func BenchmarkAuthorize(b *testing.B) {
+	text, hash := testToken(1)
+	table, err := Table{}.SetByDefault().Create(hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts"}}, epoch)
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -188,15 +188,15 @@ func BenchmarkMay(b *testing.B) {
 }
 
 // If a node learns in the middle of a check that authentication is off, it allows the request.
-func TestOpenedMeanwhile(t *testing.T) {
-	for says, judge := range map[string]func(*Visitor) error{
+func TestAuthTurnedOffDuringCheck(t *testing.T) {
+	for name, check := range map[string]func(*Visitor) error{
 		"may":   func(v *Visitor) error { return v.May(Write, "b") },
 		"known": (*Visitor).Known,
 	} {
-		asked := 0
+		calls := 0
 		g := NewGate(Config{
 			Table: func() (Table, Hearing) {
-				if asked++; asked == 1 {
+				if calls++; calls == 1 {
 					return Table{}, Unheard
 				}
 				return Table{}, Heard
@@ -204,8 +204,8 @@ func TestOpenedMeanwhile(t *testing.T) {
 			Admin: func(string) bool { return false }, Now: time.Now,
 		})
 		v := g.Visitor()
-		if err := judge(&v); err != nil {
-			t.Errorf("%s: %v", says, err)
+		if err := check(&v); err != nil {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }

@@ -106,12 +106,12 @@ func (g Grant) May(needs Role, bucket string) bool {
 	case Metrics:
 		return g.Role == Metrics || g.Role == Admin && len(g.Buckets) == 0
 	case Read, Write, Admin:
-		return g.Role >= needs && g.Role <= Admin && g.covers(bucket)
+		return g.Role >= needs && g.Role <= Admin && g.coversBucket(bucket)
 	}
 	return false // the request declared no valid requirement
 }
 
-func (g Grant) covers(bucket string) bool {
+func (g Grant) coversBucket(bucket string) bool {
 	if len(g.Buckets) == 0 {
 		return true
 	}

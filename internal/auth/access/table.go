@@ -28,10 +28,10 @@ const (
 	MaxBytes = 8 << 20
 	// maxLifeWhenHalfFull limits the lifetime of new tokens once the table is half full, so that revoked
 	// tokens cannot fill it permanently.
-	lasting = 366 * 24 * time.Hour
+	maxLifeWhenHalfFull = 366 * 24 * time.Hour
 	// expiredRetention is how long an expired token stays in the table. This tolerates clock skew, and lets a
 	// node tell a client when its token expired.
-	keepEnded = 24 * time.Hour
+	expiredRetention = 24 * time.Hour
 )
 
 // Errors returned by changes to a table.
@@ -39,31 +39,31 @@ var (
 	// ErrUnknown means that no valid token has the given name.
 	ErrUnknown = errors.New("no token in force has that name: see starling token list")
 	// ErrRefused is wrapped by the errors of changes that are valid but cannot be made now.
-	ErrRefused = errors.New("nothing was changed")
-	errFull    = fmt.Errorf("%w: %d tokens are in force: revoke some, or give programs of one kind a common one", ErrRefused, MaxTokens)
-	errLarge   = fmt.Errorf("%w: the tokens fill their table, where those that were revoked stay until they would have ended: make fewer, "+
+	ErrRefused       = errors.New("nothing was changed")
+	errTooManyTokens = fmt.Errorf("%w: %d tokens are in force: revoke some, or give programs of one kind a common one", ErrRefused, MaxTokens)
+	errTableFull     = fmt.Errorf("%w: the tokens fill their table, where those that were revoked stay until they would have ended: make fewer, "+
 		"with shorter lives (--ttl), and give many buckets a common beginning (--bucket 'shop-*')", ErrRefused)
-	errLasting = fmt.Errorf("%w: half of the table of tokens is full, where those that were revoked stay until they would have ended: "+
+	errExpiryRequired = fmt.Errorf("%w: half of the table of tokens is full, where those that were revoked stay until they would have ended: "+
 		"give this one an end within a year, such as --ttl 720h", ErrRefused)
 )
 
 // Mode records the latest command that turned authentication on or off.
 type Order struct {
-	Closed bool
-	At     kv.HLC // time of the command; zero if the mode was never set
-	By     kv.NodeID
+	AuthRequired bool
+	At           kv.HLC // time of the command; zero if the mode was never set
+	By           kv.NodeID
 }
 
 // defaultModeTime is the timestamp of a mode that comes from a node's configuration. Every explicit command
 // is later, and so overrides it.
-const bySetting kv.HLC = 1
+const defaultModeTime kv.HLC = 1
 
 // IsDefault reports whether the mode comes from a node's configuration and no command has changed it since.
-func (o Order) BySetting() bool { return o.At == bySetting }
+func (o Order) IsDefault() bool { return o.At == defaultModeTime }
 
 func (o Order) compare(p Order) int {
 	closed := func(o Order) int {
-		if o.Closed {
+		if o.AuthRequired {
 			return 1
 		}
 		return 0
@@ -74,15 +74,15 @@ func (o Order) compare(p Order) int {
 // Table holds the access tokens of a cluster and its authentication mode. It is immutable: changes return a
 // new Table. The zero Table has no tokens, and authentication is off.
 type Table struct {
-	order  Order
+	mode   Order
 	tokens map[Hash]Token // never modified after construction
 	digest uint64
 	size   int // size of the encoding in bytes
 }
 
-func newTable(order Order, tokens map[Hash]Token) Table {
-	t := Table{order: order, tokens: tokens}
-	if len(tokens) > 0 || order != (Order{}) {
+func newTable(mode Order, tokens map[Hash]Token) Table {
+	t := Table{mode: mode, tokens: tokens}
+	if len(tokens) > 0 || mode != (Order{}) {
 		text := t.Append(nil)
 		t.digest, t.size = xxhash.Sum64(text), len(text)
 	}
@@ -93,10 +93,10 @@ func newTable(order Order, tokens map[Hash]Token) Table {
 func (t Table) Digest() uint64 { return t.digest }
 
 // Mode returns the latest command that turned authentication on or off.
-func (t Table) Order() Order { return t.order }
+func (t Table) Order() Order { return t.mode }
 
 // AuthRequired reports whether authentication is on.
-func (t Table) Closed() bool { return t.order.Closed }
+func (t Table) Closed() bool { return t.mode.AuthRequired }
 
 // Get returns the token with the given hash, even if it is revoked or expired.
 func (t Table) Get(hash Hash) (Token, bool) {
@@ -106,7 +106,7 @@ func (t Table) Get(hash Hash) (Token, bool) {
 
 // Tokens returns the valid tokens, sorted by name.
 func (t Table) Tokens(now time.Time) []Token {
-	all := slices.DeleteFunc(slices.Collect(maps.Values(t.tokens)), func(k Token) bool { return k.Revoked || k.ended(now, 0) })
+	all := slices.DeleteFunc(slices.Collect(maps.Values(t.tokens)), func(k Token) bool { return k.Revoked || k.isExpired(now, 0) })
 	slices.SortFunc(all, func(a, b Token) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), a.Made.Compare(b.Made))
 	})
@@ -121,9 +121,9 @@ func (t Table) Merge(o Table) Table {
 	case t.digest == 0:
 		return o
 	}
-	order, merged := t.order, make(map[Hash]Token, max(len(t.tokens), len(o.tokens)))
-	if order.compare(o.order) < 0 {
-		order = o.order
+	mode, merged := t.mode, make(map[Hash]Token, max(len(t.tokens), len(o.tokens)))
+	if mode.compare(o.mode) < 0 {
+		mode = o.mode
 	}
 	maps.Copy(merged, t.tokens)
 	for hash, token := range o.tokens {
@@ -132,18 +132,18 @@ func (t Table) Merge(o Table) Table {
 		}
 		merged[hash] = token
 	}
-	return newTable(order, merged)
+	return newTable(mode, merged)
 }
 
 // Tidied returns the table without the tokens that expired more than expiredRetention ago. Every node does
 // this independently, to its own table and to the tables that it receives.
 func (t Table) Tidied(now time.Time) Table {
-	over := func(_ Hash, k Token) bool { return k.ended(now, keepEnded) }
+	expired := func(_ Hash, k Token) bool { return k.isExpired(now, expiredRetention) }
 	for hash, token := range t.tokens {
-		if over(hash, token) {
+		if expired(hash, token) {
 			left := maps.Clone(t.tokens)
-			maps.DeleteFunc(left, over)
-			return newTable(t.order, left)
+			maps.DeleteFunc(left, expired)
+			return newTable(t.mode, left)
 		}
 	}
 	return t
@@ -159,24 +159,24 @@ func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, er
 	all := t.Tokens(now)
 	switch {
 	case len(all) >= MaxTokens:
-		return t, errFull
+		return t, errTooManyTokens
 	case t.size >= MaxBytes:
-		return t, errLarge
-	case t.size >= MaxBytes/2 && (g.Until.IsZero() || g.Until.Sub(now) > lasting):
-		return t, errLasting
+		return t, errTableFull
+	case t.size >= MaxBytes/2 && (g.Until.IsZero() || g.Until.Sub(now) > maxLifeWhenHalfFull):
+		return t, errExpiryRequired
 	}
 	if slices.ContainsFunc(all, func(k Token) bool { return k.Name == name }) {
 		return t, fmt.Errorf("%w: another token begins as this one does: try again", ErrRefused)
 	}
-	return t.with(hash, Token{Grant: g, Name: name, Made: now.Truncate(time.Millisecond)}), nil
+	return t.withToken(hash, Token{Grant: g, Name: name, Made: now.Truncate(time.Millisecond)}), nil
 }
 
 // Revoke returns the table with the named token permanently revoked.
 func (t Table) Revoke(name string, now time.Time) (Table, error) {
 	found := false
 	for hash, token := range t.tokens {
-		if token.Name == name && !token.Revoked && !token.ended(now, 0) {
-			t, found = t.with(hash, Token{Grant: Grant{Until: token.Until}, Name: name, Revoked: true}), true
+		if token.Name == name && !token.Revoked && !token.isExpired(now, 0) {
+			t, found = t.withToken(hash, Token{Grant: Grant{Until: token.Until}, Name: name, Revoked: true}), true
 		}
 	}
 	if !found {
@@ -187,22 +187,22 @@ func (t Table) Revoke(name string, now time.Time) (Table, error) {
 
 // Set returns the table with authentication turned on or off. by is the node that received the command.
 func (t Table) Set(closed bool, by kv.NodeID, now time.Time) Table {
-	return newTable(Order{Closed: closed, At: t.order.At.Next(now), By: by}, t.tokens)
+	return newTable(Order{AuthRequired: closed, At: t.mode.At.Next(now), By: by}, t.tokens)
 }
 
 // SetByDefault returns the table with authentication turned on, unless the mode has already been set.
 func (t Table) SetByDefault() Table {
-	if t.order != (Order{}) {
+	if t.mode != (Order{}) {
 		return t
 	}
-	return newTable(Order{Closed: true, At: bySetting}, t.tokens)
+	return newTable(Order{AuthRequired: true, At: defaultModeTime}, t.tokens)
 }
 
-func (t Table) with(hash Hash, token Token) Table {
+func (t Table) withToken(hash Hash, token Token) Table {
 	tokens := make(map[Hash]Token, len(t.tokens)+1)
 	maps.Copy(tokens, t.tokens)
 	tokens[hash] = token
-	return newTable(t.order, tokens)
+	return newTable(t.mode, tokens)
 }
 
 // tableVersion is the first byte of an encoded table. Later releases may append fields to a token without
@@ -214,18 +214,18 @@ const tableVersion = 1
 const (
 	maxEntries    = 1 << 20
 	maxEntryBytes = 64 << 10
-	leastEntry    = len(Hash{}) + 1 // smallest size of an encoded entry
+	minEntryBytes = len(Hash{}) + 1 // smallest size of an encoded entry
 )
 
 // Append appends the encoding of t to dst. Equal tables have equal encodings.
 func (t Table) Append(dst []byte) []byte {
-	dst = wire.AppendBool(append(dst, tableVersion), t.order.Closed)
-	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, uint64(t.order.At)), uint64(t.order.By))
+	dst = wire.AppendBool(append(dst, tableVersion), t.mode.AuthRequired)
+	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, uint64(t.mode.At)), uint64(t.mode.By))
 	dst = binary.AppendUvarint(dst, uint64(len(t.tokens)))
 	hashes := slices.SortedFunc(maps.Keys(t.tokens), func(a, b Hash) int { return bytes.Compare(a[:], b[:]) })
 	var entry []byte
 	for _, hash := range hashes {
-		entry = t.tokens[hash].append(entry[:0])
+		entry = t.tokens[hash].appendEncoding(entry[:0])
 		dst = wire.AppendBytes(append(dst, hash[:]...), entry)
 	}
 	return dst
@@ -240,10 +240,10 @@ func Decode(b []byte) (Table, error) {
 	if v := rd.Byte(); v != tableVersion {
 		return Table{}, fmt.Errorf("decode the table of access tokens: version %d is of a later release: upgrade this node", v)
 	}
-	order := Order{Closed: rd.Bool(), At: kv.HLC(rd.Uint64()), By: kv.NodeID(rd.Uint64())}
+	mode := Order{AuthRequired: rd.Bool(), At: kv.HLC(rd.Uint64()), By: kv.NodeID(rd.Uint64())}
 	tokens := make(map[Hash]Token)
 	var last Hash
-	for i := range rd.Count(leastEntry, maxEntries) {
+	for i := range rd.Count(minEntryBytes, maxEntries) {
 		var hash Hash
 		for at := 0; at < len(hash); at += 8 {
 			binary.BigEndian.PutUint64(hash[at:], rd.Uint64())
@@ -257,17 +257,17 @@ func Decode(b []byte) (Table, error) {
 	if err := rd.Close(); err != nil {
 		return Table{}, fmt.Errorf("decode the table of access tokens: %w", err)
 	}
-	return newTable(order, tokens), nil
+	return newTable(mode, tokens), nil
 }
 
-func (t Token) append(dst []byte) []byte {
+func (t Token) appendEncoding(dst []byte) []byte {
 	dst = wire.AppendBool(wire.AppendString(dst, t.Name), t.Revoked)
 	dst = binary.AppendUvarint(appendTime(appendTime(append(dst, byte(t.Role)), t.Made), t.Until), uint64(t.Rate))
 	dst = binary.AppendUvarint(dst, uint64(len(t.Buckets)))
 	for _, pattern := range t.Buckets {
 		dst = wire.AppendString(dst, pattern)
 	}
-	return append(dst, t.later...)
+	return append(dst, t.unknownFields...)
 }
 
 func readToken(b []byte) (Token, error) {
@@ -277,7 +277,7 @@ func readToken(b []byte) (Token, error) {
 	for range rd.Count(1, MaxPatterns) {
 		t.Buckets = append(t.Buckets, rd.String(kv.MaxBucketBytes+1))
 	}
-	t.later = string(rd.Rest())
+	t.unknownFields = string(rd.Rest())
 	return t, rd.Err()
 }
 

@@ -15,10 +15,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var begin = time.UnixMilli(1_700_000_000_000)
+var epoch = time.UnixMilli(1_700_000_000_000)
 
 // testToken returns the text and the hash of the i-th test token.
-func made(i int) (text string, hash Hash) {
+func testToken(i int) (text string, hash Hash) {
 	text = NewText([RandomBytes]byte{byte(i)})
 	return text, HashOf([]byte(text))
 }
@@ -28,19 +28,19 @@ func TestMergeLaws(t *testing.T) {
 		tables := make([]Table, 3)
 		for range rapid.IntRange(0, 25).Draw(t, "steps") {
 			i := rapid.IntRange(0, 2).Draw(t, "node")
-			tables[i] = step(t, tables, i)
+			tables[i] = applyRandomChange(t, tables, i)
 		}
 		a, b, c := tables[0], tables[1], tables[2]
-		same(t, "commutative", a.Merge(b), b.Merge(a))
-		same(t, "associative", a.Merge(b).Merge(c), a.Merge(b.Merge(c)))
-		same(t, "idempotent", a.Merge(b).Merge(b), a.Merge(b))
-		now := begin.Add(keepEnded + time.Duration(rapid.IntRange(0, 5).Draw(t, "later"))*time.Second)
-		same(t, "tidied before or after", a.Merge(b).Tidied(now), a.Tidied(now).Merge(b.Tidied(now)))
+		checkLaw(t, "commutative", a.Merge(b), b.Merge(a))
+		checkLaw(t, "associative", a.Merge(b).Merge(c), a.Merge(b.Merge(c)))
+		checkLaw(t, "idempotent", a.Merge(b).Merge(b), a.Merge(b))
+		now := epoch.Add(expiredRetention + time.Duration(rapid.IntRange(0, 5).Draw(t, "later"))*time.Second)
+		checkLaw(t, "tidied before or after", a.Merge(b).Tidied(now), a.Tidied(now).Merge(b.Tidied(now)))
 		again, err := Decode(a.Append(nil))
 		if err != nil {
 			t.Fatal(err)
 		}
-		same(t, "decoded", again, a)
+		checkLaw(t, "decoded", again, a)
 		all := a.Merge(b).Merge(c)
 		for hash, k := range a.tokens {
 			if k.Revoked && !all.tokens[hash].Revoked {
@@ -51,10 +51,10 @@ func TestMergeLaws(t *testing.T) {
 }
 
 // applyRandomChange returns the table of node i after one random operation.
-func step(t *rapid.T, tables []Table, i int) Table {
-	now := begin.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
+func applyRandomChange(t *rapid.T, tables []Table, i int) Table {
+	now := epoch.Add(time.Duration(rapid.IntRange(0, 5).Draw(t, "time")) * time.Millisecond)
 	token := rapid.IntRange(0, 4).Draw(t, "token")
-	text, hash := made(token)
+	text, hash := testToken(token)
 	next, err := tables[i], error(nil)
 	switch rapid.IntRange(0, 6).Draw(t, "what") {
 	case 0:
@@ -68,7 +68,7 @@ func step(t *rapid.T, tables []Table, i int) Table {
 	default:
 		g := Grant{Role: Read}
 		if token > 0 { // a real token is created only once, so the same text always gets the same expiry
-			g.Until = begin.Add(time.Duration(token) * time.Second)
+			g.Until = epoch.Add(time.Duration(token) * time.Second)
 		}
 		if !next.tokens[hash].Revoked {
 			next, err = next.Create(hash, NameOf(text), g, now)
@@ -80,7 +80,7 @@ func step(t *rapid.T, tables []Table, i int) Table {
 	return next
 }
 
-func same(t *rapid.T, law string, got, want Table) {
+func checkLaw(t *rapid.T, law string, got, want Table) {
 	if got.Digest() != want.Digest() || string(got.Append(nil)) != string(want.Append(nil)) {
 		t.Fatalf("not %s:\n%+v\n%+v", law, got, want)
 	}
@@ -92,11 +92,11 @@ const golden = "01" + "01" + "018bcfe5687b0000" + "0000000000000007" + "01" + //
 	"0b73745f3032303030303030" + "00" + "02" + "80d095ffbc31" + "80adf180bd31" + "64" + // name, revoked, role, creation, expiry, rate
 	"01" + "06" + "63617274732a" // buckets
 
-func example(t *testing.T) Table {
+func exampleTable(t *testing.T) Table {
 	t.Helper()
-	text, hash := made(2)
-	table, err := Table{order: Order{Closed: true, At: kv.HLC(0x018bcfe5687b0000), By: 7}}.Create(
-		hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts*"}, Until: begin.Add(time.Hour), Rate: 100}, begin)
+	text, hash := testToken(2)
+	table, err := Table{mode: Order{AuthRequired: true, At: kv.HLC(0x018bcfe5687b0000), By: 7}}.Create(
+		hash, NameOf(text), Grant{Role: Write, Buckets: []string{"carts*"}, Until: epoch.Add(time.Hour), Rate: 100}, epoch)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,20 +104,20 @@ func example(t *testing.T) Table {
 }
 
 func TestGolden(t *testing.T) {
-	if got := hex.EncodeToString(example(t).Append(nil)); got != golden {
+	if got := hex.EncodeToString(exampleTable(t).Append(nil)); got != golden {
 		t.Errorf("encodes to\n%s\nwant\n%s", got, golden)
 	}
 	b, err := hex.DecodeString(golden)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := Decode(b); err != nil || got.Digest() != example(t).Digest() {
+	if got, err := Decode(b); err != nil || got.Digest() != exampleTable(t).Digest() {
 		t.Errorf("decodes to %+v, %v", got, err)
 	}
 }
 
 func TestDecodeRefusesDamage(t *testing.T) {
-	whole := example(t).Append(nil)
+	whole := exampleTable(t).Append(nil)
 	for name, b := range map[string][]byte{
 		"another version": append([]byte{2}, whole[1:]...),
 		"cut":             whole[:len(whole)-1],
@@ -134,27 +134,27 @@ func TestDecodeRefusesDamage(t *testing.T) {
 }
 
 // Token fields that a later release adds survive decoding and encoding.
-func TestLaterFieldsStay(t *testing.T) {
-	_, hash := made(2)
-	token := example(t).tokens[hash]
-	token.later = "new"
-	younger := example(t).with(hash, token)
-	if got, err := Decode(younger.Append(nil)); err != nil || got.Digest() != younger.Digest() {
+func TestUnknownFieldsArePreserved(t *testing.T) {
+	_, hash := testToken(2)
+	token := exampleTable(t).tokens[hash]
+	token.unknownFields = "new"
+	newer := exampleTable(t).withToken(hash, token)
+	if got, err := Decode(newer.Append(nil)); err != nil || got.Digest() != newer.Digest() {
 		t.Errorf("%+v, %v", got, err)
 	}
 }
 
 // A node's configured mode applies only until a command sets the mode.
-func TestOrders(t *testing.T) {
+func TestModePrecedence(t *testing.T) {
 	closed := Table{}.SetByDefault()
-	if !closed.Closed() || !closed.Order().BySetting() {
+	if !closed.Closed() || !closed.Order().IsDefault() {
 		t.Errorf("by the setting: %+v", closed.Order())
 	}
-	open := closed.Set(false, 1, begin)
+	open := closed.Set(false, 1, epoch)
 	if open.Closed() || open.Merge(closed).Closed() || open.SetByDefault().Closed() {
 		t.Error("a setting counts more than an order")
 	}
-	if again := open.Set(true, 2, begin.Add(-time.Hour)); !again.Merge(open).Closed() {
+	if again := open.Set(true, 2, epoch.Add(-time.Hour)); !again.Merge(open).Closed() {
 		t.Error("who has heard of an order goes on behind it, whatever the clocks say")
 	}
 }
@@ -164,27 +164,27 @@ func TestBadGrants(t *testing.T) {
 	for i := range long {
 		long[i] = fmt.Sprintf("b%d", i)
 	}
-	for says, g := range map[string]Grant{
+	for name, g := range map[string]Grant{
 		"use read, write":   {Role: 9},
 		"letters, digits":   {Role: Read, Buckets: []string{"a/b"}},
 		"a * may end it":    {Role: Read, Buckets: []string{"a*b"}},
 		"name no bucket":    {Role: Metrics, Buckets: []string{"a"}},
 		"common beginning":  {Role: Read, Buckets: long},
 		"requests a second": {Role: Read, Rate: MaxRate + 1},
-		"ended already":     {Role: Read, Until: begin},
-		"100 years":         {Role: Read, Until: begin.Add(MaxLife + time.Hour)},
+		"ended already":     {Role: Read, Until: epoch},
+		"100 years":         {Role: Read, Until: epoch.Add(MaxLife + time.Hour)},
 	} {
-		if _, err := g.Checked(begin); err == nil || !strings.Contains(err.Error(), says) {
-			t.Errorf("%+v: %v, want %q", g, err, says)
+		if _, err := g.Checked(epoch); err == nil || !strings.Contains(err.Error(), name) {
+			t.Errorf("%+v: %v, want %q", g, err, name)
 		}
 	}
-	if g, err := (Grant{Role: Read, Buckets: []string{"a", "*"}}).Checked(begin); err != nil || len(g.Buckets) > 0 {
+	if g, err := (Grant{Role: Read, Buckets: []string{"a", "*"}}).Checked(epoch); err != nil || len(g.Buckets) > 0 {
 		t.Errorf("* stands for all buckets: %+v, %v", g, err)
 	}
 }
 
 // The table's size is limited, and revoked tokens without an expiry cannot fill it permanently.
-func TestFull(t *testing.T) {
+func TestTableSizeLimits(t *testing.T) {
 	filled := func(entries int, k Token) Table {
 		tokens := make(map[Hash]Token, entries)
 		for i := range entries {
@@ -193,26 +193,26 @@ func TestFull(t *testing.T) {
 		return newTable(Order{}, tokens)
 	}
 	revoked := Token{Name: "st_00000000", Revoked: true}
-	text, hash := made(1)
-	month, ever := Grant{Role: Read, Until: begin.Add(30 * 24 * time.Hour)}, Grant{Role: Read}
+	text, hash := testToken(1)
+	month, ever := Grant{Role: Read, Until: epoch.Add(30 * 24 * time.Hour)}, Grant{Role: Read}
 	each := filled(2, revoked).size - filled(1, revoked).size
 	for _, c := range []struct {
-		says    string
+		name    string
 		table   Table
 		g       Grant
 		refused error
 	}{
-		{"half full", filled(MaxBytes/2/each, revoked), ever, errLasting},
+		{"half full", filled(MaxBytes/2/each, revoked), ever, errExpiryRequired},
 		{"half full", filled(MaxBytes/2/each, revoked), month, nil},
-		{"full", filled(MaxBytes/each+1, revoked), month, errLarge},
-		{"as many as can be", filled(MaxTokens, Token{Name: "st_00000000", Grant: ever}), month, errFull},
+		{"full", filled(MaxBytes/each+1, revoked), month, errTableFull},
+		{"as many as can be", filled(MaxTokens, Token{Name: "st_00000000", Grant: ever}), month, errTooManyTokens},
 	} {
-		if _, err := c.table.Create(hash, NameOf(text), c.g, begin); !errors.Is(err, c.refused) || c.refused == nil && err != nil {
-			t.Errorf("%s, %d bytes, until %v: %v, want %v", c.says, c.table.size, c.g.Until, err, c.refused)
+		if _, err := c.table.Create(hash, NameOf(text), c.g, epoch); !errors.Is(err, c.refused) || c.refused == nil && err != nil {
+			t.Errorf("%s, %d bytes, until %v: %v, want %v", c.name, c.table.size, c.g.Until, err, c.refused)
 		}
 	}
 	revoked.Grant = month
-	if left := filled(MaxTokens, revoked).Tidied(month.Until.Add(keepEnded)); left.size > 0 {
+	if left := filled(MaxTokens, revoked).Tidied(month.Until.Add(expiredRetention)); left.size > 0 {
 		t.Errorf("%d bytes are left of tokens that have ended", left.size)
 	}
 }

@@ -43,18 +43,18 @@ type Token struct {
 	Made    time.Time
 	Revoked bool // permanent; a revoked token keeps only its name and expiry
 
-	later string // encoded fields added by a later release, preserved unchanged
+	unknownFields string // encoded fields added by a later release, preserved unchanged
 }
 
 // isExpired reports whether the token's expiry is at least the given duration in the past.
-func (t Token) ended(now time.Time, since time.Duration) bool {
+func (t Token) isExpired(now time.Time, since time.Duration) bool {
 	return !t.Until.IsZero() && !now.Before(t.Until.Add(since))
 }
 
 // merge chooses between two entries for the same token. A revoked entry wins. Any other difference is
 // corruption, for which any deterministic rule will do.
 func (t Token) merge(o Token) Token {
-	if t.Revoked == o.Revoked && string(o.append(nil)) > string(t.append(nil)) || !t.Revoked && o.Revoked {
+	if t.Revoked == o.Revoked && string(o.appendEncoding(nil)) > string(t.appendEncoding(nil)) || !t.Revoked && o.Revoked {
 		return o
 	}
 	return t

@@ -14,33 +14,33 @@ import (
 	"golang.org/x/time/rate"
 )
 
-const name = "audit"
+const loggerName = "audit"
 
 // Rate limit for logging refusals, which any client can cause.
 const (
 	refusalsPerSecond = 1
-	refusalsAtOnce    = 20
+	refusalBurst      = 20
 )
 
 // tokenPattern matches a full token and captures its public name. A user may pass a token where only its name
 // is expected.
-var token = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+`)
+var tokenPattern = regexp.MustCompile(`(s[at]_[[:xdigit:]]{8})[[:xdigit:]]+`)
 
 // maxActionBytes limits the length of a logged action, because the client controls that text.
-const longest = 1 << 10
+const maxActionBytes = 1 << 10
 
-func told(what string) string {
-	if len(what) > longest {
-		what = what[:longest] + "..."
+func sanitizeAction(action string) string {
+	if len(action) > maxActionBytes {
+		action = action[:maxActionBytes] + "..."
 	}
-	return token.ReplaceAllString(what, "$1...")
+	return tokenPattern.ReplaceAllString(action, "$1...")
 }
 
 // Log is the audit log of one node. It is safe for concurrent use.
 type Log struct {
 	log      *zap.Logger
 	refusals *rate.Limiter
-	left     atomic.Uint64 // number of refusals dropped since the last logged one
+	dropped  atomic.Uint64 // number of refusals dropped since the last logged one
 
 	mu    sync.Mutex
 	last  string // client, action and result of the last logged action
@@ -49,30 +49,30 @@ type Log struct {
 
 // repeatWindow is how long repetitions of an action share one log line. Restoring a backup, for example,
 // takes many identical requests.
-const repeats = time.Minute
+const repeatWindow = time.Minute
 
 // New returns an audit log that writes to the node's logger.
 func New(to *zap.Logger) *Log {
-	return &Log{log: to.Named(name), refusals: rate.NewLimiter(refusalsPerSecond, refusalsAtOnce)}
+	return &Log{log: to.Named(loggerName), refusals: rate.NewLimiter(refusalsPerSecond, refusalBurst)}
 }
 
 // Done logs an administrative action and its result, unless it repeats the previous line.
-func (l *Log) Done(who string, from net.Addr, what string, err error) {
-	what = told(what)
-	if l.repeated(who + " " + what + fmt.Sprint(err)) {
+func (l *Log) Done(client string, from net.Addr, action string, err error) {
+	action = sanitizeAction(action)
+	if l.isRepeat(client + " " + action + fmt.Sprint(err)) {
 		return
 	}
 	if err != nil {
-		l.log.Info("ordered in vain", zap.String("by", who), zap.Stringer("from", from), zap.String("what", what), zap.Error(err))
+		l.log.Info("ordered in vain", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action), zap.Error(err))
 		return
 	}
-	l.log.Info("ordered", zap.String("by", who), zap.Stringer("from", from), zap.String("what", what))
+	l.log.Info("ordered", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action))
 }
 
-func (l *Log) repeated(line string) bool {
+func (l *Log) isRepeat(line string) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if line == l.last && time.Since(l.since) < repeats {
+	if line == l.last && time.Since(l.since) < repeatWindow {
 		return true
 	}
 	l.last, l.since = line, time.Now()
@@ -81,14 +81,14 @@ func (l *Log) repeated(line string) bool {
 
 // Refused logs a refused request. Refusals above the rate limit are dropped, and the next line reports their
 // number.
-func (l *Log) Refused(who string, from net.Addr, what string, why error) {
+func (l *Log) Refused(client string, from net.Addr, action string, reason error) {
 	if !l.refusals.Allow() {
-		l.left.Add(1)
+		l.dropped.Add(1)
 		return
 	}
-	fields := []zap.Field{zap.String("by", who), zap.Stringer("from", from), zap.String("what", told(what)), zap.Error(why)}
-	if left := l.left.Swap(0); left > 0 {
-		fields = append(fields, zap.Uint64("refused_without_a_line", left))
+	fields := []zap.Field{zap.String("by", client), zap.Stringer("from", from), zap.String("what", sanitizeAction(action)), zap.Error(reason)}
+	if dropped := l.dropped.Swap(0); dropped > 0 {
+		fields = append(fields, zap.Uint64("refused_without_a_line", dropped))
 	}
 	l.log.Warn("refused", fields...)
 }

@@ -31,7 +31,7 @@ func TestLines(t *testing.T) {
 	for range crowd {
 		l.Refused("nobody", from, "GET /kv/b", errors.New("no token"))
 	}
-	if n := seen.Len(); n < refusalsAtOnce || n > crowd/2 {
+	if n := seen.Len(); n < refusalBurst || n > crowd/2 {
 		t.Errorf("%d refusals made %d lines", crowd, n)
 	}
 	l.refusals.SetBurst(crowd)
@@ -39,11 +39,11 @@ func TestLines(t *testing.T) {
 	for seen.TakeAll(); seen.Len() == 0; {
 		l.Refused("nobody", from, "GET /kv/b", errors.New("no token"))
 	}
-	if left, _ := seen.All()[0].ContextMap()["refused_without_a_line"].(uint64); left < crowd/2 {
-		t.Errorf("%d refusals without a line", left)
+	if dropped, _ := seen.All()[0].ContextMap()["refused_without_a_line"].(uint64); dropped < crowd/2 {
+		t.Errorf("%d refusals without a line", dropped)
 	}
 	l.Done("secret", from, "GET /kv/b/"+strings.Repeat("x", 1<<16), errors.New("no token"))
-	if what, _ := seen.All()[seen.Len()-1].ContextMap()["what"].(string); len(what) > 2*longest {
-		t.Errorf("a line says %d bytes of what was asked", len(what))
+	if action, _ := seen.All()[seen.Len()-1].ContextMap()["what"].(string); len(action) > 2*maxActionBytes {
+		t.Errorf("a line says %d bytes of what was asked", len(action))
 	}
 }

@@ -15,8 +15,8 @@ import (
 
 // The HTTP header that carries a token, and the prefix of its value.
 const (
-	field  = "Authorization"
-	scheme = "Bearer "
+	headerName = "Authorization"
+	scheme     = "Bearer "
 )
 
 // Token adds an access token to requests. Over plain HTTP to another machine, it sends the token only after
@@ -26,8 +26,8 @@ const (
 //
 // The zero Token and a nil *Token send no token. A Token is safe for concurrent use.
 type Token struct {
-	value atomic.Pointer[string] // value of the Authorization header
-	asked sync.Map               // set of URL hosts that have replied with 401
+	value      atomic.Pointer[string] // value of the Authorization header
+	challenged sync.Map               // set of URL hosts that have replied with 401
 }
 
 // Set sets the token for later requests. An empty token clears it.
@@ -43,7 +43,7 @@ func (t *Token) Set(token string) {
 // AddHeader adds the token to h. The caller must know that the connection is safe for it.
 func (t *Token) Show(h http.Header) {
 	if value := t.value.Load(); value != nil {
-		h.Set(field, *value)
+		h.Set(headerName, *value)
 	}
 }
 
@@ -52,25 +52,25 @@ func (t *Token) Do(send func(*http.Request) (*http.Response, error), r *http.Req
 	if t == nil {
 		return send(r)
 	}
-	_, asked := t.asked.Load(r.URL.Host)
-	if t.value.Load() == nil || asked || hides(r.URL) || r.Body != nil && r.Body != http.NoBody && r.GetBody == nil {
+	_, challenged := t.challenged.Load(r.URL.Host)
+	if t.value.Load() == nil || challenged || isSafeForToken(r.URL) || r.Body != nil && r.Body != http.NoBody && r.GetBody == nil {
 		t.Show(r.Header)
 		return send(r)
 	}
-	answer, err := send(r)
-	if err != nil || answer.StatusCode != http.StatusUnauthorized {
-		return answer, err
+	resp, err := send(r)
+	if err != nil || resp.StatusCode != http.StatusUnauthorized {
+		return resp, err
 	}
-	_, _ = io.Copy(io.Discard, io.LimitReader(answer.Body, 64<<10)) // drain the body, so that the connection can be reused
-	_ = answer.Body.Close()
+	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 64<<10)) // drain the body, so that the connection can be reused
+	_ = resp.Body.Close()
 	if r.GetBody != nil {
 		if r.Body, err = r.GetBody(); err != nil {
 			return nil, err
 		}
 	}
-	t.asked.Store(r.URL.Host, struct{}{})
-	if told, ok := r.Context().Value(exposedKey{}).(func(host string)); ok {
-		told(r.URL.Host)
+	t.challenged.Store(r.URL.Host, struct{}{})
+	if notify, ok := r.Context().Value(exposedKey{}).(func(host string)); ok {
+		notify(r.URL.Host)
 	}
 	t.Show(r.Header)
 	return send(r)
@@ -80,12 +80,12 @@ type exposedKey struct{}
 
 // OnExposure returns a context for requests. When such a request is the first to send the token to a host
 // unencrypted, notify is called with that host.
-func OnExposure(ctx context.Context, tell func(host string)) context.Context {
-	return context.WithValue(ctx, exposedKey{}, tell)
+func OnExposure(ctx context.Context, notify func(host string)) context.Context {
+	return context.WithValue(ctx, exposedKey{}, notify)
 }
 
 // isSafeForToken reports whether requests to u use TLS or stay on this machine.
-func hides(u *url.URL) bool {
+func isSafeForToken(u *url.URL) bool {
 	host := strings.ToLower(u.Hostname())
 	if u.Scheme == "https" || host == "localhost" || strings.HasSuffix(host, ".localhost") {
 		return true

@@ -13,7 +13,7 @@ import (
 
 // A token travels unencrypted to another machine only after a 401 from there, and the retry carries the whole
 // body.
-func TestWhoIsShownTheToken(t *testing.T) {
+func TestWhenTokenIsSent(t *testing.T) {
 	const token, none = "Bearer st_1", ""
 	for _, c := range []struct {
 		url    string
@@ -43,20 +43,20 @@ func TestWhoIsShownTheToken(t *testing.T) {
 			}
 			return &http.Response{StatusCode: status, Body: http.NoBody}, err
 		}
-		var of bearer.Token
-		of.Set("st_1")
+		var bearerToken bearer.Token
+		bearerToken.Set("st_1")
 		for range 2 {
 			ctx := bearer.OnExposure(t.Context(), func(host string) { told = append(told, host) })
 			r, err := http.NewRequestWithContext(ctx, http.MethodPut, c.url, strings.NewReader("milk"))
 			if err != nil {
 				t.Fatal(err)
 			}
-			answer, err := of.Do(send, r)
-			if err != nil || answer.StatusCode != c.status {
-				t.Errorf("%s: %v, %v", c.url, answer, err)
+			resp, err := bearerToken.Do(send, r)
+			if err != nil || resp.StatusCode != c.status {
+				t.Errorf("%s: %v, %v", c.url, resp, err)
 				continue
 			}
-			_ = answer.Body.Close()
+			_ = resp.Body.Close()
 		}
 		if !slices.Equal(shown, c.shown) || strings.Join(told, " ") != c.told {
 			t.Errorf("%s: shown %q, told %q", c.url, shown, told)
@@ -65,15 +65,15 @@ func TestWhoIsShownTheToken(t *testing.T) {
 }
 
 // A request whose body cannot be replayed carries the token on the first attempt.
-func TestStreams(t *testing.T) {
-	var of bearer.Token
-	of.Set("st_1")
+func TestUnreplayableBody(t *testing.T) {
+	var token bearer.Token
+	token.Set("st_1")
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPut, "http://192.0.2.1/", io.MultiReader(strings.NewReader("x")))
 	if err != nil {
 		t.Fatal(err)
 	}
 	failed := errors.New("no network")
-	_, err = of.Do(func(*http.Request) (*http.Response, error) { return nil, failed }, r) //nolint:bodyclose // there is none
+	_, err = token.Do(func(*http.Request) (*http.Response, error) { return nil, failed }, r) //nolint:bodyclose // there is none
 	if !errors.Is(err, failed) || r.Header.Get("Authorization") == "" {
 		t.Errorf("%v, %v", err, r.Header)
 	}

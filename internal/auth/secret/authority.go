@@ -145,9 +145,9 @@ const Protocol = "starling-secret"
 func Untrusted(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)
-	if _, stranger := errors.AsType[x509.UnknownAuthorityError](err); stranger {
+	if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
 		remedy = "trust what starling ca prints; or, if the node has a certificate of your own, the authority that signed it"
-	} else if _, other := errors.AsType[x509.HostnameError](err); other {
+	} else if _, wrongHost := errors.AsType[x509.HostnameError](err); wrongHost {
 		remedy = "name the node as its certificate does, or give it a certificate with this name, too"
 	} else if invalid.Reason == x509.Expired {
 		remedy = "replace the certificate, which the node reads again by itself, or set the clock of this machine"

@@ -34,7 +34,7 @@ func TestEveryNodeDerivesTheSameAuthority(t *testing.T) {
 	}
 }
 
-func TestWhoIsTrusted(t *testing.T) {
+func TestCertificateVerification(t *testing.T) {
 	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
 	authority, err := secret.NewAuthority(ours)
 	if err != nil {

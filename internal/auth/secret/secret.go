@@ -65,13 +65,13 @@ func parseLines(lines []string) (Set, error) {
 	}
 	// The base64 decoders skip newlines and the hex decoder does not, so wrapped hex is read as base64.
 	// Existing clusters depend on that.
-	whole, err := decode(strings.Join(lines, "\n"))
+	whole, err := decodeSecret(strings.Join(lines, "\n"))
 	if err == nil {
 		return Set{whole}, nil
 	}
 	each = nil
 	for _, line := range lines {
-		one, badLine := decode(line)
+		one, badLine := decodeSecret(line)
 		if badLine != nil {
 			return nil, err
 		}
@@ -80,7 +80,7 @@ func parseLines(lines []string) (Set, error) {
 	return each, nil
 }
 
-func decode(text string) ([]byte, error) {
+func decodeSecret(text string) ([]byte, error) {
 	for _, decode := range []func(string) ([]byte, error){
 		hex.DecodeString,
 		base64.StdEncoding.DecodeString, base64.RawStdEncoding.DecodeString,
@@ -136,13 +136,13 @@ const maxAdmins = 8
 
 // Has reports whether a bearer token, or any part of a joined one, is among the admin tokens.
 func (a Admins) Has(token string) bool {
-	is := 0
-	for _, shown := range strings.SplitN(token, ".", maxAdmins) {
+	match := 0
+	for _, part := range strings.SplitN(token, ".", maxAdmins) {
 		for _, one := range a {
-			is |= subtle.ConstantTimeCompare([]byte(one), []byte(shown))
+			match |= subtle.ConstantTimeCompare([]byte(one), []byte(part))
 		}
 	}
-	return is == 1
+	return match == 1
 }
 
 // Use records which secret a node uses, by fingerprint. A node switches to a new secret only once all nodes

@@ -32,7 +32,7 @@ type Place interface {
 	// Remove removes a file. It is not an error if the file does not exist.
 	Remove(ctx context.Context, name string) error
 	// RemovePartial removes the leftovers of writes that were interrupted before the given time.
-	Tidy(before time.Time) error
+	RemovePartial(before time.Time) error
 	// String returns the location, for messages.
 	String() string
 }
@@ -81,7 +81,7 @@ func Open(name string, o Options) (Place, error) {
 type Dir string
 
 // partialSuffix ends the names of temporary files. No backup refers to such a file.
-const partial = ".partial"
+const partialSuffix = ".partial"
 
 // Put implements [Backend].
 func (d Dir) Put(ctx context.Context, name string, data []byte) error {
@@ -92,7 +92,7 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 	if err := makeDir(filepath.Dir(path)); err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), "*"+partial) // created with mode 0600
+	f, err := os.CreateTemp(filepath.Dir(path), "*"+partialSuffix) // created with mode 0600
 	if err != nil {
 		return err
 	}
@@ -106,13 +106,13 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 	}
 	if err != nil {
 		_ = os.Remove(f.Name()) // if this fails, a later backup removes the file
-		return noRoom(err)
+		return explainDiskFull(err)
 	}
 	return syncDir(filepath.Dir(path))
 }
 
 // explainDiskFull adds a remedy to err if the disk is full.
-func noRoom(err error) error {
+func explainDiskFull(err error) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		return fmt.Errorf("%w: make room there, perhaps with starling backup prune; the same command goes on from here", err)
 	}
@@ -149,18 +149,18 @@ func syncDir(path string) error {
 }
 
 // RemovePartial implements [Backend].
-func (d Dir) Tidy(before time.Time) error {
+func (d Dir) RemovePartial(before time.Time) error {
 	var errs []error
-	for _, folder := range []string{"", packs, indexes, manifests} {
-		files, err := os.ReadDir(d.path(folder))
+	for _, dir := range []string{"", packDir, indexDir, manifestDir} {
+		files, err := os.ReadDir(d.path(dir))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			errs = append(errs, err)
 		}
 		for _, f := range files {
-			number, is := strings.CutSuffix(f.Name(), partial)
+			number, is := strings.CutSuffix(f.Name(), partialSuffix)
 			info, err := f.Info()
 			if is && strings.Trim(number, "0123456789") == "" && err == nil && info.ModTime().Before(before) {
-				errs = append(errs, os.Remove(d.path(folder+f.Name())))
+				errs = append(errs, os.Remove(d.path(dir+f.Name())))
 			}
 		}
 	}
@@ -193,7 +193,7 @@ func (d Dir) List(ctx context.Context, prefix string) ([]File, error) {
 			return err
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case e.IsDir() || strings.HasSuffix(path, partial):
+		case e.IsDir() || strings.HasSuffix(path, partialSuffix):
 			return nil
 		}
 		relative, err := filepath.Rel(string(d), path)

@@ -22,7 +22,7 @@ type Source interface {
 	Look(ctx context.Context, first, last int) ([]backup.Look, error)
 	// Snapshot is like Summarize, but also makes Read return the records as of that time, until release is
 	// called.
-	Snapshot(ctx context.Context, first, last int) (looks []backup.Look, release func(), err error)
+	Snapshot(ctx context.Context, first, last int) (summaries []backup.Look, release func(), err error)
 	// Read calls fn sequentially with every record of the wanted leaves. It stops at the first error from fn
 	// and returns it.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
@@ -46,14 +46,14 @@ type Creation struct {
 }
 
 const (
-	packBytes   = 8 << 20 // approximate size of a pack before compression
-	spansAtOnce = 2
-	spanTries   = 10 // attempts per span, while its partitions move between nodes
+	packBytes       = 8 << 20 // approximate size of a pack before compression
+	spanConcurrency = 2
+	spanTries       = 10 // attempts per span, while its partitions move between nodes
 	// checkpointInterval is how often the progress of a backup is saved.
-	noteEvery = 5 * time.Second
+	checkpointInterval = 5 * time.Second
 	// finalCheckpointTimeout limits the time for saving progress after a failure, which may be a failure of
 	// the storage itself.
-	lastNote = 10 * time.Second
+	finalCheckpointTimeout = 10 * time.Second
 )
 
 // ErrOtherCluster means that the repository holds the backups of another cluster.
@@ -69,45 +69,45 @@ type creation struct {
 	*Vault
 	Creation
 
-	source Source
-	base   *backup.Manifest // the last backup, or the checkpoint of an interrupted one; nil if there is neither
-	after  string           // ID of the last backup, whose files this one refers to
+	source   Source
+	base     *backup.Manifest // the last backup, or the checkpoint of an interrupted one; nil if there is neither
+	parentID string           // ID of the last backup, whose files this one refers to
 
-	mu    sync.Mutex
-	noted time.Time
+	mu             sync.Mutex
+	lastCheckpoint time.Time
 }
 
 // Create backs up a cluster. It writes only the records that the last backup lacks, and resumes an
 // interrupted backup.
 func (v *Vault) Create(ctx context.Context, source Source, c Creation) (*backup.Manifest, error) {
-	b := &creation{Vault: v, Creation: c, source: source, noted: time.Now()}
-	if _, _, err := v.Key.seal(nil); err != nil { // detect an unusable key before reading any data
+	b := &creation{Vault: v, Creation: c, source: source, lastCheckpoint: time.Now()}
+	if _, _, err := v.Key.encrypt(nil); err != nil { // detect an unusable key before reading any data
 		return nil, err
 	}
-	if err := b.begin(ctx); err != nil {
+	if err := b.prepare(ctx); err != nil {
 		return nil, err
 	}
 	group, running := errgroup.WithContext(ctx)
-	group.SetLimit(spansAtOnce)
+	group.SetLimit(spanConcurrency)
 	for i := range b.Spans {
-		group.Go(func() error { return b.span(running, i) })
+		group.Go(func() error { return b.backUpSpan(running, i) })
 	}
 	if err := group.Wait(); err != nil {
-		last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastNote)
+		last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalCheckpointTimeout)
 		defer cancel()
-		if noted := b.note(last); ctx.Err() != nil {
+		if noted := b.saveCheckpoint(last); ctx.Err() != nil {
 			err = errors.Join(ctx.Err(), noted)
 		}
 		return nil, err
 	}
-	return b.end(ctx)
+	return b.commit(ctx)
 }
 
 // prepare chooses the base of the backup and divides the partitions into spans.
-func (b *creation) begin(ctx context.Context) error {
-	goesOn, err := b.choose(ctx)
+func (b *creation) prepare(ctx context.Context) error {
+	resumes, err := b.chooseBase(ctx)
 	if err == nil {
-		err = b.Tidy(time.Now().Add(-strayAge))
+		err = b.RemovePartial(time.Now().Add(-orphanAge))
 	}
 	if err != nil {
 		return err
@@ -116,12 +116,12 @@ func (b *creation) begin(ctx context.Context) error {
 	var before []backup.Span
 	if b.base != nil {
 		records, before, b.Format = b.base.Records, b.base.Spans, b.base.Format
-	} else if records, err = b.estimate(ctx); err != nil {
+	} else if records, err = b.estimateRecords(ctx); err != nil {
 		return err
 	}
 	b.Parts = make([]backup.Part, b.Space)
-	b.Spans, b.New, b.Away = backup.Cut(b.Space, records, before), 0, make(map[string]int)
-	if goesOn || len(b.Spans) == len(before) { // a checkpoint has no record count, so keep its spans
+	b.Spans, b.New, b.Away = backup.DivideSpans(b.Space, records, before), 0, make(map[string]int)
+	if resumes || len(b.Spans) == len(before) { // a checkpoint has no record count, so keep its spans
 		b.Spans = slices.Clone(before)
 		copy(b.Parts, b.base.Parts) // the parts describe the contents of these spans' indexes
 	}
@@ -129,17 +129,17 @@ func (b *creation) begin(ctx context.Context) error {
 }
 
 // chooseBase finds the backup on which this one builds, and reports whether it resumes an interrupted backup.
-func (b *creation) choose(ctx context.Context) (goesOn bool, err error) {
-	last, err := b.last(ctx)
+func (b *creation) chooseBase(ctx context.Context) (resumes bool, err error) {
+	last, err := b.latestIntact(ctx)
 	if err != nil && !errors.Is(err, ErrNoBackup) {
 		return false, fmt.Errorf("read the last backup: %w", err)
 	}
 	b.base = last
-	interrupted, err := b.interrupted(ctx)
-	if errors.Is(err, errNoStore) {
+	interrupted, err := b.loadCheckpoint(ctx)
+	if errors.Is(err, errUnavailable) {
 		return false, err
 	}
-	if goesOn = err == nil && !b.Full && (last == nil || interrupted.Time.After(last.Time)); goesOn {
+	if resumes = err == nil && !b.Full && (last == nil || interrupted.Time.After(last.Time)); resumes {
 		b.base = interrupted
 	}
 	switch {
@@ -148,38 +148,38 @@ func (b *creation) choose(ctx context.Context) (goesOn bool, err error) {
 	case b.Full:
 		b.base = nil
 	case last != nil:
-		b.after = last.ID
+		b.parentID = last.ID
 	}
-	return goesOn, nil
+	return resumes, nil
 }
 
 // estimateRecords extrapolates the number of records from a few partitions. Hashing spreads the records
 // evenly.
-func (b *creation) estimate(ctx context.Context) (records uint64, err error) {
-	some := min(int(b.Space), sample)
-	looks, err := b.source.Look(ctx, 0, some-1)
-	for _, l := range looks {
+func (b *creation) estimateRecords(ctx context.Context) (records uint64, err error) {
+	some := min(int(b.Space), samplePartitions)
+	summaries, err := b.source.Look(ctx, 0, some-1)
+	for _, l := range summaries {
 		records += l.Tree.Count() * uint64(int(b.Space)/some)
 	}
 	return records, err
 }
 
 // samplePartitions is the number of partitions from which the size of a first backup is estimated.
-const sample = 16
+const samplePartitions = 16
 
-func (v *Vault) unfinishedName() string {
+func (v *Vault) checkpointName() string {
 	if v.Key != nil {
-		return unfinished + compressed + encrypted
+		return unfinished + compressedSuffix + encryptedSuffix
 	}
-	return unfinished + compressed
+	return unfinished + compressedSuffix
 }
 
 // loadCheckpoint returns the partial manifest of an interrupted backup.
-func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
-	name := v.unfinishedName()
+func (v *Vault) loadCheckpoint(ctx context.Context) (*backup.Manifest, error) {
+	name := v.checkpointName()
 	data, err := v.Get(ctx, name)
 	if err == nil {
-		data, err = v.Key.open(name, data)
+		data, err = v.Key.decrypt(name, data)
 	}
 	if err != nil {
 		return nil, err
@@ -188,7 +188,7 @@ func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
 }
 
 // backUpSpan brings the index of span i up to date, and saves a checkpoint if one is due.
-func (b *creation) span(ctx context.Context, i int) (err error) {
+func (b *creation) backUpSpan(ctx context.Context, i int) (err error) {
 	s := b.Spans[i]
 	for try := 1; ; try++ {
 		err = b.updateFromSnapshot(ctx, i)
@@ -201,50 +201,50 @@ func (b *creation) span(ctx context.Context, i int) (err error) {
 	}
 	b.Done(s.Last - s.First + 1)
 	b.mu.Lock()
-	due := time.Since(b.noted) > noteEvery
-	if due {
-		b.noted = time.Now()
+	checkpointDue := time.Since(b.lastCheckpoint) > checkpointInterval
+	if checkpointDue {
+		b.lastCheckpoint = time.Now()
 	}
 	b.mu.Unlock()
-	if due {
-		return b.note(ctx)
+	if checkpointDue {
+		return b.saveCheckpoint(ctx)
 	}
 	return nil
 }
 
 // updateFromSnapshot updates a span from one snapshot of each of its partitions.
 func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
-	looks, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
+	summaries, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
 	if err != nil {
 		return err
 	}
 	defer release()
-	return b.update(ctx, i, looks)
+	return b.updateSpan(ctx, i, summaries)
 }
 
 // updateSpan reads the records of a span that changed since the last backup, and writes them with a new
 // index.
-func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error {
+func (b *creation) updateSpan(ctx context.Context, i int, summaries []backup.Look) error {
 	s := b.Spans[i]
-	if !slices.ContainsFunc(looks, func(l backup.Look) bool { return !b.Parts[l.Partition].Same(l) }) {
-		b.finish(i, s, looks, nil, 0)
+	if !slices.ContainsFunc(summaries, func(l backup.Look) bool { return !b.Parts[l.Partition].Matches(l) }) {
+		b.finishSpan(i, s, summaries, nil, 0)
 		return nil
 	}
-	old, err := b.before(ctx, s)
+	old, err := b.baseIndex(ctx, s)
 	if err != nil {
 		return err
 	}
-	u := backup.NewUpdate(old.Renew(), b.Space, looks)
+	u := backup.NewUpdate(old.WithoutStalePacks(), b.Space, summaries)
 	p := packer{creation: b, update: u}
 	defer p.close()
 	err = b.source.Read(ctx, u.Wants, func(r backup.Record) error {
-		if !u.Take(r) {
+		if !u.AddRecord(r) {
 			return nil
 		}
 		b.mu.Lock()
 		b.NoteKey(r.Key)
 		b.mu.Unlock()
-		return p.add(ctx, r)
+		return p.addRecord(ctx, r)
 	})
 	if err == nil {
 		err = p.flush(ctx)
@@ -259,27 +259,27 @@ func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error
 		if err != nil {
 			return err
 		}
-		name, size, err := b.store(ctx, indexes, "", compress(text))
+		name, size, err := b.storeFile(ctx, indexDir, "", compress(text))
 		if err != nil {
 			return err
 		}
 		s.Index, s.Bytes, p.written = name, s.Bytes+size, p.written+size
 	}
-	b.finish(i, s, looks, x.Of(b.Space, s.First, s.Last), p.written)
+	b.finishSpan(i, s, summaries, x.ByPartition(b.Space, s.First, s.Last), p.written)
 	return nil
 }
 
 // baseIndex returns the last backup's index for the partitions of a span. It skips damaged index files, so
 // that their records are written again.
-func (b *creation) before(ctx context.Context, s backup.Span) (x backup.Index, err error) {
+func (b *creation) baseIndex(ctx context.Context, s backup.Span) (x backup.Index, err error) {
 	if b.base == nil {
 		return x, nil
 	}
-	for _, was := range b.base.Spans {
-		if was.Last < s.First || was.First > s.Last {
+	for _, old := range b.base.Spans {
+		if old.Last < s.First || old.First > s.Last {
 			continue
 		}
-		part, err := b.index(ctx, was)
+		part, err := b.loadIndex(ctx, old)
 		if errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) {
 			continue
 		}
@@ -293,11 +293,11 @@ func (b *creation) before(ctx context.Context, s backup.Span) (x backup.Index, e
 
 // finishSpan records a finished span in the manifest. entries holds its index entries by partition, or is nil
 // if nothing changed.
-func (b *creation) finish(i int, s backup.Span, looks []backup.Look, entries map[int][]backup.Entry, written uint64) {
+func (b *creation) finishSpan(i int, s backup.Span, summaries []backup.Look, entries map[int][]backup.Entry, written uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.Spans[i], b.New = s, b.New+written
-	for _, l := range looks {
+	for _, l := range summaries {
 		if entries == nil {
 			b.Parts[l.Partition].Reap = l.Reap
 		} else {
@@ -310,22 +310,22 @@ func (b *creation) finish(i int, s backup.Span, looks []backup.Look, entries map
 }
 
 // saveCheckpoint stores the partial manifest, so that an interrupted backup can resume.
-func (b *creation) note(ctx context.Context) error {
+func (b *creation) saveCheckpoint(ctx context.Context) error {
 	b.mu.Lock()
 	text, err := b.Encode()
 	b.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	sealed, _, err := b.Key.seal(compress(text))
+	sealed, _, err := b.Key.encrypt(compress(text))
 	if err != nil {
 		return err
 	}
-	return b.Put(ctx, b.unfinishedName(), sealed)
+	return b.Put(ctx, b.checkpointName(), sealed)
 }
 
 // commit writes the manifest, which makes the backup visible.
-func (b *creation) end(ctx context.Context) (*backup.Manifest, error) {
+func (b *creation) commit(ctx context.Context) (*backup.Manifest, error) {
 	b.Keys, b.Records, b.Bytes = 0, 0, 0
 	for _, p := range b.Parts {
 		b.Records, b.Keys = b.Records+p.Records, b.Keys+p.Records-p.Items
@@ -333,24 +333,24 @@ func (b *creation) end(ctx context.Context) (*backup.Manifest, error) {
 	for _, s := range b.Spans {
 		b.Bytes += s.Bytes
 	}
-	all, err := b.manifests(ctx)
+	all, err := b.listManifests(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if b.after != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.after }) {
-		return nil, errors.Join(errPruned, b.Remove(ctx, b.unfinishedName()))
+	if b.parentID != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.parentID }) {
+		return nil, errors.Join(errPruned, b.Remove(ctx, b.checkpointName()))
 	}
 	b.ID = nextID(all, b.Time)
 	text, err := b.Encode()
 	if err != nil {
 		return nil, err
 	}
-	if _, _, err := b.store(ctx, manifests, b.ID+"_", compress(text)); err != nil {
+	if _, _, err := b.storeFile(ctx, manifestDir, b.ID+"_", compress(text)); err != nil {
 		return nil, err
 	}
 	// The backup is complete even if the credentials do not allow deletes. The next backup ignores a
 	// checkpoint that is no newer than this backup.
-	_ = b.Remove(ctx, b.unfinishedName())
+	_ = b.Remove(ctx, b.checkpointName())
 	return &b.Manifest, nil
 }
 
@@ -366,7 +366,7 @@ type packer struct {
 	written uint64
 }
 
-func (p *packer) add(ctx context.Context, r backup.Record) (err error) {
+func (p *packer) addRecord(ctx context.Context, r backup.Record) (err error) {
 	if p.zstd == nil {
 		p.zstd, err = zstd.NewWriter(&p.out, zstd.WithEncoderConcurrency(1))
 	} else if p.records == 0 {
@@ -393,11 +393,11 @@ func (p *packer) flush(ctx context.Context) error {
 	if err := p.zstd.Close(); err != nil {
 		return err
 	}
-	name, size, err := p.store(ctx, packs, "", p.out.Bytes())
+	name, size, err := p.storeFile(ctx, packDir, "", p.out.Bytes())
 	if err != nil {
 		return err
 	}
-	p.update.Packed(backup.Pack{Name: name, Records: p.records, Bytes: size})
+	p.update.AddPack(backup.Pack{Name: name, Records: p.records, Bytes: size})
 	p.written += size
 	p.raw, p.records = 0, 0
 	p.out.Reset()

@@ -15,7 +15,7 @@ import (
 
 // After a cluster has shrunk, a backup divides its partitions into new spans. If that backup is interrupted,
 // the next one is still complete.
-func TestInterruptedInOtherSpans(t *testing.T) {
+func TestInterruptedAfterNewSpans(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := newCluster("one")
 	for i := range 70_000 {
@@ -47,7 +47,7 @@ func TestInterruptedInOtherSpans(t *testing.T) {
 }
 
 // More than nine backups within one minute keep their order.
-func TestOrder(t *testing.T) {
+func TestBackupIDOrder(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
 	c := newCluster("one")
 	for i := range 11 {
@@ -72,7 +72,7 @@ func TestOrder(t *testing.T) {
 func TestDamagedManifest(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	c.create(t, v)
 	last, err := filepath.Glob(filepath.Join(dir, "backups", "*-2_*"))
@@ -89,9 +89,9 @@ func TestDamagedManifest(t *testing.T) {
 }
 
 // An encrypted backup must not build on unencrypted files, which anyone could read.
-func TestPlainStaysPlain(t *testing.T) {
+func TestKeyOnUnencryptedRepository(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	identity, err := age.GenerateX25519Identity()
 	if err == nil {
@@ -116,29 +116,29 @@ func TestMixedKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c, place := filled(), repository.Dir(t.TempDir())
+	c, backend := newFilledCluster(), repository.Dir(t.TempDir())
 	one, err := repository.ParseKey([]byte(classic.String()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.create(t, &repository.Vault{Place: place, Key: one})
+	c.create(t, &repository.Vault{Place: backend, Key: one})
 	both, err := repository.ParseKey([]byte(classic.String() + "\n" + hybrid.String()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	v, read := &repository.Vault{Place: place, Key: both}, c.read
+	v, read := &repository.Vault{Place: backend, Key: both}, c.read
 	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) || !repository.Misused(err) || c.read > read {
 		t.Errorf("%v, after %d records", err, c.read-read)
 	}
 	other := newCluster("another")
 	other.restore(t, v)
-	same(t, other, c)
+	checkSameData(t, other, c)
 }
 
 // A backup fails if the backup that it builds on is pruned in the meantime.
 func TestPrunedMeanwhile(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	creation := c.creation()
 	var once sync.Once
@@ -167,7 +167,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 func TestNamesStayInside(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "place"))}
-	m := filled().create(t, v)
+	m := newFilledCluster().create(t, v)
 	index := m.Spans[0].Index
 	if err := os.Rename(filepath.Join(dir, "place", index), filepath.Join(dir, filepath.Base(index))); err != nil {
 		t.Fatal(err)
@@ -180,15 +180,15 @@ func TestNamesStayInside(t *testing.T) {
 }
 
 // A later backup removes old temporary files of interrupted writes, and nothing else.
-func TestInterruptedFilesGo(t *testing.T) {
+func TestPartialFilesAreRemoved(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "a", "b"))}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	now := time.Now()
 	stays := map[string]time.Time{"packs/12.partial": now, "film.partial": now.Add(-48 * time.Hour)}
-	goes := map[string]time.Time{"packs/34.partial": now.Add(-48 * time.Hour), "56.partial": now.Add(-48 * time.Hour)}
-	for _, files := range []map[string]time.Time{stays, goes} {
+	remove := map[string]time.Time{"packs/34.partial": now.Add(-48 * time.Hour), "56.partial": now.Add(-48 * time.Hour)}
+	for _, files := range []map[string]time.Time{stays, remove} {
 		for name, at := range files {
 			path := filepath.Join(dir, "a", "b", name)
 			if err := errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, at, at)); err != nil {
@@ -197,7 +197,7 @@ func TestInterruptedFilesGo(t *testing.T) {
 		}
 	}
 	c.create(t, v)
-	for _, files := range []map[string]time.Time{stays, goes} {
+	for _, files := range []map[string]time.Time{stays, remove} {
 		for name := range files {
 			_, err := os.Stat(filepath.Join(dir, "a", "b", name))
 			if _, want := stays[name]; want != (err == nil) {

@@ -22,14 +22,14 @@ const (
 	varProfile     = "AWS_PROFILE"
 	varConfig      = "AWS_CONFIG_FILE"
 	varCredentials = "AWS_SHARED_CREDENTIALS_FILE" //nolint:gosec // a name
-	varNoMachine   = "AWS_EC2_METADATA_DISABLED"
+	varNoMetadata  = "AWS_EC2_METADATA_DISABLED"
 	varKey         = "AWS_ACCESS_KEY_ID"
 	varSecret      = "AWS_SECRET_ACCESS_KEY" //nolint:gosec // a name
 )
 
 // roleVars lists the environment variables that tell a container where to get the credentials of its IAM
 // role.
-var roles = []string{"AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_WEB_IDENTITY_TOKEN_FILE"}
+var roleVars = []string{"AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_WEB_IDENTITY_TOKEN_FILE"}
 
 // credentialError explains why no credentials were found.
 type credentialError struct{ err error }
@@ -40,27 +40,27 @@ func (e *credentialError) Unwrap() error { return e.err }
 
 // credentialChain takes credentials from the first provider that has any. Its methods are not called
 // concurrently.
-type chain struct {
+type credentialChain struct {
 	files []credentials.Provider // providers that read files or environment variables
 	// role queries the metadata service of the container or machine. It is nil if that is disabled. roleVar
 	// is the environment variable that names the role, if any.
-	role  credentials.Provider
-	named string
+	role    credentials.Provider
+	roleVar string
 
-	asked bool
-	found credentials.Provider // the provider that succeeded; nil means anonymous access
+	retrieved bool
+	found     credentials.Provider // the provider that succeeded; nil means anonymous access
 }
 
-func newChain(getenv func(string) string) *chain {
-	c := &chain{files: []credentials.Provider{
-		&credentials.EnvAWS{}, &profile{getenv: getenv}, &credentials.EnvMinio{}, &credentials.FileMinioClient{},
+func newCredentialChain(getenv func(string) string) *credentialChain {
+	c := &credentialChain{files: []credentials.Provider{
+		&credentials.EnvAWS{}, &profileProvider{getenv: getenv}, &credentials.EnvMinio{}, &credentials.FileMinioClient{},
 	}}
-	for _, name := range roles {
+	for _, name := range roleVars {
 		if getenv(name) != "" {
-			c.named = name
+			c.roleVar = name
 		}
 	}
-	if c.named != "" || !strings.EqualFold(getenv(varNoMachine), "true") {
+	if c.roleVar != "" || !strings.EqualFold(getenv(varNoMetadata), "true") {
 		c.role = &credentials.IAM{}
 	}
 	return c
@@ -68,8 +68,8 @@ func newChain(getenv func(string) string) *chain {
 
 // RetrieveWithCredContext implements [credentials.Provider]. If the profile fails, it falls back to other
 // files and variables but not to an IAM role, which could be a different identity.
-func (c *chain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
-	c.asked = true
+func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
+	c.retrieved = true
 	var failed error
 	for _, p := range c.files {
 		value, err := p.RetrieveWithCredContext(cc)
@@ -90,8 +90,8 @@ func (c *chain) RetrieveWithCredContext(cc *credentials.CredContext) (credential
 			c.found = c.role
 			return value, nil
 		}
-		if c.named != "" {
-			failed = &credentialError{fmt.Errorf("%s names a role: %w", c.named, err)}
+		if c.roleVar != "" {
+			failed = &credentialError{fmt.Errorf("%s names a role: %w", c.roleVar, err)}
 		} else if c.found != nil {
 			failed = &credentialError{fmt.Errorf("the role of this machine: %w", err)}
 		}
@@ -103,19 +103,23 @@ func (c *chain) RetrieveWithCredContext(cc *credentials.CredContext) (credential
 }
 
 // Retrieve implements [credentials.Provider].
-func (c *chain) Retrieve() (credentials.Value, error) { return c.RetrieveWithCredContext(nil) }
+func (c *credentialChain) Retrieve() (credentials.Value, error) {
+	return c.RetrieveWithCredContext(nil)
+}
 
 // IsExpired implements [credentials.Provider].
-func (c *chain) IsExpired() bool { return !c.asked || c.found != nil && c.found.IsExpired() }
+func (c *credentialChain) IsExpired() bool {
+	return !c.retrieved || c.found != nil && c.found.IsExpired()
+}
 
 // profileProvider reads the AWS profile that AWS_PROFILE names.
-type profile struct {
+type profileProvider struct {
 	getenv func(string) string
 	found  credentials.Provider
 }
 
 // RetrieveWithCredContext implements [credentials.Provider].
-func (p *profile) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
+func (p *profileProvider) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {
 		home = "" // the files can then be found only through the variables
@@ -142,7 +146,7 @@ func (p *profile) RetrieveWithCredContext(cc *credentials.CredContext) (credenti
 	p.found = &credentials.FileAWSCredentials{Profile: name}
 	command := section.Key("credential_process").String()
 	if command != "" && !section.HasKey("aws_access_key_id") && !section.HasKey("sso_role_name") {
-		p.found = &process{command: command}
+		p.found = &processProvider{command: command}
 	}
 	value, err := p.found.RetrieveWithCredContext(cc)
 	if err != nil {
@@ -152,35 +156,37 @@ func (p *profile) RetrieveWithCredContext(cc *credentials.CredContext) (credenti
 }
 
 // Retrieve implements [credentials.Provider].
-func (p *profile) Retrieve() (credentials.Value, error) { return p.RetrieveWithCredContext(nil) }
+func (p *profileProvider) Retrieve() (credentials.Value, error) {
+	return p.RetrieveWithCredContext(nil)
+}
 
 // IsExpired implements [credentials.Provider].
-func (p *profile) IsExpired() bool { return p.found == nil || p.found.IsExpired() }
+func (p *profileProvider) IsExpired() bool { return p.found == nil || p.found.IsExpired() }
 
 // processProvider gets credentials by running the credential_process of a profile. The S3 client's own
 // provider rejects a command without arguments.
-type process struct {
+type processProvider struct {
 	credentials.Expiry
 
 	command string
 }
 
 const (
-	longestProcess = time.Minute
+	processTimeout = time.Minute
 	// defaultCredentialTTL is how long credentials without an expiry are cached.
-	keptFor = time.Hour
+	defaultCredentialTTL = time.Hour
 )
 
 // RetrieveWithCredContext implements [credentials.Provider].
-func (p *process) RetrieveWithCredContext(*credentials.CredContext) (credentials.Value, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), longestProcess)
+func (p *processProvider) RetrieveWithCredContext(*credentials.CredContext) (credentials.Value, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), processTimeout)
 	defer cancel()
-	var said bytes.Buffer
+	var stderr bytes.Buffer
 	c := exec.CommandContext(ctx, "sh", "-c", p.command) //nolint:gosec // the operator's own profile says so
-	c.Stderr, c.WaitDelay = &said, time.Second
+	c.Stderr, c.WaitDelay = &stderr, time.Second
 	out, err := c.Output()
 	if err != nil {
-		return credentials.Value{}, fmt.Errorf("credential_process %s: %w: %s", p.command, err, strings.TrimSpace(said.String()))
+		return credentials.Value{}, fmt.Errorf("credential_process %s: %w: %s", p.command, err, strings.TrimSpace(stderr.String()))
 	}
 	var got struct {
 		AccessKeyID     string    `json:"AccessKeyId"`     //nolint:tagliatelle // as AWS writes it
@@ -193,7 +199,7 @@ func (p *process) RetrieveWithCredContext(*credentials.CredContext) (credentials
 		return credentials.Value{}, fmt.Errorf("credential_process %s: it printed no credentials", p.command)
 	}
 	if got.Expiration.IsZero() {
-		got.Expiration = time.Now().Add(keptFor)
+		got.Expiration = time.Now().Add(defaultCredentialTTL)
 	}
 	p.SetExpiration(got.Expiration, credentials.DefaultExpiryWindow)
 	return credentials.Value{
@@ -203,4 +209,6 @@ func (p *process) RetrieveWithCredContext(*credentials.CredContext) (credentials
 }
 
 // Retrieve implements [credentials.Provider].
-func (p *process) Retrieve() (credentials.Value, error) { return p.RetrieveWithCredContext(nil) }
+func (p *processProvider) Retrieve() (credentials.Value, error) {
+	return p.RetrieveWithCredContext(nil)
+}

@@ -17,7 +17,7 @@ import (
 
 // clearCredentials removes all sources of credentials from the environment, and disables the machine's
 // metadata service. It returns the new home directory.
-func withoutKeys(t *testing.T) (home string) {
+func clearCredentials(t *testing.T) (home string) {
 	t.Helper()
 	for _, assignment := range os.Environ() {
 		name, _, _ := strings.Cut(assignment, "=")
@@ -27,14 +27,14 @@ func withoutKeys(t *testing.T) (home string) {
 	}
 	home = t.TempDir()
 	t.Setenv("HOME", home)
-	t.Setenv(varNoMachine, "true")
+	t.Setenv(varNoMetadata, "true")
 	if err := os.Mkdir(filepath.Join(home, ".aws"), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	return home
 }
 
-func write(t *testing.T, path, text string, mode os.FileMode) {
+func writeFile(t *testing.T, path, text string, mode os.FileMode) {
 	t.Helper()
 	if err := os.WriteFile(path, []byte(text), mode); err != nil {
 		t.Fatal(err)
@@ -71,21 +71,21 @@ func TestCredentials(t *testing.T) {
 		},
 		{name: "program", profiles: "[default]\ncredential_process = HOME/program\n", key: "ann"},
 		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "/no/such/program"},
-		{name: "role of a container", variables: map[string]string{roles[1]: container.URL + "/role"}, key: "ann"},
-		{name: "no role of the container", variables: map[string]string{roles[1]: container.URL + "/none"}, fails: "418"},
+		{name: "role of a container", variables: map[string]string{roleVars[1]: container.URL + "/role"}, key: "ann"},
+		{name: "no role of the container", variables: map[string]string{roleVars[1]: container.URL + "/none"}, fails: "418"},
 		{
 			name: "a role in place of a profile", fails: "typo",
-			variables: map[string]string{varProfile: "typo", roles[1]: container.URL + "/role"},
+			variables: map[string]string{varProfile: "typo", roleVars[1]: container.URL + "/role"},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			home := withoutKeys(t)
-			write(t, filepath.Join(home, "program"), "#!/bin/sh\necho '"+answer+"'\n", 0o700)
-			write(t, filepath.Join(home, ".aws", "credentials"), strings.ReplaceAll(c.profiles, "HOME", home), 0o600)
+			home := clearCredentials(t)
+			writeFile(t, filepath.Join(home, "program"), "#!/bin/sh\necho '"+answer+"'\n", 0o700)
+			writeFile(t, filepath.Join(home, ".aws", "credentials"), strings.ReplaceAll(c.profiles, "HOME", home), 0o600)
 			for name, value := range c.variables {
 				t.Setenv(name, value)
 			}
-			got, err := credentials.New(newChain(os.Getenv)).GetWithContext(nil)
+			got, err := credentials.New(newCredentialChain(os.Getenv)).GetWithContext(nil)
 			if got.AccessKeyID != c.key || (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
 				t.Errorf("%+v, %v", got, err)
 			}
@@ -97,8 +97,8 @@ func TestCredentials(t *testing.T) {
 }
 
 // A store with a certificate from a private CA is trusted once AWS_CA_BUNDLE names that CA.
-func TestAuthority(t *testing.T) {
-	home := withoutKeys(t)
+func TestCABundle(t *testing.T) {
+	home := clearCredentials(t)
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")
 		_, _ = io.WriteString(w, content)
@@ -107,22 +107,22 @@ func TestAuthority(t *testing.T) {
 	t.Setenv(varEndpoint, server.URL)
 	t.Setenv(varRegion, "us-east-1")
 	get := func() error {
-		place, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, Waits: func(string) {}})
+		backend, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, Waits: func(string) {}})
 		if err == nil {
-			_, err = place.Get(t.Context(), "packs/one")
+			_, err = backend.Get(t.Context(), "packs/one")
 		}
 		return err
 	}
-	if err := get(); err == nil || !strings.Contains(err.Error(), varAuthority) {
+	if err := get(); err == nil || !strings.Contains(err.Error(), varCABundle) {
 		t.Errorf("an unknown authority: %v", err)
 	}
 	file := filepath.Join(home, "ca.pem")
-	t.Setenv(varAuthority, file)
-	write(t, file, "none", 0o600)
+	t.Setenv(varCABundle, file)
+	writeFile(t, file, "none", 0o600)
 	if err := get(); err == nil || !strings.Contains(err.Error(), "no certificate") {
 		t.Errorf("no certificate: %v", err)
 	}
-	write(t, file, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})), 0o600)
+	writeFile(t, file, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})), 0o600)
 	if err := get(); err != nil {
 		t.Error(err)
 	}
@@ -130,12 +130,12 @@ func TestAuthority(t *testing.T) {
 
 // The addressing style decides whether the bucket is part of the host name.
 func TestAddressing(t *testing.T) {
-	withoutKeys(t)
+	clearCredentials(t)
 	t.Setenv(varEndpoint, "http://store.test")
 	t.Setenv(varRegion, "us-east-1")
 	for style, want := range map[string]string{"auto": "store.test:80", "path": "store.test:80", "virtual": "backups.store.test:80"} {
 		var asked string
-		place, err := Open("s3://backups/shop", Options{
+		backend, err := Open("s3://backups/shop", Options{
 			Getenv: os.Getenv, Addressing: style, Waits: func(string) {},
 			dial: func(_ context.Context, _, address string) (net.Conn, error) { // avoids a real DNS lookup
 				asked = address
@@ -145,7 +145,7 @@ func TestAddressing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := place.Get(t.Context(), "packs/one"); err == nil || asked != want {
+		if _, err := backend.Get(t.Context(), "packs/one"); err == nil || asked != want {
 			t.Errorf("%s: asked %s, want %s: %v", style, asked, want, err)
 		}
 	}

@@ -15,11 +15,11 @@ import (
 // Key encrypts backups in the age format (age-encryption.org), so the age tool can decrypt them too. A nil
 // Key does not encrypt.
 type Key struct {
-	to   []age.Recipient
-	from []age.Identity // private keys; empty if the Key can only encrypt
+	recipients []age.Recipient
+	identities []age.Identity // private keys; empty if the Key can only encrypt
 }
 
-const encrypted = ".age"
+const encryptedSuffix = ".age"
 
 // ErrKey is wrapped by the errors that mean that the right key is needed to read a backup.
 var ErrKey = errors.New("the backup is encrypted")
@@ -32,16 +32,16 @@ var ErrMixedKeys = errors.New("--key-file has keys that age does not use togethe
 // can create backups but not read them.
 func ParseKey(file []byte) (*Key, error) {
 	if identities, err := age.ParseIdentities(bytes.NewReader(file)); err == nil {
-		k := &Key{from: identities}
+		k := &Key{identities: identities}
 		for _, i := range identities {
 			switch i := i.(type) {
 			case *age.X25519Identity:
-				k.to = append(k.to, i.Recipient())
+				k.recipients = append(k.recipients, i.Recipient())
 			case *age.HybridIdentity:
-				k.to = append(k.to, i.Recipient())
+				k.recipients = append(k.recipients, i.Recipient())
 			}
 		}
-		if len(k.to) > 0 {
+		if len(k.recipients) > 0 {
 			return k, nil
 		}
 	}
@@ -49,15 +49,15 @@ func ParseKey(file []byte) (*Key, error) {
 	if err != nil {
 		return nil, fmt.Errorf("this is no key of age: make one with age-keygen: %w", err)
 	}
-	return &Key{to: recipients}, nil
+	return &Key{recipients: recipients}, nil
 }
 
-func (k *Key) seal(data []byte) (sealed []byte, ending string, err error) {
+func (k *Key) encrypt(data []byte) (sealed []byte, suffix string, err error) {
 	if k == nil {
 		return data, "", nil
 	}
 	var out bytes.Buffer
-	w, err := age.Encrypt(&out, k.to...)
+	w, err := age.Encrypt(&out, k.recipients...)
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", ErrMixedKeys, err)
 	}
@@ -67,19 +67,19 @@ func (k *Key) seal(data []byte) (sealed []byte, ending string, err error) {
 	if err := w.Close(); err != nil {
 		return nil, "", err
 	}
-	return out.Bytes(), encrypted, nil
+	return out.Bytes(), encryptedSuffix, nil
 }
 
-func (k *Key) open(name string, data []byte) ([]byte, error) {
+func (k *Key) decrypt(name string, data []byte) ([]byte, error) {
 	switch {
-	case !strings.HasSuffix(name, encrypted):
+	case !strings.HasSuffix(name, encryptedSuffix):
 		return data, nil
 	case k == nil:
 		return nil, fmt.Errorf("%w: give its key with --key-file: nobody can read it without", ErrKey)
-	case len(k.from) == 0:
+	case len(k.identities) == 0:
 		return nil, fmt.Errorf("%w, and --key-file has a public key, which can only make backups: give the private one", ErrKey)
 	}
-	r, err := age.Decrypt(bytes.NewReader(data), k.from...)
+	r, err := age.Decrypt(bytes.NewReader(data), k.identities...)
 	if _, other := errors.AsType[*age.NoIdentityMatchError](err); other {
 		return nil, fmt.Errorf("%w with another key than that of --key-file: give the one that it was made with", ErrKey)
 	}

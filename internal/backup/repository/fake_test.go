@@ -36,7 +36,7 @@ type cluster struct {
 	fail    error // returned by Read once read has reached allowed
 	allowed int
 
-	then *backup.Manifest // the backup that is being restored
+	restoring *backup.Manifest // the backup that is being restored
 
 	batches []backup.KeyBatch
 	failing kv.Key
@@ -82,8 +82,8 @@ func (c *cluster) Look(_ context.Context, first, last int) ([]backup.Look, error
 }
 
 func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
-	looks, err := c.Look(ctx, first, last)
-	return looks, func() {}, err
+	summaries, err := c.Look(ctx, first, last)
+	return summaries, func() {}, err
 }
 
 func (c *cluster) valuesOf(r kv.Record) [][]byte {
@@ -132,7 +132,7 @@ func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repos
 	defer c.mu.Unlock()
 	c.offered += len(records)
 	for _, r := range records {
-		switch reap.Judge(r.Key, r.Record, c.records[r.Key], c.then.Then(c.id, r.Partition), c.reap) {
+		switch reap.Judge(r.Key, r.Record, c.records[r.Key], c.restoring.Then(c.id, r.Partition), c.reap) {
 		case reap.Drop:
 			out.There++
 		case reap.Keep:
@@ -191,7 +191,7 @@ func (c *cluster) restore(t *testing.T, v *repository.Vault) repository.Restored
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.then = m
+	c.restoring = m
 	got, err := v.Restore(t.Context(), repository.Restoration{Manifest: m, Target: c, Into: c.space, Done: func(int) {}})
 	if err != nil {
 		t.Fatal(err)
@@ -200,7 +200,7 @@ func (c *cluster) restore(t *testing.T, v *repository.Vault) repository.Restored
 }
 
 // checkSameData fails the test unless both clusters hold the same records and values.
-func same(t *testing.T, got, want *cluster) {
+func checkSameData(t *testing.T, got, want *cluster) {
 	t.Helper()
 	if len(got.records) != len(want.records) {
 		t.Errorf("%d records, want %d", len(got.records), len(want.records))

@@ -23,7 +23,7 @@ import (
 type forger struct {
 	*testing.T
 
-	vault *repository.Vault
+	repo *repository.Vault
 }
 
 func newForger(t *testing.T) forger {
@@ -44,7 +44,7 @@ func (f forger) compress(first, repeated string, mib int, last string) []byte {
 
 func (f forger) store(prefix string, data []byte) string {
 	name := fmt.Sprintf("%s%x.zst", prefix, sha256.Sum256(data))
-	if err := f.vault.Put(f.Context(), name, data); err != nil {
+	if err := f.repo.Put(f.Context(), name, data); err != nil {
 		f.Fatal(err)
 	}
 	return name
@@ -52,21 +52,21 @@ func (f forger) store(prefix string, data []byte) string {
 
 func (f forger) openManifest(data []byte) error {
 	f.store("backups/2026-01-01T0000_", data)
-	_, err := f.vault.Choose(f.Context(), "")
+	_, err := f.repo.Choose(f.Context(), "")
 	return err
 }
 
 func (f forger) openUnfinished(data []byte) error {
-	if err := f.vault.Put(f.Context(), "unfinished.zst", data); err != nil {
+	if err := f.repo.Put(f.Context(), "unfinished.zst", data); err != nil {
 		f.Fatal(err)
 	}
-	_, err := f.vault.Choose(f.Context(), repository.Unfinished)
+	_, err := f.repo.Choose(f.Context(), repository.Unfinished)
 	return err
 }
 
 func (f forger) openIndex(data []byte) error {
 	m := &backup.Manifest{Parts: make([]backup.Part, 1), Spans: []backup.Span{{Index: f.store("index/", data)}}}
-	_, err := f.vault.Find(f.Context(), m, kv.Key{Bucket: "b", Name: "k"})
+	_, err := f.repo.Find(f.Context(), m, kv.Key{Bucket: "b", Name: "k"})
 	return err
 }
 
@@ -141,7 +141,7 @@ func TestLargestManifestOpens(t *testing.T) {
 
 // Long names that differ in a few bytes give the index that expands most.
 func TestMostCompressibleBackupOpens(t *testing.T) {
-	v, c := newForger(t).vault, newCluster("one")
+	v, c := newForger(t).repo, newCluster("one")
 	long := kv.Key{Bucket: strings.Repeat("b", kv.MaxBucketBytes), Name: strings.Repeat("\xff", kv.MaxKeyBytes)}
 	for i := range 300 {
 		c.put(long.Of(kv.ItemSet, strings.Repeat("\xff", kv.MaxItemBytes-3)+strconv.Itoa(i)), "")
@@ -150,5 +150,5 @@ func TestMostCompressibleBackupOpens(t *testing.T) {
 	c.create(t, v)
 	other := newCluster("another")
 	other.restore(t, v)
-	same(t, other, c)
+	checkSameData(t, other, c)
 }

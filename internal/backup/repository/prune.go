@@ -10,7 +10,7 @@ import (
 )
 
 // PruneResult reports what Prune removed.
-type Pruned struct {
+type PruneResult struct {
 	Backups []string `json:"backups"`
 	Files   int      `json:"files"`
 	Bytes   uint64   `json:"bytes"`
@@ -18,41 +18,41 @@ type Pruned struct {
 
 // orphanAge is the age at which a file that no backup refers to is removed. A younger file may belong to a
 // backup in progress.
-const strayAge = 24 * time.Hour
+const orphanAge = 24 * time.Hour
 
 // Prune removes all but the latest keep backups, and the files that only the removed backups needed.
-func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned, err error) {
+func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out PruneResult, err error) {
 	all, err := v.List(ctx)
 	if err != nil {
 		return out, err
 	}
-	goes := max(0, len(all)-keep)
+	remove := max(0, len(all)-keep)
 	needed, old := make(map[string]bool), make(map[string]bool)
-	for _, s := range all[:goes] {
+	for _, s := range all[:remove] {
 		// The packs of an unreadable backup stay for now, and are removed later as orphans.
-		if err := v.mark(ctx, s.Manifest, old); errors.Is(err, errNoStore) {
+		if err := v.markFiles(ctx, s.Manifest, old); errors.Is(err, errUnavailable) {
 			return out, err
 		}
 	}
-	if err := v.markNeeded(ctx, all[goes:], needed); err != nil {
+	if err := v.markNeeded(ctx, all[remove:], needed); err != nil {
 		return out, err
 	}
-	for _, s := range all[:goes] { // manifests go first, so that no remaining backup lacks a file
+	for _, s := range all[:remove] { // manifests go first, so that no remaining backup lacks a file
 		if err := v.Remove(ctx, s.File); err != nil {
 			return out, err
 		}
 		out.Backups = append(out.Backups, s.ID)
 	}
-	files, err := v.files(ctx, indexes)
+	files, err := v.listFiles(ctx, indexDir)
 	if err != nil {
 		return out, err
 	}
-	more, err := v.files(ctx, packs)
+	more, err := v.listFiles(ctx, packDir)
 	if err != nil {
 		return out, err
 	}
 	for _, f := range append(files, more...) {
-		if needed[f.Name] || !old[f.Name] && now.Sub(f.Time) < strayAge {
+		if needed[f.Name] || !old[f.Name] && now.Sub(f.Time) < orphanAge {
 			continue
 		}
 		if err := v.Remove(ctx, f.Name); err != nil {
@@ -64,18 +64,18 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned,
 }
 
 // markNeeded adds to needed the files of the backups that are kept, and those of an interrupted backup.
-func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]bool) error {
-	for _, s := range stay {
-		if err := errors.Join(s.Err, v.mark(ctx, s.Manifest, needed)); err != nil {
+func (v *Vault) markNeeded(ctx context.Context, kept []ListEntry, needed map[string]bool) error {
+	for _, s := range kept {
+		if err := errors.Join(s.Err, v.markFiles(ctx, s.Manifest, needed)); err != nil {
 			return fmt.Errorf("backup %s is to stay, and what it needs is not known: %w", s.ID, err)
 		}
 	}
-	interrupted, err := v.interrupted(ctx)
+	interrupted, err := v.loadCheckpoint(ctx)
 	switch {
-	case err == nil && len(stay) > 0 && !interrupted.Time.After(stay[len(stay)-1].Time):
-		return v.Remove(ctx, v.unfinishedName()) // that backup finished, but its credentials could not delete the checkpoint
+	case err == nil && len(kept) > 0 && !interrupted.Time.After(kept[len(kept)-1].Time):
+		return v.Remove(ctx, v.checkpointName()) // that backup finished, but its credentials could not delete the checkpoint
 	case err == nil:
-		err = v.mark(ctx, interrupted, needed)
+		err = v.markFiles(ctx, interrupted, needed)
 	}
 	if err != nil && !errors.Is(err, ErrNoFile) {
 		return fmt.Errorf("a backup was interrupted, and what it needs is not known: make one, then prune again: %w", err)
@@ -84,7 +84,7 @@ func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]
 }
 
 // markFiles adds the indexes and packs of a backup to needed.
-func (v *Vault) mark(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
+func (v *Vault) markFiles(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
 	if m == nil {
 		return nil
 	}
@@ -92,7 +92,7 @@ func (v *Vault) mark(ctx context.Context, m *backup.Manifest, needed map[string]
 		if s.Index == "" || needed[s.Index] {
 			continue
 		}
-		x, err := v.index(ctx, s)
+		x, err := v.loadIndex(ctx, s)
 		if err != nil {
 			return err
 		}

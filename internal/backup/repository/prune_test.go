@@ -15,7 +15,7 @@ import (
 func TestForeignFiles(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	c := filled()
+	c := newFilledCluster()
 	for i := range 3 {
 		c.create(t, v)
 		c.put(key(i), "again")
@@ -52,16 +52,16 @@ func TestForeignFiles(t *testing.T) {
 }
 
 // appendOnlyBackend is a backend whose credentials do not allow deletes.
-type keeper struct{ repository.Place }
+type appendOnlyBackend struct{ repository.Place }
 
-func (keeper) Remove(context.Context, string) error { return errors.New("access denied") }
+func (appendOnlyBackend) Remove(context.Context, string) error { return errors.New("access denied") }
 
 // Append-only credentials can create complete backups, and the checkpoint that they leave behind does not
 // prevent pruning.
-func TestMayNotDelete(t *testing.T) {
-	place := repository.Dir(t.TempDir())
-	adds, prunes := &repository.Vault{Place: keeper{place}}, &repository.Vault{Place: place}
-	c := filled()
+func TestAppendOnlyCredentials(t *testing.T) {
+	backend := repository.Dir(t.TempDir())
+	adds, prunes := &repository.Vault{Place: appendOnlyBackend{backend}}, &repository.Vault{Place: backend}
+	c := newFilledCluster()
 	c.fail, c.allowed = errors.New("the cluster went away"), 1
 	if _, err := adds.Create(t.Context(), c, c.creation()); err == nil {
 		t.Fatal("nothing was interrupted")
@@ -71,13 +71,13 @@ func TestMayNotDelete(t *testing.T) {
 		c.create(t, adds)
 		c.put(key(i), "again")
 	}
-	if _, err := place.Get(t.Context(), "unfinished.zst"); err != nil {
+	if _, err := backend.Get(t.Context(), "unfinished.zst"); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := prunes.Prune(t.Context(), 1, time.Now()); err != nil || len(got.Backups) != 2 {
 		t.Errorf("%+v, %v", got, err)
 	}
-	if _, err := place.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
+	if _, err := backend.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
 		t.Errorf("the note of an interrupted backup stays: %v", err)
 	}
 }
@@ -89,7 +89,7 @@ func TestForeignFolder(t *testing.T) {
 	}
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	filled().create(t, v)
+	newFilledCluster().create(t, v)
 	if err := os.Mkdir(filepath.Join(dir, "backups", "@eaDir"), 0); err != nil {
 		t.Fatal(err)
 	}

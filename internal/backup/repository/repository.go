@@ -25,11 +25,11 @@ import (
 // The directories of a repository, the checkpoint file of an interrupted backup, and the suffix of compressed
 // files.
 const (
-	packs      = "packs/"
-	indexes    = "index/"
-	manifests  = "backups/"
-	unfinished = "unfinished"
-	compressed = ".zst"
+	packDir          = "packs/"
+	indexDir         = "index/"
+	manifestDir      = "backups/"
+	unfinished       = "unfinished"
+	compressedSuffix = ".zst"
 )
 
 // Repository holds the backups of one cluster.
@@ -50,19 +50,19 @@ func Misused(err error) bool {
 
 // storeFile encrypts data if there is a key, stores it under its SHA-256, and returns the file's name and
 // size.
-func (v *Vault) store(ctx context.Context, folder, before string, data []byte) (name string, size uint64, err error) {
-	data, ending, err := v.Key.seal(data)
+func (v *Vault) storeFile(ctx context.Context, dir, prefix string, data []byte) (name string, size uint64, err error) {
+	data, suffix, err := v.Key.encrypt(data)
 	if err != nil {
 		return "", 0, err
 	}
 	sum := sha256.Sum256(data)
-	name = folder + before + hex.EncodeToString(sum[:]) + compressed + ending
+	name = dir + prefix + hex.EncodeToString(sum[:]) + compressedSuffix + suffix
 	return name, uint64(len(data)), v.Put(ctx, name, data)
 }
 
 // loadFile returns the contents of a file written by storeFile. The error wraps [backup.ErrDamaged] if the
 // checksum does not match.
-func (v *Vault) load(ctx context.Context, name string) ([]byte, error) {
+func (v *Vault) loadFile(ctx context.Context, name string) ([]byte, error) {
 	if !fs.ValidPath(name) { // names come from manifests and indexes, and must not escape the repository
 		return nil, fmt.Errorf("%w: %q is no name of its files", backup.ErrDamaged, name)
 	}
@@ -70,14 +70,14 @@ func (v *Vault) load(ctx context.Context, name string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := check(name, data); err != nil {
+	if err := verifyChecksum(name, data); err != nil {
 		return data, err
 	}
-	return v.Key.open(name, data)
+	return v.Key.decrypt(name, data)
 }
 
 // verifyChecksum compares the SHA-256 of data with the one in the file's name.
-func check(name string, data []byte) error {
+func verifyChecksum(name string, data []byte) error {
 	sum := sha256.Sum256(data)
 	base, _, _ := strings.Cut(path.Base(name), ".")
 	if !strings.HasSuffix(base, hex.EncodeToString(sum[:])) {
@@ -87,13 +87,13 @@ func check(name string, data []byte) error {
 }
 
 // storedName matches the file names that storeFile generates, without their directory.
-var stored = regexp.MustCompile(`^(?:[^/]+_)?[0-9a-f]{64}\.zst(?:\.age)?$`)
+var storedName = regexp.MustCompile(`^(?:[^/]+_)?[0-9a-f]{64}\.zst(?:\.age)?$`)
 
 // listFiles returns the files that storeFile wrote to a directory. It omits the files of other programs, such
 // as .DS_Store, which must not be read or removed.
-func (v *Vault) files(ctx context.Context, folder string) ([]File, error) {
-	all, err := v.Place.List(ctx, folder)
-	return slices.DeleteFunc(all, func(f File) bool { return !stored.MatchString(strings.TrimPrefix(f.Name, folder)) }), err
+func (v *Vault) listFiles(ctx context.Context, dir string) ([]File, error) {
+	all, err := v.Place.List(ctx, dir)
+	return slices.DeleteFunc(all, func(f File) bool { return !storedName.MatchString(strings.TrimPrefix(f.Name, dir)) }), err
 }
 
 func compress(data []byte) []byte {
@@ -136,11 +136,11 @@ func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 }
 
 // loadIndex reads the index of a span.
-func (v *Vault) index(ctx context.Context, s backup.Span) (backup.Index, error) {
+func (v *Vault) loadIndex(ctx context.Context, s backup.Span) (backup.Index, error) {
 	if s.Index == "" {
 		return backup.Index{}, nil
 	}
-	data, err := v.load(ctx, s.Index)
+	data, err := v.loadFile(ctx, s.Index)
 	if err != nil {
 		return backup.Index{}, err
 	}
@@ -157,7 +157,7 @@ func (v *Vault) index(ctx context.Context, s backup.Span) (backup.Index, error) 
 }
 
 // ListEntry is a backup as returned by List. If Err is set, its manifest could not be read.
-type Saved struct {
+type ListEntry struct {
 	*backup.Manifest
 
 	ID   string
@@ -166,19 +166,19 @@ type Saved struct {
 }
 
 // List returns all backups, the oldest first.
-func (v *Vault) List(ctx context.Context) ([]Saved, error) {
-	files, err := v.manifests(ctx)
+func (v *Vault) List(ctx context.Context) ([]ListEntry, error) {
+	files, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
 	}
-	var out []Saved
+	var out []ListEntry
 	for _, f := range files {
-		s := Saved{ID: idOf(f.Name), File: f.Name}
-		s.Manifest, s.Err = v.manifest(ctx, f.Name)
+		s := ListEntry{ID: idOf(f.Name), File: f.Name}
+		s.Manifest, s.Err = v.loadManifest(ctx, f.Name)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		if errors.Is(s.Err, errNoStore) {
+		if errors.Is(s.Err, errUnavailable) {
 			return nil, s.Err
 		}
 		out = append(out, s)
@@ -217,31 +217,31 @@ func nextID(all []File, began time.Time) string {
 }
 
 // listManifests returns the manifest files, oldest first.
-func (v *Vault) manifests(ctx context.Context) ([]File, error) {
-	all, err := v.files(ctx, manifests)
+func (v *Vault) listManifests(ctx context.Context) ([]File, error) {
+	all, err := v.listFiles(ctx, manifestDir)
 	slices.SortFunc(all, func(a, b File) int { return compareIDs(idOf(a.Name), idOf(b.Name)) })
 	return all, err
 }
 
 // latestIntact returns the latest undamaged manifest, on which the next backup builds.
-func (v *Vault) last(ctx context.Context) (*backup.Manifest, error) {
-	all, err := v.manifests(ctx)
+func (v *Vault) latestIntact(ctx context.Context) (*backup.Manifest, error) {
+	all, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
 	}
 	for _, f := range slices.Backward(all) {
-		if v.Key != nil && !strings.HasSuffix(f.Name, encrypted) {
+		if v.Key != nil && !strings.HasSuffix(f.Name, encryptedSuffix) {
 			return nil, ErrPlain
 		}
-		if m, err := v.manifest(ctx, f.Name); !Lost(err) {
+		if m, err := v.loadManifest(ctx, f.Name); !Lost(err) {
 			return m, err
 		}
 	}
 	return nil, ErrNoBackup
 }
 
-func (v *Vault) manifest(ctx context.Context, name string) (*backup.Manifest, error) {
-	data, err := v.load(ctx, name)
+func (v *Vault) loadManifest(ctx context.Context, name string) (*backup.Manifest, error) {
+	data, err := v.loadFile(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -254,20 +254,20 @@ const Unfinished = unfinished
 // Choose returns the backup with the given ID, or the latest one if id is empty.
 func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error) {
 	if id == Unfinished {
-		m, err := v.interrupted(ctx)
+		m, err := v.loadCheckpoint(ctx)
 		if err != nil {
 			return nil, fmt.Errorf("no backup was interrupted at %v: %w", v, err)
 		}
 		m.ID = Unfinished
 		return m, nil
 	}
-	all, err := v.manifests(ctx)
+	all, err := v.listManifests(ctx)
 	if err != nil {
 		return nil, err
 	}
 	for _, f := range slices.Backward(all) {
 		if id == "" || idOf(f.Name) == id {
-			m, err := v.manifest(ctx, f.Name)
+			m, err := v.loadManifest(ctx, f.Name)
 			if Lost(err) {
 				err = fmt.Errorf("%s: %w: choose another backup with --at: see starling backup list", idOf(f.Name), err)
 			}
@@ -277,16 +277,16 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 	if id != "" {
 		return nil, fmt.Errorf("%w %s at %v: see starling backup list", ErrNoBackup, id, v)
 	}
-	return nil, v.nothing(ctx)
+	return nil, v.noBackupError(ctx)
 }
 
 // noBackupError explains why the repository has no backup, and what can still be recovered.
-func (v *Vault) nothing(ctx context.Context) error {
-	if _, err := v.interrupted(ctx); err == nil {
+func (v *Vault) noBackupError(ctx context.Context) error {
+	if _, err := v.loadCheckpoint(ctx); err == nil {
 		return fmt.Errorf("%w at %v that came to its end: --at %s has what the first one had got to", ErrNoBackup, v, Unfinished)
 	}
-	if files, err := v.files(ctx, packs); err != nil || len(files) > 0 {
-		gone := fmt.Errorf("%w at %v: the files in its folder %s are gone: bring them back from a copy", ErrNoBackup, v, manifests)
+	if files, err := v.listFiles(ctx, packDir); err != nil || len(files) > 0 {
+		gone := fmt.Errorf("%w at %v: the files in its folder %s are gone: bring them back from a copy", ErrNoBackup, v, manifestDir)
 		return errors.Join(err, gone)
 	}
 	return fmt.Errorf("%w at %v: make one with starling backup create", ErrNoBackup, v)

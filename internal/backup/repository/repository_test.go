@@ -20,7 +20,7 @@ import (
 )
 
 // newFilledCluster returns a cluster with small values, large values and set items.
-func filled() *cluster {
+func newFilledCluster() *cluster {
 	c := newCluster("one")
 	for i := range 100 {
 		c.put(key(i), fmt.Sprint("value ", i))
@@ -33,9 +33,9 @@ func filled() *cluster {
 }
 
 // A second restore does not send the records again, whatever the target's number of partitions.
-func TestRestoreGoesOn(t *testing.T) {
+func TestRestoreSkipsPresentRecords(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	for _, partitions := range []backup.Space{4, 16, 64} {
 		other := newCluster("another")
@@ -43,7 +43,7 @@ func TestRestoreGoesOn(t *testing.T) {
 		if got := other.restore(t, v); got.Restored != 205 {
 			t.Errorf("%d partitions: %+v", partitions, got)
 		}
-		same(t, other, c)
+		checkSameData(t, other, c)
 		other.offered = 0
 		if got := other.restore(t, v); got.There != 205 || other.offered > 0 {
 			t.Errorf("%d partitions: %+v, %d records were sent again", partitions, got, other.offered)
@@ -51,7 +51,7 @@ func TestRestoreGoesOn(t *testing.T) {
 	}
 }
 
-func TestBackupComesBack(t *testing.T) {
+func TestBackupAndRestore(t *testing.T) {
 	identity, err := age.GenerateX25519Identity()
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +63,7 @@ func TestBackupComesBack(t *testing.T) {
 	for name, k := range map[string]*repository.Key{"plain": nil, "encrypted": secret} {
 		t.Run(name, func(t *testing.T) {
 			v := &repository.Vault{Place: repository.Dir(t.TempDir()), Key: k}
-			c := filled()
+			c := newFilledCluster()
 			first := c.create(t, v)
 			if first.ID != "2026-12-20T0300" || first.Records != 205 || first.New < 1000 {
 				t.Errorf("%+v", first)
@@ -80,7 +80,7 @@ func TestBackupComesBack(t *testing.T) {
 			if got := other.restore(t, v); got.Restored != 205 || len(got.Deleted)+len(got.Failed) > 0 {
 				t.Errorf("%+v", got)
 			}
-			same(t, other, c)
+			checkSameData(t, other, c)
 			if got := other.restore(t, v); got.There != 205 || got.Restored > 0 {
 				t.Errorf("restored again: %+v", got)
 			}
@@ -102,9 +102,9 @@ func TestBackupComesBack(t *testing.T) {
 }
 
 // Restoring an old backup neither undoes later deletes nor overwrites later writes.
-func TestWeeksLate(t *testing.T) {
+func TestRestoreKeepsLaterChanges(t *testing.T) {
 	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	delete(c.records, key(1)) // simulates data loss, not a delete
 	c.put(key(2), "newer")
@@ -153,14 +153,14 @@ func TestInterrupted(t *testing.T) {
 	}
 	other := newCluster("another")
 	other.restore(t, v)
-	same(t, other, c)
+	checkSameData(t, other, c)
 }
 
 // A single flipped bit in any file is detected.
 func TestFlippedBits(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	c := filled()
+	c := newFilledCluster()
 	m := c.create(t, v)
 	var files []string
 	err := filepath.WalkDir(dir, func(path string, e os.DirEntry, err error) error {
@@ -201,7 +201,7 @@ func TestFlippedBits(t *testing.T) {
 func TestDamagedPack(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	c := filled()
+	c := newFilledCluster()
 	c.create(t, v)
 	packs, err := filepath.Glob(filepath.Join(dir, "packs", "*"))
 	if err != nil || len(packs) != 1 {
@@ -245,7 +245,7 @@ func TestDamagedPack(t *testing.T) {
 func TestPrune(t *testing.T) {
 	dir := t.TempDir()
 	v := &repository.Vault{Place: repository.Dir(dir)}
-	c := filled()
+	c := newFilledCluster()
 	for i := range 5 {
 		c.create(t, v)
 		for j := range 60 {
@@ -278,7 +278,7 @@ func TestPrune(t *testing.T) {
 // Only the owner can read the files of a backup.
 func TestOwnerOnly(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "new")
-	filled().create(t, &repository.Vault{Place: repository.Dir(dir)})
+	newFilledCluster().create(t, &repository.Vault{Place: repository.Dir(dir)})
 	err := filepath.WalkDir(dir, func(path string, e os.DirEntry, err error) error {
 		if err != nil {
 			return err

@@ -56,7 +56,7 @@ func (r *Restored) add(o Restored) {
 
 // restoreConcurrency is the number of spans that are restored concurrently. It is high because the replicas
 // mostly wait for their disks.
-const restoredAtOnce = 8
+const restoreConcurrency = 8
 
 // RestoreOptions describes a restore.
 type Restoration struct {
@@ -77,7 +77,7 @@ type Restoration struct {
 func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
 	parts := make([]Restored, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
-	group.SetLimit(restoredAtOnce)
+	group.SetLimit(restoreConcurrency)
 	for i, s := range m.Spans {
 		group.Go(func() (err error) {
 			if parts[i], err = v.restoreSpan(running, m, s); err == nil {
@@ -95,18 +95,18 @@ func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
 }
 
 func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (out Restored, err error) {
-	x, err := v.index(ctx, s)
+	x, err := v.loadIndex(ctx, s)
 	if Lost(err) {
-		return Restored{Failed: unnamed(m.Manifest, s, err)}, nil
+		return Restored{Failed: lostIndexFailures(m.Manifest, s, err)}, nil
 	}
 	if err != nil {
 		return out, err
 	}
-	wanted, there, err := m.lacking(ctx, s, x)
+	wanted, present, err := m.findMissing(ctx, s, x)
 	if err != nil {
 		return out, err
 	}
-	out.There = there
+	out.There = present
 	if m.Deleted {
 		got, err := v.undeletePacks(ctx, m, x, wanted)
 		out.add(got)
@@ -125,26 +125,26 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 
 // findMissing returns the records of a span that the cluster may lack, grouped by pack, and the number of
 // records that it certainly has.
-func (m Restoration) lacking(ctx context.Context, s backup.Span, x backup.Index) (
-	wanted []map[kv.Key]backup.Entry, there uint64, err error,
+func (m Restoration) findMissing(ctx context.Context, s backup.Span, x backup.Index) (
+	wanted []map[kv.Key]backup.Entry, present uint64, err error,
 ) {
 	// Summarize makes the replicas merge first, so that a record that only some of them have is not mistaken
 	// for a deleted one.
-	from, to := m.Space().Over(s.First, s.Last, m.Into)
-	looks, err := m.Target.Look(ctx, from, to)
+	from, to := m.Space().MapRange(s.First, s.Last, m.Into)
+	summaries, err := m.Target.Look(ctx, from, to)
 	if err != nil {
 		return nil, 0, err
 	}
-	if first, last := m.Into.Over(from, to, m.Space()); m.Hashes != backup.Hashes || first < s.First || last > s.Last {
-		looks = nil // the trees are not comparable: they use another hash, or cover more than the span
+	if first, last := m.Into.MapRange(from, to, m.Space()); m.Hashes != backup.HashVersion || first < s.First || last > s.Last {
+		summaries = nil // the trees are not comparable: they use another hash, or cover more than the span
 	}
 	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
-	entries := x.Of(m.Into, from, to)
+	entries := x.ByPartition(m.Into, from, to)
 	for p := from; p <= to; p++ {
-		differ := differing(entries[p], looks, p)
+		differ := differingLeaves(entries[p], summaries, p)
 		for _, e := range entries[p] {
 			if !differ[e.Key.Leaf()] {
-				there++
+				present++
 				continue
 			}
 			if wanted[e.Pack] == nil {
@@ -153,13 +153,13 @@ func (m Restoration) lacking(ctx context.Context, s backup.Span, x backup.Index)
 			wanted[e.Pack][e.Key] = e
 		}
 	}
-	return wanted, there, nil
+	return wanted, present, nil
 }
 
 // differingLeaves returns the Merkle leaves of a partition in which the cluster differs from the entries.
 // Without a summary of the partition, it returns all leaves.
-func differing(entries []backup.Entry, looks []backup.Look, partition int) (out [256]bool) {
-	for _, l := range looks {
+func differingLeaves(entries []backup.Entry, summaries []backup.Look, partition int) (out [256]bool) {
+	for _, l := range summaries {
 		if l.Partition == partition {
 			tree := backup.TreeOf(entries)
 			for _, leaf := range tree.Diff(&l.Tree) {
@@ -223,7 +223,7 @@ func (v *Vault) readWanted(
 	if damage != nil && !Lost(damage) {
 		return nil, damage
 	}
-	return missing(p, wanted, damage), nil
+	return lostRecordFailures(p, wanted, damage), nil
 }
 
 // recountExpired counts items as expired instead of deleted if their key has expired by now. The
@@ -239,7 +239,7 @@ func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Tim
 		return nil
 	}
 	for i, own := range x.ByPack(func(k kv.Key) bool { return collections[k] }) {
-		records, err := v.take(ctx, x.Packs[i], own)
+		records, err := v.extractRecords(ctx, x.Packs[i], own)
 		if err != nil && !Lost(err) {
 			return err
 		}
@@ -257,7 +257,7 @@ func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Tim
 // readPack calls fn with each record of a pack. It reads a damaged pack as far as possible, and then returns
 // an error that wraps [backup.ErrDamaged].
 func (v *Vault) readPack(ctx context.Context, name string, fn func(backup.Record) error) error {
-	data, damage := v.load(ctx, name)
+	data, damage := v.loadFile(ctx, name)
 	if damage != nil && (!errors.Is(damage, backup.ErrDamaged) || v.Key != nil) {
 		return damage
 	}
@@ -291,13 +291,13 @@ var errFound = errors.New("found")
 func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
-	x, err := v.index(ctx, m.Spans[at])
+	x, err := v.loadIndex(ctx, m.Spans[at])
 	if err != nil {
 		return nil, err
 	}
 	var out []backup.Record
 	for i, wanted := range x.ByPack(func(k kv.Key) bool { return k.Own() == key || k == key.Log() }) {
-		some, err := v.take(ctx, x.Packs[i], wanted)
+		some, err := v.extractRecords(ctx, x.Packs[i], wanted)
 		if err != nil {
 			return out, fmt.Errorf("%v: %w", key, err)
 		}
@@ -315,7 +315,7 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 }
 
 // extractRecords returns the wanted records of a pack, and removes them from wanted.
-func (v *Vault) take(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
+func (v *Vault) extractRecords(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
 	if len(wanted) == 0 {
 		return nil, nil
 	}
@@ -342,7 +342,7 @@ func (v *Vault) take(ctx context.Context, p backup.Pack, wanted map[kv.Key]backu
 func (v *Vault) Verify(ctx context.Context, m *backup.Manifest, done func(partitions int)) ([]Failure, error) {
 	parts := make([][]Failure, len(m.Spans))
 	group, running := errgroup.WithContext(ctx)
-	group.SetLimit(spansAtOnce)
+	group.SetLimit(spanConcurrency)
 	for i, s := range m.Spans {
 		group.Go(func() (err error) {
 			if parts[i], err = v.verifySpan(running, m, s); err == nil {
@@ -360,15 +360,15 @@ func (v *Vault) Verify(ctx context.Context, m *backup.Manifest, done func(partit
 }
 
 func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Span) ([]Failure, error) {
-	x, err := v.index(ctx, s)
+	x, err := v.loadIndex(ctx, s)
 	if Lost(err) {
-		return unnamed(m, s, err), nil
+		return lostIndexFailures(m, s, err), nil
 	}
 	if err != nil {
 		return nil, err
 	}
 	var failed []Failure
-	entries := x.Of(m.Space(), s.First, s.Last)
+	entries := x.ByPartition(m.Space(), s.First, s.Last)
 	for p := s.First; p <= s.Last; p++ {
 		if tree := backup.TreeOf(entries[p]); tree.Root() != m.Parts[p].Root {
 			failed = append(failed, Failure{Err: fmt.Errorf("%w: the index of partition %d is not that of the backup", backup.ErrDamaged, p)})
@@ -385,23 +385,23 @@ func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Spa
 		if err != nil && !Lost(err) {
 			return nil, err
 		}
-		failed = append(failed, missing(p, wanted, err)...)
+		failed = append(failed, lostRecordFailures(p, wanted, err)...)
 	}
 	return failed, nil
 }
 
 // lostIndexFailures returns one failure for each non-empty partition of a span whose index is lost.
-func unnamed(m *backup.Manifest, s backup.Span, why error) (out []Failure) {
+func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Failure) {
 	for p := s.First; p <= s.Last; p++ {
 		if n := m.Parts[p].Records; n > 0 {
-			out = append(out, Failure{Err: fmt.Errorf("%d records of partition %d: %w", n, p, why)})
+			out = append(out, Failure{Err: fmt.Errorf("%d records of partition %d: %w", n, p, cause)})
 		}
 	}
 	return out
 }
 
 // lostRecordFailures returns a failure for each wanted record that was not found in a pack.
-func missing(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
+func lostRecordFailures(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
 	if damage == nil && len(wanted) > 0 {
 		damage = fmt.Errorf("%w: %s lacks records that its index names", backup.ErrDamaged, p.Name)
 	}

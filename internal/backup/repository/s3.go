@@ -22,7 +22,7 @@ type Bucket struct {
 	keys   *credentials.Credentials
 	name   string
 	prefix string // ends in a slash, unless it is empty
-	waits  func(what string)
+	onWait func(what string)
 }
 
 // Standard AWS environment variables that locate the object store.
@@ -31,20 +31,20 @@ const (
 	varEndpoint   = "AWS_ENDPOINT_URL"
 	varRegion     = "AWS_REGION"
 	varOldRegion  = "AWS_DEFAULT_REGION"
-	varAuthority  = "AWS_CA_BUNDLE"
+	varCABundle   = "AWS_CA_BUNDLE"
 )
 
 // addressingStyles maps the values of [Options.Addressing] to the S3 client's settings.
-var lookups = map[string]minio.BucketLookupType{"path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
+var addressingStyles = map[string]minio.BucketLookupType{"path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
 
 const publicEndpoint = "https://s3.amazonaws.com"
 
 // openBucket returns the backend for s3://bucket/prefix. Like the AWS tools, it takes the endpoint, region
 // and credentials from the environment, then from files, then from the machine's IAM role.
-func openBucket(place string, o Options) (*Bucket, error) {
-	name, prefix, _ := strings.Cut(strings.TrimPrefix(place, "s3://"), "/")
+func openBucket(location string, o Options) (*Bucket, error) {
+	name, prefix, _ := strings.Cut(strings.TrimPrefix(location, "s3://"), "/")
 	if name == "" {
-		return nil, fmt.Errorf("%s names no bucket: write it as s3://BUCKET/PREFIX", place)
+		return nil, fmt.Errorf("%s names no bucket: write it as s3://BUCKET/PREFIX", location)
 	}
 	first := func(names ...string) string {
 		for _, n := range names {
@@ -64,13 +64,13 @@ func openBucket(place string, o Options) (*Bucket, error) {
 		return nil, fmt.Errorf("%s is no address of an object store, which has a host alone, such as https://s3.example.com", varEndpoint)
 	}
 	secure := u.Scheme == "https"
-	transport, err := transportTo(secure, o.Getenv(varAuthority), o.dial)
+	transport, err := newTransport(secure, o.Getenv(varCABundle), o.dial)
 	if err != nil {
 		return nil, err
 	}
-	keys := credentials.New(newChain(o.Getenv))
+	keys := credentials.New(newCredentialChain(o.Getenv))
 	client, err := minio.NewCore(u.Host, &minio.Options{
-		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: lookups[o.Addressing],
+		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: addressingStyles[o.Addressing],
 		Transport: transport, MaxRetries: 1, // withRetries does the retrying
 	})
 	if err != nil {
@@ -79,12 +79,12 @@ func openBucket(place string, o Options) (*Bucket, error) {
 	if prefix = strings.Trim(prefix, "/"); prefix != "" {
 		prefix += "/"
 	}
-	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, waits: o.Waits}, nil
+	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, onWait: o.Waits}, nil
 }
 
 // Put implements [Backend].
 func (b *Bucket) Put(ctx context.Context, name string, data []byte) error {
-	return b.ask(ctx, "write "+name, func() error {
+	return b.withRetries(ctx, "write "+name, func() error {
 		_, err := b.client.Client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), minio.PutObjectOptions{
 			// Send an MD5, because not every store supports the client's default checksums.
 			SendContentMd5: true, DisableMultipart: true, ContentType: "application/octet-stream",
@@ -95,7 +95,7 @@ func (b *Bucket) Put(ctx context.Context, name string, data []byte) error {
 
 // Get implements [Backend].
 func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) {
-	err = b.ask(ctx, "read "+name, func() error {
+	err = b.withRetries(ctx, "read "+name, func() error {
 		object, _, _, err := b.client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
 		if err != nil {
 			return err
@@ -104,7 +104,7 @@ func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) 
 		data, err = io.ReadAll(object)
 		return err
 	})
-	if told, _ := errors.AsType[minio.ErrorResponse](err); told.Code == minio.NoSuchKey {
+	if resp, _ := errors.AsType[minio.ErrorResponse](err); resp.Code == minio.NoSuchKey {
 		err = fmt.Errorf("%w: %v%s", ErrNoFile, b, name)
 	}
 	return data, err
@@ -112,7 +112,7 @@ func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) 
 
 // List implements [Backend].
 func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error) {
-	err = b.ask(ctx, "list "+prefix, func() error {
+	err = b.withRetries(ctx, "list "+prefix, func() error {
 		out = nil
 		for o := range b.client.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + prefix, Recursive: true}) {
 			if o.Err != nil {
@@ -127,18 +127,18 @@ func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error
 
 // Remove implements [Backend].
 func (b *Bucket) Remove(ctx context.Context, name string) error {
-	return b.ask(ctx, "delete "+name, func() error {
+	return b.withRetries(ctx, "delete "+name, func() error {
 		return b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
 	})
 }
 
 // RemovePartial implements [Backend]. It has nothing to do, because each object is stored by a single
 // request.
-func (*Bucket) Tidy(time.Time) error { return nil }
+func (*Bucket) RemovePartial(time.Time) error { return nil }
 
 // explainError adds a remedy to an error that a retry would not fix.
-func (b *Bucket) explain(does string, err error) error {
-	told, answered := errors.AsType[minio.ErrorResponse](err)
+func (b *Bucket) explainError(action string, err error) error {
+	resp, answered := errors.AsType[minio.ErrorResponse](err)
 	_, noKeys := errors.AsType[*credentialError](err)
 	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	switch {
@@ -146,25 +146,25 @@ func (b *Bucket) explain(does string, err error) error {
 		return fmt.Errorf("%v: %w", b, err)
 	case untrusted:
 		return fmt.Errorf("%v: if the certificate of the store %s is right, give that of its authority, by %s: %w",
-			b, b.host(), varAuthority, reason(err))
+			b, b.host(), varCABundle, shortenError(err))
 	case !answered:
-		return fmt.Errorf("%v: the store %s, which %s names, did not %s: %w", b, b.host(), varEndpoint, does, reason(err))
-	case told.Code == minio.NoSuchBucket:
+		return fmt.Errorf("%v: the store %s, which %s names, did not %s: %w", b, b.host(), varEndpoint, action, shortenError(err))
+	case resp.Code == minio.NoSuchBucket:
 		return fmt.Errorf("%v: there is no such bucket: make it first, or try another --addressing-style", b)
-	case told.Code == "RequestTimeTooSkewed":
-		return fmt.Errorf("%v: the clock of this machine or that of the store %s is wrong: set it: %w", b, b.host(), reason(err))
-	case told.StatusCode == http.StatusForbidden && b.anonymous():
+	case resp.Code == "RequestTimeTooSkewed":
+		return fmt.Errorf("%v: the clock of this machine or that of the store %s is wrong: set it: %w", b, b.host(), shortenError(err))
+	case resp.StatusCode == http.StatusForbidden && b.isAnonymous():
 		return fmt.Errorf("%v: access denied, and there are no credentials: set %s and %s, or %s: %w",
-			b, varKey, varSecret, varProfile, reason(err))
-	case told.StatusCode == http.StatusForbidden || told.StatusCode == http.StatusUnauthorized:
+			b, varKey, varSecret, varProfile, shortenError(err))
+	case resp.StatusCode == http.StatusForbidden || resp.StatusCode == http.StatusUnauthorized:
 		return fmt.Errorf("%v: access denied: give credentials that may %s there, "+
-			"by %s and %s, or ~/.aws/credentials: %w", b, does, varKey, varSecret, reason(err))
+			"by %s and %s, or ~/.aws/credentials: %w", b, action, varKey, varSecret, shortenError(err))
 	}
-	return fmt.Errorf("%v: the store did not %s: %w", b, does, reason(err))
+	return fmt.Errorf("%v: the store did not %s: %w", b, action, shortenError(err))
 }
 
 // isAnonymous reports whether requests are sent without credentials.
-func (b *Bucket) anonymous() bool {
+func (b *Bucket) isAnonymous() bool {
 	value, err := b.keys.GetWithContext(nil)
 	return err == nil && value.SignerType.IsAnonymous()
 }

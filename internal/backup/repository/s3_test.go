@@ -29,14 +29,14 @@ func options(getenv func(string) string) repository.Options {
 
 func open(t *testing.T, name string) repository.Place {
 	t.Helper()
-	place, err := repository.Open(name, options(os.Getenv))
+	backend, err := repository.Open(name, options(os.Getenv))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return place
+	return backend
 }
 
-func TestPlacesRefused(t *testing.T) {
+func TestInvalidLocations(t *testing.T) {
 	none := func(string) string { return "" }
 	for name, want := range map[string]string{"": "name a directory", "s3://": "no bucket", "gs://b/x": "kept in a directory or at s3://"} {
 		if p, err := repository.Open(name, options(none)); err == nil || !strings.Contains(err.Error(), want) {
@@ -63,7 +63,7 @@ func TestStoreRefuses(t *testing.T) {
 	defer server.Close()
 	setStoreEnv(t, server.URL)
 	v := &repository.Vault{Place: open(t, "s3://backups/shop")}
-	if _, err := v.Create(t.Context(), filled(), filled().creation()); err == nil || !strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
+	if _, err := v.Create(t.Context(), newFilledCluster(), newFilledCluster().creation()); err == nil || !strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
 		t.Error(err)
 	}
 }

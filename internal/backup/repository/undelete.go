@@ -41,12 +41,12 @@ func (v *Vault) undeletePacks(ctx context.Context, m Restoration, x backup.Index
 		return u.out, err
 	}
 	for i, p := range x.Packs {
-		lost, err := v.readWanted(ctx, p, wanted[i], func(r backup.Record) error { return u.add(ctx, r) })
+		lost, err := v.readWanted(ctx, p, wanted[i], func(r backup.Record) error { return u.addRecord(ctx, r) })
 		if u.out.Failed = append(u.out.Failed, lost...); err != nil {
 			return u.out, err
 		}
 	}
-	err := u.finish(ctx)
+	err := u.restoreRemaining(ctx)
 	return u.out, err
 }
 
@@ -76,8 +76,8 @@ func (v *Vault) findPendingWrites(ctx context.Context, u *undeleter, x backup.In
 
 // noteLog remembers r as the log record of every key for which it lists a pending write.
 func (u *undeleter) noteLog(r backup.Record) error {
-	for _, due := range r.Record.Pending() {
-		u.logs[due.Of(r.Key).Own()] = r
+	for _, pending := range r.Record.Pending() {
+		u.logs[pending.Of(r.Key).Own()] = r
 	}
 	return nil
 }
@@ -97,7 +97,7 @@ func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records 
 }
 
 // addRecord buffers a record, and restores its key if this was the key's last record.
-func (u *undeleter) add(ctx context.Context, r backup.Record) error {
+func (u *undeleter) addRecord(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
 	if !kv.Grouped(key.Bucket) { // the key's own record is its log record
 		_ = u.noteLog(r)
@@ -112,15 +112,15 @@ func (u *undeleter) add(ctx context.Context, r backup.Record) error {
 	return u.restoreWithPending(ctx, key, records)
 }
 
-var errIncompleteChain = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
+var errIncompleteList = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
 
-// finish restores what is left of the keys that lost records to damage, and empties the queue.
-func (u *undeleter) finish(ctx context.Context) error {
+// restoreRemaining restores what is left of the keys that lost records to damage, and empties the queue.
+func (u *undeleter) restoreRemaining(ctx context.Context) error {
 	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
 		var usable []backup.Record
 		for _, r := range u.partial[key] {
 			if backup.IsChain(r.Key) {
-				u.out.Failed = append(u.out.Failed, Failure{r.Key, errIncompleteChain})
+				u.out.Failed = append(u.out.Failed, Failure{r.Key, errIncompleteList})
 			} else {
 				usable = append(usable, r)
 			}
@@ -153,7 +153,7 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) err
 		}
 		failed := u.out.Failed[before:]
 		if at := slices.IndexFunc(failed, func(f Failure) bool { return f.Key.Own() == b.Records[0].Key.Own() }); at >= 0 {
-			u.fail(batches[i+1:], failed[at].Err)
+			u.failBatches(batches[i+1:], failed[at].Err)
 			break
 		}
 	}
@@ -161,7 +161,7 @@ func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) err
 }
 
 // failBatches reports the records of unsent batches as failed.
-func (u *undeleter) fail(batches []backup.KeyBatch, cause error) {
+func (u *undeleter) failBatches(batches []backup.KeyBatch, cause error) {
 	for _, b := range batches {
 		for i := range b.Records {
 			u.out.Failed = append(u.out.Failed, Failure{b.Records[i].Key, cause})
