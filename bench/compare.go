@@ -13,43 +13,42 @@ import (
 	hdr "github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// System is one of those that [Compare] measures.
+// System is a data store that [Compare] measures.
 type System struct {
 	Name    string
 	Version string
-	Setting string // in words
-	// Missing says why the system cannot be had, and how to get it. It is skipped
-	// then.
+	Setting string // human-readable description of the configuration
+	// Missing, if set, says why the system is unavailable and how to install it. The system is then skipped.
 	Missing string
-	// Variants are measured on the same processes, one after the other.
+	// Variants are measured one after another on the same processes.
 	Variants []Variant
-	// Start runs the processes on one of their stores, a name that is fit for a
-	// directory, with what they left there the last time.
+	// Start starts the system's processes on the named data set, and keeps any data from earlier starts. The
+	// name is valid as a directory name.
 	Start func(ctx context.Context, store string) (Instance, error)
-	// Tokens says that writes carry them.
+	// Tokens makes writes carry context tokens.
 	Tokens bool
 }
 
-// Variant is one way to use a system.
+// Variant is one way of using a system, such as with or without synced writes.
 type Variant struct {
-	Name string // "starling async"
-	// Sync says that every acknowledgement means synced.
+	Name string // for example "starling async"
+	// Sync means that every acknowledged write is synced to disk.
 	Sync bool
-	// WritesOnly leaves out reads alone, which are those of another variant.
+	// WritesOnly skips read-only workloads, whose results would equal those of another variant.
 	WritesOnly bool
 }
 
 // Instance is a running system.
 type Instance interface {
-	// Dial returns how to reach it, in that variant. To preload is true for
-	// connections whose writes replace whatever is there.
+	// Dial returns the function that connects to the system in the given variant. If preload is true, writes
+	// on those connections overwrite any existing value.
 	Dial(v Variant, preload bool) Dial
 	PIDs() []int
-	// Stop ends the processes and waits for them.
+	// Stop stops the processes and waits for them to exit.
 	Stop() error
 }
 
-// Row is one load that all systems are put under.
+// Row is one workload that a comparison runs on every system.
 type Row struct {
 	Name        string   `json:"name"`
 	Workload    Workload `json:"workload"`
@@ -57,17 +56,16 @@ type Row struct {
 	Connections int      `json:"connections"`
 }
 
-// Sizes of values in bytes. Each has a store of its own: in one store, keys of one
-// size would take the room of the others in caches that hold either.
+// Value sizes in bytes. Each size has its own data set, so that the two do not compete for the same caches.
 const (
 	smallValue = 100
 	largeValue = 1 << 10
 )
 
-// Rows are the loads of a comparison. Connections are those of the first four.
+// Rows returns the workloads of a comparison. The first four use the given number of connections.
 func Rows(connections int) []Row {
 	named := func(name string) Workload {
-		w, _ := ParseWorkload(name) // it is there
+		w, _ := ParseWorkload(name) // the name is a built-in one
 		return w
 	}
 	mixed := named("mix")
@@ -81,34 +79,33 @@ func Rows(connections int) []Row {
 	}
 }
 
-// Comparison is what [Compare] does. All fields must be set.
+// Comparison configures [Compare]. All fields must be set.
 type Comparison struct {
 	Systems []System
 	Rows    []Row
 	Rounds  int
 
-	Keys, LargeKeys  int64 // in the store of small values, and in that of large ones
+	Keys, LargeKeys  int64 // number of keys with small values, and with large values
 	KeySize          int
 	Overwrites       int
-	Settle           time.Duration // load after each start, before the first row
-	WarmUp, Duration time.Duration // of one row
+	Settle           time.Duration // unmeasured load after each start, before the first row
+	WarmUp, Duration time.Duration // unmeasured and measured time for each row
 	Seed             uint64
 
-	Say     func(text string)                                       // what goes on
-	Preload func(ctx context.Context, what string, p Preload) error // carries p out, and shows it
-	// Keep saves what the rounds so far have shown, after each: all of them take
-	// hours. Its error ends the comparison.
+	Say     func(text string)                                       // reports progress
+	Preload func(ctx context.Context, what string, p Preload) error // runs p and shows its progress
+	// Save is called after each round with the results so far, because a full comparison takes hours. An
+	// error ends the comparison.
 	Keep func(*Report) error
 }
 
-// Compare measures all systems in every round and returns what came of it, also
-// beside an error: a system that fails is left out from then on, and the others
-// go on.
+// Compare measures all systems in every round. A system that fails is skipped from then on while the others
+// continue, so Compare returns a report even together with an error.
 func Compare(ctx context.Context, c Comparison) (*Report, error) {
 	var report *Report
 	measured := make(map[string]*cell)
 	tokens := make(map[string]*Tokens)
-	failed := make(map[string]error) // by system
+	failed := make(map[string]error) // first error of each failed system
 	for round := range c.Rounds {
 		for _, s := range c.Systems {
 			if s.Missing != "" || failed[s.Name] != nil || ctx.Err() != nil {
@@ -131,23 +128,23 @@ func Compare(ctx context.Context, c Comparison) (*Report, error) {
 	return report, cmp.Or(errors.Join(slices.Collect(maps.Values(failed))...), ctx.Err())
 }
 
-// cell gathers what the rounds measured of one variant under one load.
+// cell collects the results of all rounds for one variant and one workload.
 type cell struct {
 	results   []Result
 	histogram *hdr.Histogram
 }
 
-// measurement is one system in one round.
+// measurement is the run of one system in one round.
 type measurement struct {
 	*Comparison
 
 	system System
 	round  int
 	cells  map[string]*cell
-	tokens map[string]*Tokens // by system and store
+	tokens map[string]*Tokens // context tokens by system and data set
 }
 
-// run measures the rows of each store in turn.
+// run measures the rows of each data set in turn.
 func (m *measurement) run(ctx context.Context) error {
 	for _, size := range []int{smallValue, largeValue} {
 		rows := slices.DeleteFunc(slices.Clone(m.Rows), func(r Row) bool { return r.ValueSize != size })
@@ -166,9 +163,9 @@ func (m *measurement) run(ctx context.Context) error {
 	return nil
 }
 
-// with starts the system on a store, and stops it. What was filled is started
-// anew before it is measured, so that nothing is left of that: etcd copies for
-// each read a buffer that is as large as the most writes at a time were.
+// withInstance starts the system on the data set for a value size, calls do, and stops the system. Restarting
+// between the preload and the measurement removes the preload's side effects: etcd, for example, copies a
+// buffer for each read that is as large as its biggest batch of writes.
 func (m *measurement) with(ctx context.Context, size int, do func(Instance) error) (err error) {
 	in, err := m.system.Start(ctx, fmt.Sprintf("values-%d", size))
 	if err != nil {
@@ -178,7 +175,7 @@ func (m *measurement) with(ctx context.Context, size int, do func(Instance) erro
 	return do(in)
 }
 
-// load puts an instance under the loads of a store.
+// runRows measures every variant of an instance under the given rows.
 func (m *measurement) load(ctx context.Context, in Instance, rows []Row) error {
 	if err := m.settle(ctx, in, rows[0]); err != nil {
 		return fmt.Errorf("settle: %w", err)
@@ -196,7 +193,7 @@ func (m *measurement) load(ctx context.Context, in Instance, rows []Row) error {
 	return nil
 }
 
-// keys is how many there are with values of that size.
+// keyCount returns the number of keys in the data set with the given value size.
 func (m *measurement) keys(size int) int64 {
 	if size == largeValue {
 		return m.LargeKeys
@@ -204,10 +201,10 @@ func (m *measurement) keys(size int) int64 {
 	return m.Keys
 }
 
-// tokensOf is where those of the keys with values of that size are kept.
+// tokensKey returns the key in m.tokens for the data set with the given value size.
 func (m *measurement) tokensOf(size int) string { return fmt.Sprintf("%s/%d", m.system.Name, size) }
 
-// fill writes all keys of a store.
+// fillStore writes all keys of the data set with the given value size.
 func (m *measurement) fill(ctx context.Context, in Instance, size int) error {
 	if m.system.Tokens {
 		m.tokens[m.tokensOf(size)] = NewTokens(m.keys(size))
@@ -220,9 +217,8 @@ func (m *measurement) fill(ctx context.Context, in Instance, size int) error {
 
 const preloadConnections = 64
 
-// settle puts a system that was just started under load until it has in memory
-// what it keeps there: a store is up for months, and started for a comparison only
-// since all take turns.
+// warmCaches puts a freshly started system under load until its caches are full. A real store runs for
+// months, and is restarted here only because the systems take turns.
 func (m *measurement) settle(ctx context.Context, in Instance, row Row) error {
 	if m.Settle == 0 {
 		return nil
@@ -233,7 +229,7 @@ func (m *measurement) settle(ctx context.Context, in Instance, row Row) error {
 	return err
 }
 
-// config is what a row does to a system.
+// loadConfig returns the load for one row on one variant.
 func (m *measurement) config(in Instance, v Variant, row Row) Config {
 	return Config{
 		Workload: row.Workload, Keys: m.keys(row.ValueSize), Set: DefaultSet, KeySize: m.KeySize, ValueSize: row.ValueSize,
@@ -259,7 +255,8 @@ func (m *measurement) measure(ctx context.Context, in Instance, v Variant, row R
 	return nil
 }
 
-// complaints is what makes a result worth a second look.
+// describeProblems describes the failed requests and missing keys of a result. It returns "" if there are
+// none.
 func complaints(r Result) string {
 	var text strings.Builder
 	for _, kind := range slices.Sorted(maps.Keys(r.Errors)) {

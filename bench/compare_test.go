@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// fakeSystem takes a time for each request, one more for each when synced.
+// fakeSystem returns a system whose requests take the given time, or twice as long in the sync variant.
 func fakeSystem(name string, takes time.Duration, events *[]string) System {
 	return System{
 		Name: name, Version: "1", Setting: "fake", Tokens: name == Starling,
@@ -92,7 +92,7 @@ func TestCompare(t *testing.T) {
 	})
 }
 
-// A system that fails is told, and the others are measured to the end.
+// The failure of one system is reported, and the other systems complete all rounds.
 func TestCompareFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string
@@ -114,8 +114,7 @@ func TestCompareFails(t *testing.T) {
 	})
 }
 
-// What the rounds so far have shown is kept after each, and an error ends the
-// comparison with it.
+// The results are saved after each round, and an error from saving ends the comparison.
 func TestCompareKeeps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string
@@ -137,7 +136,7 @@ func TestCompareKeeps(t *testing.T) {
 	})
 }
 
-// Large values have a store of their own, and none is made that no row uses.
+// Large values have their own data set, and a data set that no row uses is not created.
 func TestCompareLargeValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var events []string

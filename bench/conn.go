@@ -6,38 +6,36 @@ import (
 	"fmt"
 )
 
-// Conn is one connection to a system under load, used by one goroutine. Every
-// call has a deadline of its own. After an error that is no [*StatusError] the
-// connection is closed and replaced.
+// Conn is a connection to the system under test, used by one goroutine. Every call has its own deadline.
+// After any error other than a [*StatusError], the caller closes and replaces the connection.
 type Conn interface {
-	// Get reads a key. A key without a value is an answer, not an error.
+	// Get reads a key. A missing key is not an error.
 	Get(key []byte) (Answer, error)
-	// Put writes a key. The token, nil for none, says what the write replaces.
+	// Put writes a key. The context token, which may be nil, identifies the versions that the write replaces.
 	Put(key, value, token []byte) (Answer, error)
-	// Close ends the connection, and returns an error if writes that Put had taken
-	// are lost.
+	// Close closes the connection. It returns an error if writes that Put had buffered are lost.
 	Close() error
 }
 
-// Dial opens connection i of a run. It returns soon after ctx ends.
+// Dial opens connection i of a run. It must return soon after ctx is done.
 type Dial func(ctx context.Context, i int) (Conn, error)
 
-// Answer is what a system said.
+// Reply is a system's response to a request.
 type Answer struct {
-	Found    bool   // of a read
-	Siblings int    // values beside one another, of which a write must see all
-	Token    []byte // of the connection, valid until its next call; nil: none
-	Value    []byte // of a read by HTTP, valid as long as the token
+	Found    bool   // whether a read found a value
+	Siblings int    // number of concurrent values; a write must have seen all to replace them
+	Token    []byte // context token or nil; valid until the connection's next call
+	Value    []byte // body of an HTTP read; valid as long as Token
 }
 
-// StatusError is an answer other than yes. The connection can go on.
+// StatusError is an error response from the server. The connection remains usable.
 type StatusError struct {
-	Status string // "503 overloaded"
+	Status string // for example "503 overloaded"
 }
 
 func (e *StatusError) Error() string { return "answered " + e.Status }
 
-// kindOf names an error for a count of errors.
+// errorKind returns the category under which an error is counted.
 func kindOf(err error) string {
 	if s, ok := errors.AsType[*StatusError](err); ok {
 		return s.Status
@@ -51,7 +49,8 @@ func kindOf(err error) string {
 	return fmt.Sprintf("connection: %v", cause(err))
 }
 
-// cause strips what differs from connection to connection, as addresses do.
+// rootCause returns the innermost error, which omits details such as addresses that differ between
+// connections.
 func cause(err error) error {
 	for {
 		inner := errors.Unwrap(err)

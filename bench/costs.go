@@ -9,12 +9,11 @@ import (
 	"strconv"
 )
 
-// Costs are what servers had the system do, all of them together. What it did for
-// their children is left out.
+// Costs holds the operating system's counters for all server processes together, without their children.
 type Costs struct {
-	Calls    float64 `json:"system_calls"` // that read or write
+	Calls    float64 `json:"system_calls"` // read and write system calls only
 	Switches float64 `json:"context_switches"`
-	Written  float64 `json:"bytes_written"` // to sockets and files
+	Written  float64 `json:"bytes_written"` // bytes written to sockets and files
 	ToDisk   float64 `json:"bytes_to_disk"`
 	Faults   float64 `json:"page_faults"`
 }
@@ -25,13 +24,13 @@ func (c Costs) since(before Costs) Costs {
 	}
 }
 
-// each returns the share of one of so many requests.
+// perRequest divides the costs by a number of requests.
 func (c Costs) each(requests float64) Costs {
 	return Costs{c.Calls / requests, c.Switches / requests, c.Written / requests, c.ToDisk / requests, c.Faults / requests}
 }
 
-// costsOf returns what processes have cost since they started, an error where the
-// kernel does not say.
+// readCosts returns the counters of the processes since they started, or an error if the kernel does not
+// provide them.
 func costsOf(pids []int) (Costs, error) {
 	var reads, writes, written, toDisk, switches, forced, faults int64
 	for _, pid := range pids {
@@ -55,15 +54,15 @@ func costsOf(pids []int) (Costs, error) {
 		faults += minor
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 		for _, name := range threads {
-			status, _ := os.ReadFile(name) // the thread may have ended just now
+			status, _ := os.ReadFile(name) // the thread may have just exited
 			_ = readFields(status, map[string]*int64{"voluntary_ctxt_switches": &switches, "nonvoluntary_ctxt_switches": &forced})
 		}
 	}
 	return Costs{float64(reads + writes), float64(switches + forced), float64(written), float64(toDisk), float64(faults)}, nil
 }
 
-// readFields adds numbers to those that their names stand for, of lines such as
-// "RssAnon:    1234 kB". All must be there.
+// readFields parses lines such as "RssAnon: 1234 kB", and adds each number to the variable that fields has
+// for its name. It fails if a field is missing.
 func readFields(b []byte, fields map[string]*int64) error {
 	found := 0
 	for line := range bytes.Lines(b) {

@@ -25,7 +25,7 @@ func TestCosts(t *testing.T) {
 		t.Fatal(err)
 	}
 	after, err := costsOf(pids)
-	// Reading the counters costs calls too, and the test's own output bytes.
+	// The bounds are loose, because reading the counters and the test's own output add calls and bytes.
 	each := after.since(before).each(writes)
 	if err != nil || each.Calls < 1 || each.Calls > 10 || each.Written < size || each.Written > 2*size || each.Faults < 0 {
 		t.Errorf("%+v, %v", each, err)

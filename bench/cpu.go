@@ -10,11 +10,10 @@ import (
 	"time"
 )
 
-// tick is the unit of /proc/PID/stat, which is the same on every Linux.
+// tick is the time unit of /proc/PID/stat, which is the same on every Linux system.
 const tick = 10 * time.Millisecond
 
-// cpuOf returns the processor time, user and system, that a process has used, and
-// what those of its children have that ended.
+// cpuOf returns the user and system CPU time of a process, and that of its children that have exited.
 func cpuOf(pid int) (own, ended time.Duration, err error) {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
@@ -23,25 +22,25 @@ func cpuOf(pid int) (own, ended time.Duration, err error) {
 	return parseStat(b)
 }
 
-// CPUOf returns the processor time that processes and their children have used:
-// Redis writes its files anew in a child.
+// CPUOf returns the total CPU time of the processes and their children. Children count because Redis rewrites
+// its files in one.
 func CPUOf(pids []int) (sum time.Duration, err error) {
 	for _, pid := range pids {
 		own, ended, errOf := cpuOf(pid)
 		sum, err = sum+own+ended, errors.Join(err, errOf)
 		for _, child := range childrenOf(pid) {
-			own, ended, _ := cpuOf(child) // it may have ended just now
+			own, ended, _ := cpuOf(child) // the child may have just exited
 			sum += own + ended
 		}
 	}
 	return sum, err
 }
 
-// childrenOf lists the children of a process, none where the kernel does not say.
+// childrenOf returns the children of a process, or nil if the kernel does not list them.
 func childrenOf(pid int) (pids []int) {
-	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // one for each thread
+	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // one file per thread
 	for _, name := range lists {
-		b, _ := os.ReadFile(name) // the thread may have ended just now
+		b, _ := os.ReadFile(name) // the thread may have just exited
 		for field := range bytes.FieldsSeq(b) {
 			if child, err := strconv.Atoi(string(field)); err == nil {
 				pids = append(pids, child)
@@ -68,8 +67,8 @@ func parseStat(b []byte) (own, ended time.Duration, err error) {
 	return ticks[0] + ticks[1], ticks[2] + ticks[3], nil
 }
 
-// statFields returns the fields of /proc/PID/stat from the third on: the second is
-// a name in parentheses, which may hold anything.
+// statFields returns the fields of /proc/PID/stat from the third on. The second is a name in parentheses,
+// which may contain any character.
 func statFields(b []byte) ([][]byte, error) {
 	end := bytes.LastIndexByte(b, ')')
 	fields := bytes.Fields(b[end+1:])
@@ -79,7 +78,7 @@ func statFields(b []byte) ([][]byte, error) {
 	return fields, nil
 }
 
-// busyCPU returns the processor time of all processes together.
+// busyCPU returns the CPU time used on the whole machine.
 func busyCPU() (time.Duration, error) {
 	b, err := os.ReadFile("/proc/stat")
 	if err != nil {
@@ -107,12 +106,12 @@ func parseBusy(b []byte) (time.Duration, error) {
 	return time.Duration(sum) * tick, nil
 }
 
-// cpuMeter measures the processor time of the servers and of this process.
+// cpuMeter measures the CPU time of the servers and of this process.
 type cpuMeter struct {
 	pids  []int
 	spent cpuTimes
 	costs Costs
-	ok    bool // all was measured, costs apart
+	ok    bool // whether all CPU times could be read; costs are optional
 }
 
 type cpuTimes struct{ servers, self, all time.Duration }
@@ -121,7 +120,7 @@ func (m *cpuMeter) begin(pids []int) {
 	m.pids = pids
 	now, err := m.look()
 	m.spent, m.ok = now, err == nil
-	m.costs, _ = costsOf(pids) // what the kernel does not say stays 0
+	m.costs, _ = costsOf(pids) // costs stay 0 if the kernel does not provide them
 }
 
 func (m *cpuMeter) finish() {

@@ -41,7 +41,7 @@ func FuzzParseStat(f *testing.F) {
 	})
 }
 
-// What a server's child computes is the server's, while it runs and afterwards.
+// The CPU time of a child counts for its parent, both while the child runs and after it has exited.
 func TestCPUOfChildren(t *testing.T) {
 	if lists, _ := filepath.Glob("/proc/self/task/*/children"); len(lists) == 0 {
 		t.Skip("the kernel does not list children")
@@ -87,8 +87,8 @@ func TestCPUMeter(t *testing.T) {
 		}
 	}
 	m.finish()
-	// The sum of all processors is another clock, read at another moment, so
-	// the two are not compared to the tick.
+	// The machine-wide total is a different clock, read at a different time, so it is only checked for being
+	// positive.
 	if !m.ok || m.spent.servers < work || m.spent.self < work || m.spent.all <= 0 {
 		t.Errorf("%+v", m)
 	}

@@ -1,15 +1,11 @@
-// Package bench puts a cluster under load and tells what it did: how many
-// requests a second, how long they took, and what processor time the servers
-// spent on them.
+// Package bench generates load on a cluster, and measures its throughput, its latency and the CPU time of its
+// servers.
 //
-// [Run] is one measurement. In a closed loop each connection sends its next
-// request when the last one is answered, which finds the most that a cluster
-// can do. In an open loop requests are due at a fixed rate, whatever became of
-// the earlier ones, and a latency counts from when a request was due: a stall
-// is charged to every request that it held up, not to the one that met it
-// (coordinated omission).
+// [Run] performs one measurement. In a closed loop, each connection sends its next request as soon as the
+// previous one completes, which finds the peak throughput. In an open loop, requests are scheduled at a fixed
+// rate regardless of earlier ones, and latency counts from the scheduled time. A stall is thus charged to
+// every request that it delays, which avoids coordinated omission.
 //
-// [Compare] measures several systems side by side: each is started, measured
-// and stopped in turn, round after round, so that a drift of the machine meets
-// all of them.
+// [Compare] measures several systems. Each is started, measured and stopped in turn, over several rounds, so
+// that changes in the machine's speed affect all systems alike.
 package bench

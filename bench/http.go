@@ -17,20 +17,20 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// HTTP is how connections speak Starling's interface, which the skeleton and
-// the echo server speak as far as they have it.
+// HTTP configures connections to Starling's HTTP API. The skeleton and the echo server implement a subset of
+// that API.
 type HTTP struct {
-	Endpoints []string // http://host:port, or of https; connections are dealt to them in turn
-	// Roots are what endpoints of https are trusted by. Default: those of the system.
+	Endpoints []string // http://host:port or https://host:port; connections are assigned round-robin
+	// Roots holds the CAs that are trusted for HTTPS. The default is the system's roots.
 	Roots *x509.CertPool
-	// Token is the access token that each request shows. Default: none.
+	// Token is the access token sent with each request, if any.
 	Token  string
 	Bucket string
-	// Query goes with every request: n, r, w, sync and the like. WriteQuery goes
-	// with writes besides.
+	// Query is sent with every request, for parameters such as n, r, w and sync. WriteQuery is added for
+	// writes.
 	Query, WriteQuery url.Values
-	Timeout           time.Duration // of one request
-	// WriteID, if set, returns the id of the next write.
+	Timeout           time.Duration // timeout of one request
+	// WriteID, if set, returns the ID for the next write.
 	WriteID func() string
 }
 
@@ -45,7 +45,7 @@ const (
 	maxAnswer    = 64 << 20
 )
 
-// Dial is a [Dial]: it opens connection i.
+// Dial opens connection i. It is a [Dial] function.
 func (h *HTTP) Dial(ctx context.Context, i int) (Conn, error) {
 	c, err := h.open(ctx, i)
 	if err != nil {
@@ -84,8 +84,8 @@ func (h *HTTP) secure(ctx context.Context, nc net.Conn, host string) (net.Conn, 
 	return secured, nil
 }
 
-// tail is what follows the key in a request line, up to the fields that differ
-// from request to request.
+// requestSuffix returns the constant part of a request after the key: the query, the protocol version and the
+// fixed headers.
 func (h *HTTP) tail(host string, queries ...url.Values) string {
 	var parts []string
 	for _, q := range queries {
@@ -104,9 +104,8 @@ func (h *HTTP) tail(host string, queries ...url.Values) string {
 	return line
 }
 
-// httpConn writes requests by hand, which costs next to nothing, and reads
-// answers as fasthttp's client does: the load generator runs on the cores that
-// it measures.
+// httpConn formats requests by hand and parses responses with fasthttp. It must be cheap, because the load
+// generator shares the cores with the servers.
 type httpConn struct {
 	*HTTP
 
@@ -182,7 +181,7 @@ func (c *httpConn) exchange() (status int, err error) {
 	return c.answer.StatusCode(), nil
 }
 
-// extend moves the deadline on, which costs a timer, not for every request: one
+// extendDeadline moves the deadline forward only occasionally, because that resets a timer. A request thus
 // gets between one and two times its timeout.
 func (c *httpConn) extend() error {
 	now := time.Now()
@@ -196,12 +195,12 @@ func (c *httpConn) extend() error {
 func (c *httpConn) told(found bool) Answer {
 	a := Answer{Found: found, Siblings: 1, Token: c.answer.Header.Peek(headerContext), Value: c.answer.Body()}
 	if s := c.answer.Header.Peek(headerSiblings); len(s) > 0 {
-		a.Siblings, _ = strconv.Atoi(string(s)) // of our own server
+		a.Siblings, _ = strconv.Atoi(string(s)) // Starling always sends a number
 	}
 	return a
 }
 
-// refused names an answer by its status and the code in its body.
+// statusError returns an error with the response's status and the error code in its body.
 func (c *httpConn) refused(status int) error {
 	text := strconv.Itoa(status)
 	if code := errorCode(c.answer.Body()); code != "" {
@@ -214,6 +213,6 @@ func errorCode(body []byte) string {
 	var told struct {
 		Code string `json:"code"`
 	}
-	_ = json.Unmarshal(body, &told) // not every server explains itself
+	_ = json.Unmarshal(body, &told) // not every server sends a JSON error
 	return told.Code
 }

@@ -12,7 +12,8 @@ import (
 	"time"
 )
 
-// speak runs one exchange against a server that notes what it was asked.
+// roundTrip runs one request against a test server with the given response, and returns the request that the
+// server saw.
 func speak(
 	t *testing.T, h *HTTP, status int, header map[string]string, body string, do func(Conn) (Answer, error),
 ) (asked string, a Answer, err error) {

@@ -7,28 +7,28 @@ import (
 	"strconv"
 )
 
-// Distribution says how often which key is used.
+// Distribution determines how often each key is chosen.
 type Distribution string
 
-// The distributions, as YCSB has them: all keys alike; few keys often, spread
-// over the key space; the newest keys most often. Of a million keys the most
-// popular one gets 3.8% of the requests with Zipf and 6.5% with Latest.
+// The key distributions of YCSB. Uniform treats all keys alike, Zipf favors a few keys scattered over the key
+// space, and Latest favors the newest keys. With a million keys, the most popular one gets 3.8% of the
+// requests under Zipf and 6.5% under Latest.
 const (
 	Uniform Distribution = "uniform"
 	Zipf    Distribution = "zipf"
 	Latest  Distribution = "latest"
 )
 
-// chooser draws indexes of keys. It may be used by many goroutines at once.
+// chooser draws key indexes from a distribution. It is safe for concurrent use.
 type chooser struct {
 	dist Distribution
 	keys int64
-	zipf zipf // of the ranks, unless uniform
+	zipf zipf // draws popularity ranks; unused for Uniform
 }
 
-// scrambledRanks is how many ranks Zipf draws from, whatever the number of keys,
-// before it spreads them over the keys by a hash. So does YCSB 0.17: the popular
-// keys get the same share of the requests in a small store and in a large one.
+// scrambledRanks is the number of ranks from which Zipf draws before it hashes them onto the keys. As in YCSB
+// 0.17, it does not depend on the number of keys, so popular keys get the same share of requests in small and
+// large stores.
 const scrambledRanks = 10_000_000_000
 
 func newChooser(d Distribution, keys int64) *chooser {
@@ -43,21 +43,21 @@ func newChooser(d Distribution, keys int64) *chooser {
 	return c
 }
 
-// next draws one of the indexes [0, size); size is at least the number of keys
-// that the chooser was made for. Those added since are only drawn by Latest.
+// next draws an index in [0, size). size must be at least the chooser's initial number of keys. Only Latest
+// draws the keys that were added since.
 func (c *chooser) next(r *rand.Rand, size int64) int64 {
 	switch c.dist {
 	case Latest:
 		return size - 1 - c.zipf.rank(r.Float64())
 	case Zipf:
-		// The popular keys must not be neighbours.
+		// Hash the rank, so that popular keys are not adjacent.
 		return int64(mix(uint64(c.zipf.rank(r.Float64()))) % uint64(c.keys))
 	case Uniform:
 	}
 	return r.Int64N(c.keys)
 }
 
-// mix is the finalizer of splitmix64: a bijection that leaves no pattern.
+// splitMix is the finalizer of SplitMix64, a bijective hash function.
 func mix(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
@@ -65,7 +65,7 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// theta is the exponent of YCSB.
+// theta is the exponent of YCSB's Zipf distribution.
 const theta = 0.99
 
 // zipf draws ranks: rank i is (i+1)^theta times rarer than rank 0. The method
@@ -81,8 +81,8 @@ func newZipf(n int64) zipf {
 	return z
 }
 
-// zeta returns the sum of i^-theta for i from 1 to n: the first terms one by one,
-// and the others by the formula of Euler and Maclaurin, exact to twelve digits.
+// zeta returns the sum of i^-theta for i from 1 to n. It adds the first terms directly and approximates the
+// rest with the Euler-Maclaurin formula, which is accurate to twelve digits.
 func zeta(n int64) float64 {
 	const oneByOne = 1000
 	var sum float64
@@ -98,7 +98,7 @@ func zeta(n int64) float64 {
 	return sum + integral(float64(n)) - integral(oneByOne)
 }
 
-// rank returns the rank that u, uniform in [0, 1), stands for.
+// rank maps u, which is uniform in [0, 1), to a rank.
 func (z *zipf) rank(u float64) int64 {
 	switch uz := u * z.zeta; {
 	case uz < 1 || z.n < 2:
@@ -109,11 +109,10 @@ func (z *zipf) rank(u float64) int64 {
 	return min(int64(z.n)-1, int64(z.n*math.Pow(z.eta*u-z.eta+1, z.alpha)))
 }
 
-// DefaultSet is the letter with which names of keys begin, unless a load uses
-// another set beside it.
+// DefaultSet is the first letter of key names. A load that needs a second set of keys uses another letter.
 const DefaultSet = 'k'
 
-// appendKey appends the name of key i of a set: size bytes, or more if i does
+// appendKey appends the name of key i in a set, padded with zeros to size bytes. The name is longer if i does
 // not fit.
 func appendKey(dst []byte, set byte, i int64, size int) []byte {
 	var digits [20]byte
@@ -125,7 +124,7 @@ func appendKey(dst []byte, set byte, i int64, size int) []byte {
 	return append(dst, text...)
 }
 
-// checkKeySize reports a size that the names of so many keys do not fit.
+// checkKeySize returns an error if size is too small for the names of that many keys.
 func checkKeySize(keys int64, size int) error {
 	if least := len(appendKey(nil, DefaultSet, keys-1, 0)); size < least {
 		return fmt.Errorf("a key of %d bytes: %d keys need %d or more", size, keys, least)

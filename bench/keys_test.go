@@ -11,8 +11,8 @@ import (
 
 func source(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 0)) }
 
-// The ranks come as often as the law says: rank i in proportion to
-// (i+1)^-theta; the method is off by a sixth at the ranks after the second.
+// Rank i is drawn in proportion to (i+1)^-theta. The method is approximate, and off by up to a sixth for the
+// ranks after the second.
 func TestZipfFollowsItsLaw(t *testing.T) {
 	const n, draws = 1000, 2_000_000
 	z := newZipf(n)
@@ -33,7 +33,7 @@ func TestZipfFollowsItsLaw(t *testing.T) {
 	}
 }
 
-// The sum of ten billion terms is the constant that YCSB has in its source.
+// The sum of ten billion terms equals the constant in YCSB's source code.
 func TestZeta(t *testing.T) {
 	if got, want := zeta(scrambledRanks), 26.46902820178302; math.Abs(got-want) > 1e-9 {
 		t.Errorf("ten billion terms: %.14f, want %.14f", got, want)
@@ -96,7 +96,7 @@ func TestLatestPrefersTheNewest(t *testing.T) {
 	}
 }
 
-// Popular keys must not be neighbours: those of Zipf are spread.
+// Zipf scatters the popular keys over the key space.
 func TestZipfIsSpread(t *testing.T) {
 	c := newChooser(Zipf, 1000)
 	r := source(1)

@@ -13,47 +13,45 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Config is a load. All fields without a stated default must be set.
+// Config describes a load. All fields without a stated default must be set.
 type Config struct {
 	Workload    Workload
-	Keys        int64 // that the store holds
-	Set         byte  // of the keys' names: DefaultSet
-	KeySize     int   // bytes
-	ValueSize   int   // bytes
+	Keys        int64 // number of keys in the store
+	Set         byte  // first letter of key names, normally DefaultSet
+	KeySize     int   // in bytes
+	ValueSize   int   // in bytes
 	Connections int
-	// Rate makes the loop open: requests per second over all connections. 0: a
-	// closed loop.
+	// Rate is the number of requests per second of an open loop, over all connections. Zero selects a closed
+	// loop.
 	Rate float64
-	// Patience, if set, makes clients of an open loop give a request up that is
-	// not sent so long after it was due, because its connection is busy: more is
-	// due than can ever be sent. It is counted and costs next to nothing. 0: all
-	// are sent, however late.
+	// MaxSendDelay, if set, drops a request of an open loop when its connection is still busy this long after
+	// the scheduled time. Dropped requests are counted and cost almost nothing, so the rate may far exceed
+	// what can be sent. With zero, all requests are sent, however late.
 	Patience time.Duration
-	// WarmUp goes before Duration and does not count.
+	// Duration is the measured time. It is preceded by WarmUp, which is not measured.
 	WarmUp, Duration time.Duration
-	// Seed chooses keys and operations, which are the same in every run of it.
+	// Seed determines the sequence of keys and operations.
 	Seed uint64
-	// Tokens, if set, makes every write carry the token of its key's last answer;
-	// without, writes carry none.
+	// Tokens, if set, makes every write carry the context token from the last reply for its key.
 	Tokens *Tokens
 	Dial   Dial
-	// PIDs are the servers' processes, whose processor time is measured.
+	// PIDs lists the server processes whose CPU time is measured.
 	PIDs []int
-	// Slice is the length of a part of the timeline. Default 1 s.
+	// Slice is the length of one interval of the timeline. The default is one second.
 	Slice time.Duration
-	// Report, if set, is told of every part of the timeline.
+	// Report, if set, is called with each interval of the timeline.
 	Report func(Second)
 }
 
 const (
-	// drain is how long requests of an open loop are waited for after the end.
+	// drainTimeout is how long an open loop may keep sending overdue requests after its end.
 	drain = 5 * time.Second
-	// redialPause goes before a connection is tried again.
+	// redialPause is the delay before a lost connection is dialed again.
 	redialPause = 20 * time.Millisecond
-	valuePool   = 1 << 20 // random bytes, from which values are cut
+	valuePool   = 1 << 20 // size of the random buffer from which values are sliced
 )
 
-// Validate reports what is wrong with a load, but for what it is put on.
+// Validate checks the parameters of the load. It does not check Dial.
 func (c *Config) Validate() error {
 	switch {
 	case c.Keys < 1:
@@ -72,8 +70,7 @@ func (c *Config) Validate() error {
 	return checkKeySize(c.Keys, c.KeySize)
 }
 
-// Run puts a system under load and returns what it did. When ctx ends early,
-// it returns its error.
+// Run puts a system under load and returns the measurements. If ctx is canceled first, Run returns the cause.
 func Run(ctx context.Context, c Config) (Result, error) {
 	if err := c.Validate(); err != nil {
 		return Result{}, err
@@ -101,16 +98,16 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	return l.result(), nil
 }
 
-// load is a run under way.
+// load is the state of a run in progress.
 type load struct {
 	Config
 
 	chooser   *chooser
-	size      atomic.Int64 // keys, those included that are being inserted
+	size      atomic.Int64 // number of keys, including inserts in flight
 	values    []byte
 	recorders []*recorder
 
-	start, from, end time.Time // the first request, the first that counts, and none later
+	start, from, end time.Time // start of the warm-up, start of the measurement, and end of both
 	timeline         []Second
 	cpu              cpuMeter
 }
@@ -121,7 +118,7 @@ func newLoad(c Config) *load {
 	return l
 }
 
-// randomBytes do not compress.
+// randomBytes returns incompressible data from which values are sliced.
 func randomBytes(seed uint64) []byte {
 	var key [32]byte
 	key[0] = byte(seed)
@@ -152,8 +149,8 @@ func (l *load) begin(now time.Time) {
 	}
 }
 
-// observe keeps the timeline and looks at the servers' clocks when the part
-// that counts begins and ends.
+// recordTimeline samples the workers' recorders once per interval, and reads the servers' CPU time at the
+// start and end of the measurement.
 func (l *load) observe(ctx context.Context) {
 	if !sleepUntil(ctx, l.from) {
 		return
@@ -185,7 +182,7 @@ func (l *load) note(s Second) {
 	}
 }
 
-// sleepUntil returns false if ctx ended before.
+// sleepUntil sleeps until t. It returns false if ctx was canceled first.
 func sleepUntil(ctx context.Context, t time.Time) bool {
 	return deadline.Sleep(ctx, time.Until(t)) == nil
 }

@@ -12,18 +12,17 @@ import (
 	"time"
 )
 
-// fakeStore is a store in memory whose requests take a time, in the virtual
-// time of a bubble.
+// fakeStore is an in-memory store whose requests take a fixed amount of synctest's virtual time.
 type fakeStore struct {
 	takes func() time.Duration
 
 	mu       sync.Mutex
-	writes   map[string]int // a token is their number
-	siblings int            // that every write is told of
-	fail     error          // of every request, if set
+	writes   map[string]int // number of writes per key, which also serves as its token
+	siblings int            // sibling count that every write reports
+	fail     error          // if set, returned by every request
 	dials    int
 	open     int
-	blind    int // overwrites without the latest token
+	blind    int // number of overwrites without the latest token
 }
 
 func newFakeStore(takes time.Duration) *fakeStore {
@@ -110,7 +109,7 @@ func TestClosedLoop(t *testing.T) {
 	})
 }
 
-// A stall of one second is charged to every request that was due in it.
+// A one-second stall is charged to every request that was scheduled during it.
 func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(0)
@@ -127,7 +126,7 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 		if r.Done != 500 || r.Unsent != 0 || r.Missing != 500 {
 			t.Errorf("done %d, unsent %d, missing %d", r.Done, r.Unsent, r.Missing)
 		}
-		// A fifth of the requests waited, evenly between nothing and a second.
+		// A fifth of the requests waited, for times spread evenly between zero and one second.
 		if !near(r.Latency.P50, 1) || r.Latency.P90 < 450 || r.Latency.P90 > 550 || r.Latency.Max < 980 {
 			t.Errorf("latencies %+v", r.Latency)
 		}
@@ -137,11 +136,11 @@ func TestOpenLoopCountsFromWhenDue(t *testing.T) {
 	})
 }
 
-// Clients without patience send what they can at once, and the rest never.
+// With MaxSendDelay, requests are either sent on time or dropped.
 func TestOpenLoopGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
-		c.Rate, c.Patience, c.Slice = 1000, time.Millisecond, 100*time.Millisecond // 40 are possible
+		c.Rate, c.Patience, c.Slice = 1000, time.Millisecond, 100*time.Millisecond // the store can serve 40 per second
 		r := mustRun(t, c)
 		if r.Done+r.GivenUp != 5000 || r.Unsent != 0 || r.Done < 190 || r.Done > 200 {
 			t.Errorf("done %d, given up %d, unsent %d", r.Done, r.GivenUp, r.Unsent)
@@ -155,7 +154,7 @@ func TestOpenLoopGivesUp(t *testing.T) {
 func TestOpenLoopTellsWhatItCouldNotSend(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := testLoad(newFakeStore(100*time.Millisecond), "reads")
-		c.Rate, c.WarmUp = 1000, 0 // 40 are possible
+		c.Rate, c.WarmUp = 1000, 0 // the store can serve 40 per second
 		r := mustRun(t, c)
 		if r.Done+r.Unsent != 5000 || r.Done < 390 || r.Done > 410 {
 			t.Errorf("done %d, unsent %d", r.Done, r.Unsent)
@@ -167,7 +166,7 @@ func TestWritesCarryTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(time.Millisecond)
 		c := testLoad(s, "f")
-		c.Connections = 1 // concurrent writers of one key may miss one another
+		c.Connections = 1 // concurrent writers of one key could miss each other's tokens
 		c.Tokens = NewTokens(c.Keys)
 		p := Preload{
 			Keys: c.Keys, Set: c.Set, KeySize: c.KeySize, ValueSize: 10, Overwrites: 2, Connections: 3, Tokens: c.Tokens, Dial: s.dial,
@@ -190,7 +189,7 @@ func TestWritesCarryTokens(t *testing.T) {
 	})
 }
 
-// After an answer that told of siblings, the next write reads first.
+// After a reply that reported siblings, the next write reads the key first.
 func TestConflictsAreResolved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore(time.Millisecond)
@@ -219,11 +218,11 @@ func TestInserts(t *testing.T) {
 	})
 }
 
-// A preload waits out refusals, not for ever, and ends with any other error.
+// A preload retries error responses for a limited time, and stops at any other error.
 func TestPreloadIsPatient(t *testing.T) {
 	for _, tt := range []struct {
 		fail error
-		ends time.Duration // of the failures
+		ends time.Duration // how long the store keeps failing
 		took time.Duration
 		ok   bool
 	}{
@@ -315,7 +314,7 @@ func TestMedian(t *testing.T) {
 	}
 }
 
-// A percentile is only told when ten requests lie beyond it.
+// A percentile is reported only if at least ten requests lie above it.
 func TestCurve(t *testing.T) {
 	h := newHistogram()
 	for i := range 1000 {

@@ -6,7 +6,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// fasthttp keeps one goroutine for the date, for ever.
+// fasthttp runs a goroutine that updates the Date header and never exits.
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/valyala/fasthttp.updateServerDate.func1"))
 }

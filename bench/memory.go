@@ -5,14 +5,14 @@ import (
 	"os"
 )
 
-// Resident is the memory of a process that is in use, in bytes.
+// Resident is the resident memory of a process, in bytes.
 type Resident struct {
-	Anon int64 `json:"anonymous"` // its own, as on a heap
-	File int64 `json:"file"`      // pages of files, which the system can take back
-	Peak int64 `json:"peak"`      // the most of both together so far
+	Anon int64 `json:"anonymous"` // anonymous memory, such as the heap
+	File int64 `json:"file"`      // file-backed pages, which the kernel can reclaim
+	Peak int64 `json:"peak"`      // highest total so far
 }
 
-// ResidentOf reads /proc/PID/status.
+// ResidentOf reads the resident memory of a process from /proc/PID/status.
 func ResidentOf(pid int) (Resident, error) {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {
@@ -30,8 +30,8 @@ func parseStatus(b []byte) (r Resident, err error) {
 	return Resident{Anon: r.Anon << 10, File: r.File << 10, Peak: r.Peak << 10}, nil
 }
 
-// Slope returns the bytes for each key more of a line through the points, by
-// least squares; 0 for fewer than two points.
+// Slope returns the bytes per additional key, from a least-squares line through the points. It returns 0 for
+// fewer than two distinct points.
 func Slope(keys, resident []float64) float64 {
 	n := float64(len(keys))
 	var x, y, xx, xy float64

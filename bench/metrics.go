@@ -11,11 +11,11 @@ import (
 	"time"
 )
 
-// Metrics are what processes count about themselves: the values of the series of
-// Prometheus' text format, by name and labels as they stand there.
+// Metrics maps Prometheus series to their values. A key is the name and labels exactly as they appear in the
+// text format.
 type Metrics map[string]float64
 
-// Sum adds up the series of that name, whatever their labels are.
+// Sum adds up all series with the given name, regardless of their labels.
 func (m Metrics) Sum(name string) (sum float64) {
 	for series, v := range m {
 		if rest, ok := strings.CutPrefix(series, name); ok && (rest == "" || rest[0] == '{') {
@@ -36,11 +36,11 @@ func (m Metrics) Since(before Metrics) Metrics {
 
 const (
 	scrapeTimeout = 10 * time.Second
-	maxScrape     = 16 << 20 // bytes
+	maxScrape     = 16 << 20 // largest accepted response, in bytes
 )
 
-// Scrape adds up the metrics of several processes, at the addresses of their
-// operators: http://host:port.
+// Scrape returns the summed metrics of several processes, given the URLs of their admin ports
+// (http://host:port).
 func Scrape(ctx context.Context, admins ...string) (Metrics, error) {
 	sum := Metrics{}
 	for _, admin := range admins {
@@ -51,7 +51,7 @@ func Scrape(ctx context.Context, admins ...string) (Metrics, error) {
 	return sum, nil
 }
 
-// ScrapeLive is [Scrape] of one process after its garbage collector has run.
+// ScrapeLive forces a garbage collection in one process and then returns its metrics.
 func ScrapeLive(ctx context.Context, admin string) (Metrics, error) {
 	if err := fetch(ctx, admin+"/debug/pprof/heap?gc=1", func(io.Reader) error { return nil }); err != nil {
 		return nil, err
@@ -81,8 +81,7 @@ func fetch(ctx context.Context, url string, read func(body io.Reader) error) err
 	return read(io.LimitReader(resp.Body, maxScrape))
 }
 
-// parseMetrics adds to the series what the text tells. A time behind a value is
-// passed over.
+// parseMetrics adds the samples in text to into. It ignores timestamps.
 func parseMetrics(text io.Reader, into Metrics) error {
 	lines := bufio.NewScanner(text)
 	for lines.Scan() {
@@ -90,7 +89,7 @@ func parseMetrics(text io.Reader, into Metrics) error {
 		if line == "" || line[0] == '#' {
 			continue
 		}
-		end := strings.LastIndexByte(line, '}') + 1 // labels may hold spaces
+		end := strings.LastIndexByte(line, '}') + 1 // labels may contain spaces
 		gap := strings.IndexByte(line[end:], ' ')
 		if gap < 0 {
 			return fmt.Errorf("metrics: no value in %q", line)

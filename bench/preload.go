@@ -14,29 +14,28 @@ import (
 // Preload fills a store before it is measured.
 type Preload struct {
 	Keys        int64
-	Set         byte // of the keys' names: DefaultSet
-	KeySize     int  // bytes
-	ValueSize   int  // bytes
-	Overwrites  int  // how often each key is written once more, with the token of its last write
+	Set         byte // first letter of key names, normally DefaultSet
+	KeySize     int  // in bytes
+	ValueSize   int  // in bytes
+	Overwrites  int  // number of additional writes per key, each with the context token of the previous one
 	Connections int
 	Seed        uint64
-	Tokens      *Tokens // takes the token of each key's last write; may be nil
-	// Dial opens connections whose writes without a token replace whatever is
-	// there.
+	Tokens      *Tokens // receives the context token of each key's last write; may be nil
+	// Dial must open connections on which a write without a token overwrites any existing value.
 	Dial Dial
-	// Report, if set, is told now and then how many more writes are done. Many
-	// goroutines call it at once.
+	// Report, if set, is called periodically with the number of writes since its last call. It is called
+	// concurrently.
 	Report func(more int)
 }
 
-// reportEvery is the number of writes of one connection between two reports.
+// reportEvery is the number of writes on one connection between two progress reports.
 const reportEvery = 256
 
-// Total is the number of writes.
+// Total returns the number of writes that Run will make.
 func (p *Preload) Total() int64 { return p.Keys * int64(p.Overwrites+1) }
 
-// Run writes all keys, in an order without pattern, as often as asked. It ends
-// with the first error.
+// Run writes all keys in scattered order, and then overwrites them as often as configured. It stops at the
+// first error.
 func (p *Preload) Run(ctx context.Context) error {
 	stride := coprime(p.Keys)
 	values := randomBytes(p.Seed)
@@ -52,13 +51,13 @@ func (p *Preload) Run(ctx context.Context) error {
 	return nil
 }
 
-// share writes every so many keys, those of connection i.
+// writeShare writes the keys that are assigned to connection i.
 func (p *Preload) share(ctx context.Context, i int, stride int64, values []byte) (err error) {
 	conn, err := p.Dial(ctx, i)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, conn.Close()) }() // it may have kept writes until now
+	defer func() { err = errors.Join(err, conn.Close()) }() // Close may flush buffered writes
 	var key, token []byte
 	unreported := 0
 	for nth := int64(i); nth < p.Keys; nth += int64(p.Connections) {
@@ -89,14 +88,14 @@ func (p *Preload) share(ctx context.Context, i int, stride int64, values []byte)
 	return nil
 }
 
-// refusals is how often in a row a write of a preload may be refused, and
-// afterRefusal how long it waits then: a store may be busy with what came before.
+// A preload tries a write up to maxRefusals times, with a pause of refusalPause, because the store may still
+// be busy with earlier writes.
 const (
 	refusals     = 50
 	afterRefusal = 100 * time.Millisecond
 )
 
-// persist repeats a write that was refused.
+// putWithRetries repeats a write while the server responds with an error.
 func persist(ctx context.Context, put func() (Answer, error)) (Answer, error) {
 	for tries := 1; ; tries++ {
 		a, err := put()
@@ -109,10 +108,10 @@ func persist(ctx context.Context, put func() (Answer, error)) (Answer, error) {
 	}
 }
 
-// coprime returns a stride that visits each of n places once before it returns
-// to the first, far from one to the next.
+// coprimeStride returns a large stride that is coprime to n, so that stepping by it visits each of n
+// positions exactly once.
 func coprime(n int64) int64 {
-	stride := max(1, n*6180/10000) // the golden ratio spreads evenly
+	stride := max(1, n*6180/10000) // the golden ratio spreads the positions evenly
 	for gcd(stride, n) != 1 {
 		stride++
 	}

@@ -8,7 +8,7 @@ import (
 	hdr "github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// Histograms count microseconds, with an error of 1%.
+// Histograms record microseconds with a precision of 1%.
 const (
 	longest = 10 * time.Minute
 	digits  = 2
@@ -16,37 +16,38 @@ const (
 
 func newHistogram() *hdr.Histogram { return hdr.New(1, longest.Microseconds(), digits) }
 
-// observe counts d. What is out of bounds counts as the bound.
+// recordLatency adds d to h, clamped to the histogram's range.
 func observe(h *hdr.Histogram, d time.Duration) {
 	us := min(max(d.Microseconds(), 1), longest.Microseconds())
-	_ = h.RecordValue(us) // within bounds
+	_ = h.RecordValue(us) // cannot fail for a value in range
 }
 
-// recorder counts what one connection saw. Its worker adds, the timeline takes.
+// recorder collects the results of one connection. The worker adds to it, and the timeline goroutine reads
+// it.
 type recorder struct {
 	mu     sync.Mutex
-	from   time.Time // requests that were due earlier do not count
+	from   time.Time // requests scheduled before this time are warm-up
 	total  [operations]*hdr.Histogram
-	lag    *hdr.Histogram // of an open loop: from when a request was due to when it was sent
-	second *hdr.Histogram // since the timeline last took
-	failed int64          // likewise
+	lag    *hdr.Histogram // delay from the scheduled time to the send, in an open loop
+	second *hdr.Histogram // latencies in the current timeline interval
+	failed int64          // failures in the current timeline interval
 	counts Counts
 }
 
-// Counts are what happened beside the requests that succeeded.
+// Counts holds the errors and other notable events of a run.
 type Counts struct {
-	Errors map[string]int64 `json:"errors,omitempty"` // by kind; failed requests have no latency
-	// Missing are reads that found no value, Conflicts answers that told of
-	// several, and Resolving the reads that writes needed first, because of such
-	// an answer or because nothing was known of their key.
+	Errors map[string]int64 `json:"errors,omitempty"` // failed requests by kind; their latency is not recorded
+	// Missing counts reads that found no value, and Conflicts counts write replies that reported siblings.
+	// Resolving counts the extra reads before writes, which are needed after a conflict or when the key's
+	// context token is unknown.
 	Missing   int64 `json:"missing"`
 	Conflicts int64 `json:"conflicts"`
 	Resolving int64 `json:"resolving_reads"`
-	// Unsent are requests of an open loop that were due and never sent, because
-	// their connection was still busy with earlier ones at the end.
+	// Unsent counts requests of an open loop that were never sent, because their connection was still busy
+	// with earlier ones when the run ended.
 	Unsent int64 `json:"unsent"`
-	// GivenUp are requests of an open loop that clients gave up unsent, because
-	// their connection was busy for longer than they had patience.
+	// GivenUp counts requests of an open loop that were dropped because their connection was busy for longer
+	// than MaxSendDelay.
 	GivenUp int64 `json:"given_up,omitempty"`
 }
 
@@ -84,7 +85,7 @@ func newRecorder(from time.Time) *recorder {
 	return r
 }
 
-// done counts a request that was due and sent at these times and has ended.
+// recordRequest records a finished request, given the times at which it was scheduled, sent and completed.
 func (r *recorder) done(op Operation, due, sent, end time.Time, saw Counts, err error) {
 	if due.Before(r.from) {
 		return
@@ -102,34 +103,34 @@ func (r *recorder) done(op Operation, due, sent, end time.Time, saw Counts, err 
 	observe(r.lag, sent.Sub(due))
 }
 
-// unsent counts requests that never were.
+// addUnsent counts requests that were still unsent when the run ended.
 func (r *recorder) unsent(n int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.counts.Unsent += n
 }
 
-// givenUp counts requests that were left out.
+// addGivenUp counts requests that were dropped for being late.
 func (r *recorder) givenUp(n int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.counts.GivenUp += n
 }
 
-// Second is what happened in one second of a run, or another part of it: how
-// many requests ended and how long they had taken.
+// Interval is one part of a run's timeline, by default one second long. It describes the requests that
+// completed in it.
 type Second struct {
-	At      float64 `json:"at"` // its end, in seconds since the first request that counts
+	At      float64 `json:"at"` // end of the interval, in seconds since the measurement began
 	Length  float64 `json:"length"`
 	Done    int64   `json:"done"`
 	Failed  int64   `json:"failed"`
 	Latency Latency `json:"latency"`
 }
 
-// Rate is requests that succeeded per second.
+// Rate returns the successful requests per second.
 func (s Second) Rate() float64 { return float64(s.Done) / max(s.Length, 1e-9) }
 
-// takeSecond returns what all saw since it was last called.
+// takeInterval merges and resets the current interval of all recorders.
 func takeSecond(all []*recorder, at, length time.Duration) Second {
 	sum := newHistogram()
 	s := Second{At: at.Seconds(), Length: length.Seconds()}
@@ -145,7 +146,7 @@ func takeSecond(all []*recorder, at, length time.Duration) Second {
 	return s
 }
 
-// Latency sums up how long requests took, in milliseconds.
+// Latency summarizes request latencies, in milliseconds.
 type Latency struct {
 	Mean float64 `json:"mean_ms"`
 	P50  float64 `json:"p50_ms"`
@@ -173,8 +174,8 @@ type Point struct {
 	Latency    float64 `json:"ms"`
 }
 
-// curve returns the latencies over percentiles, as far out as there are ten
-// requests beyond: a percentile that rests on fewer is chance.
+// percentileCurve returns the latency at each percentile that has at least ten requests above it. Higher
+// percentiles would be noise.
 func curve(h *hdr.Histogram) []Point {
 	var points []Point
 	for _, p := range percentiles {
@@ -190,7 +191,7 @@ var percentiles = []float64{
 	99.93, 99.95, 99.97, 99.98, 99.99, 99.995, 99.998, 99.999,
 }
 
-// Median returns the middle of v, or the mean of the two in the middle.
+// Median returns the median of v, or 0 if v is empty.
 func Median(v []float64) float64 {
 	if len(v) == 0 {
 		return 0

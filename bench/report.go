@@ -14,27 +14,28 @@ type Report struct {
 	Rows    []ReportRow    `json:"rows"`
 }
 
-// Machine says where something was measured, and with what.
+// Machine describes the hardware and software on which a measurement ran.
 type Machine struct {
-	Version string `json:"version,omitempty"` // of Starling
+	Version string `json:"version,omitempty"` // version of Starling
 	Cores   int    `json:"cores"`
 	Kernel  string `json:"kernel"`
 	Go      string `json:"go"`
 }
 
-// ThisMachine returns the machine, and the version that was measured; empty: several.
+// ThisMachine describes the local machine. version is the measured version of Starling, or empty if several
+// systems are measured.
 func ThisMachine(version string) Machine {
-	kernel, _ := os.ReadFile("/proc/sys/kernel/osrelease") // where there is one
+	kernel, _ := os.ReadFile("/proc/sys/kernel/osrelease") // empty on systems without /proc
 	return Machine{version, runtime.NumCPU(), strings.TrimSpace(string(kernel)), runtime.Version()}
 }
 
-// ReportConfig says what was done, on what machine.
+// ReportConfig records the parameters and the machine of a comparison.
 type ReportConfig struct {
 	Machine
 
 	Rounds     int     `json:"rounds"`
 	Seconds    float64 `json:"seconds"`
-	Settle     float64 `json:"settle_seconds"` // load after each start
+	Settle     float64 `json:"settle_seconds"` // unmeasured load after each start
 	WarmUp     float64 `json:"warm_up_seconds"`
 	Keys       int64   `json:"keys"`
 	LargeKeys  int64   `json:"large_keys"`
@@ -50,7 +51,7 @@ func (c *Comparison) describe() ReportConfig {
 	}
 }
 
-// ReportSystem says what was measured, or why it was not.
+// ReportSystem describes a measured system, or why it was skipped.
 type ReportSystem struct {
 	Name    string `json:"name"`
 	Version string `json:"version,omitempty"`
@@ -58,14 +59,14 @@ type ReportSystem struct {
 	Missing string `json:"missing,omitempty"`
 }
 
-// ReportRow is one load and how each variant did under it.
+// ReportRow holds the results of all variants for one workload.
 type ReportRow struct {
 	Row
 
 	Cells []ReportCell `json:"results"`
 }
 
-// ReportCell is one variant under one load: medians over the rounds.
+// ReportCell holds the results of one variant for one workload, as medians over the rounds.
 type ReportCell struct {
 	Variant    string  `json:"variant"`
 	Sync       bool    `json:"sync"`
@@ -76,26 +77,26 @@ type ReportCell struct {
 	P50        float64 `json:"p50_ms"`
 	P99        float64 `json:"p99_ms"`
 	P999       float64 `json:"p99_9_ms"`
-	Per100k    float64 `json:"cpu_per_100k"` // seconds of all servers
+	Per100k    float64 `json:"cpu_per_100k"` // CPU seconds of all servers per 100,000 requests
 	Costs      Costs   `json:"per_request,omitzero"`
-	Others     float64 `json:"other_cores"` // used by other processes meanwhile
-	Failed     int64   `json:"failed"`      // in all rounds
-	Missing    int64   `json:"missing"`     // likewise
-	// OfSkeleton is the throughput over that of the skeleton with the same
-	// durability, StarlingOver that of Starling over this one; 0: not measured.
+	Others     float64 `json:"other_cores"` // cores used by other processes during the measurement
+	Failed     int64   `json:"failed"`      // failed requests, summed over all rounds
+	Missing    int64   `json:"missing"`     // reads that found no value, summed over all rounds
+	// OfSkeleton is this throughput divided by that of the skeleton (the minimal reference store) with the
+	// same durability. StarlingOver is Starling's throughput divided by this one. Zero means not measured.
 	OfSkeleton   float64 `json:"of_skeleton"`
 	StarlingOver float64 `json:"starling_over"`
 	Curve        []Point `json:"percentiles"`
 }
 
-// Names of systems. Ratios are taken of the first two.
+// Names of the built-in systems. Reports compute ratios against Starling and Skeleton.
 const (
 	Starling = "starling"
 	Skeleton = "skeleton"
 	Echo     = "echo"
 )
 
-// VariantName is that of Starling and of the skeleton, sync or not.
+// VariantName returns the name of the sync or async variant of Starling or the skeleton.
 func VariantName(system string, sync bool) string {
 	if sync {
 		return system + " sync"
@@ -103,7 +104,7 @@ func VariantName(system string, sync bool) string {
 	return system + " async"
 }
 
-// report says what was measured so far.
+// buildReport returns a report of the results so far.
 func (c *Comparison) report(measured map[string]*cell) *Report {
 	r := &Report{Config: c.describe()}
 	for _, s := range c.Systems {
@@ -163,7 +164,7 @@ func (r *Result) cpu() CPU {
 	return *r.CPU
 }
 
-// compare fills in the ratios.
+// computeRatios sets OfSkeleton and StarlingOver in each cell.
 func (r *ReportRow) compare() {
 	throughput := map[string]float64{}
 	for _, c := range r.Cells {
@@ -171,7 +172,7 @@ func (r *ReportRow) compare() {
 	}
 	of := func(system string, sync bool) float64 {
 		if !r.Workload.writes() {
-			sync = false // reads alone are measured once
+			sync = false // read-only workloads run only on the async variant
 		}
 		return throughput[VariantName(system, sync)]
 	}

@@ -4,7 +4,7 @@ import (
 	hdr "github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// Result is what a run did. Requests count that were due, or in a closed loop
+// Result holds the measurements of a run. It covers the requests that were scheduled, or in a closed loop
 // sent, after the warm-up.
 type Result struct {
 	Counts
@@ -14,47 +14,47 @@ type Result struct {
 	KeySize     int      `json:"key_bytes"`
 	ValueSize   int      `json:"value_bytes"`
 	Connections int      `json:"connections"`
-	Rate        float64  `json:"rate"` // asked for, 0: closed loop
+	Rate        float64  `json:"rate"` // requested rate; 0 for a closed loop
 	WarmUp      float64  `json:"warm_up_seconds"`
 	Seconds     float64  `json:"seconds"`
 	Seed        uint64   `json:"seed"`
 	Tokens      bool     `json:"tokens"`
 
 	Done       int64             `json:"done"`
-	Throughput float64           `json:"throughput"` // requests that succeeded per second
+	Throughput float64           `json:"throughput"` // successful requests per second
 	Latency    Latency           `json:"latency"`
 	ByKind     map[string]ByKind `json:"by_operation"`
 	Curve      []Point           `json:"percentiles"`
 	Timeline   []Second          `json:"timeline"`
-	// Lag is how long after they were due the requests of an open loop were sent.
-	// It is part of their latency: its median is what this process's timers add,
-	// its tail what full connections add.
+	// Lag is the delay between the scheduled and the actual send time in an open loop, and is included in
+	// Latency. Its median shows the inaccuracy of this process's timers, and its tail the waiting for busy
+	// connections.
 	Lag *Latency `json:"lag,omitempty"`
-	CPU *CPU     `json:"cpu,omitempty"` // nil where the servers' processes are not known
+	CPU *CPU     `json:"cpu,omitempty"` // nil if the server processes are not known
 
-	histogram *hdr.Histogram // of all operations
+	histogram *hdr.Histogram // latencies of all operations
 }
 
-// ByKind is what became of the operations of one kind.
+// ByKind holds the results for one kind of operation.
 type ByKind struct {
 	Done    int64   `json:"done"`
 	Latency Latency `json:"latency"`
 	Curve   []Point `json:"percentiles"`
 }
 
-// CPU is processor time, user and system, in seconds.
+// CPU holds user and system CPU time, in seconds.
 type CPU struct {
 	Servers float64 `json:"servers"`
 	Client  float64 `json:"client"`
-	// Others is what other processes used meanwhile, and the kernel for nobody in
-	// particular. Much of it makes the figures worthless.
+	// Others is the time used by other processes, and by the kernel on behalf of no process. A high value
+	// invalidates the measurement.
 	Others  float64 `json:"others"`
-	Per100k float64 `json:"servers_per_100k"` // of requests that succeeded
-	// Costs are those of one of them.
+	Per100k float64 `json:"servers_per_100k"` // server time per 100,000 successful requests
+	// Costs holds the servers' operating system counters per successful request.
 	Costs Costs `json:"per_request,omitzero"`
 }
 
-// result is called when all workers have ended.
+// buildResult merges the recorders. It must be called after all workers have finished.
 func (l *load) result() Result {
 	r := Result{
 		Workload: l.Workload, Keys: l.Keys, KeySize: l.KeySize, ValueSize: l.ValueSize, Connections: l.Connections,
@@ -94,7 +94,7 @@ func (m *cpuMeter) of(done int64) *CPU {
 	s := m.spent
 	return &CPU{
 		Servers: s.servers.Seconds(), Client: s.self.Seconds(),
-		Others:  max(0, (s.all - s.servers - s.self).Seconds()), // the clocks were read one after the other
+		Others:  max(0, (s.all - s.servers - s.self).Seconds()), // can be negative, because the clocks are read at different times
 		Per100k: s.servers.Seconds() * 1e5 / max(1, float64(done)), Costs: m.costs.each(max(1, float64(done))),
 	}
 }

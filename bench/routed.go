@@ -5,16 +5,15 @@ import (
 	"errors"
 )
 
-// Routed is how connections speak as [HTTP] does, each to all nodes, and send a
-// request to the node that its key chooses.
+// Routed is like [HTTP], but each connection reaches all nodes and picks the node for a request by its key.
 type Routed struct {
 	HTTP
 
-	// Node returns the place among the endpoints of the node for a key.
+	// Node returns the index in Endpoints of the node for a key.
 	Node func(key []byte) int
 }
 
-// Dial is a [Dial]: it opens one connection to every node.
+// Dial opens one socket to every node. It is a [Dial] function.
 func (r *Routed) Dial(ctx context.Context, _ int) (Conn, error) {
 	c := &routedConn{node: r.Node}
 	for i := range r.Endpoints {

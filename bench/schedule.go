@@ -2,26 +2,26 @@ package bench
 
 import "time"
 
-// schedule is when the requests of one connection of an open loop are due: the
-// requests of all connections, dealt in turn, are evenly spaced.
+// schedule gives the send times for one connection of an open loop. Requests are evenly spaced, and assigned
+// to the connections round-robin.
 type schedule struct {
 	start       time.Time
-	rate        float64 // of all connections, per second
+	rate        float64 // requests per second over all connections
 	connections int64
-	index       int64 // of this connection
+	index       int64 // index of this connection
 }
 
-// due returns when request i of the connection, counted from 0, is due.
+// dueTime returns the scheduled time of the connection's request i, counting from 0.
 func (s schedule) due(i int64) time.Time {
 	nth := float64(i*s.connections + s.index)
 	return s.start.Add(time.Duration(nth / s.rate * float64(time.Second)))
 }
 
-// until returns how many requests of the connection are due before end.
+// countBefore returns the number of the connection's requests that are scheduled before end.
 func (s schedule) until(end time.Time) int64 {
-	span := end.Sub(s.start).Seconds() * s.rate // requests of all connections
+	span := end.Sub(s.start).Seconds() * s.rate // number of requests over all connections
 	i := max(0, int64((span-float64(s.index))/float64(s.connections))-1)
-	for s.due(i).Before(end) { // at most a few: of rounding
+	for s.due(i).Before(end) { // corrects rounding, in a few steps at most
 		i++
 	}
 	return i

@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// All connections together send at an even pace, and until agrees with due.
+// The requests of all connections together are evenly spaced, and countBefore agrees with dueTime.
 func TestSchedule(t *testing.T) {
 	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	rapid.Check(t, func(t *rapid.T) {

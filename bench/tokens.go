@@ -5,33 +5,31 @@ import (
 	"sync"
 )
 
-// Tokens keeps the context token of every key's last answer, from whichever
-// connection, as an application would that hands it on. It is one block of
-// memory without pointers, so that a million of them cost the garbage collector
-// nothing. It is safe for concurrent use.
+// Tokens stores the context token from the last reply for each key, shared by all connections, as an
+// application would. It is a single block of memory without pointers, so a million tokens add no garbage
+// collection work. It is safe for concurrent use.
 type Tokens struct {
 	slot    int
-	arena   []byte // keys slots: flags, length in 2 bytes, token
+	arena   []byte // one slot per key: a flag byte, a 2-byte length and the token
 	stripes [256]sync.Mutex
 }
 
 const (
-	// MaxToken bounds what is kept of a token, in bytes. A key whose token is
-	// longer is read before each write.
+	// MaxToken is the longest token that is stored, in bytes. A key with a longer token is read before each
+	// write.
 	MaxToken   = 509
 	tokenSlot  = MaxToken + tokenHead
 	tokenHead  = 3
 	tokenKnown = 1
 )
 
-// NewTokens returns a table of so many keys, all of them unknown. It takes 512
-// bytes a key, as far as keys are used.
+// NewTokens returns an empty table for the given number of keys. Each key that is used takes 512 bytes.
 func NewTokens(keys int64) *Tokens {
 	return &Tokens{slot: tokenSlot, arena: make([]byte, keys*tokenSlot)}
 }
 
-// get appends the token of a key. Ok is false if the key must be read first:
-// nothing is known of it, or not all that it holds.
+// get appends the token of a key to dst. ok is false if the key must be read first, because no token is
+// stored that covers all its siblings.
 func (t *Tokens) get(dst []byte, key int64) (token []byte, ok bool) {
 	slot, unlock := t.lock(key)
 	if slot == nil {
@@ -45,7 +43,7 @@ func (t *Tokens) get(dst []byte, key int64) (token []byte, ok bool) {
 	return append(dst, slot[tokenHead:tokenHead+n]...), true
 }
 
-// put keeps the token of an answer; whole says that it covers all siblings.
+// put stores the token from a reply. complete says whether the token covers all siblings.
 func (t *Tokens) put(key int64, token []byte, whole bool) {
 	slot, unlock := t.lock(key)
 	if slot == nil {
@@ -61,7 +59,7 @@ func (t *Tokens) put(key int64, token []byte, whole bool) {
 	copy(slot[tokenHead:], token)
 }
 
-// lock returns the slot of a key, nil if it has none.
+// lock locks and returns the slot of a key. It returns nil if the key is beyond the table.
 func (t *Tokens) lock(key int64) (slot []byte, unlock func()) {
 	at := key * int64(t.slot)
 	if at >= int64(len(t.arena)) {

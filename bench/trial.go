@@ -1,27 +1,26 @@
 package bench
 
-// Phase is what a cluster did in one part of a trial.
+// Phase summarizes one run within a longer experiment, such as the time during a fault.
 type Phase struct {
 	Name       string  `json:"name"`
 	Seconds    float64 `json:"seconds"`
-	Rate       float64 `json:"rate"` // asked for, 0: closed loop
+	Rate       float64 `json:"rate"` // requested rate; 0 for a closed loop
 	Throughput float64 `json:"throughput"`
 	Latency    Latency `json:"latency"`
 	Reads      Latency `json:"reads"`
 	Writes     Latency `json:"writes"`
 	Counts     Counts  `json:"counts"`
 	CPU        *CPU    `json:"cpu,omitempty"`
-	// PeerCalls are the calls that the nodes which clients talk to made of others,
-	// for a request that succeeded.
+	// PeerCalls is the number of calls from the coordinating nodes to other nodes per successful request.
 	PeerCalls float64 `json:"peer_calls_per_request,omitempty"`
-	// Extra is the share of these calls that were made because another was late,
-	// or to see whether a slow node has recovered.
+	// Extra is the fraction of those calls that were made because another call was late, or to probe whether
+	// a slow node has recovered.
 	Extra float64 `json:"extra_calls,omitempty"`
 
 	Timeline []Second `json:"-"`
 }
 
-// The counters of a node of which [NewPhase] makes sums.
+// The node metrics that [NewPhase] reads.
 const (
 	metricCalls   = "starling_transport_calls_total"
 	metricHedges  = "starling_coordinator_hedges_total"
@@ -29,7 +28,7 @@ const (
 	metricProbes  = "starling_coordinator_probes_total"
 )
 
-// NewPhase sums up a run, during which the counters of the nodes grew so much.
+// NewPhase summarizes a run. grown holds the increase of the nodes' counters during the run and its warm-up.
 func NewPhase(name string, r *Result, grown Metrics) Phase {
 	p := Phase{
 		Name: name, Seconds: r.Seconds, Rate: r.Rate, Throughput: r.Throughput, Latency: r.Latency,
@@ -42,8 +41,8 @@ func NewPhase(name string, r *Result, grown Metrics) Phase {
 	return p
 }
 
-// Bound is the worst 99th percentile of any slice of a timeline: what is no
-// worse can be chance.
+// WorstP99 returns the highest 99th percentile of any interval of a timeline. For a healthy run, this is the
+// level that can be reached by chance.
 func Bound(timeline []Second) (worst float64) {
 	for _, s := range timeline {
 		worst = max(worst, s.Latency.P99)
@@ -51,10 +50,9 @@ func Bound(timeline []Second) (worst float64) {
 	return worst
 }
 
-// Recovered returns when a timeline came within a bound for good: the end of the
-// last slice with failures, without any request, or with a 99th percentile, in
-// milliseconds, beyond it. It is 0 if there is none, and false if that is the
-// last slice.
+// RecoveryTime returns the end of the last bad interval of a timeline, or 0 if there is none. An interval is
+// bad if it has failures, no requests, or a 99th percentile above bound milliseconds. ok is false if the
+// timeline is empty or ends with a bad interval.
 func Recovered(timeline []Second, bound float64) (at float64, ok bool) {
 	ok = len(timeline) > 0
 	for i, s := range timeline {
@@ -65,7 +63,7 @@ func Recovered(timeline []Second, bound float64) (at float64, ok bool) {
 	return at, ok
 }
 
-// Over returns how many times one latency is another, 0 where that is unknown.
+// Ratio returns a divided by b, or 0 if b is 0.
 func Over(a, b float64) float64 {
 	if b == 0 {
 		return 0

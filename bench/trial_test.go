@@ -11,7 +11,7 @@ func TestNewPhase(t *testing.T) {
 		p := NewPhase("healthy", &r, Metrics{
 			metricCalls: float64(r.Done) * 2 * 1.2, metricHedges: 10, metricRescues: 20, metricProbes: 30,
 		})
-		if !near(p.PeerCalls, 2) || !near(p.Extra, 60/(float64(r.Done)*2.4)) { // the warm-up is a fifth of what counts
+		if !near(p.PeerCalls, 2) || !near(p.Extra, 60/(float64(r.Done)*2.4)) { // the counters include the warm-up, which adds a fifth
 			t.Errorf("%+v", p)
 		}
 		if !near(p.Reads.P50, 10) || !near(p.Writes.P99, 10) || p.Throughput != r.Throughput {

@@ -7,17 +7,15 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// Typed is how connections ask for counters, sets, hashes and sorted sets: [HTTP] with
-// requests that are made of the keys of a load.
+// Typed is like [HTTP], but turns each key of the load into a request for a counter, set, hash or sorted set.
 type Typed struct {
 	HTTP
 
-	// Request returns what takes the place of a request for the key. Without a body it is
-	// a GET, otherwise a POST.
+	// Request returns the request to send for a key. It is a GET if the body is empty, and a POST otherwise.
 	Request func(key []byte) (path, body string)
 }
 
-// Dial is a [Dial].
+// Dial opens connection i. It is a [Dial] function.
 func (t *Typed) Dial(ctx context.Context, i int) (Conn, error) {
 	conn, err := t.open(ctx, i)
 	if err != nil {

@@ -7,17 +7,17 @@ import (
 	"time"
 )
 
-// worker is one connection at work.
+// worker sends the requests of one connection.
 type worker struct {
 	*load
 
 	id    int
-	conn  Conn // nil while there is none
+	conn  Conn // nil while disconnected
 	rng   *rand.Rand
 	rec   *recorder
 	key   []byte
 	token []byte
-	saw   Counts // of the request under way
+	saw   Counts // events of the current request
 }
 
 func (l *load) worker(i int, conn Conn) *worker {
@@ -27,8 +27,8 @@ func (l *load) worker(i int, conn Conn) *worker {
 	}
 }
 
-// run sends requests until the load has ended, and closes the connection. Ctx
-// ends some time after the load.
+// run sends requests until the load ends, and then closes the connection. ctx expires some time after the
+// load's end.
 func (w *worker) run(ctx context.Context) {
 	defer w.hangUp()
 	if w.Rate > 0 {
@@ -40,9 +40,8 @@ func (w *worker) run(ctx context.Context) {
 	}
 }
 
-// runOpen sends each request when it is due, or as soon after as the
-// connection is free; a client without patience leaves out those that it is too
-// late for.
+// runOpen sends each request at its scheduled time, or as soon afterwards as the connection is free. It drops
+// requests that are later than MaxSendDelay, if that is set.
 func (w *worker) runOpen(ctx context.Context) {
 	s := schedule{start: w.start, rate: w.Rate, connections: int64(w.Connections), index: int64(w.id)}
 	total := s.until(w.end)
@@ -62,8 +61,8 @@ func (w *worker) runOpen(ctx context.Context) {
 	}
 }
 
-// giveUp counts the requests from i until first as given up, and returns how
-// many they are. Those of the warm-up do not count.
+// giveUp drops the requests from i up to but excluding first, and returns their number. It records only those
+// after the warm-up.
 func (w *worker) giveUp(s schedule, i, first int64) int64 {
 	if first <= i {
 		return 0
@@ -72,7 +71,7 @@ func (w *worker) giveUp(s schedule, i, first int64) int64 {
 	return first - i
 }
 
-// request carries out one operation and returns when it ended.
+// doRequest performs and records one operation, and returns the time at which it completed.
 func (w *worker) request(ctx context.Context, due, sent time.Time) time.Time {
 	op := w.Workload.next(w.rng)
 	w.saw = Counts{}
@@ -93,8 +92,7 @@ func isStatus(err error) bool {
 	return ok
 }
 
-// connect dials again after the connection was lost, at most every few
-// milliseconds.
+// ensureConnected dials again, after a short pause, if the connection was lost.
 func (w *worker) connect(ctx context.Context) (err error) {
 	if w.conn != nil {
 		return nil
@@ -130,8 +128,8 @@ func (w *worker) carryOut(op Operation) error {
 	return w.read(key)
 }
 
-// acknowledged returns how many keys there are, without the newest, which may
-// still be on their way: a connection has one under way at most.
+// acknowledgedKeys returns the number of keys, minus the newest ones whose inserts may still be in flight.
+// Each connection has at most one.
 func (w *worker) acknowledged() int64 {
 	return max(w.Keys, w.size.Load()-int64(w.Connections))
 }
@@ -151,13 +149,13 @@ func (w *worker) read(key int64) error {
 		w.saw.Missing++
 	}
 	if w.Tokens != nil && a.Token != nil {
-		w.Tokens.put(key, a.Token, true) // a read shows all siblings
+		w.Tokens.put(key, a.Token, true) // the token of a read covers all siblings
 	}
 	return nil
 }
 
-// write writes the key, with its token if tokens are kept. A key of which not
-// all is known is read before.
+// writeKey writes the current key, with its context token if tokens are in use. It reads the key first if no
+// complete token is known.
 func (w *worker) write(key int64) error {
 	if w.Tokens == nil {
 		_, err := w.conn.Put(w.key, w.value(), nil)
@@ -183,7 +181,7 @@ func (w *worker) write(key int64) error {
 	return nil
 }
 
-// value is a part of the random bytes, another for each write.
+// randomValue returns a random slice of the value buffer.
 func (w *worker) value() []byte {
 	at := w.rng.IntN(len(w.values) - w.ValueSize)
 	return w.values[at : at+w.ValueSize]

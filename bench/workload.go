@@ -8,10 +8,10 @@ import (
 	"strings"
 )
 
-// Operation is what one request of a load is.
+// Operation is the kind of a request.
 type Operation uint8
 
-// The operations. Modify reads a key and writes it; its latency is that of both.
+// The operations. Modify reads a key and then writes it, and its latency covers both.
 const (
 	Read Operation = iota
 	Update
@@ -20,18 +20,18 @@ const (
 	operations int = iota
 )
 
-// String returns the name under which results tell the operation.
+// String returns the operation's name in results.
 func (o Operation) String() string { return [...]string{"read", "update", "insert", "modify"}[o] }
 
-// Workload is a mix of operations over keys.
+// Workload is a mix of operations and a key distribution.
 type Workload struct {
 	Name   string              `json:"name"`
-	Shares [operations]float64 `json:"-"` // by Operation; they add up to 1
+	Shares [operations]float64 `json:"-"` // fraction of each Operation; the fractions add up to 1
 	Keys   Distribution        `json:"distribution"`
 }
 
-// workloads are the core workloads of YCSB (Cooper et al., "Benchmarking Cloud
-// Serving Systems with YCSB", 2010), without E, and three even ones.
+// workloads holds the core workloads of YCSB (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB",
+// 2010) except E, and three workloads with uniform keys.
 var workloads = []Workload{
 	{"a", [...]float64{Read: 0.5, Update: 0.5, Modify: 0}, Zipf},
 	{"b", [...]float64{Read: 0.95, Update: 0.05, Modify: 0}, Zipf},
@@ -43,7 +43,7 @@ var workloads = []Workload{
 	{"mix", [...]float64{Read: 0.5, Update: 0.5, Modify: 0}, Uniform},
 }
 
-// WorkloadNames lists what [ParseWorkload] knows.
+// WorkloadNames returns the names that [ParseWorkload] accepts, separated by commas.
 func WorkloadNames() string {
 	names := make([]string, len(workloads))
 	for i, w := range workloads {
@@ -52,11 +52,11 @@ func WorkloadNames() string {
 	return strings.Join(names, ", ")
 }
 
-// ErrScans is why there is no workload E.
+// ErrScans explains why YCSB's workload E is not supported.
 var ErrScans = errors.New("YCSB's workload E is 95% scans of key ranges, and there are none here: " +
 	"keys are spread over the nodes by their hash, so that neighbours live apart")
 
-// ParseWorkload returns the workload of that name, in either case.
+// ParseWorkload returns the workload with the given name, ignoring case.
 func ParseWorkload(name string) (Workload, error) {
 	name = strings.ToLower(name)
 	if name == "e" {
@@ -78,8 +78,8 @@ func (w *Workload) next(r *rand.Rand) Operation {
 		}
 		u -= share
 	}
-	return Read // of rounding
+	return Read // reached only through rounding
 }
 
-// writes reports whether the workload changes keys that are there.
+// hasUpdates reports whether the workload changes existing keys.
 func (w *Workload) writes() bool { return w.Shares[Update]+w.Shares[Modify] > 0 }

@@ -31,7 +31,7 @@ const (
 
 var shared = secret.Set{[]byte("a secret for nodes of one process")}
 
-// cluster is three cores whose layout is given to them.
+// cluster is three node cores with a fixed layout.
 type cluster struct {
 	tb    testing.TB
 	home  string
@@ -44,7 +44,7 @@ type member struct {
 	tcp *transport.TCP
 	ln  net.Listener
 	dir *datadir.Dir
-	// life counts the directories of the node: a new one is empty.
+	// generation numbers the node's data directories. Incrementing it gives the node an empty one.
 	life int
 }
 
@@ -90,7 +90,7 @@ func random() uint64 {
 	return binary.LittleEndian.Uint64(b[:])
 }
 
-// binder binds every directory to the one cluster.
+// binder keeps in memory the ID of the cluster to which a data directory belongs.
 type binder struct{ id ring.ClusterID }
 
 func (b *binder) Cluster() (ring.ClusterID, bool) { return b.id, b.id != ring.ClusterID{} }
@@ -100,14 +100,13 @@ func (b *binder) Bind(to ring.ClusterID) error {
 	return nil
 }
 
-// everybody is believed to be alive, and nobody to be new. It implements [core.Discovery].
+// allAlive is a [core.Discovery] that reports every member as alive and discovers no new nodes.
 type everybody struct{}
 
 func (everybody) Alive(kv.NodeID) bool        { return true }
 func (everybody) Met(ring.View) []ring.Member { return nil }
 
-// start opens the node's directory and returns how long it took until the node
-// takes part.
+// start starts node i on its data directory, and returns how long it took until the cluster admitted it.
 func (c *cluster) start(i int) time.Duration {
 	c.tb.Helper()
 	m := c.nodes[i]
@@ -148,7 +147,8 @@ func (c *cluster) start(i int) time.Duration {
 	return time.Since(begun)
 }
 
-// up reports whether all nodes run: the first ones are not registered alone.
+// allRunning reports whether all nodes are running. The first nodes cannot be admitted before the others are
+// up.
 func (c *cluster) up() bool {
 	for _, m := range c.nodes {
 		if m.Core == nil {
@@ -168,8 +168,7 @@ func (c *cluster) stop(i int) {
 	m.Core, m.ln = nil, nil
 }
 
-// plain returns how many such records a second a store takes that does nothing
-// else, on a new disk.
+// baselineRate returns how many records per second an otherwise idle, empty store accepts.
 func (c *cluster) plain(keys int) float64 {
 	c.tb.Helper()
 	dir, err := datadir.OpenDir(filepath.Join(c.home, "plain"), "plain", random)
@@ -184,11 +183,11 @@ func (c *cluster) plain(keys int) float64 {
 	return rate
 }
 
-// firstSalt is of the values that are written first.
+// firstSalt marks the values of the initial fill.
 const firstSalt = "first"
 
-// fill stores the same records of 100 bytes in some nodes, as they come from a
-// coordinator, and returns how many a second the slowest of them took.
+// fill stores the same 100-byte records on the given nodes, as a coordinator would, and returns the records
+// per second of the slowest node.
 func (c *cluster) fill(from, to int, salt string, into ...int) float64 {
 	c.tb.Helper()
 	stores := make([]*storage.Store, len(into))
@@ -233,7 +232,7 @@ func (c *cluster) store(from, to int, salt string, stores []*storage.Store) floa
 	return float64(to-from) / time.Since(begun).Seconds()
 }
 
-// recordOf is the record of a key, written by one who had read before.
+// recordOf returns the record of key k after a write that supersedes before.
 func recordOf(k int, salt string, before kv.Record) kv.Record {
 	value := make([]byte, 100)
 	copy(value, fmt.Sprintf("%s value %d", salt, k))
@@ -247,7 +246,7 @@ func recordOf(k int, salt string, before kv.Record) kv.Record {
 	return r
 }
 
-// traffic is what all nodes have sent.
+// bytesSent returns the total bytes that all nodes have sent.
 func (c *cluster) traffic() (bytes uint64) {
 	for _, m := range c.nodes {
 		bytes += m.tcp.Stats().BytesOut

@@ -1,4 +1,4 @@
-// Package healing measures what it costs to keep replicas alike: three nodes in
-// one process, over loopback and on real disks, are compared, made to differ,
-// emptied and restarted. See `make healing`.
+// Package healing measures the cost of anti-entropy. It runs three nodes in one process, over loopback and on
+// real disks, and then makes replicas differ, restarts a node and empties its disk. Run it with "make
+// healing".
 package healing

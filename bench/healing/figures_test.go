@@ -13,15 +13,14 @@ import (
 
 var keys = flag.Int("healing.keys", 0, "measure with so many keys; 0: skip")
 
-// TestFigures prints what the repairs cost. It judges nothing but that they do
-// what they should.
+// TestFigures prints the cost of repairs. It checks that they work, but not how fast they are.
 func TestFigures(t *testing.T) {
 	if *keys == 0 {
 		t.Skip("a measurement of minutes: make healing")
 	}
 	c := newCluster(t)
 	c.fill(0, *keys, firstSalt, 0, 1, 2)
-	plain := c.fill(0, *keys, firstSalt, 0) // the same again: what a merge that changes nothing takes
+	plain := c.fill(0, *keys, firstSalt, 0) // store the same records again, to time merges that change nothing
 	t.Logf("merges that change nothing: %.0f records/s", plain)
 	c.exchange(t, "nothing differs")
 	c.exchange(t, "nothing differs, again")
@@ -43,7 +42,8 @@ func TestFigures(t *testing.T) {
 	c.empty(t)
 }
 
-// exchange compares every partition of every pair of nodes once.
+// runAntiEntropy compares every partition between every pair of nodes once, and returns the number of keys
+// repaired.
 func (c *cluster) exchange(t *testing.T, what string) (healed uint64) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -62,8 +62,8 @@ func (c *cluster) exchange(t *testing.T, what string) (healed uint64) {
 	return healed
 }
 
-// empty restarts a node with an empty disk, waits until it has everything, and
-// compares that with plain stores of the same records on the same disk.
+// measureRebuild restarts a node with an empty disk, waits until it has all records again, and compares that
+// rate with direct writes to a store on the same disk.
 func (c *cluster) empty(t *testing.T) {
 	t.Helper()
 	c.stop(0)
@@ -82,7 +82,7 @@ func (c *cluster) empty(t *testing.T) {
 	t.Logf("emptied: %.0f records/s, plain stores %.0f/s, ratio %.2f", streamed, plain, streamed/plain)
 }
 
-// whole reports whether node 0 has merged everything from everybody.
+// isRebuilt reports whether node 0 has detected its data loss and caught up on all partitions.
 func (c *cluster) whole() bool {
 	st := c.nodes[0].Standing().Stats()
 	return c.nodes[0].TakesPart() && st.Falls > 0 && st.Fallen == 0
@@ -97,11 +97,11 @@ func (c *cluster) count(i int) (n uint64) {
 	return n
 }
 
-// used is the CPU time of the process.
+// cpuTime returns the CPU time of this process.
 func used() time.Duration {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
-		panic(err) // it cannot fail for the process itself
+		panic(err) // cannot fail for RUSAGE_SELF
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

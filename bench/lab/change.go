@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Change measures nodes that join.
+// Change is the command that measures how joining nodes affect clients.
 type Change struct {
 	Setup
 
@@ -21,7 +21,7 @@ type Change struct {
 	Patience time.Duration `default:"10m" help:"How long a change may take."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Change) Help() string {
 	return `Three nodes, n=3 r=2 w=2. Clients talk to n1, n2 and n3. First the peak is
 measured in a closed loop, then half of it in an open loop, and then the same
@@ -37,17 +37,17 @@ Example:
   starling bench change --keys 1000000 --duration 60s --set durability=async --json change.json`
 }
 
-// Goals: of latencies during a change over those before, for how long two layouts are in
-// force, and of the records that move over the fewest that can.
+// Targets for a join: the p99 latency relative to that before, the seconds for which two layouts are active,
+// and the records moved relative to the minimum.
 const (
 	changeP99, changeBoth, changeMoved = 2.0, 10.0, 1.1
 )
 
-// ChangePart is one join.
+// ChangePart holds the results of one join.
 type ChangePart struct {
 	Peak    bench.Phase `json:"peak"`
 	Before  bench.Phase `json:"before"`
-	Load    bench.Phase `json:"load"` // the part of the join in which latencies were highest
+	Load    bench.Phase `json:"load"` // the phase of the join with the highest p99
 	Seconds float64     `json:"seconds"`
 	Both    float64     `json:"both_layouts_seconds"`
 	Moved   float64     `json:"moved_over_least,omitempty"`
@@ -56,7 +56,7 @@ type ChangePart struct {
 	Met     bool        `json:"goals_met"`
 }
 
-// ChangeReport is the JSON of [Change].
+// ChangeReport is the JSON report of [Change].
 type ChangeReport struct {
 	bench.Machine
 
@@ -64,7 +64,7 @@ type ChangeReport struct {
 	Killed ChangePart `json:"join_with_a_kill"`
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &ChangeReport{Machine: thisMachine()}
 	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
@@ -77,7 +77,7 @@ func (c *Change) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// join has a new node join under load, and measures until it is a member.
+// joinStep returns a step that adds a node under load, and measures until the join is complete.
 func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
 	share := func(cfg *bench.Config) { cfg.Rate = part.Peak.Throughput * c.Share }
 	var newcomer devcluster.Status
@@ -93,7 +93,7 @@ func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
 			return err
 		},
 		atOnce(
-			func(ctx context.Context) error { // one part after the other, until the join is complete
+			func(ctx context.Context) error { // measure phase after phase until the join is complete
 				for {
 					var load bench.Phase
 					if err := t.phase(&load, name, func(cfg *bench.Config) {
@@ -129,17 +129,16 @@ func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
 				return err
 			}),
 		func(ctx context.Context) (err error) {
-			if !kill { // it would not know what it had fetched before
+			if !kill { // a restart resets the node's count of fetched records
 				part.Moved, err = t.moved(ctx, newcomer)
 			}
-			t.base.PIDs = append(t.base.PIDs, newcomer.PID) // from now on it is one of the cluster
+			t.base.PIDs = append(t.base.PIDs, newcomer.PID) // count the new node's CPU time from now on
 			return err
 		},
 	)
 }
 
-// killWhileItCopies waits until the newcomer has fetched something, kills it, and starts
-// it again.
+// killWhileCopying waits until the new node has fetched some records, and then kills and restarts it.
 func (c *Change) killWhileItCopies(t *trial, newcomer devcluster.Status) step {
 	return inTurn(
 		until(c.Patience, "the newcomer fetches nothing", func(ctx context.Context) (bool, error) {
@@ -150,7 +149,7 @@ func (c *Change) killWhileItCopies(t *trial, newcomer devcluster.Status) step {
 		t.order(devcluster.OpRestart, newcomer.Name))
 }
 
-// follow waits until no change is under way, and notes for how long two layouts were in force.
+// awaitChange waits until rebalancing is complete, and records for how long two layouts were active.
 func (c *Change) follow(t *trial, part *ChangePart) step {
 	last := time.Now()
 	return until(c.Patience, "the change is not complete", func(ctx context.Context) (bool, error) {
@@ -166,14 +165,14 @@ func (c *Change) follow(t *trial, part *ChangePart) step {
 	})
 }
 
-// fetched counts the records that a newcomer asked others for.
+// fetchedRecords returns the number of records that a new node has requested from other nodes.
 func fetched(ctx context.Context, newcomer devcluster.Status) (float64, error) {
 	m, err := bench.Scrape(ctx, newcomer.Admin)
 	return m.Sum("starling_antientropy_streamed_records_total") + m.Sum("starling_antientropy_keys_healed_total"), err
 }
 
-// moved returns the records that the first newcomer fetched, also those that others told it
-// to fetch, over those that it holds.
+// movedRatio returns the number of records that the first new node fetched, including those that other nodes
+// told it to fetch, divided by the number that it holds.
 func (t *trial) moved(ctx context.Context, newcomer devcluster.Status) (float64, error) {
 	own, err := fetched(ctx, newcomer)
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/bench/picture"
 )
 
-// Compare measures Starling beside the machine's limits and other stores.
+// Compare is the command that measures Starling against two reference servers and other stores.
 type Compare struct {
 	Rounds      int           `default:"5" help:"Rounds, in each of which every system is started, measured and stopped."`
 	Seconds     float64       `default:"5" help:"Load that counts, of each row in each round."`
@@ -36,7 +36,7 @@ type Compare struct {
 	SVG  string `type:"path" placeholder:"FILE" help:"Write a picture, after each round."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Compare) Help() string {
 	return `Every system runs on this machine's loopback, one at a time, beside the load
 generator; the processors are shared by all. Each has one store for each size of
@@ -52,7 +52,7 @@ Examples:
   starling bench compare --only skeleton,starling --rows mix --rounds 1 --keys 100000`
 }
 
-// Validate is called once the flags are read.
+// Validate checks the flags after they are parsed.
 func (c *Compare) Validate() error {
 	if c.Rounds < 1 || c.Seconds <= 0 || c.Keys < 1 || c.LargeKeys < 1 {
 		return errors.New("--rounds, --seconds, --keys and --large-keys must be more than 0")
@@ -63,12 +63,12 @@ func (c *Compare) Validate() error {
 	return nil
 }
 
-// Measure carries the measurement out.
+// Measure runs the comparison.
 func (c *Compare) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	return c.compare(ctx, p, func(dir, memory string) []bench.System { return p.systems(ctx, c.PortBase, dir, memory) })
 }
 
-// compare measures the systems, which keep their data in dir, or in memory.
+// runComparison measures the given systems. It passes them a temporary directory on disk and one in memory.
 func (c *Compare) compare(ctx context.Context, p *Program, systems func(dir, memory string) []bench.System) (out Outcome, err error) {
 	dir, err := os.MkdirTemp(c.Dir, "starling-bench-")
 	if err != nil {
@@ -99,7 +99,7 @@ func (c *Compare) compare(ctx context.Context, p *Program, systems func(dir, mem
 	return Outcome{report, tableOfComparison(report)}, err
 }
 
-// inMemory makes a directory on a file system in memory, or none.
+// makeMemoryDir creates a temporary directory in /dev/shm. It returns "" if there is no /dev/shm.
 func inMemory() (string, error) {
 	const shared = "/dev/shm"
 	if _, err := os.Stat(shared); err != nil {
@@ -108,7 +108,7 @@ func inMemory() (string, error) {
 	return os.MkdirTemp(shared, "starling-bench-")
 }
 
-// choose keeps those of all whose names are listed, or all.
+// selectByName returns the elements of all whose names are listed, or all of them if the list is empty.
 func choose[T any](all []T, name func(T) string, listed []string, flag string) ([]T, error) {
 	names := make([]string, len(all))
 	for i, one := range all {
@@ -122,7 +122,7 @@ func choose[T any](all []T, name func(T) string, listed []string, flag string) (
 	return slices.DeleteFunc(all, func(one T) bool { return len(listed) > 0 && !slices.Contains(listed, name(one)) }), nil
 }
 
-// save writes the report where the flags say.
+// saveReport writes the report to the files that --json and --svg name.
 func (c *Compare) save(r *bench.Report) error {
 	err := writeJSON(c.JSON, r)
 	if c.SVG == "" {
@@ -140,7 +140,7 @@ func writeJSON(path string, report any) error {
 	return errors.Join(err, WriteFile(path, append(b, '\n')))
 }
 
-// WriteFile writes a result for everybody to read, unless path is empty.
+// WriteFile writes a world-readable result file. It does nothing if path is empty.
 func WriteFile(path string, b []byte) error {
 	if path == "" {
 		return nil

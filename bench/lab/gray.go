@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// Gray measures a node that is neither well nor gone.
+// Gray is the command that measures gray failures, in which a node is degraded but not down.
 type Gray struct {
 	Setup
 
@@ -23,7 +23,7 @@ type Gray struct {
 	Drop   float64       `default:"0.05" help:"Share of the frames that a lossy node loses."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Gray) Help() string {
 	return `Three nodes, n=3 r=2 w=2. Clients talk to n1 and n2; n3 has the fault. First
 the peak is measured in a closed loop, then half of it in an open loop, in which
@@ -47,18 +47,19 @@ Examples:
   starling bench gray --faults stalled --duration 5s`
 }
 
-// graySlice is the length of the parts in which detection is measured.
+// graySlice is the timeline interval, and thus the resolution of the detection time.
 const graySlice = 250 * time.Millisecond
 
-// Goals: of latencies with a fault over those without, and of extra calls.
+// Targets during a fault: the p99 and p99.9 latencies relative to the healthy ones, and the fraction of extra
+// calls.
 const (
 	grayP99, grayP999, grayExtra = 1.5, 2.0, 0.05
 )
 
-// grayHost is where others reach the node with the faults.
+// grayHost is the address at which other nodes reach the faulty node, through the proxy.
 const grayHost = "127.0.1.3"
 
-// GrayReport is the JSON of [Gray].
+// GrayReport is the JSON report of [Gray].
 type GrayReport struct {
 	bench.Machine
 
@@ -68,7 +69,7 @@ type GrayReport struct {
 	Faults  []GrayFault `json:"faults"`
 }
 
-// GrayFault is what one fault did.
+// GrayFault holds the results for one fault.
 type GrayFault struct {
 	Fault     string   `json:"fault"`
 	Detected  Recovery `json:"detected"`
@@ -79,7 +80,7 @@ type GrayFault struct {
 	Return bench.Phase `json:"return"`
 	After  bench.Phase `json:"after"`
 
-	// Latencies during the fault over the median of healthy ones.
+	// Latencies during the fault, divided by the median of the healthy phases.
 	ReadsP99   float64 `json:"reads_p99_over_healthy"`
 	ReadsP999  float64 `json:"reads_p99_9_over_healthy"`
 	WritesP99  float64 `json:"writes_p99_over_healthy"`
@@ -87,7 +88,7 @@ type GrayFault struct {
 	Met        bool    `json:"goals_met"`
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error) {
 	plan := devcluster.Plan{Nodes: 3, PortBase: c.PortBase}
 	peer := plan.Node(3).Peer
@@ -120,7 +121,8 @@ func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error)
 			begin, end := c.fault(name, front, t)
 			faulty := inTurn(begin, t.phase(&f.Onset, name+": onset", onset), t.phase(&f.During, name, load))
 			steps = append(steps,
-				func(ctx context.Context) error { return errors.Join(faulty(ctx), end(ctx)) }, // a stopped process would not end
+				// always end the fault: a stopped process cannot exit
+				func(ctx context.Context) error { return errors.Join(faulty(ctx), end(ctx)) },
 				t.phase(&f.Return, name+": return", onset),
 				t.phase(&f.After, name+": after", load))
 		}
@@ -128,8 +130,8 @@ func (c *Gray) Measure(ctx context.Context, p *Program) (out Outcome, err error)
 	})
 }
 
-// args has the node that is to be faulty tell others to reach it where the proxy listens. The
-// proxy reads frames, so they are not encrypted.
+// nodeArgs makes the faulty node advertise the proxy's address. It turns off encryption between nodes,
+// because the proxy must parse their frames.
 func (c *Gray) args(p *Program, plan devcluster.Plan) Args {
 	settings := c.settings()
 	settings["plain-peers"] = yes
@@ -143,13 +145,13 @@ func (c *Gray) args(p *Program, plan devcluster.Plan) Args {
 	}
 }
 
-// at is the address with another host.
+// withHost returns address with its host replaced.
 func at(host, address string) string {
-	_, port, _ := net.SplitHostPort(address) // of a plan
+	_, port, _ := net.SplitHostPort(address) // addresses from a plan are well-formed
 	return net.JoinHostPort(host, port)
 }
 
-// fault returns what begins a fault, and what ends it.
+// faultSteps returns the steps that begin and end the named fault.
 func (c *Gray) fault(name string, front *proxy.Proxy, t *trial) (begin, end step) {
 	set := func(f proxy.Fault) step {
 		return func(context.Context) error {
@@ -168,7 +170,8 @@ func (c *Gray) fault(name string, front *proxy.Proxy, t *trial) (begin, end step
 }
 
 func (r *GrayReport) judge(t *Table) {
-	// All healthy parts together: one standstill in one of them would excuse any fault.
+	// Compare with the median of all healthy phases. A stall in a single baseline would make any fault look
+	// harmless.
 	healthy := Series{Rounds: []bench.Phase{r.Healthy}}
 	for i := range r.Faults {
 		healthy.Rounds = append(healthy.Rounds, r.Faults[i].After)

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// Growth measures clusters of many keys or nodes.
+// Growth is the command that measures how the cost of a request grows with the number of keys or nodes.
 type Growth struct {
 	Setup
 	InRounds
@@ -25,7 +25,7 @@ type Growth struct {
 	Idle      time.Duration `default:"5s" help:"Time without requests in which the nodes' own processor time is measured."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Growth) Help() string {
 	return `The processor time of all nodes for 100,000 requests of a closed loop, as keys
 or nodes grow many; n=3 r=2 w=2. Each figure is of a cluster of its own. The
@@ -41,26 +41,26 @@ Examples:
   starling bench growth --of nodes --overwrites 2 --set durability=async --json growth.json`
 }
 
-// Goals: of a request's processor time over that of the first row.
+// Targets for the CPU time of a request relative to the first row, as keys and as nodes are added.
 const (
 	growthKeys, growthNodes = 1.6, 1.2
 )
 
-// GrowthReport is the JSON of [Growth].
+// GrowthReport is the JSON report of [Growth].
 type GrowthReport struct {
 	bench.Machine
 
 	Rows []GrowthRow `json:"rows"`
 }
 
-// GrowthRow is one cluster under one load.
+// GrowthRow holds the results for one cluster under one load.
 type GrowthRow struct {
 	Series
 
-	Of     string  `json:"of"` // "keys", "nodes", "nodes, routed"
+	Of     string  `json:"of"` // the dimension that grows: "keys", "nodes" or "nodes, routed"
 	Nodes  int     `json:"nodes"`
 	Keys   int64   `json:"keys"`
-	Growth float64 `json:"over_first"` // CPU over that of the first row of its kind in the same round
+	Growth float64 `json:"over_first"` // CPU time relative to the first row of the same dimension, compared round by round
 	Calls  float64 `json:"peer_calls_per_request"`
 	Idle   float64 `json:"idle_cores"`
 
@@ -70,7 +70,7 @@ type GrowthRow struct {
 
 const ofRouted = "nodes, routed"
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Growth) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &GrowthReport{Machine: thisMachine()}
 	for _, of := range c.Of {
@@ -83,7 +83,7 @@ func (c *Growth) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	return c.outcome(r, c.table(r))
 }
 
-// size is that of a cluster.
+// clusterSize is the number of nodes and keys of a cluster.
 type size struct {
 	nodes int
 	keys  int64
@@ -102,7 +102,7 @@ func (c *Growth) sizes(of string) (all []size) {
 	return all
 }
 
-// grow measures clusters that run side by side.
+// measureDimension starts a cluster of each size, and measures them in turn while all are running.
 func (c *Growth) grow(ctx context.Context, p *Program, of string) (rows []GrowthRow, err error) {
 	var clusters []*trial
 	defer func() {
@@ -142,11 +142,11 @@ func (c *Growth) grow(ctx context.Context, p *Program, of string) (rows []Growth
 	return rows, inTurn(steps...)(ctx)
 }
 
-// idle measures the cores that the nodes use without requests.
+// measureIdle measures how many cores each cluster uses without requests.
 func (c *Growth) idle(ctx context.Context, rows []GrowthRow) error {
 	var begun time.Time
 	used := make([]time.Duration, len(rows))
-	look := func(context.Context) (err error) { // the second look counts
+	look := func(context.Context) (err error) { // the first call only sets the baseline
 		for i := range rows {
 			now, errOf := bench.CPUOf(rows[i].at.PIDs())
 			rows[i].Idle, used[i] = (now-used[i]).Seconds()/time.Since(begun).Seconds(), now
@@ -158,8 +158,8 @@ func (c *Growth) idle(ctx context.Context, rows []GrowthRow) error {
 	return inTurn(look, rest(c.Idle), look)(ctx)
 }
 
-// measure loads one cluster while the others rest. The time of these is not that of other
-// processes.
+// measureRound loads one cluster while the others are idle. The CPU time of the idle clusters is not counted
+// as noise from other processes.
 func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
 	var resting []int
 	for _, t := range clusters {
@@ -182,7 +182,7 @@ func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
 	return err
 }
 
-// routed opens connections on which each request goes to the first owner of its key.
+// routedDial returns a dial function whose connections send each request to the first replica of its key.
 func (t *trial) routed(ctx context.Context) (bench.Dial, error) {
 	var c schema.Cluster
 	if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {

@@ -1,5 +1,8 @@
-// Package lab has the measurements of starling bench. Each starts clusters of its own, puts
-// them under one load after the other, and compares the figures with goals.
+// Package lab implements the experiments of starling bench. Each experiment starts its own clusters, runs a
+// sequence of loads on them, and compares the results with targets. It stops the clusters and removes their
+// data when it ends.
+//
+// The exported fields of the experiment types are command-line flags.
 package lab
 
 import (
@@ -16,36 +19,36 @@ import (
 	"github.com/starling-kv/starling/internal/notify"
 )
 
-// Program is the binary that the lab is part of: it runs nodes, and asks them.
+// Program gives the experiments access to the starling binary: its command lines, its client and its progress
+// output.
 type Program struct {
-	// Serve returns the command lines of nodes with the given settings of starling serve.
+	// Serve returns the command lines for nodes with the given settings of starling serve.
 	Serve func(plan devcluster.Plan, settings map[string]string) Args
-	Env   []string // of the nodes
-	// Ask sends a request without a body to a node, and reads the JSON document that it
-	// answers with.
+	Env   []string // environment of the node processes
+	// Request sends a request without a body to a node, and decodes the JSON response.
 	Ask func(ctx context.Context, method, target string, into any) error
 	// Replicas compares all replicas of all keys, as starling status --replicas does.
 	Replicas func(ctx context.Context, endpoint string) (json.RawMessage, error)
-	// Sayf tells a person what goes on. Count shows how many of a number of writes are done:
-	// done may be called by many goroutines at once, and end by one of them in the end.
+	// Logf prints a progress message. Progress starts a progress display for a number of writes: done
+	// advances it and may be called concurrently, and end closes it.
 	Sayf  func(format string, args ...any)
 	Count func(what string, writes int64) (done func(more int), end func())
 }
 
-// Outcome is what a measurement has found: a report for programs, and a table for people.
+// Outcome is the result of an experiment, as a report for JSON output and as a table.
 type Outcome struct {
 	Report any
 	Table  Table
 }
 
-// Table has rows of cells. A line of text is a row of one cell.
+// Table is a list of rows of cells. A line of text is a row with one cell.
 type Table [][]any
 
 func (t *Table) row(cells ...any) { *t = append(*t, cells) }
 
 func (t *Table) linef(format string, args ...any) { t.row(fmt.Sprintf(format, args...)) }
 
-// UsageError says what is wrong with the flags.
+// UsageError is an error in the flags.
 type UsageError struct{ error }
 
 func usage(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
@@ -53,7 +56,7 @@ func usage(format string, args ...any) error { return UsageError{fmt.Errorf(form
 // Args returns the command line of a node.
 type Args func(devcluster.Home, devcluster.Node) []string
 
-// Cluster is processes of this binary.
+// Cluster is a group of node processes that run this binary.
 type Cluster struct {
 	Nodes []devcluster.Status
 
@@ -66,8 +69,8 @@ const (
 	stopTimeout  = 10 * time.Second
 )
 
-// Start starts the nodes of a plan, and returns once all are ready. Without a dir, their data
-// go when the cluster stops.
+// Start starts the nodes of a plan, and returns once all are ready. If dir is empty, their data is removed
+// when the cluster stops.
 func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, args Args) (*Cluster, error) {
 	if err := plan.Validate(); err != nil {
 		return nil, usage("%w", err)
@@ -94,7 +97,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 		err := devcluster.Run(running, devcluster.Config{
 			Nodes: plan.Layout(), Home: home, Program: program, Env: p.Env,
 			Args: func(n devcluster.Node) []string { return args(home, n) },
-			Report: func(devcluster.Event) { // the first one says that all are ready
+			Report: func(devcluster.Event) { // the first event means that all nodes are ready
 				notify.Set(ready)
 			},
 			ReadyTimeout: readyTimeout, StopTimeout: stopTimeout,
@@ -118,10 +121,10 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 	return c, nil
 }
 
-// Stop ends all processes and waits for them. It may be called more than once.
+// Stop stops all processes and waits for them to exit. It may be called more than once.
 func (c *Cluster) Stop() error { return c.stop() }
 
-// PIDs returns the processes of the nodes.
+// PIDs returns the process IDs of the nodes.
 func (c *Cluster) PIDs() []int {
 	pids := make([]int, len(c.Nodes))
 	for i, n := range c.Nodes {
@@ -130,7 +133,7 @@ func (c *Cluster) PIDs() []int {
 	return pids
 }
 
-// Endpoints returns where the nodes take clients.
+// Endpoints returns the client URLs of the nodes.
 func (c *Cluster) Endpoints() []string {
 	all := make([]string, len(c.Nodes))
 	for i, n := range c.Nodes {
@@ -139,12 +142,12 @@ func (c *Cluster) Endpoints() []string {
 	return all
 }
 
-// order asks the supervisor of the nodes for something, and waits until it is done.
+// sendOp sends a command to the supervisor of the nodes, and waits until it is done.
 func (c *Cluster) order(ctx context.Context, op devcluster.Op, node string) ([]devcluster.Status, error) {
 	return devcluster.Ask(ctx, c.socket, op, node)
 }
 
-// Fill carries a preload out, and shows how far it is.
+// Fill runs a preload and shows its progress.
 func (p *Program) Fill(ctx context.Context, what string, fill bench.Preload) error {
 	done, end := p.Count(what, fill.Total())
 	defer end()

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// text returns a table whose cells are apart by one bar.
+// formatTable returns a table as text, with cells separated by "|".
 func text(t Table) string {
 	var b strings.Builder
 	for _, row := range t {

@@ -12,14 +12,14 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Memory measures the memory of one node with many small keys.
+// Memory is the command that measures the memory of one node with many small keys.
 type Memory struct {
 	Setup
 
 	Settle time.Duration `default:"20s" help:"Rest after the load, before memory is looked at again."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Memory) Help() string {
 	return `One node, n=1, with its default settings. All keys are written, without waiting
 for the disk; then the node rests; then random ones are read in a closed loop.
@@ -37,7 +37,7 @@ Examples:
   starling bench memory --keys 1000000 --duration 5s`
 }
 
-// Goals.
+// The target: a node with memoryKeys keys uses less than memoryBytes.
 const (
 	memoryKeys  = 10_000_000
 	memoryBytes = 500_000_000
@@ -45,7 +45,7 @@ const (
 
 const memoryLook = 200 * time.Millisecond
 
-// MemoryReport is the JSON of [Memory].
+// MemoryReport is the JSON report of [Memory].
 type MemoryReport struct {
 	bench.Machine
 
@@ -53,38 +53,38 @@ type MemoryReport struct {
 	KeySize   int          `json:"key_bytes"`
 	ValueSize int          `json:"value_bytes"`
 	Looks     []MemoryLine `json:"looks"`
-	// PerKey is what each key more adds to the live heap, in bytes, and Extrapolated
-	// what the live heap would be with the goal's number of keys; not measured.
+	// PerKey is the growth of the live heap per key, in bytes. Extrapolated is an estimate of the live heap
+	// with the target's number of keys.
 	PerKey       float64 `json:"bytes_per_key"`
 	Extrapolated float64 `json:"extrapolated_live_heap"`
 	Met          bool    `json:"goal_met"`
 }
 
-// MemoryLine is the memory of the node at a moment, or at the end of a part.
+// MemoryLine is one sample of the node's memory.
 type MemoryLine struct {
 	What     string         `json:"what"`
 	Keys     int64          `json:"keys"`
 	Resident bench.Resident `json:"resident"`
-	Most     int64          `json:"most_anonymous"` // since the last line
-	// Live is what Go's garbage collector, asked for it, leaves on the heap.
+	Most     int64          `json:"most_anonymous"` // highest anonymous memory since the previous sample
+	// Live is the size of the Go heap after a forced garbage collection.
 	Live float64 `json:"live_heap"`
 }
 
-// memoryTrial is the node, and what was seen of its memory.
+// memoryTrial is a one-node trial with the memory samples taken so far.
 type memoryTrial struct {
 	*trial
 
 	report *MemoryReport
 
-	mu   sync.Mutex // guards what follows, and the Looks of the report
-	most int64      // since the last line
+	mu   sync.Mutex // guards most and report.Looks
+	most int64      // highest anonymous memory since the last sample
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Memory) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &MemoryReport{Machine: thisMachine(), Keys: c.Keys, KeySize: c.KeySize, ValueSize: c.ValueSize}
 	return c.on(ctx, p, 1, nil, r, func(t *trial) ([]step, func() Table) {
-		t.base.Tokens = nil // 10,000,000 of them would take the load generator's memory
+		t.base.Tokens = nil // 10,000,000 context tokens would take too much memory in the load generator
 		m := &memoryTrial{trial: t, report: r}
 		look := func(what string, keys int64) step {
 			return func(ctx context.Context) error { return m.look(ctx, what, keys) }
@@ -96,7 +96,8 @@ func (c *Memory) Measure(ctx context.Context, p *Program) (Outcome, error) {
 			look("loaded", c.Keys),
 			rest(c.Settle),
 			look("after a rest", c.Keys),
-			t.phase(&reads, "reads", func(cfg *bench.Config) { cfg.Workload, _ = bench.ParseWorkload("reads") }), // it is there
+			// the name is a built-in one
+			t.phase(&reads, "reads", func(cfg *bench.Config) { cfg.Workload, _ = bench.ParseWorkload("reads") }),
 			look("after reads", c.Keys),
 		)
 		watched := func(ctx context.Context) error {
@@ -111,7 +112,7 @@ func (c *Memory) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// fill writes the keys, and looks at the memory after each tenth of them.
+// fillAndSample writes the keys, and samples the memory after each tenth of them.
 func (m *memoryTrial) fill(ctx context.Context) error {
 	var done, looked int64
 	var looks []error
@@ -136,7 +137,7 @@ func (m *memoryTrial) fill(ctx context.Context) error {
 	return errors.Join(append(looks, err)...)
 }
 
-// watch keeps the most memory that it sees until ctx ends.
+// trackPeak polls the node's anonymous memory and keeps the maximum, until ctx is done.
 func (m *memoryTrial) watch(ctx context.Context) {
 	for rest(memoryLook)(ctx) == nil {
 		if now, err := bench.ResidentOf(m.Nodes[0].PID); err == nil {
@@ -147,7 +148,7 @@ func (m *memoryTrial) watch(ctx context.Context) {
 	}
 }
 
-// look adds a line.
+// takeSample adds the node's current memory to the report.
 func (m *memoryTrial) look(ctx context.Context, what string, keys int64) error {
 	now, err := bench.ResidentOf(m.Nodes[0].PID)
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Overload measures far more load than a cluster can take.
+// Overload is the command that measures a cluster under far more load than it can serve.
 type Overload struct {
 	Setup
 
@@ -20,7 +20,7 @@ type Overload struct {
 	Aftermath        time.Duration `default:"5s" help:"Half of the peak, right after the overload."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Overload) Help() string {
 	return `The peak is that of a closed loop with --connections; normal is half of it in
 an open loop. Then ten times the peak is due, in an open loop over so many
@@ -37,17 +37,17 @@ Example:
   starling bench overload --keys 1000000 --overwrites 2 --set durability=async --json overload.json`
 }
 
-// Goals.
+// Targets under overload.
 const (
-	overloadGoodput = 0.9 // of the peak
-	overloadP99     = 5.0 // times normal
-	overloadReturn  = 2.0 // seconds
+	overloadGoodput = 0.9 // successful requests, as a fraction of the peak
+	overloadP99     = 5.0 // p99 latency, as a multiple of that under normal load
+	overloadReturn  = 2.0 // seconds until latency recovers
 )
 
-// overloadSlice is the length of the parts in which recovery is measured.
+// overloadSlice is the timeline interval, and thus the resolution of the recovery time.
 const overloadSlice = 100 * time.Millisecond
 
-// OverloadReport is the JSON of [Overload].
+// OverloadReport is the JSON report of [Overload].
 type OverloadReport struct {
 	bench.Machine
 
@@ -65,7 +65,7 @@ type OverloadReport struct {
 	Met       bool     `json:"goals_met"`
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Overload) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &OverloadReport{Machine: thisMachine()}
 	return c.on(ctx, p, c.Nodes, nil, r, func(t *trial) ([]step, func() Table) {

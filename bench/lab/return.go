@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// Return measures the return of a node that missed writes.
+// Return is the command that measures how a restarted node catches up on the writes that it missed.
 type Return struct {
 	Setup
 
@@ -19,7 +19,7 @@ type Return struct {
 	Patience  time.Duration `default:"2m" help:"How long the node may take to get what it missed."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Return) Help() string {
 	return `Three nodes, n=3 r=2 w=2. Clients talk to n1 and n2. First the peak is measured
 in a closed loop, then half of it in an open loop, in which all else is measured.
@@ -33,26 +33,25 @@ Example:
   starling bench return --set durability=async --json return.json`
 }
 
-// Goals: of latencies while the node catches up over those before, and of how
-// long that takes.
+// Targets for catching up: the p99 latency relative to the healthy one, and the time that it takes.
 const (
 	returnP99     = 2.0
 	returnSeconds = 10.0
 )
 
 const (
-	victim    = "n3" // the node that has the trouble
-	returnSet = 'm'  // of the keys that it misses
+	victim    = "n3" // the node that suffers the fault
+	returnSet = 'm'  // first letter of the keys that the node misses
 )
 
-// ReturnReport is the JSON of [Return].
+// ReturnReport is the JSON report of [Return].
 type ReturnReport struct {
 	bench.Machine
 
 	Missed    int64           `json:"missed_writes"`
 	Peak      bench.Phase     `json:"peak"`
 	Healthy   bench.Phase     `json:"healthy"`
-	Return    bench.Phase     `json:"return"` // from the start of the node
+	Return    bench.Phase     `json:"return"` // the phase that begins when the node is restarted
 	After     bench.Phase     `json:"after"`
 	Ready     float64         `json:"ready_seconds"`
 	Converged float64         `json:"converged_seconds"`
@@ -61,15 +60,15 @@ type ReturnReport struct {
 	Met       bool            `json:"goals_met"`
 }
 
-// replicas is what the lab reads of a comparison of replicas.
+// replicaSummary holds the fields that the experiments need from starling status --replicas.
 type replicas struct {
 	Keys      int            `json:"keys"`
 	Divergent int            `json:"divergent"`
 	Missing   int            `json:"missing"`
-	Nodes     map[string]int `json:"nodes"` // records by node
+	Nodes     map[string]int `json:"nodes"` // number of records on each node
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &ReturnReport{Machine: thisMachine(), Missed: c.Missed}
 	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
@@ -77,7 +76,7 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 		half := func(cfg *bench.Config) { cfg.Rate = r.Peak.Throughput * c.Share }
 		back := func(cfg *bench.Config) {
 			half(cfg)
-			cfg.PIDs = nil // the node that returns has another one
+			cfg.PIDs = nil // the restarted node has a new process ID
 		}
 		missed := c.Preload(t.link, nil)
 		missed.Keys, missed.Set, missed.Overwrites = c.Missed, returnSet, 0
@@ -112,7 +111,7 @@ func (c *Return) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// gone reports whether the counters of a name are 0 at all nodes.
+// metricIsZero returns a condition that holds when the named metric is 0 on all watched nodes.
 func (t *trial) gone(counter string) func(context.Context) (bool, error) {
 	return func(ctx context.Context) (bool, error) {
 		m, err := bench.Scrape(ctx, t.watch...)

@@ -7,15 +7,15 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Series is one load that was measured round after round: medians of the rounds.
+// Series holds the rounds of one repeated measurement, and their medians.
 type Series struct {
-	CPU        float64       `json:"cpu_per_100k"` // seconds of all nodes
+	CPU        float64       `json:"cpu_per_100k"` // CPU seconds of all nodes per 100,000 requests
 	Throughput float64       `json:"throughput"`
 	P99        float64       `json:"p99_ms"`
 	Rounds     []bench.Phase `json:"rounds"`
 }
 
-// add measures one more round.
+// addRound measures one more round.
 func (s *Series) add(ctx context.Context, t *trial, name string, change func(*bench.Config)) error {
 	var p bench.Phase
 	err := t.phase(&p, fmt.Sprintf("%s, round %d", name, len(s.Rounds)+1), change)(ctx)
@@ -23,7 +23,7 @@ func (s *Series) add(ctx context.Context, t *trial, name string, change func(*be
 	return err
 }
 
-// median returns that of a figure of each round.
+// medianOf returns the median over all rounds of the value that figure extracts.
 func (s *Series) median(figure func(i int, p *bench.Phase) float64) float64 {
 	values := make([]float64, len(s.Rounds))
 	for i := range s.Rounds {
@@ -38,7 +38,7 @@ func (s *Series) sumUp() {
 	s.P99 = s.median(func(_ int, p *bench.Phase) float64 { return p.Latency.P99 })
 }
 
-// over returns how many times the processor time is that of another series, in the same rounds.
+// cpuRatio returns the median ratio of the CPU time of s to that of o, compared round by round.
 func (s *Series) over(o *Series) float64 {
 	return s.median(func(i int, p *bench.Phase) float64 { return bench.Over(cpuOf(p), cpuOf(&o.Rounds[i])) })
 }
@@ -57,12 +57,12 @@ func cpuOf(p *bench.Phase) float64 {
 	return p.CPU.Per100k
 }
 
-// InRounds is the flag of the measurements that compare series.
+// RoundsFlag is the --rounds flag of the experiments that compare series.
 type InRounds struct {
 	Rounds int `default:"5" help:"How often each row is measured, in turn."`
 }
 
-// Validate is called once the flags are read.
+// Validate checks the flag after it is parsed.
 func (r *InRounds) Validate() error {
 	if r.Rounds < 1 {
 		return usage("--rounds must be more than 0")

@@ -17,12 +17,11 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// peerPorts is how far above the port base those of the other stores begin.
+// peerPorts is the offset from the port base at which the ports of other stores begin.
 const peerPorts = 500
 
-// systems are all that the comparison knows, in the order in which they are
-// measured, on ports above base. Memory is a directory on a file system in
-// memory, empty if there is none.
+// allSystems returns every system of the comparison in the order of measurement, on ports above base. memory
+// is a directory on an in-memory file system, or empty if there is none.
 func (p *Program) systems(ctx context.Context, base int, dir, memory string) []bench.System {
 	at := func(name string) peers.Place {
 		return peers.Place{Dir: filepath.Join(dir, name), Port: base + peerPorts}
@@ -45,10 +44,10 @@ func (p *Program) systems(ctx context.Context, base int, dir, memory string) []b
 	}
 }
 
-// leash makes a server end with the process that started it.
+// exitWithParent is the flag that makes a server exit with the process that started it.
 const leash = "--exit-with-stdin"
 
-// skeletonNode is the command line of a process of the quorum skeleton.
+// skeletonNode returns the command lines for the nodes of the skeleton, the minimal reference store.
 func skeletonNode(plan devcluster.Plan) Args {
 	return func(h devcluster.Home, n devcluster.Node) []string {
 		args := []string{
@@ -64,12 +63,12 @@ func skeletonNode(plan devcluster.Plan) Args {
 	}
 }
 
-// echoNode is the command line of the echo server.
+// echoNode returns the command line of the echo server.
 func echoNode(_ devcluster.Home, n devcluster.Node) []string {
 	return []string{"bench", bench.Echo, leash, "--listen=" + n.Listen, "--admin=" + n.Admin}
 }
 
-// system is one of this binary, whose requests choose between sync and async.
+// builtinSystem returns a system that this binary runs, with a sync and an async variant.
 func (p *Program) system(name, dir string, plan devcluster.Plan, args Args, setting string) bench.System {
 	return bench.System{
 		Name: name, Version: revision(), Setting: setting, Tokens: name == bench.Starling,
@@ -85,14 +84,14 @@ func (p *Program) system(name, dir string, plan devcluster.Plan, args Args, sett
 	}
 }
 
-// instance is a running system of this binary. It implements [bench.Instance].
+// instance is a running built-in system. It implements [bench.Instance].
 type instance struct {
 	*Cluster
 
-	secretFile string // of a cluster whose clients use HTTPS
+	secretFile string // file with the cluster secret; set only if clients use HTTPS
 }
 
-// Dial chooses durability per request; a preload waits for no disk.
+// Dial selects the variant's durability with a query parameter. A preload never waits for the disk.
 func (i instance) Dial(v bench.Variant, preload bool) bench.Dial {
 	link := bench.HTTP{
 		Endpoints: i.Endpoints(), Bucket: skeleton.Bucket, Timeout: Timeout,
@@ -123,10 +122,10 @@ func (i instance) Dial(v bench.Variant, preload bool) bench.Dial {
 	}
 }
 
-// TLS measures what TLS costs.
+// TLS is the command that measures the cost of TLS.
 type TLS struct{ Compare }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*TLS) Help() string {
 	return `It compares two clusters in turn: one in which clients and nodes speak TLS, named
 starling, and one in which nobody does. STARLING/IT is what is left of the
@@ -136,7 +135,7 @@ Example:
   starling bench tls --rounds 3 --settle 5s --keys 100000`
 }
 
-// Measure carries the measurement out.
+// Measure runs the comparison.
 func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if len(c.Rows) == 0 {
 		c.Rows = []string{"mix"}
@@ -164,7 +163,7 @@ func (c *TLS) Measure(ctx context.Context, p *Program) (Outcome, error) {
 
 func thisMachine() bench.Machine { return bench.ThisMachine(revision()) }
 
-// revision is the commit that this binary was built from, as far as it knows.
+// buildRevision returns the commit from which this binary was built, or else its module version.
 func revision() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {

@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// Bucket holds the keys of a load, where the flags name no other.
+	// Bucket is the default bucket for the keys of a load.
 	Bucket = "bench"
-	// Timeout of a request is long, so that what is slow is seen as slow and not as failed.
+	// Timeout is the timeout of a request. It is long, so that slow requests count as slow and not as failed.
 	Timeout = 10 * time.Second
 )
 
-// Load is the flags that choose a load.
+// Load holds the flags that describe a load.
 type Load struct {
 	Workload    string        `default:"mix" help:"a, b, c, d, f of YCSB, or reads, writes, mix."`
 	Connections int           `default:"64" help:"Connections; each has one request under way."`
@@ -37,7 +37,7 @@ type Load struct {
 	Seed        uint64        `default:"1" help:"Chooses keys, operations and values."`
 }
 
-// Validate is called once the flags are read.
+// Validate checks the flags after they are parsed.
 func (l *Load) Validate() error {
 	if l.Overwrites < 0 {
 		return errors.New("--overwrites must not be less than 0")
@@ -45,7 +45,7 @@ func (l *Load) Validate() error {
 	return nil
 }
 
-// Config returns the load, whose writes carry tokens, in a closed loop.
+// Config returns the load as a closed loop whose writes carry context tokens.
 func (l *Load) Config(length time.Duration) (bench.Config, error) {
 	load, err := bench.ParseWorkload(l.Workload)
 	if errors.Is(err, bench.ErrScans) {
@@ -65,13 +65,13 @@ func (l *Load) Config(length time.Duration) (bench.Config, error) {
 	return c, nil
 }
 
-// yes is how settings and queries say so.
+// yes is the true value of settings and query parameters.
 const yes = "true"
 
-// Overwriting is the query of writes that replace whatever is there, and wait for no disk.
+// Overwriting returns the query for writes that replace any existing value and do not wait for the disk.
 func Overwriting() url.Values { return url.Values{"overwrite": {yes}, "sync": {"false"}} }
 
-// Preload returns the writes of all keys, whose tokens it keeps.
+// Preload returns a preload that writes all keys and stores their context tokens in tokens.
 func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 	link.WriteQuery = Overwriting()
 	return bench.Preload{
@@ -80,7 +80,7 @@ func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 	}
 }
 
-// Setup is the flags of the measurements that start clusters of nodes.
+// Setup holds the flags shared by the experiments that start a Starling cluster.
 type Setup struct {
 	Load
 	Site
@@ -88,7 +88,7 @@ type Setup struct {
 	Duration time.Duration `default:"15s" help:"Load that counts, of each part."`
 }
 
-// Site is the flags that say where and how the nodes of a measurement run.
+// Site holds the flags that say where and how the nodes of an experiment run.
 type Site struct {
 	Set      map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
 	PortBase int               `default:"18700" placeholder:"PORT" help:"Port before that of the first node."`
@@ -96,14 +96,14 @@ type Site struct {
 	JSON     string            `type:"path" placeholder:"FILE" help:"Write the report as JSON besides."`
 }
 
-// settings are those of the nodes: they log warnings at most.
+// nodeSettings returns the settings for the nodes. By default they log only warnings and errors.
 func (s *Setup) settings() map[string]string {
 	set := map[string]string{"log-level": "warn"}
 	maps.Copy(set, s.Set)
 	return set
 }
 
-// trial is a cluster of its own under one load after the other.
+// trial is a running cluster on which an experiment measures a sequence of phases.
 type trial struct {
 	*Setup
 	*Program
@@ -111,13 +111,13 @@ type trial struct {
 
 	base   bench.Config
 	link   bench.HTTP
-	watch  []string // operators' addresses of the nodes whose counters are read
+	watch  []string // admin URLs of the nodes whose metrics are read
 	dir    string
 	phases []bench.Phase
 }
 
-// start starts nodes with these command lines; nil: with those of the flags. The caller
-// closes the trial.
+// startTrial starts a cluster. If args is nil, the command lines come from the flags. The caller must close
+// the trial.
 func (s *Setup) start(ctx context.Context, p *Program, nodes int, args Args) (t *trial, err error) {
 	t = &trial{Setup: s, Program: p}
 	if t.base, err = s.Config(s.Duration); err != nil {
@@ -140,7 +140,7 @@ func (s *Setup) start(ctx context.Context, p *Program, nodes int, args Args) (t 
 
 func (t *trial) close() error { return errors.Join(t.Stop(), os.RemoveAll(t.dir)) }
 
-// avoid has clients talk to all nodes but one, whose counters are not read either.
+// excludeNode directs clients to all nodes except the named one, and stops reading that node's metrics.
 func (t *trial) avoid(node string) {
 	t.link, t.watch = bench.HTTP{Bucket: Bucket, Timeout: Timeout}, nil
 	for _, n := range t.Nodes {
@@ -151,8 +151,8 @@ func (t *trial) avoid(node string) {
 	t.base.Dial = t.link.Dial
 }
 
-// on starts a cluster, takes steps that fill in the report, and ends the cluster. steps
-// returns them, and what makes the table in the end.
+// runTrial starts a cluster, runs the steps that fill in the report, and stops the cluster. The function
+// steps returns those steps, and a function that builds the final table.
 func (s *Setup) on(
 	ctx context.Context, p *Program, nodes int, args Args, report any, steps func(*trial) ([]step, func() Table),
 ) (out Outcome, err error) {
@@ -168,15 +168,15 @@ func (s *Setup) on(
 	return s.outcome(report, table())
 }
 
-// outcome writes the report to its file, if there is to be one.
+// saveOutcome writes the report to the --json file, if any, and returns it with the table.
 func (s *Setup) outcome(report any, table Table) (Outcome, error) {
 	return Outcome{report, table}, writeJSON(s.JSON, report)
 }
 
-// step is a part of a measurement.
+// step is one part of an experiment.
 type step func(context.Context) error
 
-// inTurn takes one step after the other, until one fails.
+// inSequence returns a step that runs steps in order and stops at the first error.
 func inTurn(steps ...step) step {
 	return func(ctx context.Context) error {
 		for _, s := range steps {
@@ -188,7 +188,7 @@ func inTurn(steps ...step) step {
 	}
 }
 
-// atOnce takes all steps at the same time.
+// inParallel returns a step that runs steps concurrently.
 func atOnce(steps ...step) step {
 	return func(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
@@ -199,16 +199,16 @@ func atOnce(steps ...step) step {
 	}
 }
 
-// rest waits for so long.
+// sleepStep returns a step that waits for d.
 func rest(d time.Duration) step {
 	return func(ctx context.Context) error { return deadline.Sleep(ctx, d) }
 }
 
-// lookEvery is the time between two looks at how far a cluster is.
+// pollInterval is the pause between two checks of waitUntil.
 const lookEvery = 100 * time.Millisecond
 
-// until looks again and again until look returns true. If that takes longer than most, it
-// fails, and says what is the matter.
+// waitUntil returns a step that polls check until it returns true. After the timeout, it fails with an error
+// that begins with problem.
 func until(most time.Duration, matter string, look func(context.Context) (bool, error)) step {
 	return func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, most)
@@ -230,7 +230,7 @@ func (t *trial) preload(ctx context.Context) error {
 	return t.Fill(ctx, "preload", t.Preload(t.link, t.base.Tokens))
 }
 
-// order has the supervisor of the nodes do something to one of them.
+// opStep returns a step that sends a command for one node to the supervisor.
 func (t *trial) order(op devcluster.Op, node string) step {
 	return func(ctx context.Context) error {
 		_, err := t.Cluster.order(ctx, op, node)
@@ -238,7 +238,8 @@ func (t *trial) order(op devcluster.Op, node string) step {
 	}
 }
 
-// phase puts the cluster under the load, as change changes it. change may be nil.
+// phaseStep returns a step that runs the trial's load and stores the result in into. change, if not nil,
+// adjusts the load first.
 func (t *trial) phase(into *bench.Phase, name string, change func(*bench.Config)) step {
 	return func(ctx context.Context) error {
 		c := t.base
@@ -265,20 +266,21 @@ func (t *trial) phase(into *bench.Phase, name string, change func(*bench.Config)
 	}
 }
 
-// Recovery is when latencies were well again.
+// Recovery says when latency returned to normal.
 type Recovery struct {
 	Seconds float64 `json:"seconds"`
-	OK      bool    `json:"ok"`       // false: not before the part ended
-	WorstMS float64 `json:"worst_ms"` // the worst 99th percentile of a slice until then
+	OK      bool    `json:"ok"`       // false if latency had not recovered when the phase ended
+	WorstMS float64 `json:"worst_ms"` // highest p99 of any interval of the phase
 }
 
-// recovered returns when latencies were no worse than in the worst slice of a healthy phase.
+// findRecovery returns the time from which the p99 of p stayed at or below that of the worst interval of the
+// healthy phase.
 func recovered(p, healthy *bench.Phase) Recovery {
 	at, ok := bench.Recovered(p.Timeline, bench.Bound(healthy.Timeline))
 	return Recovery{at, ok, bench.Bound(p.Timeline)}
 }
 
-// String tells the time, or that it was too short.
+// String returns the recovery time, or says that the phase ended first.
 func (r Recovery) String() string {
 	if !r.OK {
 		return "not in " + digits(r.Seconds) + " s"
@@ -286,14 +288,14 @@ func (r Recovery) String() string {
 	return digits(r.Seconds) + " s"
 }
 
-// describe is the first line of a table.
+// addHeading adds a line that describes the machine and the load.
 func (s *Setup) describe(t *Table, m bench.Machine, nodes string) {
 	t.linef("%s and the load generator on %d cores, Linux %s, %s, version %s; workload %s, %s keys of %d bytes overwritten %d times, "+
 		"values of %d bytes, %d connections", nodes, m.Cores, m.Kernel, m.Go, m.Version, s.Workload,
 		humanize.Comma(s.Keys), s.KeySize, s.Overwrites, s.ValueSize, s.Connections)
 }
 
-// table shows the phases, and beneath them the rows that found adds.
+// buildTable returns a table of the phases, followed by the rows that addResults adds.
 func (t *trial) table(m bench.Machine, found func(*Table)) (all Table) {
 	t.describe(&all, m, fmt.Sprintf("%d nodes", len(t.Nodes)))
 	all.linef("CALLS are those of other nodes for a request, EXTRA those of them that were made because another was late, or to see")
@@ -315,7 +317,8 @@ func (t *trial) table(m bench.Machine, found func(*Table)) (all Table) {
 	return all
 }
 
-// noisy is how much of a core other processes may use before the figures are doubted.
+// noiseThreshold is the fraction of a core that other processes may use before results are flagged as
+// unreliable.
 const noisy = 0.1
 
 func warnIfLoud(t *Table, phases []bench.Phase) {
@@ -331,7 +334,7 @@ func (t *Table) warnOfNoise() {
 	t.linef("NOISY: other processes used the cores meanwhile: these figures are no measurement. Repeat it on a quiet machine.")
 }
 
-// judged is a word on the goals of a measurement.
+// goalStatus returns "met" or "missed".
 func judged(met bool) string {
 	if met {
 		return "met"

@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Types measures requests on counters, sets, hashes and sorted sets.
+// Types is the command that measures requests on counters, sets, hashes and sorted sets.
 type Types struct {
 	Setup
 	InRounds
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*Types) Help() string {
 	return `The processor time of three nodes for 100,000 requests of a closed loop on counters,
 sets, hashes and sorted sets, beside that of plain values; n=3 r=2 w=2. The rows are
@@ -27,21 +27,21 @@ Examples:
   starling bench types --duration 3s --set durability=async`
 }
 
-// TypesRow is one kind of request.
+// TypesRow holds the results for one kind of request.
 type TypesRow struct {
 	Series
 
 	Name string  `json:"name"`
-	Than string  `json:"than,omitempty"` // the row that it is compared with
-	Over float64 `json:"over,omitempty"` // CPU over that of this row
-	Goal float64 `json:"goal,omitempty"` // of Over, at most
+	Than string  `json:"than,omitempty"` // name of the baseline row
+	Over float64 `json:"over,omitempty"` // CPU time relative to the baseline row
+	Goal float64 `json:"goal,omitempty"` // target for Over, as an upper bound
 
 	reads   bool
-	fill    bool // the requests for all keys go before
+	fill    bool // send the request once for every key before measuring
 	request func(key string) (path, body string)
 }
 
-// TypesReport is the JSON of [Types].
+// TypesReport is the JSON report of [Types].
 type TypesReport struct {
 	bench.Machine
 
@@ -52,7 +52,7 @@ const (
 	rowPut    = "put"
 	rowAdd    = "add to sets of 100"
 	rowGet    = "get 1 KiB"
-	setsOf100 = 3 // digits of a key that choose its set: each of 1,000 has 100 of 100,000 keys
+	setsOf100 = 3 // trailing key digits that select a set: 100,000 keys make 1,000 sets of 100
 )
 
 func typesRows() []TypesRow {
@@ -78,7 +78,7 @@ func typesRows() []TypesRow {
 	}
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *Types) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	r := &TypesReport{Machine: thisMachine(), Rows: typesRows()}
 	return c.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
@@ -99,11 +99,11 @@ func (r *TypesRow) measure(ctx context.Context, t *trial) error {
 	}
 	return r.add(ctx, t, r.Name, func(c *bench.Config) {
 		c.Dial, c.Tokens = t.dialRow(r), nil
-		c.Workload, _ = bench.ParseWorkload(workload) // it is there
+		c.Workload, _ = bench.ParseWorkload(workload) // the name is a built-in one
 	})
 }
 
-// dialRow opens connections on which the requests of a row are made.
+// dialRow returns a dial function whose connections send the requests of a row.
 func (t *trial) dialRow(r *TypesRow) bench.Dial {
 	link := t.link
 	if r.request == nil {
@@ -114,7 +114,7 @@ func (t *trial) dialRow(r *TypesRow) bench.Dial {
 	return typed.Dial
 }
 
-// fillTypes writes what the rows read, and what they add to.
+// fillTypes returns a step that creates the data that the rows read or add to.
 func (t *trial) fillTypes(rows []TypesRow) step {
 	var steps []step
 	for i := range rows {
@@ -134,7 +134,7 @@ func (t *trial) fillTypes(rows []TypesRow) step {
 		t.once(&TypesRow{request: func(string) (string, string) { return "/hash/bench/ten", body }}, "", 0))...)
 }
 
-// once makes one request of a row that writes.
+// writeOnce returns a step that sends a single write request of a row.
 func (t *trial) once(r *TypesRow, key string, size int) step {
 	return func(ctx context.Context) error {
 		conn, err := t.dialRow(r)(ctx, 0)

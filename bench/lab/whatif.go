@@ -17,7 +17,8 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// WhatIf compares the estimate of stale reads with what clients see.
+// WhatIf is the command that compares the estimate of starling whatif with the stale reads that clients
+// observe.
 type WhatIf struct {
 	Site
 
@@ -28,7 +29,7 @@ type WhatIf struct {
 	Duration    time.Duration `default:"20s" help:"Load of each row."`
 }
 
-// Help is the detail below the flags.
+// Help returns the command's detailed help.
 func (*WhatIf) Help() string {
 	return `Three nodes serve reads and writes of a few busy keys, with w=1 r=1, w=2 r=1 and w=2 r=2.
 Each writer counts upwards, so a reader knows when it has missed an acknowledged write. The
@@ -38,15 +39,16 @@ Examples:
   starling bench whatif --set durability=async`
 }
 
-// WhatIfRow is one choice of w and r.
+// WhatIfRow holds the results for one choice of w and r.
 type WhatIfRow struct {
 	W      int    `json:"w"`
 	R      int    `json:"r"`
 	Reads  uint64 `json:"reads"`
 	Writes uint64 `json:"writes"`
-	// Missed counts the reads that lacked a write which was acknowledged before the read was sent, and
-	// MissedByAnswer before its answer came. The node served the read between the two moments, so the
-	// estimate for a client beside the node belongs between the two counts.
+	// Missed counts the reads that lacked a write acknowledged before the read was sent. MissedByAnswer
+	// counts those that lacked a write acknowledged before the response arrived. The node served the read
+	// between those two times, so the estimate for a client next to the node should lie between the two
+	// counts.
 	Missed         uint64 `json:"missed"`
 	MissedByAnswer uint64 `json:"missed_by_answer"`
 
@@ -54,14 +56,14 @@ type WhatIfRow struct {
 	Met      bool          `json:"met"`
 }
 
-// WhatIfReport is the JSON of [WhatIf].
+// WhatIfReport is the JSON report of [WhatIf].
 type WhatIfReport struct {
 	bench.Machine
 
 	Rows []WhatIfRow `json:"rows"`
 }
 
-// Measure carries the measurement out.
+// Measure runs the experiment.
 func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	if c.Keys < 1 || c.Connections < 1 || c.Pause < 0 || c.Duration <= 0 {
 		return Outcome{}, usage("--keys, --connections and --duration must be more than 0, and --pause not less")
@@ -81,7 +83,7 @@ func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
 	})
 }
 
-// load runs all writers and readers for a time.
+// runClients runs all writers and readers for the given time.
 func (c *WhatIf) load(ctx context.Context, link bench.HTTP, length time.Duration) (*countingLoad, error) {
 	l := &countingLoad{link: link, acked: make([]atomic.Uint64, c.Keys), pause: c.Pause, end: time.Now().Add(length)}
 	clients := make([]step, 0, c.Keys+c.Connections)
@@ -94,7 +96,7 @@ func (c *WhatIf) load(ctx context.Context, link bench.HTTP, length time.Duration
 	return l, atOnce(clients...)(ctx)
 }
 
-// measure puts a bucket of the row's own under load, and then asks for its estimate.
+// measureRow loads a bucket of its own with the row's w and r, and then fetches the estimate for that bucket.
 func (c *WhatIf) measure(ctx context.Context, t *trial, row *WhatIfRow) error {
 	link := t.link
 	link.Bucket = fmt.Sprintf("w%d-r%d", row.W, row.R)
@@ -121,7 +123,7 @@ func (r *WhatIfRow) share(reads uint64) float64 { return float64(reads) / float6
 // countingLoad writes rising numbers to each key, and counts the reads that return an outdated one.
 type countingLoad struct {
 	link  bench.HTTP
-	acked []atomic.Uint64 // by key: the last number that was acknowledged
+	acked []atomic.Uint64 // last acknowledged number for each key
 	pause time.Duration
 	end   time.Time
 

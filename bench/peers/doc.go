@@ -1,6 +1,4 @@
-// Package peers runs other stores on this machine, beside which Starling is
-// measured, and speaks with them as cheaply as it does with Starling: by hand
-// over raw connections, since the client shares the processors with what is
-// measured. Nothing of it is a client library: it knows the few requests of the
-// benchmark.
+// Package peers runs etcd, Redis and NATS on this machine for comparison with Starling. Its clients implement
+// only the few requests that the benchmark needs, by hand. They must be as cheap as the client for Starling,
+// because they share the CPUs with the servers.
 package peers

@@ -16,13 +16,12 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// etcdQuota has room for a few million revisions.
+// etcdQuota is etcd's storage limit, enough for a few million revisions.
 const etcdQuota int64 = 8 << 30
 
-// Etcd is a cluster of three, with linearizable reads and, unless unsafe, every
-// write synced by a majority. Without, it runs with --unsafe-no-fsync if it
-// knows that, and else in memory, a directory on a file system where a sync
-// costs nothing, if there is one.
+// Etcd returns a three-node etcd cluster with linearizable reads, in which a majority syncs every write. If
+// unsafe is set, etcd runs with --unsafe-no-fsync instead. A version without that flag then keeps its data in
+// memory, which names a directory on an in-memory file system.
 func Etcd(ctx context.Context, at Place, unsafe bool, memory string) bench.System {
 	program, version, missing := find(ctx, "etcd", "--version", "etcd Version", "etcd-server")
 	name, setting := "etcd", "3 nodes, linearizable reads, every write synced by a majority"
@@ -74,7 +73,7 @@ func startEtcd(ctx context.Context, program string, at Place, i int, flags []str
 	return start(ctx, at.Dir, name, program, args...)
 }
 
-// etcdReady returns nil when every node says that it is healthy.
+// etcdReady returns nil if every node reports that it is healthy.
 func etcdReady(ctx context.Context, at Place) error {
 	for i := range nodes {
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+at.address(i)+"/health", http.NoBody)
@@ -93,7 +92,7 @@ func etcdReady(ctx context.Context, at Place) error {
 	return nil
 }
 
-// etcdConn speaks gRPC over a connection of its own.
+// etcdConn is a minimal gRPC client with its own connection.
 type etcdConn struct {
 	transport *http.Transport
 	base      string
@@ -112,9 +111,8 @@ func (c *etcdConn) Close() error {
 	return nil
 }
 
-// Field numbers of etcd's rpc.proto: a RangeRequest and a PutRequest begin with
-// the key, a PutRequest goes on with the value, and field 2 of a RangeResponse
-// are the pairs.
+// Field numbers from etcd's rpc.proto: the key of a RangeRequest or PutRequest, the value of a PutRequest,
+// and the key-value pairs of a RangeResponse. typeBytes is the protobuf wire type of all three.
 const (
 	fieldKey   = 1
 	fieldValue = 2
@@ -138,9 +136,8 @@ func (c *etcdConn) Put(key, value, _ []byte) (bench.Answer, error) {
 	return bench.Answer{Found: true}, err
 }
 
-// etcdBatch gathers writes into transactions, for preloads: one by one it takes
-// five thousand a second, and a preload is millions. None of the writes of a
-// transaction may have the key of another.
+// etcdBatch groups the writes of a preload into transactions, because etcd accepts only about 5,000 single
+// writes per second and a preload has millions. The keys within one transaction must be distinct.
 type etcdBatch struct {
 	*etcdConn
 
@@ -148,15 +145,15 @@ type etcdBatch struct {
 	count      int
 }
 
-// A TxnRequest has the operations of a transaction without a condition in field 2,
-// and a RequestOp a PutRequest in field 2.
+// Field numbers of the success operations in a TxnRequest, and of the PutRequest in a RequestOp.
 const (
 	fieldSuccess = 2
 	fieldPut     = 2
-	mostPuts     = 100 // etcd takes 128
+	mostPuts     = 100 // etcd allows 128 operations per transaction
 )
 
-// Put keeps a write until there are enough. What it refuses it has not kept.
+// Put buffers a write, after flushing the batch if it is full. If Put returns an error, it has not buffered
+// the write.
 func (b *etcdBatch) Put(key, value, _ []byte) (bench.Answer, error) {
 	if b.count == mostPuts {
 		if err := b.flush(); err != nil {
@@ -178,12 +175,12 @@ func (b *etcdBatch) flush() error {
 	return nil
 }
 
-// Close writes what is left.
+// Close flushes the remaining writes and closes the connection.
 func (b *etcdBatch) Close() error { return errors.Join(b.flush(), b.etcdConn.Close()) }
 
-const grpcHead = 5 // not compressed, and the length in four bytes
+const grpcHead = 5 // a compression flag and a four-byte length
 
-// call carries one message to a method and returns the one of its answer.
+// callMethod sends c.message to a gRPC method and returns the response message.
 func (c *etcdConn) call(method string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), callTime)
 	defer cancel()
@@ -218,7 +215,7 @@ func appendField(dst []byte, number int, b []byte) []byte {
 
 var errProto = errors.New("etcd: a message that makes no sense")
 
-// hasField reports whether a message has a field of bytes.
+// hasField reports whether a protobuf message has a length-delimited field with the given number.
 func hasField(message []byte, number uint64) (bool, error) {
 	for len(message) > 0 {
 		tag, n := binary.Uvarint(message)
@@ -233,7 +230,7 @@ func hasField(message []byte, number uint64) (bool, error) {
 			return true, nil
 		case tag&7 == typeBytes && size <= uint64(len(message)-n-m):
 			message = message[n+m+int(size):]
-		case tag&7 == 0: // a number, which is size
+		case tag&7 == 0: // a varint field, whose value was read as size
 			message = message[n+m:]
 		default:
 			return false, errProto

@@ -26,9 +26,9 @@ const (
 	natsKey    = "$KV." + natsBucket + "."
 )
 
-// NATS is three servers with a JetStream key-value bucket of three replicas.
-// Reads are direct ones, which any replica answers, as those of the client
-// libraries. With always set every write is synced, which takes 2.10 or newer.
+// NATS returns three NATS servers with a JetStream key-value bucket of three replicas. Like the official
+// clients, it uses direct reads, which any replica may serve. If always is set, every write is synced, which
+// needs version 2.10 or newer.
 func NATS(ctx context.Context, at Place, always bool) bench.System {
 	program, version, missing := find(ctx, "nats-server", "--version", "nats-server", "nats-server")
 	name, setting := "nats", "JetStream key-value bucket, R3, synced every 2 minutes, direct reads of any replica"
@@ -53,7 +53,8 @@ func NATS(ctx context.Context, at Place, always bool) bench.System {
 	}
 }
 
-// natsBefore reports whether "nats-server: v2.9.10" is older.
+// natsBefore reports whether a version string such as "nats-server: v2.9.10" is older than the given major
+// and minor version.
 func natsBefore(version string, than [2]int) bool {
 	var v [2]int
 	at := strings.LastIndexByte(version, 'v')
@@ -86,8 +87,7 @@ cluster { name: bench, listen: %q, routes: [%s] }
 	return start(ctx, at.Dir, name, program, "--config", path)
 }
 
-// natsReady makes the bucket if it is missing, and returns nil when all its
-// replicas follow.
+// natsReady creates the bucket if necessary, and returns nil if it has a leader and all replicas are current.
 func natsReady(ctx context.Context, addr string) error {
 	c, err := dialNATS(ctx, addr)
 	if err != nil {
@@ -128,11 +128,11 @@ func natsReady(ctx context.Context, addr string) error {
 	return nil
 }
 
-// natsConn speaks the text protocol of NATS; one request is under way at a time.
+// natsConn is a minimal client for the NATS text protocol, with one request in flight at a time.
 type natsConn struct {
 	conn     net.Conn
 	in       *bufio.Reader
-	inbox    string // subject of the answers
+	inbox    string // subject on which replies arrive
 	out      []byte
 	body     []byte
 	deadline time.Time
@@ -190,8 +190,8 @@ func (c *natsConn) extend() (err error) {
 	return err
 }
 
-// ask publishes to a subject, of two parts, and returns the answer and the
-// status in its header, if there is one.
+// sendRequest publishes payload to the concatenation of subject and rest. It returns the reply and the status
+// in its header, if any.
 func (c *natsConn) ask(subject string, rest, payload []byte) (body []byte, status string, err error) {
 	c.out = append(append(append(c.out[:0], "PUB "...), subject...), rest...)
 	c.out = append(append(append(c.out, ' '), c.inbox...), ' ')
@@ -221,8 +221,8 @@ func (c *natsConn) ask(subject string, rest, payload []byte) (body []byte, statu
 	}
 }
 
-// message reads the body of a message whose line ends with its length, and
-// before that the length of its header if it has one.
+// readMessage reads the body of a message. The last of fields is the total length, preceded by the header's
+// length if the message has a header.
 func (c *natsConn) message(fields [][]byte, headed bool) (body []byte, status string, err error) {
 	if len(fields) < 3 {
 		return nil, "", errReply

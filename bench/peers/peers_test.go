@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// freePorts returns the first of ten ports that nobody listens on.
+// freePorts returns the first of ten consecutive unused ports.
 func freePorts(t *testing.T) int {
 	t.Helper()
 	for first := 21000; first < 30000; first += 10 {
@@ -33,8 +33,7 @@ func free(first int) bool {
 	return true
 }
 
-// Every store that is installed starts, takes a write, returns it after a
-// restart, and stops.
+// Every installed store starts, accepts a write, still has it after a restart, and stops.
 func TestStores(t *testing.T) {
 	dir := t.TempDir()
 	at := func(name string) Place { return Place{Dir: filepath.Join(dir, name), Port: freePorts(t)} }
@@ -61,7 +60,7 @@ func TestStores(t *testing.T) {
 	}
 }
 
-// running returns a running system and what ends it.
+// startSystem starts a system, and returns it with a function that stops it.
 func running(t *testing.T, s bench.System, store string) (instance bench.Instance, stop func()) {
 	t.Helper()
 	instance, err := s.Start(t.Context(), store)
@@ -76,7 +75,7 @@ func running(t *testing.T, s bench.System, store string) (instance bench.Instanc
 	}
 }
 
-// preload writes more keys than go into one transaction, and reads them.
+// checkPreload writes more keys than fit into one etcd transaction, and reads them back.
 func preload(t *testing.T, s bench.System) {
 	t.Helper()
 	instance, stop := running(t, s, "other")

@@ -19,23 +19,22 @@ import (
 const (
 	nodes = 3
 
-	// startTime is long since etcd builds its index anew at each start: three nodes
-	// with three million revisions each take 37 s on two cores, and more after each
-	// round of writes.
+	// startTimeout is long because etcd rebuilds its index at every start. Three nodes with three million
+	// revisions each take 37 s on two cores, and longer after each round of writes.
 	startTime = 5 * time.Minute
 	stopTime  = 10 * time.Second
 	pollEvery = 100 * time.Millisecond
-	// callTime is how long one request may take.
+	// callTimeout limits the time of one request.
 	callTime = 10 * time.Second
 )
 
-// Place is where a system lives on this machine.
+// Location is the directory and the ports that a system may use.
 type Place struct {
-	Dir  string // for its data, which stays from start to start
-	Port int    // the first of ten that it may use on 127.0.0.1
+	Dir  string // data directory, which is kept between starts
+	Port int    // first of ten ports on 127.0.0.1
 }
 
-// store is the place with a directory of its own for one store.
+// forStore returns the location with a subdirectory for the named data set.
 func (p Place) store(name string) Place {
 	p.Dir = filepath.Join(p.Dir, name)
 	return p
@@ -46,10 +45,10 @@ func (p Place) address(i int) string { return net.JoinHostPort("127.0.0.1", strc
 // process is a running server.
 type process struct {
 	cmd  *exec.Cmd
-	done chan struct{} // closed when it has ended
+	done chan struct{} // closed when the process has exited
 }
 
-// start runs a program that logs into dir, until it is stopped or ctx ends.
+// startProcess starts a program that logs to a file in dir. It runs until it is stopped or ctx is done.
 func start(ctx context.Context, dir, name, program string, args ...string) (*process, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -70,13 +69,13 @@ func start(ctx context.Context, dir, name, program string, args ...string) (*pro
 	p := &process{cmd: cmd, done: make(chan struct{})}
 	go func() {
 		defer close(p.done)
-		_ = cmd.Wait() // however it ended
+		_ = cmd.Wait() // the exit status does not matter
 	}()
 	return p, nil
 }
 
 func (p *process) stop() error {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // it may have ended
+	_ = p.cmd.Process.Signal(syscall.SIGTERM) // the process may have exited already
 	select {
 	case <-p.done:
 		return nil
@@ -91,7 +90,7 @@ func (p *process) stop() error {
 type cluster struct {
 	processes []*process
 	dial      bench.Dial
-	fill      bench.Dial // for preloads; nil: dial
+	fill      bench.Dial // used for preloads; nil means dial
 }
 
 func (c *cluster) Dial(_ bench.Variant, preload bool) bench.Dial {
@@ -117,8 +116,8 @@ func (c *cluster) Stop() error {
 	return errors.Join(errs...)
 }
 
-// await asks until ready says nil, a process ends, or it takes too long. Then it
-// stops the cluster.
+// awaitReady polls ready until it returns nil. If a process exits or startTimeout passes first, it stops the
+// cluster and returns an error.
 func (c *cluster) await(ctx context.Context, ready func(context.Context) error) (*cluster, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTime)
 	defer cancel()
@@ -142,7 +141,7 @@ func (c *cluster) await(ctx context.Context, ready func(context.Context) error) 
 	}
 }
 
-// launch starts the processes of a cluster, or none.
+// startCluster starts n processes. If one fails to start, it stops the others.
 func launch(n int, one func(i int) (*process, error)) (*cluster, error) {
 	c := &cluster{}
 	for i := range n {
@@ -155,8 +154,8 @@ func launch(n int, one func(i int) (*process, error)) (*cluster, error) {
 	return c, nil
 }
 
-// find looks for a program and asks it for its version: the first line that
-// holds the word.
+// findProgram locates a program and returns its version, which is the first line containing word that it
+// prints for flag. If the program is unavailable, missing says why.
 func find(ctx context.Context, program, flag, word, debian string) (path, version, missing string) {
 	path, err := exec.LookPath(program)
 	if err != nil {

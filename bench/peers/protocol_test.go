@@ -14,7 +14,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// scripted is a server that reads one request line and then says its part.
+// scriptedServer returns a connection to a server that reads the given number of lines and then sends a fixed
+// response.
 func scripted(t *testing.T, lines int, says string) net.Conn {
 	t.Helper()
 	client, server := net.Pipe()
@@ -53,14 +54,14 @@ func TestRedis(t *testing.T) {
 		"written":      {put: true, says: "+OK\r\n:2\r\n", found: true},
 		"not followed": {put: true, says: "+OK\r\n:0\r\n", err: "no replica"},
 	} {
-		lines := 5 // of GET k
+		lines := 5 // lines in the encoding of GET k
 		if tt.put {
-			lines = 14 // of SET k v and WAIT 1 5000
+			lines = 14 // lines in the encoding of SET k v and WAIT 1 5000
 		}
 		conn := scripted(t, lines, tt.says)
 		c := &redisConn{conn: conn, in: bufio.NewReader(conn)}
 		if tt.err == "closed" {
-			go conn.Close() // in the middle of its answer, or before
+			go conn.Close() // close before or during the response
 		}
 		var a bench.Answer
 		var err error

@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Redis is a primary and two replicas. A write is SET and WAIT 1: it is
-// acknowledged when one replica has it in memory. Reads go to the primary. Fsync
-// is that of the append-only file: "everysec" or "always".
+// Redis returns a Redis primary with two replicas. A write is SET followed by WAIT 1, so it is acknowledged
+// once one replica has it in memory. Reads go to the primary. fsync is the appendfsync setting: "everysec" or
+// "always".
 func Redis(ctx context.Context, at Place, fsync string) bench.System {
 	program, version, missing := find(ctx, "redis-server", "--version", "Redis", "redis-server")
 	name := "redis"
@@ -53,7 +53,7 @@ func startRedis(ctx context.Context, program string, at Place, i int, fsync stri
 	return start(ctx, at.Dir, name, program, args...)
 }
 
-// redisReady returns nil when both replicas follow.
+// redisReady returns nil if both replicas are online.
 func redisReady(ctx context.Context, addr string) error {
 	conn, err := dialRedis(ctx, addr)
 	if err != nil {
@@ -71,7 +71,7 @@ func redisReady(ctx context.Context, addr string) error {
 	return nil
 }
 
-// redisConn speaks RESP.
+// redisConn is a minimal Redis client.
 type redisConn struct {
 	conn     net.Conn
 	in       *bufio.Reader
@@ -109,7 +109,7 @@ func (c *redisConn) Put(key, value, _ []byte) (bench.Answer, error) {
 	return bench.Answer{Found: true}, err
 }
 
-// call sends requests and returns the first reply.
+// roundTrip sends one or more commands and returns the first reply.
 func (c *redisConn) call(requests []byte) (reply []byte, found bool, err error) {
 	if c.deadline, err = extend(c.conn, c.deadline); err != nil {
 		return nil, false, err
@@ -120,8 +120,8 @@ func (c *redisConn) call(requests []byte) (reply []byte, found bool, err error) 
 	return c.reply()
 }
 
-// extend moves a deadline on, now and then: a call gets between one and two
-// times its time.
+// extendDeadline moves a connection's deadline forward only occasionally, so that a call gets between one and
+// two times callTimeout.
 func extend(conn net.Conn, deadline time.Time) (time.Time, error) {
 	now := time.Now()
 	if deadline.Sub(now) > callTime {
@@ -131,12 +131,12 @@ func extend(conn net.Conn, deadline time.Time) (time.Time, error) {
 	return deadline, conn.SetDeadline(deadline)
 }
 
-// maxReply bounds a reply, in bytes.
+// maxReply is the largest accepted reply, in bytes.
 const maxReply = 64 << 20
 
 var errReply = errors.New("a reply that makes no sense")
 
-// reply reads a simple string, an error, an integer or a bulk string.
+// readReply reads a simple string, an error, an integer or a bulk string.
 func (c *redisConn) reply() (reply []byte, found bool, err error) {
 	line, err := c.in.ReadSlice('\n')
 	if err != nil || len(line) < 3 {

@@ -7,7 +7,7 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// axis places values between its ends.
+// axis maps values to positions along one side of a chart.
 type axis struct {
 	label       string
 	least, most float64
@@ -20,7 +20,7 @@ type tick struct {
 	label string
 }
 
-// part returns where a value lies, from 0 at the one end to 1 at the other.
+// fraction returns the position of v, from 0 at the start of the axis to 1 at its end.
 func (a *axis) part(v float64) float64 {
 	if a.log {
 		return math.Log(v/a.least) / math.Log(a.most/a.least)
@@ -28,7 +28,7 @@ func (a *axis) part(v float64) float64 {
 	return (v - a.least) / (a.most - a.least)
 }
 
-// linear returns an axis from zero to what holds most, with round numbers.
+// linearAxis returns an axis from zero to most, with ticks at round numbers.
 func linear(label string, most float64) axis {
 	if most <= 0 {
 		most = 1
@@ -47,9 +47,9 @@ func linear(label string, most float64) axis {
 	return a
 }
 
-// latencies returns a logarithmic axis with 1, 2 and 5 of each power of ten.
+// latencyAxis returns a logarithmic axis with ticks at 1, 2 and 5 times each power of ten.
 func latencies(least, most float64) axis {
-	if least <= 0 || least >= most { // too little to see
+	if least <= 0 || least >= most { // no usable range, so use a default
 		least, most = 0.01, 10
 	}
 	a := axis{label: "latency (ms)", least: least, most: most, log: true}
@@ -67,8 +67,8 @@ func latencies(least, most float64) axis {
 	return a
 }
 
-// percentiles returns an axis on which each further nine takes the same room. A
-// percentile p is at 100/(100-p): 10 is p90, 100 is p99.
+// percentileAxis returns an axis on which each additional nine takes the same space. Percentile p has the
+// value 100/(100-p), so 10 is p90 and 100 is p99.
 func percentiles(least, most float64) axis {
 	if least >= most {
 		least, most = 1, 100

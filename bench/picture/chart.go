@@ -13,7 +13,7 @@ const (
 	textHeight = 12
 )
 
-// curve is a line in a chart. One without a name is in no legend.
+// curve is a line in a chart. A curve without a name is left out of the legend.
 type curve struct {
 	name   string
 	color  int
@@ -22,7 +22,7 @@ type curve struct {
 
 type point struct{ x, y float64 }
 
-// chart draws curves over two axes.
+// drawChart draws the axes, the curves and the legend.
 func (s *svg) chart(title string, x, y axis, curves []curve) {
 	s.title(title)
 	s.bottomAxis(&x, left)
@@ -39,7 +39,7 @@ func (s *svg) chart(title string, x, y axis, curves []curve) {
 	s.legend(curves)
 }
 
-// bottomAxis draws the axis under a chart that begins at from.
+// drawBottomAxis draws the horizontal axis of a chart whose left edge is at from.
 func (s *svg) bottomAxis(a *axis, from float64) {
 	for _, t := range a.ticks {
 		at := from + a.part(t.value)*(right-from)
@@ -64,7 +64,7 @@ func (s *svg) curve(x, y *axis, c curve) {
 	s.addf(`" fill="none" stroke="%s" stroke-width="%g" stroke-linejoin="round"%s/>`, colorOf(c.color), wide, dashes)
 }
 
-// legend names the curves at the top left, where latencies leave room.
+// drawLegend lists the curves at the top left, which latency curves leave empty.
 func (s *svg) legend(curves []curve) {
 	y := float64(top + textHeight)
 	for _, c := range curves {

@@ -9,11 +9,11 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Comparison draws, for each row of a report, the throughput of all variants as
-// bars, and their latencies over percentiles.
+// Comparison draws two charts for each row of a report: the throughput of all variants as bars, and their
+// latencies by percentile.
 func Comparison(r *bench.Report) ([]byte, error) {
 	var rows []bench.ReportRow
-	colors := map[string]int{} // of the variants: the same in all rows
+	colors := map[string]int{} // each variant has the same color in all rows
 	for _, row := range r.Rows {
 		if len(row.Cells) > 0 {
 			rows = append(rows, row)
@@ -40,12 +40,12 @@ func Comparison(r *bench.Report) ([]byte, error) {
 }
 
 const (
-	widestBar  = 26 // pixels
+	widestBar  = 26 // in pixels
 	letter     = 6.5
-	figureRoom = 64 // for the figure behind the longest bar
+	figureRoom = 64 // space for the number after the longest bar
 )
 
-// bars draws the throughput of each variant, with its name and the figure.
+// drawBars draws the throughput of each variant as a bar with its name and value.
 func (s *svg) bars(row bench.ReportRow, colors map[string]int) {
 	s.title(fmt.Sprintf("%s: values of %d bytes, %d connections", row.Name, row.ValueSize, row.Connections))
 	from, most := float64(left), 0.0

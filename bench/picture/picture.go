@@ -1,4 +1,4 @@
-// Package picture draws results of the benchmark as SVG.
+// Package picture draws benchmark results as SVG charts. The same results always give the same bytes.
 package picture
 
 import (
@@ -10,15 +10,14 @@ import (
 	"github.com/starling-kv/starling/bench"
 )
 
-// Run draws the latencies of a run over percentiles, and its throughput over
-// time.
+// Run draws the latency of a run by percentile, and its throughput over time.
 func Run(r bench.Result) []byte {
 	all := []curve{{name: "all", points: latenciesOf(r.Curve)}}
 	for i, kind := range slices.Sorted(maps.Keys(r.ByKind)) {
 		all = append(all, curve{kind, i + 1, latenciesOf(r.ByKind[kind].Curve)})
 	}
 	if len(all) == 2 {
-		all = all[:1] // the same twice
+		all = all[:1] // with one kind of operation, both curves are equal
 	}
 	s := newSVG(2, 1)
 	s.place(0, 0, func() { s.latencies(fmt.Sprintf("workload %s, %d connections", r.Workload.Name, r.Connections), all) })
@@ -29,14 +28,14 @@ func Run(r bench.Result) []byte {
 func latenciesOf(measured []bench.Point) []point {
 	points := make([]point, 0, len(measured))
 	for _, p := range measured {
-		if p.Latency > 0 { // else it has no logarithm
+		if p.Latency > 0 { // zero cannot be shown on a logarithmic axis
 			points = append(points, point{100 / (100 - p.Percentile), p.Latency})
 		}
 	}
 	return points
 }
 
-// latencies draws latencies over percentiles, both on logarithmic axes.
+// drawLatencies draws latency by percentile, with both axes logarithmic.
 func (s *svg) latencies(title string, all []curve) {
 	least, most := point{math.Inf(1), math.Inf(1)}, point{}
 	for _, c := range all {
@@ -48,7 +47,7 @@ func (s *svg) latencies(title string, all []curve) {
 	s.chart(title, percentiles(least.x, most.x), latencies(least.y, most.y), all)
 }
 
-// timeline draws requests a second.
+// drawThroughput draws the requests per second over time.
 func (s *svg) timeline(seconds []bench.Second) {
 	done := make([]point, 0, len(seconds))
 	var most point

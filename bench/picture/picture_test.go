@@ -71,7 +71,7 @@ func TestComparison(t *testing.T) {
 	golden(t, "comparison.svg", svg)
 }
 
-// A run in which nothing, or hardly anything, happened is drawn all the same.
+// A run with no or very few requests still gives a valid picture.
 func TestEmptyRuns(t *testing.T) {
 	for name, r := range map[string]bench.Result{
 		"nothing":    {},

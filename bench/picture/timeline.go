@@ -2,21 +2,21 @@ package picture
 
 import "math"
 
-// Timeline is a run under faults. Times are in seconds, latencies in milliseconds.
+// Timeline describes a run with injected faults. Times are in seconds, and latencies in milliseconds.
 type Timeline struct {
 	Seconds float64
 	Steps   []Step
 	Faults  []Fault
 }
 
-// Step is a short time of a run.
+// Step is one short interval of a run.
 type Step struct {
 	At           float64
-	Good, Failed float64 // requests a second
-	Median, P99  float64 // of the good requests; 0 if there were none
+	Good, Failed float64 // successful and failed requests per second
+	Median, P99  float64 // latency of the successful requests; 0 if there were none
 }
 
-// Fault is the time from the injection of a fault to the recovery from it.
+// Fault holds the times at which a fault was injected, was removed, and the cluster had recovered.
 type Fault struct {
 	Name                     string
 	Begun, Healed, Recovered float64
@@ -24,10 +24,10 @@ type Fault struct {
 
 const (
 	faultColor, recoveryColor = "#f3d2cb", "#fbf0d5"
-	labelRoom                 = 110 // pixels above the charts, for the names of faults
+	labelRoom                 = 110 // space above the charts for the names of faults, in pixels
 )
 
-// Draw draws throughput and latency over time, behind them the faults.
+// Draw draws throughput and latency over time, with the faults shaded in the background.
 func (t Timeline) Draw() []byte {
 	rates := []curve{{name: "succeeded"}, {name: "failed", color: 3}}
 	times := []curve{{name: "p99", color: 4}, {name: "median", color: 2}}
@@ -39,7 +39,7 @@ func (t Timeline) Draw() []byte {
 			p99, median := &times[len(times)-2], &times[len(times)-1]
 			p99.points, median.points = append(p99.points, point{s.At, s.P99}), append(median.points, point{s.At, s.Median})
 			fastest, slowest = min(fastest, s.Median), max(slowest, s.P99)
-		} else if len(times[len(times)-1].points) > 0 { // no line crosses an outage
+		} else if len(times[len(times)-1].points) > 0 { // start new curves, so that no line crosses an outage
 			times = append(times, curve{color: times[0].color}, curve{color: times[1].color})
 		}
 	}
@@ -68,7 +68,7 @@ func (s *svg) faults(x *axis, faults []Fault) {
 	}
 }
 
-// faultNames writes the names above the first chart, and leaves out those that would overlap.
+// drawFaultNames labels the faults above the first chart, and skips labels that would overlap.
 func (s *svg) faultNames(x *axis, faults []Fault) {
 	free := 0.0
 	for _, f := range faults {
@@ -83,5 +83,5 @@ func (s *svg) faultNames(x *axis, faults []Fault) {
 	}
 }
 
-// across returns the place of a value on the bottom axis of a chart.
+// xPosition returns the horizontal pixel position of a value.
 func (a *axis) across(v float64) float64 { return left + a.part(v)*(right-left) }

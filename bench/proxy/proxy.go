@@ -10,20 +10,18 @@ import (
 	"time"
 )
 
-// Fault is what is done to frames. The zero Fault passes all of them on.
+// Fault says what the proxy does to frames. The zero Fault forwards all of them unchanged.
 type Fault struct {
-	// Drop is the share of frames that are withheld, in [0, 1], each by chance;
-	// nobody is told.
+	// Drop is the probability, in [0, 1], that a frame is silently dropped.
 	Drop float64
-	// Slow, if above 1, holds every answer back until its call has taken so many
-	// times as long as the node took.
+	// Slow, if above 1, delays every reply until the call has taken Slow times as long as the node needed.
 	Slow float64
 }
 
-// slowest bounds how long an answer is held back.
+// maxDelay limits how long a reply is delayed.
 const slowest = 2 * time.Second
 
-// Proxy passes connections on to a node. It is safe for concurrent use.
+// Proxy forwards connections to a node. It is safe for concurrent use.
 type Proxy struct {
 	listener net.Listener
 	target   string
@@ -39,8 +37,8 @@ type Proxy struct {
 	closing sync.Once
 }
 
-// Listen starts a proxy that listens at addr and passes on to target, both
-// host:port. The seed chooses which frames are dropped.
+// Listen starts a proxy that listens on addr and forwards to target, both given as host:port. seed determines
+// which frames are dropped.
 func Listen(ctx context.Context, addr, target string, seed uint64) (*Proxy, error) {
 	ln, err := new(net.ListenConfig).Listen(ctx, "tcp", addr)
 	if err != nil {
@@ -53,22 +51,20 @@ func Listen(ctx context.Context, addr, target string, seed uint64) (*Proxy, erro
 	return p, nil
 }
 
-// Addr is where the proxy listens.
+// Addr returns the address on which the proxy listens.
 func (p *Proxy) Addr() net.Addr { return p.listener.Addr() }
 
-// Set puts f in place of the fault that there was, on all connections.
+// Set replaces the current fault on all connections.
 func (p *Proxy) Set(f Fault) { p.fault.Store(&f) }
 
-// Frames returns how many frames came, either way, and how many of them were
-// dropped.
+// Frames returns the number of frames received in both directions, and how many of them were dropped.
 func (p *Proxy) Frames() (all, dropped uint64) { return p.frames.Load(), p.dropped.Load() }
 
-// Strange returns how many connections were cut because what came was not the
-// protocol between nodes.
+// ProtocolErrors returns the number of connections that were closed because they did not speak the protocol
+// between nodes.
 func (p *Proxy) Strange() uint64 { return p.strange.Load() }
 
-// Close cuts all connections and waits for what the proxy began. It may be
-// called more than once.
+// Close closes all connections and waits for the proxy's goroutines. It may be called more than once.
 func (p *Proxy) Close() error {
 	var err error
 	p.closing.Do(func() {
@@ -89,12 +85,12 @@ func (p *Proxy) accept() {
 	}
 }
 
-// join carries one connection until either side closes it.
+// serveConn forwards one connection until either side closes it.
 func (p *Proxy) join(dialler net.Conn, n uint64) {
 	defer func() { _ = dialler.Close() }()
 	node, err := new(net.Dialer).DialContext(p.ctx, "tcp", p.target)
 	if err != nil {
-		return // the dialler sees its connection close, as it would without a proxy
+		return // the dialer sees its connection close, as it would without a proxy
 	}
 	defer func() { _ = node.Close() }()
 	unhook := context.AfterFunc(p.ctx, func() { _, _ = dialler.Close(), node.Close() })
@@ -107,7 +103,7 @@ func (p *Proxy) join(dialler net.Conn, n uint64) {
 	pair.held.Wait()
 }
 
-// carry runs one direction and, when it ends, cuts both.
+// runDirection forwards one direction of a connection, and closes both sides when it ends.
 func (p *Proxy) carry(dialler, node net.Conn, direction func(seed uint64) error, n uint64) {
 	if err := direction(p.seed + n); errors.Is(err, errFrame) {
 		p.strange.Add(1)

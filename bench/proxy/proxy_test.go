@@ -21,7 +21,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const patience = 20 * time.Second
 
-// behind starts node 2 behind a proxy, and node 1, which it returns.
+// startBehindProxy starts node 2 behind a proxy, and returns the transport of node 1 and the proxy.
 func behind(t *testing.T, h transport.HandlerFunc) (*transport.TCP, *proxy.Proxy) {
 	t.Helper()
 	node := listen(t)
@@ -94,8 +94,7 @@ func TestWithoutFaultAllPasses(t *testing.T) {
 	}
 }
 
-// What is lost is not answered, and the link stays up: to lose a frame is not to
-// lose a connection.
+// A call whose frame is dropped times out, and the connection stays open.
 func TestDrop(t *testing.T) {
 	one, p := behind(t, echo)
 	if err := call(t, one, []byte("before"), patience); err != nil {
@@ -137,7 +136,7 @@ func TestSlow(t *testing.T) {
 	one, p := behind(t, func(_ context.Context, req *transport.Request) {
 		time.AfterFunc(works, func() { req.Reply(req.Body) })
 	})
-	if err := call(t, one, nil, patience); err != nil { // connect
+	if err := call(t, one, nil, patience); err != nil { // establishes the connection
 		t.Fatal(err)
 	}
 	p.Set(proxy.Fault{Slow: 10})
@@ -150,7 +149,7 @@ func TestSlow(t *testing.T) {
 	}
 }
 
-// A connection that speaks something else is cut.
+// A connection that speaks another protocol is closed.
 func TestStrangeConnection(t *testing.T) {
 	ln := listen(t)
 	p, err := proxy.Listen(t.Context(), "127.0.0.1:0", ln.Addr().String(), 1)
@@ -165,11 +164,11 @@ func TestStrangeConnection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := nc.Write([]byte{2, 0, 0, 0, 0, 0, 1, 9}); err != nil { // a proof, then a frame too short
+	if _, err := nc.Write([]byte{2, 0, 0, 0, 0, 0, 1, 9}); err != nil { // a proof message, then a frame that is too short
 		t.Fatal(err)
 	}
 	if _, err := bytes.NewBuffer(nil).ReadFrom(nc); err != nil && !errors.Is(err, net.ErrClosed) {
-		t.Log(err) // reset or end, as the kernel likes
+		t.Log(err) // the kernel may report a reset instead of EOF
 	}
 	if p.Strange() != 1 {
 		t.Errorf("%d", p.Strange())

@@ -13,31 +13,31 @@ import (
 	"time"
 )
 
-// What the proxy knows of the protocol between nodes, which package transport
-// describes: a handshake of messages with a kind and a length of two bytes, then
-// frames with a length of four bytes, a kind, a method and an id.
+// The parts of the protocol between nodes that the proxy needs (see package transport). A handshake message
+// has a kind and a two-byte length. After the handshake, a frame has a four-byte length, a kind, a method and
+// an ID.
 const (
 	messageHead = 3
-	kindProof   = 2 // the dialler's last message
-	kindWelcome = 3 // the accepter's last message
+	kindProof   = 2 // last handshake message from the dialing node
+	kindWelcome = 3 // last handshake message from the accepting node
 
 	frameLength  = 4
 	frameHead    = frameLength + 1 + 1 + 8
 	kindRequest  = 1
 	kindReply    = 2
 	kindRefuse   = 3
-	maxFrame     = 64 << 20 // bytes
+	maxFrame     = 64 << 20 // in bytes
 	pumpBuffer   = 64 << 10
 	maxOpenCalls = 1 << 14
 )
 
 var errFrame = errors.New("proxy: what passes is not the protocol between nodes")
 
-// pump reads one direction of a connection.
+// pump reads the frames of one direction of a connection.
 type pump struct {
 	proxy *Proxy
 	in    *bufio.Reader
-	flush func() error // has what was written leave
+	flush func() error // flushes the frames written to the other side
 	rng   *rand.Rand
 	frame []byte
 }
@@ -46,7 +46,7 @@ func newPump(p *Proxy, from net.Conn, seed uint64, flush func() error) *pump {
 	return &pump{proxy: p, in: bufio.NewReaderSize(from, pumpBuffer), flush: flush, rng: rand.New(rand.NewPCG(seed, 0))}
 }
 
-// handshake passes messages on until the one of the last kind.
+// forwardHandshake forwards handshake messages up to and including one of kind last.
 func (p *pump) handshake(to io.Writer, last byte) error {
 	for {
 		var head [messageHead]byte
@@ -67,8 +67,7 @@ func (p *pump) handshake(to io.Writer, last byte) error {
 	}
 }
 
-// next reads the next frame that is not dropped. It is valid until the call
-// after.
+// nextFrame returns the next frame that is not dropped. The frame is valid until the next call.
 func (p *pump) next() ([]byte, error) {
 	for {
 		if err := p.read(); err != nil {
@@ -82,7 +81,7 @@ func (p *pump) next() ([]byte, error) {
 	}
 }
 
-// read reads a frame. Before it waits for one, what was written leaves.
+// readFrame reads a frame into p.frame. It flushes pending output before it blocks.
 func (p *pump) read() error {
 	if err := p.await(frameLength); err != nil {
 		return err
@@ -103,7 +102,7 @@ func (p *pump) read() error {
 	return err
 }
 
-// await has what was written leave unless n bytes are here already.
+// flushIfBlocking flushes pending output unless n bytes of input are already buffered.
 func (p *pump) await(n int) error {
 	if p.in.Buffered() >= n {
 		return nil
@@ -111,17 +110,17 @@ func (p *pump) await(n int) error {
 	return p.flush()
 }
 
-// pair is the two directions of one connection.
+// pair holds both directions of one connection.
 type pair struct {
 	proxy         *Proxy
 	dialler, node net.Conn
 
-	requests *bufio.Writer // to the node
+	requests *bufio.Writer // writes to the node
 
 	mu      sync.Mutex
-	answers *bufio.Writer        // to the dialler
-	asks    map[uint64]time.Time // when requests that are to be slow passed, by id
-	held    sync.WaitGroup       // answers that are held back
+	answers *bufio.Writer        // writes to the dialer
+	asks    map[uint64]time.Time // forwarding time of each request whose reply will be delayed, by ID
+	held    sync.WaitGroup       // counts the replies that are being delayed
 }
 
 func newPair(p *Proxy, dialler, node net.Conn) *pair {
@@ -131,7 +130,7 @@ func newPair(p *Proxy, dialler, node net.Conn) *pair {
 	}
 }
 
-// toNode carries requests.
+// forwardRequests forwards frames from the dialer to the node.
 func (c *pair) toNode(seed uint64) error {
 	p := newPump(c.proxy, c.dialler, seed, c.requests.Flush)
 	if err := p.handshake(c.node, kindProof); err != nil {
@@ -153,8 +152,8 @@ func (c *pair) toNode(seed uint64) error {
 
 func frameID(frame []byte) uint64 { return binary.BigEndian.Uint64(frame[frameLength+2:]) }
 
-// asked keeps when a request passed. Requests whose answer went another way, or
-// never came, are forgotten all at once when they are many.
+// noteRequest records when a request was forwarded. The map is cleared when it grows large, because some
+// replies take another connection or never come.
 func (c *pair) asked(id uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -164,7 +163,7 @@ func (c *pair) asked(id uint64) {
 	c.asks[id] = time.Now()
 }
 
-// toDialler carries answers.
+// forwardReplies forwards frames from the node to the dialer.
 func (c *pair) toDialler(seed uint64) error {
 	p := newPump(c.proxy, c.node, seed, c.flush)
 	if err := p.handshake(c.dialler, kindWelcome); err != nil {
@@ -185,7 +184,7 @@ func (c *pair) toDialler(seed uint64) error {
 	}
 }
 
-// holdFor is how long an answer is to be held back.
+// replyDelay returns how long a frame must be delayed.
 func (c *pair) holdFor(frame []byte) time.Duration {
 	kind, slow := frame[frameLength], c.proxy.fault.Load().Slow
 	if kind != kindReply && kind != kindRefuse {
@@ -201,12 +200,12 @@ func (c *pair) holdFor(frame []byte) time.Duration {
 	return min(time.Duration((slow-1)*float64(time.Since(asked))), slowest)
 }
 
-// release has the answer leave after a time.
+// sendLater sends a reply after a delay.
 func (c *pair) release(frame []byte, after time.Duration) {
 	c.held.Add(1)
 	time.AfterFunc(after, func() {
 		defer c.held.Done()
-		_, _ = c.answer(frame), c.flush() // on a connection that is gone there is nobody to answer
+		_, _ = c.answer(frame), c.flush() // errors mean that the connection is closed
 	})
 }
 

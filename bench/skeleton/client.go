@@ -11,16 +11,16 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// Bucket is the only one that the skeleton knows.
+// Bucket is the only bucket that the skeleton serves.
 const Bucket = "bench"
 
 const (
 	prefix    = "/kv/" + Bucket + "/"
-	stampSize = 8 // of the time stamp, big end first, before each value
+	stampSize = 8 // size of the big-endian timestamp before each value
 	closeTime = time.Second
 )
 
-// serve answers clients until ctx ends.
+// serveClients serves HTTP until the listener is closed, which happens when ctx is done.
 func (n *Node) serve(ctx context.Context) error {
 	server := fasthttp.Server{
 		Handler:            func(c *fasthttp.RequestCtx) { n.answer(ctx, c) },
@@ -30,11 +30,11 @@ func (n *Node) serve(ctx context.Context) error {
 	err := server.Serve(n.cfg.Client)
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTime)
 	defer cancel()
-	_ = server.ShutdownWithContext(closing) // the listener is closed already, which is an error
+	_ = server.ShutdownWithContext(closing) // reports an error because the listener is already closed
 	return err
 }
 
-// answer serves one request. The query of a write may say sync=true.
+// handleRequest serves one HTTP request. A write may have the query sync=true.
 func (n *Node) answer(ctx context.Context, c *fasthttp.RequestCtx) {
 	target, query, _ := bytes.Cut(c.Request.Header.RequestURI(), []byte("?"))
 	key, ok := bytes.CutPrefix(target, []byte(prefix))
@@ -54,7 +54,7 @@ func (n *Node) answer(ctx context.Context, c *fasthttp.RequestCtx) {
 func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status int) {
 	var stamp [stampSize]byte
 	binary.BigEndian.PutUint64(stamp[:], uint64(time.Now().UnixNano()))
-	kept := slices.Concat(key, stamp[:], value) // the third replica may take longer than the request
+	kept := slices.Concat(key, stamp[:], value) // copy, because the third replica may outlast the request
 	request := frame{kind: kindPut, key: kept[:len(key)], value: kept[len(key):]}
 	if sync {
 		request.kind = kindPutSync
@@ -78,8 +78,7 @@ func (n *Node) put(ctx context.Context, key, value []byte, sync bool) (status in
 	}
 }
 
-// get reads from this replica and one other, each in its turn, and takes the
-// later value.
+// get reads from this replica and one other, chosen round-robin, and returns the later value.
 func (n *Node) get(ctx context.Context, key []byte) (status int, value []byte) {
 	answer := make(chan []byte, readQuorum-1)
 	other := n.peers[n.turn.Add(1)%uint32(len(n.peers))]

@@ -6,15 +6,14 @@ import (
 	"github.com/valyala/fasthttp"
 )
 
-// Sizes of the values that the echo server answers with, in bytes.
+// Sizes of the values that the echo server returns, in bytes.
 const (
 	echoSmall = 100
 	echoLarge = 1 << 10
 )
 
-// NewEcho returns a server that answers every write with 204 and every read
-// with a value: the limit of anything on this HTTP library. The value is large
-// for keys of the benchmark's large set, which begin with l.
+// NewEcho returns a server that responds to every write with 204 and to every read with a fixed value. It
+// shows the upper bound for any server on this HTTP library. Keys that begin with "l" get the large value.
 func NewEcho() *fasthttp.Server {
 	small, large := bytes.Repeat([]byte("v"), echoSmall), bytes.Repeat([]byte("v"), echoLarge)
 	return &fasthttp.Server{

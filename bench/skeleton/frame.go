@@ -6,12 +6,12 @@ import (
 	"errors"
 )
 
-// A frame, numbers little end first:
+// The layout of a frame, with sizes in bytes. Numbers are little-endian.
 //
-//	length  4  of everything after it
-//	id      4  pairs an answer with its request
-//	kind    1
-//	key     2  its length
+//	length      4  size of the rest of the frame
+//	id          4  matches a reply to its request
+//	kind        1
+//	key length  2
 //	key, value
 const (
 	lengthSize = 4
@@ -21,7 +21,7 @@ const (
 type kind uint8
 
 const (
-	kindAnswer kind = iota // with a value, if it was asked for and is there
+	kindAnswer kind = iota // carries the value, if the request was a get and found one
 	kindGet
 	kindPut
 	kindPutSync
@@ -43,8 +43,8 @@ func appendFrame(dst []byte, f frame) []byte {
 
 var errFrame = errors.New("skeleton: broken frame")
 
-// readFrame returns the next frame, which lies in the buffer of r and is valid
-// until the next call. One that does not fit there is an error.
+// readFrame returns the next frame, which points into the buffer of r and is valid until the next call. A
+// frame that is larger than the buffer is an error.
 func readFrame(r *bufio.Reader) (frame, error) {
 	length, err := r.Peek(lengthSize)
 	if err != nil {

@@ -10,17 +10,16 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// readBuffer is also the size of the largest frame.
+// readBuffer is the size of a link's read buffer, and thus of the largest frame.
 const readBuffer = 64 << 10
 
-// link is one connection between two nodes. Who dialled it asks over it, and the
-// other one answers.
+// link is a connection between two nodes. The dialing node sends requests, and the other one replies.
 type link struct {
 	conn   net.Conn
 	frames queue[byte]
 }
 
-// newLink returns a link whose goroutines, and connection, end with ctx.
+// newLink starts the goroutines of a link. They stop, and the connection closes, when ctx is done.
 func newLink(ctx context.Context, running *errgroup.Group, conn net.Conn, handle func(*link, frame) error) *link {
 	l := &link{conn: conn, frames: newQueue[byte]()}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
@@ -33,7 +32,7 @@ func (l *link) send(f frame) {
 	l.frames.add(func(queued []byte) []byte { return appendFrame(queued, f) })
 }
 
-// write sends what is queued, all of it in one go.
+// writeLoop sends the queued frames, combining all that are waiting into one write.
 func (l *link) write(ctx context.Context) error {
 	var frames []byte
 	for {
@@ -47,7 +46,7 @@ func (l *link) write(ctx context.Context) error {
 	}
 }
 
-// read handles every frame that arrives.
+// readLoop calls handle for every frame that arrives.
 func (l *link) read(handle func(*link, frame) error) error {
 	in := bufio.NewReaderSize(l.conn, readBuffer)
 	for {
@@ -61,7 +60,7 @@ func (l *link) read(handle func(*link, frame) error) error {
 	}
 }
 
-// calls are the requests on a link that have no answer yet.
+// pendingCalls holds the callbacks of the requests on a link that have no reply yet.
 type calls struct {
 	mu   sync.Mutex
 	last uint32
@@ -84,7 +83,7 @@ func (c *calls) take(id uint32) (answered func(value []byte), ok bool) {
 	return answered, ok
 }
 
-// peer is another node, over the link that this one dialled.
+// peer is another node, reached over the link that this node dialed.
 type peer struct {
 	*link
 
@@ -97,7 +96,7 @@ func newPeer(ctx context.Context, running *errgroup.Group, conn net.Conn) *peer 
 	return p
 }
 
-// call sends a request. The answer's value is valid until answered returns.
+// call sends a request. The value passed to onReply is valid only until onReply returns.
 func (p *peer) call(request frame, answered func(value []byte)) {
 	request.id = p.calls.add(answered)
 	p.send(request)

@@ -24,24 +24,24 @@ const (
 	dialTime  = time.Second
 )
 
-// Config is one node of three.
+// Config configures one of the three nodes.
 type Config struct {
 	Client net.Listener
 	Peer   net.Listener
-	Others []string // peer addresses of the other two
-	Dir    string   // for its data; what is there is kept
+	Others []string // peer addresses of the other two nodes
+	Dir    string   // data directory; existing data is kept
 }
 
-// Node is one of the three.
+// Node is one of the skeleton's three nodes.
 type Node struct {
 	cfg   Config
 	store *store
 	peers []*peer
-	turn  atomic.Uint32 // whom to read from besides
+	turn  atomic.Uint32 // round-robin counter that selects the peer for a read
 	ready atomic.Bool
 }
 
-// New opens a node's store. The node is to be run.
+// New opens a node's store. The caller must call Run, which also closes the store.
 func New(cfg Config) (*Node, error) {
 	if len(cfg.Others) != replicas-1 {
 		return nil, fmt.Errorf("the skeleton has %d nodes, so %d others, not %d", replicas, replicas-1, len(cfg.Others))
@@ -56,8 +56,8 @@ func New(cfg Config) (*Node, error) {
 // Ready reports whether the node is connected to the others and takes requests.
 func (n *Node) Ready() bool { return n.ready.Load() }
 
-// Run serves until ctx ends, and then returns nil, or until something fails. It
-// closes the listeners and the store.
+// Run serves until ctx is done, in which case it returns nil, or until something fails. It closes the
+// listeners and the store.
 func (n *Node) Run(ctx context.Context) error {
 	running, during := errgroup.WithContext(ctx)
 	context.AfterFunc(during, func() { _, _ = n.cfg.Peer.Close(), n.cfg.Client.Close() })
@@ -72,7 +72,7 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	err := running.Wait()
 	if ctx.Err() != nil {
-		err = nil // all that ends then ends with an error
+		err = nil // errors during shutdown are expected
 	}
 	return errors.Join(err, n.store.db.Close())
 }
@@ -98,7 +98,7 @@ func (n *Node) connect(ctx context.Context, running *errgroup.Group) error {
 	return nil
 }
 
-// dial tries until the other node is up.
+// dialPeer retries until the other node is up.
 func dial(ctx context.Context, addr string) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: dialTime}
 	for {
@@ -112,7 +112,7 @@ func dial(ctx context.Context, addr string) (net.Conn, error) {
 	}
 }
 
-// onRequest serves another node, on the goroutine that reads from it.
+// onRequest serves a request from another node, on the goroutine that reads the link.
 func (n *Node) onRequest(from *link, f frame) error {
 	switch f.kind {
 	case kindGet:

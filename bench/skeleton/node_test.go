@@ -15,8 +15,8 @@ import (
 	"go.uber.org/goleak"
 )
 
-// fasthttp's pool of workers looks whether it was stopped every ten seconds, and
-// the date of its refusals is kept for ever.
+// Two fasthttp goroutines outlive the tests: the worker pool notices a shutdown only every ten seconds, and
+// the updater of the Date header never exits.
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/valyala/fasthttp.(*workerPool).Start.func2"),
 		goleak.IgnoreAnyFunction("github.com/valyala/fasthttp.updateServerDate.func1"))
@@ -67,7 +67,7 @@ func startTrio(t *testing.T) *trio {
 	return c
 }
 
-// await looks again and again, for the real disks and sockets beneath.
+// waitFor polls a condition in real time, because these tests use real disks and sockets.
 func await(t *testing.T, what string, is func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(10 * time.Second); !is(); <-time.After(time.Millisecond) {
@@ -106,7 +106,7 @@ func ask(t *testing.T, method, url, body string) (int, string) {
 	return resp.StatusCode, string(b)
 }
 
-// Every write reaches all replicas, and every node answers with some of them.
+// Every write reaches all replicas, and can be read through every node.
 func TestThreeNodes(t *testing.T) {
 	c := startTrio(t)
 	defer c.close(t)
@@ -123,7 +123,7 @@ func TestThreeNodes(t *testing.T) {
 		})
 	}
 	writers.Wait()
-	// Not all three may have it yet, but two do, and two are asked.
+	// The third replica may still lack the write, but a read of two replicas overlaps the two that have it.
 	for _, client := range c.clients {
 		if status, body := ask(t, http.MethodGet, client+prefix+"1-7", ""); status != http.StatusOK || body != "vvvvvvv" {
 			t.Errorf("GET: %d %q", status, body)
@@ -142,7 +142,7 @@ func TestThreeNodes(t *testing.T) {
 	}
 }
 
-// A read answers with the later of two values, wherever it is.
+// A read returns the later of two values, whichever replica holds it.
 func TestReadsTakeTheLatest(t *testing.T) {
 	c := startTrio(t)
 	defer c.close(t)
@@ -151,7 +151,7 @@ func TestReadsTakeTheLatest(t *testing.T) {
 		c.nodes[i].store.put(update{key: []byte("k"), value: []byte(value), done: func() { close(done) }})
 		<-done
 	}
-	for range 4 { // each of the others is asked
+	for range 4 { // repeat, so that each node reads from both of its peers
 		for _, client := range c.clients {
 			if status, body := ask(t, http.MethodGet, client+prefix+"k", ""); status != http.StatusOK || body != "new" {
 				t.Errorf("GET: %d %q", status, body)
@@ -177,7 +177,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// A node that loses another one ends, and says why.
+// A node that loses its connection to another one exits with an error.
 func TestLostLink(t *testing.T) {
 	c := startTrio(t)
 	defer c.stop()

@@ -6,19 +6,19 @@ import (
 	"sync"
 )
 
-// queue gathers what many goroutines add, while the one that takes it is busy
-// with what it took before. What is in it is bounded by the requests under way.
+// queue collects items from many producers while its single consumer processes the previous batch. Its size
+// is bounded by the number of requests in flight.
 type queue[T any] struct {
 	mu    sync.Mutex
 	items []T
-	// filled has room for the one signal that there can be: who finds the queue
-	// empty sends it, and who empties the queue has received it before.
+	// filled signals that the queue is not empty. A send never blocks: only the producer that finds the queue
+	// empty sends, and the consumer receives before it empties the queue.
 	filled chan struct{}
 }
 
 func newQueue[T any]() queue[T] { return queue[T]{filled: make(chan struct{}, 1)} }
 
-// add has fill append to what is queued.
+// add calls fill under the lock to append items to the queue.
 func (q *queue[T]) add(fill func([]T) []T) {
 	q.mu.Lock()
 	first := len(q.items) == 0
@@ -29,8 +29,8 @@ func (q *queue[T]) add(fill func([]T) []T) {
 	}
 }
 
-// take waits until something is queued, lets all that is ready to run add its
-// own, and returns all of it. What was taken before is overwritten from then on.
+// takeBatch waits until the queue is not empty, yields so that runnable producers can add more, and returns
+// all items. It reuses the previous batch, before, as the new buffer.
 func (q *queue[T]) take(ctx context.Context, before []T) ([]T, error) {
 	select {
 	case <-q.filled:

@@ -12,25 +12,25 @@ import (
 
 const (
 	memTable  = 64 << 20
-	memTables = 2 // beside the one that is written to
-	// maxUpdates go into one transaction, which takes 15% of a memtable. So a value
-	// has at most maxValue bytes, and the head of an HTTP request, with the key in
-	// it, 4 KiB.
+	memTables = 2 // in addition to the active memtable
+	// maxUpdates is the number of updates in one transaction, which badger limits to 15% of a memtable. To
+	// stay below that, a value has at most maxValue bytes, and a key at most the 4 KiB of an HTTP request
+	// header.
 	maxUpdates = 1024
 	maxValue   = 4 << 10
 )
 
-// update is one write on its way into the store.
+// update is a queued write to the store.
 type update struct {
 	key, value []byte
 	sync       bool
 	done       func()
 }
 
-// store is a badger with one goroutine that writes to it.
+// store is a badger database with a single writer goroutine.
 type store struct {
 	db      *badger.DB
-	version uint64 // of the last transaction
+	version uint64 // version of the last transaction
 	updates queue[update]
 }
 
@@ -40,18 +40,18 @@ func openStore(dir string) (*store, error) {
 		WithMetricsEnabled(false).
 		WithDetectConflicts(false).
 		WithCompression(options.None).
-		WithBlockCacheSize(0). // costs more than to find a block in the page cache
+		WithBlockCacheSize(0). // the block cache is slower than the kernel's page cache
 		WithNumCompactors(2).
 		WithMemTableSize(memTable).
 		WithNumMemtables(memTables))
 	if err != nil {
 		return nil, err
 	}
-	db.SetDiscardTs(math.MaxUint64) // reads want the last version alone
+	db.SetDiscardTs(math.MaxUint64) // reads need only the latest version
 	return &store{db: db, version: db.MaxVersion(), updates: newQueue[update]()}, nil
 }
 
-// get returns nil where there is no value.
+// get returns the value of a key, or nil if there is none.
 func (s *store) get(key []byte) (value []byte, err error) {
 	err = s.db.View(func(txn *badger.Txn) error {
 		item, err := txn.Get(key)
@@ -67,12 +67,13 @@ func (s *store) get(key []byte) (value []byte, err error) {
 	return value, err
 }
 
-// put keeps key and value until done is called, which must not wait.
+// put queues an update. The key and value must stay unchanged until u.done is called, and u.done must not
+// block.
 func (s *store) put(u update) {
 	s.updates.add(func(queued []update) []update { return append(queued, u) })
 }
 
-// run commits what is queued until ctx ends or badger fails.
+// run commits queued updates until ctx is done or badger fails.
 func (s *store) run(ctx context.Context) error {
 	var taken []update
 	for {

@@ -9,8 +9,7 @@ import (
 	"testing"
 )
 
-// The largest values, more than one transaction takes, are there when the store
-// is opened again.
+// More maximum-size values than fit into one transaction survive a reopening of the store.
 func TestStoreKeeps(t *testing.T) {
 	dir := t.TempDir()
 	const count = 2*maxUpdates + 1

@@ -1,6 +1,6 @@
-// Command entered counts what one request enters: it starts three nodes in this
-// process, sends one request of each kind, and writes the coverage counters of
-// each to a folder. entered.sh builds it with these counters and reads them.
+// Command entered records which code a single request runs. It starts three nodes in this process, sends one
+// request of each kind, and writes the coverage counters of each request to a directory. entered.sh builds it
+// with coverage and evaluates the counters.
 package main
 
 import (
@@ -64,7 +64,7 @@ func run(out string) error {
 	return c.measureAll(out)
 }
 
-// start starts the nodes and waits until all take requests.
+// startNodes starts the nodes and waits until all are ready.
 func start(dir string) ([]*node.Node, error) {
 	var nodes []*node.Node
 	var seeds []string
@@ -98,8 +98,7 @@ func start(dir string) ([]*node.Node, error) {
 	return nodes, nil
 }
 
-// freeAddress returns an address for gossip, which other nodes must know before
-// the node listens.
+// freeAddress returns an unused address for gossip, which other nodes must know before the node listens.
 func freeAddress() (string, error) {
 	l, err := net.Listen("tcp", anyPort) //nolint:noctx // returns at once
 	if err != nil {
@@ -108,7 +107,7 @@ func freeAddress() (string, error) {
 	return l.Addr().String(), l.Close()
 }
 
-// clients send requests to one node.
+// clients holds the HTTP and Redis clients of one node.
 type clients struct {
 	url   string
 	redis net.Conn
@@ -123,7 +122,7 @@ func connect(n *node.Node) (*clients, error) {
 	return &clients{url: n.ClientURL(), redis: conn, in: bufio.NewReader(conn)}, nil
 }
 
-// http sends one request and fails if the node does.
+// sendHTTP sends one request, and returns an error for a status of 400 or above.
 func (c *clients) http(method, path, body string) error {
 	req, err := http.NewRequestWithContext(context.Background(), method, c.url+path, strings.NewReader(body))
 	if err != nil {
@@ -141,7 +140,7 @@ func (c *clients) http(method, path, body string) error {
 	return err
 }
 
-// command sends one command whose answer is one line.
+// sendCommand sends one Redis command whose reply is a single line.
 func (c *clients) command(line string) error {
 	if _, err := io.WriteString(c.redis, line+"\r\n"); err != nil {
 		return err
@@ -155,7 +154,7 @@ func (c *clients) command(line string) error {
 
 func (c *clients) measureAll(out string) error {
 	add := `{"add":["milk"]}`
-	for range 20 { // connections, buckets, the first item of the cluster
+	for range 20 { // warm up: open connections, create buckets and store the cluster's first collection item
 		for _, err := range []error{
 			c.http(http.MethodPut, "/kv/carts/warm", "milk"), c.http(http.MethodGet, "/kv/carts/warm", ""),
 			c.http(http.MethodPost, "/set/carts/warm", add), c.command("SADD warm a"), c.command("SET warms a"),
@@ -165,7 +164,7 @@ func (c *clients) measureAll(out string) error {
 			}
 		}
 	}
-	time.Sleep(3 * time.Second) // until nodes have settled
+	time.Sleep(3 * time.Second) // let the nodes' background work finish
 	for i := range 5 {
 		err := measure(filepath.Join(out, "idle"+strconv.Itoa(i)), func() error { time.Sleep(20 * time.Millisecond); return nil })
 		if err != nil {
@@ -190,8 +189,8 @@ func (c *clients) measureAll(out string) error {
 	return nil
 }
 
-// measure writes the counters of what runs during send, and shortly after it,
-// to dir.
+// recordCoverage writes to dir the coverage counters of the code that runs during send and shortly
+// afterwards.
 func measure(dir string, send func() error) error {
 	if err := os.MkdirAll(dir, 0o750); err != nil { //nolint:gosec // who runs the command names the folder
 		return err
@@ -205,7 +204,7 @@ func measure(dir string, send func() error) error {
 	if err := send(); err != nil {
 		return err
 	}
-	time.Sleep(30 * time.Millisecond) // the last copy may still be on its way
+	time.Sleep(30 * time.Millisecond) // the write to the last replica may still be in flight
 	if err := coverage.WriteCountersDir(dir); err != nil {
 		return err
 	}

@@ -1,5 +1,5 @@
-// Command load sends -n requests to the HTTP API of a cluster and ends: PUT and
-// GET of random keys, one request at a time on each connection.
+// Command load sends -n requests to the HTTP API of a cluster and exits. The requests are PUTs and GETs of
+// random keys, one at a time on each connection.
 package main
 
 import (
@@ -20,15 +20,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// load is what the connections share.
+// load is the state that all connections share.
 type load struct {
 	requests, keys int64
 	conns          int64
 	reads          int
 	fill           bool
 	size           int
-	values         []byte   // random bytes, from which values are cut
-	contexts       []string // of each key's last answer; nil if writes overwrite instead
+	values         []byte   // random bytes from which values are sliced
+	contexts       []string // context token from each key's last response; nil if writes overwrite instead
 	next, failed   atomic.Int64
 }
 
@@ -65,7 +65,8 @@ func main() {
 	}
 }
 
-// readContexts returns a context for each key: none if there is no file yet.
+// readContexts returns the saved context token of each key. The tokens are empty if the file does not exist
+// yet.
 func readContexts(file string, keys int64) []string {
 	text, err := os.ReadFile(file)
 	if err != nil && !os.IsNotExist(err) {
@@ -88,7 +89,7 @@ func (l *load) run(nodes []string) {
 	workers.Wait()
 }
 
-// work sends requests over connection w until all are sent.
+// runConnection sends requests over connection w until the total is reached.
 func (l *load) work(address string, w int64) error {
 	c, err := net.Dial("tcp", address) //nolint:noctx // the load ends with its process
 	if err != nil {
@@ -112,8 +113,8 @@ func (l *load) work(address string, w int64) error {
 	return nil
 }
 
-// choose draws a key for connection w. With contexts, a key belongs to one
-// connection: two writes at once would leave siblings.
+// chooseKey draws a key for connection w. With context tokens, each key belongs to one connection, because
+// concurrent writes would create siblings.
 func (l *load) choose(w int64) int64 {
 	key := rand.Int64N(l.keys)
 	if l.contexts == nil {
