@@ -121,13 +121,13 @@ func indexError(err error, fileSize int) error {
 func parseEntry(line string) (e Entry, err error) {
 	fields := strings.Split(line, " ")
 	if len(fields) != 3 && len(fields) != 5 {
-		return e, errors.New("it has neither three words nor five")
+		return e, errors.New("expected three or five fields")
 	}
 	if e.Digest, err = strconv.ParseUint(fields[0], 16, 64); err != nil {
 		return e, err
 	}
 	if e.Pack, err = strconv.Atoi(fields[1]); err != nil || e.Pack < 0 {
-		return e, errors.New("its second word is no number of a pack")
+		return e, errors.New("the second field is not a pack number")
 	}
 	bucket, name, _ := strings.Cut(fields[2], "/")
 	e.Key.Bucket = bucket

@@ -88,17 +88,17 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 		return nil, fmt.Errorf("the backup has format %d, this release knows formats up to %d: use the release that made it, %s",
 			m.Format, formatLongNames, m.Release)
 	case space == 0 || space > maxPartitions || space&(space-1) != 0:
-		return nil, wrapDamaged(fmt.Errorf("%d partitions", space))
+		return nil, wrapDamaged(fmt.Errorf("invalid number of partitions: %d", space))
 	}
 	next := 0
 	for _, s := range m.Spans {
 		if s.First != next || s.Last < s.First || s.Last >= len(m.Parts) {
-			return nil, wrapDamaged(errors.New("its spans do not follow one another"))
+			return nil, wrapDamaged(errors.New("the manifest's spans are not consecutive"))
 		}
 		next = s.Last + 1
 	}
 	if next != len(m.Parts) {
-		return nil, wrapDamaged(errors.New("its spans do not hold all partitions"))
+		return nil, wrapDamaged(errors.New("the manifest's spans do not cover all partitions"))
 	}
 	return &m, nil
 }

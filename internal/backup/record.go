@@ -101,7 +101,7 @@ func (r *Reader) Next() (Record, error) {
 	}
 	raw := r.raw.Bytes()
 	if raw[len(raw)-1] != '\n' {
-		return Record{}, wrapDamaged(errors.New("no line ends after its values"))
+		return Record{}, wrapDamaged(errors.New("no newline follows the values of a record"))
 	}
 	out := Record{Partition: j.Partition, Raw: raw}
 	var err error

@@ -111,7 +111,7 @@ func testAccess(t *testing.T, endpoint, secretFile string) {
 		{[]string{"repair", "--secret-file", secretFile}, ""},
 		{[]string{"status", "--replicas", "--secret-file", secretFile}, ""},
 		{[]string{"get", "carts/ann", "--secret-file", secretFile, "--token-file", file}, "keep one"},
-		{[]string{"token", "revoke", "st_00000000", "--secret-file", secretFile}, "no token in force"},
+		{[]string{"token", "revoke", "st_00000000", "--secret-file", secretFile}, "no valid token"},
 	} {
 		if r := starling(t, "", c.args...); (r.code == 0) != (c.says == "") || !strings.Contains(r.err, c.says) {
 			t.Errorf("%v: %+v, want %q", c.args, r, c.says)

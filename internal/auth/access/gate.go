@@ -238,18 +238,18 @@ type RefusedError struct {
 func (r *RefusedError) Error() string {
 	switch r.Why {
 	case ShowsNone:
-		return "this needs an access token, and none was shown: an admin makes one with starling token create"
+		return "an access token is required: an admin can create one with starling token create"
 	case Unknown:
-		return "the access token is not known, or was revoked: an admin makes another with starling token create"
+		return "the access token is not known or was revoked: an admin can create a new one with starling token create"
 	case Expired:
-		return fmt.Sprintf("the access token %s... expired on %s: an admin makes another with starling token create",
+		return fmt.Sprintf("the access token %s... expired on %s: an admin can create a new one with starling token create",
 			r.Token.Name, r.Token.Until.UTC().Format(time.DateTime))
 	case Lacks:
-		return fmt.Sprintf("this needs the role %v for %s: the access token %s... has %v", r.Needs, r.scope(), r.Token.Name, r.Token.Grant)
+		return fmt.Sprintf("this needs the role %v for %s, but the access token %s... has %v", r.Needs, r.scope(), r.Token.Name, r.Token.Grant)
 	case TooMany:
-		return fmt.Sprintf("the access token %s... allows %d requests a second at each node", r.Token.Name, r.Token.Rate)
+		return fmt.Sprintf("rate limit exceeded: the access token %s... allows %d requests a second per node", r.Token.Name, r.Token.Rate)
 	case NotHeard:
-		return "this node has just started and has not heard yet who has access: ask another, or try again in a moment"
+		return "this node has just started and has not synchronized its access tokens yet: use another node, or retry shortly"
 	}
 	return "refused"
 }

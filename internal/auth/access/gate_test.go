@@ -32,7 +32,7 @@ func TestGrantAllows(t *testing.T) {
 			}
 		}
 		if c.grant.May(0, c.bucket) {
-			t.Errorf("%v may do what nobody said the need of", c.grant)
+			t.Errorf("%v allows a request that declares no required role", c.grant)
 		}
 	}
 }
@@ -86,7 +86,7 @@ func TestSession(t *testing.T) {
 	wantRefusal(t, v.Known(), Unknown)
 	v.Show([]byte("sa_x"))
 	if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil || v.Name() != "secret" {
-		t.Errorf("an admin by the secret: %v, %s", err, v.Name())
+		t.Errorf("the admin token was refused: %v, %s", err, v.Name())
 	}
 
 	text := w.createToken(t, 1, Grant{Role: Read, Until: epoch.Add(time.Hour)})
@@ -110,7 +110,7 @@ func TestSession(t *testing.T) {
 
 	w.table = w.table.Set(false, 1, w.now)
 	if err := errors.Join(v.May(Admin, ""), v.Known()); err != nil {
-		t.Errorf("in an open cluster: %v", err)
+		t.Errorf("with authentication off: %v", err)
 	}
 	wantRefusal(t, v.Proves(Admin, ""), Unknown)
 }
@@ -127,14 +127,14 @@ func TestUnsyncedNode(t *testing.T) {
 			v := w.Visitor()
 			v.Show([]byte("sa_x"))
 			if err := errors.Join(v.Known(), v.May(Admin, "")); err != nil {
-				t.Errorf("closed %t, %d: an admin by the secret: %v", closed, state, err)
+				t.Errorf("auth on %t, state %d: the admin token was refused: %v", closed, state, err)
 			}
 			v.Show([]byte(text))
 			wantRefusal(t, v.May(Read, "b"), NotHeard)
 			wantRefusal(t, v.Proves(Admin, ""), NotHeard)
 			if state == Apart && !closed {
 				if err := errors.Join(v.Known(), v.May(Any, ""), v.May(Metrics, "")); err != nil {
-					t.Errorf("of itself: %v", err)
+					t.Errorf("a standalone node refused its own status: %v", err)
 				}
 				continue
 			}
@@ -142,7 +142,7 @@ func TestUnsyncedNode(t *testing.T) {
 			wantRefusal(t, v.May(Any, ""), NotHeard)
 			wantRefusal(t, v.May(Metrics, ""), NotHeard)
 			if v.Sees("b") {
-				t.Errorf("closed %t, %d: it lists buckets", closed, state)
+				t.Errorf("auth on %t, state %d: CanRead is true, want false", closed, state)
 			}
 		}
 	}

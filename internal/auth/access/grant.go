@@ -36,7 +36,7 @@ func ParseRole(s string) (Role, error) {
 			return role, nil
 		}
 	}
-	return 0, fmt.Errorf("role %q: use read, write, admin or metrics", s)
+	return 0, fmt.Errorf("unknown role %q: use read, write, admin or metrics", s)
 }
 
 // String returns the name of the role.
@@ -76,7 +76,7 @@ func (g Grant) Checked(now time.Time) (Grant, error) {
 	for _, pattern := range g.Buckets {
 		name := strings.TrimSuffix(pattern, "*")
 		if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil && pattern != "*" {
-			return g, fmt.Errorf("%w; a * may end it, for all buckets whose names begin so", err)
+			return g, fmt.Errorf("%w; a name may also end in * to match all buckets with that prefix", err)
 		}
 	}
 	if slices.Contains(g.Buckets, "*") {
@@ -84,15 +84,15 @@ func (g Grant) Checked(now time.Time) (Grant, error) {
 	}
 	switch {
 	case g.Role == Metrics && len(g.Buckets) > 0:
-		return g, errors.New("metrics are of the whole node: name no bucket")
+		return g, errors.New("the metrics role cannot be limited to buckets: omit the bucket")
 	case len(g.Buckets) > MaxPatterns:
-		return g, fmt.Errorf("a token is for %d buckets at most: give those a common beginning, and use it with a *", MaxPatterns)
+		return g, fmt.Errorf("a token can name at most %d buckets: give them a common prefix, and use it with a *", MaxPatterns)
 	case g.Rate > MaxRate:
-		return g, fmt.Errorf("a rate is %d requests a second at most: leave it out for any number", MaxRate)
+		return g, fmt.Errorf("the rate can be at most %d requests a second: omit it for no limit", MaxRate)
 	case !g.Until.IsZero() && !now.Before(g.Until):
-		return g, errors.New("the token would have ended already")
+		return g, errors.New("the token's expiry is in the past: choose a later time")
 	case !g.Until.IsZero() && g.Until.Sub(now) > MaxLife:
-		return g, errors.New("the token would live for more than 100 years: leave the time out for one that never ends")
+		return g, errors.New("the token's lifetime exceeds 100 years: omit it for a token that never expires")
 	}
 	g.Until = g.Until.Truncate(time.Millisecond) // the precision of the encoding
 	return g, nil

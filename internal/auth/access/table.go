@@ -37,14 +37,15 @@ const (
 // Errors returned by changes to a table.
 var (
 	// ErrUnknown means that no valid token has the given name.
-	ErrUnknown = errors.New("no token in force has that name: see starling token list")
+	ErrUnknown = errors.New("no valid token has that name: see starling token list")
 	// ErrRefused is wrapped by the errors of changes that are valid but cannot be made now.
 	ErrRefused       = errors.New("nothing was changed")
-	errTooManyTokens = fmt.Errorf("%w: %d tokens are in force: revoke some, or give programs of one kind a common one", ErrRefused, MaxTokens)
-	errTableFull     = fmt.Errorf("%w: the tokens fill their table, where those that were revoked stay until they would have ended: make fewer, "+
-		"with shorter lives (--ttl), and give many buckets a common beginning (--bucket 'shop-*')", ErrRefused)
-	errExpiryRequired = fmt.Errorf("%w: half of the table of tokens is full, where those that were revoked stay until they would have ended: "+
-		"give this one an end within a year, such as --ttl 720h", ErrRefused)
+	errTooManyTokens = fmt.Errorf("%w: the limit of %d tokens is reached: revoke some, or let similar clients share one",
+		ErrRefused, MaxTokens)
+	errTableFull = fmt.Errorf("%w: the token table is full, and revoked tokens stay in it until they expire: create fewer tokens, "+
+		"with shorter lifetimes (--ttl), and name many buckets by a common prefix (--bucket 'shop-*')", ErrRefused)
+	errExpiryRequired = fmt.Errorf("%w: the token table is half full, and revoked tokens stay in it until they expire: "+
+		"let this token expire within a year, for example with --ttl 720h", ErrRefused)
 )
 
 // Mode records the latest command that turned authentication on or off.
@@ -166,7 +167,7 @@ func (t Table) Create(hash Hash, name string, g Grant, now time.Time) (Table, er
 		return t, errExpiryRequired
 	}
 	if slices.ContainsFunc(all, func(k Token) bool { return k.Name == name }) {
-		return t, fmt.Errorf("%w: another token begins as this one does: try again", ErrRefused)
+		return t, fmt.Errorf("%w: another token has the same name: try again", ErrRefused)
 	}
 	return t.withToken(hash, Token{Grant: g, Name: name, Made: now.Truncate(time.Millisecond)}), nil
 }
@@ -238,7 +239,7 @@ func Decode(b []byte) (Table, error) {
 	}
 	rd := wire.NewReader(b)
 	if v := rd.Byte(); v != tableVersion {
-		return Table{}, fmt.Errorf("decode the table of access tokens: version %d is of a later release: upgrade this node", v)
+		return Table{}, fmt.Errorf("decode the table of access tokens: version %d comes from a later release: upgrade this node", v)
 	}
 	mode := Order{AuthRequired: rd.Bool(), At: kv.HLC(rd.Uint64()), By: kv.NodeID(rd.Uint64())}
 	tokens := make(map[Hash]Token)

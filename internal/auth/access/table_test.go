@@ -44,7 +44,7 @@ func TestMergeLaws(t *testing.T) {
 		all := a.Merge(b).Merge(c)
 		for hash, k := range a.tokens {
 			if k.Revoked && !all.tokens[hash].Revoked {
-				t.Fatalf("%s was revoked, and is in force again", k.Name)
+				t.Fatalf("%s was revoked, but is valid after the merge", k.Name)
 			}
 		}
 	})
@@ -120,16 +120,16 @@ func TestDecodeRefusesDamage(t *testing.T) {
 	whole := exampleTable(t).Append(nil)
 	for name, b := range map[string][]byte{
 		"another version": append([]byte{2}, whole[1:]...),
-		"cut":             whole[:len(whole)-1],
-		"more behind it":  append(append([]byte{}, whole...), 0),
-		"two of one hash": append(append(append([]byte{}, whole[:18]...), 2), append(whole[19:], whole[19:]...)...),
+		"truncated":       whole[:len(whole)-1],
+		"trailing bytes":  append(append([]byte{}, whole...), 0),
+		"duplicate hash":  append(append(append([]byte{}, whole[:18]...), 2), append(whole[19:], whole[19:]...)...),
 	} {
 		if got, err := Decode(b); err == nil {
 			t.Errorf("%s: read as %+v", name, got)
 		}
 	}
 	if got, err := Decode(nil); err != nil || got.Digest() != 0 {
-		t.Errorf("nothing: %+v, %v", got, err)
+		t.Errorf("empty input: %+v, %v", got, err)
 	}
 }
 
@@ -148,14 +148,14 @@ func TestUnknownFieldsArePreserved(t *testing.T) {
 func TestModePrecedence(t *testing.T) {
 	closed := Table{}.SetByDefault()
 	if !closed.Closed() || !closed.Order().IsDefault() {
-		t.Errorf("by the setting: %+v", closed.Order())
+		t.Errorf("default mode: %+v", closed.Order())
 	}
 	open := closed.Set(false, 1, epoch)
 	if open.Closed() || open.Merge(closed).Closed() || open.SetByDefault().Closed() {
-		t.Error("a setting counts more than an order")
+		t.Error("the default mode overrode an explicit command")
 	}
 	if again := open.Set(true, 2, epoch.Add(-time.Hour)); !again.Merge(open).Closed() {
-		t.Error("who has heard of an order goes on behind it, whatever the clocks say")
+		t.Error("a later command lost to an earlier one because of clock skew")
 	}
 }
 
@@ -167,11 +167,11 @@ func TestBadGrants(t *testing.T) {
 	for name, g := range map[string]Grant{
 		"use read, write":   {Role: 9},
 		"letters, digits":   {Role: Read, Buckets: []string{"a/b"}},
-		"a * may end it":    {Role: Read, Buckets: []string{"a*b"}},
-		"name no bucket":    {Role: Metrics, Buckets: []string{"a"}},
-		"common beginning":  {Role: Read, Buckets: long},
+		"may also end in *": {Role: Read, Buckets: []string{"a*b"}},
+		"omit the bucket":   {Role: Metrics, Buckets: []string{"a"}},
+		"common prefix":     {Role: Read, Buckets: long},
 		"requests a second": {Role: Read, Rate: MaxRate + 1},
-		"ended already":     {Role: Read, Until: epoch},
+		"in the past":       {Role: Read, Until: epoch},
 		"100 years":         {Role: Read, Until: epoch.Add(MaxLife + time.Hour)},
 	} {
 		if _, err := g.Checked(epoch); err == nil || !strings.Contains(err.Error(), name) {
@@ -205,7 +205,7 @@ func TestTableSizeLimits(t *testing.T) {
 		{"half full", filled(MaxBytes/2/each, revoked), ever, errExpiryRequired},
 		{"half full", filled(MaxBytes/2/each, revoked), month, nil},
 		{"full", filled(MaxBytes/each+1, revoked), month, errTableFull},
-		{"as many as can be", filled(MaxTokens, Token{Name: "st_00000000", Grant: ever}), month, errTooManyTokens},
+		{"most tokens", filled(MaxTokens, Token{Name: "st_00000000", Grant: ever}), month, errTooManyTokens},
 	} {
 		if _, err := c.table.Create(hash, NameOf(text), c.g, epoch); !errors.Is(err, c.refused) || c.refused == nil && err != nil {
 			t.Errorf("%s, %d bytes, until %v: %v, want %v", c.name, c.table.size, c.g.Until, err, c.refused)
@@ -213,7 +213,7 @@ func TestTableSizeLimits(t *testing.T) {
 	}
 	revoked.Grant = month
 	if left := filled(MaxTokens, revoked).Tidied(month.Until.Add(expiredRetention)); left.size > 0 {
-		t.Errorf("%d bytes are left of tokens that have ended", left.size)
+		t.Errorf("expired tokens still take %d bytes", left.size)
 	}
 }
 

@@ -63,10 +63,10 @@ func (l *Log) Done(client string, from net.Addr, action string, err error) {
 		return
 	}
 	if err != nil {
-		l.log.Info("ordered in vain", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action), zap.Error(err))
+		l.log.Info("admin action failed", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action), zap.Error(err))
 		return
 	}
-	l.log.Info("ordered", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action))
+	l.log.Info("admin action", zap.String("by", client), zap.Stringer("from", from), zap.String("what", action))
 }
 
 func (l *Log) isRepeat(line string) bool {

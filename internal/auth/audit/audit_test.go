@@ -16,14 +16,14 @@ func TestLines(t *testing.T) {
 	l.Done("secret", from, "POST /repair", nil)
 	l.Done("secret", from, "POST /repair", nil)
 	l.Done("st_01020304", from, "DELETE /buckets/b", errors.New("it holds keys"))
-	for i, want := range []string{"ordered", "ordered in vain"} {
+	for i, want := range []string{"admin action", "admin action failed"} {
 		if e := seen.All()[i]; e.LoggerName != "audit" || e.Message != want || e.ContextMap()["from"] != "192.0.2.1:5" {
 			t.Errorf("%+v, want %q", e, want)
 		}
 	}
 
 	if seen.Len() != 2 {
-		t.Errorf("%d lines for two things, one of them done twice", seen.Len())
+		t.Errorf("got %d lines, want 2: a repeated action must not be logged", seen.Len())
 	}
 
 	seen.TakeAll()
@@ -40,10 +40,10 @@ func TestLines(t *testing.T) {
 		l.Refused("nobody", from, "GET /kv/b", errors.New("no token"))
 	}
 	if dropped, _ := seen.All()[0].ContextMap()["refused_without_a_line"].(uint64); dropped < crowd/2 {
-		t.Errorf("%d refusals without a line", dropped)
+		t.Errorf("only %d dropped refusals were reported", dropped)
 	}
 	l.Done("secret", from, "GET /kv/b/"+strings.Repeat("x", 1<<16), errors.New("no token"))
 	if action, _ := seen.All()[seen.Len()-1].ContextMap()["what"].(string); len(action) > 2*maxActionBytes {
-		t.Errorf("a line says %d bytes of what was asked", len(action))
+		t.Errorf("the logged action has %d bytes, want it truncated", len(action))
 	}
 }

@@ -59,7 +59,7 @@ func TestWhenTokenIsSent(t *testing.T) {
 			_ = resp.Body.Close()
 		}
 		if !slices.Equal(shown, c.shown) || strings.Join(told, " ") != c.told {
-			t.Errorf("%s: shown %q, told %q", c.url, shown, told)
+			t.Errorf("%s: sent headers %q, notified of %q", c.url, shown, told)
 		}
 	}
 }

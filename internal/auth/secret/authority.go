@@ -146,11 +146,11 @@ func Untrusted(err error) error {
 	remedy := ""
 	invalid, _ := errors.AsType[x509.CertificateInvalidError](err)
 	if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](err); unknownCA {
-		remedy = "trust what starling ca prints; or, if the node has a certificate of your own, the authority that signed it"
+		remedy = "trust the CA certificate that starling ca prints or, if the node uses your own certificate, the CA that signed it"
 	} else if _, wrongHost := errors.AsType[x509.HostnameError](err); wrongHost {
-		remedy = "name the node as its certificate does, or give it a certificate with this name, too"
+		remedy = "use a host name from the node's certificate, or add this name to the certificate"
 	} else if invalid.Reason == x509.Expired {
-		remedy = "replace the certificate, which the node reads again by itself, or set the clock of this machine"
+		remedy = "replace the certificate (the node reloads it automatically), or correct this machine's clock"
 	}
 	if remedy == "" {
 		return err

@@ -30,7 +30,7 @@ func TestEveryNodeDerivesTheSameAuthority(t *testing.T) {
 		t.Errorf("%v; two nodes have different authorities:\n%s\n%s", err, one, other)
 	}
 	if n := bytes.Count(one, []byte("BEGIN CERTIFICATE")); n != 2 {
-		t.Errorf("%d authorities of two secrets", n)
+		t.Errorf("got %d CAs for two secrets", n)
 	}
 }
 

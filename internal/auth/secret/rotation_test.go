@@ -19,9 +19,9 @@ func TestRotation(t *testing.T) {
 	}{
 		{"the first start", secret.Set{theirs}, false, secret.Set{theirs}},
 		{"a next secret is listed", secret.Set{theirs, ours}, true, secret.Set{theirs, ours}},
-		{"it is to be used, and some do not know it", secret.Set{ours, theirs}, false, secret.Set{theirs, ours}},
-		{"all know it", secret.Set{ours, theirs}, true, secret.Set{ours, theirs}},
-		{"one lost it again", secret.Set{ours, theirs}, false, secret.Set{ours, theirs}},
+		{"the new secret is first, but some nodes lack it", secret.Set{ours, theirs}, false, secret.Set{theirs, ours}},
+		{"all nodes have it", secret.Set{ours, theirs}, true, secret.Set{ours, theirs}},
+		{"one node loses it again", secret.Set{ours, theirs}, false, secret.Set{ours, theirs}},
 		{"the old one is taken out", secret.Set{ours}, false, secret.Set{ours}},
 		{"all are replaced at once", secret.Set{theirs}, false, secret.Set{theirs}},
 	} {

@@ -28,7 +28,7 @@ const Least = 32
 type Set [][]byte
 
 // ErrNone means that a text contains no secret.
-var ErrNone = errors.New("there is no secret: make one with openssl rand -hex 32")
+var ErrNone = errors.New("there is no secret: create one with openssl rand -hex 32")
 
 // Parse reads secrets in hex or any common base64 variant. A hex secret takes one line. A base64 secret may
 // be wrapped, as openssl does, and ends at an empty line or a line that begins with #. Errors never reveal
@@ -91,11 +91,11 @@ func decodeSecret(text string) ([]byte, error) {
 			continue
 		}
 		if len(b) < Least {
-			return nil, fmt.Errorf("the secret has %d bytes: use %d or more, such as those of openssl rand -hex 32", len(b), Least)
+			return nil, fmt.Errorf("the secret has %d bytes but needs at least %d: create one with openssl rand -hex 32", len(b), Least)
 		}
 		return b, nil
 	}
-	return nil, errors.New("the secret is neither hex nor base64: make one with openssl rand -hex 32")
+	return nil, errors.New("the secret is neither hex nor base64: create one with openssl rand -hex 32")
 }
 
 // Key derives a 32-byte key for one purpose from a secret (HKDF, RFC 5869).

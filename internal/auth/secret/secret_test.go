@@ -50,14 +50,14 @@ func TestAdmin(t *testing.T) {
 	a, b, c := bytes.Repeat([]byte{1}, Least), bytes.Repeat([]byte{2}, Least), bytes.Repeat([]byte{3}, Least)
 	s := Set{a, b}.Admins()
 	if !s.Has(AdminToken(a)) || !s.Has(AdminToken(b)) {
-		t.Error("who knows a secret of the cluster is no admin")
+		t.Error("the admin token of a cluster secret was rejected")
 	}
 	if !s.Has(Set{c, b}.Admins().Token()) || s.Has(Set{c}.Admins().Token()) {
-		t.Error("who knows several secrets is admin where one of them is known")
+		t.Error("a joined token must be accepted exactly if one of its secrets is known")
 	}
 	for _, token := range []string{"", ".", adminPrefix, AdminToken(c), AdminToken(a) + "0", hex.EncodeToString(a)} {
 		if s.Has(token) {
-			t.Errorf("%q is admin", token)
+			t.Errorf("%q was accepted as an admin token", token)
 		}
 	}
 }

@@ -64,11 +64,11 @@ type Options struct {
 func Open(name string, o Options) (Place, error) {
 	switch {
 	case name == "":
-		return nil, errors.New("name a directory, or s3://BUCKET/PREFIX")
+		return nil, errors.New("missing repository: name a directory, or s3://BUCKET/PREFIX")
 	case strings.HasPrefix(name, "s3://"):
 		return openBucket(name, o)
 	case strings.Contains(name, "://"):
-		return nil, errors.New(name + ": backups are kept in a directory or at s3://BUCKET/PREFIX")
+		return nil, errors.New(name + ": unsupported scheme: use a directory or s3://BUCKET/PREFIX")
 	}
 	path, err := filepath.Abs(name)
 	if info, missing := os.Stat(path); missing == nil && !info.IsDir() {
@@ -114,7 +114,7 @@ func (d Dir) Put(ctx context.Context, name string, data []byte) error {
 // explainDiskFull adds a remedy to err if the disk is full.
 func explainDiskFull(err error) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		return fmt.Errorf("%w: make room there, perhaps with starling backup prune; the same command goes on from here", err)
+		return fmt.Errorf("%w: free some space, for example with starling backup prune, then run the same command to resume", err)
 	}
 	return err
 }

@@ -30,7 +30,7 @@ type Source interface {
 
 // ErrAgain is wrapped by a [Source] whose earlier summaries are out of date. The caller should request new
 // ones.
-var ErrAgain = errors.New("the cluster is to be looked at again")
+var ErrAgain = errors.New("the partitions must be read again")
 
 // CreateOptions describes a backup to create.
 type Creation struct {
@@ -57,12 +57,12 @@ const (
 )
 
 // ErrOtherCluster means that the repository holds the backups of another cluster.
-var ErrOtherCluster = errors.New("these are backups of another cluster: choose another place for this one")
+var ErrOtherCluster = errors.New("the repository holds backups of another cluster: choose another repository")
 
 // ErrPlain means that a key was given for a repository whose backups are not encrypted.
-var ErrPlain = errors.New("the backups here are not encrypted: choose another place for encrypted ones")
+var ErrPlain = errors.New("the backups here are not encrypted: choose another repository for encrypted backups")
 
-var errPruned = errors.New("the backup before was removed meanwhile, and with it files that this one needs: make it again")
+var errPruned = errors.New("the previous backup was pruned meanwhile, with files that this backup needs: run the command again")
 
 // creation is the state of a backup in progress.
 type creation struct {

@@ -31,7 +31,7 @@ func TestInterruptedAfterNewSpans(t *testing.T) {
 	c.put(key(0), "new")
 	creation := c.creation()
 	creation.Time = creation.Time.Add(time.Hour)
-	c.fail = errors.New("it is away")
+	c.fail = errors.New("the cluster is down")
 	if _, err := v.Create(t.Context(), c, creation); !errors.Is(err, c.fail) {
 		t.Fatal(err)
 	}
@@ -155,7 +155,7 @@ func TestPrunedMeanwhile(t *testing.T) {
 	}
 	if m, err := v.Create(t.Context(), c, creation); err == nil {
 		lost, err := v.Verify(t.Context(), m, func(int) {})
-		t.Errorf("it was made, and %d records are lost, %v", len(lost), err)
+		t.Errorf("Create succeeded with %d records lost, %v", len(lost), err)
 	}
 	m := c.create(t, v)
 	if lost, err := v.Verify(t.Context(), m, func(int) {}); err != nil || len(lost) > 0 {

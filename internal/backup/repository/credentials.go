@@ -78,7 +78,7 @@ func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (
 			c.found = p
 			return value, nil
 		case value.AccessKeyID != "" || value.SecretAccessKey != "":
-			err = &credentialError{errors.New("an access key and its secret belong together, and one of them is not set")}
+			err = &credentialError{errors.New("only one of the access key and its secret is set: set both")}
 		}
 		if wrong, ok := errors.AsType[*credentialError](err); ok && failed == nil { // other errors mean that the file does not exist
 			failed = wrong
@@ -140,7 +140,7 @@ func (p *profileProvider) RetrieveWithCredContext(cc *credentials.CredContext) (
 		return credentials.Value{}, nil
 	case err != nil:
 		return credentials.Value{}, &credentialError{
-			fmt.Errorf("%s names the profile %s, which neither %s nor %s has", varProfile, name, config, keys),
+			fmt.Errorf("%s names the profile %s, which is in neither %s nor %s", varProfile, name, config, keys),
 		}
 	}
 	p.found = &credentials.FileAWSCredentials{Profile: name}

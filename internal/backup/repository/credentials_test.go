@@ -59,22 +59,22 @@ func TestCredentials(t *testing.T) {
 	}{
 		{name: "none"},
 		{name: "variables", variables: map[string]string{varKey: "ann", varSecret: "milk", varProfile: "typo"}, key: "ann"},
-		{name: "half", variables: map[string]string{varKey: "ann"}, fails: "belong together"},
+		{name: "key without secret", variables: map[string]string{varKey: "ann"}, fails: "set both"},
 		{
 			name: "profile", profiles: "[shop]\naws_access_key_id = ann\naws_secret_access_key = milk\n",
 			variables: map[string]string{varProfile: "shop"}, key: "ann",
 		},
 		{name: "no such profile", variables: map[string]string{varProfile: "typo"}, fails: "names the profile typo"},
 		{
-			name: "a key of MinIO beside it", key: "bob",
+			name: "MinIO key and missing profile", key: "bob",
 			variables: map[string]string{varProfile: "typo", "MINIO_ACCESS_KEY": "bob", "MINIO_SECRET_KEY": "eggs"},
 		},
 		{name: "program", profiles: "[default]\ncredential_process = HOME/program\n", key: "ann"},
 		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "/no/such/program"},
-		{name: "role of a container", variables: map[string]string{roleVars[1]: container.URL + "/role"}, key: "ann"},
-		{name: "no role of the container", variables: map[string]string{roleVars[1]: container.URL + "/none"}, fails: "418"},
+		{name: "container role", variables: map[string]string{roleVars[1]: container.URL + "/role"}, key: "ann"},
+		{name: "container role fails", variables: map[string]string{roleVars[1]: container.URL + "/none"}, fails: "418"},
 		{
-			name: "a role in place of a profile", fails: "typo",
+			name: "no fallback from a profile to a role", fails: "typo",
 			variables: map[string]string{varProfile: "typo", roleVars[1]: container.URL + "/role"},
 		},
 	} {

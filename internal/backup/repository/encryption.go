@@ -26,7 +26,7 @@ var ErrKey = errors.New("the backup is encrypted")
 
 // ErrMixedKeys means that the keys in a file cannot be used together for encryption. Each of them can still
 // decrypt.
-var ErrMixedKeys = errors.New("--key-file has keys that age does not use together: make backups with a file that has one kind of them")
+var ErrMixedKeys = errors.New("--key-file mixes key types that age cannot combine: create backups with a file of one type")
 
 // ParseKey parses a file of age identities, as written by age-keygen, or of recipients (public keys), which
 // can create backups but not read them.
@@ -47,7 +47,7 @@ func ParseKey(file []byte) (*Key, error) {
 	}
 	recipients, err := age.ParseRecipients(bytes.NewReader(file))
 	if err != nil {
-		return nil, fmt.Errorf("this is no key of age: make one with age-keygen: %w", err)
+		return nil, fmt.Errorf("not an age key: create one with age-keygen: %w", err)
 	}
 	return &Key{recipients: recipients}, nil
 }
@@ -75,13 +75,13 @@ func (k *Key) decrypt(name string, data []byte) ([]byte, error) {
 	case !strings.HasSuffix(name, encryptedSuffix):
 		return data, nil
 	case k == nil:
-		return nil, fmt.Errorf("%w: give its key with --key-file: nobody can read it without", ErrKey)
+		return nil, fmt.Errorf("%w: pass its key with --key-file", ErrKey)
 	case len(k.identities) == 0:
-		return nil, fmt.Errorf("%w, and --key-file has a public key, which can only make backups: give the private one", ErrKey)
+		return nil, fmt.Errorf("%w, and --key-file has a public key, which can only create backups: pass the private key", ErrKey)
 	}
 	r, err := age.Decrypt(bytes.NewReader(data), k.identities...)
 	if _, other := errors.AsType[*age.NoIdentityMatchError](err); other {
-		return nil, fmt.Errorf("%w with another key than that of --key-file: give the one that it was made with", ErrKey)
+		return nil, fmt.Errorf("%w with a key that is not in --key-file: pass the key that it was created with", ErrKey)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", backup.ErrDamaged, name, err)

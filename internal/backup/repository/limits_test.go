@@ -83,7 +83,7 @@ func TestFilesThatExpandAreRefused(t *testing.T) {
 		mib                   int
 	}{
 		{"long manifest", forger.openManifest, "", " ", "", 1024},
-		{"long note of an interrupted backup", forger.openUnfinished, "", " ", "", 1024},
+		{"long checkpoint of an interrupted backup", forger.openUnfinished, "", " ", "", 1024},
 		{"manifest with many spans", forger.openManifest, `{"spans":[`, "{},", "{}]}", 30},
 		{"index with many packs", forger.openIndex, `{"packs":[`, "{},", "{}]}\n", 60},
 		{"index with many entries", forger.openIndex, packList, "0 0 b/k\n", "", 1024},

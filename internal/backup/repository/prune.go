@@ -67,7 +67,7 @@ func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out PruneRe
 func (v *Vault) markNeeded(ctx context.Context, kept []ListEntry, needed map[string]bool) error {
 	for _, s := range kept {
 		if err := errors.Join(s.Err, v.markFiles(ctx, s.Manifest, needed)); err != nil {
-			return fmt.Errorf("backup %s is to stay, and what it needs is not known: %w", s.ID, err)
+			return fmt.Errorf("cannot determine the files of backup %s, which must be kept: %w", s.ID, err)
 		}
 	}
 	interrupted, err := v.loadCheckpoint(ctx)
@@ -78,7 +78,7 @@ func (v *Vault) markNeeded(ctx context.Context, kept []ListEntry, needed map[str
 		err = v.markFiles(ctx, interrupted, needed)
 	}
 	if err != nil && !errors.Is(err, ErrNoFile) {
-		return fmt.Errorf("a backup was interrupted, and what it needs is not known: make one, then prune again: %w", err)
+		return fmt.Errorf("cannot determine the files of an interrupted backup: create a backup, then prune again: %w", err)
 	}
 	return nil
 }

@@ -78,7 +78,7 @@ func TestAppendOnlyCredentials(t *testing.T) {
 		t.Errorf("%+v, %v", got, err)
 	}
 	if _, err := backend.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
-		t.Errorf("the note of an interrupted backup stays: %v", err)
+		t.Errorf("the checkpoint of an interrupted backup was not removed: %v", err)
 	}
 }
 

@@ -64,7 +64,7 @@ func (v *Vault) storeFile(ctx context.Context, dir, prefix string, data []byte) 
 // checksum does not match.
 func (v *Vault) loadFile(ctx context.Context, name string) ([]byte, error) {
 	if !fs.ValidPath(name) { // names come from manifests and indexes, and must not escape the repository
-		return nil, fmt.Errorf("%w: %q is no name of its files", backup.ErrDamaged, name)
+		return nil, fmt.Errorf("%w: invalid file name %q", backup.ErrDamaged, name)
 	}
 	data, err := v.Get(ctx, name)
 	if err != nil {
@@ -81,7 +81,7 @@ func verifyChecksum(name string, data []byte) error {
 	sum := sha256.Sum256(data)
 	base, _, _ := strings.Cut(path.Base(name), ".")
 	if !strings.HasSuffix(base, hex.EncodeToString(sum[:])) {
-		return fmt.Errorf("%w: %s is not what was written", backup.ErrDamaged, name)
+		return fmt.Errorf("%w: %s does not match its checksum", backup.ErrDamaged, name)
 	}
 	return nil
 }
@@ -256,7 +256,7 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 	if id == Unfinished {
 		m, err := v.loadCheckpoint(ctx)
 		if err != nil {
-			return nil, fmt.Errorf("no backup was interrupted at %v: %w", v, err)
+			return nil, fmt.Errorf("there is no interrupted backup at %v: %w", v, err)
 		}
 		m.ID = Unfinished
 		return m, nil
@@ -283,10 +283,10 @@ func (v *Vault) Choose(ctx context.Context, id string) (*backup.Manifest, error)
 // noBackupError explains why the repository has no backup, and what can still be recovered.
 func (v *Vault) noBackupError(ctx context.Context) error {
 	if _, err := v.loadCheckpoint(ctx); err == nil {
-		return fmt.Errorf("%w at %v that came to its end: --at %s has what the first one had got to", ErrNoBackup, v, Unfinished)
+		return fmt.Errorf("%w at %v that is complete: --at %s selects the data that the interrupted one saved", ErrNoBackup, v, Unfinished)
 	}
 	if files, err := v.listFiles(ctx, packDir); err != nil || len(files) > 0 {
-		gone := fmt.Errorf("%w at %v: the files in its folder %s are gone: bring them back from a copy", ErrNoBackup, v, manifestDir)
+		gone := fmt.Errorf("%w at %v: the files in %s are missing: restore them from a copy", ErrNoBackup, v, manifestDir)
 		return errors.Join(err, gone)
 	}
 	return fmt.Errorf("%w at %v: make one with starling backup create", ErrNoBackup, v)

@@ -229,7 +229,7 @@ func TestDamagedPack(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := other.restore(t, v); len(got.Failed) == 0 {
-		t.Error("nobody missed a pack")
+		t.Error("the missing pack was not reported")
 	}
 	creation := c.creation()
 	creation.Full = true

@@ -371,7 +371,7 @@ func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Spa
 	entries := x.ByPartition(m.Space(), s.First, s.Last)
 	for p := s.First; p <= s.Last; p++ {
 		if tree := backup.TreeOf(entries[p]); tree.Root() != m.Parts[p].Root {
-			failed = append(failed, Failure{Err: fmt.Errorf("%w: the index of partition %d is not that of the backup", backup.ErrDamaged, p)})
+			failed = append(failed, Failure{Err: fmt.Errorf("%w: the index of partition %d does not match the manifest", backup.ErrDamaged, p)})
 		}
 	}
 	for i, wanted := range x.ByPack(func(kv.Key) bool { return true }) {
@@ -403,7 +403,7 @@ func lostIndexFailures(m *backup.Manifest, s backup.Span, cause error) (out []Fa
 // lostRecordFailures returns a failure for each wanted record that was not found in a pack.
 func lostRecordFailures(p backup.Pack, wanted map[kv.Key]backup.Entry, damage error) []Failure {
 	if damage == nil && len(wanted) > 0 {
-		damage = fmt.Errorf("%w: %s lacks records that its index names", backup.ErrDamaged, p.Name)
+		damage = fmt.Errorf("%w: %s lacks records that its index lists", backup.ErrDamaged, p.Name)
 	}
 	out := make([]Failure, 0, len(wanted))
 	for key := range wanted {

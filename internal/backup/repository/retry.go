@@ -101,12 +101,12 @@ func (b *Bucket) withRetries(ctx context.Context, action string, call func() err
 		pause, again := p.nextDelay(time.Now(), err)
 		switch {
 		case !again && isTransient(err):
-			return fmt.Errorf("%v: the store %s did not %s, tried %d times: %w: %w",
+			return fmt.Errorf("%v: the store %s failed to %s in %d attempts: %w: %w",
 				b, b.host(), action, p.tries, shortenError(err), errUnavailable)
 		case !again:
 			return b.explainError(action, err)
 		case pause > 0:
-			b.onWait(fmt.Sprintf("the store %s did not %s: %v: trying again", b.host(), action, shortenError(err)))
+			b.onWait(fmt.Sprintf("the store %s failed to %s: %v: retrying", b.host(), action, shortenError(err)))
 		}
 		if err := deadline.Sleep(ctx, pause); err != nil {
 			return err
@@ -172,7 +172,7 @@ func addRootCAs(c *tls.Config, file string) error {
 		}
 	}
 	if !c.RootCAs.AppendCertsFromPEM(certificates) {
-		return fmt.Errorf("%s has no certificate in PEM", file)
+		return fmt.Errorf("%s contains no certificate in PEM format", file)
 	}
 	return nil
 }
@@ -186,7 +186,7 @@ const (
 	minBytesPerSecond = 128 << 10
 )
 
-var errTimeout = fmt.Errorf("no answer for %v", silenceTimeout)
+var errTimeout = fmt.Errorf("no response for %v", silenceTimeout)
 
 // timeoutConn is a connection that fails when the object store is silent for too long, even in the middle of
 // a file.

@@ -100,14 +100,14 @@ func TestRetries(t *testing.T) {
 		fails       string // expected part of the error; empty if the request succeeds
 		least, most time.Duration
 	}{
-		{"in order", []responder{well}, "", 0, 0},
+		{"healthy", []responder{well}, "", 0, 0},
 		{"one connection breaks off", []responder{respondWith(okHeader + content[:5]), well}, "", 0, time.Second},
 		{"one connection ends before an answer", []responder{respondWith(""), well}, "", 0, time.Second},
 		{"busy for minutes", append(minutes, well), "", 2 * time.Minute, 3 * time.Minute},
-		{"busy for ever", []responder{busy}, "SlowDown", 4 * time.Minute, 5 * time.Minute},
-		{"never answers", []responder{hangAfter("")}, "no answer for 40s", time.Minute, 85 * time.Second},
-		{"stops in the middle of a file", []responder{hangAfter(okHeader + content[:5])}, "no answer for 40s", time.Minute, 85 * time.Second},
-		{"stops once", []responder{hangAfter(okHeader + content[:5]), well}, "", 0, time.Minute},
+		{"busy forever", []responder{busy}, "SlowDown", 4 * time.Minute, 5 * time.Minute},
+		{"never answers", []responder{hangAfter("")}, "no response for 40s", time.Minute, 85 * time.Second},
+		{"stops in the middle of a file", []responder{hangAfter(okHeader + content[:5])}, "no response for 40s", time.Minute, 85 * time.Second},
+		{"stalls once", []responder{hangAfter(okHeader + content[:5]), well}, "", 0, time.Minute},
 		{"slow", []responder{respondAfter(30 * time.Second)}, "", 30 * time.Second, 30 * time.Second},
 		{"refuses", []responder{respondError(http.StatusForbidden, "AccessDenied")}, "access denied", 0, 0},
 		{"full", []responder{respondError(http.StatusInsufficientStorage, "XMinioStorageFull")}, "StorageFull", 0, 0},
@@ -126,10 +126,10 @@ func TestRetries(t *testing.T) {
 					t.Errorf("it took %v", took)
 				}
 				if shown := waited(); (took > 0) != (len(shown) > 0) {
-					t.Errorf("in %v it showed %q", took, shown)
+					t.Errorf("after %v the progress messages are %q", took, shown)
 				}
 				if errors.Is(err, errUnavailable) != (c.fails != "" && took > 0) {
-					t.Errorf("%v: may it succeed later?", err)
+					t.Errorf("%v: want errUnavailable exactly after retries", err)
 				}
 			})
 		})

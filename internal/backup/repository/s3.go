@@ -44,7 +44,7 @@ const publicEndpoint = "https://s3.amazonaws.com"
 func openBucket(location string, o Options) (*Bucket, error) {
 	name, prefix, _ := strings.Cut(strings.TrimPrefix(location, "s3://"), "/")
 	if name == "" {
-		return nil, fmt.Errorf("%s names no bucket: write it as s3://BUCKET/PREFIX", location)
+		return nil, fmt.Errorf("%s has no bucket name: write it as s3://BUCKET/PREFIX", location)
 	}
 	first := func(names ...string) string {
 		for _, n := range names {
@@ -61,7 +61,7 @@ func openBucket(location string, o Options) (*Bucket, error) {
 	u, err := url.Parse(endpoint)
 	if err != nil || u.Host == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.Scheme != "http" && u.Scheme != "https" {
 		// Do not print the endpoint, because it may contain a password.
-		return nil, fmt.Errorf("%s is no address of an object store, which has a host alone, such as https://s3.example.com", varEndpoint)
+		return nil, fmt.Errorf("%s must be a URL with only a scheme and a host, such as https://s3.example.com", varEndpoint)
 	}
 	secure := u.Scheme == "https"
 	transport, err := newTransport(secure, o.Getenv(varCABundle), o.dial)
@@ -145,22 +145,22 @@ func (b *Bucket) explainError(action string, err error) error {
 	case noKeys:
 		return fmt.Errorf("%v: %w", b, err)
 	case untrusted:
-		return fmt.Errorf("%v: if the certificate of the store %s is right, give that of its authority, by %s: %w",
+		return fmt.Errorf("%v: the certificate of the store %s is not trusted: if it is genuine, set %s to its CA file: %w",
 			b, b.host(), varCABundle, shortenError(err))
 	case !answered:
-		return fmt.Errorf("%v: the store %s, which %s names, did not %s: %w", b, b.host(), varEndpoint, action, shortenError(err))
+		return fmt.Errorf("%v: the store %s (see %s) failed to %s: %w", b, b.host(), varEndpoint, action, shortenError(err))
 	case resp.Code == minio.NoSuchBucket:
-		return fmt.Errorf("%v: there is no such bucket: make it first, or try another --addressing-style", b)
+		return fmt.Errorf("%v: there is no such bucket: create it first, or try another --addressing-style", b)
 	case resp.Code == "RequestTimeTooSkewed":
-		return fmt.Errorf("%v: the clock of this machine or that of the store %s is wrong: set it: %w", b, b.host(), shortenError(err))
+		return fmt.Errorf("%v: the clocks of this machine and the store %s differ too much: correct them: %w", b, b.host(), shortenError(err))
 	case resp.StatusCode == http.StatusForbidden && b.isAnonymous():
 		return fmt.Errorf("%v: access denied, and there are no credentials: set %s and %s, or %s: %w",
 			b, varKey, varSecret, varProfile, shortenError(err))
 	case resp.StatusCode == http.StatusForbidden || resp.StatusCode == http.StatusUnauthorized:
-		return fmt.Errorf("%v: access denied: give credentials that may %s there, "+
-			"by %s and %s, or ~/.aws/credentials: %w", b, action, varKey, varSecret, shortenError(err))
+		return fmt.Errorf("%v: access denied: supply credentials with permission to %s, "+
+			"in %s and %s, or ~/.aws/credentials: %w", b, action, varKey, varSecret, shortenError(err))
 	}
-	return fmt.Errorf("%v: the store did not %s: %w", b, action, shortenError(err))
+	return fmt.Errorf("%v: the store failed to %s: %w", b, action, shortenError(err))
 }
 
 // isAnonymous reports whether requests are sent without credentials.

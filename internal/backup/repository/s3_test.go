@@ -38,7 +38,7 @@ func open(t *testing.T, name string) repository.Place {
 
 func TestInvalidLocations(t *testing.T) {
 	none := func(string) string { return "" }
-	for name, want := range map[string]string{"": "name a directory", "s3://": "no bucket", "gs://b/x": "kept in a directory or at s3://"} {
+	for name, want := range map[string]string{"": "name a directory", "s3://": "no bucket", "gs://b/x": "use a directory or s3://"} {
 		if p, err := repository.Open(name, options(none)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, %v", name, p, err)
 		}
@@ -48,7 +48,7 @@ func TestInvalidLocations(t *testing.T) {
 	} {
 		getenv := func(name string) string { return map[string]string{"AWS_ENDPOINT_URL": odd}[name] }
 		_, err := repository.Open("s3://b", options(getenv))
-		if err == nil || !strings.Contains(err.Error(), "has a host alone") || strings.Contains(err.Error(), "milk") {
+		if err == nil || !strings.Contains(err.Error(), "only a scheme and a host") || strings.Contains(err.Error(), "milk") {
 			t.Errorf("%s: %v", odd, err)
 		}
 	}
