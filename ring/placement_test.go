@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -385,6 +386,8 @@ func TestFiftyChanges(t *testing.T) {
 	if underRace {
 		changes = 5
 		t.Logf("SKIPPED under -race: all changes but %d", changes)
+	} else if !trials.All() {
+		changes = 10
 	}
 	for _, shares := range [][]int{nil, {1, 1, 1}, {6, 5, 4, 3, 2}} {
 		t.Run(fmt.Sprint("zones", shares), func(t *testing.T) {
