@@ -12,8 +12,15 @@
 //   - [Client.List] iterates over the keys of a bucket, and [Client.Watch] follows their changes.
 //   - [Client.PutBucket] sets the defaults and limits of a bucket.
 //
-// Counters, sets, hashes and sorted sets merge concurrent changes automatically, and can be changed without
-// reading them first. See [Client.Counter], [Client.Set], [Client.Hash] and [Client.ZSet].
+// # Counters and collections
+//
+// The value of a key can be used as a counter ([Client.Counter]). Besides its value, a key can hold a set, a
+// hash and a sorted set ([Client.Set], [Client.Hash], [Client.ZSet]). Their elements are called items, and
+// item names may contain any bytes. Counters and collections merge concurrent changes automatically, so they
+// can be changed without reading them first.
+//
+// Their methods use the replication factor, quorum, timeout, durability and write id of a [Write], and all
+// fields of a [Read] except Sloppy, Monotonic and Context.
 //
 // # Retries and errors
 //

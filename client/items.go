@@ -14,13 +14,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Besides its value, a key can hold a set, a hash and a sorted set. Their elements are called items, and item
-// names may contain any bytes. Changes to items merge automatically, so no read is needed first, and
-// concurrent changes all take effect.
-//
-// These operations use the replication factor, quorum, timeout, durability and write id of a [Write]. They
-// use all fields of a [Read] except Sloppy, Monotonic and Context.
-
 // Number is the value of a counter. An integer of magnitude up to 2^59 is held in Whole. Other numbers equal
 // Whole + Fraction.
 type Number = kv.Number

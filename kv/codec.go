@@ -472,8 +472,8 @@ const (
 	SchemaHomes Schema = 4 // adds records written by homes
 	SchemaLists Schema = 5 // adds lists and streams
 	SchemaTimes Schema = 6 // adds sequence numbers to records, for watches
-	// SchemaLarge allows long names, log records with more than [MaxPendingWritesOld] writes, and acknowledged
-	// writes that only a log record holds.
+	// SchemaLarge adds long item names, log records with more than [MaxPendingWritesOld] writes, and
+	// acknowledged writes that are stored only in a log record.
 	SchemaLarge Schema = 7
 
 	// SchemaLatest is the newest schema that this release supports.

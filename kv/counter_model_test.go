@@ -293,7 +293,7 @@ func runCounterModel(seed uint64, f flaw, stats map[string]int) string {
 	return p.checker.violation
 }
 
-// This file models rounds of tombstone garbage collection ("reaping") for [counterModel].
+// The following methods model rounds of tombstone garbage collection ("reaping") for [counterModel].
 
 func (p *counterModel) isEqualEverywhere(rec int) bool {
 	first := encoded(p.replicas[0].recs[rec])

@@ -118,7 +118,7 @@ func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	return oldestRival == nil, olderOf(oldestRival, oldestOwn) == oldestOwn
 }
 
-// olderOf returns the version with the earlier stamp. a may be nil.
+// olderOf returns the version with the earlier timestamp, or b if a is nil.
 func olderOf(a, b *Version) *Version {
 	if a != nil && cmp.Or(cmp.Compare(a.Value.Stamp, b.Value.Stamp), a.Dot.Compare(b.Dot)) < 0 {
 		return a

@@ -94,9 +94,9 @@ func (r Record) Removes() bool {
 
 func isExpiryOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
 
-// End returns when the key expires, in Unix milliseconds; 0 means never. If several expiries were
-// set concurrently, the latest time wins, and "never" wins over all. If none was set, the key
-// expires with the value that it shows.
+// End returns the time at which the key expires, in Unix milliseconds, or 0 for never. If several expiries
+// were set concurrently, the latest time wins, and "never" wins over all. If none was set, the key expires
+// with its visible value.
 func (r Record) End() int64 {
 	var end int64
 	var set HLC

@@ -8,8 +8,8 @@ import "strings"
 const (
 	GroupTag = "~tag" // keys whose names contain the same {tag} form a group
 	GroupAll = "~one" // all keys of the bucket form one group
-	// GroupSlot is like GroupTag, but the group also includes the key whose whole name is the tag, like a hash slot in
-	// Redis Cluster. Release 0.3 refuses such bucket names.
+	// GroupSlot is like GroupTag, but the group also includes the key whose whole name is the tag, as in a
+	// hash slot of Redis Cluster. Release 0.3 rejects bucket names with this suffix.
 	GroupSlot = "~slot"
 )
 

@@ -10,11 +10,6 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// HasLongName reports whether the item's name is the stored form of a long name.
-func (i Item) HasLongName() bool {
-	return len(i.Name) == LongNameBytes && i.Kind >= ItemSet && i.Kind <= ItemZSet
-}
-
 // Item identifies one element of a collection under a key, such as a set member or a hash field. The zero
 // Item denotes the key's own value.
 type Item struct {
@@ -72,7 +67,8 @@ func ParseItemKind(s string) (ItemKind, error) {
 // LongNameBytes is the length of the stored form of every name that is longer than [MaxItemBytes].
 const LongNameBytes = MaxItemBytes + sha256.Size
 
-// StoredName returns the name under which a member or a field is stored.
+// StoredName returns the name under which a member or a field is stored. A name longer than [MaxItemBytes] is
+// shortened to that many bytes plus its SHA-256 hash, and the rest (its tail) is stored in the item's record.
 func StoredName(name string) string {
 	if len(name) <= MaxItemBytes {
 		return name
@@ -87,6 +83,11 @@ func FullName(stored, tail string) string {
 		return stored
 	}
 	return stored[:MaxItemBytes] + tail
+}
+
+// HasLongName reports whether the item's name is the stored form of a long name.
+func (i Item) HasLongName() bool {
+	return len(i.Name) == LongNameBytes && i.Kind >= ItemSet && i.Kind <= ItemZSet
 }
 
 // Named returns op as an operation on the member or field with the given full name.

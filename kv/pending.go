@@ -78,7 +78,7 @@ func (r Record) WithoutAttachments() Record {
 	return r
 }
 
-// FitsLog reports whether a log record can list a pending write.
+// FitsLog reports whether the write is small enough to be listed in a log record.
 func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
 
 const (
@@ -89,9 +89,10 @@ const (
 	MaxPendingWritesOld = 1 << 14
 )
 
-// LogSummary returns what a reader of key must know of its log record, which a replica has read before and
-// after the key's data. The summary has the log record's version. It lists a pending write if the data
-// may be incomplete: the log record lists a write of the key, or has changed between the two reads.
+// LogSummary condenses the log record of key for a reader. A replica reads the log record both before and
+// after the key's data, and passes both copies. The summary has the log record's version. It lists a pending
+// write if the data may be incomplete, because the log record lists a write of the key or has changed between
+// the two reads.
 func LogSummary(key Key, before, after Record) Record {
 	changed := before.Home.compare(after.Home) != 0
 	if after.Home == nil && !changed {
@@ -121,7 +122,8 @@ func (r Record) Reissued(number, step uint64) Record {
 	return r
 }
 
-// SameDataAs reports whether r, which a home has written, differs from old only in its version, answers and pending writes.
+// SameDataAs reports whether r, which a home has written, differs from old only in its version, stored
+// replies and pending writes.
 func (r Record) SameDataAs(old Record) bool {
 	return r.Home != nil && old.Clock.Dominates(r.Clock) && equalNotes(r.Notes, old.Notes) &&
 		slices.EqualFunc(r.Live, old.Live, func(a, b Version) bool { return a.Dot == b.Dot })

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// interceptor passes requests on to the coordinator, unless the test refuses them. It implements [api.KV].
+// interceptor passes requests on to the coordinator, unless the test refuses them. It implements [data.KV].
 type interceptor struct {
 	coordinator   *coordinator.Coordinator
 	buckets       *buckets

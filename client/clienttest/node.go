@@ -145,7 +145,7 @@ func (singleMember) Doubt(uint16, uint8) {}
 
 func (singleMember) BeforeUnsynced() error { return nil }
 
-// buckets holds the properties of buckets. It implements [api.Buckets].
+// buckets holds the properties of buckets. It implements [admin.Buckets].
 type buckets struct {
 	coordinator *coordinator.Coordinator
 	now         func() time.Time
@@ -154,7 +154,7 @@ type buckets struct {
 	table bucket.Table
 }
 
-// Table implements [api.Buckets].
+// Table implements [admin.Buckets].
 func (b *buckets) Table() bucket.Table {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -166,7 +166,7 @@ func (b *buckets) get(name string) (bucket.Entry, error) {
 	return e, nil
 }
 
-// Put implements [api.Buckets].
+// Put implements [admin.Buckets].
 func (b *buckets) Put(_ context.Context, name string, c bucket.Change) (unheard []string, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -175,7 +175,7 @@ func (b *buckets) Put(_ context.Context, name string, c bucket.Change) (unheard 
 	return nil, err
 }
 
-// Delete implements [api.Buckets].
+// Delete implements [admin.Buckets].
 func (b *buckets) Delete(ctx context.Context, name string, keepKeys bool) (unheard []string, err error) {
 	if !keepKeys {
 		if err := b.coordinator.CheckEmpty(ctx, name); err != nil {
@@ -188,7 +188,7 @@ func (b *buckets) Delete(ctx context.Context, name string, keepKeys bool) (unhea
 	return nil, err
 }
 
-// Pending implements [api.Buckets].
+// Pending implements [admin.Buckets].
 func (*buckets) Pending(bucket.Entry) []string { return nil }
 
 // watchNodes presents the single node as the cluster that watches read from. It implements [watch.Nodes].
@@ -214,10 +214,10 @@ func (w watchNodes) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest
 	return w.node.watches.Scan(ctx, req)
 }
 
-// CanWatch implements [api.Watch].
+// CanWatch implements [data.Watcher].
 func (*node) CanWatch(context.Context) error { return nil }
 
-// Watch implements [api.Watch].
+// Watch implements [data.Watcher].
 func (n *node) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
 	return n.watches.Follow(ctx, q, from, take)
 }
