@@ -155,7 +155,7 @@ const (
 	MaxStepBytes      = home.MaxStepBytes
 	MaxRange          = message.MaxRange
 	MaxList           = message.MaxList
-	MaxReadings       = message.MaxReadings
+	MaxItemReads      = message.MaxItemReads
 	MaxTimeout        = message.MaxTimeout
 	MinTTL            = message.MinTTL
 	MaxTTL            = message.MaxTTL

@@ -25,11 +25,11 @@ type Request struct {
 	Edited Edited
 	Err    error
 
-	plan    quorum.Plan  // the replicas of the key, for a query
-	need    int          // the number of replies that the query needs; 0 if it runs unbatched
-	replies []read.Reply // the usable replies to the query so far
-	room    [2]read.Reply
-	write   *home.Write
+	plan        quorum.Plan  // the replicas of the key, for a query
+	need        int          // the number of replies that the query needs; 0 if it runs unbatched
+	replies     []read.Reply // the usable replies to the query so far
+	replyBuffer [2]read.Reply
+	write       *home.Write
 }
 
 // batch holds the state of one call of [Coordinator.Batch].
@@ -56,7 +56,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	defer cancel()
 	b := &batch{Coordinator: c, ctx: ctx}
 	for _, r := range all {
-		if r.Changes && !b.beginEdit(r) || !r.Changes && !b.addLook(r, len(all)) { //nolint:contextcheck // no request waits for a probe
+		if r.Changes && !b.beginMutation(r) || !r.Changes && !b.addQuery(r, len(all)) { //nolint:contextcheck // no request waits for a probe
 			b.runUnbatched(r)
 		}
 	}
@@ -64,11 +64,11 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 		b.fetchAll()
 	}
 	for _, r := range all {
-		if r.need > 0 && !b.answerLook(r) {
+		if r.need > 0 && !b.completeQuery(r) {
 			b.runUnbatched(r)
 		}
 	}
-	b.finishEdits(all)
+	b.finishMutations(all)
 	b.unbatched.Wait()
 }
 
@@ -84,7 +84,7 @@ func (b *batch) runUnbatched(r *Request) {
 }
 
 // beginMutation sends a mutation to the home of its key. It returns false if the mutation must run unbatched.
-func (b *batch) beginEdit(r *Request) bool {
+func (b *batch) beginMutation(r *Request) bool {
 	if r.Edit.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
 	}
@@ -102,24 +102,24 @@ func (b *batch) beginEdit(r *Request) bool {
 
 // finishMutations collects the results of the batched mutations. A mutation that is late or needs more work
 // finishes in its own goroutine.
-func (b *batch) finishEdits(all []*Request) {
-	alarm, late := b.AcquireTimer(fanout.HomeDelay(b.ctx)), false
-	defer b.ReleaseTimer(alarm)
+func (b *batch) finishMutations(all []*Request) {
+	timer, late := b.AcquireTimer(fanout.HomeDelay(b.ctx)), false
+	defer b.ReleaseTimer(timer)
 	for _, r := range all {
 		if r.write == nil {
 			continue
 		}
-		if done, ok := r.write.Peek(alarm.C, &late); ok && !mayEmptyKey(r.Edit, editedOf(done)) {
-			b.answerEdit(r)
+		if done, ok := r.write.Peek(timer.C, &late); ok && !mayEmptyKey(r.Edit, toMutationResult(done)) {
+			b.completeMutation(r)
 		} else {
-			b.SpawnOrRun(&b.unbatched, func() { b.answerEdit(r) })
+			b.SpawnOrRun(&b.unbatched, func() { b.completeMutation(r) })
 		}
 	}
 }
 
-func (b *batch) answerEdit(r *Request) {
+func (b *batch) completeMutation(r *Request) {
 	done, err := r.write.Finish(b.ctx)
-	r.Edited, r.Err = b.finishEdit(b.ctx, r.Edit, editedOf(done), err)
+	r.Edited, r.Err = b.finishMutation(b.ctx, r.Edit, toMutationResult(done), err)
 }
 
 // nodeFetch holds the queries of a batch that go to one node. They travel in one message, because with a
@@ -127,59 +127,61 @@ func (b *batch) answerEdit(r *Request) {
 // it needs, so there is no tally: it either gets all their replies or runs unbatched.
 type nodeFetch struct {
 	to       kv.NodeID
-	looks    []*Request
+	queries  []*Request
 	requests message.FetchRequests
-	ended    bool
+	finished bool
 }
 
 // latencyPerKey is about how long a node takes for each additional key in a fetch. It is subtracted from the
 // latency of a batch before that goes into the node's latency estimate.
-const eachMore = 20 * time.Microsecond
+const latencyPerKey = 20 * time.Microsecond
 
-func (f *nodeFetch) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
+func (f *nodeFetch) extraLatency() time.Duration {
+	return time.Duration(len(f.queries)-1) * latencyPerKey
+}
 
 // addQuery adds a query to the fetches for its replicas. It returns false if the query must run unbatched.
 // size is the number of requests in the batch.
-func (b *batch) addLook(r *Request, size int) bool {
-	l := r.Look
-	widths, err := b.PrepareLook(b.ctx, &l)
-	if err != nil || len(l.Ranges) > 0 || l.R.ByZone() {
+func (b *batch) addQuery(r *Request, size int) bool {
+	q := r.Look
+	factors, err := b.PrepareLook(b.ctx, &q)
+	if err != nil || len(q.Ranges) > 0 || q.R.ByZone() {
 		return false
 	}
-	p, err := quorum.NewPlan(b.Cluster.View(), l.Key, l.N)
-	if err != nil || p.CheckCount("r", l.R) != nil {
+	p, err := quorum.NewPlan(b.Cluster.View(), q.Key, q.N)
+	if err != nil || p.CheckCount("r", q.R) != nil {
 		return false
 	}
-	p = p.WithWidths(widths)
+	p = p.WithWidths(factors)
 	here := b.Locality(p.View)
-	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(l.R)
+	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(q.R)
 	if len(p.Groups) > 1 || len(owners) < need {
 		return false
 	}
 	if len(b.fetches) == 0 {
 		if suspect := b.Latencies.PassOver(owners[need:], owners[:need], here.Class); suspect != 0 {
-			b.Probe(p, l.Key, suspect)
+			b.Probe(p, q.Key, suspect)
 		}
 	}
-	r.Look.Atomic = l.Atomic
-	r.Look.Counts, r.plan, r.need, r.replies = l.Counts, p, need, r.room[:0]
-	under := &message.Under{Clock: b.Clock.Now(), Items: l.Items, Counts: l.Counts, IfNone: l.Kinds}
+	r.Look.Atomic = q.Atomic
+	r.Look.Counts, r.plan, r.need, r.replies = q.Counts, p, need, r.replyBuffer[:0]
+	query := &message.Under{Clock: b.Clock.Now(), Items: q.Items, Counts: q.Counts, IfNone: q.Kinds}
 	for _, id := range owners[:need] {
 		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
 		if at < 0 {
 			at = len(b.fetches)
-			b.fetches = append(b.fetches, &nodeFetch{to: id, looks: make([]*Request, 0, size), requests: make(message.FetchRequests, 0, size)})
+			b.fetches = append(b.fetches, &nodeFetch{to: id, queries: make([]*Request, 0, size), requests: make(message.FetchRequests, 0, size)})
 		}
 		f := b.fetches[at]
-		req := message.FetchRequest{Fence: message.FenceOf(p), Key: l.Key, Under: under}
-		f.looks, f.requests = append(f.looks, r), append(f.requests, message.FetchUnless{FetchRequest: req})
+		req := message.FetchRequest{Fence: message.FenceOf(p), Key: q.Key, Under: query}
+		f.queries, f.requests = append(f.queries, r), append(f.requests, message.FetchUnless{FetchRequest: req})
 	}
 	return true
 }
 
 // fetchAll sends the fetches, and collects their replies until one is overdue.
 func (b *batch) fetchAll() {
-	calls, patience := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
+	calls, hedgeDelay := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
 		if len(calls.Results) > 0 { // the local reply is usually ready, so other replicas can omit identical records
@@ -189,24 +191,24 @@ func (b *batch) fetchAll() {
 	}
 	begun := time.Now()
 	for _, f := range b.fetches {
-		if b.HedgeBudget.Earn(len(f.looks)); f.to == b.Self {
+		if b.HedgeBudget.Earn(len(f.queries)); f.to == b.Self {
 			continue
 		}
-		for i, r := range f.looks {
+		for i, r := range f.queries {
 			if len(r.replies) > 0 {
 				f.requests[i].Known = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
 			}
 		}
-		patience = max(patience, b.Latencies.HedgeDelay(f.to)+f.allowance())
+		hedgeDelay = max(hedgeDelay, b.Latencies.HedgeDelay(f.to)+f.extraLatency())
 		b.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
 	}
-	b.awaitFetches(calls, begun, patience)
+	b.awaitFetches(calls, begun, hedgeDelay)
 }
 
 // awaitFetches collects the replies. If a node is late and the hedge budget allows it, the queries that wait
 // for that node run unbatched and read all replicas.
-func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, patience time.Duration) {
-	timer := b.AcquireTimer(patience)
+func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, hedgeDelay time.Duration) {
+	timer := b.AcquireTimer(hedgeDelay)
 	defer b.ReleaseTimer(timer)
 	for waited := false; calls.Open > 0; {
 		select {
@@ -222,11 +224,11 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 		}
 	}
 	for _, f := range b.fetches {
-		if f.ended {
+		if f.finished {
 			continue
 		}
-		b.Latencies.Observe(f.to, time.Since(begun)-f.allowance(), false)
-		for _, r := range f.looks {
+		b.Latencies.Observe(f.to, time.Since(begun)-f.extraLatency(), false)
+		for _, r := range f.queries {
 			r.Look.Hedge = HedgeAll
 		}
 	}
@@ -235,8 +237,8 @@ func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplie
 func (b *batch) tryHedge() bool {
 	open := 0
 	for _, f := range b.fetches {
-		if !f.ended {
-			open += len(f.looks)
+		if !f.finished {
+			open += len(f.queries)
 		}
 	}
 	if !b.HedgeBudget.Spend(min(open, fanout.BudgetBurst)) {
@@ -248,11 +250,11 @@ func (b *batch) tryHedge() bool {
 
 func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies], took time.Duration) {
 	f := a.From
-	if f.ended = true; a.Err != nil || len(a.Value) != len(f.looks) {
+	if f.finished = true; a.Err != nil || len(a.Value) != len(f.queries) {
 		return
 	}
-	b.Latencies.Observe(f.to, max(0, took-f.allowance()), true)
-	for i, r := range f.looks {
+	b.Latencies.Observe(f.to, max(0, took-f.extraLatency()), true)
+	for i, r := range f.queries {
 		got := &a.Value[i]
 		if got.Same && len(r.replies) > 0 {
 			got.Record = r.replies[0].Record
@@ -265,7 +267,7 @@ func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies]
 
 // completeQuery sets the result of a query. It returns false if the query needs further reads, and must run
 // unbatched.
-func (b *batch) answerLook(r *Request) bool {
+func (b *batch) completeQuery(r *Request) bool {
 	if len(r.replies) < r.need {
 		return false
 	}

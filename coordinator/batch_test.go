@@ -14,16 +14,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func numbered(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint("ann", i)} }
+func numberedKey(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint("ann", i)} }
 
 // batcher is implemented by [Coordinator] and [Sampler].
 type batcher interface {
 	Batch(ctx context.Context, all []*Request)
 }
 
-func editAll(n batcher, edits ...Edit) (done []Edited, errs []error) {
-	all := make([]*Request, len(edits))
-	for i, e := range edits {
+func mutateAll(n batcher, mutations ...Edit) (done []Edited, errs []error) {
+	all := make([]*Request, len(mutations))
+	for i, e := range mutations {
 		all[i] = &Request{Changes: true, Edit: e}
 	}
 	n.Batch(context.Background(), all)
@@ -33,9 +33,9 @@ func editAll(n batcher, edits ...Edit) (done []Edited, errs []error) {
 	return done, errs
 }
 
-func lookAll(n batcher, looks ...Look) (got []Looked, errs []error) {
-	all := make([]*Request, len(looks))
-	for i, l := range looks {
+func queryAll(n batcher, queries ...Look) (got []Looked, errs []error) {
+	all := make([]*Request, len(queries))
+	for i, l := range queries {
 		all[i] = &Request{Look: l}
 	}
 	n.Batch(context.Background(), all)
@@ -46,28 +46,28 @@ func lookAll(n batcher, looks ...Look) (got []Looked, errs []error) {
 }
 
 // incrementEach increments the counters of the given number of keys in one batch.
-func addEach(n *node, keys int) ([]Edited, []error) {
-	edits := make([]Edit, keys)
-	for i := range edits {
-		edits[i] = Edit{Key: numbered(i), Premise: PremiseKind, Ops: []Op{add(Item{}, 1)}}
+func incrementEach(n *node, keys int) ([]Edited, []error) {
+	mutations := make([]Edit, keys)
+	for i := range mutations {
+		mutations[i] = Edit{Key: numberedKey(i), Premise: PremiseKind, Ops: []Op{add(Item{}, 1)}}
 	}
-	return editAll(n, edits...)
+	return mutateAll(n, mutations...)
 }
 
-func lookEach(n *node, keys int) ([]Looked, []error) {
-	looks := make([]Look, keys)
-	for i := range looks {
-		looks[i] = Look{Key: numbered(i), Kinds: true}
+func queryEach(n *node, keys int) ([]Looked, []error) {
+	queries := make([]Look, keys)
+	for i := range queries {
+		queries[i] = Look{Key: numberedKey(i), Kinds: true}
 	}
-	return lookAll(n, looks...)
+	return queryAll(n, queries...)
 }
 
 // A batch of queries sends one fetch to each node that it reads from, not one for each key.
-func TestSeveralKeysAreAskedTogether(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestBatchSharesFetches(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		const keys = 16
 		for round := range 3 {
-			done, errs := addEach(w.nodes[round], keys)
+			done, errs := incrementEach(w.nodes[round], keys)
 			for i := range done {
 				if errs[i] != nil || done[i].Ops[0].Number.Whole != int64(round)+1 || len(done[i].Acked) < 2 {
 					t.Fatalf("round %d, key %d: %+v, %v", round, i, done[i], errs[i])
@@ -75,43 +75,43 @@ func TestSeveralKeysAreAskedTogether(t *testing.T) {
 			}
 			w.sleep(time.Second)
 		}
-		before := w.messages("fetch")
-		got, errs := lookEach(w.nodes[0], keys)
+		before := w.countMessages("fetch")
+		got, errs := queryEach(w.nodes[0], keys)
 		for i := range got {
 			if errs[i] != nil || string(got[i].Own.Data) != "3" {
 				t.Errorf("key %d: %+v, %v", i, got[i].Own, errs[i])
 			}
 		}
-		if asked := w.messages("fetch") - before; asked >= keys {
+		if asked := w.countMessages("fetch") - before; asked >= keys {
 			t.Errorf("%d keys took %d questions", keys, asked)
 		}
 	})
 }
 
 // checkWithin fails the test if errs has an error, or if more than limit has passed since begun.
-func (w *world) within(most time.Duration, what string, errs []error, begun time.Time) {
+func (w *world) checkWithin(limit time.Duration, what string, errs []error, begun time.Time) {
 	w.t.Helper()
-	if err := errors.Join(errs...); err != nil || time.Since(begun) > most {
+	if err := errors.Join(errs...); err != nil || time.Since(begun) > limit {
 		w.t.Errorf("%s took %v: %v", what, time.Since(begun), err)
 	}
 }
 
 // One slow node delays a batch of many keys no more than it delays a single read.
-func TestSlowNodeAmongSeveralKeys(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestBatchHedgesSlowNode(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		const keys = 128
-		addEach(w.nodes[0], keys)
+		incrementEach(w.nodes[0], keys)
 		w.sleep(time.Second)
 		before := w.nodes[0].Stats()
 		for _, n := range w.nodes[1:] {
-			n.set(trouble{slow: time.Second})
+			n.setFault(nodeFault{slow: time.Second})
 			begun := time.Now()
-			_, errs := lookEach(w.nodes[0], keys)
-			w.within(50*time.Millisecond, "a look", errs, begun)
-			n.set(trouble{})
+			_, errs := queryEach(w.nodes[0], keys)
+			w.checkWithin(50*time.Millisecond, "a look", errs, begun)
+			n.setFault(nodeFault{})
 			w.sleep(time.Minute)
 			for range 10 { // refill the hedge budget for the next round
-				lookEach(w.nodes[0], keys)
+				queryEach(w.nodes[0], keys)
 			}
 		}
 		if after := w.nodes[0].Stats(); after.Hedges == before.Hedges {
@@ -121,14 +121,14 @@ func TestSlowNodeAmongSeveralKeys(t *testing.T) {
 }
 
 // A node that was slow is probed again, even if all reads are batched.
-func TestSeveralKeysProbe(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestBatchProbesSlowNode(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		slow := w.nodes[1]
 		for range 10 {
 			w.nodes[0].Latencies.Observe(slow.id, time.Second, false)
 		}
 		for range 2 * fanout.ProbeEvery {
-			lookEach(w.nodes[0], 4)
+			queryEach(w.nodes[0], 4)
 			w.sleep(time.Second)
 		}
 		if w.nodes[0].Stats().Probes == 0 {
@@ -138,55 +138,55 @@ func TestSeveralKeysProbe(t *testing.T) {
 }
 
 // If a node's store is stuck, the mutations of a batch move to other replicas concurrently.
-func TestSeveralEditsBesideAStuckStore(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.nodes[0].set(trouble{queue: time.Minute})
+func TestBatchWithStuckStore(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.nodes[0].setFault(nodeFault{queue: time.Minute})
 		begun := time.Now()
-		_, errs := addEach(w.nodes[0], 64)
-		w.within(time.Second, "64 edits", errs, begun)
+		_, errs := incrementEach(w.nodes[0], 64)
+		w.checkWithin(time.Second, "64 edits", errs, begun)
 	})
 }
 
 // A batch that removes the last item of many keys clears their expiries concurrently.
-func TestSeveralKeysLoseTheirEnds(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestBatchClearsExpiries(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		const keys = 64
 		for _, n := range w.nodes[1:] {
-			n.set(trouble{slow: 10 * time.Millisecond})
+			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
-		edits := make([]Edit, keys)
-		ends := w.now().Add(time.Hour).UnixMilli()
-		for _, op := range []Op{set(item("tea"), ""), {Verb: VerbExpire, Ends: ends}, {Verb: VerbRemove, Item: item("tea")}} {
-			for i := range edits {
-				edits[i] = Edit{Key: numbered(i), Premise: PremiseAny, Ops: []Op{op}}
+		mutations := make([]Edit, keys)
+		expiry := w.now().Add(time.Hour).UnixMilli()
+		for _, op := range []Op{set(item("tea"), ""), {Verb: VerbExpire, Ends: expiry}, {Verb: VerbRemove, Item: item("tea")}} {
+			for i := range mutations {
+				mutations[i] = Edit{Key: numberedKey(i), Premise: PremiseAny, Ops: []Op{op}}
 			}
 			begun := time.Now()
-			_, errs := editAll(w.nodes[0], edits...)
-			w.within(200*time.Millisecond, "64 edits", errs, begun)
+			_, errs := mutateAll(w.nodes[0], mutations...)
+			w.checkWithin(200*time.Millisecond, "64 edits", errs, begun)
 		}
 	})
 }
 
 // A node that is marked as down does not coordinate the mutations of a batch itself.
-func TestSeveralEditsAtANodeTakenDown(t *testing.T) {
-	lives(t, 4, func(w *world) {
+func TestBatchOnNodeMarkedDown(t *testing.T) {
+	runWorld(t, 4, func(w *world) {
 		w.takeDown(w.nodes[0])
-		w.nodes[0].set(trouble{queue: time.Minute})
+		w.nodes[0].setFault(nodeFault{queue: time.Minute})
 		begun := time.Now()
-		_, errs := addEach(w.nodes[0], 16)
-		w.within(100*time.Millisecond, "16 edits", errs, begun)
+		_, errs := incrementEach(w.nodes[0], 16)
+		w.checkWithin(100*time.Millisecond, "16 edits", errs, begun)
 	})
 }
 
 // If one mutation of a batch is refused, it gets the same error as without the batch, and the others succeed.
-func TestOneOfSeveralIsRefused(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: numbered(1), Ops: []Op{set(item("tea"), "")}})
+func TestBatchWithOneRefusal(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: numberedKey(1), Ops: []Op{set(item("tea"), "")}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		w.sleep(time.Second)
-		_, errs := addEach(w.nodes[1], 3)
+		_, errs := incrementEach(w.nodes[1], 3)
 		e, _ := errors.AsType[*kv.Error](errs[1])
 		if errs[0] != nil || errs[2] != nil || e == nil || e.Code != kv.CodeWrongKind || e.Outcome != kv.NotApplied {
 			t.Errorf("%v", errs)
@@ -196,7 +196,7 @@ func TestOneOfSeveralIsRefused(t *testing.T) {
 
 // Under random faults, the outcome of each increment in a batch is accurate. An acknowledged increment counts
 // once, one reported as not applied never counts, and one with an unknown outcome counts at most once.
-func TestSeveralEditsInAnyWeather(t *testing.T) {
+func TestBatchUnderRandomFaults(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		const keys, batches = 4, 3
 		millis := func(most int, label string) time.Duration {
@@ -204,24 +204,24 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 		}
 		seed := rapid.Uint64().Draw(rt, "seed")
 		homed := rapid.Bool().Draw(rt, "homed")
-		var weather [batches][5]trouble
+		var faults [batches][5]nodeFault
 		var via [batches]int
 		for b := range batches {
 			for range 2 {
-				weather[b][rapid.IntRange(0, 4).Draw(rt, "ill")] = anyTrouble(rt, millis)
+				faults[b][rapid.IntRange(0, 4).Draw(rt, "ill")] = anyFault(rt, millis)
 			}
 			via[b] = rapid.IntRange(0, 4).Draw(rt, "via")
 		}
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, 5, seed)
 			defer w.close()
-			w.homed = homed
+			w.hasHomes = homed
 			var least, most [keys]int64
 			for b := range batches {
-				for i, f := range weather[b] {
-					w.nodes[i].set(f)
+				for i, f := range faults[b] {
+					w.nodes[i].setFault(f)
 				}
-				_, errs := addEach(w.nodes[via[b]], keys)
+				_, errs := incrementEach(w.nodes[via[b]], keys)
 				for i, err := range errs {
 					e, _ := errors.AsType[*kv.Error](err)
 					if err == nil {
@@ -233,15 +233,15 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 				}
 				w.sleep(2 * time.Second)
 				for _, n := range w.nodes {
-					n.set(trouble{})
+					n.setFault(nodeFault{})
 				}
 			}
 			w.sleep(time.Minute)
-			looks := make([]Look, keys)
-			for i := range looks {
-				looks[i] = Look{Key: numbered(i), Options: Options{R: All}}
+			queries := make([]Look, keys)
+			for i := range queries {
+				queries[i] = Look{Key: numberedKey(i), Options: Options{R: All}}
 			}
-			got, errs := lookAll(w.nodes[0], looks...)
+			got, errs := queryAll(w.nodes[0], queries...)
 			for i := range got {
 				var n kv.Number
 				err := errs[i]
@@ -257,14 +257,14 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 }
 
 // An unresponsive home delays a batch no more than it delays a single mutation.
-func TestSeveralEditsBesideASilentHome(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		addEach(w.nodes[0], 64)
-		w.nodes[1].set(trouble{silent: true})
+func TestBatchWithSilentHome(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		incrementEach(w.nodes[0], 64)
+		w.nodes[1].setFault(nodeFault{silent: true})
 		begun := time.Now()
-		done, errs := addEach(w.nodes[0], 64)
-		w.within(time.Second, "64 edits", errs, begun)
+		done, errs := incrementEach(w.nodes[0], 64)
+		w.checkWithin(time.Second, "64 edits", errs, begun)
 		for i := range done {
 			if errs[i] == nil && done[i].Ops[0].Number.Whole != 2 {
 				t.Errorf("key %d counts %v", i, done[i].Ops[0].Number)
@@ -275,13 +275,13 @@ func TestSeveralEditsBesideASilentHome(t *testing.T) {
 
 // If the store of a home is stuck, the next replicas take over the mutations that other nodes forwarded to
 // it.
-func TestUnattendedEditsBesideAStuckStore(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		addEach(w.nodes[0], 64)
-		w.nodes[1].set(trouble{queue: time.Minute, hangs: true})
+func TestBatchWithStuckHomeStore(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		incrementEach(w.nodes[0], 64)
+		w.nodes[1].setFault(nodeFault{queue: time.Minute, hangs: true})
 		begun := time.Now()
-		_, errs := addEach(w.nodes[0], 64)
-		w.within(time.Second, "64 edits", errs, begun)
+		_, errs := incrementEach(w.nodes[0], 64)
+		w.checkWithin(time.Second, "64 edits", errs, begun)
 	})
 }

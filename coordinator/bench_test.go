@@ -16,67 +16,69 @@ import (
 
 // stubCluster is a cluster that replies immediately and holds a single record on which all nodes agree. The
 // benchmarks use it to measure the cost of the coordinator itself.
-type bare struct {
+type stubCluster struct {
 	view   ring.View
 	mu     sync.Mutex
 	record kv.Record
 }
 
-func (b *bare) View() ring.View { return b.view }
+func (b *stubCluster) View() ring.View { return b.view }
 
-func (b *bare) Learn(ring.View) error { return nil }
+func (b *stubCluster) Learn(ring.View) error { return nil }
 
-func (b *bare) Alive(kv.NodeID) bool { return true }
+func (b *stubCluster) Alive(kv.NodeID) bool { return true }
 
-func (b *bare) Connected(kv.NodeID) bool { return true }
+func (b *stubCluster) Connected(kv.NodeID) bool { return true }
 
-func (b *bare) Reachable(context.Context, kv.NodeID) error { return nil }
+func (b *stubCluster) Reachable(context.Context, kv.NodeID) error { return nil }
 
-func (b *bare) Store(_ context.Context, _ kv.NodeID, _ message.StoreRequest, done func(error)) {
+func (b *stubCluster) Store(_ context.Context, _ kv.NodeID, _ message.StoreRequest, done func(error)) {
 	done(nil)
 }
 
-func (b *bare) Fetch(_ context.Context, _ kv.NodeID, _ message.FetchRequest, done func(message.FetchReply, error)) {
+func (b *stubCluster) Fetch(_ context.Context, _ kv.NodeID, _ message.FetchRequest, done func(message.FetchReply, error)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	done(message.FetchReply{Record: b.record, Standing: true}, nil)
 }
 
-func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
+func (b *stubCluster) FetchAll(_ context.Context, _ kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
 	done(make([]message.FetchReply, len(reqs)), nil)
 }
 
-func (b *bare) Value(context.Context, kv.NodeID, message.ValueRequest) ([]byte, error) {
+func (b *stubCluster) Value(context.Context, kv.NodeID, message.ValueRequest) ([]byte, error) {
 	return nil, nil
 }
 
-func (b *bare) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardRequest, done func(PutDone, error)) {
+func (b *stubCluster) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardRequest, done func(PutDone, error)) {
 	done(PutDone{}, nil)
 }
 
-func (b *bare) Exact(_ context.Context, _ kv.NodeID, _ message.ExactRequest, done func(message.FetchReply, error)) {
+func (b *stubCluster) Exact(_ context.Context, _ kv.NodeID, _ message.ExactRequest, done func(message.FetchReply, error)) {
 	done(message.FetchReply{}, nil)
 }
 
-func (b *bare) Progress(_ context.Context, _ kv.NodeID, done func(uint64, error)) { done(0, nil) }
+func (b *stubCluster) Progress(_ context.Context, _ kv.NodeID, done func(uint64, error)) {
+	done(0, nil)
+}
 
-func (b *bare) Stalled() time.Duration { return 0 }
+func (b *stubCluster) Stalled() time.Duration { return 0 }
 
-func (b *bare) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }
+func (b *stubCluster) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }
 
-func (b *bare) Sum(kv.Slot, kv.ItemKind) uint64 { return 0 }
+func (b *stubCluster) Sum(kv.Slot, kv.ItemKind) uint64 { return 0 }
 
-func (b *bare) Names(context.Context, kv.NodeID, message.ListRequest) (message.ListReply, error) {
+func (b *stubCluster) Names(context.Context, kv.NodeID, message.ListRequest) (message.ListReply, error) {
 	return message.ListReply{}, nil
 }
 
-func (b *bare) Lease(context.Context, kv.NodeID, message.LeaseRequest) error { return nil }
+func (b *stubCluster) Lease(context.Context, kv.NodeID, message.LeaseRequest) error { return nil }
 
-func (b *bare) Run(_ context.Context, _ kv.NodeID, _ message.RunRequest, done func([]byte, error)) {
+func (b *stubCluster) Run(_ context.Context, _ kv.NodeID, _ message.RunRequest, done func([]byte, error)) {
 	done(nil, nil)
 }
 
-func (b *bare) Assign(req message.AssignRequest) error {
+func (b *stubCluster) Assign(req message.AssignRequest) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	made, err := req.Decide(message.Held{Records: []kv.Record{b.record}, Session: 1, Standing: true})
@@ -87,20 +89,20 @@ func (b *bare) Assign(req message.AssignRequest) error {
 	return nil
 }
 
-func (b *bare) Read(kv.Slot) (kv.Record, uint64, error) { return b.record, 0, nil }
+func (b *stubCluster) Read(kv.Slot) (kv.Record, uint64, error) { return b.record, 0, nil }
 
-func (b *bare) Raise(context.Context, uint16, uint64) error { return nil }
+func (b *stubCluster) Raise(context.Context, uint16, uint64) error { return nil }
 
-func (b *bare) Kinds(kv.Slot, kv.HLC) ([]kv.ItemKind, bool) { return nil, true }
+func (b *stubCluster) Kinds(kv.Slot, kv.HLC) ([]kv.ItemKind, bool) { return nil, true }
 
-func (b *bare) HomeNumber(uint16) uint64 { return 0 }
+func (b *stubCluster) HomeNumber(uint16) uint64 { return 0 }
 
-func (b *bare) RaiseHome(context.Context, uint16, uint64) error { return nil }
+func (b *stubCluster) RaiseHome(context.Context, uint16, uint64) error { return nil }
 
-func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
+func runBenchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 	b.Helper()
 	members := []ring.Member{coordtest.Member(0), coordtest.Member(1), coordtest.Member(2), coordtest.Member(3), coordtest.Member(4)}
-	world := &bare{view: coordtest.View(b, coordtest.Layout(b, 1, nil, members...))}
+	world := &stubCluster{view: coordtest.View(b, coordtest.Layout(b, 1, nil, members...))}
 	l := world.view.Active()[0]
 	random := uint64(0)
 	c := New(Config{
@@ -118,7 +120,7 @@ func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 }
 
 func BenchmarkGet(b *testing.B) {
-	benchmark(b, func(ctx context.Context, c *Coordinator) {
+	runBenchmark(b, func(ctx context.Context, c *Coordinator) {
 		if _, err := (ForClients{c}).Get(ctx, Get{Key: key}); err != nil {
 			b.Fatal(err)
 		}
@@ -127,7 +129,7 @@ func BenchmarkGet(b *testing.B) {
 
 func BenchmarkPut(b *testing.B) {
 	value := make([]byte, 1<<10)
-	benchmark(b, func(ctx context.Context, c *Coordinator) {
+	runBenchmark(b, func(ctx context.Context, c *Coordinator) {
 		if _, err := c.Put(ctx, Put{Key: key, Value: value, ContentType: "text/plain", Overwrite: true}); err != nil {
 			b.Fatal(err)
 		}

@@ -11,7 +11,7 @@ import (
 )
 
 // createBucket applies the changes to the test bucket, and makes the result known to all nodes.
-func (w *world) made(changes ...bucket.Change) {
+func (w *world) createBucket(changes ...bucket.Change) {
 	w.t.Helper()
 	var table bucket.Table
 	for _, c := range changes {
@@ -33,113 +33,113 @@ func put(value string) Put { return Put{Key: key, Value: []byte(value)} }
 
 // A request takes the options that it does not set from its bucket, and otherwise from the cluster's
 // defaults.
-func TestRequestsGoByTheirBucket(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.made(bucket.Change{Properties: bucket.Properties{N: 5, W: "all", TTL: time.Minute, MaxValue: 4, MaxSiblings: 2}})
+func TestRequestsUseBucketDefaults(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.createBucket(bucket.Change{Properties: bucket.Properties{N: 5, W: "all", TTL: time.Minute, MaxValue: 4, MaxSiblings: 2}})
 		n := w.nodes[0]
-		if done := n.put(put("milk")); len(done.Acked) != 5 {
+		if done := n.mustPut(put("milk")); len(done.Acked) != 5 {
 			t.Errorf("acked by %v", done.Acked)
 		}
-		if done := n.put(Put{Key: kv.Key{Bucket: "other", Name: "k"}, Value: []byte("bread")}); len(done.Acked) > 3 {
+		if done := n.mustPut(Put{Key: kv.Key{Bucket: "other", Name: "k"}, Value: []byte("bread")}); len(done.Acked) > 3 {
 			t.Errorf("in a bucket that nobody made: acked by %v", done.Acked)
 		}
-		if e := n.refuse(put("bread")); e.Code != kv.CodeTooLarge || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, "max_value") {
+		if e := n.putError(put("bread")); e.Code != kv.CodeTooLarge || e.Outcome != kv.NotApplied || !strings.Contains(e.Message, "max_value") {
 			t.Errorf("too large: %v", e)
 		}
-		n.put(put("tea"))
-		if e := n.refuse(put("egg")); e.Code != kv.CodeTooManySiblings {
+		n.mustPut(put("tea"))
+		if e := n.putError(put("egg")); e.Code != kv.CodeTooManySiblings {
 			t.Errorf("one sibling too many: %v", e)
 		}
 		w.sleep(time.Minute)
-		n.reads()
-		n.put(Put{Key: key, Value: []byte("rice"), TTL: time.Hour, Overwrite: true})
+		n.checkRead()
+		n.mustPut(Put{Key: key, Value: []byte("rice"), TTL: time.Hour, Overwrite: true})
 		w.sleep(time.Minute)
-		n.reads("rice")
+		n.checkRead("rice")
 	})
 }
 
-func TestLatestAloneIsShown(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.made(bucket.Change{Policy: bucket.LWW})
+func TestLastWriteWins(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.createBucket(bucket.Change{Policy: bucket.LWW})
 		a, b := w.nodes[0], w.nodes[1]
-		a.put(put("milk"))
+		a.mustPut(put("milk"))
 		w.sleep(time.Millisecond)
-		if done := b.put(put("tea")); done.Siblings != 1 || done.ETag == 0 {
+		if done := b.mustPut(put("tea")); done.Siblings != 1 || done.ETag == 0 {
 			t.Errorf("%+v", done)
 		}
-		a.reads("tea")
+		a.checkRead("tea")
 
 		// Two nodes write during a partition. Both values are kept, and reads return the later one.
-		cut := trouble{refused: true}
-		w.nodes[2].set(cut)
-		b.set(cut)
-		a.put(Put{Key: key, Value: []byte("egg"), Options: Options{W: One}})
+		cut := nodeFault{refused: true}
+		w.nodes[2].setFault(cut)
+		b.setFault(cut)
+		a.mustPut(Put{Key: key, Value: []byte("egg"), Options: Options{W: One}})
 		w.sleep(time.Millisecond)
-		b.set(trouble{})
-		a.set(cut)
-		b.put(Put{Key: key, Value: []byte("rice"), Options: Options{W: One}, TTL: time.Minute})
-		a.set(trouble{})
-		w.nodes[2].set(trouble{})
-		got := a.reads("rice")
-		if got := a.read(Get{Options: Options{R: All}, Floor: got.Token.Floor}); len(got.Token.Seen) != len(got.Token.Floor) {
+		b.setFault(nodeFault{})
+		a.setFault(cut)
+		b.mustPut(Put{Key: key, Value: []byte("rice"), Options: Options{W: One}, TTL: time.Minute})
+		a.setFault(nodeFault{})
+		w.nodes[2].setFault(nodeFault{})
+		got := a.checkRead("rice")
+		if got := a.mustGet(Get{Options: Options{R: All}, Floor: got.Token.Floor}); len(got.Token.Seen) != len(got.Token.Floor) {
 			t.Errorf("a reader has seen all that is hidden: %+v", got.Token)
 		}
 		w.sleep(time.Minute)
-		a.reads() // the older value does not reappear when the later one expires
-		a.put(put("milk"))
-		b.put(Put{Key: key, Tombstone: true})
-		if got := a.reads(); !got.Deleted {
+		a.checkRead() // the older value does not reappear when the later one expires
+		a.mustPut(put("milk"))
+		b.mustPut(Put{Key: key, Tombstone: true})
+		if got := a.checkRead(); !got.Deleted {
 			t.Error("a delete without a context deletes")
 		}
 	})
 }
 
 // In a last-write-wins bucket, a delete with a context removes only the values that the context covers.
-func TestLatestIsDeletedWhenSeen(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.made(bucket.Change{Policy: bucket.LWW})
+func TestLastWriteWinsDeleteWithContext(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.createBucket(bucket.Change{Policy: bucket.LWW})
 		a := w.nodes[0]
-		a.put(put("milk"))
-		seen := a.reads("milk").Token
+		a.mustPut(put("milk"))
+		seen := a.checkRead("milk").Token
 		w.sleep(time.Millisecond)
-		a.put(put("tea"))
-		a.put(Put{Key: key, Tombstone: true, Token: seen})
-		a.reads("tea")
+		a.mustPut(put("tea"))
+		a.mustPut(Put{Key: key, Tombstone: true, Token: seen})
+		a.checkRead("tea")
 	})
 }
 
 // After a bucket's n is raised, a read returns writes from before and after the change. It does not report
 // the additional replicas as stale for a record that was written with the old n.
 func TestReadsAfterANewN(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		missing := func(some ...*node) {
 			for _, n := range owners {
-				n.set(trouble{refused: slices.Contains(some, n)})
+				n.setFault(nodeFault{refused: slices.Contains(some, n)})
 			}
 		}
 		missing(owners[2])
-		owners[0].put(put("milk"))
+		owners[0].mustPut(put("milk"))
 		missing()
-		w.made(bucket.Change{Properties: bucket.Properties{N: 5}})
+		w.createBucket(bucket.Change{Properties: bucket.Properties{N: 5}})
 		for _, n := range owners {
-			n.heard()
+			n.takeReports()
 		}
-		if got := owners[4].read(Get{}); !slices.Equal(texts(got), []string{"milk"}) {
-			t.Errorf("written before: %q", texts(got))
+		if got := owners[4].mustGet(Get{}); !slices.Equal(valuesOf(got), []string{"milk"}) {
+			t.Errorf("written before: %q", valuesOf(got))
 		}
-		if got := owners[4].read(Get{Options: Options{Hedge: HedgeAll}}); slices.Contains(got.Behind, owners[3].name()) {
+		if got := owners[4].mustGet(Get{Options: Options{Hedge: HedgeAll}}); slices.Contains(got.Behind, owners[3].name()) {
 			t.Errorf("behind are %v", got.Behind)
 		}
 		missing(owners[0], owners[1])
-		if e := owners[4].refuseRead(Options{}); e.Code != kv.CodeQuorumUnreached {
+		if e := owners[4].readError(Options{}); e.Code != kv.CodeQuorumUnreached {
 			t.Errorf("three others of five cannot know: %v", e)
 		}
 		missing(owners[0], owners[3])
-		owners[1].put(Put{Key: key, Value: []byte("tea"), Overwrite: true})
+		owners[1].mustPut(Put{Key: key, Value: []byte("tea"), Overwrite: true})
 		missing(owners[1])
-		if got := owners[3].read(Get{}); !slices.Equal(texts(got), []string{"tea"}) {
-			t.Errorf("written since: %q", texts(got))
+		if got := owners[3].mustGet(Get{}); !slices.Equal(valuesOf(got), []string{"tea"}) {
+			t.Errorf("written since: %q", valuesOf(got))
 		}
 	})
 }
@@ -151,20 +151,20 @@ func TestWritesAfterANewN(t *testing.T) {
 		before, since int
 		first, end    int // the replicas in [first, end) are unreachable
 	}{{3, 5, 0, 2}, {5, 3, 2, 5}} {
-		lives(t, 5, func(w *world) {
-			w.made(bucket.Change{Properties: bucket.Properties{N: c.before}}, bucket.Change{Properties: bucket.Properties{N: c.since}})
+		runWorld(t, 5, func(w *world) {
+			w.createBucket(bucket.Change{Properties: bucket.Properties{N: c.before}}, bucket.Change{Properties: bucket.Properties{N: c.since}})
 			owners := w.owners(key)
 			for i := c.first; i < c.end; i++ {
-				owners[i].set(trouble{refused: true})
+				owners[i].setFault(nodeFault{refused: true})
 			}
 			for i, n := range owners {
 				if i >= c.first && i < c.end {
 					continue
 				}
-				if e := n.refuse(put("milk")); e.Code != kv.CodeQuorumUnreached || e.Outcome != kv.NotApplied {
+				if e := n.putError(put("milk")); e.Code != kv.CodeQuorumUnreached || e.Outcome != kv.NotApplied {
 					t.Errorf("n=%d after %d, at owner %d: %v", c.since, c.before, i, e)
 				}
-				n.put(Put{Key: key, Value: []byte("tea"), Overwrite: true, Options: Options{N: c.since}})
+				n.mustPut(Put{Key: key, Value: []byte("tea"), Overwrite: true, Options: Options{N: c.since}})
 			}
 		})
 	}

@@ -27,94 +27,94 @@ func withWriteID(p Put, id kv.WriteID) Put {
 var absent = Condition{IfAbsent: true}
 
 func TestIfAbsent(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		id := w.writeID()
-		w.nodes[0].put(withWriteID(withCondition(text("a"), absent), id))
-		w.told(w.nodes[1].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied, "If-None-Match")
+		w.nodes[0].mustPut(withWriteID(withCondition(putOf("a"), absent), id))
+		w.checkError(w.nodes[1].putError(withCondition(putOf("b"), absent)), kv.CodePrecondition, kv.NotApplied, "If-None-Match")
 		// A retry with the same write id is not a second write, so it succeeds.
-		again := w.nodes[2].put(withWriteID(withCondition(text("a"), absent), id))
+		again := w.nodes[2].mustPut(withWriteID(withCondition(putOf("a"), absent), id))
 		if again.WriteID != id {
 			t.Errorf("answered id %v", again.WriteID)
 		}
-		got := w.nodes[3].reads("a")
-		w.nodes[4].put(Put{Key: key, Tombstone: true, Token: got.Token})
-		w.nodes[0].put(withCondition(text("c"), absent))
-		if got := w.nodes[1].reads("c"); got.Deleted {
+		got := w.nodes[3].checkRead("a")
+		w.nodes[4].mustPut(Put{Key: key, Tombstone: true, Token: got.Token})
+		w.nodes[0].mustPut(withCondition(putOf("c"), absent))
+		if got := w.nodes[1].checkRead("c"); got.Deleted {
 			t.Error("the tombstone stayed")
 		}
 	})
 }
 
 func TestIfMatch(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.told(w.nodes[0].refuse(withCondition(text("a"), Condition{IfMatchAny: true})), kv.CodePrecondition, kv.NotApplied)
-		w.told(w.nodes[0].refuse(withCondition(text("a"), Condition{IfMatch: []uint64{1}})), kv.CodePrecondition, kv.NotApplied)
-		w.nodes[0].put(text("a"))
-		w.nodes[0].put(text("b"))
-		both := w.nodes[1].reads("a", "b")
-		w.nodes[2].put(withCondition(text("c"), Condition{IfMatch: []uint64{7, both.ETag}}))
-		got := w.nodes[3].reads("c")
-		w.told(w.nodes[4].refuse(withCondition(text("d"), Condition{IfMatch: []uint64{both.ETag}})), kv.CodePrecondition, kv.NotApplied)
-		w.told(w.nodes[4].refuse(withCondition(text("d"), Condition{IfNoneMatch: []uint64{got.ETag}})), kv.CodePrecondition, kv.NotApplied)
-		w.nodes[4].put(withCondition(Put{Key: key, Value: []byte("d"), Token: got.Token}, Condition{IfNoneMatch: []uint64{both.ETag}}))
-		w.nodes[0].reads("d")
+	runWorld(t, 5, func(w *world) {
+		w.checkError(w.nodes[0].putError(withCondition(putOf("a"), Condition{IfMatchAny: true})), kv.CodePrecondition, kv.NotApplied)
+		w.checkError(w.nodes[0].putError(withCondition(putOf("a"), Condition{IfMatch: []uint64{1}})), kv.CodePrecondition, kv.NotApplied)
+		w.nodes[0].mustPut(putOf("a"))
+		w.nodes[0].mustPut(putOf("b"))
+		both := w.nodes[1].checkRead("a", "b")
+		w.nodes[2].mustPut(withCondition(putOf("c"), Condition{IfMatch: []uint64{7, both.ETag}}))
+		got := w.nodes[3].checkRead("c")
+		w.checkError(w.nodes[4].putError(withCondition(putOf("d"), Condition{IfMatch: []uint64{both.ETag}})), kv.CodePrecondition, kv.NotApplied)
+		w.checkError(w.nodes[4].putError(withCondition(putOf("d"), Condition{IfNoneMatch: []uint64{got.ETag}})), kv.CodePrecondition, kv.NotApplied)
+		w.nodes[4].mustPut(withCondition(Put{Key: key, Value: []byte("d"), Token: got.Token}, Condition{IfNoneMatch: []uint64{both.ETag}}))
+		w.nodes[0].checkRead("d")
 	})
 }
 
 // If-Match: * identifies no value, so the write replaces only the values that its context covers.
 func TestIfMatchAnyReplacesOnlyWhatWasSeen(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.nodes[0].put(text("a"))
-		w.nodes[1].put(withCondition(text("b"), Condition{IfMatchAny: true}))
-		got := w.nodes[2].reads("a", "b")
-		w.nodes[3].put(withCondition(Put{Key: key, Value: []byte("c"), Token: got.Token}, Condition{IfMatchAny: true}))
-		w.nodes[2].reads("c")
+	runWorld(t, 5, func(w *world) {
+		w.nodes[0].mustPut(putOf("a"))
+		w.nodes[1].mustPut(withCondition(putOf("b"), Condition{IfMatchAny: true}))
+		got := w.nodes[2].checkRead("a", "b")
+		w.nodes[3].mustPut(withCondition(Put{Key: key, Value: []byte("c"), Token: got.Token}, Condition{IfMatchAny: true}))
+		w.nodes[2].checkRead("c")
 	})
 }
 
 // A delete with If-Match: * and no context is refused, because it would remove nothing.
 func TestDeleteIfMatchAny(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		done := w.nodes[0].put(text("a"))
+	runWorld(t, 5, func(w *world) {
+		done := w.nodes[0].mustPut(putOf("a"))
 		p := withCondition(Put{Key: key, Tombstone: true}, Condition{IfMatchAny: true})
-		w.told(w.nodes[1].refuse(p), kv.CodeContextRequired, kv.NotApplied, "context", "tag")
+		w.checkError(w.nodes[1].putError(p), kv.CodeContextRequired, kv.NotApplied, "context", "tag")
 		p.Token = done.Token
-		w.nodes[2].put(p)
-		w.nodes[3].reads()
-		w.told(w.nodes[4].refuse(p), kv.CodePrecondition, kv.NotApplied)
+		w.nodes[2].mustPut(p)
+		w.nodes[3].checkRead()
+		w.checkError(w.nodes[4].putError(p), kv.CodePrecondition, kv.NotApplied)
 	})
 }
 
 // An empty If-Match list, which no value can match, still fails after the write is forwarded to another node.
 func TestConditionWithoutTags(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.nodes[0].put(text("a"))
+	runWorld(t, 5, func(w *world) {
+		w.nodes[0].mustPut(putOf("a"))
 		for _, n := range w.nodes {
-			w.told(n.refuse(withCondition(text("b"), Condition{IfMatch: []uint64{}})), kv.CodePrecondition, kv.NotApplied)
+			w.checkError(n.putError(withCondition(putOf("b"), Condition{IfMatch: []uint64{}})), kv.CodePrecondition, kv.NotApplied)
 		}
-		w.nodes[0].reads("a")
+		w.nodes[0].checkRead("a")
 	})
 }
 
 // If a replica is unavailable, a failed condition has an unknown outcome, because that replica may hold an
 // earlier attempt with the same write id.
 func TestConditionOfARepeatedAttempt(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("a"), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf("a"), Options{W: All}))
 		id := w.writeID()
-		e := owners[1].refuse(withWriteID(withCondition(text("b"), absent), id))
-		w.told(e, kv.CodePrecondition, kv.NotApplied)
+		e := owners[1].putError(withWriteID(withCondition(putOf("b"), absent), id))
+		w.checkError(e, kv.CodePrecondition, kv.NotApplied)
 		if e.WriteID != id.String() {
 			t.Errorf("the answer names id %q", e.WriteID)
 		}
-		for _, f := range []trouble{{refused: true}, {silent: true}, {recovering: true}} {
-			owners[2].set(f)
+		for _, f := range []nodeFault{{refused: true}, {silent: true}, {recovering: true}} {
+			owners[2].setFault(f)
 			begun := time.Now()
-			w.told(owners[1].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
-			w.told(owners[4].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
+			w.checkError(owners[1].putError(withWriteID(withCondition(putOf("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
+			w.checkError(owners[4].putError(withWriteID(withCondition(putOf("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
 			// If the coordinator generated the write id, there can be no earlier attempt.
-			w.told(owners[4].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied)
+			w.checkError(owners[4].putError(withCondition(putOf("b"), absent)), kv.CodePrecondition, kv.NotApplied)
 			if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 				t.Errorf("%+v: took %v", f, took)
 			}
@@ -123,13 +123,13 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 }
 
 func TestConditionNeedsAQuorum(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		e := owners[0].refuse(withOptions(withCondition(text("a"), absent), Options{W: One}))
-		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "2")
-		if !owners[0].holds(key).Absent() {
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		e := owners[0].putError(withOptions(withCondition(putOf("a"), absent), Options{W: One}))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied, "2")
+		if !owners[0].record(key).Absent() {
 			t.Error("the write was applied")
 		}
 	})
@@ -137,40 +137,40 @@ func TestConditionNeedsAQuorum(t *testing.T) {
 
 // A conditional write copies the siblings that the read quorum holds into the coordinating replica, including
 // their external values.
-func TestConditionBringsValuesAlong(t *testing.T) {
-	for _, f := range []trouble{{}, {badValue: true}, {noValue: true}} {
-		lives(t, 3, func(w *world) {
+func TestConditionCopiesSiblingValues(t *testing.T) {
+	for _, f := range []nodeFault{{}, {badValue: true}, {noValue: true}} {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(key)
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-			owners[0].set(trouble{refused: true})
-			owners[1].put(withOptions(text(big), Options{W: quorum.Exactly(2)}))
-			owners[0].set(trouble{disk: time.Millisecond})
-			owners[1].set(f)
-			p := withOptions(withCondition(text("small"), Condition{IfNoneMatch: []uint64{7}}), Options{W: All})
-			done := owners[0].put(p)
+			owners[0].setFault(nodeFault{refused: true})
+			owners[1].mustPut(withOptions(putOf(big), Options{W: quorum.Exactly(2)}))
+			owners[0].setFault(nodeFault{disk: time.Millisecond})
+			owners[1].setFault(f)
+			p := withOptions(withCondition(putOf("small"), Condition{IfNoneMatch: []uint64{7}}), Options{W: All})
+			done := owners[0].mustPut(p)
 			if done.Siblings != 2 || done.ETag != 0 {
 				t.Errorf("%+v", done)
 			}
-			owners[1].set(trouble{refused: true})
-			owners[2].set(trouble{refused: true})
-			got := owners[0].read(Get{Options: Options{R: One}})
-			w.same("values", texts(got), values(big, "small"))
+			owners[1].setFault(nodeFault{refused: true})
+			owners[2].setFault(nodeFault{refused: true})
+			got := owners[0].mustGet(Get{Options: Options{R: One}})
+			w.checkSame("values", valuesOf(got), values(big, "small"))
 		})
 	}
 }
 
 // A conditional write is not applied if no replica can deliver the external values of its siblings.
 func TestConditionWithoutValues(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{refused: true})
-		owners[1].put(text(string(bytes.Repeat([]byte("big"), kv.InlineLimit))))
-		owners[0].set(trouble{})
-		owners[1].set(trouble{noValue: true, door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
-		owners[2].set(trouble{noValue: true, door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
-		e := owners[0].refuse(withCondition(text("small"), Condition{IfNoneMatch: []uint64{7}}))
-		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied)
-		if !owners[0].holds(key).Absent() {
+		owners[0].setFault(nodeFault{refused: true})
+		owners[1].mustPut(putOf(string(bytes.Repeat([]byte("big"), kv.InlineLimit))))
+		owners[0].setFault(nodeFault{})
+		owners[1].setFault(nodeFault{noValue: true, reject: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
+		owners[2].setFault(nodeFault{noValue: true, reject: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
+		e := owners[0].putError(withCondition(putOf("small"), Condition{IfNoneMatch: []uint64{7}}))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied)
+		if !owners[0].record(key).Absent() {
 			t.Error("the write was applied")
 		}
 	})
@@ -178,78 +178,78 @@ func TestConditionWithoutValues(t *testing.T) {
 
 // A retry returns the dot of the first attempt, and its context covers only its own value.
 func TestRepeatedAttempt(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		id := w.writeID()
-		first := w.nodes[0].put(withWriteID(text("a"), id))
-		got := w.nodes[1].reads("a")
-		w.nodes[2].put(Put{Key: key, Value: []byte("b"), Token: got.Token})
-		again := w.nodes[3].put(withWriteID(text("a"), id))
-		w.nodes[4].reads("b")
+		first := w.nodes[0].mustPut(withWriteID(putOf("a"), id))
+		got := w.nodes[1].checkRead("a")
+		w.nodes[2].mustPut(Put{Key: key, Value: []byte("b"), Token: got.Token})
+		again := w.nodes[3].mustPut(withWriteID(putOf("a"), id))
+		w.nodes[4].checkRead("b")
 		if again.Dot != first.Dot {
 			t.Errorf("dot %v, then %v", first.Dot, again.Dot)
 		}
-		w.nodes[4].put(Put{Key: key, Value: []byte("c"), Token: again.Token})
-		w.nodes[0].reads("b", "c")
-		next := withWriteID(text("next"), w.writeID())
-		w.nodes[0].put(next)
+		w.nodes[4].mustPut(Put{Key: key, Value: []byte("c"), Token: again.Token})
+		w.nodes[0].checkRead("b", "c")
+		next := withWriteID(putOf("next"), w.writeID())
+		w.nodes[0].mustPut(next)
 		next.Value = []byte("other")
-		w.told(w.nodes[0].refuse(next), kv.CodeWriteIDReused, kv.NotApplied)
+		w.checkError(w.nodes[0].putError(next), kv.CodeWriteIDReused, kv.NotApplied)
 	})
 }
 
 func TestRepeatedAttemptWithAnExternalValue(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 		id := w.writeID()
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		owners[0].put(withOptions(withWriteID(text(big), id), Options{W: One}))
-		owners[1].set(trouble{})
-		owners[2].set(trouble{})
-		owners[0].put(withOptions(withWriteID(text(big), id), Options{W: All}))
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(withOptions(withWriteID(putOf(big), id), Options{W: One}))
+		owners[1].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{})
+		owners[0].mustPut(withOptions(withWriteID(putOf(big), id), Options{W: All}))
 		for _, o := range owners[:2] {
-			o.set(trouble{refused: true})
+			o.setFault(nodeFault{refused: true})
 		}
-		w.same("values", texts(owners[2].read(Get{Options: Options{R: One}})), values(big))
+		w.checkSame("values", valuesOf(owners[2].mustGet(Get{Options: Options{R: One}})), values(big))
 	})
 }
 
 func TestWriteIDOutsideTheWindow(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		id := w.writeID()
 		w.sleep(WriteIDWindow + time.Second)
 		for _, n := range w.nodes {
-			w.told(n.refuse(withWriteID(text("a"), id)), kv.CodeWriteIDExpired, kv.Unknown, "2m0s")
+			w.checkError(n.putError(withWriteID(putOf("a"), id)), kv.CodeWriteIDExpired, kv.Unknown, "2m0s")
 		}
-		early := kv.NewWriteID(time.Now().Add(WriteIDWindow+time.Second), w.draw)
-		w.told(w.nodes[0].refuse(withWriteID(text("a"), early)), kv.CodeWriteIDExpired, kv.Unknown, "clock")
-		w.nodes[0].reads()
+		early := kv.NewWriteID(time.Now().Add(WriteIDWindow+time.Second), w.randUint64)
+		w.checkError(w.nodes[0].putError(withWriteID(putOf("a"), early)), kv.CodeWriteIDExpired, kv.Unknown, "clock")
+		w.nodes[0].checkRead()
 	})
 }
 
 // A record forgets a write id once enough later ids have arrived. A retry with that id is then refused,
 // because it cannot be distinguished from a new write and would bring the old value back.
 func TestWriteIDForgotten(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		id := w.writeID()
-		token := owners[0].put(withWriteID(text("first"), id)).Token
+		token := owners[0].mustPut(withWriteID(putOf("first"), id)).Token
 		for i := range kv.MaxIDs + 1 {
 			w.sleep(time.Millisecond)
-			token = owners[i%3].put(Put{Key: key, Value: []byte{byte(i)}, Token: token, WriteID: w.writeID(), Options: Options{W: All}}).Token
+			token = owners[i%3].mustPut(Put{Key: key, Value: []byte{byte(i)}, Token: token, WriteID: w.writeID(), Options: Options{W: All}}).Token
 		}
 		for _, n := range []*node{owners[0], owners[4]} {
-			w.told(n.refuse(withWriteID(text("first"), id)), kv.CodeWriteIDExpired, kv.Unknown, "read the key")
+			w.checkError(n.putError(withWriteID(putOf("first"), id)), kv.CodeWriteIDExpired, kv.Unknown, "read the key")
 		}
-		if got := owners[1].read(Get{}); len(got.Values) != 1 || slices.Contains(texts(got), "first") {
-			t.Errorf("values %q", texts(got))
+		if got := owners[1].mustGet(Get{}); len(got.Values) != 1 || slices.Contains(valuesOf(got), "first") {
+			t.Errorf("values %q", valuesOf(got))
 		}
 		// A node whose clock is behind generates ids older than the ones that the record has forgotten. The
 		// node knows that they are new, so the write is accepted.
 		w.skew = -time.Minute
-		owners[4].put(Put{Key: key, Value: []byte("late clock"), Token: token})
-		owners[1].reads("late clock")
+		owners[4].mustPut(Put{Key: key, Value: []byte("late clock"), Token: token})
+		owners[1].checkRead("late clock")
 	})
 }
 
@@ -257,37 +257,37 @@ func TestWriteIDForgotten(t *testing.T) {
 // the first attempt, although the context covers it.
 func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(key)
 			id := w.writeID()
-			owners[1].set(trouble{refused: true})
-			owners[2].set(trouble{refused: true})
-			owners[0].put(withOptions(withWriteID(text("v"), id), Options{W: One}))
-			got := owners[0].read(Get{Options: Options{R: One}})
-			owners[1].set(trouble{})
-			owners[2].set(trouble{})
-			owners[0].set(trouble{refused: hidden})
-			p := withOptions(withWriteID(text("v"), id), Options{W: quorum.Exactly(2)})
+			owners[1].setFault(nodeFault{refused: true})
+			owners[2].setFault(nodeFault{refused: true})
+			owners[0].mustPut(withOptions(withWriteID(putOf("v"), id), Options{W: One}))
+			got := owners[0].mustGet(Get{Options: Options{R: One}})
+			owners[1].setFault(nodeFault{})
+			owners[2].setFault(nodeFault{})
+			owners[0].setFault(nodeFault{refused: hidden})
+			p := withOptions(withWriteID(putOf("v"), id), Options{W: quorum.Exactly(2)})
 			p.Token = got.Token
 			begun := time.Now()
-			owners[1].put(p)
+			owners[1].mustPut(p)
 			if took := time.Since(begun); took > fanout.MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
 				return // the first attempt is unreachable, so it suffices that the retry succeeded
 			}
-			w.nodes[0].reads("v")
-			w.nodes[1].reads("v")
+			w.nodes[0].checkRead("v")
+			w.nodes[1].checkRead("v")
 		})
 	}
 }
 
 // A delayed attempt at an overwrite must not replace a value that has since replaced that write.
 func TestLateAttemptToOverwrite(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[1].put(withOptions(text("before"), Options{W: All}))
+		owners[1].mustPut(withOptions(putOf("before"), Options{W: All}))
 		late := message.ForwardRequest{
 			Fence: message.Fence{Digest: owners[0].View().Digest()},
 			Put: Put{
@@ -295,17 +295,17 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 				Options: Options{N: 3, R: One, W: quorum.Exactly(2), Timeout: time.Second},
 			},
 		}
-		owners[0].set(trouble{refused: true})
-		done := owners[1].put(late.Put)
-		owners[0].set(trouble{})
-		owners[0].put(Put{Key: key, Value: []byte("after"), Token: done.Token, Options: Options{W: All}})
+		owners[0].setFault(nodeFault{refused: true})
+		done := owners[1].mustPut(late.Put)
+		owners[0].setFault(nodeFault{})
+		owners[0].mustPut(Put{Key: key, Value: []byte("after"), Token: done.Token, Options: Options{W: All}})
 
 		ctx, cancel := context.WithTimeout(w.t.Context(), time.Second)
 		again, err := owners[0].Forwarded(ctx, late)
 		if err != nil || again.Dot != done.Dot {
 			t.Errorf("dot %v, %v; want %v", again.Dot, err, done.Dot)
 		}
-		w.nodes[1].reads("after")
+		w.nodes[1].checkRead("after")
 
 		// An attempt whose context is already canceled is not started.
 		cancel()
@@ -315,6 +315,6 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 		if !errors.As(err, &e) || e.Outcome != kv.NotApplied {
 			t.Errorf("cancelled: %v", err)
 		}
-		w.nodes[1].reads("after")
+		w.nodes[1].checkRead("after")
 	})
 }

@@ -11,7 +11,7 @@ import (
 
 // Count is correct both when the replicas agree, and when they differ so that the items must be read.
 func TestCountOfItems(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		ctx := context.Background()
 		count := func(want uint64) {
 			t.Helper()
@@ -23,33 +23,33 @@ func TestCountOfItems(t *testing.T) {
 		}
 		count(0)
 		for i := range 5 {
-			mustEdit(t, w.nodes[i%3], set(item(strconv.Itoa(i)), "x"))
+			mustMutate(t, w.nodes[i%3], set(item(strconv.Itoa(i)), "x"))
 		}
-		mustEdit(t, w.nodes[0], remove(item("1")))
-		mustEdit(t, w.nodes[0], set(Item{Kind: kv.ItemHash, Name: "f"}, "x"))
+		mustMutate(t, w.nodes[0], remove(item("1")))
+		mustMutate(t, w.nodes[0], set(Item{Kind: kv.ItemHash, Name: "f"}, "x"))
 		w.sleep(time.Second) // let the writes reach all replicas
 		count(4)
-		for _, away := range w.nodes {
-			away.set(trouble{refused: true})
+		for _, down := range w.nodes {
+			down.setFault(nodeFault{refused: true})
 			other := w.nodes[0]
-			if away == other {
+			if down == other {
 				other = w.nodes[1]
 			}
-			mustEdit(t, other, set(item(away.name()), "x"))
-			away.set(trouble{})
+			mustMutate(t, other, set(item(down.name()), "x"))
+			down.setFault(nodeFault{})
 		}
 		w.sleep(time.Second)
 		count(7)
-		mustEdit(t, w.nodes[0], set(item("last"), "x"))
+		mustMutate(t, w.nodes[0], set(item("last"), "x"))
 		count(8)
 	})
 }
 
 // After a key has expired, Count includes only the items that were added later.
-func TestCountAfterAnEnd(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestCountAfterExpiry(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		ctx := context.Background()
-		mustEdit(t, w.nodes[0], set(item("a"), "x"), set(item("b"), "x"))
+		mustMutate(t, w.nodes[0], set(item("a"), "x"), set(item("b"), "x"))
 		if _, err := w.nodes[0].Expire(ctx, Edit{Key: cart}, time.Minute); err != nil {
 			t.Fatal(err)
 		}
@@ -59,7 +59,7 @@ func TestCountAfterAnEnd(t *testing.T) {
 			}
 			w.sleep(2 * time.Minute)
 			if want == 0 {
-				mustEdit(t, w.nodes[2], set(item("c"), "x"))
+				mustMutate(t, w.nodes[2], set(item("c"), "x"))
 			}
 		}
 	})

@@ -10,7 +10,7 @@ import (
 )
 
 // checkValues reads the cart through n, and checks that it has the wanted values in order.
-func showsAll(t *testing.T, n *node, when string, want ...string) Got {
+func checkValues(t *testing.T, n *node, when string, want ...string) Got {
 	t.Helper()
 	got, err := n.Get(context.Background(), Get{Key: cart})
 	if err != nil {
@@ -26,7 +26,7 @@ func showsAll(t *testing.T, n *node, when string, want ...string) Got {
 	return got
 }
 
-func mustPut(t *testing.T, n *node, p Put) PutDone {
+func mustPutCart(t *testing.T, n *node, p Put) PutDone {
 	t.Helper()
 	p.Key = cart
 	done, err := n.Put(context.Background(), p)
@@ -38,72 +38,72 @@ func mustPut(t *testing.T, n *node, p Put) PutDone {
 
 // In a bucket that keeps siblings, a value that was written without seeing the counter becomes its sibling,
 // until a write replaces both.
-func TestValueBesideACounter(t *testing.T) {
+func TestValueAsSiblingOfCounter(t *testing.T) {
 	for _, text := range []string{"80", "hello"} {
-		lives(t, 3, func(w *world) {
-			mustEdit(t, w.nodes[0], add(Item{}, 50))
+		runWorld(t, 3, func(w *world) {
+			mustMutate(t, w.nodes[0], add(Item{}, 50))
 			w.sleep(time.Second) // let the write reach all replicas
-			if done := mustPut(t, w.nodes[1], Put{Value: []byte(text)}); done.Siblings != 2 {
+			if done := mustPutCart(t, w.nodes[1], Put{Value: []byte(text)}); done.Siblings != 2 {
 				t.Errorf("a write beside a counter tells of %d values", done.Siblings)
 			}
-			showsAll(t, w.nodes[2], "after a put", "50", text)
-			if done := mustEdit(t, w.nodes[2], add(Item{}, 1)); done.Ops[0].Number.Whole != 51 {
+			checkValues(t, w.nodes[2], "after a put", "50", text)
+			if done := mustMutate(t, w.nodes[2], add(Item{}, 1)); done.Ops[0].Number.Whole != 51 {
 				t.Errorf("50 and 1 are %v", done.Ops[0].Number)
 			}
-			if got := shownBy(t, w.nodes[1]); got != "51" {
+			if got := visibleData(t, w.nodes[1]); got != "51" {
 				t.Errorf("the counter shows %s", got)
 			}
-			both := showsAll(t, w.nodes[0], "after an increment", "51", text)
-			mustPut(t, w.nodes[1], Put{Value: []byte("100"), Token: both.Token})
-			mustEdit(t, w.nodes[0], add(Item{}, 1))
-			showsAll(t, w.nodes[2], "after a write that has seen both, and an increment", "101")
+			both := checkValues(t, w.nodes[0], "after an increment", "51", text)
+			mustPutCart(t, w.nodes[1], Put{Value: []byte("100"), Token: both.Token})
+			mustMutate(t, w.nodes[0], add(Item{}, 1))
+			checkValues(t, w.nodes[2], "after a write that has seen both, and an increment", "101")
 		})
 	}
 }
 
 // An increment replaces only the value that it adds to, and keeps the other siblings.
 func TestIncrementAmongSiblings(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		mustPut(t, w.nodes[0], Put{Value: []byte("hello")})
+	runWorld(t, 3, func(w *world) {
+		mustPutCart(t, w.nodes[0], Put{Value: []byte("hello")})
 		w.sleep(time.Millisecond)
-		mustPut(t, w.nodes[1], Put{Value: []byte("7")})
-		mustEdit(t, w.nodes[2], add(Item{}, 1))
-		showsAll(t, w.nodes[0], "after an increment", "8", "hello")
+		mustPutCart(t, w.nodes[1], Put{Value: []byte("7")})
+		mustMutate(t, w.nodes[2], add(Item{}, 1))
+		checkValues(t, w.nodes[0], "after an increment", "8", "hello")
 	})
 }
 
 // When a sibling of a counter expires, the counter stays.
-func TestValueThatEndsBesideACounter(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		mustEdit(t, w.nodes[0], add(Item{}, 50))
-		mustPut(t, w.nodes[1], Put{Value: []byte("80"), TTL: 5 * time.Second})
-		if got := showsAll(t, w.nodes[2], "before the end", "50", "80"); got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
+func TestSiblingOfCounterExpires(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		mustMutate(t, w.nodes[0], add(Item{}, 50))
+		mustPutCart(t, w.nodes[1], Put{Value: []byte("80"), TTL: 5 * time.Second})
+		if got := checkValues(t, w.nodes[2], "before the end", "50", "80"); got.Values[0].Value.Expires != 0 || got.Values[1].Value.Expires == 0 {
 			t.Errorf("the ends are %d and %d", got.Values[0].Value.Expires, got.Values[1].Value.Expires)
 		}
 		w.sleep(10 * time.Second)
-		showsAll(t, w.nodes[2], "after the end", "50")
-		mustEdit(t, w.nodes[0], add(Item{}, 1))
-		showsAll(t, w.nodes[1], "later", "51")
+		checkValues(t, w.nodes[2], "after the end", "50")
+		mustMutate(t, w.nodes[0], add(Item{}, 1))
+		checkValues(t, w.nodes[1], "later", "51")
 	})
 }
 
 // Counters still work if their totals were written by an older release, which did not record the value that a
 // counter started from.
 func TestCounterOfThePreviousRelease(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].NewActor}
 		old, _, err := kv.Record{}.Add(kv.Number{Whole: 50}, by)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, n := range w.nodes {
-			n.keep(n.slot(cart, 0), old, nil)
+			n.storeRecord(n.slot(cart, 0), old, nil)
 		}
 		w.sleep(time.Second)
-		showsAll(t, w.nodes[0], "at first", "50")
-		mustPut(t, w.nodes[1], Put{Value: []byte("80")})
-		showsAll(t, w.nodes[2], "after a put", "50", "80")
-		mustEdit(t, w.nodes[2], add(Item{}, 1))
-		showsAll(t, w.nodes[0], "after an increment", "51", "80")
+		checkValues(t, w.nodes[0], "at first", "50")
+		mustPutCart(t, w.nodes[1], Put{Value: []byte("80")})
+		checkValues(t, w.nodes[2], "after a put", "50", "80")
+		mustMutate(t, w.nodes[2], add(Item{}, 1))
+		checkValues(t, w.nodes[0], "after an increment", "51", "80")
 	})
 }

@@ -19,7 +19,7 @@ var cart = kv.Key{Bucket: "cart", Name: "ann"}
 func item(name string) Item { return Item{Kind: kv.ItemSet, Name: name} }
 
 // jitter maps x to a delay of less than 20 ms.
-func spreadOf(x uint64) time.Duration { return time.Duration(x%20) * time.Millisecond }
+func jitter(x uint64) time.Duration { return time.Duration(x%20) * time.Millisecond }
 
 func set(item Item, value string) Op { return Op{Verb: VerbSet, Item: item, Value: []byte(value)} }
 
@@ -27,7 +27,7 @@ func add(item Item, n int64) Op { return Op{Verb: VerbAdd, Item: item, Amount: k
 
 func remove(item Item) Op { return Op{Verb: VerbRemove, Item: item} }
 
-func mustEdit(t *testing.T, n *node, ops ...Op) Edited {
+func mustMutate(t *testing.T, n *node, ops ...Op) Edited {
 	t.Helper()
 	done, err := n.Edit(context.Background(), Edit{Key: cart, Ops: ops})
 	if err != nil {
@@ -37,7 +37,7 @@ func mustEdit(t *testing.T, n *node, ops ...Op) Edited {
 }
 
 // visibleData reads the cart through n, and returns its set members, hash fields and value as text.
-func shownBy(t *testing.T, n *node) string {
+func visibleData(t *testing.T, n *node) string {
 	t.Helper()
 	got, err := n.Look(context.Background(), Look{
 		Key: cart, Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}, {Kind: kv.ItemHash, Limit: 100}},
@@ -59,17 +59,17 @@ func shownBy(t *testing.T, n *node) string {
 }
 
 func TestItemsAreAddedAndRemoved(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		done := mustEdit(t, w.nodes[0], set(item("tea"), ""), set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
+	runWorld(t, 5, func(w *world) {
+		done := mustMutate(t, w.nodes[0], set(item("tea"), ""), set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
 		if len(done.Ops) != 3 || done.Ops[0].Was || len(done.Acked) < 2 {
 			t.Errorf("%+v", done)
 		}
-		done = mustEdit(t, w.nodes[1], remove(item("tea")), remove(item("egg")), add(Item{Kind: kv.ItemHash, Name: "logins"}, 2))
+		done = mustMutate(t, w.nodes[1], remove(item("tea")), remove(item("egg")), add(Item{Kind: kv.ItemHash, Name: "logins"}, 2))
 		if !done.Ops[0].Was || done.Ops[1].Was || done.Ops[2].Number.Whole != 2 {
 			t.Errorf("%+v", done.Ops)
 		}
 		for _, n := range w.nodes {
-			if got, want := shownBy(t, n), "milk logins=2 name=Ann"; got != want {
+			if got, want := visibleData(t, n), "milk logins=2 name=Ann"; got != want {
 				t.Errorf("%s shows %q, want %q", n.name(), got, want)
 			}
 		}
@@ -77,20 +77,20 @@ func TestItemsAreAddedAndRemoved(t *testing.T) {
 }
 
 // A mutation that changes nothing is not replicated, and returns after the local commit.
-func TestChangingNothing(t *testing.T) {
+func TestNoOpMutation(t *testing.T) {
 	const disk = 5 * time.Millisecond
-	lives(t, 3, func(w *world) {
-		mustEdit(t, w.nodes[0], set(item("milk"), ""))
+	runWorld(t, 3, func(w *world) {
+		mustMutate(t, w.nodes[0], set(item("milk"), ""))
 		w.sleep(time.Second) // let the write reach all replicas
 		for _, n := range w.nodes {
-			n.set(trouble{disk: disk})
+			n.setFault(nodeFault{disk: disk})
 		}
-		sent := w.messages("store")
+		sent := w.countMessages("store")
 		for _, e := range []Edit{
 			{Key: cart, Ops: []Op{remove(item("egg"))}},
 			{Key: cart, Ops: []Op{remove(item("egg"))}, Premise: PremiseKind},
 			{Key: cart, Ops: []Op{{Verb: VerbSettle}}},
-			{Key: numbered(1), Ops: []Op{remove(Item{})}, Options: Options{W: All}},
+			{Key: numberedKey(1), Ops: []Op{remove(Item{})}, Options: Options{W: All}},
 		} {
 			begun := time.Now()
 			if _, err := w.nodes[1].Edit(context.Background(), e); err != nil {
@@ -100,15 +100,15 @@ func TestChangingNothing(t *testing.T) {
 				t.Errorf("%+v took %v, the commit %v", e, took, disk)
 			}
 			begun = time.Now()
-			both := []Edit{e, {Key: numbered(2), Ops: e.Ops, Premise: PremiseKind}}
-			if _, errs := editAll(w.nodes[1], both...); errors.Join(errs...) != nil {
+			both := []Edit{e, {Key: numberedKey(2), Ops: e.Ops, Premise: PremiseKind}}
+			if _, errs := mutateAll(w.nodes[1], both...); errors.Join(errs...) != nil {
 				t.Errorf("%+v among others: %v", e, errs)
 			}
 			if took := time.Since(begun); took > disk {
 				t.Errorf("%+v among others took %v", e, took)
 			}
 		}
-		if sent != w.messages("store") {
+		if sent != w.countMessages("store") {
 			t.Error("copies were sent")
 		}
 	})
@@ -116,10 +116,10 @@ func TestChangingNothing(t *testing.T) {
 
 // A mutation that changes nothing still fails if the local commit fails. That commit may have contained the
 // removal because of which the item appeared absent.
-func TestChangingNothingOnABrokenDisk(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestNoOpMutationOnBrokenDisk(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		for _, n := range w.nodes {
-			n.set(trouble{commit: errors.New("input/output error")})
+			n.setFault(nodeFault{commit: errors.New("input/output error")})
 		}
 		if done, err := w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{remove(item("egg"))}}); err == nil {
 			t.Errorf("%+v", done)
@@ -128,20 +128,20 @@ func TestChangingNothingOnABrokenDisk(t *testing.T) {
 }
 
 // If one client removes a member while another adds it concurrently, the addition survives.
-func TestOnlyWhatWasSeenIsRemoved(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		mustEdit(t, w.nodes[0], set(item("milk"), ""))
-		seen := w.nodes[2].holds(item("milk").Of(cart))
-		w.nodes[2].set(trouble{silent: true}) // this node misses the removal, and then gets a concurrent addition
-		mustEdit(t, w.nodes[0], remove(item("milk")))
-		w.nodes[2].set(trouble{})
+func TestConcurrentAddSurvivesRemove(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		mustMutate(t, w.nodes[0], set(item("milk"), ""))
+		seen := w.nodes[2].record(item("milk").Of(cart))
+		w.nodes[2].setFault(nodeFault{silent: true}) // this node misses the removal, and then gets a concurrent addition
+		mustMutate(t, w.nodes[0], remove(item("milk")))
+		w.nodes[2].setFault(nodeFault{})
 		slot := w.nodes[2].slot(item("milk").Of(cart), 0)
 		empty := kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1, Checksum: kv.Checksum(nil)}
 		again, _ := seen.Put(empty, seen.Clock, 9, w.nodes[2].NewActor, w.now())
 		w.nodes[2].mu.Lock()
 		w.nodes[2].slots[slot] = again
 		w.nodes[2].mu.Unlock()
-		if got := shownBy(t, w.nodes[2]); got != "milk" {
+		if got := visibleData(t, w.nodes[2]); got != "milk" {
 			t.Errorf("shown is %q, want what was added beside the removal", got)
 		}
 	})
@@ -149,17 +149,17 @@ func TestOnlyWhatWasSeenIsRemoved(t *testing.T) {
 
 // If only one replica stored the first attempt at a mutation, a retry must not succeed merely because it
 // finds that attempt there.
-func TestRepeatedEditNeedsAQuorum(t *testing.T) {
+func TestRetriedMutationNeedsAQuorum(t *testing.T) {
 	for what, op := range map[string]Op{
 		"set": set(item("tea"), ""), "add": add(Item{}, 5), "remove": remove(item("milk")), "expire": {Verb: VerbExpire, Ends: math.MaxInt64},
 	} {
-		lives(t, 3, func(w *world) {
-			mustEdit(t, w.nodes[0], set(item("milk"), ""))
+		runWorld(t, 3, func(w *world) {
+			mustMutate(t, w.nodes[0], set(item("milk"), ""))
 			w.sleep(time.Second)
 			for _, n := range w.nodes[1:] {
-				n.set(trouble{door: errors.New("the disk is full")})
+				n.setFault(nodeFault{reject: errors.New("the disk is full")})
 			}
-			e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.draw)}
+			e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 			w.sleep(2 * time.Millisecond)
 			for attempt := range 2 {
 				if _, err := w.nodes[0].Edit(context.Background(), e); err == nil {
@@ -167,7 +167,7 @@ func TestRepeatedEditNeedsAQuorum(t *testing.T) {
 				}
 			}
 			for _, n := range w.nodes {
-				n.set(trouble{})
+				n.setFault(nodeFault{})
 			}
 			if _, err := w.nodes[0].Edit(context.Background(), e); err != nil {
 				t.Errorf("%s: %v", what, err)
@@ -177,8 +177,8 @@ func TestRepeatedEditNeedsAQuorum(t *testing.T) {
 }
 
 func TestIncrementsUnderOneIDCountOnce(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		id := kv.NewWriteID(w.now(), w.draw)
+	runWorld(t, 3, func(w *world) {
+		id := kv.NewWriteID(w.now(), w.randUint64)
 		e := Edit{Key: cart, Ops: []Op{add(Item{}, 5)}, WriteID: id}
 		for _, n := range w.nodes { // every replica coordinates an attempt
 			for range 2 {
@@ -188,21 +188,21 @@ func TestIncrementsUnderOneIDCountOnce(t *testing.T) {
 				}
 			}
 		}
-		if got := shownBy(t, w.nodes[1]); got != "5" {
+		if got := visibleData(t, w.nodes[1]); got != "5" {
 			t.Errorf("the counter shows %s", got)
 		}
 	})
 }
 
-func TestAddingToWhatIsNoNumber(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestIncrementOfNonNumber(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		name := Item{Kind: kv.ItemHash, Name: "name"}
-		mustEdit(t, w.nodes[0], set(name, "Ann"))
+		mustMutate(t, w.nodes[0], set(name, "Ann"))
 		_, err := w.nodes[1].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(item("x"), ""), add(name, 1)}})
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeNotNumber || e.Outcome != kv.NotApplied {
 			t.Errorf("%v", err)
 		}
-		if got := shownBy(t, w.nodes[2]); got != "name=Ann" {
+		if got := visibleData(t, w.nodes[2]); got != "name=Ann" {
 			t.Errorf("a refused edit left %q", got)
 		}
 	})
@@ -213,15 +213,15 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	const worlds = 150
 	holders := 0
 	for seed := range uint64(worlds) {
-		livesOn(t, 3, seed, func(w *world) {
-			clients := 2 + int(w.draw()%8)
+		runWorldSeed(t, 3, seed, func(w *world) {
+			clients := 2 + int(w.randUint64()%8)
 			results := make(chan error, clients)
 			for _, n := range w.nodes {
-				n.set(trouble{slow: spreadOf(w.draw()), disk: spreadOf(w.draw())})
+				n.setFault(nodeFault{slow: jitter(w.randUint64()), disk: jitter(w.randUint64())})
 			}
 			for i := range clients {
-				w.flight.Go(func() {
-					w.sleep(spreadOf(w.draw()))
+				w.inFlight.Go(func() {
+					w.sleep(jitter(w.randUint64()))
 					op := Op{Verb: VerbSet, Value: []byte(strconv.Itoa(i)), Exclusive: true}
 					_, err := w.nodes[i%3].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}})
 					results <- err
@@ -248,18 +248,18 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 // client get the lock.
 func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 	for seed := range uint64(300) {
-		livesOn(t, 3, seed, func(w *world) {
+		runWorldSeed(t, 3, seed, func(w *world) {
 			for _, n := range w.nodes {
-				n.set(trouble{slow: spreadOf(w.draw()), disk: spreadOf(w.draw())})
+				n.setFault(nodeFault{slow: jitter(w.randUint64()), disk: jitter(w.randUint64())})
 			}
 			const clients, attempts = 3, 2
 			results := make(chan int, clients*attempts)
 			for client := range clients {
 				op := Op{Verb: VerbSet, Value: []byte(strconv.Itoa(client)), Exclusive: true}
-				e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.draw)}
+				e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 				for attempt := range attempts {
-					delay := spreadOf(w.draw())
-					w.flight.Go(func() {
+					delay := jitter(w.randUint64())
+					w.inFlight.Go(func() {
 						w.sleep(delay)
 						if _, err := w.nodes[(client+attempt)%3].Edit(context.Background(), e); err != nil {
 							results <- 0
@@ -283,16 +283,16 @@ func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
 // A retry succeeds if its first attempt still holds the lock, but not after the lock has passed to another
 // client.
 func TestExclusiveWriteIsRetried(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		lock := Op{Verb: VerbSet, Value: []byte("ann"), Exclusive: true}
-		ann := Edit{Key: cart, Ops: []Op{lock}, WriteID: kv.NewWriteID(w.now(), w.draw)}
+		ann := Edit{Key: cart, Ops: []Op{lock}, WriteID: kv.NewWriteID(w.now(), w.randUint64)}
 		for _, n := range w.nodes {
 			if _, err := n.Edit(context.Background(), ann); err != nil {
 				t.Errorf("at %s: %v", n.name(), err)
 			}
 		}
-		mustEdit(t, w.nodes[0], Op{Verb: VerbRemove})
-		mustEdit(t, w.nodes[1], Op{Verb: VerbSet, Value: []byte("bob"), Exclusive: true})
+		mustMutate(t, w.nodes[0], Op{Verb: VerbRemove})
+		mustMutate(t, w.nodes[1], Op{Verb: VerbSet, Value: []byte("bob"), Exclusive: true})
 		_, err := w.nodes[2].Edit(context.Background(), ann)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown {
 			t.Errorf("a retry after the lock went to another client: %v", err)
@@ -302,17 +302,17 @@ func TestExclusiveWriteIsRetried(t *testing.T) {
 
 // A single client can take and release a lock repeatedly, even through the node with the slowest disk.
 func TestExclusiveWriteAheadOfItsCommit(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.nodes[0].set(trouble{disk: 20 * time.Millisecond})
+	runWorld(t, 3, func(w *world) {
+		w.nodes[0].setFault(nodeFault{disk: 20 * time.Millisecond})
 		for range 3 {
-			mustEdit(t, w.nodes[0], Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true})
-			mustEdit(t, w.nodes[1], Op{Verb: VerbRemove})
+			mustMutate(t, w.nodes[0], Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true})
+			mustMutate(t, w.nodes[1], Op{Verb: VerbRemove})
 		}
 	})
 }
 
 func TestExclusiveWriteNeedsAQuorum(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		op := Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true}
 		_, err := w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}, Options: Options{W: One}})
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest || !strings.Contains(e.Message, "use w=quorum") {
@@ -323,14 +323,14 @@ func TestExclusiveWriteNeedsAQuorum(t *testing.T) {
 
 // Paging through a range returns every item, even if the replicas hold different subsets and truncate their
 // pages at different names.
-func TestRangesAreWhole(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestRangePagesAreComplete(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		var want []string
 		for i := range 300 {
 			name := fmt.Sprintf("%03d", i)
-			mustEdit(t, w.nodes[i%3], set(item(name), ""))
+			mustMutate(t, w.nodes[i%3], set(item(name), ""))
 			if i%5 == 0 {
-				mustEdit(t, w.nodes[(i+1)%3], remove(item(name)))
+				mustMutate(t, w.nodes[(i+1)%3], remove(item(name)))
 				continue
 			}
 			want = append(want, name)
@@ -363,28 +363,28 @@ func TestRangesAreWhole(t *testing.T) {
 	})
 }
 
-func TestKeysEndWithTheirItems(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		mustEdit(t, w.nodes[0], set(item("milk"), ""), set(Item{}, "v"))
-		ends := w.now().UnixMilli() + 1000
-		mustEdit(t, w.nodes[1], Op{Verb: VerbExpire, Ends: ends})
-		if got := shownBy(t, w.nodes[2]); got != "milk v" {
+func TestItemsExpireWithTheirKey(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		mustMutate(t, w.nodes[0], set(item("milk"), ""), set(Item{}, "v"))
+		expiry := w.now().UnixMilli() + 1000
+		mustMutate(t, w.nodes[1], Op{Verb: VerbExpire, Ends: expiry})
+		if got := visibleData(t, w.nodes[2]); got != "milk v" {
 			t.Errorf("before its end the key shows %q", got)
 		}
 		w.sleep(1100 * time.Millisecond)
-		if got := shownBy(t, w.nodes[2]); got != "" {
+		if got := visibleData(t, w.nodes[2]); got != "" {
 			t.Errorf("after its end the key shows %q", got)
 		}
-		mustEdit(t, w.nodes[1], set(item("tea"), ""))
+		mustMutate(t, w.nodes[1], set(item("tea"), ""))
 		w.sleep(2 * time.Second)
-		if got := shownBy(t, w.nodes[0]); got != "tea" {
+		if got := visibleData(t, w.nodes[0]); got != "tea" {
 			t.Errorf("what was written after the end shows as %q", got)
 		}
 	})
 }
 
-func TestEditsThatMakeNoSense(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestInvalidMutations(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		many := make([]Op, MaxOps+1)
 		for i := range many {
 			many[i] = set(item(strconv.Itoa(i)), "")
@@ -407,10 +407,10 @@ func TestEditsThatMakeNoSense(t *testing.T) {
 	})
 }
 
-func TestCountSaysWhatFails(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.nodes[1].set(trouble{refused: true})
-		w.nodes[2].set(trouble{refused: true})
+func TestCountWithoutQuorum(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.nodes[1].setFault(nodeFault{refused: true})
+		w.nodes[2].setFault(nodeFault{refused: true})
 		_, err := w.nodes[0].Count(context.Background(), Options{}, cart, kv.ItemSet)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeQuorumUnreached {
 			t.Error(err)

@@ -35,7 +35,7 @@ func incrementKey(n *node) error {
 	return err
 }
 
-func runProgram(n *node) error {
+func runProcedure(n *node) error {
 	_, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte{1}})
 	return err
 }
@@ -43,20 +43,20 @@ func runProgram(n *node) error {
 // A home is not replaced merely because it is busy. All nodes are overloaded here: messages wait for 100 ms,
 // and updates for 500 ms in the queue of each store.
 func TestBusyHomeIsKept(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		addOne.do(w.nodes[0])
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		addOne.send(w.nodes[0])
 		for _, n := range w.nodes {
-			n.set(trouble{slow: 100 * time.Millisecond, queue: 500 * time.Millisecond})
+			n.setFault(nodeFault{slow: 100 * time.Millisecond, queue: 500 * time.Millisecond})
 		}
 		var clients sync.WaitGroup
-		var answered, failed atomic.Int64
+		var replied, failed atomic.Int64
 		end := time.Now().Add(6 * time.Second)
 		for i := range 90 {
 			clients.Go(func() {
 				for w.sleep(time.Duration(i) * time.Millisecond); time.Now().Before(end); {
 					if incrementKey(w.nodes[i%3]) == nil {
-						answered.Add(1)
+						replied.Add(1)
 					} else {
 						failed.Add(1)
 						w.sleep(100 * time.Millisecond)
@@ -65,9 +65,9 @@ func TestBusyHomeIsKept(t *testing.T) {
 			})
 		}
 		clients.Wait()
-		calls := w.messages("forward") + w.messages("store") + w.messages("fetch") + w.messages("probe")
-		if perAnswer := float64(calls) / float64(answered.Load()); perAnswer > 3.5 || failed.Load() > 0 || w.termsBegun() != 1 {
-			t.Errorf("%.1f calls for each of %d replies, %d failures, %d terms", perAnswer, answered.Load(), failed.Load(), w.termsBegun())
+		calls := w.countMessages("forward") + w.countMessages("store") + w.countMessages("fetch") + w.countMessages("probe")
+		if perReply := float64(calls) / float64(replied.Load()); perReply > 3.5 || failed.Load() > 0 || w.termsBegun() != 1 {
+			t.Errorf("%.1f calls for each of %d replies, %d failures, %d terms", perReply, replied.Load(), failed.Load(), w.termsBegun())
 		}
 	})
 }
@@ -77,17 +77,17 @@ func TestBusyHomeIsKept(t *testing.T) {
 func TestOverloadedHomeIsKept(t *testing.T) {
 	full := &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "the queue is full"}
 	for sender := range 3 {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners := w.owners(cart)
-			addOne.do(owners[0])
-			owners[0].set(trouble{door: full})
+			addOne.send(owners[0])
+			owners[0].setFault(nodeFault{reject: full})
 			err := incrementKey(owners[sender])
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
 				t.Errorf("sent to owner %d: %v, want overloaded", sender, err)
 			}
-			defer time.AfterFunc(200*time.Millisecond, func() { owners[0].set(trouble{}) }).Stop()
-			if got, _ := addOne.do(owners[sender]); got != 2 || w.termsBegun() != 1 {
+			defer time.AfterFunc(200*time.Millisecond, func() { owners[0].setFault(nodeFault{}) }).Stop()
+			if got, _ := addOne.send(owners[sender]); got != 2 || w.termsBegun() != 1 {
 				t.Errorf("sent to owner %d: the second increment returns %d after %d terms", sender, got, w.termsBegun())
 			}
 		})
@@ -96,17 +96,17 @@ func TestOverloadedHomeIsKept(t *testing.T) {
 
 // Clients of every live node get their replies within half a second when the home stops or its disk hangs.
 func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
-	faults := map[string]trouble{
+	faults := map[string]nodeFault{
 		"stopped":                 {silent: true},
 		"commits hang":            {hangs: true, disk: time.Minute},
 		"the store takes no more": {hangs: true, queue: time.Minute},
 	}
-	commands := map[string]func(*node) error{"increment": incrementKey, "field": incrementField, "program": runProgram}
+	commands := map[string]func(*node) error{"increment": incrementKey, "field": incrementField, "program": runProcedure}
 	for faultName, fault := range faults {
 		for commandName, send := range commands {
 			for _, warm := range []bool{true, false} {
 				t.Run(fmt.Sprintf("%s, %s, warm %v", faultName, commandName, warm), func(t *testing.T) {
-					lives(t, 5, func(w *world) { checkFailover(w, fault, send, warm) })
+					runWorld(t, 5, func(w *world) { checkFailover(w, fault, send, warm) })
 				})
 			}
 		}
@@ -115,8 +115,8 @@ func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
 
 // checkFailover makes the home fail under load, and checks the latency of all requests. The fault lasts
 // longer than senders avoid a failed node, so they try the old home again.
-func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
-	w.homed, w.programs = true, programsOfTest
+func checkFailover(w *world, fault nodeFault, send func(*node) error, warm bool) {
+	w.hasHomes, w.procedures = true, addTenProcedures
 	senders := w.owners(cart)
 	if warm {
 		if err := send(senders[0]); err != nil {
@@ -124,7 +124,7 @@ func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
 		}
 		synctest.Wait()
 	}
-	if senders[0].set(fault); fault.silent {
+	if senders[0].setFault(fault); fault.silent {
 		senders = senders[1:]
 	}
 	var clients sync.WaitGroup
@@ -145,13 +145,13 @@ func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
 
 // A stopped home is replaced even if every single request times out before the failover delay.
 func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		owners[0].set(trouble{silent: true})
-		edit := Edit{Options: Options{Timeout: 50 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+		owners[0].setFault(nodeFault{silent: true})
+		mutation := Edit{Options: Options{Timeout: 50 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
 		for begun := time.Now(); time.Since(begun) < 500*time.Millisecond; {
-			if _, err := owners[1].Edit(context.Background(), edit); err == nil {
+			if _, err := owners[1].Edit(context.Background(), mutation); err == nil {
 				return
 			}
 		}
@@ -162,14 +162,14 @@ func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
 // A home replies to probes, but one request hangs there. The home is replaced only after it stops serving
 // other requests too.
 func TestHomeWithoutProgressIsReplaced(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-			if turn.Self == owners[0].id {
+		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			if tx.Self == owners[0].id {
 				<-ctx.Done()
 			}
-			return []byte(turn.Self.String()), ctx.Err()
+			return []byte(tx.Self.String()), ctx.Err()
 		}
 		neighbor := cart
 		for i := 0; neighbor == cart || w.owners(neighbor)[0] != owners[0]; i++ {
@@ -193,27 +193,27 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 
 // A new home finishes copying a large collection even if that takes longer than the timeout of any request.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		owners[0].set(trouble{refused: true, suspected: true})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		const pages = 6
 		for page := range pages {
 			ops := make([]Op, MaxOps)
 			for i := range ops {
 				ops[i] = set(item(strconv.Itoa(page*MaxOps+i)), "")
 			}
-			mustEdit(t, owners[1], ops...)
+			mustMutate(t, owners[1], ops...)
 		}
 		w.sleep(time.Minute)
-		owners[0].set(trouble{})
-		owners[1].set(trouble{slow: 100 * time.Millisecond})
-		owners[2].set(trouble{slow: 100 * time.Millisecond})
-		edit := Edit{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}
+		owners[0].setFault(nodeFault{})
+		owners[1].setFault(nodeFault{slow: 100 * time.Millisecond})
+		owners[2].setFault(nodeFault{slow: 100 * time.Millisecond})
+		mutation := Edit{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}
 		replaced := func() uint64 { return owners[1].Stats().Homes + owners[2].Stats().Homes }
 		before := replaced()
 		for timeouts := range 20 {
-			got, err := owners[timeouts%3].Edit(context.Background(), edit)
+			got, err := owners[timeouts%3].Edit(context.Background(), mutation)
 			if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeTimeout {
 				continue
 			}
@@ -229,12 +229,12 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 // A request whose time runs out while the home begins its term fails with a timeout, and not with an internal error.
 func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 	for sender := range 2 {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners := w.owners(cart)
-			owners[0].set(trouble{hangs: true, disk: time.Minute})
-			edit := Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
-			_, err := owners[sender].Edit(context.Background(), edit)
+			owners[0].setFault(nodeFault{hangs: true, disk: time.Minute})
+			mutation := Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+			_, err := owners[sender].Edit(context.Background(), mutation)
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 				t.Errorf("sent to owner %d: %v", sender, err)
 			}

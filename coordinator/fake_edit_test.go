@@ -13,7 +13,7 @@ import (
 
 // This file implements items, leases and procedures for the nodes of the in-memory test cluster.
 
-func (n *node) keep(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
+func (n *node) storeRecord(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 	n.slots[slot] = r
 	for _, b := range blobs {
 		n.blobs[blobAt{slot, b.Dot}] = slices.Clone(b.Data)
@@ -21,7 +21,7 @@ func (n *node) keep(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 }
 
 // queryItems executes an item query on the node's records. The caller must hold n.mu.
-func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
+func (n *node) queryItems(own kv.Slot, u *message.Under) *message.Found {
 	n.Clock.Hear(u.Clock)
 	f := &message.Found{Clock: n.Clock.Now()}
 	at := func(item Item) kv.Record {
@@ -35,7 +35,7 @@ func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
 		f.Items = append(f.Items, at(item))
 	}
 	for _, r := range u.Ranges {
-		if r.Alike != 0 && r.Alike == n.sum(own, r.Kind) {
+		if r.Alike != 0 && r.Alike == n.sumDigests(own, r.Kind) {
 			f.Pages = append(f.Pages, Page{Alike: true})
 			continue
 		}
@@ -83,14 +83,14 @@ func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
 		}
 	}
 	if u.Scores != nil {
-		f.Places, f.MorePlaces, f.Within = n.places(own, u.Scores)
+		f.Places, f.MorePlaces, f.Within = n.queryScores(own, u.Scores)
 		f.Counted = true
 	}
 	return f
 }
 
 // queryScores lists the members of a sorted set by score, or counts them if the limit is 0.
-func (n *node) places(own kv.Slot, q *kv.Scores) (list []kv.Place, more bool, within uint64) {
+func (n *node) queryScores(own kv.Slot, q *kv.Scores) (list []kv.Place, more bool, within uint64) {
 	for slot, r := range n.slots {
 		k := slot.Key
 		score, ok := r.Score()
@@ -110,10 +110,10 @@ func (n *node) places(own kv.Slot, q *kv.Scores) (list []kv.Place, more bool, wi
 func (n *node) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.sum(own, kind)
+	return n.sumDigests(own, kind)
 }
 
-func (n *node) sum(own kv.Slot, kind kv.ItemKind) (sum uint64) {
+func (n *node) sumDigests(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 	for slot, r := range n.slots {
 		if k := slot.Key; k.Own() == own.Key && k.Kind == kind && slot.Target == 0 && !r.Absent() {
 			sum ^= kv.Digest(k, kv.AppendRecord(nil, r))
@@ -123,19 +123,19 @@ func (n *node) sum(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 }
 
 // storeAtomically merges all records of a store request, and checks its exclusive values for siblings.
-func (n *node) storeTogether(req message.StoreRequest) error {
+func (n *node) storeAtomically(req message.StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	all := append([]message.Stored{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
+	all := append([]message.EncodedRecord{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
 	for _, s := range all {
 		incoming, err := kv.DecodeRecord(s.Record)
 		if err != nil {
 			return err
 		}
 		slot := n.slotsOf(s.Key, false)[0]
-		n.keep(slot, n.slots[slot].Merge(incoming), req.Blobs)
-		for i, u := range n.shown[slot] {
-			n.shown[slot][i].before = u.before.Merge(incoming)
+		n.storeRecord(slot, n.slots[slot].Merge(incoming), req.Blobs)
+		for i, u := range n.pending[slot] {
+			n.pending[slot][i].before = u.before.Merge(incoming)
 		}
 		if of, _, ok := s.Key.Received(); ok {
 			counted := n.slotsOf(of, false)[0]
@@ -155,11 +155,11 @@ func (n *node) storeTogether(req message.StoreRequest) error {
 
 func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest) error {
 	req = recode(n.world.t, req, message.DecodeLeaseRequest)
-	taken, err := transfer(ctx, n, to, "lease", func(_ context.Context, peer *node) (bool, error) {
-		if err := peer.taught(req.Fence); err != nil {
+	taken, err := roundTrip(ctx, n, to, "lease", func(_ context.Context, peer *node) (bool, error) {
+		if err := peer.checkFence(req.Fence); err != nil {
 			return false, err
 		}
-		return peer.granted.Answer(req, time.Now()) != nil, nil
+		return peer.leases.Answer(req, time.Now()) != nil, nil
 	})
 	if taken {
 		return message.ErrLeased
@@ -169,7 +169,7 @@ func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest
 
 func (n *node) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
 	req = recode(n.world.t, req, message.DecodeRunRequest)
-	hand(ctx, n, to, "run", req.Fence, func(ctx context.Context, peer *node) ([]byte, error) {
+	forwardTo(ctx, n, to, "run", req.Fence, func(ctx context.Context, peer *node) ([]byte, error) {
 		return peer.Ran(ctx, req)
 	}, done)
 }

@@ -25,16 +25,16 @@ import (
 // world is a whole cluster in memory. Every node has a coordinator and a replica. The network between them
 // encodes all messages, and injects the faults that a test sets. The cluster runs in virtual time.
 type world struct {
-	t        *testing.T
-	nodes    []*node
-	flight   sync.WaitGroup // requests in flight, including those that their sender has abandoned
-	witness  *witness
-	program  func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
-	homed    bool   // all buckets are linearizable (have homes)
-	switched kv.HLC // when the bucket was last changed
+	t         *testing.T
+	nodes     []*node
+	inFlight  sync.WaitGroup // requests in flight, including those that their sender has abandoned
+	tracker   *dotTracker
+	procedure func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
+	hasHomes  bool   // all buckets are linearizable (have homes)
+	switched  kv.HLC // when the bucket was last changed
 
 	// runs a batch of procedures; if nil, procedure runs them one at a time
-	programs func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error)
+	procedures func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error)
 
 	mu     sync.Mutex
 	random *rand.Rand
@@ -47,25 +47,25 @@ type node struct {
 	world *world
 	id    kv.NodeID
 
-	mu      sync.Mutex
-	view    ring.View
-	session uint64
-	slots   map[kv.Slot]kv.Record
-	shown   map[kv.Slot][]uncommitted // the writes that await their commit, oldest first
-	edits   int
-	blobs   map[blobAt][]byte
-	reap    map[uint16]uint64 // the round of tombstone garbage collection, by partition
-	home    map[uint16]uint64 // the latest known epoch of a home, by partition
-	granted message.Leases
-	fault   trouble
-	faulty  time.Time      // when fault was set
-	got     map[string]int // the number of received messages, by kind
-	told    []string       // the coordinator's reports of stale replicas
+	mu         sync.Mutex
+	view       ring.View
+	session    uint64
+	slots      map[kv.Slot]kv.Record
+	pending    map[kv.Slot][]uncommitted // the writes that await their commit, oldest first
+	writeSeq   int
+	blobs      map[blobAt][]byte
+	reap       map[uint16]uint64 // the round of tombstone garbage collection, by partition
+	epochs     map[uint16]uint64 // the latest known epoch of a home, by partition
+	leases     message.Leases
+	fault      nodeFault
+	faultSince time.Time      // when fault was set
+	msgCounts  map[string]int // the number of received messages, by kind
+	reports    []string       // the coordinator's reports of stale replicas
 }
 
 // uncommitted holds the record that local reads return until a write is committed.
 type uncommitted struct {
-	edit   int
+	seq    int
 	before kv.Record
 }
 
@@ -75,22 +75,22 @@ type blobAt struct {
 }
 
 // nodeFault describes the faults that are injected into a node. The zero value is a healthy node.
-type trouble struct {
-	refused    bool          // connections to the node are refused
-	silent     bool          // messages to the node are dropped
-	unknown    bool          // like silent, and no connection to the node is established
-	slow       time.Duration // delay before each request is served
-	slowValue  time.Duration // delay before each request for an external value is served
-	loseReply  bool          // requests are served, but the connection breaks before the reply
-	recovering bool          // the node is not in sync
-	suspected  bool          // gossip reports the node as dead
-	unlearning bool          // the node fails to store a new view
+type nodeFault struct {
+	refused     bool          // connections to the node are refused
+	silent      bool          // messages to the node are dropped
+	unconnected bool          // like silent, and no connection to the node is established
+	slow        time.Duration // delay before each request is served
+	slowValue   time.Duration // delay before each request for an external value is served
+	loseReply   bool          // requests are served, but the connection breaks before the reply
+	recovering  bool          // the node is not in sync
+	suspected   bool          // gossip reports the node as dead
+	viewFails   bool          // the node fails to store a new view
 
 	queue  time.Duration // delay before the store starts an update
 	disk   time.Duration // duration of each commit
 	hangs  bool          // the store completes nothing during queue and disk; otherwise it is only busy
 	commit error         // returned by every commit
-	door   error         // returned by the store instead of accepting an update
+	reject error         // returned by the store instead of accepting an update
 
 	badValue bool // external values are delivered corrupted
 	noValue  bool // external values are missing
@@ -102,12 +102,12 @@ var errConnLost = errors.New("connection lost")
 
 // runWorld runs fn on a new cluster of size nodes in virtual time. It then closes the cluster, and checks
 // that no goroutine is left.
-func lives(t *testing.T, size int, fn func(w *world)) {
+func runWorld(t *testing.T, size int, fn func(w *world)) {
 	t.Helper()
-	livesOn(t, size, 1, fn)
+	runWorldSeed(t, size, 1, fn)
 }
 
-func livesOn(t *testing.T, size int, seed uint64, fn func(w *world)) {
+func runWorldSeed(t *testing.T, size int, seed uint64, fn func(w *world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, size, seed)
@@ -118,46 +118,46 @@ func livesOn(t *testing.T, size int, seed uint64, fn func(w *world)) {
 
 func newWorld(t *testing.T, size int, seed uint64) *world {
 	t.Helper()
-	w := &world{t: t, random: rand.New(rand.NewPCG(seed, seed)), witness: newWitness()}
+	w := &world{t: t, random: rand.New(rand.NewPCG(seed, seed)), tracker: newDotTracker()}
 	members := make([]ring.Member, size)
 	for i := range members {
 		members[i] = coordtest.Member(i)
 	}
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, members...))
 	for i := range members {
-		w.add(members[i].ID, view)
+		w.addNode(members[i].ID, view)
 	}
 	return w
 }
 
 // Run implements [Runner] for all nodes.
 func (w *world) Run(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) {
-	if w.programs != nil {
-		return w.programs(ctx, t, bodies)
+	if w.procedures != nil {
+		return w.procedures(ctx, t, bodies)
 	}
-	return oneByOne(w.program)(ctx, t, bodies)
+	return oneByOne(w.procedure)(ctx, t, bodies)
 }
 
 // oneByOne adapts a single procedure to the interface for batches. Each call runs only the first body of the
 // batch.
-func oneByOne(program func(context.Context, *Turn, []byte) ([]byte, error)) func(context.Context, *Turn, [][]byte) ([][]byte, error) {
+func oneByOne(procedure func(context.Context, *Turn, []byte) ([]byte, error)) func(context.Context, *Turn, [][]byte) ([][]byte, error) {
 	return func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) {
-		answer, err := program(ctx, t, bodies[0])
-		return [][]byte{answer}, err
+		reply, err := procedure(ctx, t, bodies[0])
+		return [][]byte{reply}, err
 	}
 }
 
 // addNode starts a node with the given view, and adds it to the cluster.
-func (w *world) add(id kv.NodeID, view ring.View) *node {
+func (w *world) addNode(id kv.NodeID, view ring.View) *node {
 	n := &node{
-		world: w, id: id, view: view, session: w.draw(),
-		slots: make(map[kv.Slot]kv.Record), shown: make(map[kv.Slot][]uncommitted), blobs: make(map[blobAt][]byte),
-		reap: make(map[uint16]uint64), home: make(map[uint16]uint64), got: make(map[string]int),
+		world: w, id: id, view: view, session: w.randUint64(),
+		slots: make(map[kv.Slot]kv.Record), pending: make(map[kv.Slot][]uncommitted), blobs: make(map[blobAt][]byte),
+		reap: make(map[uint16]uint64), epochs: make(map[uint16]uint64), msgCounts: make(map[string]int),
 	}
 	n.Coordinator = New(Config{
-		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.draw, Log: zap.NewNop(),
+		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.randUint64, Log: zap.NewNop(),
 		Bucket: func(string) (bucket.Entry, error) {
-			b := bucket.Entry{Homed: w.homed}
+			b := bucket.Entry{Homed: w.hasHomes}
 			b.Last.At = w.switched
 			return b, nil
 		},
@@ -179,7 +179,7 @@ func (w *world) close() {
 	if took := time.Since(begun); took > 0 {
 		w.t.Errorf("Close took %v", took)
 	}
-	w.flight.Wait()
+	w.inFlight.Wait()
 	synctest.Wait()
 }
 
@@ -192,7 +192,7 @@ func (w *world) now() time.Time {
 	return time.Now().Add(w.skew)
 }
 
-func (w *world) draw() uint64 {
+func (w *world) randUint64() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.random.Uint64()
@@ -221,7 +221,7 @@ func (w *world) owners(key kv.Key) []*node {
 }
 
 // countMessages returns how many messages of a kind all nodes together have received.
-func (w *world) messages(kind string) int {
+func (w *world) countMessages(kind string) int {
 	total := 0
 	for _, n := range w.nodes {
 		total += n.received(kind)
@@ -232,18 +232,18 @@ func (w *world) messages(kind string) int {
 func (n *node) received(kind string) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.got[kind]
+	return n.msgCounts[kind]
 }
 
 // setFault replaces the node's injected faults with f.
-func (n *node) set(f trouble) {
+func (n *node) setFault(f nodeFault) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.fault, n.faulty = f, time.Now()
-	n.world.witness.turned(n.id, f)
+	n.fault, n.faultSince = f, time.Now()
+	n.world.tracker.onFault(n.id, f)
 }
 
-func (n *node) faults() trouble {
+func (n *node) currentFault() nodeFault {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.fault
@@ -251,7 +251,7 @@ func (n *node) faults() trouble {
 
 // restart starts a new session of the node's store, as a restart of the process would.
 func (n *node) restart() {
-	session := n.world.draw()
+	session := n.world.randUint64()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.session = session
@@ -266,9 +266,9 @@ func (n *node) slot(key kv.Key, target kv.NodeID) kv.Slot {
 
 // record returns the node's own record of the key. fallbackRecord returns the record that it keeps for the
 // replica target.
-func (n *node) holds(key kv.Key) kv.Record { return n.hint(key, 0) }
+func (n *node) record(key kv.Key) kv.Record { return n.fallbackRecord(key, 0) }
 
-func (n *node) hint(key kv.Key, target kv.NodeID) kv.Record {
+func (n *node) fallbackRecord(key kv.Key, target kv.NodeID) kv.Record {
 	slot := n.slot(key, target)
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -287,7 +287,7 @@ func (n *node) View() ring.View {
 func (n *node) Learn(v ring.View) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.fault.unlearning {
+	if n.fault.viewFails {
 		return errors.New("no space left on device")
 	}
 	merged, err := n.view.Merge(v)
@@ -297,26 +297,26 @@ func (n *node) Learn(v ring.View) error {
 	return err
 }
 
-func (n *node) Alive(id kv.NodeID) bool { return !n.world.node(id).faults().suspected }
+func (n *node) Alive(id kv.NodeID) bool { return !n.world.node(id).currentFault().suspected }
 
 func (n *node) Connected(id kv.NodeID) bool {
-	f := n.world.node(id).faults()
-	return !f.refused && !f.unknown
+	f := n.world.node(id).currentFault()
+	return !f.refused && !f.unconnected
 }
 
 func (n *node) Reachable(ctx context.Context, to kv.NodeID) error {
-	f := n.world.node(to).faults()
+	f := n.world.node(to).currentFault()
 	switch {
 	case f.refused:
 		return errConnRefused
-	case f.silent || f.unknown:
+	case f.silent || f.unconnected:
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	return wait(ctx, f.slow)
+	return sleepCtx(ctx, f.slow)
 }
 
-func wait(ctx context.Context, d time.Duration) error {
+func sleepCtx(ctx context.Context, d time.Duration) error {
 	if d == 0 {
 		return nil
 	}
@@ -331,18 +331,18 @@ func wait(ctx context.Context, d time.Duration) error {
 }
 
 func (n *node) Assign(req message.AssignRequest) error {
-	f := n.faults()
-	if f.door != nil {
-		return f.door
+	f := n.currentFault()
+	if f.reject != nil {
+		return f.reject
 	}
-	after(f.queue, func() {
-		edit, err := n.decide(req, f)
+	runAfter(f.queue, func() {
+		seq, err := n.decide(req, f)
 		if err != nil && f.hangs { // a real store reports a refusal before it commits
 			req.Done(err)
 			return
 		}
-		after(f.disk, func() {
-			n.commit(edit)
+		runAfter(f.disk, func() {
+			n.commit(seq)
 			req.Done(err)
 		})
 	})
@@ -351,21 +351,21 @@ func (n *node) Assign(req message.AssignRequest) error {
 
 // commit makes the write with the given sequence number visible to reads. It includes all earlier writes,
 // because a disk commits in order.
-func (n *node) commit(edit int) {
+func (n *node) commit(seq int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for slot, list := range n.shown {
-		n.shown[slot] = slices.DeleteFunc(list, func(u uncommitted) bool { return u.edit <= edit })
+	for slot, list := range n.pending {
+		n.pending[slot] = slices.DeleteFunc(list, func(u uncommitted) bool { return u.seq <= seq })
 	}
 }
 
-func (n *node) decide(req message.AssignRequest, f trouble) (edit int, err error) {
+func (n *node) decide(req message.AssignRequest, f nodeFault) (seq int, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.view.Digest() != req.Fence {
 		return 0, &message.StaleViewError{View: n.view}
 	}
-	if err := n.heeds(req.Slots[0].Partition, req.Home); err != nil {
+	if err := n.checkEpoch(req.Slots[0].Partition, req.Home); err != nil {
 		return 0, err
 	}
 	held := make([]kv.Record, len(req.Slots))
@@ -380,28 +380,28 @@ func (n *node) decide(req message.AssignRequest, f trouble) (edit int, err error
 	}
 	plain := len(req.Slots) == 1 && len(made) == 1
 	if plain {
-		n.world.witness.assigned(n.id, n.view, held[0], made[0].Record)
+		n.world.tracker.onAssign(n.id, n.view, held[0], made[0].Record)
 	}
 	if f.commit != nil {
 		n.session++
-		n.home[req.Slots[0].Partition]++
+		n.epochs[req.Slots[0].Partition]++
 		return 0, f.commit
 	}
-	n.edits++
+	n.writeSeq++
 	for _, m := range made {
-		n.shown[m.Slot] = append(n.shown[m.Slot], uncommitted{n.edits, n.slots[m.Slot]})
-		n.keep(m.Slot, m.Record, m.Blobs)
+		n.pending[m.Slot] = append(n.pending[m.Slot], uncommitted{n.writeSeq, n.slots[m.Slot]})
+		n.storeRecord(m.Slot, m.Record, m.Blobs)
 		if plain {
-			n.world.witness.stored(holder{node: n.id, standInFor: m.Slot.Target}, m.Record)
+			n.world.tracker.onStore(holder{node: n.id, fallbackFor: m.Slot.Target}, m.Record)
 		}
 	}
-	return n.edits, nil
+	return n.writeSeq, nil
 }
 
 func (n *node) Read(slot kv.Slot) (kv.Record, uint64, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if old := n.shown[slot]; len(old) > 0 {
+	if old := n.pending[slot]; len(old) > 0 {
 		return old[0].before, n.reap[slot.Partition], nil
 	}
 	return n.slots[slot], n.reap[slot.Partition], nil
@@ -430,7 +430,7 @@ func (n *node) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
 func (n *node) HomeNumber(partition uint16) uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.home[partition]
+	return n.epochs[partition]
 }
 
 func (n *node) Stalled() time.Duration {
@@ -439,57 +439,59 @@ func (n *node) Stalled() time.Duration {
 	if !n.fault.hangs {
 		return 0
 	}
-	return time.Since(n.faulty)
+	return time.Since(n.faultSince)
 }
 
 func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
-	if f := n.faults(); f.hangs {
-		if err := wait(ctx, f.queue+f.disk); err != nil {
+	if f := n.currentFault(); f.hangs {
+		if err := sleepCtx(ctx, f.queue+f.disk); err != nil {
 			return err
 		}
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.home[partition] = max(n.home[partition], to)
+	n.epochs[partition] = max(n.epochs[partition], to)
 	return nil
 }
 
 // checkEpoch refuses a request whose epoch is lower than the latest known one, and otherwise records the
 // epoch. The caller must hold n.mu.
-func (n *node) heeds(partition uint16, number uint64) error {
-	if known := n.home[partition]; n.world.homed && number < known {
+func (n *node) checkEpoch(partition uint16, number uint64) error {
+	if known := n.epochs[partition]; n.world.hasHomes && number < known {
 		return &message.StaleHomeError{Number: known}
 	}
-	n.home[partition] = number
+	n.epochs[partition] = number
 	return nil
 }
 
 func (n *node) Missed(target kv.NodeID, partition uint16, key kv.Key) {
-	n.hears(fmt.Sprintf("n%d missed %v of %d", target, key, partition))
+	n.addReport(fmt.Sprintf("n%d missed %v of %d", target, key, partition))
 }
 
-func (n *node) Behind(key kv.Key, width int) { n.hears(fmt.Sprintf("%v differs of %d", key, width)) }
+func (n *node) Behind(key kv.Key, width int) {
+	n.addReport(fmt.Sprintf("%v differs of %d", key, width))
+}
 
-func (n *node) hears(what string) {
+func (n *node) addReport(what string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.told = append(n.told, what)
+	n.reports = append(n.reports, what)
 }
 
 // takeReports returns the coordinator's reports of stale replicas since the previous call, sorted.
-func (n *node) heard() []string {
+func (n *node) takeReports() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	told := n.told
-	n.told = nil
-	slices.Sort(told)
-	return told
+	reports := n.reports
+	n.reports = nil
+	slices.Sort(reports)
+	return reports
 }
 
 // update performs a read-modify-write of one slot. apply is called with n.mu held. A failed commit starts a
 // new session, as it does in a real store.
 func (n *node) update(slot kv.Slot, apply func(old kv.Record, session uint64) (kv.Record, []kv.Blob, error), done func(error)) {
-	f := n.faults()
+	f := n.currentFault()
 	decide := func() error {
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -502,19 +504,19 @@ func (n *node) update(slot kv.Slot, apply func(old kv.Record, session uint64) (k
 			return f.commit
 		}
 		n.slots[slot] = next
-		n.world.witness.stored(holder{node: n.id, standInFor: slot.Target}, next)
+		n.world.tracker.onStore(holder{node: n.id, fallbackFor: slot.Target}, next)
 		for _, b := range blobs {
 			n.blobs[blobAt{slot, b.Dot}] = slices.Clone(b.Data)
 		}
 		return nil
 	}
-	after(f.queue, func() {
+	runAfter(f.queue, func() {
 		err := decide()
-		after(f.disk, func() { done(err) })
+		runAfter(f.disk, func() { done(err) })
 	})
 }
 
-func after(d time.Duration, fn func()) {
+func runAfter(d time.Duration, fn func()) {
 	if d == 0 {
 		fn()
 		return
@@ -524,7 +526,7 @@ func after(d time.Duration, fn func()) {
 
 // roundTrip delivers a request to a node, calls serve there, and returns the reply. The request still arrives
 // if its sender has given up.
-func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, serve func(context.Context, *node) (R, error)) (R, error) {
+func roundTrip[R any](ctx context.Context, n *node, to kv.NodeID, kind string, serve func(context.Context, *node) (R, error)) (R, error) {
 	var none R
 	if _, ok := ctx.Deadline(); !ok {
 		return none, message.MarkNotRun(errors.New("a call without a deadline"))
@@ -533,34 +535,34 @@ func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, se
 		return none, message.MarkNotRun(ctx.Err())
 	}
 	peer := n.world.node(to)
-	f := peer.faults()
+	f := peer.currentFault()
 	delay := f.slow
 	if kind == "value" {
 		delay = max(delay, f.slowValue)
 	}
 	switch {
 	case to == n.id:
-		peer.count(kind)
+		peer.countMessage(kind)
 		return serve(ctx, peer)
 	case f.refused:
 		return none, message.MarkNotRun(errConnRefused)
-	case f.silent || f.unknown:
+	case f.silent || f.unconnected:
 		<-ctx.Done()
 		return none, ctx.Err()
 	}
-	type answer struct {
+	type result struct {
 		reply R
 		err   error
 	}
-	answers := make(chan answer, 1)
-	n.world.flight.Go(func() {
+	replies := make(chan result, 1)
+	n.world.inFlight.Go(func() {
 		time.Sleep(delay)
-		peer.count(kind)
+		peer.countMessage(kind)
 		reply, err := serve(ctx, peer)
-		answers <- answer{reply, err}
+		replies <- result{reply, err}
 	})
 	select {
-	case a := <-answers:
+	case a := <-replies:
 		if f.loseReply {
 			return none, errConnLost
 		}
@@ -573,21 +575,21 @@ func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, se
 	}
 }
 
-func (n *node) count(kind string) {
+func (n *node) countMessage(kind string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.got[kind]++
+	n.msgCounts[kind]++
 }
 
 func (n *node) Fetch(ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error)) {
-	if to == n.id && n.faults() == (trouble{}) {
-		done(n.fetch(req))
+	if to == n.id && n.currentFault() == (nodeFault{}) {
+		done(n.serveFetch(req))
 		return
 	}
 	req = recode(n.world.t, message.FetchByHome{FetchRequest: req}, message.DecodeFetchByHome).FetchRequest
-	n.beside(to, func() {
-		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (message.FetchReply, error) {
-			got, err := peer.fetch(req)
+	n.callAsync(to, func() {
+		done(roundTrip(ctx, n, to, "fetch", func(_ context.Context, peer *node) (message.FetchReply, error) {
+			got, err := peer.serveFetch(req)
 			if err != nil {
 				return message.FetchReply{}, err
 			}
@@ -598,11 +600,11 @@ func (n *node) Fetch(ctx context.Context, to kv.NodeID, req message.FetchRequest
 
 func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
 	reqs = recode(n.world.t, reqs, message.DecodeFetchRequests)
-	n.beside(to, func() {
-		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got message.FetchReplies, err error) {
+	n.callAsync(to, func() {
+		done(roundTrip(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got message.FetchReplies, err error) {
 			got = make(message.FetchReplies, len(reqs))
 			for i, req := range reqs {
-				if got[i], err = peer.fetch(req.FetchRequest); err != nil {
+				if got[i], err = peer.serveFetch(req.FetchRequest); err != nil {
 					return nil, err
 				}
 			}
@@ -613,35 +615,35 @@ func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs message.FetchReq
 
 func (n *node) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	req = recode(n.world.t, message.StoreByHome{StoreRequest: req}, message.DecodeStoreByHome).StoreRequest
-	n.beside(to, func() {
-		_, err := transfer(ctx, n, to, "store", func(ctx context.Context, peer *node) (struct{}, error) {
-			return struct{}{}, peer.store(ctx, req)
+	n.callAsync(to, func() {
+		_, err := roundTrip(ctx, n, to, "store", func(ctx context.Context, peer *node) (struct{}, error) {
+			return struct{}{}, peer.serveStore(ctx, req)
 		})
 		done(err)
 	})
 }
 
 // callAsync runs call in a new goroutine, or inline if it goes to this node.
-func (n *node) beside(to kv.NodeID, call func()) {
+func (n *node) callAsync(to kv.NodeID, call func()) {
 	if to == n.id {
 		call()
 		return
 	}
-	n.world.flight.Go(call)
+	n.world.inFlight.Go(call)
 }
 
 func (n *node) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest) ([]byte, error) {
 	req = recode(n.world.t, req, message.DecodeValueRequest)
-	return transfer(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.value(req) })
+	return roundTrip(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.serveValue(req) })
 }
 
 // forwardTo asynchronously runs do on another node, after that node has checked the fence.
-func hand[R any](
+func forwardTo[R any](
 	ctx context.Context, n *node, to kv.NodeID, kind string, f message.Fence, do func(context.Context, *node) (R, error), done func(R, error),
 ) {
-	n.world.flight.Go(func() {
-		done(transfer(ctx, n, to, kind, func(ctx context.Context, peer *node) (none R, err error) {
-			if err := peer.taught(f); err != nil {
+	n.world.inFlight.Go(func() {
+		done(roundTrip(ctx, n, to, kind, func(ctx context.Context, peer *node) (none R, err error) {
+			if err := peer.checkFence(f); err != nil {
 				return none, err
 			}
 			return do(ctx, peer)
@@ -651,7 +653,7 @@ func hand[R any](
 
 func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutDone, error)) {
 	req = recode(n.world.t, req, message.DecodeForwardRequest)
-	hand(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
+	forwardTo(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
 		got, err := fanout.Await(func(done func(PutDone, error)) {
 			if !peer.ForwardedNow(ctx, req, done) {
 				done(peer.Forwarded(ctx, req))
@@ -666,15 +668,15 @@ func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardReq
 
 func (n *node) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
 	req = recode(n.world.t, req, message.DecodeExactRequest)
-	hand(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (message.FetchReply, error) {
+	forwardTo(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (message.FetchReply, error) {
 		got, err := peer.Exactly(ctx, req)
 		return recode(n.world.t, got, message.DecodeFetchReply), err
 	}, done)
 }
 
 func (n *node) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
-	n.beside(to, func() {
-		done(transfer(ctx, n, to, "probe", func(_ context.Context, peer *node) (uint64, error) { return peer.Coordinator.Progress(), nil }))
+	n.callAsync(to, func() {
+		done(roundTrip(ctx, n, to, "probe", func(_ context.Context, peer *node) (uint64, error) { return peer.Coordinator.Progress(), nil }))
 	})
 }
 
@@ -696,7 +698,7 @@ func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 
 // checkFence learns the view that the fence carries, if any, and then fails unless the node's view matches
 // the fence.
-func (n *node) taught(f message.Fence) error {
+func (n *node) checkFence(f message.Fence) error {
 	if len(f.Full) > 0 {
 		v, err := ring.DecodeView(f.Full)
 		if err != nil {
@@ -712,8 +714,8 @@ func (n *node) taught(f message.Fence) error {
 	return nil
 }
 
-func (n *node) fetch(req message.FetchRequest) (message.FetchReply, error) {
-	if err := n.taught(req.Fence); err != nil {
+func (n *node) serveFetch(req message.FetchRequest) (message.FetchReply, error) {
+	if err := n.checkFence(req.Fence); err != nil {
 		return message.FetchReply{}, err
 	}
 	n.mu.Lock()
@@ -722,7 +724,7 @@ func (n *node) fetch(req message.FetchRequest) (message.FetchReply, error) {
 	slots := n.slotsOf(req.Key, req.StandIn)
 	partition := slots[0].Partition
 	if req.Home != 0 {
-		if err := n.heeds(partition, req.Home); err != nil {
+		if err := n.checkEpoch(partition, req.Home); err != nil {
 			return message.FetchReply{}, err
 		}
 	}
@@ -735,8 +737,8 @@ func (n *node) fetch(req message.FetchRequest) (message.FetchReply, error) {
 	merged.Mine = kv.Mine{}
 	reply := message.FetchReply{Record: merged, Standing: !n.fault.recovering, Reap: n.reap[partition]}
 	if req.Under != nil {
-		reply.Under = n.found(slots[0], req.Under)
-		if n.world.homed && req.WantsLogSummary() {
+		reply.Under = n.queryItems(slots[0], req.Under)
+		if n.world.hasHomes && req.WantsLogSummary() {
 			log := n.slots[n.slotsOf(req.Key.Log(), false)[0]]
 			reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, log))
 		}
@@ -746,16 +748,16 @@ func (n *node) fetch(req message.FetchRequest) (message.FetchReply, error) {
 	}
 	if reply.Same = req.Known != 0 && req.Known == reply.Digest; reply.Same {
 		reply.Record = kv.Record{}
-		n.got["same"]++
+		n.msgCounts["same"]++
 	}
 	return reply, nil
 }
 
-func (n *node) slotsOf(key kv.Key, standIn bool) []kv.Slot {
+func (n *node) slotsOf(key kv.Key, fallback bool) []kv.Slot {
 	l := n.view.Active()[0]
 	own := kv.Slot{Partition: uint16(l.Partition(key.Hash())), Key: key}
 	list := []kv.Slot{own}
-	if standIn {
+	if fallback {
 		for _, target := range l.Owners(l.Partition(key.Hash())) {
 			list = append(list, kv.Slot{Target: target, Partition: own.Partition, Key: key})
 		}
@@ -763,8 +765,8 @@ func (n *node) slotsOf(key kv.Key, standIn bool) []kv.Slot {
 	return list
 }
 
-func (n *node) value(req message.ValueRequest) ([]byte, error) {
-	if err := n.taught(req.Fence); err != nil {
+func (n *node) serveValue(req message.ValueRequest) ([]byte, error) {
+	if err := n.checkFence(req.Fence); err != nil {
 		return nil, err
 	}
 	n.mu.Lock()
@@ -783,8 +785,8 @@ func (n *node) value(req message.ValueRequest) ([]byte, error) {
 	return nil, errors.New("no such value")
 }
 
-func (n *node) store(ctx context.Context, req message.StoreRequest) error {
-	if err := n.taught(req.Fence); err != nil {
+func (n *node) serveStore(ctx context.Context, req message.StoreRequest) error {
+	if err := n.checkFence(req.Fence); err != nil {
 		return err
 	}
 	incoming, err := kv.DecodeRecord(req.Record)
@@ -798,17 +800,17 @@ func (n *node) store(ctx context.Context, req message.StoreRequest) error {
 	if !n.mayHold(req.Key, owner, int(incoming.NMax)) {
 		return message.ErrNotOwner
 	}
-	if f := n.faults(); f.door != nil {
-		return f.door
+	if f := n.currentFault(); f.reject != nil {
+		return f.reject
 	}
 	n.mu.Lock()
-	err = n.heeds(n.slotsOf(req.Key, false)[0].Partition, req.Home)
+	err = n.checkEpoch(n.slotsOf(req.Key, false)[0].Partition, req.Home)
 	n.mu.Unlock()
 	if err != nil {
 		return err
 	}
 	if req.Together != nil {
-		return n.storeTogether(req)
+		return n.storeAtomically(req)
 	}
 	stored := make(chan error, 1)
 	n.update(n.slot(req.Key, req.Target), func(old kv.Record, _ uint64) (kv.Record, []kv.Blob, error) {

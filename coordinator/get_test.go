@@ -16,34 +16,34 @@ import (
 )
 
 // fakeBudget is a [MemoryBudget] with a fixed capacity. It records the size of every reservation.
-type purse struct {
-	room  int
-	asked []int
+type fakeBudget struct {
+	capacity int
+	reserved []int
 }
 
-func (p *purse) Reserve(n int) error {
-	if p.asked = append(p.asked, n); n > p.room {
+func (p *fakeBudget) Reserve(n int) error {
+	if p.reserved = append(p.reserved, n); n > p.capacity {
 		return &kv.Error{Code: kv.CodeOverloaded, Message: "no room"}
 	}
 	return nil
 }
 
 // A read reserves memory before it fetches external values, because afterwards the memory is already in use.
-func TestGetAsksForRoom(t *testing.T) {
-	lives(t, 5, func(w *world) {
+func TestGetReservesMemory(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
 		big := bytes.Repeat([]byte("big"), kv.InlineLimit)
-		w.nodes[0].put(Put{Key: key, Value: big, Options: Options{W: All}})
-		w.nodes[3].put(Put{Key: key, Value: big, Options: Options{W: All}})
-		w.nodes[3].put(Put{Key: key, Value: []byte("small"), Options: Options{W: All}})
+		w.nodes[0].mustPut(Put{Key: key, Value: big, Options: Options{W: All}})
+		w.nodes[3].mustPut(Put{Key: key, Value: big, Options: Options{W: All}})
+		w.nodes[3].mustPut(Put{Key: key, Value: []byte("small"), Options: Options{W: All}})
 		all := 2*len(big) + len("small")
-		tight, wide := &purse{room: all - 1}, &purse{room: all}
-		if e := w.nodes[4].getError(Get{Room: tight}); e.Code != kv.CodeOverloaded || w.messages("value") != 0 {
-			t.Errorf("%v, and %d values were fetched", e, w.messages("value"))
+		tight, wide := &fakeBudget{capacity: all - 1}, &fakeBudget{capacity: all}
+		if e := w.nodes[4].getError(Get{Room: tight}); e.Code != kv.CodeOverloaded || w.countMessages("value") != 0 {
+			t.Errorf("%v, and %d values were fetched", e, w.countMessages("value"))
 		}
-		w.nodes[4].read(Get{Room: tight, NoValues: true})
-		got := w.nodes[4].read(Get{Room: wide})
-		if len(got.Values) != 3 || !slices.Equal(wide.asked, []int{all}) || len(tight.asked) != 1 {
-			t.Errorf("%d values, asked for %v and %v", len(got.Values), tight.asked, wide.asked)
+		w.nodes[4].mustGet(Get{Room: tight, NoValues: true})
+		got := w.nodes[4].mustGet(Get{Room: wide})
+		if len(got.Values) != 3 || !slices.Equal(wide.reserved, []int{all}) || len(tight.reserved) != 1 {
+			t.Errorf("%d values, asked for %v and %v", len(got.Values), tight.reserved, wide.reserved)
 		}
 	})
 }
@@ -60,9 +60,9 @@ func (n *node) getError(g Get) *kv.Error {
 	return e
 }
 
-func TestGetOfNothing(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		got := w.nodes[0].read(Get{})
+func TestGetOfAbsentKey(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		got := w.nodes[0].mustGet(Get{})
 		if len(got.Values) > 0 || got.Deleted || len(got.Token.Seen) > 0 || got.ETag != 0 {
 			t.Errorf("got %+v", got)
 		}
@@ -71,20 +71,20 @@ func TestGetOfNothing(t *testing.T) {
 
 // A read merges the records of its r replicas, and reports the replicas that lack part of the result.
 func TestGetMerges(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		owners[0].put(withOptions(text("a"), Options{W: One}))
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(withOptions(putOf("a"), Options{W: One}))
 		synctest.Wait()
-		owners[0].set(trouble{refused: true})
-		owners[1].set(trouble{})
-		owners[1].put(withOptions(text("b"), Options{W: One}))
+		owners[0].setFault(nodeFault{refused: true})
+		owners[1].setFault(nodeFault{})
+		owners[1].mustPut(withOptions(putOf("b"), Options{W: One}))
 		synctest.Wait()
-		owners[0].set(trouble{})
-		owners[2].set(trouble{})
-		got := owners[2].reads("a", "b")
-		w.same("behind", got.Behind, names3(owners...))
+		owners[0].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{})
+		got := owners[2].checkRead("a", "b")
+		w.checkSame("behind", got.Behind, nodeNames(owners...))
 		if n := owners[2].Stats().Behind; n != 3 {
 			t.Errorf("%d counted as behind", n)
 		}
@@ -93,21 +93,21 @@ func TestGetMerges(t *testing.T) {
 
 // A replica omits its record from the reply if the reading node has the same one, and otherwise sends the
 // whole record.
-func TestGetOfTheSame(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestGetOmitsIdenticalRecords(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("a"), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf("a"), Options{W: All}))
 		synctest.Wait()
-		owners[1].reads("a")
-		if n := w.messages("same"); n != 2 {
+		owners[1].checkRead("a")
+		if n := w.countMessages("same"); n != 2 {
 			t.Errorf("%d owners said that they hold the same, want 2", n)
 		}
-		owners[2].set(trouble{refused: true})
-		owners[0].put(text("b"))
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(putOf("b"))
 		synctest.Wait()
-		owners[2].set(trouble{})
-		owners[2].reads("a", "b")
-		if n := w.messages("same"); n != 2 {
+		owners[2].setFault(nodeFault{})
+		owners[2].checkRead("a", "b")
+		if n := w.countMessages("same"); n != 2 {
 			t.Errorf("of two owners that hold more, %d said that they hold the same", n-2)
 		}
 	})
@@ -116,36 +116,36 @@ func TestGetOfTheSame(t *testing.T) {
 // If the first replicas lack a write that the client's context requires (its floor), the read waits for
 // another replica that has it, even a slow one.
 func TestFloor(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		done := owners[0].put(withOptions(text("v"), Options{W: One}))
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		done := owners[0].mustPut(withOptions(putOf("v"), Options{W: One}))
 		synctest.Wait()
-		owners[0].set(trouble{slow: 50 * time.Millisecond})
-		owners[1].set(trouble{})
-		owners[2].set(trouble{})
+		owners[0].setFault(nodeFault{slow: 50 * time.Millisecond})
+		owners[1].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{})
 		begun := time.Now()
-		got := owners[1].read(Get{Floor: done.Token.Floor, Options: Options{R: One}})
-		w.same("values", texts(got), values("v"))
+		got := owners[1].mustGet(Get{Floor: done.Token.Floor, Options: Options{R: One}})
+		w.checkSame("values", valuesOf(got), values("v"))
 		if took := time.Since(begun); took != 50*time.Millisecond {
 			t.Errorf("took %v", took)
 		}
-		if got := owners[1].read(Get{Options: Options{R: One}}); len(got.Values) > 0 {
+		if got := owners[1].mustGet(Get{Options: Options{R: One}}); len(got.Values) > 0 {
 			t.Error("without a floor the first answer will do")
 		}
 
-		owners[0].set(trouble{silent: true})
+		owners[0].setFault(nodeFault{silent: true})
 		begun = time.Now()
 		e := owners[1].getError(Get{Floor: done.Token.Floor, Options: Options{R: One}})
-		w.told(e, kv.CodeStale, "", "context")
+		w.checkError(e, kv.CodeStale, "", "context")
 		if took := time.Since(begun); took != 2*time.Second || e.RetryAfter == 0 {
 			t.Errorf("took %v: %+v", took, e)
 		}
 		// The read keeps retrying, and succeeds once the replica recovers.
-		time.AfterFunc(time.Second, func() { owners[0].set(trouble{}) })
-		got = owners[1].read(Get{Floor: done.Token.Floor, Options: Options{R: One}})
-		w.same("values", texts(got), values("v"))
+		time.AfterFunc(time.Second, func() { owners[0].setFault(nodeFault{}) })
+		got = owners[1].mustGet(Get{Floor: done.Token.Floor, Options: Options{R: One}})
+		w.checkSame("values", valuesOf(got), values("v"))
 		if !got.Token.Floor.Dominates(done.Token.Floor) {
 			t.Error("the floor fell")
 		}
@@ -167,36 +167,36 @@ func TestFloorMayHaveBeenReaped(t *testing.T) {
 		}
 		return owners
 	}
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := reaped(w, 3)
-		got := owners[1].read(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}})
+		got := owners[1].mustGet(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}})
 		if got.Token.Floor.Dominates(gone) || got.Token.Reap != 3 {
 			t.Errorf("token %+v: the floor would be asked for again", got.Token)
 		}
-		w.told(owners[1].getError(Get{Floor: gone, FloorReap: 3, Options: Options{R: One}}), kv.CodeStale, "")
+		w.checkError(owners[1].getError(Get{Floor: gone, FloorReap: 3, Options: Options{R: One}}), kv.CodeStale, "")
 	})
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := reaped(w, 3)
-		owners[0].set(trouble{refused: true})
-		w.told(owners[1].getError(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}}), kv.CodeStale, "")
+		owners[0].setFault(nodeFault{refused: true})
+		w.checkError(owners[1].getError(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}}), kv.CodeStale, "")
 	})
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := reaped(w, 3)
-		owners[2].set(trouble{recovering: true})
-		w.told(owners[1].getError(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}}), kv.CodeStale, "")
+		owners[2].setFault(nodeFault{recovering: true})
+		w.checkError(owners[1].getError(Get{Floor: gone, FloorReap: 2, Options: Options{R: One}}), kv.CodeStale, "")
 	})
 }
 
 // A read whose floor no replica can satisfy pauses between attempts, and so sends few messages.
-func TestFloorAsksWithPauses(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		done := w.nodes[0].put(text("v"))
+func TestFloorRetriesWithPauses(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		done := w.nodes[0].mustPut(putOf("v"))
 		synctest.Wait()
 		for _, n := range w.nodes {
 			n.slots = map[kv.Slot]kv.Record{}
 		}
-		w.told(w.nodes[0].getError(Get{Floor: done.Token.Floor}), kv.CodeStale, "")
-		if n := w.messages("fetch"); n > 60 {
+		w.checkError(w.nodes[0].getError(Get{Floor: done.Token.Floor}), kv.CodeStale, "")
+		if n := w.countMessages("fetch"); n > 60 {
 			t.Errorf("%d fetches", n)
 		}
 	})
@@ -205,20 +205,20 @@ func TestFloorAsksWithPauses(t *testing.T) {
 // If a replica cannot deliver an external value, the read tries the others, including replicas whose records
 // it did not read.
 func TestValueFromAnother(t *testing.T) {
-	for _, f := range []trouble{{badValue: true}, {noValue: true}, {slowValue: time.Minute}} {
-		lives(t, 3, func(w *world) {
+	for _, f := range []nodeFault{{badValue: true}, {noValue: true}, {slowValue: time.Minute}} {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(key)
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-			owners[0].put(withOptions(text(big), Options{W: All}))
+			owners[0].mustPut(withOptions(putOf(big), Options{W: All}))
 			if f.slowValue == 0 {
-				owners[0].set(f)
+				owners[0].setFault(f)
 			}
-			owners[1].set(f)
+			owners[1].setFault(f)
 			begun := time.Now()
-			got := owners[0].read(Get{Options: Options{R: One}})
-			w.same("values", texts(got), values(big))
-			got = owners[2].read(Get{Options: Options{R: quorum.Exactly(2)}})
-			w.same("values", texts(got), values(big))
+			got := owners[0].mustGet(Get{Options: Options{R: One}})
+			w.checkSame("values", valuesOf(got), values(big))
+			got = owners[2].mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
+			w.checkSame("values", valuesOf(got), values(big))
 			if took := time.Since(begun); took > 2*fanout.MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
@@ -227,16 +227,16 @@ func TestValueFromAnother(t *testing.T) {
 }
 
 func TestSilentHolderOfAValue(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(withOptions(text(big), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf(big), Options{W: All}))
 		for _, o := range owners[:2] {
-			o.set(trouble{slowValue: time.Minute})
+			o.setFault(nodeFault{slowValue: time.Minute})
 		}
 		begun := time.Now()
-		got := owners[4].read(Get{})
-		w.same("values", texts(got), values(big))
+		got := owners[4].mustGet(Get{})
+		w.checkSame("values", valuesOf(got), values(big))
 		if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
@@ -244,16 +244,16 @@ func TestSilentHolderOfAValue(t *testing.T) {
 }
 
 func TestValueNobodyHas(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(withOptions(text(big), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf(big), Options{W: All}))
 		for _, o := range owners {
-			o.set(trouble{noValue: true})
+			o.setFault(nodeFault{noValue: true})
 		}
 		e := owners[0].getError(Get{})
-		w.told(e, kv.CodeQuorumUnreached, "", owners[0].name(), owners[1].name(), owners[2].name(), "12288 bytes")
-		if n := w.messages("value"); n > 60 {
+		w.checkError(e, kv.CodeQuorumUnreached, "", owners[0].name(), owners[1].name(), owners[2].name(), "12288 bytes")
+		if n := w.countMessages("value"); n > 60 {
 			t.Errorf("%d requests for the value", n)
 		}
 	})
@@ -261,27 +261,27 @@ func TestValueNobodyHas(t *testing.T) {
 
 // If an external value is replaced after its record was read but before the value is fetched, the read starts
 // again.
-func TestValueMovedOn(t *testing.T) {
-	lives(t, 5, func(w *world) {
+func TestValueReplacedDuringRead(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(withOptions(text(big), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf(big), Options{W: All}))
 		for _, o := range owners[:3] {
-			o.set(trouble{slowValue: 20 * time.Millisecond})
+			o.setFault(nodeFault{slowValue: 20 * time.Millisecond})
 		}
 		time.AfterFunc(10*time.Millisecond, func() {
-			owners[0].put(Put{Key: key, Value: []byte("new"), Overwrite: true, Options: Options{W: All}})
+			owners[0].mustPut(Put{Key: key, Value: []byte("new"), Overwrite: true, Options: Options{W: All}})
 		})
-		got := owners[4].read(Get{})
-		w.same("values", texts(got), values("new"))
+		got := owners[4].mustGet(Get{})
+		w.checkSame("values", valuesOf(got), values("new"))
 	})
 }
 
 func TestHedges(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("v"), Options{W: All}))
-		owners[0].set(trouble{slow: 100 * time.Millisecond})
+		owners[0].mustPut(withOptions(putOf("v"), Options{W: All}))
+		owners[0].setFault(nodeFault{slow: 100 * time.Millisecond})
 		for _, tt := range []struct {
 			hedge   Hedge
 			fetches int
@@ -291,14 +291,14 @@ func TestHedges(t *testing.T) {
 			{HedgeOff, 1, 100 * time.Millisecond},
 			{HedgeAuto, 2, fanout.HedgeCap},
 		} {
-			reader := w.add(kv.NodeID(90+tt.hedge), owners[0].View())
-			before, begun := w.messages("fetch"), time.Now()
-			w.same("values", texts(reader.read(Get{Options: Options{R: One, Hedge: tt.hedge}})), values("v"))
+			reader := w.addNode(kv.NodeID(90+tt.hedge), owners[0].View())
+			before, begun := w.countMessages("fetch"), time.Now()
+			w.checkSame("values", valuesOf(reader.mustGet(Get{Options: Options{R: One, Hedge: tt.hedge}})), values("v"))
 			if took := time.Since(begun); took > tt.took {
 				t.Errorf("hedge %d: took %v", tt.hedge, took)
 			}
 			w.sleep(time.Second)
-			if n := w.messages("fetch") - before; n > tt.fetches {
+			if n := w.countMessages("fetch") - before; n > tt.fetches {
 				t.Errorf("hedge %d: %d fetches", tt.hedge, n)
 			}
 		}
@@ -307,15 +307,15 @@ func TestHedges(t *testing.T) {
 
 // Hedged requests stay within their budget even if every read is late.
 func TestHedgeShare(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
 		for _, o := range owners {
-			o.set(trouble{slow: 50 * time.Millisecond})
+			o.setFault(nodeFault{slow: 50 * time.Millisecond})
 		}
-		reader := w.add(90, owners[0].View())
+		reader := w.addNode(90, owners[0].View())
 		const reads = 5_000
 		for range reads {
-			reader.read(Get{Options: Options{R: One}})
+			reader.mustGet(Get{Options: Options{R: One}})
 		}
 		if n := reader.Stats().Hedges; n > reads/fanout.CallsPerHedge+fanout.BudgetBurst || n < fanout.BudgetBurst {
 			t.Errorf("%d hedges for %d reads", n, reads)
@@ -326,24 +326,24 @@ func TestHedgeShare(t *testing.T) {
 // Reads detect and avoid a replica that has become slow. It is probed in the background, within a budget, and
 // reads use it again once it is as fast as the others.
 func TestSlowReplicasAreProbed(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("v"), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf("v"), Options{W: All}))
 		const normal, sick = time.Millisecond, 30 * time.Millisecond
 		for _, o := range owners {
-			o.set(trouble{slow: normal})
+			o.setFault(nodeFault{slow: normal})
 		}
-		reader := w.add(90, owners[0].View())
+		reader := w.addNode(90, owners[0].View())
 		reads := func(n int) (slowest time.Duration) {
 			for range n {
 				begun := time.Now()
-				reader.read(Get{Options: Options{R: quorum.Exactly(2)}})
+				reader.mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
 				slowest = max(slowest, time.Since(begun))
 			}
 			return slowest
 		}
 		reads(1000)
-		owners[0].set(trouble{slow: sick})
+		owners[0].setFault(nodeFault{slow: sick})
 		reads(1000)
 		hedges, probes := reader.Stats().Hedges, reader.Stats().Probes
 		if slowest := reads(5000); slowest > 2*normal {
@@ -352,7 +352,7 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 		if s := reader.Stats(); s.Hedges != hedges || s.Probes-probes > 5000/fanout.ProbeEvery+1 {
 			t.Errorf("%d hedges, %d probes", s.Hedges-hedges, s.Probes-probes)
 		}
-		owners[0].set(trouble{slow: normal})
+		owners[0].setFault(nodeFault{slow: normal})
 		reads((fanout.Probation + 1) * fanout.ProbeEvery)
 		before := owners[0].received("fetch")
 		reads(1000)
@@ -365,25 +365,25 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 
 // A replica that gossip suspects is contacted last, but is still contacted if it is needed.
 func TestSuspectedOwner(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{suspected: true})
-		owners[4].put(withOptions(text("v"), Options{W: All}))
-		owners[4].read(Get{Options: Options{R: quorum.Exactly(2)}})
+		owners[0].setFault(nodeFault{suspected: true})
+		owners[4].mustPut(withOptions(putOf("v"), Options{W: All}))
+		owners[4].mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
 		if n := owners[0].received("forward") + owners[0].received("fetch"); n > 0 {
 			t.Error("the suspected node was asked first")
 		}
-		owners[4].reads("v")
+		owners[4].checkRead("v")
 	})
 }
 
 func TestExplain(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{refused: true, suspected: true})
-		owners[0].put(sloppy("v", All))
-		owners[1].set(trouble{})
-		owners[2].set(trouble{silent: true})
+		owners[1].setFault(nodeFault{refused: true, suspected: true})
+		owners[0].mustPut(sloppyPut("v", All))
+		owners[1].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{silent: true})
 		ex, err := owners[4].Explain(w.t.Context(), key, 0, time.Second)
 		if err != nil || ex.N != 3 || len(ex.Holdings) != 5 {
 			w.t.Fatalf("%+v, %v", ex, err)
@@ -404,11 +404,11 @@ func TestExplain(t *testing.T) {
 		}
 
 		// With two active layouts, the replicas of both are reported as owners.
-		v := w.grown(8)
+		v := w.addLayout(8)
 		for _, n := range w.nodes {
-			n.learns(v)
+			n.mustLearn(v)
 		}
-		owners[2].set(trouble{})
+		owners[2].setFault(nodeFault{})
 		ex, err = owners[4].Explain(w.t.Context(), key, 0, time.Second)
 		if err != nil {
 			w.t.Fatal(err)

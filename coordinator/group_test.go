@@ -22,7 +22,7 @@ var (
 
 // pairProcedure returns left*1000+right. If the body is not empty, it also sets both keys to the number in
 // the body.
-func onPair(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
+func pairProcedure(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 	var values [2]int
 	var changes []Change
 	for i, key := range []kv.Key{left, right} {
@@ -30,30 +30,30 @@ func onPair(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		got, _, err := opened(ctx, at)
+		got, _, err := openValue(ctx, at)
 		if err != nil {
 			return nil, err
 		}
 		values[i], _ = strconv.Atoi(string(got.Data))
 		changes = append(changes, Change{Key: key, Ops: []Op{set(Item{}, string(body))}})
 	}
-	answer := strconv.AppendInt(nil, int64(values[0]*1000+values[1]), 10)
+	reply := strconv.AppendInt(nil, int64(values[0]*1000+values[1]), 10)
 	if len(body) == 0 {
-		return answer, nil
+		return reply, nil
 	}
-	t.Answers = [][]byte{answer}
-	return answer, t.EditAll(ctx, changes)
+	t.Answers = [][]byte{reply}
+	return reply, t.EditAll(ctx, changes)
 }
 
 // Procedures on two keys of a group, mixed with writes of one of the keys, are linearizable.
 func TestGroupsChangeInOneStep(t *testing.T) {
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
-		asOneServer(t, seed, twoFields, oneByOne(onPair), func(rng *rand.Rand, n *node) (any, int, bool) {
-			p := pair{uint8(rng.IntN(3)), int(last.Add(1))}
+		checkLinearizable(t, seed, pairModel, oneByOne(pairProcedure), func(rng *rand.Rand, n *node) (any, int, bool) {
+			p := pairOp{uint8(rng.IntN(3)), int(last.Add(1))}
 			var text []byte
 			var err error
-			answer := 0
+			reply := 0
 			switch value := strconv.Itoa(p.value); p.kind {
 			case 0:
 				_, err = n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(value)})
@@ -61,15 +61,15 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 				_, err = n.Edit(context.Background(), Edit{Key: right, Premise: PremiseKind, Ops: []Op{set(Item{}, value)}})
 			default:
 				text, err = n.Coordinator.Run(context.Background(), Program{Key: jobs})
-				answer, _ = strconv.Atoi(string(text))
+				reply, _ = strconv.Atoi(string(text))
 			}
-			if e, ours := errors.AsType[*kv.Error](err); ours && e.Outcome == kv.NotApplied {
+			if e, isKV := errors.AsType[*kv.Error](err); isKV && e.Outcome == kv.NotApplied {
 				return p, 0, false
 			}
 			if err != nil {
-				answer = unknownAnswer
+				reply = unknownReply
 			}
-			return p, answer, true
+			return p, reply, true
 		})
 	}
 }
@@ -78,31 +78,31 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 // part of the uncommitted change may become visible, and later replies must remain valid.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
-		lives(t, 3, func(w *world) {
-			w.homed, w.program = true, onPair
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes, w.procedure = true, pairProcedure
 			owners := w.owners(left)
 			run := func(n *node, body string) string {
-				answer, _ := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
-				return string(answer)
+				reply, _ := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+				return string(reply)
 			}
 			run(owners[0], "1")
 			synctest.Wait() // let background replication finish
-			owners[1].set(trouble{silent: true})
-			owners[2].set(trouble{silent: true})
+			owners[1].setFault(nodeFault{silent: true})
+			owners[2].setFault(nodeFault{silent: true})
 			run(owners[0], "2") // this change reaches only the home's own disk
-			owners[0].set(trouble{refused: true, suspected: true})
-			owners[1].set(trouble{})
-			owners[2].set(trouble{})
+			owners[0].setFault(nodeFault{refused: true, suspected: true})
+			owners[1].setFault(nodeFault{})
+			owners[2].setFault(nodeFault{})
 			if _, err := owners[1].Edit(context.Background(), Edit{Key: written, Ops: []Op{set(Item{}, "3")}}); err != nil {
 				t.Fatal(err)
 			}
 			before := run(owners[1], "")
-			owners[0].set(trouble{})
+			owners[0].setFault(nodeFault{})
 			for _, n := range owners {
-				n.heal(owners[0])
-				owners[0].heal(n)
+				n.repairFrom(owners[0])
+				owners[0].repairFrom(n)
 			}
-			owners[1].set(trouble{refused: true, suspected: true})
+			owners[1].setFault(nodeFault{refused: true, suspected: true})
 			if after := run(owners[2], ""); after != before {
 				t.Errorf("%s was answered, after a repair %s", before, after)
 			}
@@ -113,27 +113,27 @@ func TestLateChangeOfGroup(t *testing.T) {
 // A home that died during a change restarts, and learns the changes that another home has acknowledged in the
 // meantime.
 func TestHomeOfGroupComesBack(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed, w.program = true, onPair
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes, w.procedure = true, pairProcedure
 		owners := w.owners(left)
 		run := func(n *node, body string) string {
-			answer, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+			reply, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
 			if err != nil {
 				return err.Error()
 			}
-			return string(answer)
+			return string(reply)
 		}
 		run(owners[0], "1")
-		owners[1].set(trouble{silent: true})
-		owners[2].set(trouble{silent: true})
+		owners[1].setFault(nodeFault{silent: true})
+		owners[2].setFault(nodeFault{silent: true})
 		run(owners[0], "2")
-		owners[0].set(trouble{refused: true, suspected: true})
-		owners[1].set(trouble{})
-		owners[2].set(trouble{})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
+		owners[1].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{})
 		run(owners[1], "3")
 		run(owners[1], "4")
 		owners[0].restart()
-		owners[0].set(trouble{})
+		owners[0].setFault(nodeFault{})
 		if got := run(owners[0], ""); got != "4004" {
 			t.Errorf("4004 was answered, then %s", got)
 		}
@@ -141,21 +141,21 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 }
 
 // A former home that does not know that it was replaced still serves its own clients correctly.
-func TestClientOfFormerHomeIsAnswered(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed, w.program = true, onPair
+func TestFormerHomeServesItsClients(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes, w.procedure = true, pairProcedure
 		owners := w.owners(left)
 		run := func(n *node, body string) string {
-			answer, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+			reply, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
 			if err != nil {
 				return err.Error()
 			}
-			return string(answer)
+			return string(reply)
 		}
 		run(owners[0], "1")
-		owners[0].set(trouble{refused: true, suspected: true})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		run(owners[1], "2")
-		owners[0].set(trouble{})
+		owners[0].setFault(nodeFault{})
 		if got := run(owners[0], "3"); got != "2002" {
 			t.Errorf("2002 was stored, then %s answered", got)
 		}
@@ -167,21 +167,21 @@ func TestClientOfFormerHomeIsAnswered(t *testing.T) {
 
 // A repair delivers a key to a new home after a procedure has read the key there, but before the home has
 // caught up with it. The procedure must not return the stale value.
-func TestRepairWhileProgramRuns(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+func TestRepairWhileProcedureRuns(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(left)
-		w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
-			answer, err := onPair(ctx, turn, body)
-			owners[0].heal(owners[1])
-			return answer, err
+		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+			reply, err := pairProcedure(ctx, tx, body)
+			owners[0].repairFrom(owners[1])
+			return reply, err
 		}
-		owners[0].set(trouble{refused: true, suspected: true})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		if _, err := owners[1].Edit(context.Background(), Edit{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait() // let background replication finish
-		owners[0].set(trouble{})
+		owners[0].setFault(nodeFault{})
 		// Make the node take the group over first. A later takeover would run the procedure again, and hide a
 		// stale read.
 		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {

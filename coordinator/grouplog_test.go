@@ -25,51 +25,51 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
 	w := owners[0].world
 	w.sleep(time.Second) // let earlier writes be applied and trimmed from the log record
-	owners[2].set(trouble{silent: true})
-	owners[1].set(trouble{slow: 10 * time.Millisecond})
-	time.AfterFunc(5*time.Millisecond, func() { owners[1].set(trouble{silent: true}) })
+	owners[2].setFault(nodeFault{silent: true})
+	owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
+	time.AfterFunc(5*time.Millisecond, func() { owners[1].setFault(nodeFault{silent: true}) })
 	err := write()
 	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
 		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
 	w.sleep(3 * time.Second) // the round that would apply the write fails
-	owners[0].set(trouble{refused: true, suspected: true})
-	owners[1].set(trouble{})
-	owners[2].set(trouble{})
+	owners[0].setFault(nodeFault{refused: true, suspected: true})
+	owners[1].setFault(nodeFault{})
+	owners[2].setFault(nodeFault{})
 }
 
 // Concurrent writes to one group share their replication rounds, and leave no pending write in the log
 // record.
 func TestBusyGroupBatchesSteps(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		const writes = 200
-		w.homed = true
+		w.hasHomes = true
 		owners := w.owners(cart)
-		mustEdit(t, owners[0], set(field("first"), "x"))
+		mustMutate(t, owners[0], set(field("first"), "x"))
 		synctest.Wait()
 		for _, n := range owners {
-			n.set(trouble{slow: time.Millisecond})
+			n.setFault(nodeFault{slow: time.Millisecond})
 		}
-		before := w.messages("store")
+		before := w.countMessages("store")
 		var all sync.WaitGroup
 		for i := range writes {
 			all.Go(func() {
-				edit := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: field(strconv.Itoa(i % 2)), Amount: kv.Number{Whole: 1}}}}
-				if _, err := owners[0].Edit(context.Background(), edit); err != nil {
+				mutation := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: field(strconv.Itoa(i % 2)), Amount: kv.Number{Whole: 1}}}}
+				if _, err := owners[0].Edit(context.Background(), mutation); err != nil {
 					t.Error(err)
 				}
 			})
 		}
 		all.Wait()
 		w.sleep(time.Second)
-		if sent := w.messages("store") - before; sent > writes/5 {
+		if sent := w.countMessages("store") - before; sent > writes/5 {
 			t.Errorf("%d writes took %d messages", writes, sent)
 		}
-		if got := shownBy(t, owners[1]); !strings.Contains(got, "0=100") || !strings.Contains(got, "1=100") {
+		if got := visibleData(t, owners[1]); !strings.Contains(got, "0=100") || !strings.Contains(got, "1=100") {
 			t.Errorf("the hash shows %q", got)
 		}
 		for _, n := range owners {
-			if pending := n.holds(cart).Pending(); len(pending) > 0 {
+			if pending := n.record(cart).Pending(); len(pending) > 0 {
 				t.Errorf("%s still lists %d pending writes", n.name(), len(pending))
 			}
 		}
@@ -81,33 +81,33 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	const latency = 10 * time.Millisecond
 	for _, c := range []struct {
 		name     string
-		edit     Edit
+		mutation Edit
 		outdated bool // a member runs release 0.3
 		rounds   int
 	}{
-		{name: "a key outside any group", edit: Edit{Key: cart}, rounds: 1},
-		{name: "a bucket that is one group", edit: Edit{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
-		{name: "a key of a tag, which listings would miss", edit: Edit{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
-		{name: "w=all, which r=1 must see", edit: Edit{Key: cart, Options: Options{W: All}}, rounds: 2},
-		{name: "during an upgrade", edit: Edit{Key: cart}, outdated: true, rounds: 2},
+		{name: "a key outside any group", mutation: Edit{Key: cart}, rounds: 1},
+		{name: "a bucket that is one group", mutation: Edit{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
+		{name: "a key of a tag, which listings would miss", mutation: Edit{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
+		{name: "w=all, which r=1 must see", mutation: Edit{Key: cart, Options: Options{W: All}}, rounds: 2},
+		{name: "during an upgrade", mutation: Edit{Key: cart}, outdated: true, rounds: 2},
 	} {
-		lives(t, 3, func(w *world) {
-			w.homed = true
-			owners := w.owners(c.edit.Key)
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
+			owners := w.owners(c.mutation.Key)
 			if c.outdated {
 				owners[0].Large = func(context.Context) error { return message.ErrOutdated }
 			}
 			var took time.Duration
 			for i := range 2 { // the first write also makes the node the home, so only the second is timed
-				c.edit.Ops = []Op{set(field("a"), strconv.Itoa(i))}
+				c.mutation.Ops = []Op{set(field("a"), strconv.Itoa(i))}
 				begun := time.Now()
-				if _, err := owners[0].Edit(context.Background(), c.edit); err != nil {
+				if _, err := owners[0].Edit(context.Background(), c.mutation); err != nil {
 					t.Fatal(err)
 				}
 				took = time.Since(begun)
 				w.sleep(time.Second)
-				owners[1].set(trouble{slow: latency})
-				owners[2].set(trouble{slow: latency})
+				owners[1].setFault(nodeFault{slow: latency})
+				owners[2].setFault(nodeFault{slow: latency})
 			}
 			if rounds := int(took / latency); rounds != c.rounds {
 				t.Errorf("%s: the reply came after %d rounds, want %d", c.name, rounds, c.rounds)
@@ -119,14 +119,14 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 // Reads of a busy key take the key's lock together, so the writes between them still share replication
 // rounds. Each read returns every write that was acknowledged before it began.
 func TestReadsOfABusyKeyShareTurns(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		const clients, latency = 100, 10 * time.Millisecond
-		w.homed = true
+		w.hasHomes = true
 		owners := w.owners(cart)
-		mustEdit(t, owners[0], set(field("first"), "x"))
+		mustMutate(t, owners[0], set(field("first"), "x"))
 		synctest.Wait()
-		owners[1].set(trouble{slow: latency})
-		owners[2].set(trouble{slow: latency})
+		owners[1].setFault(nodeFault{slow: latency})
+		owners[2].setFault(nodeFault{slow: latency})
 		begun := time.Now()
 		var all sync.WaitGroup
 		for i := range clients {
@@ -152,10 +152,10 @@ func TestReadsOfABusyKeyShareTurns(t *testing.T) {
 // The replication round that applies one step (an atomic change) also commits the next step. Its log record
 // must still list the applied writes, because a repair can copy that record before a quorum has them.
 func TestAppliedWritesStayListed(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		mustEdit(t, owners[0], set(field("a"), "1"))
+		mustMutate(t, owners[0], set(field("a"), "1"))
 		var all sync.WaitGroup
 		commitWithoutApply(t, owners, func() error {
 			all.Go(func() {
@@ -167,8 +167,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2")}})
 			return err
 		})
-		owners[1].heal(owners[0], cart)
-		if got := shownBy(t, owners[2]); got != "a=2 b=2" {
+		owners[1].repairFrom(owners[0], cart)
+		if got := visibleData(t, owners[2]); got != "a=2 b=2" {
 			t.Errorf("the hash shows %q", got)
 		}
 	})
@@ -178,8 +178,8 @@ func TestAppliedWritesStayListed(t *testing.T) {
 // value.
 func TestCommittedValueSurvivesItsHome(t *testing.T) {
 	for _, size := range []int{1, kv.InlineLimit + 1, 1 << 20, 1<<20 + 1, ObjectBytes} {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners, value := w.owners(left), bytes.Repeat([]byte("v"), size)
 			put := func(value []byte) error {
 				_, err := owners[0].Put(context.Background(), Put{Key: left, Value: value, Overwrite: true})
@@ -194,7 +194,7 @@ func TestCommittedValueSurvivesItsHome(t *testing.T) {
 				t.Fatalf("%d bytes: the read returned %d values, and not the committed one: %v", size, len(got.Values), err)
 			}
 			w.sleep(time.Second)
-			if log := owners[2].holds(jobs); len(log.Live)+len(log.Pending()) > 0 {
+			if log := owners[2].record(jobs); len(log.Live)+len(log.Pending()) > 0 {
 				t.Errorf("%d bytes: the log record keeps %d siblings and %d pending writes", size, len(log.Live), len(log.Pending()))
 			}
 		})
@@ -204,18 +204,18 @@ func TestCommittedValueSurvivesItsHome(t *testing.T) {
 // A plain read never returns only one of two fields that changed atomically, even if a quorum agrees on that
 // state.
 func TestPlainReadShowsWholeSteps(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		mustEdit(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
+		mustMutate(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
 		commitWithoutApply(t, owners, func() error {
 			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
 			return err
 		})
 		for _, n := range owners[1:] {
-			n.heal(owners[0], cart, field("a").Of(cart))
+			n.repairFrom(owners[0], cart, field("a").Of(cart))
 		}
-		if got := shownBy(t, owners[2]); got != "a=2 b=2" {
+		if got := visibleData(t, owners[2]); got != "a=2 b=2" {
 			t.Errorf("the hash shows %q", got)
 		}
 	})
@@ -225,13 +225,13 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 // change, and replies after a repair has delivered one of the fields. Neither lists a pending write, and
 // merging their replies would show half of the change.
 func TestPlainReadDoesNotMergeReplies(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		mustEdit(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
+		mustMutate(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
 		w.sleep(time.Second)
-		owners[0].set(trouble{suspected: true})
-		owners[1].set(trouble{slow: time.Millisecond})
+		owners[0].setFault(nodeFault{suspected: true})
+		owners[1].setFault(nodeFault{slow: time.Millisecond})
 		var reader sync.WaitGroup
 		reader.Go(func() {
 			both := Look{Options: Options{Hedge: HedgeOff}, Key: cart, Items: []Item{field("a"), field("b")}}
@@ -241,11 +241,11 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 			}
 		})
 		synctest.Wait()
-		owners[1].set(trouble{door: errDisk})
-		mustEdit(t, owners[0], set(field("a"), "2"), set(field("b"), "2"))
+		owners[1].setFault(nodeFault{reject: errDisk})
+		mustMutate(t, owners[0], set(field("a"), "2"), set(field("b"), "2"))
 		synctest.Wait()
-		owners[1].heal(owners[0], field("a").Of(cart))
-		owners[1].set(trouble{})
+		owners[1].repairFrom(owners[0], field("a").Of(cart))
+		owners[1].setFault(nodeFault{})
 		reader.Wait()
 	})
 }
@@ -253,30 +253,30 @@ func TestPlainReadDoesNotMergeReplies(t *testing.T) {
 // Two homes have each left an uncommitted value on their own disk. Once a read has returned the older of the
 // two values, the other must not replace it, although it has the higher version.
 func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		dead, refusing := trouble{refused: true, suspected: true}, trouble{door: errDisk}
-		mustEdit(t, owners[0], set(Item{}, "committed"))
+		dead, refusing := nodeFault{refused: true, suspected: true}, nodeFault{reject: errDisk}
+		mustMutate(t, owners[0], set(Item{}, "committed"))
 		for home, value := range []string{"first", "second"} {
 			synctest.Wait()
-			owners[home].set(trouble{})
-			owners[1-home].set(dead)
-			owners[2].set(refusing)
+			owners[home].setFault(nodeFault{})
+			owners[1-home].setFault(dead)
+			owners[2].setFault(refusing)
 			if _, err := owners[home].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(Item{}, value)}}); err == nil {
 				t.Fatalf("%s was acknowledged without a quorum", value)
 			}
 		}
-		owners[0].set(trouble{})
-		owners[1].set(dead)
-		owners[2].set(trouble{})
+		owners[0].setFault(nodeFault{})
+		owners[1].setFault(dead)
+		owners[2].setFault(nodeFault{})
 		for range 2 {
 			got, err := owners[2].Get(context.Background(), Get{Key: cart, Exact: true})
 			if err != nil || len(got.Values) != 1 || string(got.Values[0].Data) != "first" {
 				t.Fatalf("an exact read returned %v, %v; want the first value", got.Values, err)
 			}
-			owners[0].heal(owners[1])
-			owners[2].heal(owners[1])
+			owners[0].repairFrom(owners[1])
+			owners[2].repairFrom(owners[1])
 		}
 	})
 }
@@ -285,21 +285,21 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 // but is in sync shortly afterwards. Its own reply did not count in the comparison, so it must still copy the
 // items.
 func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		increment := Op{Verb: VerbAdd, Item: field("n"), Amount: kv.Number{Whole: 1}}
-		owners[0].set(trouble{refused: true, suspected: true})
-		mustEdit(t, owners[1], increment)
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
+		mustMutate(t, owners[1], increment)
 		w.sleep(time.Second)
-		owners[0].set(trouble{recovering: true})
+		owners[0].setFault(nodeFault{recovering: true})
 		for _, n := range owners[1:] {
-			n.set(trouble{slow: 10 * time.Millisecond})
+			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
 		if err := owners[0].RaiseHome(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
 			t.Fatal(err)
 		}
-		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // in sync only after the Merkle leaves are compared
+		time.AfterFunc(15*time.Millisecond, func() { owners[0].setFault(nodeFault{}) }) // in sync only after the Merkle leaves are compared
 		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
@@ -323,14 +323,14 @@ func TestLargeSteps(t *testing.T) {
 		items, size int
 		fits        bool
 	}{{kv.MaxPendingWritesOld + 1, 1, true}, {5000, kv.InlineLimit, false}, {15, 1 << 20, true}, {18, 1 << 20, false}} {
-		lives(t, 3, func(w *world) {
-			w.homed = true
-			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
+			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
 				ops := make([]Op, c.items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)), strings.Repeat("v", c.size))
 				}
-				return []byte("done"), turn.Edit(ctx, ops, Seen{})
+				return []byte("done"), tx.Edit(ctx, ops, Seen{})
 			}
 			_, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
 			want := uint64(c.items)
@@ -339,7 +339,7 @@ func TestLargeSteps(t *testing.T) {
 			} else if !c.fits || err != nil {
 				t.Fatalf("%d items of %d bytes: %v", c.items, c.size, err)
 			}
-			mustEdit(t, w.nodes[1], set(field("next"), "x"))
+			mustMutate(t, w.nodes[1], set(field("next"), "x"))
 			if n, err := w.nodes[2].Count(context.Background(), Options{}, cart, kv.ItemHash); err != nil || n != want+1 {
 				t.Errorf("%d items of %d bytes: the hash has %d fields, want %d (%v)", c.items, c.size, n, want+1, err)
 			}
@@ -352,30 +352,30 @@ func TestLargeSteps(t *testing.T) {
 func TestLargeStepOutlastsTimeout(t *testing.T) {
 	const items = 12_000
 	for _, homeDies := range []bool{false, true} {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners, runs := w.owners(cart), 0
-			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-				_ = wait(context.WithoutCancel(ctx), turn.Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
+			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+				_ = sleepCtx(context.WithoutCancel(ctx), tx.Defaults.Timeout+time.Millisecond) // simulate a node that is short of CPU
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
 				}
 				runs++
-				turn.Answers = [][]byte{[]byte("done")}
-				return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+				tx.Answers = [][]byte{[]byte("done")}
+				return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
 			}
 			timeout := owners[0].Defaults.Timeout
 			for _, n := range owners {
-				n.set(trouble{slow: 50 * time.Millisecond})
+				n.setFault(nodeFault{slow: 50 * time.Millisecond})
 			}
 			if homeDies {
-				time.AfterFunc(timeout+timeout/2, func() { owners[0].set(trouble{refused: true, suspected: true}); owners[0].Close() })
+				time.AfterFunc(timeout+timeout/2, func() { owners[0].setFault(nodeFault{refused: true, suspected: true}); owners[0].Close() })
 			}
 			begun := time.Now()
-			answer, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart, Body: make([]byte, 1<<20)})
-			if string(answer) != "done" || err != nil || runs != 1 || time.Since(begun) < timeout {
-				t.Fatalf("home dies: %v: %q, %v after %d runs and %v", homeDies, answer, err, runs, time.Since(begun))
+			reply, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart, Body: make([]byte, 1<<20)})
+			if string(reply) != "done" || err != nil || runs != 1 || time.Since(begun) < timeout {
+				t.Fatalf("home dies: %v: %q, %v after %d runs and %v", homeDies, reply, err, runs, time.Since(begun))
 			}
 			if n, err := owners[2].Count(context.Background(), Options{}, cart, kv.ItemHash); err != nil || n != items {
 				t.Errorf("home dies: %v: the hash has %d fields: %v", homeDies, n, err)
@@ -389,29 +389,29 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 // way.
 func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 	const items = 3000
-	for _, slow := range []struct{ home, others trouble }{
-		{home: trouble{disk: time.Second}},
-		{others: trouble{slow: 3 * time.Second}},
+	for _, slow := range []struct{ home, others nodeFault }{
+		{home: nodeFault{disk: time.Second}},
+		{others: nodeFault{slow: 3 * time.Second}},
 	} {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners := w.owners(cart)
-			mustEdit(t, owners[0], set(field("first"), "v"))
+			mustMutate(t, owners[0], set(field("first"), "v"))
 			w.sleep(time.Second)
-			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-				owners[0].set(slow.home)
-				owners[1].set(slow.others)
-				owners[2].set(slow.others)
+			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+				owners[0].setFault(slow.home)
+				owners[1].setFault(slow.others)
+				owners[2].setFault(slow.others)
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
 				}
-				turn.Answers = [][]byte{[]byte("done")}
-				return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+				tx.Answers = [][]byte{[]byte("done")}
+				return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
 			}
-			answer, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
-			if terms := owners[0].Stats().Homes + owners[1].Stats().Homes; string(answer) != "done" || err != nil || terms != 1 {
-				t.Errorf("%+v: %q, %v after %d terms", slow, answer, err, terms)
+			reply, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+			if terms := owners[0].Stats().Homes + owners[1].Stats().Homes; string(reply) != "done" || err != nil || terms != 1 {
+				t.Errorf("%+v: %q, %v after %d terms", slow, reply, err, terms)
 			}
 		})
 	}
@@ -419,13 +419,13 @@ func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
 
 // Batched procedures whose changes cancel out, such as a push and a pop, do not run again when they are
 // retried.
-func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestProceduresThatCancelOutKeepTheirReplies(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		runs := 0
-		w.homed = true
-		w.program = func(_ context.Context, turn *Turn, _ []byte) ([]byte, error) {
+		w.hasHomes = true
+		w.procedure = func(_ context.Context, tx *Turn, _ []byte) ([]byte, error) {
 			runs++
-			turn.Answers = [][]byte{[]byte("pushed")}
+			tx.Answers = [][]byte{[]byte("pushed")}
 			return []byte("pushed"), nil
 		}
 		home := w.owners(cart)[0]
@@ -433,13 +433,13 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		program := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
+		procedure := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
 		for _, again := range []bool{false, true} {
-			answer, err := home.Ran(context.Background(), message.RunRequest{
-				Fence: message.FenceOf(pl), Program: program, Trip: &message.Trip{Again: again, Anyway: true},
+			reply, err := home.Ran(context.Background(), message.RunRequest{
+				Fence: message.FenceOf(pl), Program: procedure, Trip: &message.Trip{Again: again, Anyway: true},
 			})
-			if err != nil || string(answer) != "pushed" {
-				t.Fatalf("%q, %v", answer, err)
+			if err != nil || string(reply) != "pushed" {
+				t.Fatalf("%q, %v", reply, err)
 			}
 		}
 		if runs != 1 {
@@ -453,7 +453,7 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 // would stay counted twice.
 func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 	for _, counter := range []Item{{}, field("visits")} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(cart)
 			increment := Edit{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
 			key, receipt := counter.Of(cart), counter.Of(cart).Receipt(increment.WriteID)
@@ -464,7 +464,7 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 					t.Fatal(err)
 				}
 				synctest.Wait()
-				merged, receipts = merged.Merge(n.holds(key)), append(receipts, n.holds(receipt))
+				merged, receipts = merged.Merge(n.record(key)), append(receipts, n.record(receipt))
 				for _, other := range owners { // hide this attempt from the next replica
 					clear(other.slots)
 				}
@@ -472,9 +472,9 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 			for i, n := range owners[:2] {
 				n.slots[n.slot(key, 0)], n.slots[n.slot(receipt, 0)] = merged, receipts[i]
 			}
-			owners[2].set(trouble{refused: true, suspected: true})
-			w.homed = true
-			if got := mustEdit(t, owners[0], add(counter, 1)).Ops[0].Number.Whole; got != 2 {
+			owners[2].setFault(nodeFault{refused: true, suspected: true})
+			w.hasHomes = true
+			if got := mustMutate(t, owners[0], add(counter, 1)).Ops[0].Number.Whole; got != 2 {
 				t.Errorf("%v: the counter is %d after two increments", counter, got)
 			}
 		})
@@ -482,24 +482,24 @@ func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
 }
 
 // A script that ran under a lease before the bucket had homes is not run again when it is retried at a home.
-func TestProgramRetriedAcrossTurningHomesOn(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestProcedureRetriedAcrossTurningHomesOn(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		runs := 0
-		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
 			runs++
-			turn.Answers = [][]byte{[]byte("done")}
-			if _, err := turn.Open(ctx); err != nil {
+			tx.Answers = [][]byte{[]byte("done")}
+			if _, err := tx.Open(ctx); err != nil {
 				return nil, err
 			}
-			return turn.Answers[0], turn.Edit(ctx, []Op{set(Item{}, "v")}, Seen{Stamps: []kv.HLC{0}})
+			return tx.Answers[0], tx.Edit(ctx, []Op{set(Item{}, "v")}, Seen{Stamps: []kv.HLC{0}})
 		}
-		home, program := w.owners(cart)[0], Program{Key: cart, ID: w.writeID()}
-		if _, err := home.Coordinator.Run(context.Background(), program); err != nil {
+		home, procedure := w.owners(cart)[0], Program{Key: cart, ID: w.writeID()}
+		if _, err := home.Coordinator.Run(context.Background(), procedure); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		w.homed, w.switched = true, home.Clock.Now()
-		_, err := home.Coordinator.Run(context.Background(), program)
+		w.hasHomes, w.switched = true, home.Clock.Now()
+		_, err := home.Coordinator.Run(context.Background(), procedure)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
 			t.Errorf("the retry returned %v, and the program ran %d times", err, runs)
 		}
@@ -508,7 +508,7 @@ func TestProgramRetriedAcrossTurningHomesOn(t *testing.T) {
 
 // A replica that has not learned yet that the bucket has homes refuses a write that is meant for the home.
 func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		replica := w.owners(cart)[0]
 		pl, err := quorum.NewPlan(replica.View(), cart, 3)
 		if err != nil {
@@ -519,21 +519,21 @@ func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = replica.Forwarded(context.Background(), message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Trip: &message.Trip{}})
-		if message.ConsequenceOf(err) != message.Harmless || !replica.holds(cart).Absent() {
-			t.Errorf("got %v, and the replica holds %v", err, replica.holds(cart))
+		if message.ConsequenceOf(err) != message.Harmless || !replica.record(cart).Absent() {
+			t.Errorf("got %v, and the replica holds %v", err, replica.record(cart))
 		}
 	})
 }
 
 // An increment that was applied before the bucket had homes is not applied again when it is retried afterwards.
 func TestRetryAcrossTurningHomesOn(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		increment := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
 		if _, err := w.nodes[0].Edit(context.Background(), increment); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		w.homed = true
+		w.hasHomes = true
 		_, err := w.nodes[1].Edit(context.Background(), increment)
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
 			t.Errorf("the retry: %v", err)
@@ -546,15 +546,15 @@ func TestRetryAcrossTurningHomesOn(t *testing.T) {
 }
 
 // largeProcedure returns a procedure that calls before, and then writes about 12 MiB.
-func largeProgram(before func()) func(context.Context, *Turn, []byte) ([]byte, error) {
-	return func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+func largeProcedure(before func()) func(context.Context, *Turn, []byte) ([]byte, error) {
+	return func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
 		before()
 		ops := make([]Op, 3000)
 		for i := range ops {
 			ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
 		}
-		turn.Answers = [][]byte{[]byte("done")}
-		return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+		tx.Answers = [][]byte{[]byte("done")}
+		return tx.Answers[0], tx.Edit(ctx, ops, Seen{})
 	}
 }
 
@@ -572,20 +572,20 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 		"a replica that avoids the home":  {key: cart, via: 1, avoids: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 3, func(w *world) {
-				w.homed = true
+			runWorld(t, 3, func(w *world) {
+				w.hasHomes = true
 				owners := w.owners(cart)
 				for w.owners(c.key)[0] != owners[0] {
 					c.key.Name += "-"
 				}
-				mustEdit(t, owners[0], set(field("first"), "v"))
+				mustMutate(t, owners[0], set(field("first"), "v"))
 				w.sleep(time.Second)
-				w.program = largeProgram(func() { owners[0].set(trouble{disk: 7 * time.Second, hangs: true}) })
-				time.AfterFunc(30*time.Second, func() { owners[0].set(trouble{}) })
+				w.procedure = largeProcedure(func() { owners[0].setFault(nodeFault{disk: 7 * time.Second, hangs: true}) })
+				time.AfterFunc(30*time.Second, func() { owners[0].setFault(nodeFault{}) })
 				ctx, stop := context.WithCancel(context.Background())
 				var others sync.WaitGroup
 				others.Go(func() {
-					for wait(ctx, time.Second) == nil {
+					for sleepCtx(ctx, time.Second) == nil {
 						if c.avoids {
 							owners[c.via].Avoid(owners[0].id)
 						}
@@ -593,12 +593,12 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 						_, _ = owners[c.via].Edit(ctx, Edit{Key: c.key, Ops: []Op{set(field("other"), "v")}})
 					}
 				})
-				answer, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+				reply, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
 				terms := owners[1].Stats().Homes + owners[2].Stats().Homes
 				stop()
 				others.Wait()
-				if string(answer) != "done" || err != nil || terms != 0 {
-					t.Errorf("got %q, %v; other replicas began %d terms, want none", answer, err, terms)
+				if string(reply) != "done" || err != nil || terms != 0 {
+					t.Errorf("got %q, %v; other replicas began %d terms, want none", reply, err, terms)
 				}
 			})
 		})
@@ -608,17 +608,17 @@ func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
 // By the time a large atomic change is acknowledged, a quorum has trimmed its writes from the log record, so
 // that the next home need not apply them again.
 func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		w.program = largeProgram(func() {})
+		w.procedure = largeProcedure(func() {})
 		for _, n := range owners {
-			n.set(trouble{slow: 10 * time.Millisecond})
+			n.setFault(nodeFault{slow: 10 * time.Millisecond})
 		}
 		if _, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
-		trimmed := slices.DeleteFunc(owners, func(n *node) bool { return len(n.holds(cart).Pending()) > 0 })
+		trimmed := slices.DeleteFunc(owners, func(n *node) bool { return len(n.record(cart).Pending()) > 0 })
 		if len(trimmed) < 2 {
 			t.Errorf("%d replicas have trimmed the log record, want a quorum", len(trimmed))
 		}

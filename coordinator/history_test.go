@@ -29,7 +29,7 @@ import (
 //   - A client that reads with the context of its own writes sees them, with any r.
 
 // clientOp is one request of a client in a scenario.
-type act struct {
+type clientOp struct {
 	kind      string        // put, delete, overwrite, create, get, or repeat (retry the last failed write)
 	via       int           // the index of the node that receives the request
 	n, count  int           // count is the request's r or w
@@ -40,18 +40,18 @@ type act struct {
 }
 
 // faultEvent changes the injected faults of one node at a given time.
-type turn struct {
+type faultEvent struct {
 	at      time.Duration
 	node    int
-	fault   trouble
+	fault   nodeFault
 	session bool // the node's store begins a new session
 	learn   bool // the node learns a second layout
 }
 
 type scenario struct {
 	seed    uint64
-	clients [][]act
-	weather []turn
+	clients [][]clientOp
+	events  []faultEvent
 }
 
 const members, joining = 5, 2
@@ -63,8 +63,8 @@ func anyScenario(t *rapid.T) scenario {
 	}
 	kinds := []string{"put", "put", "put", "get", "get", "get", "delete", "overwrite", "create", "repeat", "repeat"}
 	for range 3 {
-		s.clients = append(s.clients, rapid.SliceOfN(rapid.Custom(func(t *rapid.T) act {
-			a := act{
+		s.clients = append(s.clients, rapid.SliceOfN(rapid.Custom(func(t *rapid.T) clientOp {
+			a := clientOp{
 				kind: rapid.SampledFrom(kinds).Draw(t, "kind"), via: rapid.IntRange(0, members+joining-1).Draw(t, "via"),
 				n: rapid.SampledFrom([]int{3, 3, 3, 1, 2, 5}).Draw(t, "n"), context: rapid.Bool().Draw(t, "context"),
 				anonymous: rapid.Bool().Draw(t, "anonymous"), sloppy: rapid.IntRange(0, 9).Draw(t, "sloppy") == 0,
@@ -74,24 +74,24 @@ func anyScenario(t *rapid.T) scenario {
 			return a
 		}), 1, 10).Draw(t, "client"))
 	}
-	s.weather = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) turn {
-		return turn{
-			at: millis(2000, "at"), node: rapid.IntRange(0, members+joining-1).Draw(t, "node"), fault: anyTrouble(t, millis),
+	s.events = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) faultEvent {
+		return faultEvent{
+			at: millis(2000, "at"), node: rapid.IntRange(0, members+joining-1).Draw(t, "node"), fault: anyFault(t, millis),
 			session: rapid.IntRange(0, 3).Draw(t, "session") == 0, learn: rapid.IntRange(0, 3).Draw(t, "learn") == 0,
 		}
 	}), 0, 12).Draw(t, "weather")
 	return s
 }
 
-func anyTrouble(t *rapid.T, millis func(int, string) time.Duration) trouble {
-	var f trouble
+func anyFault(t *rapid.T, millis func(int, string) time.Duration) nodeFault {
+	var f nodeFault
 	switch rapid.IntRange(0, 11).Draw(t, "trouble") {
 	case 0:
 		f.refused = true
 	case 1:
 		f.silent = true
 	case 2:
-		f.unknown = true
+		f.unconnected = true
 	case 3:
 		f.slow = millis(600, "slow")
 	case 4:
@@ -105,7 +105,7 @@ func anyTrouble(t *rapid.T, millis func(int, string) time.Duration) trouble {
 	case 8:
 		f.commit = errors.New("input/output error")
 	case 9:
-		f.door = &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "too many updates are waiting"}
+		f.reject = &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "too many updates are waiting"}
 	case 10:
 		f.suspected = true
 	}
@@ -113,21 +113,21 @@ func anyTrouble(t *rapid.T, millis func(int, string) time.Duration) trouble {
 }
 
 // writeInfo describes one write of a client across all its attempts.
-type written struct {
-	put       Put
-	shown     map[string]bool // the values that the write's context may cover
-	covers    map[string]bool // the values that the write's context certainly covers
-	own       []string        // the client's earlier writes, which the floor of the context includes
-	all       bool            // the write is an overwrite, and may replace any value
-	acked     time.Time       // when the write was acknowledged; zero if it never was
-	n, w      int             // the n and w of the attempt that was acknowledged
-	unapplied bool            // every attempt was reported as not applied
+type writeInfo struct {
+	put        Put
+	mayCover   map[string]bool // the values that the write's context may cover
+	covers     map[string]bool // the values that the write's context certainly covers
+	own        []string        // the client's earlier writes, which the floor of the context includes
+	overwrites bool            // the write is an overwrite, and may replace any value
+	acked      time.Time       // when the write was acknowledged; zero if it never was
+	n, w       int             // the n and w of the attempt that was acknowledged
+	unapplied  bool            // every attempt was reported as not applied
 }
 
-func (w *written) name() string { return w.put.ContentType }
+func (w *writeInfo) name() string { return w.put.ContentType }
 
 // readInfo is the result of one successful read.
-type seenRead struct {
+type readInfo struct {
 	begun   time.Time
 	n, r    int
 	own     []string // the client's own writes whose context the read carried
@@ -137,33 +137,33 @@ type seenRead struct {
 
 // history records the results that the clients received.
 type history struct {
-	mu      sync.Mutex
-	writes  map[string]*written
-	reads   []seenRead
-	broken  []string
-	witness *witness
+	mu         sync.Mutex
+	writes     map[string]*writeInfo
+	reads      []readInfo
+	violations []string
+	tracker    *dotTracker
 }
 
-func (h *history) complainf(format string, args ...any) {
+func (h *history) addViolationf(format string, args ...any) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.broken = append(h.broken, fmt.Sprintf(format, args...))
+	h.violations = append(h.violations, fmt.Sprintf(format, args...))
 }
 
 // testClient runs the requests of one client, and tracks its context token.
-type player struct {
-	w       *world
-	h       *history
-	name    int
-	token   vclock.Token
-	shown   map[string]bool // the values that token may cover
-	covers  map[string]bool // the values that token certainly covers
-	own     []string        // the client's acknowledged writes that token includes
-	failed  *written
-	written int
+type testClient struct {
+	w          *world
+	h          *history
+	name       int
+	token      vclock.Token
+	mayCover   map[string]bool // the values that token may cover
+	covers     map[string]bool // the values that token certainly covers
+	own        []string        // the client's acknowledged writes that token includes
+	failed     *writeInfo
+	writeCount int
 }
 
-func (p *player) play(acts []act) {
+func (p *testClient) run(acts []clientOp) {
 	for _, a := range acts {
 		p.w.sleep(a.pause)
 		switch {
@@ -172,13 +172,13 @@ func (p *player) play(acts []act) {
 		case a.kind == "repeat" && p.failed != nil:
 			p.attempt(a, p.failed)
 		case a.kind != "repeat":
-			p.attempt(a, p.begin(a))
+			p.attempt(a, p.newWrite(a))
 		}
 	}
 }
 
-func (p *player) get(a act) {
-	r := seenRead{begun: time.Now(), n: a.n, r: a.count}
+func (p *testClient) get(a clientOp) {
+	r := readInfo{begun: time.Now(), n: a.n, r: a.count}
 	g := Get{Key: key, Options: Options{N: a.n, R: quorum.Exactly(a.count), Timeout: 500 * time.Millisecond}}
 	if a.context {
 		g.Floor, r.own = p.token.Floor, slices.Clone(p.own)
@@ -187,7 +187,7 @@ func (p *player) get(a act) {
 	if err != nil {
 		return
 	}
-	p.token, p.shown, p.covers = got.Token, map[string]bool{}, map[string]bool{}
+	p.token, p.mayCover, p.covers = got.Token, map[string]bool{}, map[string]bool{}
 	if a.context {
 		p.own = r.own
 	} else {
@@ -195,7 +195,7 @@ func (p *player) get(a act) {
 	}
 	for _, v := range got.Values {
 		r.values = append(r.values, v.Value.ContentType)
-		p.shown[v.Value.ContentType], p.covers[v.Value.ContentType] = true, true
+		p.mayCover[v.Value.ContentType], p.covers[v.Value.ContentType] = true, true
 	}
 	r.deleted = got.Deleted
 	p.h.mu.Lock()
@@ -205,17 +205,17 @@ func (p *player) get(a act) {
 
 // newWrite creates and records a new write. The write's name is sent as the content type, which deletes have
 // too.
-func (p *player) begin(a act) *written {
-	p.written++
-	w := &written{shown: map[string]bool{}, covers: map[string]bool{}, unapplied: true}
-	w.put = Put{Key: key, ContentType: fmt.Sprintf("c%d.%d", p.name, p.written), Tombstone: a.kind == "delete"}
+func (p *testClient) newWrite(a clientOp) *writeInfo {
+	p.writeCount++
+	w := &writeInfo{mayCover: map[string]bool{}, covers: map[string]bool{}, unapplied: true}
+	w.put = Put{Key: key, ContentType: fmt.Sprintf("c%d.%d", p.name, p.writeCount), Tombstone: a.kind == "delete"}
 	if !a.anonymous {
 		w.put.WriteID = p.w.writeID()
 	}
 	if a.context {
-		w.put.Token, w.shown, w.covers, w.own = p.token, maps.Clone(p.shown), maps.Clone(p.covers), p.own
+		w.put.Token, w.mayCover, w.covers, w.own = p.token, maps.Clone(p.mayCover), maps.Clone(p.covers), p.own
 	}
-	w.put.Overwrite, w.all = a.kind == "overwrite", a.kind == "overwrite"
+	w.put.Overwrite, w.overwrites = a.kind == "overwrite", a.kind == "overwrite"
 	w.put.Condition.IfAbsent = a.kind == "create"
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
@@ -223,7 +223,7 @@ func (p *player) begin(a act) *written {
 	return w
 }
 
-func (p *player) attempt(a act, w *written) {
+func (p *testClient) attempt(a clientOp, w *writeInfo) {
 	put := w.put
 	put.Options = Options{N: a.n, W: quorum.Exactly(a.count), Sloppy: a.sloppy, Timeout: 500 * time.Millisecond}
 	done, err := p.w.nodes[a.via].Put(p.w.t.Context(), put)
@@ -236,15 +236,15 @@ func (p *player) attempt(a act, w *written) {
 			w.acked, w.n, w.w = time.Now(), a.n, a.count
 		}
 		p.token = done.Token
-		p.shown = maps.Clone(w.shown)
-		p.shown[w.name()] = true
+		p.mayCover = maps.Clone(w.mayCover)
+		p.mayCover[w.name()] = true
 		p.covers = maps.Clone(w.covers)
 		p.own = append(slices.Clone(w.own), w.name())
 		return
 	}
 	var e *kv.Error
 	if !errors.As(err, &e) || e.Outcome == "" {
-		p.h.broken = append(p.h.broken, fmt.Sprintf("%s: an error without an outcome: %v", w.name(), err))
+		p.h.violations = append(p.h.violations, fmt.Sprintf("%s: an error without an outcome: %v", w.name(), err))
 		return
 	}
 	w.unapplied = w.unapplied && e.Outcome == kv.NotApplied
@@ -255,58 +255,58 @@ func (p *player) attempt(a act, w *written) {
 }
 
 // check returns a description of every violation in the history.
-func (h *history) judge() []string {
+func (h *history) check() []string {
 	for i, r := range h.reads {
 		for _, v := range r.values {
 			w := h.writes[v]
 			switch {
 			case w == nil:
-				h.complainf("read %d shows %s, which nobody wrote", i, v)
+				h.addViolationf("read %d shows %s, which nobody wrote", i, v)
 				continue
 			case w.unapplied:
-				h.complainf("read %d shows %s, which was not applied", i, v)
+				h.addViolationf("read %d shows %s, which was not applied", i, v)
 			}
 			for _, u := range r.values {
-				if h.writes[u] != nil && h.writes[u].covers[v] && u != v && !h.witness.excuses(v, r.r) {
-					h.complainf("read %d shows %s beside %s, which had seen it", i, v, u)
+				if h.writes[u] != nil && h.writes[u].covers[v] && u != v && !h.tracker.allowsSibling(v, r.r) {
+					h.addViolationf("read %d shows %s beside %s, which had seen it", i, v, u)
 				}
 			}
 		}
 		if !distinctNames(r.values) {
-			h.complainf("read %d shows a write twice: %v", i, r.values)
+			h.addViolationf("read %d shows a write twice: %v", i, r.values)
 		}
 		for name, w := range h.writes {
-			meets := !w.acked.IsZero() && w.acked.Before(r.begun) && r.r+w.w > max(r.n, w.n) || slices.Contains(r.own, name)
-			if !meets {
+			mustReflect := !w.acked.IsZero() && w.acked.Before(r.begun) && r.r+w.w > max(r.n, w.n) || slices.Contains(r.own, name)
+			if !mustReflect {
 				continue
 			}
 			// A tombstone holds no value, so a concurrent write may drop it. The values that the delete
 			// replaced must still stay replaced.
-			if !w.put.Tombstone && !h.reflected(name, r, map[string]bool{}) {
-				h.complainf("read %d (n=%d, r=%d, %v, deleted %v) does not reflect %s (n=%d, w=%d, shown %v), own %v",
-					i, r.n, r.r, r.values, r.deleted, name, w.n, w.w, slices.Sorted(maps.Keys(w.shown)), r.own)
+			if !w.put.Tombstone && !h.isReflected(name, r, map[string]bool{}) {
+				h.addViolationf("read %d (n=%d, r=%d, %v, deleted %v) does not reflect %s (n=%d, w=%d, shown %v), own %v",
+					i, r.n, r.r, r.values, r.deleted, name, w.n, w.w, slices.Sorted(maps.Keys(w.mayCover)), r.own)
 			}
 			for _, v := range r.values {
-				if w.covers[v] && v != name && !h.witness.excuses(v, r.r) {
-					h.complainf("read %d shows %s, which the earlier %s replaced", i, v, name)
+				if w.covers[v] && v != name && !h.tracker.allowsSibling(v, r.r) {
+					h.addViolationf("read %d shows %s, which the earlier %s replaced", i, v, name)
 				}
 			}
 		}
 	}
-	h.broken = append(h.broken, h.witness.broken...)
-	slices.Sort(h.broken)
-	return h.broken
+	h.violations = append(h.violations, h.tracker.violations...)
+	slices.Sort(h.violations)
+	return h.violations
 }
 
 // isReflected reports whether the read r returns the named write, or a write that replaced it directly or
 // indirectly. It also returns true if a delete replaced it.
-func (h *history) reflected(name string, r seenRead, asked map[string]bool) bool {
+func (h *history) isReflected(name string, r readInfo, visited map[string]bool) bool {
 	if w := h.writes[name]; slices.Contains(r.values, name) || w.put.Tombstone {
 		return true
 	}
-	asked[name] = true
+	visited[name] = true
 	for later, u := range h.writes {
-		if had := u.shown[name] || u.all; had && !asked[later] && h.reflected(later, r, asked) {
+		if had := u.mayCover[name] || u.overwrites; had && !visited[later] && h.isReflected(later, r, visited) {
 			return true
 		}
 	}
@@ -319,45 +319,45 @@ func distinctNames(list []string) bool {
 }
 
 // run executes the scenario in virtual time, and returns the violations that it found.
-func (s scenario) live(t *testing.T) []string {
+func (s scenario) run(t *testing.T) []string {
 	t.Helper()
-	h := &history{writes: map[string]*written{}}
+	h := &history{writes: map[string]*writeInfo{}}
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, members, s.seed)
-		h.witness = w.witness
-		second := w.grown(members + joining)
-		for _, turn := range s.weather {
-			time.AfterFunc(turn.at, func() { w.change(turn, second) })
+		h.tracker = w.tracker
+		second := w.addLayout(members + joining)
+		for _, event := range s.events {
+			time.AfterFunc(event.at, func() { w.applyEvent(event, second) })
 		}
-		var playing sync.WaitGroup
+		var running sync.WaitGroup
 		for i, acts := range s.clients {
-			p := &player{w: w, h: h, name: i, shown: map[string]bool{}, covers: map[string]bool{}}
-			playing.Go(func() { p.play(acts) })
+			p := &testClient{w: w, h: h, name: i, mayCover: map[string]bool{}, covers: map[string]bool{}}
+			running.Go(func() { p.run(acts) })
 		}
-		playing.Wait()
+		running.Wait()
 		w.sleep(3 * time.Second)
 		for _, n := range w.nodes {
-			n.set(trouble{})
+			n.setFault(nodeFault{})
 		}
-		reader := &player{w: w, h: h}
+		reader := &testClient{w: w, h: h}
 		for i := range w.nodes {
-			reader.get(act{via: i, n: 5, count: 5})
+			reader.get(clientOp{via: i, n: 5, count: 5})
 		}
 		w.close()
 	})
 	if len(h.reads) < 1 {
-		h.complainf("nothing could be read in the end")
+		h.addViolationf("nothing could be read in the end")
 	}
-	return h.judge()
+	return h.check()
 }
 
-func (w *world) change(turn turn, second ring.View) {
-	n := w.nodes[turn.node]
-	n.set(turn.fault)
-	if turn.session {
+func (w *world) applyEvent(event faultEvent, second ring.View) {
+	n := w.nodes[event.node]
+	n.setFault(event.fault)
+	if event.session {
 		n.restart()
 	}
-	if turn.learn {
+	if event.learn {
 		_ = n.Learn(second)
 	}
 }
@@ -365,8 +365,8 @@ func (w *world) change(turn turn, second ring.View) {
 func TestHistories(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		s := anyScenario(rt)
-		if broken := s.live(t); len(broken) > 0 {
-			rt.Fatalf("%d things are wrong, among them: %s", len(broken), broken[0])
+		if violations := s.run(t); len(violations) > 0 {
+			rt.Fatalf("%d things are wrong, among them: %s", len(violations), violations[0])
 		}
 	})
 }

@@ -26,54 +26,54 @@ import (
 type command uint8
 
 const (
-	addOne    command = iota // increments, and returns the new number
-	setNew                   // writes 100 if the key is empty, and returns 1 if it did
-	takeAway                 // removes the value, and returns 1 if there was one
-	addTen                   // a procedure that adds 10 and returns the new number
-	look                     // a read-only procedure that returns the number
-	getExact                 // an exact (linearizable) read that returns the number
-	addBeside                // like addOne, but batched with an increment of another key
-	commands                 // the number of commands
+	addOne      command = iota // increments, and returns the new number
+	setNew                     // writes 100 if the key is empty, and returns 1 if it did
+	removeValue                // removes the value, and returns 1 if there was one
+	addTen                     // a procedure that adds 10 and returns the new number
+	readOnly                   // a read-only procedure that returns the number
+	getExact                   // an exact (linearizable) read that returns the number
+	addBatched                 // like addOne, but batched with an increment of another key
+	numCommands                // the number of commands
 )
 
 // unknownReply is the result of a command whose outcome is unknown.
-const unknownAnswer = -1
+const unknownReply = -1
 
 // counterModel is the sequential specification of the commands. Its state is the counter, or -1 if the key is
 // empty.
-var oneServer = porcupine.Model{
+var counterModel = porcupine.Model{
 	Init: func() any { return -1 },
 	Step: func(state, input, output any) (bool, any) {
 		now, _ := state.(int)
 		asked, _ := input.(command)
 		got, _ := output.(int)
-		next, answer := now, max(now, 0)
+		next, reply := now, max(now, 0)
 		switch asked {
-		case addOne, addBeside:
+		case addOne, addBatched:
 			next = max(now, 0) + 1
-			answer = next
+			reply = next
 		case addTen:
 			next = max(now, 0) + 10
-			answer = next
+			reply = next
 		case setNew:
-			if answer = 0; now < 0 {
-				next, answer = 100, 1
+			if reply = 0; now < 0 {
+				next, reply = 100, 1
 			}
-		case takeAway:
-			if next, answer = -1, 1; now < 0 {
-				answer = 0
+		case removeValue:
+			if next, reply = -1, 1; now < 0 {
+				reply = 0
 			}
 		default:
 		}
-		return got == unknownAnswer || got == answer, next
+		return got == unknownReply || got == reply, next
 	},
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
 }
 
 // addTenProcedures runs a batch of procedures. Each adds ten, or only reads if its body is empty. The last
 // quarter of the batch is left for the next call.
-func programsOfTest(ctx context.Context, t *Turn, bodies [][]byte) (answers [][]byte, err error) {
-	got, _, err := opened(ctx, t)
+func addTenProcedures(ctx context.Context, t *Turn, bodies [][]byte) (replies [][]byte, err error) {
+	got, _, err := openValue(ctx, t)
 	if err != nil {
 		return nil, err
 	}
@@ -86,44 +86,44 @@ func programsOfTest(ctx context.Context, t *Turn, bodies [][]byte) (answers [][]
 			last = []byte(strconv.Itoa(n))
 			kept = last
 		}
-		answers, t.Answers = append(answers, last), append(t.Answers, kept)
+		replies, t.Answers = append(replies, last), append(t.Answers, kept)
 	}
 	if !changes {
-		return answers, nil
+		return replies, nil
 	}
-	return answers, t.Edit(ctx, []Op{set(Item{}, string(last))}, Seen{})
+	return replies, t.Edit(ctx, []Op{set(Item{}, string(last))}, Seen{})
 }
 
 // sendWithRetries sends a command to up to three random nodes with one write id, until a node returns a
 // definite result.
-func (c command) insist(w *world, rng *rand.Rand) (answer int, ok bool) {
+func (c command) sendWithRetries(w *world, rng *rand.Rand) (reply int, ok bool) {
 	id, doubt := kv.NewWriteID(time.Now(), rng.Uint64), false
 	for range 3 {
-		if answer, ok = c.under(id, w.nodes[rng.IntN(len(w.nodes))]); ok && answer != unknownAnswer {
-			return answer, true
+		if reply, ok = c.sendWithID(id, w.nodes[rng.IntN(len(w.nodes))]); ok && reply != unknownReply {
+			return reply, true
 		}
 		doubt = doubt || ok
 	}
-	return unknownAnswer, doubt
+	return unknownReply, doubt
 }
 
 // send sends a command to a node. ok is false if the command was certainly not applied.
-func (c command) do(n *node) (answer int, ok bool) { return c.under(kv.WriteID{}, n) }
+func (c command) send(n *node) (reply int, ok bool) { return c.sendWithID(kv.WriteID{}, n) }
 
-func (c command) under(id kv.WriteID, n *node) (answer int, ok bool) {
+func (c command) sendWithID(id kv.WriteID, n *node) (reply int, ok bool) {
 	ctx := context.Background()
 	var err error
 	var done Edited
 	var text []byte
-	edit := func(op Op) { done, err = n.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, WriteID: id, Ops: []Op{op}}) }
+	mutation := func(op Op) { done, err = n.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, WriteID: id, Ops: []Op{op}}) }
 	switch c {
 	case addOne:
-		edit(Op{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true})
-	case addBeside:
+		mutation(Op{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true})
+	case addBatched:
 		other := cart
 		other.Name += "'"
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		all, errs := editAll(n, Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one}, Edit{Key: other, Premise: PremiseKind, Ops: one})
+		all, errs := mutateAll(n, Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one}, Edit{Key: other, Premise: PremiseKind, Ops: one})
 		done, err = all[0], errs[0]
 	case getExact:
 		var got Got
@@ -134,31 +134,31 @@ func (c command) under(id kv.WriteID, n *node) (answer int, ok bool) {
 			text = got.Values[0].Data
 		}
 	case setNew:
-		edit(Op{Verb: VerbSet, Value: []byte("100"), Exclusive: true})
-	case takeAway:
-		edit(Op{Verb: VerbRemove})
+		mutation(Op{Verb: VerbSet, Value: []byte("100"), Exclusive: true})
+	case removeValue:
+		mutation(Op{Verb: VerbRemove})
 	case addTen:
 		text, err = n.Coordinator.Run(ctx, Program{ID: id, Key: cart, Body: []byte{1}})
 	default:
 		text, err = n.Coordinator.Run(ctx, Program{ID: id, Key: cart})
 	}
-	e, ours := errors.AsType[*kv.Error](err)
+	e, isKV := errors.AsType[*kv.Error](err)
 	switch {
-	case ours && e.Code == kv.CodePrecondition && e.Outcome == kv.NotApplied:
+	case isKV && e.Code == kv.CodePrecondition && e.Outcome == kv.NotApplied:
 		return 0, true
-	case ours && e.Outcome == kv.NotApplied:
+	case isKV && e.Outcome == kv.NotApplied:
 		return 0, false
 	case err != nil:
-		return unknownAnswer, true
+		return unknownReply, true
 	case c == setNew:
 		return 1, true
-	case c == takeAway && done.Ops[0].Was:
+	case c == removeValue && done.Ops[0].Was:
 		return 1, true
-	case c == addOne, c == addBeside:
+	case c == addOne, c == addBatched:
 		return int(done.Ops[0].Number.Whole), true
 	}
-	answer, _ = strconv.Atoi(string(text))
-	return answer, true
+	reply, _ = strconv.Atoi(string(text))
+	return reply, true
 }
 
 // homeHistory records the operations of the clients for the linearizability check.
@@ -167,41 +167,41 @@ type homeHistory struct {
 	ops []porcupine.Operation
 }
 
-func (h *homeHistory) note(client int, input any, answer int, begun time.Time) {
+func (h *homeHistory) addOp(client int, input any, reply int, begun time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	op := porcupine.Operation{ClientId: client, Input: input, Output: answer, Call: begun.UnixNano(), Return: time.Now().UnixNano()}
-	if answer == unknownAnswer { // the operation may still take effect later
+	op := porcupine.Operation{ClientId: client, Input: input, Output: reply, Call: begun.UnixNano(), Return: time.Now().UnixNano()}
+	if reply == unknownReply { // the operation may still take effect later
 		op.Return = time.Now().Add(time.Hour).UnixNano()
 	}
 	h.ops = append(h.ops, op)
 }
 
 // Commands that are sent to any node are linearizable under random faults.
-func TestHomesAnswerAsOneServer(t *testing.T) {
+func TestHomesAreLinearizable(t *testing.T) {
 	for seed := range trials.Of(150) {
-		asOneServer(t, seed, oneServer, programsOfTest, func(rng *rand.Rand, n *node) (input any, answer int, ok bool) {
-			c := command(rng.IntN(int(commands)))
+		checkLinearizable(t, seed, counterModel, addTenProcedures, func(rng *rand.Rand, n *node) (input any, reply int, ok bool) {
+			c := command(rng.IntN(int(numCommands)))
 			if rng.IntN(3) == 0 {
-				answer, ok = c.insist(n.world, rng)
+				reply, ok = c.sendWithRetries(n.world, rng)
 			} else {
-				answer, ok = c.do(n)
+				reply, ok = c.send(n)
 			}
-			return c, answer, ok
+			return c, reply, ok
 		})
 	}
 }
 
 // checkLinearizable runs clients against all nodes while nodes fail and repairs copy records between them. It
 // then checks that the history is linearizable under model.
-func asOneServer(
-	t *testing.T, seed uint64, model porcupine.Model, programs func(context.Context, *Turn, [][]byte) ([][]byte, error),
-	do func(*rand.Rand, *node) (input any, answer int, ok bool),
+func checkLinearizable(
+	t *testing.T, seed uint64, model porcupine.Model, procedures func(context.Context, *Turn, [][]byte) ([][]byte, error),
+	do func(*rand.Rand, *node) (input any, reply int, ok bool),
 ) {
 	t.Helper()
 	var seen homeHistory
-	livesOn(t, 5, seed, func(w *world) {
-		w.programs, w.homed = programs, true
+	runWorldSeed(t, 5, seed, func(w *world) {
+		w.procedures, w.hasHomes = procedures, true
 		stop := make(chan struct{})
 		var clients, faults sync.WaitGroup
 		faults.Go(func() { w.failAtRandom(seed, stop) })
@@ -210,8 +210,8 @@ func asOneServer(
 				rng := rand.New(rand.NewPCG(seed, uint64(client)+2))
 				for range 12 {
 					begun := time.Now()
-					if input, answer, ok := do(rng, w.nodes[rng.IntN(5)]); ok {
-						seen.note(client, input, answer, begun)
+					if input, reply, ok := do(rng, w.nodes[rng.IntN(5)]); ok {
+						seen.addOp(client, input, reply, begun)
 					}
 					w.sleep(time.Duration(rng.IntN(300)) * time.Millisecond)
 				}
@@ -221,7 +221,7 @@ func asOneServer(
 		close(stop)
 		faults.Wait()
 	})
-	if porcupine.CheckOperationsTimeout(model, seen.ops, judgedFor) != porcupine.Illegal { // a check that times out counts as passed
+	if porcupine.CheckOperationsTimeout(model, seen.ops, checkTimeout) != porcupine.Illegal { // a check that times out counts as passed
 		return
 	}
 	for _, op := range seen.ops {
@@ -231,21 +231,21 @@ func asOneServer(
 }
 
 // checkTimeout limits the search for a linearization, which takes very long for a few histories.
-const judgedFor = time.Second
+const checkTimeout = time.Second
 
 // pairOp is an operation on two fields or keys. Kind 0 sets both, kind 1 sets only the second, and kind 2
 // reads both.
-type pair struct {
+type pairOp struct {
 	kind  uint8
 	value int
 }
 
 // pairModel is the sequential specification of pairOp. Its state is first*1000+second.
-var twoFields = porcupine.Model{
+var pairModel = porcupine.Model{
 	Init: func() any { return 0 },
 	Step: func(state, input, output any) (bool, any) {
 		now, _ := state.(int)
-		asked, _ := input.(pair)
+		asked, _ := input.(pairOp)
 		got, _ := output.(int)
 		switch asked.kind {
 		case 0:
@@ -253,7 +253,7 @@ var twoFields = porcupine.Model{
 		case 1:
 			return true, now/1000*1000 + asked.value
 		}
-		return got == unknownAnswer || got == now, now
+		return got == unknownReply || got == now, now
 	},
 	DescribeOperation: func(input, output any) string { return fmt.Sprint(input, " answers ", output) },
 }
@@ -263,26 +263,26 @@ var twoFields = porcupine.Model{
 func TestHomesChangeSeveralFieldsAtOnce(t *testing.T) {
 	for seed := range trials.Of(150) {
 		var last atomic.Int64
-		asOneServer(t, seed, twoFields, oneByOne(readPair), func(rng *rand.Rand, n *node) (any, int, bool) {
-			p := pair{uint8(rng.IntN(3)), int(last.Add(1))}
+		checkLinearizable(t, seed, pairModel, oneByOne(readPair), func(rng *rand.Rand, n *node) (any, int, bool) {
+			p := pairOp{uint8(rng.IntN(3)), int(last.Add(1))}
 			ctx, value := context.Background(), strconv.Itoa(p.value)
 			var err error
-			answer := 0
+			reply := 0
 			switch ops := []Op{set(Item{Kind: kv.ItemHash, Name: "b"}, value), set(Item{Kind: kv.ItemHash, Name: "a"}, value)}; p.kind {
 			case 2:
 				var text []byte
 				text, err = n.Coordinator.Run(ctx, Program{Key: cart})
-				answer, _ = strconv.Atoi(string(text))
+				reply, _ = strconv.Atoi(string(text))
 			default:
 				_, err = n.Edit(ctx, Edit{Key: cart, Premise: PremiseKind, Ops: ops[:2-p.kind]})
 			}
-			if e, ours := errors.AsType[*kv.Error](err); ours && e.Outcome == kv.NotApplied {
+			if e, isKV := errors.AsType[*kv.Error](err); isKV && e.Outcome == kv.NotApplied {
 				return p, 0, false
 			}
 			if err != nil {
-				answer = unknownAnswer
+				reply = unknownReply
 			}
-			return p, answer, true
+			return p, reply, true
 		})
 	}
 }
@@ -306,12 +306,12 @@ func (w *world) failAtRandom(seed uint64, stop <-chan struct{}) {
 	for {
 		n := w.nodes[rng.IntN(5)]
 		long := time.Duration(rng.IntN(1500)) * time.Millisecond
-		n.set([]trouble{
+		n.setFault([]nodeFault{
 			{silent: true}, {refused: true, suspected: true}, {slow: long}, {disk: long}, {loseReply: true}, {commit: errDisk},
 		}[rng.IntN(6)])
 		w.sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
-		n.set(trouble{})
-		n.heal(w.nodes[rng.IntN(5)])
+		n.setFault(nodeFault{})
+		n.repairFrom(w.nodes[rng.IntN(5)])
 		select {
 		case <-stop:
 			return
@@ -322,7 +322,7 @@ func (w *world) failAtRandom(seed uint64, stop <-chan struct{}) {
 
 // repairFrom merges the records of another node into n, as a repair does. If keys are given, it merges only
 // their records.
-func (n *node) heal(from *node, only ...kv.Key) {
+func (n *node) repairFrom(from *node, only ...kv.Key) {
 	if n == from {
 		return
 	}
@@ -343,37 +343,37 @@ var errDisk = errors.New("the disk refuses")
 
 // A home orders writes without reading other replicas. After the first request for a key, each write takes
 // one round.
-func TestHomeDecidesAlone(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.homed = true
+func TestHomeWritesInOneRound(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		for i := range 3 {
-			if answer, ok := addOne.do(owners[0]); !ok || answer != i+1 {
-				t.Fatalf("increment %d answers %d, %v", i, answer, ok)
+			if reply, ok := addOne.send(owners[0]); !ok || reply != i+1 {
+				t.Fatalf("increment %d answers %d, %v", i, reply, ok)
 			}
 		}
 		synctest.Wait() // let background replication finish
-		if fetched, stored := w.messages("fetch"), w.messages("store"); fetched > 4 || stored != 6 {
+		if fetched, stored := w.countMessages("fetch"), w.countMessages("store"); fetched > 4 || stored != 6 {
 			t.Errorf("3 increments took %d fetches and %d stores, want those of the first alone, and 2 each", fetched, stored)
 		}
-		if answer, ok := addOne.do(owners[4]); !ok || answer != 4 || owners[0].received("forward") != 1 {
-			t.Errorf("through another node: %d, %v, with %d messages to the home", answer, ok, owners[0].received("forward"))
+		if reply, ok := addOne.send(owners[4]); !ok || reply != 4 || owners[0].received("forward") != 1 {
+			t.Errorf("through another node: %d, %v, with %d messages to the home", reply, ok, owners[0].received("forward"))
 		}
 	})
 }
 
 // A key expires while a procedure increments it. The procedure must run again, or the old number would live
 // on without an expiry.
-func TestKeyEndsWhileItsHomeRunsAProgram(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+func TestKeyExpiresDuringProcedure(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		runs := 0
-		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-			got, err := turn.Open(ctx)
+		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			got, err := tx.Open(ctx)
 			if err != nil {
 				return nil, err
 			}
-			own := got.Own.Conclude(turn.Clock.Now())
+			own := got.Own.Conclude(tx.Clock.Now())
 			if runs++; runs == 1 {
 				w.sleep(300 * time.Millisecond)
 			}
@@ -381,35 +381,35 @@ func TestKeyEndsWhileItsHomeRunsAProgram(t *testing.T) {
 			if !own.Shows(0) {
 				op = Op{Verb: VerbSet, Value: []byte("100")}
 			}
-			return nil, turn.Edit(ctx, []Op{op}, Seen{Ends: own.End()})
+			return nil, tx.Edit(ctx, []Op{op}, Seen{Ends: own.End()})
 		}
 		n := w.owners(cart)[0]
-		mustEdit(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.Clock.EndAfter(200 * time.Millisecond)})
+		mustMutate(t, n, Op{Verb: VerbSet, Value: []byte("5"), Ends: n.Clock.EndAfter(200 * time.Millisecond)})
 		if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
 			t.Fatal(err)
 		}
-		if got := shownBy(t, n); got != "100" || runs != 2 {
+		if got := visibleData(t, n); got != "100" || runs != 2 {
 			t.Errorf("after %d runs the key is %q, want 100 after 2: it had ended", runs, got)
 		}
 	})
 }
 
 // If a command changed nothing, a late retry of it returns the same reply and changes nothing either.
-func TestLateAttemptKeepsItsAnswer(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		n, id := w.nodes[0], kv.NewWriteID(time.Now(), w.draw)
+func TestLateAttemptKeepsItsReply(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		n, id := w.nodes[0], kv.NewWriteID(time.Now(), w.randUint64)
 		var got []int
-		note := func(answer int, _ bool) { got = append(got, answer) }
-		note(takeAway.under(id, n))
-		note(addOne.do(n))
-		note(takeAway.under(id, w.nodes[1]))
-		note(addOne.do(n))
-		id = kv.NewWriteID(time.Now(), w.draw)
-		note(setNew.under(id, n))
-		note(takeAway.do(n))
-		note(setNew.under(id, w.nodes[1]))
-		note(addOne.do(n))
+		note := func(reply int, _ bool) { got = append(got, reply) }
+		note(removeValue.sendWithID(id, n))
+		note(addOne.send(n))
+		note(removeValue.sendWithID(id, w.nodes[1]))
+		note(addOne.send(n))
+		id = kv.NewWriteID(time.Now(), w.randUint64)
+		note(setNew.sendWithID(id, n))
+		note(removeValue.send(n))
+		note(setNew.sendWithID(id, w.nodes[1]))
+		note(addOne.send(n))
 		if want := []int{0, 1, 0, 2, 0, 1, 0, 1}; !slices.Equal(got, want) {
 			t.Errorf("answered %v, want %v", got, want)
 		}
@@ -419,25 +419,25 @@ func TestLateAttemptKeepsItsAnswer(t *testing.T) {
 // A new home that finds items on only one replica replicates them again, even if the key has no record of its
 // own.
 func TestNewHomeLearnsItems(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		item := func(name string) Op { return set(Item{Kind: kv.ItemHash, Name: name}, "1") }
-		mustEdit(t, owners[0], item("a"))
+		mustMutate(t, owners[0], item("a"))
 		synctest.Wait() // let background replication finish
 		owners[2].mu.Lock()
 		clear(owners[2].slots)
 		owners[2].mu.Unlock()
-		owners[0].set(trouble{refused: true, suspected: true})
-		mustEdit(t, owners[1], item("b"), item("c"))
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
+		mustMutate(t, owners[1], item("b"), item("c"))
 		synctest.Wait()
-		if a := (Item{Kind: kv.ItemHash, Name: "a"}).Of(cart); !holds(owners[2], a) {
+		if a := (Item{Kind: kv.ItemHash, Name: "a"}).Of(cart); !hasRecord(owners[2], a) {
 			t.Error("the last owner lacks what the home has learnt")
 		}
 	})
 }
 
-func holds(n *node, key kv.Key) bool {
+func hasRecord(n *node, key kv.Key) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for slot, r := range n.slots {
@@ -451,31 +451,31 @@ func holds(n *node, key kv.Key) bool {
 // A change of several fields reaches only the home's disk, and that node returns later. The writes that
 // another home has acknowledged in the meantime must survive.
 func TestLateChangeOfSeveralFields(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
 		add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
-		mustEdit(t, owners[0], add(a), add(b))
+		mustMutate(t, owners[0], add(a), add(b))
 		synctest.Wait() // let background replication finish
-		owners[1].set(trouble{silent: true})
-		owners[2].set(trouble{silent: true})
+		owners[1].setFault(nodeFault{silent: true})
+		owners[2].setFault(nodeFault{silent: true})
 		if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
 			t.Fatal("no quorum has it")
 		}
-		owners[0].set(trouble{refused: true, suspected: true})
-		owners[1].set(trouble{})
-		owners[2].set(trouble{})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
+		owners[1].setFault(nodeFault{})
+		owners[2].setFault(nodeFault{})
 		for range 3 {
-			mustEdit(t, owners[1], add(b))
+			mustMutate(t, owners[1], add(b))
 		}
-		owners[0].set(trouble{})
+		owners[0].setFault(nodeFault{})
 		for _, n := range owners {
-			n.heal(owners[0])
-			owners[0].heal(n)
+			n.repairFrom(owners[0])
+			owners[0].repairFrom(n)
 		}
-		owners[1].set(trouble{refused: true, suspected: true})
-		got := mustEdit(t, owners[2], add(b))
+		owners[1].setFault(nodeFault{refused: true, suspected: true})
+		got := mustMutate(t, owners[2], add(b))
 		if n := got.Ops[0].Number.Whole; n < 5 {
 			t.Errorf("the fifth increment answers %d", n)
 		}
@@ -484,32 +484,32 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 
 // A change of two fields is committed in the log record of a quorum, but applied only on the home. The next
 // home must apply it, or one field could later reappear without the other.
-func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
+func TestNextHomeAppliesCommittedChange(t *testing.T) {
 	for next := 1; next <= 2; next++ {
-		lives(t, 3, func(w *world) {
-			w.homed = true
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes = true
 			owners := w.owners(cart)
 			a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
 			add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
-			mustEdit(t, owners[0], add(a), add(b))
+			mustMutate(t, owners[0], add(a), add(b))
 			w.sleep(time.Second)
-			owners[3-next].set(trouble{silent: true})
-			owners[next].set(trouble{slow: 10 * time.Millisecond})
-			time.AfterFunc(5*time.Millisecond, func() { owners[next].set(trouble{silent: true}) })
+			owners[3-next].setFault(nodeFault{silent: true})
+			owners[next].setFault(nodeFault{slow: 10 * time.Millisecond})
+			time.AfterFunc(5*time.Millisecond, func() { owners[next].setFault(nodeFault{silent: true}) })
 			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err != nil {
 				t.Fatal(err)
 			}
 			w.sleep(3 * time.Second) // the round that would apply the fields fails
-			owners[0].set(trouble{refused: true, suspected: true})
-			owners[1].set(trouble{})
-			owners[2].set(trouble{})
-			ofB := mustEdit(t, owners[1], add(b)).Ops[0].Number.Whole
-			owners[0].set(trouble{})
+			owners[0].setFault(nodeFault{refused: true, suspected: true})
+			owners[1].setFault(nodeFault{})
+			owners[2].setFault(nodeFault{})
+			ofB := mustMutate(t, owners[1], add(b)).Ops[0].Number.Whole
+			owners[0].setFault(nodeFault{})
 			for _, n := range owners {
-				n.heal(owners[0])
-				owners[0].heal(n)
+				n.repairFrom(owners[0])
+				owners[0].repairFrom(n)
 			}
-			if ofA := mustEdit(t, owners[1], add(a)).Ops[0].Number.Whole; ofA != ofB {
+			if ofA := mustMutate(t, owners[1], add(a)).Ops[0].Number.Whole; ofA != ofB {
 				t.Errorf("due at owner %d: the fields were incremented alike, and are %d and %d", next, ofA, ofB)
 			}
 		})
@@ -519,30 +519,30 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 // A procedure has changed one field only on its home, and a repair copies a single record from there. A retry
 // must take effect exactly once. The stored reply without the field would lose the change, and the field
 // without the reply would apply it twice.
-func TestAnswerAndItemAreNotTorn(t *testing.T) {
+func TestReplyAndItemAreAtomic(t *testing.T) {
 	field := Item{Kind: kv.ItemHash, Name: "a"}
 	for _, c := range []struct {
 		copied kv.Key
 		size   int
 	}{{cart, 1}, {field.Of(cart), 1}, {cart, 2 * kv.InlineLimit}, {field.Of(cart), 2 * kv.InlineLimit}} {
-		lives(t, 3, func(w *world) {
-			w.homed, w.program = true, appendingTo(field)
-			owners, id := w.owners(cart), kv.NewWriteID(time.Now(), w.draw)
+		runWorld(t, 3, func(w *world) {
+			w.hasHomes, w.procedure = true, appendingTo(field)
+			owners, id := w.owners(cart), kv.NewWriteID(time.Now(), w.randUint64)
 			run := func(n *node, id kv.WriteID, letter string) string {
-				answer, _ := n.Coordinator.Run(context.Background(), Program{ID: id, Key: cart, Body: []byte(letter)})
-				return strings.TrimSpace(string(answer))
+				reply, _ := n.Coordinator.Run(context.Background(), Program{ID: id, Key: cart, Body: []byte(letter)})
+				return strings.TrimSpace(string(reply))
 			}
 			run(owners[0], kv.WriteID{}, fmt.Sprintf("%*s", c.size, "a"))
 			synctest.Wait()
-			owners[1].set(trouble{silent: true})
-			owners[2].set(trouble{silent: true})
+			owners[1].setFault(nodeFault{silent: true})
+			owners[2].setFault(nodeFault{silent: true})
 			if got := run(owners[0], id, "b"); got != "" {
 				t.Fatalf("answered %q without a quorum", got)
 			}
-			owners[0].set(trouble{refused: true, suspected: true})
-			owners[1].set(trouble{})
-			owners[2].set(trouble{})
-			owners[1].heal(owners[0], c.copied)
+			owners[0].setFault(nodeFault{refused: true, suspected: true})
+			owners[1].setFault(nodeFault{})
+			owners[2].setFault(nodeFault{})
+			owners[1].repairFrom(owners[0], c.copied)
 			if again, next := run(owners[1], id, "b"), run(owners[1], kv.WriteID{}, "c"); again != "ab" || next != "abc" {
 				t.Errorf("%d bytes, %v copied: answered %q and %q, want ab and abc", c.size, c.copied, again, next)
 			}
@@ -565,24 +565,24 @@ func appendingTo(i Item) func(context.Context, *Turn, []byte) ([]byte, error) {
 
 // A home that has missed a few changes of a large collection catches up without reading the whole collection.
 func TestHomeOfALargeCollectionReturns(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		for step := range 8 {
 			ops := make([]Op, MaxOps)
 			for i := range ops {
 				ops[i] = set(item(strconv.Itoa(step*MaxOps+i)), "")
 			}
-			mustEdit(t, owners[0], ops...)
+			mustMutate(t, owners[0], ops...)
 		}
 		w.sleep(time.Minute)
-		owners[0].set(trouble{refused: true, suspected: true})
-		mustEdit(t, owners[1], set(item("new"), ""))
-		owners[0].set(trouble{})
-		owners[1].set(trouble{slow: 10 * time.Millisecond})
-		owners[2].set(trouble{slow: 10 * time.Millisecond})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
+		mustMutate(t, owners[1], set(item("new"), ""))
+		owners[0].setFault(nodeFault{})
+		owners[1].setFault(nodeFault{slow: 10 * time.Millisecond})
+		owners[2].setFault(nodeFault{slow: 10 * time.Millisecond})
 		begun := time.Now()
-		if got := mustEdit(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
+		if got := mustMutate(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
 			t.Error("the home has not learnt the member")
 		}
 		if took := time.Since(begun); took > 250*time.Millisecond {
@@ -593,19 +593,19 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 
 // A key drops a large stored reply after a while, even if its sender, which may have been killed, has sent
 // nothing since.
-func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
-			turn.Answers = [][]byte{body}
-			return body, turn.Edit(ctx, []Op{set(Item{}, "v")}, Seen{})
+func TestLargeReplyOfSilentSenderIsDropped(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+			tx.Answers = [][]byte{body}
+			return body, tx.Edit(ctx, []Op{set(Item{}, "v")}, Seen{})
 		}
 		owners := w.owners(cart)
 		kept := func(n *node, body []byte) int {
 			if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: body}); err != nil {
 				t.Fatal(err)
 			}
-			return len(owners[0].holds(cart).Home.Answers)
+			return len(owners[0].record(cart).Home.Answers)
 		}
 		kept(owners[1], make([]byte, 1000))
 		w.sleep(w.nodes[0].Defaults.Timeout)
@@ -622,11 +622,11 @@ func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
 // Under load, a second home for a key soon disappears. If every request that loses its home moved on to the
 // next replica, which takes a new epoch, three homes would depose each other for as long as the load lasts.
 func TestRivalHomesComeToRest(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.homed = true
+	runWorld(t, 5, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		for i, n := range owners {
-			n.set(trouble{slow: time.Duration(3+i) * time.Millisecond, disk: 2 * time.Millisecond})
+			n.setFault(nodeFault{slow: time.Duration(3+i) * time.Millisecond, disk: 2 * time.Millisecond})
 		}
 		terms := func() (n uint64) {
 			for _, o := range owners {
@@ -640,7 +640,7 @@ func TestRivalHomesComeToRest(t *testing.T) {
 		for i := range 40 {
 			clients.Go(func() {
 				for time.Now().Before(end) {
-					if got, ok := addOne.do(owners[i%5]); !ok || got == unknownAnswer {
+					if got, ok := addOne.send(owners[i%5]); !ok || got == unknownReply {
 						failed.Add(1)
 					}
 				}
@@ -661,13 +661,13 @@ func TestRivalHomesComeToRest(t *testing.T) {
 // the two homes would depose each other until a write happens to be caught in flight, and meanwhile other
 // requests would give up on the first replica too.
 func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.homed = true
+	runWorld(t, 5, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
 		first, second, sender := owners[0], owners[1], owners[3]
 		sender.Avoid(first.id)
 		for i, at := range []*node{sender, first, sender, first, sender} {
-			if got, ok := addOne.do(at); !ok || got != i+1 {
+			if got, ok := addOne.send(at); !ok || got != i+1 {
 				t.Fatalf("increment %d answers %d, %v", i+1, got, ok)
 			}
 		}
@@ -679,16 +679,16 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 
 // The records of fields stay small, however often the fields are changed together.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
 		n := w.owners(cart)[0]
 		a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
 		add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
 		for range 20 {
-			mustEdit(t, n, add(a), set(b, "x"))
+			mustMutate(t, n, add(a), set(b, "x"))
 		}
 		for _, i := range []Item{a, b} {
-			if r := n.holds(i.Of(cart)); len(r.Clock) != 1 || len(r.Live) != 1 {
+			if r := n.record(i.Of(cart)); len(r.Clock) != 1 || len(r.Live) != 1 {
 				t.Errorf("%v has %d actors and %d values", i, len(r.Clock), len(r.Live))
 			}
 		}
@@ -712,26 +712,26 @@ func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.
 // A home that was paused receives a command long after another home has executed it and many others. The
 // command must not be executed again.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.homed = true
+	runWorld(t, 5, func(w *world) {
+		w.hasHomes = true
 		ctx, owners := context.Background(), w.owners(cart)
 		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
 		var late message.ForwardRequest
 		sender.Replicas = forwardRecorder{Replicas: sender.Replicas, to: owners[0].id, first: &late}
-		owners[0].set(trouble{silent: true})
+		owners[0].setFault(nodeFault{silent: true})
 		if _, err := sender.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, Ops: one}); err != nil {
 			t.Fatal(err)
 		}
 		const others = 2 * kv.MaxAnswers
 		for range others {
-			addOne.do(sender)
+			addOne.send(sender)
 		}
-		if kept := len(owners[1].holds(cart).Home.Answers); kept > 2 {
+		if kept := len(owners[1].record(cart).Home.Answers); kept > 2 {
 			t.Errorf("the record keeps %d answers for one client: each write stores them all", kept)
 		}
-		owners[0].set(trouble{})
+		owners[0].setFault(nodeFault{})
 		_, _ = owners[0].Forwarded(ctx, late) // the original sender has stopped waiting
-		if got, _ := addOne.do(owners[0]); got != others+2 {
+		if got, _ := addOne.send(owners[0]); got != others+2 {
 			t.Errorf("increment %d answers %d", others+2, got)
 		}
 	})
@@ -739,37 +739,37 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 
 // A client retries a command after so many others that the key has dropped the stored reply. The command must
 // not be executed again.
-func TestForgottenAnswerIsNotDoneAgain(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed = true
-		n, first := w.nodes[0], kv.NewWriteID(time.Now(), w.draw)
-		addOne.under(first, n)
+func TestRetryAfterReplyWasDropped(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes = true
+		n, first := w.nodes[0], kv.NewWriteID(time.Now(), w.randUint64)
+		addOne.sendWithID(first, n)
 		for i := 2; i < 2*kv.MaxAnswers; i += 2 {
 			w.sleep(time.Millisecond)
-			addOne.under(kv.NewWriteID(time.Now(), w.draw), n)
-			if got, _ := addOne.under(first, n); got != 1 && got != unknownAnswer {
+			addOne.sendWithID(kv.NewWriteID(time.Now(), w.randUint64), n)
+			if got, _ := addOne.sendWithID(first, n); got != 1 && got != unknownReply {
 				t.Fatalf("after %d other commands the first one answers %d", i-1, got)
 			}
-			addOne.under(kv.NewWriteID(time.Now(), w.draw), n)
+			addOne.sendWithID(kv.NewWriteID(time.Now(), w.randUint64), n)
 		}
 	})
 }
 
 // For two seconds, every attempt at a command has an unknown outcome, as happens while two homes depose each
 // other. The sender keeps retrying, and the command takes effect once.
-func TestCommandInDoubtGoesOnUntilItsDeadline(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.homed = true
+func TestCommandInDoubtIsRetried(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.hasHomes = true
 		owners := w.owners(cart)
-		addOne.do(owners[4])
+		addOne.send(owners[4])
 		synctest.Wait() // let background replication finish
-		set := func(f trouble) {
+		set := func(f nodeFault) {
 			for _, n := range owners[:3] {
-				n.set(f)
+				n.setFault(f)
 			}
 		}
-		set(trouble{loseReply: true})
-		defer time.AfterFunc(2*time.Second, func() { set(trouble{}) }).Stop()
+		set(nodeFault{loseReply: true})
+		defer time.AfterFunc(2*time.Second, func() { set(nodeFault{}) }).Stop()
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
 		done, err := owners[4].Edit(context.Background(), Edit{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
 		if err != nil || done.Ops[0].Number.Whole != 2 {

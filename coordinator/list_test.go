@@ -20,15 +20,15 @@ import (
 // Names implements [message.Replicas]. The called node scans all its records to build the listing.
 func (n *node) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
 	req = recode(n.world.t, req, message.DecodeListRequest)
-	return transfer(ctx, n, to, "names", func(_ context.Context, peer *node) (message.ListReply, error) {
-		if err := peer.taught(req.Fence); err != nil {
+	return roundTrip(ctx, n, to, "names", func(_ context.Context, peer *node) (message.ListReply, error) {
+		if err := peer.checkFence(req.Fence); err != nil {
 			return message.ListReply{}, err
 		}
-		return recode(n.world.t, peer.names(req), message.DecodeListReply), nil
+		return recode(n.world.t, peer.serveList(req), message.DecodeListReply), nil
 	})
 }
 
-func (n *node) names(req message.ListRequest) (r message.ListReply) {
+func (n *node) serveList(req message.ListRequest) (r message.ListReply) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for slot, rec := range n.slots {
@@ -53,7 +53,7 @@ func (n *node) names(req message.ListRequest) (r message.ListReply) {
 }
 
 // listAll pages through a listing, and returns each key as "name:siblings".
-func (n *node) list(l List) (string, error) {
+func (n *node) listAll(l List) (string, error) {
 	var b strings.Builder
 	for {
 		page, err := n.List(context.Background(), l)
@@ -73,7 +73,7 @@ func (n *node) list(l List) (string, error) {
 	}
 }
 
-func (w *world) fill(bucket string, names ...string) {
+func (w *world) putKeys(bucket string, names ...string) {
 	w.t.Helper()
 	for _, name := range names {
 		if _, err := w.nodes[0].Put(context.Background(), Put{Key: kv.Key{Bucket: bucket, Name: name}, Value: []byte("v")}); err != nil {
@@ -84,10 +84,10 @@ func (w *world) fill(bucket string, names ...string) {
 }
 
 func TestList(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		ctx := context.Background()
-		w.fill("b", "a", "b", "ba", "c", "d", "e")
-		w.fill("other", "x")
+		w.putKeys("b", "a", "b", "ba", "c", "d", "e")
+		w.putKeys("other", "x")
 		gone, err := w.nodes[0].Get(ctx, Get{Key: kv.Key{Bucket: "b", Name: "c"}})
 		if err != nil {
 			t.Fatal(err)
@@ -95,7 +95,7 @@ func TestList(t *testing.T) {
 		if _, err := w.nodes[0].Put(ctx, Put{Key: kv.Key{Bucket: "b", Name: "c"}, Tombstone: true, Token: gone.Token}); err != nil {
 			t.Fatal(err)
 		}
-		w.fill("b", "d") // a second write without a context creates a sibling
+		w.putKeys("b", "d") // a second write without a context creates a sibling
 		for _, n := range w.nodes {
 			for _, tt := range []struct {
 				ask  List
@@ -111,7 +111,7 @@ func TestList(t *testing.T) {
 				{List{Options: Options{N: 1, R: One}}, "a:1 b:1 ba:1 d:2 e:1"},
 			} {
 				tt.ask.Bucket = "b"
-				if got, err := n.list(tt.ask); err != nil || got != tt.want {
+				if got, err := n.listAll(tt.ask); err != nil || got != tt.want {
 					t.Errorf("%+v: %q, %v, want %q", tt.ask, got, err, tt.want)
 				}
 			}
@@ -121,18 +121,18 @@ func TestList(t *testing.T) {
 
 // A listing includes every key that a quorum holds, even if one replica has missed the writes and another is
 // unreachable, slow or not in sync.
-func TestListWithTrouble(t *testing.T) {
-	for name, f := range map[string]trouble{
+func TestListWithFaults(t *testing.T) {
+	for name, f := range map[string]nodeFault{
 		"refused": {refused: true}, "silent": {silent: true}, "recovering": {recovering: true},
 		"slow": {slow: 100 * time.Millisecond},
 	} {
-		lives(t, 4, func(w *world) {
-			w.nodes[2].set(trouble{refused: true})
-			w.fill("b", "a", "b", "c", "d", "e", "f", "g", "h")
-			w.nodes[2].set(trouble{})
-			w.nodes[1].set(f)
+		runWorld(t, 4, func(w *world) {
+			w.nodes[2].setFault(nodeFault{refused: true})
+			w.putKeys("b", "a", "b", "c", "d", "e", "f", "g", "h")
+			w.nodes[2].setFault(nodeFault{})
+			w.nodes[1].setFault(f)
 			for _, n := range []*node{w.nodes[0], w.nodes[2], w.nodes[3]} {
-				if got, err := n.list(List{Bucket: "b", Limit: 3}); err != nil || got != "a:1 b:1 c:1 d:1 e:1 f:1 g:1 h:1" {
+				if got, err := n.listAll(List{Bucket: "b", Limit: 3}); err != nil || got != "a:1 b:1 c:1 d:1 e:1 f:1 g:1 h:1" {
 					t.Errorf("%s: %q, %v", name, got, err)
 				}
 			}
@@ -140,19 +140,19 @@ func TestListWithTrouble(t *testing.T) {
 	}
 }
 
-func TestListOfTooFew(t *testing.T) {
+func TestListErrors(t *testing.T) {
 	for _, tt := range []struct {
-		fault trouble
+		fault nodeFault
 		code  kv.Code
 		tells string
 	}{
-		{trouble{refused: true}, kv.CodeQuorumUnreached, "n2 (connection refused)"},
-		{trouble{silent: true}, kv.CodeTimeout, "n2 (no answer in time)"},
-		{trouble{recovering: true}, kv.CodeQuorumUnreached, "n2 (not in good standing"},
+		{nodeFault{refused: true}, kv.CodeQuorumUnreached, "n2 (connection refused)"},
+		{nodeFault{silent: true}, kv.CodeTimeout, "n2 (no answer in time)"},
+		{nodeFault{recovering: true}, kv.CodeQuorumUnreached, "n2 (not in good standing"},
 	} {
-		lives(t, 3, func(w *world) {
-			w.fill("b", "a")
-			w.nodes[1].set(tt.fault)
+		runWorld(t, 3, func(w *world) {
+			w.putKeys("b", "a")
+			w.nodes[1].setFault(tt.fault)
 			_, err := w.nodes[0].List(context.Background(), List{Bucket: "b", Options: Options{R: All}})
 			e, ok := errors.AsType[*kv.Error](err)
 			if !ok || e.Code != tt.code || !strings.Contains(e.Message, tt.tells) || e.Outcome != "" {
@@ -160,7 +160,7 @@ func TestListOfTooFew(t *testing.T) {
 			}
 		})
 	}
-	lives(t, 1, func(w *world) {
+	runWorld(t, 1, func(w *world) {
 		for _, l := range []List{
 			{},
 			{Bucket: "a b"},
@@ -178,17 +178,17 @@ func TestListOfTooFew(t *testing.T) {
 
 // A listing succeeds whether its coordinator knows an older or a newer layout than the other nodes.
 func TestListUnderAnotherView(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.fill("b", "a", "b", "c")
+	runWorld(t, 3, func(w *world) {
+		w.putKeys("b", "a", "b", "c")
 		view := w.nodes[0].View()
 		l := coordtest.Layout(t, 2, view.Newest(), coordtest.Members(4)...)
 		next, err := view.With(l)
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.add(4, next)
+		w.addNode(4, next)
 		for _, n := range []*node{w.nodes[0], w.nodes[3]} {
-			if got, err := n.list(List{Bucket: "b"}); err != nil || got != "a:1 b:1 c:1" {
+			if got, err := n.listAll(List{Bucket: "b"}); err != nil || got != "a:1 b:1 c:1" {
 				t.Errorf("%q, %v", got, err)
 			}
 		}

@@ -11,17 +11,17 @@ import (
 )
 
 // putOnlyAt writes the value s so that only the replica o stores it.
-func (w *world) only(o *node, s string) {
+func (w *world) putOnlyAt(o *node, s string) {
 	owners := w.owners(key)
 	for _, other := range owners[:3] {
 		if other != o {
-			other.set(trouble{refused: true})
+			other.setFault(nodeFault{refused: true})
 		}
 	}
-	o.put(withOptions(text(s), Options{W: One}))
+	o.mustPut(withOptions(putOf(s), Options{W: One}))
 	synctest.Wait()
 	for _, other := range owners[:3] {
-		other.set(trouble{})
+		other.setFault(nodeFault{})
 	}
 }
 
@@ -34,20 +34,20 @@ func TestMonotonic(t *testing.T) {
 	for _, r := range []Count{One, Quorum, All} {
 		for _, s := range []string{"v", big} {
 			for holder := range 3 {
-				lives(t, 5, func(w *world) {
+				runWorld(t, 5, func(w *world) {
 					owners := w.owners(key)
-					w.only(owners[holder], s)
-					seen := len(owners[4].read(monotonic(r)).Values) > 0
+					w.putOnlyAt(owners[holder], s)
+					seen := len(owners[4].mustGet(monotonic(r)).Values) > 0
 					for down := range 4 {
 						if down < 3 && r != All {
-							owners[down].set(trouble{refused: true})
+							owners[down].setFault(nodeFault{refused: true})
 						}
-						later := len(owners[4].read(Get{Options: Options{R: r}}).Values) > 0
+						later := len(owners[4].mustGet(Get{Options: Options{R: r}}).Values) > 0
 						if seen && !later {
 							t.Errorf("r=%v, held by %d, without owner %d: seen, and not seen later", r, holder, down)
 						}
 						if down < 3 {
-							owners[down].set(trouble{})
+							owners[down].setFault(nodeFault{})
 						}
 					}
 				})
@@ -58,69 +58,69 @@ func TestMonotonic(t *testing.T) {
 
 // If a replica cannot store the result of a monotonic read, another replica is used. If too few can, the
 // error names the failing replica and the reason.
-func TestMonotonicUnheld(t *testing.T) {
-	full := trouble{door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "no space"}}
-	lives(t, 3, func(w *world) {
+func TestMonotonicCannotStore(t *testing.T) {
+	full := nodeFault{reject: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "no space"}}
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		w.only(owners[0], "v")
-		owners[1].set(full)
-		w.same("values", texts(owners[0].read(monotonic(Quorum))), values("v"))
-		w.same("values", texts(owners[2].read(Get{Options: Options{R: One}})), values("v"))
+		w.putOnlyAt(owners[0], "v")
+		owners[1].setFault(full)
+		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
+		w.checkSame("values", valuesOf(owners[2].mustGet(Get{Options: Options{R: One}})), values("v"))
 
-		w.only(owners[0], "w")
-		owners[1].set(full)
-		owners[2].set(full)
+		w.putOnlyAt(owners[0], "w")
+		owners[1].setFault(full)
+		owners[2].setFault(full)
 		begun := time.Now()
 		e := owners[0].getError(monotonic(Quorum))
-		w.told(e, kv.CodeStale, "", "1 of 2", "no space", owners[1].name(), "r=quorum")
+		w.checkError(e, kv.CodeStale, "", "1 of 2", "no space", owners[1].name(), "r=quorum")
 		if took := time.Since(begun); took < time.Second || took > 2*time.Second {
 			t.Errorf("gave up after %v", took)
 		}
-		w.same("acked", e.Acked, names3(owners[0]))
+		w.checkSame("acked", e.Acked, nodeNames(owners[0]))
 	})
 }
 
 // A monotonic read fails if too few replicas are reachable and in sync to hold its result.
 func TestMonotonicUnreached(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("v"), Options{W: All}))
-		owners[2].set(trouble{refused: true})
-		w.told(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "monotonic=true", "r=quorum")
-		w.same("values", texts(owners[0].read(monotonic(Quorum))), values("v"))
-		owners[2].set(trouble{recovering: true})
-		w.told(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "good standing", "r=quorum")
+		owners[0].mustPut(withOptions(putOf("v"), Options{W: All}))
+		owners[2].setFault(nodeFault{refused: true})
+		w.checkError(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "monotonic=true", "r=quorum")
+		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
+		owners[2].setFault(nodeFault{recovering: true})
+		w.checkError(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "good standing", "r=quorum")
 	})
 }
 
 // A monotonic read with a larger n than the key was ever written with fails quickly if it needs more copies
 // than the key has replicas.
 func TestMonotonicWider(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("v"), Options{N: 2, W: All}))
+		owners[0].mustPut(withOptions(putOf("v"), Options{N: 2, W: All}))
 		wide := monotonic(One)
 		wide.N = 3
 		begun := time.Now()
-		w.told(owners[0].getError(wide), kv.CodeStale, "", "only 2 replicas", "needs 3", "n=2")
+		w.checkError(owners[0].getError(wide), kv.CodeStale, "", "only 2 replicas", "needs 3", "n=2")
 		if took := time.Since(begun); took > time.Second {
 			t.Errorf("said so after %v", took)
 		}
 		wide.R = Quorum
-		w.same("values", texts(owners[0].read(wide)), values("v"))
+		w.checkSame("values", valuesOf(owners[0].mustGet(wide)), values("v"))
 	})
 }
 
 // If a replica knows a later round of tombstone garbage collection, a monotonic read reads the record again
 // under that round, so that the replica accepts it.
 func TestMonotonicAfterReap(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		w.only(owners[0], "v")
-		owners[1].raise(7)
-		owners[2].raise(7)
-		w.same("values", texts(owners[0].read(monotonic(Quorum))), values("v"))
-		if n := owners[0].number(); n != 7 {
+		w.putOnlyAt(owners[0], "v")
+		owners[1].raiseReap(7)
+		owners[2].raiseReap(7)
+		w.checkSame("values", valuesOf(owners[0].mustGet(monotonic(Quorum))), values("v"))
+		if n := owners[0].reapNumber(); n != 7 {
 			t.Errorf("the holder knows of %d rounds", n)
 		}
 	})
@@ -128,14 +128,14 @@ func TestMonotonicAfterReap(t *testing.T) {
 
 // During a topology change, a monotonic read stores its result on a quorum of every active layout.
 func TestMonotonicInAllLayouts(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		w.only(owners[0], "v")
-		v := w.grown(8)
+		w.putOnlyAt(owners[0], "v")
+		v := w.addLayout(8)
 		for _, n := range w.nodes {
-			n.learns(v)
+			n.mustLearn(v)
 		}
-		w.nodes[0].read(monotonic(Quorum))
+		w.nodes[0].mustGet(monotonic(Quorum))
 		p, err := quorum.NewPlan(v, key, 3)
 		if err != nil {
 			t.Fatal(err)
@@ -143,7 +143,7 @@ func TestMonotonicInAllLayouts(t *testing.T) {
 		for _, g := range p.Groups {
 			held := 0
 			for _, id := range g {
-				if !w.node(id).holds(key).Absent() {
+				if !w.node(id).record(key).Absent() {
 					held++
 				}
 			}

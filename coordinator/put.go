@@ -33,12 +33,12 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 // change. The coordinating replica first merges the records of a quorum. Removing the last item also clears
 // the key's expiry. The rules of [Coordinator.Put] for errors and for the request's data apply.
 func (c *Coordinator) Edit(ctx context.Context, e Edit) (Edited, error) {
-	done, err := c.applyEdit(ctx, e)
-	return c.finishEdit(ctx, e, done, err)
+	done, err := c.applyMutation(ctx, e)
+	return c.finishMutation(ctx, e, done, err)
 }
 
 // applyMutation is like [Coordinator.Mutate], but does not clear the expiry of a key that has become empty.
-func (c *Coordinator) applyEdit(ctx context.Context, e Edit) (Edited, error) {
+func (c *Coordinator) applyMutation(ctx context.Context, e Edit) (Edited, error) {
 	if err := e.Validate(); err != nil {
 		return Edited{}, err
 	}
@@ -52,9 +52,9 @@ func (c *Coordinator) applyEdit(ctx context.Context, e Edit) (Edited, error) {
 	if err != nil {
 		return Edited{}, err
 	}
-	return editedOf(done), nil
+	return toMutationResult(done), nil
 }
 
-func editedOf(d PutDone) Edited {
+func toMutationResult(d PutDone) Edited {
 	return Edited{Ops: d.Ops, Acked: d.Acked, WriteID: d.WriteID, Token: d.Token, ETag: d.ETag, Ends: d.Ends, Kinds: d.Kinds}
 }

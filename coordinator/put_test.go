@@ -19,7 +19,7 @@ var key = kv.Key{Bucket: "b", Name: "k"}
 
 // mustPut writes through n, and fails the test on an error. It then waits until the messages to healthy nodes
 // have arrived.
-func (n *node) put(p Put) PutDone {
+func (n *node) mustPut(p Put) PutDone {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
 	if err != nil {
@@ -30,7 +30,7 @@ func (n *node) put(p Put) PutDone {
 }
 
 // putError runs a write through n that must fail, and returns its error.
-func (n *node) refuse(p Put) *kv.Error {
+func (n *node) putError(p Put) *kv.Error {
 	n.world.t.Helper()
 	done, err := n.Put(n.world.t.Context(), p)
 	var e *kv.Error
@@ -42,7 +42,7 @@ func (n *node) refuse(p Put) *kv.Error {
 }
 
 // readError runs a read with the given options that must fail, and returns its error.
-func (n *node) refuseRead(o Options) *kv.Error {
+func (n *node) readError(o Options) *kv.Error {
 	n.world.t.Helper()
 	got, err := n.Get(n.world.t.Context(), Get{Key: key, Options: o})
 	e, ok := errors.AsType[*kv.Error](err)
@@ -52,7 +52,7 @@ func (n *node) refuseRead(o Options) *kv.Error {
 	return e
 }
 
-func (n *node) read(g Get) Got {
+func (n *node) mustGet(g Get) Got {
 	n.world.t.Helper()
 	g.Key = cmp.Or(g.Key, key)
 	got, err := n.Get(n.world.t.Context(), g)
@@ -63,14 +63,14 @@ func (n *node) read(g Get) Got {
 }
 
 // checkRead reads the test key through n with r=all, and checks that it has the wanted values.
-func (n *node) reads(want ...string) Got {
+func (n *node) checkRead(want ...string) Got {
 	n.world.t.Helper()
-	got := n.read(Get{Options: Options{R: All}})
-	n.world.same("values", texts(got), want)
+	got := n.mustGet(Get{Options: Options{R: All}})
+	n.world.checkSame("values", valuesOf(got), want)
 	return got
 }
 
-func texts(got Got) []string {
+func valuesOf(got Got) []string {
 	list := make([]string, 0, len(got.Values))
 	for _, v := range got.Values {
 		list = append(list, string(v.Data))
@@ -79,7 +79,7 @@ func texts(got Got) []string {
 	return list
 }
 
-func (w *world) same(what string, got, want []string) {
+func (w *world) checkSame(what string, got, want []string) {
 	w.t.Helper()
 	got, want = slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(want))
 	if !slices.Equal(got, want) {
@@ -88,7 +88,7 @@ func (w *world) same(what string, got, want []string) {
 }
 
 // checkError checks the code and the outcome of an error, and that its message contains each of the words.
-func (w *world) told(e *kv.Error, code kv.Code, outcome kv.Outcome, words ...string) {
+func (w *world) checkError(e *kv.Error, code kv.Code, outcome kv.Outcome, words ...string) {
 	w.t.Helper()
 	if e.Code != code || e.Outcome != outcome {
 		w.t.Errorf("code %q, outcome %q, want %q, %q (%v)", e.Code, e.Outcome, code, outcome, e)
@@ -100,7 +100,7 @@ func (w *world) told(e *kv.Error, code kv.Code, outcome kv.Outcome, words ...str
 	}
 }
 
-func names3(nodes ...*node) []string {
+func nodeNames(nodes ...*node) []string {
 	list := make([]string, 0, len(nodes))
 	for _, n := range nodes {
 		list = append(list, n.name())
@@ -108,11 +108,11 @@ func names3(nodes ...*node) []string {
 	return list
 }
 
-func (w *world) writeID() kv.WriteID { return kv.NewWriteID(w.now(), w.draw) }
+func (w *world) writeID() kv.WriteID { return kv.NewWriteID(w.now(), w.randUint64) }
 
 func values(s ...string) []string { return s }
 
-func text(s string) Put { return Put{Key: key, Value: []byte(s)} }
+func putOf(s string) Put { return Put{Key: key, Value: []byte(s)} }
 
 func withOptions(p Put, o Options) Put {
 	p.Options = o
@@ -120,16 +120,16 @@ func withOptions(p Put, o Options) Put {
 }
 
 func TestPutThenGet(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		for i, via := range owners {
-			done := via.put(Put{
+			done := via.mustPut(Put{
 				Key: key, Value: []byte(via.name()), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "1"}},
 				Options: Options{W: All}, Overwrite: true,
 			})
-			w.same("acked", done.Acked, names3(owners[:3]...))
-			got := owners[4-i].read(Get{Options: Options{R: All}})
-			w.same("values", texts(got), values(via.name()))
+			w.checkSame("acked", done.Acked, nodeNames(owners[:3]...))
+			got := owners[4-i].mustGet(Get{Options: Options{R: All}})
+			w.checkSame("values", valuesOf(got), values(via.name()))
 			v := got.Values[0].Value
 			if v.ContentType != "text/plain" || !slices.Equal(v.Meta, []kv.Meta{{Name: "a", Value: "1"}}) || v.N != 3 {
 				t.Errorf("kept %+v", v)
@@ -143,24 +143,24 @@ func TestPutThenGet(t *testing.T) {
 
 // A write is stored on exactly the first n replicas of its key, and waits for w of them.
 func TestPutOnN(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		for n := 1; n <= 5; n++ {
 			for count := 1; count <= n; count++ {
 				k := kv.Key{Bucket: "b", Name: string(rune('0'+n)) + "/" + string(rune('0'+count))}
 				owners := w.owners(k)
 				via := owners[(n+count)%5]
-				done := via.put(Put{Key: k, Value: []byte("v"), Options: Options{N: n, W: quorum.Exactly(count)}})
+				done := via.mustPut(Put{Key: k, Value: []byte("v"), Options: Options{N: n, W: quorum.Exactly(count)}})
 				w.sleep(time.Millisecond)
 				for i, o := range owners {
-					if held := !o.holds(k).Absent(); held != (i < n) {
+					if held := !o.record(k).Absent(); held != (i < n) {
 						t.Errorf("n=%d w=%d: owner %d holds it: %v", n, count, i, held)
 					}
 				}
 				if len(done.Acked) < count {
 					t.Errorf("n=%d w=%d: acked by %v", n, count, done.Acked)
 				}
-				got := via.read(Get{Key: k, Options: Options{N: n, R: quorum.Exactly(n + 1 - count)}})
-				w.same("values", texts(got), values("v"))
+				got := via.mustGet(Get{Key: k, Options: Options{N: n, R: quorum.Exactly(n + 1 - count)}})
+				w.checkSame("values", valuesOf(got), values("v"))
 			}
 		}
 	})
@@ -169,28 +169,28 @@ func TestPutOnN(t *testing.T) {
 // A key that was once written with a larger n is still sent to all those replicas, but only the first n of
 // the request count toward w.
 func TestPutSendsWiderThanItCounts(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(withOptions(text("wide"), Options{N: 5, W: All}))
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		sent := w.messages("store")
-		e := owners[0].refuse(withOptions(text("narrow"), Options{N: 3, W: quorum.Exactly(2)}))
-		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, owners[1].name(), owners[2].name(), "sloppy=true")
-		if now := w.messages("store"); now != sent {
+		owners[0].mustPut(withOptions(putOf("wide"), Options{N: 5, W: All}))
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		sent := w.countMessages("store")
+		e := owners[0].putError(withOptions(putOf("narrow"), Options{N: 3, W: quorum.Exactly(2)}))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied, owners[1].name(), owners[2].name(), "sloppy=true")
+		if now := w.countMessages("store"); now != sent {
 			t.Errorf("%d records were sent", now-sent)
 		}
-		done := owners[0].put(withOptions(text("narrow"), Options{N: 3, W: One}))
-		w.same("acked", done.Acked, names3(owners[0]))
+		done := owners[0].mustPut(withOptions(putOf("narrow"), Options{N: 3, W: One}))
+		w.checkSame("acked", done.Acked, nodeNames(owners[0]))
 		w.sleep(time.Second)
-		if n := len(owners[4].holds(key).Live); n != 2 {
+		if n := len(owners[4].record(key).Live); n != 2 {
 			t.Errorf("the fifth owner holds %d values, want both", n)
 		}
 	})
 }
 
 func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		for _, tt := range []struct {
 			o     Options
 			words []string
@@ -203,7 +203,7 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 			{Options{Timeout: -1}, []string{"timeout"}},
 			{Options{Timeout: time.Hour}, []string{"timeout"}},
 		} {
-			w.told(w.nodes[0].refuse(withOptions(text("v"), tt.o)), kv.CodeBadRequest, kv.NotApplied, tt.words...)
+			w.checkError(w.nodes[0].putError(withOptions(putOf("v"), tt.o)), kv.CodeBadRequest, kv.NotApplied, tt.words...)
 		}
 		for _, tt := range []struct {
 			o     Options
@@ -218,17 +218,17 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 			if !errors.As(err, &e) {
 				w.t.Fatalf("get: %v", err)
 			}
-			w.told(e, kv.CodeBadRequest, "", tt.words...)
+			w.checkError(e, kv.CodeBadRequest, "", tt.words...)
 		}
-		if n := w.messages("store") + w.messages("forward") + w.messages("fetch"); n > 0 {
+		if n := w.countMessages("store") + w.countMessages("forward") + w.countMessages("fetch"); n > 0 {
 			t.Errorf("%d messages were sent", n)
 		}
 	})
 }
 
 // Put rejects a write whose record could be stored but never decoded again.
-func TestPutRefusesWhatNobodyCouldDecode(t *testing.T) {
-	lives(t, 1, func(w *world) {
+func TestPutRejectsUndecodableWrites(t *testing.T) {
+	runWorld(t, 1, func(w *world) {
 		for _, p := range []Put{
 			{Key: kv.Key{Bucket: "b"}, Value: []byte("v")},
 			{Key: kv.Key{Bucket: "a/b", Name: "k"}, Value: []byte("v")},
@@ -243,7 +243,7 @@ func TestPutRefusesWhatNobodyCouldDecode(t *testing.T) {
 			{Key: key, TTL: MaxTTL + 1},
 		} {
 			p.N = 1
-			w.told(w.nodes[0].refuse(p), kv.CodeBadRequest, kv.NotApplied)
+			w.checkError(w.nodes[0].putError(p), kv.CodeBadRequest, kv.NotApplied)
 		}
 	})
 }
@@ -251,124 +251,124 @@ func TestPutRefusesWhatNobodyCouldDecode(t *testing.T) {
 // A value with a TTL is visible until it expires, whichever node coordinated the write. Expiry writes no
 // tombstone, and the value that it replaced does not reappear.
 func TestTimeToLive(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		for _, via := range w.nodes {
-			via.put(Put{Key: key, Value: []byte("for ever"), Overwrite: true})
-			via.put(Put{Key: key, Value: []byte("for now"), TTL: time.Minute, Overwrite: true})
+			via.mustPut(Put{Key: key, Value: []byte("for ever"), Overwrite: true})
+			via.mustPut(Put{Key: key, Value: []byte("for now"), TTL: time.Minute, Overwrite: true})
 			time.Sleep(time.Minute - time.Millisecond)
-			got := via.read(Get{Options: Options{R: All}})
-			w.same("before", texts(got), values("for now"))
+			got := via.mustGet(Get{Options: Options{R: All}})
+			w.checkSame("before", valuesOf(got), values("for now"))
 			time.Sleep(time.Millisecond)
-			got = via.read(Get{Options: Options{R: All}})
+			got = via.mustGet(Get{Options: Options{R: All}})
 			if len(got.Values) > 0 || got.Deleted || len(got.Token.Seen) == 0 {
 				t.Errorf("after: %+v", got)
 			}
-			via.put(Put{Key: key, Value: []byte("new"), Condition: Condition{IfAbsent: true}})
-			w.same("again", texts(via.read(Get{})), values("new"))
+			via.mustPut(Put{Key: key, Value: []byte("new"), Condition: Condition{IfAbsent: true}})
+			w.checkSame("again", valuesOf(via.mustGet(Get{})), values("new"))
 		}
 	})
 }
 
 func TestDeleteThenWrite(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		n := w.nodes[3]
-		done := n.put(text("old"))
-		gone := n.put(Put{Key: key, Tombstone: true, Token: done.Token})
+		done := n.mustPut(putOf("old"))
+		gone := n.mustPut(Put{Key: key, Tombstone: true, Token: done.Token})
 		if gone.Siblings != 0 || gone.ETag != 0 {
 			t.Errorf("a delete left %+v", gone)
 		}
-		got := n.reads()
+		got := n.checkRead()
 		if !got.Deleted || len(got.Token.Seen) == 0 {
 			t.Errorf("a deleted key reads as %+v", got)
 		}
-		n.put(Put{Key: key, Value: []byte("new"), Token: got.Token})
-		if got := n.reads("new"); got.Deleted {
+		n.mustPut(Put{Key: key, Value: []byte("new"), Token: got.Token})
+		if got := n.checkRead("new"); got.Deleted {
 			t.Error("the tombstone stayed beside a value that had seen it")
 		}
 		// A delete does not remove a value that its context does not cover.
-		n.put(Put{Key: key, Tombstone: true, Token: done.Token})
-		if got := n.reads("new"); !got.Deleted {
+		n.mustPut(Put{Key: key, Tombstone: true, Token: done.Token})
+		if got := n.checkRead("new"); !got.Deleted {
 			t.Error("the tombstone does not show")
 		}
 	})
 }
 
-func TestPutWithoutContextStaysBeside(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		a := w.nodes[0].put(text("a"))
-		b := w.nodes[1].put(text("b"))
+func TestPutWithoutContextCreatesSibling(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		a := w.nodes[0].mustPut(putOf("a"))
+		b := w.nodes[1].mustPut(putOf("b"))
 		if a.Siblings != 1 || b.Siblings != 2 {
 			t.Errorf("siblings %d, then %d", a.Siblings, b.Siblings)
 		}
-		w.nodes[2].reads("a", "b")
-		w.nodes[3].put(Put{Key: key, Value: []byte("c"), Token: a.Token})
-		got := w.nodes[4].reads("b", "c")
-		w.nodes[0].put(Put{Key: key, Value: []byte("all"), Token: got.Token})
-		w.nodes[1].reads("all")
-		w.nodes[2].put(text("d"))
-		w.nodes[2].put(Put{Key: key, Value: []byte("last"), Overwrite: true})
-		w.nodes[3].reads("last")
+		w.nodes[2].checkRead("a", "b")
+		w.nodes[3].mustPut(Put{Key: key, Value: []byte("c"), Token: a.Token})
+		got := w.nodes[4].checkRead("b", "c")
+		w.nodes[0].mustPut(Put{Key: key, Value: []byte("all"), Token: got.Token})
+		w.nodes[1].checkRead("all")
+		w.nodes[2].mustPut(putOf("d"))
+		w.nodes[2].mustPut(Put{Key: key, Value: []byte("last"), Overwrite: true})
+		w.nodes[3].checkRead("last")
 	})
 }
 
 // A client that passes the token of each write to its next write creates no siblings, unless other clients
 // write in between.
 func TestTokensChain(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		var p Put
 		for i := range 5 {
-			p = Put{Key: key, Value: []byte{byte('0' + i)}, Token: w.nodes[i].put(orText(p, "first")).Token}
+			p = Put{Key: key, Value: []byte{byte('0' + i)}, Token: w.nodes[i].mustPut(orText(p, "first")).Token}
 		}
-		w.nodes[0].put(p)
-		w.nodes[0].reads("4")
+		w.nodes[0].mustPut(p)
+		w.nodes[0].checkRead("4")
 		// That also holds next to a tombstone that the client never saw, because a tombstone has no data to
 		// lose.
 		other := kv.Key{Bucket: "b", Name: "other"}
-		w.nodes[0].put(Put{Key: other, Tombstone: true})
-		one := w.nodes[1].put(Put{Key: other, Value: []byte("1")})
-		w.nodes[2].put(Put{Key: other, Value: []byte("2"), Token: one.Token})
-		w.same("values", texts(w.nodes[3].read(Get{Key: other})), values("2"))
+		w.nodes[0].mustPut(Put{Key: other, Tombstone: true})
+		one := w.nodes[1].mustPut(Put{Key: other, Value: []byte("1")})
+		w.nodes[2].mustPut(Put{Key: other, Value: []byte("2"), Token: one.Token})
+		w.checkSame("values", valuesOf(w.nodes[3].mustGet(Get{Key: other})), values("2"))
 	})
 }
 
 func orText(p Put, s string) Put {
 	if p.Key == (kv.Key{}) {
-		return text(s)
+		return putOf(s)
 	}
 	return p
 }
 
 // The reply to a write contains no values, so its ETag must not cover the siblings of other clients.
 // Otherwise a conditional write with that ETag would replace values that the client never saw.
-func TestPutTagStandsForItsOwnValueAlone(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.nodes[0].put(text("theirs"))
-		done := w.nodes[0].put(text("ours"))
+func TestPutETagCoversOnlyItsOwnValue(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.nodes[0].mustPut(putOf("theirs"))
+		done := w.nodes[0].mustPut(putOf("ours"))
 		if done.ETag != 0 {
-			p := text("next")
+			p := putOf("next")
 			p.Condition.IfMatch = []uint64{done.ETag}
-			w.nodes[0].put(p)
+			w.nodes[0].mustPut(p)
 		}
-		if got := w.nodes[1].read(Get{}); !slices.Contains(texts(got), "theirs") {
-			t.Errorf("a write that nobody saw was replaced: left %v", texts(got))
+		if got := w.nodes[1].mustGet(Get{}); !slices.Contains(valuesOf(got), "theirs") {
+			t.Errorf("a write that nobody saw was replaced: left %v", valuesOf(got))
 		}
 	})
 }
 
 func TestPutExternalValue(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		big, bigger := bytes.Repeat([]byte("big"), kv.InlineLimit), bytes.Repeat([]byte("bigger"), kv.InlineLimit)
-		w.nodes[0].put(Put{Key: key, Value: big, Options: Options{W: All}})
-		w.nodes[3].put(Put{Key: key, Value: bigger, Options: Options{W: All}})
-		got := w.nodes[4].read(Get{Options: Options{R: One}})
+		w.nodes[0].mustPut(Put{Key: key, Value: big, Options: Options{W: All}})
+		w.nodes[3].mustPut(Put{Key: key, Value: bigger, Options: Options{W: All}})
+		got := w.nodes[4].mustGet(Get{Options: Options{R: One}})
 		if len(got.Values) != 2 || !slices.ContainsFunc(got.Values, func(v Value) bool { return bytes.Equal(v.Data, big) }) {
 			w.t.Fatal("the values are not what was written")
 		}
-		head := w.nodes[4].read(Get{NoValues: true})
+		head := w.nodes[4].mustGet(Get{NoValues: true})
 		if len(head.Values) != 2 || head.Values[0].Data != nil || head.ETag != got.ETag {
 			t.Errorf("without values: %+v", head)
 		}
-		if v := w.messages("value"); v != 2 {
+		if v := w.countMessages("value"); v != 2 {
 			t.Errorf("%d values were fetched", v)
 		}
 	})
@@ -376,68 +376,68 @@ func TestPutExternalValue(t *testing.T) {
 
 // A write also sends the external values of older siblings to a replica that lacks them.
 func TestPutSendsValuesThatAReplicaLacks(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
 		big := bytes.Repeat([]byte("big"), kv.InlineLimit)
-		owners[2].set(trouble{refused: true})
-		owners[0].put(Put{Key: key, Value: big, Options: Options{W: quorum.Exactly(2)}})
-		owners[2].set(trouble{})
-		done := owners[0].put(withOptions(text("small"), Options{W: All}))
-		w.same("acked", done.Acked, names3(owners...))
-		owners[0].set(trouble{refused: true})
-		owners[1].set(trouble{refused: true})
-		got := owners[2].read(Get{Options: Options{R: One}})
-		w.same("values", texts(got), values(string(big), "small"))
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(Put{Key: key, Value: big, Options: Options{W: quorum.Exactly(2)}})
+		owners[2].setFault(nodeFault{})
+		done := owners[0].mustPut(withOptions(putOf("small"), Options{W: All}))
+		w.checkSame("acked", done.Acked, nodeNames(owners...))
+		owners[0].setFault(nodeFault{refused: true})
+		owners[1].setFault(nodeFault{refused: true})
+		got := owners[2].mustGet(Get{Options: Options{R: One}})
+		w.checkSame("values", valuesOf(got), values(string(big), "small"))
 	})
 }
 
-func TestPutAtAnOwnerWithoutRoom(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestPutWithFullDisk(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		full := &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "the disk is full", RetryAfter: time.Second}
 		owners := w.owners(key)
-		owners[0].set(trouble{door: full})
-		done := owners[0].put(withOptions(text("v"), Options{W: quorum.Exactly(2)}))
-		w.same("acked", done.Acked, names3(owners[1], owners[2]))
-		owners[1].set(trouble{door: full})
-		owners[2].set(trouble{door: full})
-		e := owners[0].refuse(text("w"))
-		w.told(e, kv.CodeDiskFull, kv.NotApplied, "the disk is full")
+		owners[0].setFault(nodeFault{reject: full})
+		done := owners[0].mustPut(withOptions(putOf("v"), Options{W: quorum.Exactly(2)}))
+		w.checkSame("acked", done.Acked, nodeNames(owners[1], owners[2]))
+		owners[1].setFault(nodeFault{reject: full})
+		owners[2].setFault(nodeFault{reject: full})
+		e := owners[0].putError(putOf("w"))
+		w.checkError(e, kv.CodeDiskFull, kv.NotApplied, "the disk is full")
 		if e.RetryAfter != time.Second || e.N != 3 || e.W != 2 {
 			t.Errorf("%+v", e)
 		}
-		w.nodes[1].reads("v")
+		w.nodes[1].checkRead("v")
 	})
 }
 
 // A write succeeds if the coordinating replica's own commit fails but enough other replicas store it.
 func TestPutSurvivesAFailedCommit(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{commit: errors.New("input/output error"), disk: time.Millisecond})
-		done := owners[0].put(withOptions(text("a"), Options{W: quorum.Exactly(2)}))
-		w.same("acked", done.Acked, names3(owners[1], owners[2]))
-		e := owners[0].refuse(withOptions(text("b"), Options{W: All}))
-		w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "input/output error")
-		w.same("acked", e.Acked, names3(owners[1], owners[2]))
-		owners[0].set(trouble{})
-		owners[0].put(withOptions(text("c"), Options{W: All}))
-		owners[1].reads("a", "b", "c")
+		owners[0].setFault(nodeFault{commit: errors.New("input/output error"), disk: time.Millisecond})
+		done := owners[0].mustPut(withOptions(putOf("a"), Options{W: quorum.Exactly(2)}))
+		w.checkSame("acked", done.Acked, nodeNames(owners[1], owners[2]))
+		e := owners[0].putError(withOptions(putOf("b"), Options{W: All}))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.Unknown, "input/output error")
+		w.checkSame("acked", e.Acked, nodeNames(owners[1], owners[2]))
+		owners[0].setFault(nodeFault{})
+		owners[0].mustPut(withOptions(putOf("c"), Options{W: All}))
+		owners[1].checkRead("a", "b", "c")
 	})
 }
 
 func TestPutCancelled(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{silent: true})
-		owners[2].set(trouble{silent: true})
+		owners[1].setFault(nodeFault{silent: true})
+		owners[2].setFault(nodeFault{silent: true})
 		ctx, cancel := context.WithTimeout(w.t.Context(), 100*time.Millisecond)
 		defer cancel()
-		_, err := owners[0].Put(ctx, text("v"))
+		_, err := owners[0].Put(ctx, putOf("v"))
 		var e *kv.Error
 		if !errors.As(err, &e) {
 			w.t.Fatal(err)
 		}
-		w.told(e, kv.CodeTimeout, kv.Unknown, owners[1].name(), owners[2].name())
-		w.same("acked", e.Acked, names3(owners[0]))
+		w.checkError(e, kv.CodeTimeout, kv.Unknown, owners[1].name(), owners[2].name())
+		w.checkSame("acked", e.Acked, nodeNames(owners[0]))
 	})
 }

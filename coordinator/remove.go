@@ -13,10 +13,10 @@ import (
 
 // clearBatchSize is how many items [Coordinator.Clear] removes in one mutation. A replica stores a mutation
 // in one transaction, while other writes wait.
-const removeAtOnce = 250
+const clearBatchSize = 250
 
 // finishMutation clears the key's expiry if the mutation e has removed the last item.
-func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
+func (c *Coordinator) finishMutation(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
 	if err == nil && mayEmptyKey(e, done) {
 		err = c.clearExpiry(ctx, e, done.Ends)
 	}
@@ -25,19 +25,19 @@ func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err e
 
 // clearExpiry removes the given expiry time from a key that has become empty, so that later data does not
 // inherit it. e is the mutation that may have emptied the key.
-func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error {
+func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, expiry int64) error {
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
-		_, err = c.applyEdit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
+		_, err = c.applyMutation(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: expiry}}})
 	}
 	return message.WithOutcome(err, kv.Unknown) // the mutation e itself was applied
 }
 
 // Expire sets the TTL of a key and all its items, or removes it if after is 0. It returns the expiry time in Unix
 // milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The operations of e are ignored.
-func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (ends int64, err error) {
-	if after != 0 && (after < MinTTL || after > MaxTTL) {
-		return 0, message.BadRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
+func (c *Coordinator) Expire(ctx context.Context, e Edit, ttl time.Duration) (expiry int64, err error) {
+	if ttl != 0 && (ttl < MinTTL || ttl > MaxTTL) {
+		return 0, message.BadRequest("a time to live is %v to 10 years, not %v", MinTTL, ttl)
 	}
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	switch {
@@ -46,12 +46,12 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (
 	case len(kinds) == 0:
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "nothing stands under the key that could end"}
 	}
-	if after != 0 {
-		ends = c.Clock.EndAfter(after)
+	if ttl != 0 {
+		expiry = c.Clock.EndAfter(ttl)
 	}
-	e.Ops = []Op{{Verb: VerbExpire, Ends: ends}}
-	_, err = c.applyEdit(ctx, e)
-	return ends, err
+	e.Ops = []Op{{Verb: VerbExpire, Ends: expiry}}
+	_, err = c.applyMutation(ctx, e)
+	return expiry, err
 }
 
 // Clear removes a key's data of the given kinds in several mutations, and returns the number of removed
@@ -59,16 +59,16 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (
 // of e are ignored, and its timeout applies to each mutation.
 func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (removed int, err error) {
 	if len(kinds) > 2 { // one read finds the kinds that exist, which saves a read for each absent kind
-		there, err := c.Stands(ctx, e.Options, e.Key)
+		present, err := c.Stands(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
-		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(there, k) })
+		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(present, k) })
 	}
-	s := &clearing{Coordinator: c, edit: e}
+	s := &clearer{Coordinator: c, mutation: e}
 	for _, kind := range kinds {
 		if kind == 0 {
-			err = s.remove(ctx, []Op{{Verb: VerbRemove}})
+			err = s.applyRemovals(ctx, []Op{{Verb: VerbRemove}})
 		} else {
 			err = s.removeItems(ctx, kind)
 		}
@@ -76,37 +76,37 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 			return s.removed, s.partialError(err)
 		}
 	}
-	if s.ends != 0 {
-		err = c.clearExpiry(ctx, e, s.ends)
+	if s.expiry != 0 {
+		err = c.clearExpiry(ctx, e, s.expiry)
 	}
 	return s.removed, err
 }
 
 // clearer holds the state of one call of [Coordinator.Clear].
-type clearing struct {
+type clearer struct {
 	*Coordinator
 
-	edit    Edit
-	removed int
-	ends    int64 // the key's expiry time after the latest mutation
+	mutation Edit
+	removed  int
+	expiry   int64 // the key's expiry time after the latest mutation
 }
 
 // removeItems removes the items of a kind. It visits each name once, so items that are added meanwhile may or may not
 // be removed.
-func (s *clearing) removeItems(ctx context.Context, kind kv.ItemKind) error {
+func (s *clearer) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.Look(ctx, Look{
-			Options: s.edit.Options, Key: s.edit.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
+			Options: s.mutation.Options, Key: s.mutation.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {
 			return message.WithOutcome(err, kv.NotApplied)
 		}
-		for some := range slices.Chunk(got.Pages[0].Items, removeAtOnce) {
-			ops := make([]Op, len(some))
-			for i := range some {
-				ops[i] = Op{Verb: VerbRemove, Item: Item{Kind: kind, Name: some[i].Name}}
+		for chunk := range slices.Chunk(got.Pages[0].Items, clearBatchSize) {
+			ops := make([]Op, len(chunk))
+			for i := range chunk {
+				ops[i] = Op{Verb: VerbRemove, Item: Item{Kind: kind, Name: chunk[i].Name}}
 			}
-			if err := s.remove(ctx, ops); err != nil {
+			if err := s.applyRemovals(ctx, ops); err != nil {
 				return err
 			}
 		}
@@ -116,9 +116,9 @@ func (s *clearing) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	}
 }
 
-func (s *clearing) remove(ctx context.Context, ops []Op) error {
-	s.edit.Ops = ops
-	done, err := s.Coordinator.applyEdit(ctx, s.edit)
+func (s *clearer) applyRemovals(ctx context.Context, ops []Op) error {
+	s.mutation.Ops = ops
+	done, err := s.Coordinator.applyMutation(ctx, s.mutation)
 	if err != nil {
 		return err
 	}
@@ -127,20 +127,20 @@ func (s *clearing) remove(ctx context.Context, ops []Op) error {
 			s.removed++
 		}
 	}
-	s.ends = done.Ends
+	s.expiry = done.Ends
 	return nil
 }
 
 // partialError returns err with an unknown outcome if some items were already removed.
-func (s *clearing) partialError(err error) error {
+func (s *clearer) partialError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || s.removed == 0 {
 		return err
 	}
-	some := *e
-	some.Outcome = kv.Unknown
-	some.Message = fmt.Sprintf("%d items are removed, repeat the request for the rest: %s", s.removed, e.Message)
-	return &some
+	partial := *e
+	partial.Outcome = kv.Unknown
+	partial.Message = fmt.Sprintf("%d items are removed, repeat the request for the rest: %s", s.removed, e.Message)
+	return &partial
 }
 
 // mayEmptyKey reports whether a mutation may have removed the last item of a key that has an expiry.

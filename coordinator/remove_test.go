@@ -22,37 +22,37 @@ func codeOf(err error) kv.Code {
 }
 
 // Removing the last item of a key clears its expiry. Removing any other item does not.
-func TestTheLastItemTakesTheEndAlong(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		mustEdit(t, w.nodes[0], set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
+func TestRemovingLastItemClearsExpiry(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		mustMutate(t, w.nodes[0], set(item("milk"), ""), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
 		if _, err := w.nodes[1].Expire(context.Background(), Edit{Key: cart}, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		ends := func() int64 {
+		expiry := func() int64 {
 			got, err := w.nodes[2].Look(context.Background(), Look{Key: cart})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return got.Ends
 		}
-		mustEdit(t, w.nodes[2], remove(item("milk")))
-		if ends() == 0 {
+		mustMutate(t, w.nodes[2], remove(item("milk")))
+		if expiry() == 0 {
 			t.Error("the end left with an item that was not the last")
 		}
-		mustEdit(t, w.nodes[0], remove(Item{Kind: kv.ItemHash, Name: "name"}))
-		mustEdit(t, w.nodes[1], set(item("tea"), ""))
-		if at := ends(); at != 0 {
+		mustMutate(t, w.nodes[0], remove(Item{Kind: kv.ItemHash, Name: "name"}))
+		mustMutate(t, w.nodes[1], set(item("tea"), ""))
+		if at := expiry(); at != 0 {
 			t.Errorf("what came after the last item ends at %d", at)
 		}
 		w.sleep(2 * time.Minute)
-		if got := shownBy(t, w.nodes[0]); got != "tea" {
+		if got := visibleData(t, w.nodes[0]); got != "tea" {
 			t.Errorf("later the key shows %q", got)
 		}
 	})
 }
 
-func TestExpireNeedsSomethingThatEnds(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestExpireNeedsData(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		_, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Minute)
 		if codeOf(err) != kv.CodeNotFound || len(w.nodes[0].slots) > 0 {
 			t.Errorf("%v, and %d records are there", err, len(w.nodes[0].slots))
@@ -61,39 +61,39 @@ func TestExpireNeedsSomethingThatEnds(t *testing.T) {
 		if codeOf(err) != kv.CodeBadRequest {
 			t.Errorf("too short: %v", err)
 		}
-		mustEdit(t, w.nodes[0], add(Item{}, 1))
+		mustMutate(t, w.nodes[0], add(Item{}, 1))
 		for _, after := range []time.Duration{time.Minute, 0} {
-			ends, err := w.nodes[1].Expire(context.Background(), Edit{Key: cart}, after)
+			expiry, err := w.nodes[1].Expire(context.Background(), Edit{Key: cart}, after)
 			got, lookErr := w.nodes[2].Look(context.Background(), Look{Key: cart})
-			if err != nil || lookErr != nil || got.Ends != ends || (ends == 0) != (after == 0) {
-				t.Errorf("after %v: %d, shown %d, %v, %v", after, ends, got.Ends, err, lookErr)
+			if err != nil || lookErr != nil || got.Ends != expiry || (expiry == 0) != (after == 0) {
+				t.Errorf("after %v: %d, shown %d, %v, %v", after, expiry, got.Ends, err, lookErr)
 			}
 		}
 	})
 }
 
 func TestClear(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		for i := range 3 {
 			ops := make([]Op, 900)
 			for j := range ops {
 				ops[j] = set(item(fmt.Sprintf("%04d", 900*i+j)), "")
 			}
-			mustEdit(t, w.nodes[i], ops...)
+			mustMutate(t, w.nodes[i], ops...)
 		}
-		mustEdit(t, w.nodes[0], add(Item{}, 7), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
+		mustMutate(t, w.nodes[0], add(Item{}, 7), set(Item{Kind: kv.ItemHash, Name: "name"}, "Ann"))
 		removed, err := w.nodes[1].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet)
 		w.sleep(time.Second)
-		before := w.messages("fetch")
-		if shownBy(t, w.nodes[0]); w.messages("fetch") > before+6 {
-			t.Errorf("it takes %d messages to see that nothing is left", w.messages("fetch")-before)
+		before := w.countMessages("fetch")
+		if visibleData(t, w.nodes[0]); w.countMessages("fetch") > before+6 {
+			t.Errorf("it takes %d messages to see that nothing is left", w.countMessages("fetch")-before)
 		}
-		if got := shownBy(t, w.nodes[2]); err != nil || removed != 2700 || got != "name=Ann 7" {
+		if got := visibleData(t, w.nodes[2]); err != nil || removed != 2700 || got != "name=Ann 7" {
 			t.Errorf("%d of the set removed, %v; left is %q", removed, err, got)
 		}
 		for _, want := range []int{2, 0} { // a second Clear removes nothing
 			removed, err = w.nodes[2].Clear(context.Background(), Edit{Key: cart}, kv.ItemSet, kv.ItemHash, kv.ItemZSet, 0)
-			if got := shownBy(t, w.nodes[0]); err != nil || removed != want || got != "" {
+			if got := visibleData(t, w.nodes[0]); err != nil || removed != want || got != "" {
 				t.Errorf("%d removed, want %d, %v; left is %q", removed, want, err, got)
 			}
 		}
@@ -103,12 +103,12 @@ func TestClear(t *testing.T) {
 // A client whose clock is behind can remove an item that it has just added, if it marks the request as a
 // first attempt.
 func TestFirstAttemptsNeedNoClock(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		for _, first := range []bool{false, true} {
-			mustEdit(t, w.nodes[0], set(item("milk"), ""))
-			id := kv.NewWriteID(w.now().Add(-time.Minute), w.draw)
+			mustMutate(t, w.nodes[0], set(item("milk"), ""))
+			id := kv.NewWriteID(w.now().Add(-time.Minute), w.randUint64)
 			_, err := w.nodes[1].Edit(context.Background(), Edit{Key: cart, Ops: []Op{remove(item("milk"))}, WriteID: id, First: first})
-			if got := shownBy(t, w.nodes[2]); err != nil || (got == "") != first {
+			if got := visibleData(t, w.nodes[2]); err != nil || (got == "") != first {
 				t.Errorf("first %v: %v, left is %q", first, err, got)
 			}
 		}
@@ -117,7 +117,7 @@ func TestFirstAttemptsNeedNoClock(t *testing.T) {
 
 // A delete with the token of an exclusive write releases that lock, but not a later lock of another client.
 func TestLocksAreReleasedByTheirToken(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		take := func(by string) (Edited, error) {
 			op := Op{Verb: VerbSet, Value: []byte(by), Exclusive: true, Ends: w.now().UnixMilli() + 1000}
 			return w.nodes[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}})
@@ -141,7 +141,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 			if _, err := w.nodes[1].Put(context.Background(), Put{Key: cart, Tombstone: true, Token: held.Token}); err != nil {
 				t.Fatal(err)
 			}
-			if got := shownBy(t, w.nodes[2]); got != held.left {
+			if got := visibleData(t, w.nodes[2]); got != held.left {
 				t.Errorf("left is %q, want %q", got, held.left)
 			}
 		}
@@ -149,7 +149,7 @@ func TestLocksAreReleasedByTheirToken(t *testing.T) {
 }
 
 func TestCountersShowAsValues(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		read := func() Got {
 			got, err := w.nodes[2].Get(context.Background(), Get{Key: cart})
 			if err != nil || len(got.Values) != 1 {
@@ -159,7 +159,7 @@ func TestCountersShowAsValues(t *testing.T) {
 		}
 		tags := map[uint64]bool{}
 		for i, want := range []string{"5", "10", "15"} {
-			mustEdit(t, w.nodes[i], add(Item{}, 5))
+			mustMutate(t, w.nodes[i], add(Item{}, 5))
 			got := read()
 			if tags[got.ETag] = true; string(got.Values[0].Data) != want {
 				t.Errorf("%q, want %s", got.Values[0].Data, want)
@@ -175,19 +175,19 @@ func TestCountersShowAsValues(t *testing.T) {
 		if got := read(); string(got.Values[0].Data) != "1" {
 			t.Errorf("a value in place of the number: %q", got.Values[0].Data)
 		}
-		ends, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Hour)
-		if got := read(); err != nil || got.Values[0].Value.Expires != ends {
-			t.Errorf("told to end at %d, %v, it shows %d", ends, err, got.Values[0].Value.Expires)
+		expiry, err := w.nodes[0].Expire(context.Background(), Edit{Key: cart}, time.Hour)
+		if got := read(); err != nil || got.Values[0].Value.Expires != expiry {
+			t.Errorf("told to end at %d, %v, it shows %d", expiry, err, got.Values[0].Value.Expires)
 		}
 	})
 }
 
 // A page ends when its values reach the size limit, even if the item limit allows more.
 func TestPagesOfLargeValues(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		const size = 400 << 10
 		for i := range 15 {
-			mustEdit(t, w.nodes[0], set(Item{Kind: kv.ItemHash, Name: fmt.Sprintf("%02d", i)}, strings.Repeat("x", size)))
+			mustMutate(t, w.nodes[0], set(Item{Kind: kv.ItemHash, Name: fmt.Sprintf("%02d", i)}, strings.Repeat("x", size)))
 		}
 		shown, pages := 0, 0
 		for from := ""; ; pages++ {
@@ -212,10 +212,10 @@ func TestPagesOfLargeValues(t *testing.T) {
 }
 
 func TestByScore(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		scores := map[string]string{"ann": "12.5", "bob": "3", "cid": "12.5", "dan": "-1", "eve": "100"}
 		for name, score := range scores {
-			mustEdit(t, w.nodes[0], set(Item{Kind: kv.ItemZSet, Name: name}, score))
+			mustMutate(t, w.nodes[0], set(Item{Kind: kv.ItemZSet, Name: name}, score))
 		}
 		all := ByScore{Key: cart, Scores: kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 10}}
 		for _, c := range []struct {
@@ -244,40 +244,40 @@ func TestByScore(t *testing.T) {
 }
 
 // The TTL and the size limit of a bucket apply to mutations as they do to plain values.
-func TestEditsGoByTheirBucket(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.made(bucket.Change{Properties: bucket.Properties{TTL: time.Minute, MaxValue: 4}})
+func TestMutationsUseBucketProperties(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.createBucket(bucket.Change{Properties: bucket.Properties{TTL: time.Minute, MaxValue: 4}})
 		field := Item{Kind: kv.ItemHash, Name: "name"}
-		edit := func(ops ...Op) error {
+		mutation := func(ops ...Op) error {
 			_, err := w.nodes[0].Edit(context.Background(), Edit{Key: key, Ops: ops})
 			return err
 		}
-		ends := func() time.Duration {
+		expiry := func() time.Duration {
 			got, err := w.nodes[1].Look(context.Background(), Look{Key: key})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return time.UnixMilli(got.Ends).Sub(w.now()).Round(time.Second)
 		}
-		if err := edit(set(field, "Annie")); codeOf(err) != kv.CodeTooLarge {
+		if err := mutation(set(field, "Annie")); codeOf(err) != kv.CodeTooLarge {
 			t.Errorf("too large: %v", err)
 		}
-		if err := edit(set(field, "Ann")); err != nil || ends() != time.Minute {
-			t.Errorf("%v, it ends in %v", err, ends())
+		if err := mutation(set(field, "Ann")); err != nil || expiry() != time.Minute {
+			t.Errorf("%v, it ends in %v", err, expiry())
 		}
 		w.sleep(20 * time.Second)
-		if err := edit(set(field, "Bob"), add(Item{}, 1)); err != nil || ends() != 40*time.Second {
-			t.Errorf("after another write: %v, it ends in %v", err, ends())
+		if err := mutation(set(field, "Bob"), add(Item{}, 1)); err != nil || expiry() != 40*time.Second {
+			t.Errorf("after another write: %v, it ends in %v", err, expiry())
 		}
 		w.sleep(time.Minute)
 		lock := Op{Verb: VerbSet, Value: []byte("me"), Exclusive: true}
-		if err := edit(lock); err != nil || ends() != time.Minute {
-			t.Errorf("a lock: %v, it ends in %v", err, ends())
+		if err := mutation(lock); err != nil || expiry() != time.Minute {
+			t.Errorf("a lock: %v, it ends in %v", err, expiry())
 		}
 		if _, err := w.nodes[2].Expire(context.Background(), Edit{Key: key}, 0); err != nil {
 			t.Fatal(err)
 		}
-		if err := edit(set(field, "Ann")); err != nil {
+		if err := mutation(set(field, "Ann")); err != nil {
 			t.Fatal(err)
 		}
 		w.sleep(time.Hour)
@@ -288,10 +288,10 @@ func TestEditsGoByTheirBucket(t *testing.T) {
 }
 
 // A node that is not a replica of the key forwards a mutation to a replica.
-func TestEditsAreHandedOn(t *testing.T) {
-	lives(t, 5, func(w *world) {
+func TestMutationsAreForwarded(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
 		for i, n := range w.nodes {
-			done := mustEdit(t, n, add(Item{}, 1), set(item(strconv.Itoa(i)), ""))
+			done := mustMutate(t, n, add(Item{}, 1), set(item(strconv.Itoa(i)), ""))
 			if len(done.Ops) != 2 || done.Ops[0].Number.Whole != int64(i+1) {
 				t.Errorf("by %s: %+v", n.name(), done)
 			}

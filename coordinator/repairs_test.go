@@ -26,26 +26,26 @@ func (w *world) missedBy(owners ...*node) []string {
 // The coordinator reports each replica that did not acknowledge a write exactly once, after the write has
 // finished. It reports no other replica.
 func TestMissed(t *testing.T) {
-	for name, wrong := range map[string]trouble{
+	for name, wrong := range map[string]nodeFault{
 		"refused":      {refused: true},
 		"silent":       {silent: true},
 		"reply lost":   {loseReply: true},
-		"disk refuses": {door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}},
+		"disk refuses": {reject: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}},
 		"slow":         {slow: time.Second},
 		"well":         {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 5, func(w *world) {
+			runWorld(t, 5, func(w *world) {
 				owners := w.owners(key)
-				owners[2].set(wrong)
+				owners[2].setFault(wrong)
 				for _, sloppy := range []bool{false, true} {
-					owners[0].put(withOptions(text("v"), Options{Sloppy: sloppy}))
+					owners[0].mustPut(withOptions(putOf("v"), Options{Sloppy: sloppy}))
 					w.sleep(3 * time.Second)
 					var want []*node
-					if wrong != (trouble{}) && wrong.slow == 0 {
+					if wrong != (nodeFault{}) && wrong.slow == 0 {
 						want = owners[2:3]
 					}
-					w.same("told", owners[0].heard(), w.missedBy(want...))
+					w.checkSame("told", owners[0].takeReports(), w.missedBy(want...))
 				}
 			})
 		})
@@ -55,89 +55,89 @@ func TestMissed(t *testing.T) {
 // A failed write also reports the replicas that it did not reach, unless it was refused before anything was
 // stored.
 func TestMissedByFailures(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{loseReply: true})
-		owners[2].set(trouble{silent: true})
-		w.told(owners[0].refuse(text("v")), kv.CodeTimeout, kv.Unknown)
+		owners[1].setFault(nodeFault{loseReply: true})
+		owners[2].setFault(nodeFault{silent: true})
+		w.checkError(owners[0].putError(putOf("v")), kv.CodeTimeout, kv.Unknown)
 		synctest.Wait()
-		w.same("told", owners[0].heard(), w.missedBy(owners[1:3]...))
-		owners[1].set(trouble{refused: true})
-		owners[2].set(trouble{refused: true})
-		w.told(owners[0].refuse(text("v")), kv.CodeQuorumUnreached, kv.NotApplied)
+		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[1:3]...))
+		owners[1].setFault(nodeFault{refused: true})
+		owners[2].setFault(nodeFault{refused: true})
+		w.checkError(owners[0].putError(putOf("v")), kv.CodeQuorumUnreached, kv.NotApplied)
 		synctest.Wait()
-		w.same("told", owners[0].heard(), nil)
+		w.checkSame("told", owners[0].takeReports(), nil)
 	})
 }
 
 // A replica that is marked as down is not contacted, and is reported as having missed the write.
 func TestMissedWhileDown(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		w.takeDown(owners[2])
-		owners[0].put(text("v"))
+		owners[0].mustPut(putOf("v"))
 		synctest.Wait()
-		w.same("told", owners[0].heard(), w.missedBy(owners[2]))
+		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[2]))
 	})
 }
 
 // A missed write is reported only after the local commit, because the replica will fetch the write from this
 // node.
 func TestMissedAfterTheCommit(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{disk: 100 * time.Millisecond})
-		owners[2].set(trouble{refused: true})
-		owners[0].put(withOptions(text("v"), Options{W: One}))
+		owners[0].setFault(nodeFault{disk: 100 * time.Millisecond})
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(withOptions(putOf("v"), Options{W: One}))
 		w.sleep(99 * time.Millisecond)
-		w.same("told before", owners[0].heard(), nil)
+		w.checkSame("told before", owners[0].takeReports(), nil)
 		w.sleep(2 * time.Millisecond)
-		w.same("told after", owners[0].heard(), w.missedBy(owners[2]))
+		w.checkSame("told after", owners[0].takeReports(), w.missedBy(owners[2]))
 		synctest.Wait()
 	})
 }
 
 // A fallback node that coordinates a write does not report the replica that it substitutes for, because it
 // hands that copy over itself.
-func TestMissedByStandInCoordinator(t *testing.T) {
-	lives(t, 5, func(w *world) {
+func TestMissedByFallbackCoordinator(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		for _, o := range owners[:3] {
-			o.set(trouble{refused: true})
+			o.setFault(nodeFault{refused: true})
 		}
-		owners[3].put(sloppy("v", One))
+		owners[3].mustPut(sloppyPut("v", One))
 		w.sleep(3 * time.Second)
-		w.same("told", owners[3].heard(), w.missedBy(owners[1:3]...))
+		w.checkSame("told", owners[3].takeReports(), w.missedBy(owners[1:3]...))
 	})
 }
 
 // A read reports its key for repair if the replies of the replicas differ.
-func TestBehind(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestReadReportsStaleReplicas(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].read(Get{})
-		owners[1].set(trouble{refused: true})
-		owners[0].put(text("v"))
-		owners[1].set(trouble{})
+		owners[0].mustGet(Get{})
+		owners[1].setFault(nodeFault{refused: true})
+		owners[0].mustPut(putOf("v"))
+		owners[1].setFault(nodeFault{})
 		synctest.Wait()
-		owners[0].heard()
-		owners[0].read(Get{Options: Options{R: All}})
-		w.same("told", owners[0].heard(), values("b/k differs of 3"))
-		owners[0].put(withOptions(text("w"), Options{W: All}))
-		owners[0].read(Get{Options: Options{R: All}})
-		w.same("told", owners[0].heard(), nil)
+		owners[0].takeReports()
+		owners[0].mustGet(Get{Options: Options{R: All}})
+		w.checkSame("told", owners[0].takeReports(), values("b/k differs of 3"))
+		owners[0].mustPut(withOptions(putOf("w"), Options{W: All}))
+		owners[0].mustGet(Get{Options: Options{R: All}})
+		w.checkSame("told", owners[0].takeReports(), nil)
 	})
 }
 
 // raiseReap raises the node's reap number (its round of tombstone garbage collection) for the test key's
 // partition.
-func (n *node) raise(to uint64) {
+func (n *node) raiseReap(to uint64) {
 	if err := n.Raise(n.world.t.Context(), n.slot(key, 0).Partition, to); err != nil {
 		n.world.t.Fatal(err)
 	}
 }
 
-func (n *node) number() uint64 {
+func (n *node) reapNumber() uint64 {
 	_, number, _ := n.Read(n.slot(key, 0))
 	return number
 }
@@ -146,22 +146,22 @@ func (n *node) number() uint64 {
 // again and resends it.
 func TestStoreAfterReap(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[2].set(trouble{refused: true})
-		owners[0].put(text(big))
-		owners[2].set(trouble{})
-		owners[1].raise(7)
-		owners[2].raise(8)
-		done := owners[0].put(withOptions(text(big+"2"), Options{W: All}))
-		w.same("acked", done.Acked, names3(owners...))
+		owners[2].setFault(nodeFault{refused: true})
+		owners[0].mustPut(putOf(big))
+		owners[2].setFault(nodeFault{})
+		owners[1].raiseReap(7)
+		owners[2].raiseReap(8)
+		done := owners[0].mustPut(withOptions(putOf(big+"2"), Options{W: All}))
+		w.checkSame("acked", done.Acked, nodeNames(owners...))
 		for _, o := range owners {
-			if n := len(o.holds(key).Live); n != 2 {
+			if n := len(o.record(key).Live); n != 2 {
 				t.Errorf("%s holds %d values", o.name(), n)
 			}
 		}
-		if owners[0].number() != 8 {
-			t.Errorf("learnt of round %d", owners[0].number())
+		if owners[0].reapNumber() != 8 {
+			t.Errorf("learnt of round %d", owners[0].reapNumber())
 		}
 	})
 }
@@ -169,41 +169,41 @@ func TestStoreAfterReap(t *testing.T) {
 // A write fails if its record must be resent after a round of garbage collection, but has disappeared from
 // the coordinator.
 func TestStoreReapedWrite(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
 		for _, o := range owners[1:] {
-			o.set(trouble{slow: time.Millisecond})
-			o.raise(7)
+			o.setFault(nodeFault{slow: time.Millisecond})
+			o.raiseReap(7)
 		}
 		time.AfterFunc(time.Millisecond/2, func() {
 			owners[0].mu.Lock()
 			defer owners[0].mu.Unlock()
 			clear(owners[0].slots)
 		})
-		e := owners[0].refuse(text("v"))
-		w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "no longer found")
+		e := owners[0].putError(putOf("v"))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.Unknown, "no longer found")
 		synctest.Wait()
-		w.same("told", owners[0].heard(), w.missedBy(owners[1:]...))
+		w.checkSame("told", owners[0].takeReports(), w.missedBy(owners[1:]...))
 	})
 }
 
 // A resend after a round of garbage collection waits for the local commit. Otherwise it would read the record
 // without the write.
 func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{disk: 50 * time.Millisecond})
-		owners[1].raise(7)
-		owners[2].raise(7)
+		owners[0].setFault(nodeFault{disk: 50 * time.Millisecond})
+		owners[1].raiseReap(7)
+		owners[2].raiseReap(7)
 		begun := time.Now()
-		owners[0].put(withOptions(text("v"), Options{W: All}))
+		owners[0].mustPut(withOptions(putOf("v"), Options{W: All}))
 		if took := time.Since(begun); took != 50*time.Millisecond {
 			t.Errorf("took %v", took)
 		}
-		owners[0].set(trouble{commit: errors.New("disk error")})
-		owners[1].raise(8)
-		owners[2].raise(8)
-		w.told(owners[0].refuse(text("w")), kv.CodeQuorumUnreached, kv.Unknown, "disk error")
+		owners[0].setFault(nodeFault{commit: errors.New("disk error")})
+		owners[1].raiseReap(8)
+		owners[2].raiseReap(8)
+		w.checkError(owners[0].putError(putOf("w")), kv.CodeQuorumUnreached, kv.Unknown, "disk error")
 	})
 }
 
@@ -211,22 +211,22 @@ func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 // Replicas that are behind learn that round from the request.
 func TestConditionAfterReap(t *testing.T) {
 	for _, missing := range []bool{false, true} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(key)
-			owners[0].set(trouble{refused: true})
-			owners[1].put(text("v"))
+			owners[0].setFault(nodeFault{refused: true})
+			owners[1].mustPut(putOf("v"))
 			synctest.Wait()
-			owners[0].set(trouble{})
-			owners[0].raise(7)
+			owners[0].setFault(nodeFault{})
+			owners[0].raiseReap(7)
 			if missing { // a replica that is not in sync cannot adopt the round, and is skipped
-				owners[1].set(trouble{recovering: true})
+				owners[1].setFault(nodeFault{recovering: true})
 			}
-			p := text("w")
+			p := putOf("w")
 			p.Condition.IfMatchAny = true
-			p.Token = owners[2].read(Get{}).Token
-			owners[0].put(p)
-			w.same("values", texts(owners[0].read(Get{})), values("w"))
-			if a, b := owners[1].number(), owners[2].number(); max(a, b) != 7 || missing && a != 0 {
+			p.Token = owners[2].mustGet(Get{}).Token
+			owners[0].mustPut(p)
+			w.checkSame("values", valuesOf(owners[0].mustGet(Get{})), values("w"))
+			if a, b := owners[1].reapNumber(), owners[2].reapNumber(); max(a, b) != 7 || missing && a != 0 {
 				t.Errorf("recovering %v, they know of %d and %d rounds", missing, a, b)
 			}
 		})
@@ -236,52 +236,52 @@ func TestConditionAfterReap(t *testing.T) {
 // A write whose context covers a value that the coordinator lacks still finds and replaces that value after a
 // round of garbage collection.
 func TestSearchAfterReap(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].set(trouble{refused: true})
-		owners[1].put(text("v"))
+		owners[0].setFault(nodeFault{refused: true})
+		owners[1].mustPut(putOf("v"))
 		synctest.Wait()
-		owners[0].set(trouble{})
-		owners[0].raise(7)
-		p := text("w")
-		p.Token = owners[2].read(Get{}).Token
-		owners[0].put(withOptions(p, Options{W: All}))
+		owners[0].setFault(nodeFault{})
+		owners[0].raiseReap(7)
+		p := putOf("w")
+		p.Token = owners[2].mustGet(Get{}).Token
+		owners[0].mustPut(withOptions(p, Options{W: All}))
 		for _, o := range owners {
-			w.same("values at "+o.name(), texts(o.read(Get{Options: Options{R: One}})), values("w"))
+			w.checkSame("values at "+o.name(), valuesOf(o.mustGet(Get{Options: Options{R: One}})), values("w"))
 		}
 	})
 }
 
 // A disk that was rolled back still holds a value whose tombstone the other replicas have garbage-collected.
 // Its reap number is lower than theirs, so reads ignore its reply.
-func TestReadBesideRestoredDisk(t *testing.T) {
+func TestReadIgnoresRolledBackDisk(t *testing.T) {
 	for _, restored := range []int{0, 1, 2} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			owners := w.owners(key)
-			owners[0].put(withOptions(text("v"), Options{W: All}))
+			owners[0].mustPut(withOptions(putOf("v"), Options{W: All}))
 			for i, o := range owners {
 				if i == restored {
-					o.set(trouble{recovering: true})
+					o.setFault(nodeFault{recovering: true})
 					continue
 				}
 				o.mu.Lock()
 				clear(o.slots)
 				o.mu.Unlock()
-				o.raise(7)
+				o.raiseReap(7)
 			}
 			for _, via := range owners {
-				got := via.read(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
-				w.same("values", texts(got), nil)
+				got := via.mustGet(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
+				w.checkSame("values", valuesOf(got), nil)
 			}
 			// With the same reap number as the other replicas, its reply is merged.
-			owners[restored].raise(7)
+			owners[restored].raiseReap(7)
 			for _, o := range owners {
 				if o != owners[restored] {
-					o.set(trouble{slow: time.Millisecond})
+					o.setFault(nodeFault{slow: time.Millisecond})
 				}
 			}
-			got := owners[restored].read(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
-			w.same("values", texts(got), values("v"))
+			got := owners[restored].mustGet(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
+			w.checkSame("values", valuesOf(got), values("v"))
 		})
 	}
 }

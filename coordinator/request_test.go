@@ -14,7 +14,7 @@ func TestResolve(t *testing.T) {
 	self := coordtest.Member(0)
 	self.Zone = "a"
 	c := New(Config{
-		Self: self.ID, Cluster: &bare{view: coordtest.View(t, coordtest.Layout(t, 1, nil, self))},
+		Self: self.ID, Cluster: &stubCluster{view: coordtest.View(t, coordtest.Layout(t, 1, nil, self))},
 		Defaults: Defaults{N: 5, R: One, W: All, Timeout: time.Second}, Random: func() uint64 { return 1 },
 	}, nil)
 	defer c.Close()

@@ -21,7 +21,7 @@ import (
 )
 
 // openValue opens the key of a procedure, and returns its value and its expiry time.
-func opened(ctx context.Context, t *Turn) (own Shown, ends int64, err error) {
+func openValue(ctx context.Context, t *Turn) (own Shown, expiry int64, err error) {
 	got, err := t.Open(ctx)
 	own, _ = read.ShownOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
@@ -29,19 +29,19 @@ func opened(ctx context.Context, t *Turn) (own Shown, ends int64, err error) {
 
 // increment is a read-modify-write procedure, which would lose updates if two ran concurrently.
 func increment(ctx context.Context, t *Turn, _ []byte) ([]byte, error) {
-	got, ends, err := opened(ctx, t)
+	got, expiry, err := openValue(ctx, t)
 	if err != nil {
 		return nil, err
 	}
 	n, _ := strconv.Atoi(string(got.Data))
 	next := []byte(strconv.Itoa(n + 1))
 	t.Answers = [][]byte{next}
-	return next, t.Edit(ctx, []Op{set(Item{}, string(next))}, Seen{Stamps: []kv.HLC{got.Stamp}, Ends: ends})
+	return next, t.Edit(ctx, []Op{set(Item{}, string(next))}, Seen{Stamps: []kv.HLC{got.Stamp}, Ends: expiry})
 }
 
-func TestProgramsTakeTurns(t *testing.T) {
-	lives(t, 5, func(w *world) {
-		w.program = increment
+func TestProceduresAreSerialized(t *testing.T) {
+	runWorld(t, 5, func(w *world) {
+		w.procedure = increment
 		var all sync.WaitGroup
 		for i := range 50 {
 			all.Go(func() {
@@ -51,17 +51,17 @@ func TestProgramsTakeTurns(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if got := shownBy(t, w.nodes[0]); got != "50" {
+		if got := visibleData(t, w.nodes[0]); got != "50" {
 			t.Errorf("50 programs have counted to %s", got)
 		}
 	})
 }
 
 // Procedures increment a counter while nodes fail. Each acknowledged procedure counts exactly once.
-func TestProgramsUnderFaults(t *testing.T) {
+func TestProceduresUnderFaults(t *testing.T) {
 	for seed := range trials.Of(60) {
-		livesOn(t, 5, seed, func(w *world) {
-			w.program = increment
+		runWorldSeed(t, 5, seed, func(w *world) {
+			w.procedure = increment
 			var mu sync.Mutex
 			done, doubt := 0, 0
 			stop := make(chan struct{})
@@ -71,9 +71,9 @@ func TestProgramsUnderFaults(t *testing.T) {
 				for {
 					n := w.nodes[rng.IntN(5)]
 					long := time.Duration(rng.IntN(3000)) * time.Millisecond
-					n.set([]trouble{{silent: true}, {refused: true, suspected: true}, {slow: long}, {disk: long}, {loseReply: true}}[rng.IntN(5)])
+					n.setFault([]nodeFault{{silent: true}, {refused: true, suspected: true}, {slow: long}, {disk: long}, {loseReply: true}}[rng.IntN(5)])
 					w.sleep(time.Duration(rng.IntN(2000)) * time.Millisecond)
-					n.set(trouble{})
+					n.setFault(nodeFault{})
 					select {
 					case <-stop:
 						return
@@ -94,7 +94,7 @@ func TestProgramsUnderFaults(t *testing.T) {
 							doubt++
 						}
 						mu.Unlock()
-						w.sleep(spreadOf(uint64(i)))
+						w.sleep(jitter(uint64(i)))
 					}
 				})
 			}
@@ -102,7 +102,7 @@ func TestProgramsUnderFaults(t *testing.T) {
 			close(stop)
 			faults.Wait()
 			w.sleep(time.Minute)
-			mustEdit(t, w.nodes[0], set(item("x"), "")) // a mutation merges the records of a quorum
+			mustMutate(t, w.nodes[0], set(item("x"), "")) // a mutation merges the records of a quorum
 			shown, err := w.nodes[0].Look(context.Background(), Look{Key: cart, Options: Options{R: All}})
 			n, _ := strconv.Atoi(string(shown.Own.Data))
 			if err != nil || n < done || n > done+doubt {
@@ -115,63 +115,63 @@ func TestProgramsUnderFaults(t *testing.T) {
 	}
 }
 
-func TestProgramSeesOtherWrites(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestProcedureSeesOtherWrites(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		runs := 0
-		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-			got, _, err := opened(ctx, turn)
+		w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+			got, _, err := openValue(ctx, tx)
 			if err != nil {
 				return nil, err
 			}
 			if runs++; runs == 1 { // a plain write arrives during the first run
-				mustEdit(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // it is another client's
+				mustMutate(t, w.nodes[1], set(Item{}, "7")) //nolint:contextcheck // it is another client's
 			}
-			return got.Data, turn.Edit(ctx, []Op{set(Item{}, string(got.Data)+"!")}, Seen{Stamps: []kv.HLC{got.Stamp}})
+			return got.Data, tx.Edit(ctx, []Op{set(Item{}, string(got.Data)+"!")}, Seen{Stamps: []kv.HLC{got.Stamp}})
 		}
-		answer, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
-		if string(answer) != "7" || err != nil || runs != 2 {
-			t.Errorf("%q after %d runs, %v", answer, runs, err)
+		reply, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
+		if string(reply) != "7" || err != nil || runs != 2 {
+			t.Errorf("%q after %d runs, %v", reply, runs, err)
 		}
-		if got := shownBy(t, w.nodes[2]); got != "7!" {
+		if got := visibleData(t, w.nodes[2]); got != "7!" {
 			t.Errorf("shown is %s", got)
 		}
 	})
 }
 
 // If the first replica fails to reply, the procedure is sent to the next one, and still runs only once.
-func TestProgramIsSentOn(t *testing.T) {
+func TestProcedureFailsOver(t *testing.T) {
 	for name, tt := range map[string]struct {
-		answer int // the size of the procedure's reply in bytes
-		lost   trouble
+		reply int // the size of the procedure's reply in bytes
+		lost  nodeFault
 	}{
-		"the answer is lost":          {8, trouble{loseReply: true}},
-		"the owner is silent":         {8, trouble{silent: true}},
-		"the answer is lost and long": {home.MaxReceiptBytes, trouble{loseReply: true}},
+		"the answer is lost":          {8, nodeFault{loseReply: true}},
+		"the owner is silent":         {8, nodeFault{silent: true}},
+		"the answer is lost and long": {home.MaxReceiptBytes, nodeFault{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 5, func(w *world) {
+			runWorld(t, 5, func(w *world) {
 				owners, runs := w.owners(cart), 0
-				w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-					got, ends, err := opened(ctx, turn)
+				w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+					got, expiry, err := openValue(ctx, tx)
 					if err != nil {
 						return nil, err
 					}
 					runs++
-					long := bytes.Repeat([]byte("x"), tt.answer)
-					turn.Answers = [][]byte{long}
+					long := bytes.Repeat([]byte("x"), tt.reply)
+					tx.Answers = [][]byte{long}
 					ops := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}, set(item("x"), strconv.Itoa(runs))}
-					return long, turn.Edit(ctx, ops, Seen{Stamps: []kv.HLC{got.Stamp, 0}, Ends: ends})
+					return long, tx.Edit(ctx, ops, Seen{Stamps: []kv.HLC{got.Stamp, 0}, Ends: expiry})
 				}
-				owners[0].set(tt.lost)
-				answer, err := owners[4].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 5 * time.Second}, Key: cart})
+				owners[0].setFault(tt.lost)
+				reply, err := owners[4].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 5 * time.Second}, Key: cart})
 				e, _ := errors.AsType[*kv.Error](err)
-				if long := tt.answer == home.MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil ||
-					len(answer) != tt.answer) {
-					t.Errorf("%d bytes, %v", len(answer), err)
+				if long := tt.reply == home.MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil ||
+					len(reply) != tt.reply) {
+					t.Errorf("%d bytes, %v", len(reply), err)
 				}
-				owners[0].set(trouble{})
+				owners[0].setFault(nodeFault{})
 				w.sleep(time.Minute)
-				if got := shownBy(t, w.nodes[2]); got != "x 1" || runs != 1 {
+				if got := visibleData(t, w.nodes[2]); got != "x 1" || runs != 1 {
 					t.Errorf("%d runs have counted to %s", runs, got)
 				}
 			})
@@ -181,34 +181,34 @@ func TestProgramIsSentOn(t *testing.T) {
 
 // Procedures and plain mutations race to write an exclusive value. At most one succeeds, and no outcome is
 // unknown.
-func TestExclusivePrograms(t *testing.T) {
+func TestExclusiveProcedures(t *testing.T) {
 	for seed := range uint64(50) {
-		livesOn(t, 5, seed, func(w *world) {
-			w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
-				got, ends, err := opened(ctx, turn)
+		runWorldSeed(t, 5, seed, func(w *world) {
+			w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
+				got, expiry, err := openValue(ctx, tx)
 				if err != nil || got.There {
 					return nil, err
 				}
 				op := set(Item{}, string(body))
-				op.Exclusive, turn.Answers = true, [][]byte{[]byte("mine")}
-				return []byte("mine"), turn.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: ends})
+				op.Exclusive, tx.Answers = true, [][]byte{[]byte("mine")}
+				return []byte("mine"), tx.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: expiry})
 			}
 			var mu sync.Mutex
 			var mine []string
 			var all sync.WaitGroup
 			for i := range 4 {
 				all.Go(func() {
-					w.sleep(spreadOf(seed*4 + uint64(i)))
+					w.sleep(jitter(seed*4 + uint64(i)))
 					n, value := w.nodes[(int(seed)+i)%5], strconv.Itoa(i)
-					var answer []byte
+					var reply []byte
 					var err error
 					if i%2 == 0 {
-						answer, err = n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte(value)})
+						reply, err = n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte(value)})
 					} else {
 						op := set(Item{}, value)
 						op.Exclusive = true
 						if _, err = n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{op}}); err == nil {
-							answer = []byte("mine")
+							reply = []byte("mine")
 						}
 					}
 					if e, _ := errors.AsType[*kv.Error](err); e != nil && e.Outcome == kv.Unknown {
@@ -216,14 +216,14 @@ func TestExclusivePrograms(t *testing.T) {
 					}
 					mu.Lock()
 					defer mu.Unlock()
-					if len(answer) > 0 && err == nil {
+					if len(reply) > 0 && err == nil {
 						mine = append(mine, value)
 					}
 				})
 			}
 			all.Wait()
-			if len(mine) > 1 || len(mine) == 1 && shownBy(t, w.nodes[0]) != mine[0] {
-				t.Errorf("seed %d: it belongs to %v, and shows %s", seed, mine, shownBy(t, w.nodes[0]))
+			if len(mine) > 1 || len(mine) == 1 && visibleData(t, w.nodes[0]) != mine[0] {
+				t.Errorf("seed %d: it belongs to %v, and shows %s", seed, mine, visibleData(t, w.nodes[0]))
 			}
 		})
 	}
@@ -231,21 +231,21 @@ func TestExclusivePrograms(t *testing.T) {
 
 // A procedure that wrote an exclusive value is retried after its reply was lost. The stored reply is valid
 // only if the value has no older concurrent sibling.
-func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
+func TestRetriedExclusiveProcedureChecksSiblings(t *testing.T) {
 	for _, rival := range []bool{false, true} {
-		lives(t, 3, func(w *world) {
-			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-				got, ends, err := opened(ctx, turn)
+		runWorld(t, 3, func(w *world) {
+			w.procedure = func(ctx context.Context, tx *Turn, _ []byte) ([]byte, error) {
+				got, expiry, err := openValue(ctx, tx)
 				if err != nil || got.There {
 					return []byte("taken"), err
 				}
 				op := set(Item{}, "ann")
-				op.Exclusive, turn.Answers = true, [][]byte{[]byte("mine")}
-				return []byte("mine"), turn.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: ends})
+				op.Exclusive, tx.Answers = true, [][]byte{[]byte("mine")}
+				return []byte("mine"), tx.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: expiry})
 			}
-			program := Program{Key: cart, ID: w.writeID()}
-			if answer, err := w.nodes[0].Coordinator.Run(context.Background(), program); err != nil || string(answer) != "mine" {
-				t.Fatalf("the first attempt: %q, %v", answer, err)
+			procedure := Program{Key: cart, ID: w.writeID()}
+			if reply, err := w.nodes[0].Coordinator.Run(context.Background(), procedure); err != nil || string(reply) != "mine" {
+				t.Fatalf("the first attempt: %q, %v", reply, err)
 			}
 			w.sleep(time.Second)
 			if rival { // as if the first attempt had died before it saw this value
@@ -255,9 +255,9 @@ func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
 					n.slots[slot] = n.slots[slot].Merge(older)
 				}
 			}
-			answer, err := w.nodes[1].Coordinator.Run(context.Background(), program)
-			if granted := err == nil && string(answer) == "mine"; granted == rival {
-				t.Errorf("the second attempt, with a rival: %v: %q, %v", rival, answer, err)
+			reply, err := w.nodes[1].Coordinator.Run(context.Background(), procedure)
+			if granted := err == nil && string(reply) == "mine"; granted == rival {
+				t.Errorf("the second attempt, with a rival: %v: %q, %v", rival, reply, err)
 			}
 		})
 	}
@@ -265,10 +265,10 @@ func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
 
 // If a node dies while it runs a procedure, the next procedure waits until the node's lease has expired.
 func TestLeaseOutlivesItsHolder(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
 		hangs := make(chan struct{})
-		w.program = func(ctx context.Context, _ *Turn, body []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, _ *Turn, body []byte) ([]byte, error) {
 			if string(body) == "hang" {
 				close(hangs)
 				<-ctx.Done()
@@ -283,31 +283,31 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 			}
 		})
 		<-hangs
-		owners[0].set(trouble{refused: true, suspected: true})
+		owners[0].setFault(nodeFault{refused: true, suspected: true})
 		begun := time.Now()
-		answer, err := owners[1].Coordinator.Run(context.Background(), Program{
+		reply, err := owners[1].Coordinator.Run(context.Background(), Program{
 			Options: Options{Timeout: 5 * time.Second}, Key: cart, Body: []byte("x"),
 		})
-		if took := time.Since(begun); string(answer) != "x" || err != nil || took < message.LeaseTime/2 || took > message.LeaseTime+time.Second {
-			t.Errorf("%q, %v after %v", answer, err, took)
+		if took := time.Since(begun); string(reply) != "x" || err != nil || took < message.LeaseTime/2 || took > message.LeaseTime+time.Second {
+			t.Errorf("%q, %v after %v", reply, err, took)
 		}
 		first.Wait()
 	})
 }
 
 // A procedure that times out or fails to read, before it has written anything, has the outcome not_applied.
-func TestProgramsThatFailBeforeTheyWrite(t *testing.T) {
-	lives(t, 3, func(w *world) {
+func TestProceduresThatFailBeforeTheyWrite(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
-		w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
+		w.procedure = func(ctx context.Context, tx *Turn, body []byte) ([]byte, error) {
 			if string(body) == "slow" {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
 			for _, n := range owners[1:] {
-				n.set(trouble{refused: true})
+				n.setFault(nodeFault{refused: true})
 			}
-			_, err := turn.Open(ctx)
+			_, err := tx.Open(ctx)
 			return nil, err
 		}
 		for _, body := range []string{"slow", "read"} {
@@ -324,12 +324,12 @@ func TestProgramsThatFailBeforeTheyWrite(t *testing.T) {
 // Two replicas compete for the lease of a key. Neither starves the other, however many procedures it has
 // queued.
 func TestLeasesAreShared(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		owners := w.owners(cart)
 		var busy sync.WaitGroup
 		stop := make(chan struct{})
 		managers := []*lease.Manager{lease.NewManager(owners[0].Pool, 1), lease.NewManager(owners[1].Pool, 2)}
-		turn := func(m *lease.Manager) error {
+		useLease := func(m *lease.Manager) error {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 			defer cancel()
 			return m.WithLease(ctx, cart, func(context.Context, *lease.Lease) error {
@@ -344,7 +344,7 @@ func TestLeasesAreShared(t *testing.T) {
 					case <-stop:
 						return
 					default:
-						if err := turn(managers[0]); err != nil {
+						if err := useLease(managers[0]); err != nil {
 							t.Error(err)
 						}
 					}
@@ -353,7 +353,7 @@ func TestLeasesAreShared(t *testing.T) {
 		}
 		for range 10 {
 			begun := time.Now()
-			if err := turn(managers[1]); err != nil || time.Since(begun) > message.LeaseTime {
+			if err := useLease(managers[1]); err != nil || time.Since(begun) > message.LeaseTime {
 				t.Errorf("%v after %v", err, time.Since(begun))
 			}
 			w.sleep(100 * time.Millisecond)
@@ -364,11 +364,11 @@ func TestLeasesAreShared(t *testing.T) {
 }
 
 // Procedures that arrive while another is being committed are committed together.
-func TestProgramsAreStoredTogether(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed, w.programs = true, programsOfTest
+func TestProceduresAreBatched(t *testing.T) {
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes, w.procedures = true, addTenProcedures
 		n := w.owners(cart)[0]
-		n.set(trouble{disk: time.Millisecond})
+		n.setFault(nodeFault{disk: time.Millisecond})
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() {
@@ -378,7 +378,7 @@ func TestProgramsAreStoredTogether(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if got, rounds := shownBy(t, n), w.messages("store")/2; got != "1000" || rounds > 20 {
+		if got, rounds := visibleData(t, n), w.countMessages("store")/2; got != "1000" || rounds > 20 {
 			t.Errorf("100 programs have added up to %s in %d rounds", got, rounds)
 		}
 	})
@@ -386,11 +386,11 @@ func TestProgramsAreStoredTogether(t *testing.T) {
 
 // If several attempts at one procedure are queued at its home at the same time, only one of them runs.
 func TestAttemptsAreNotStoredTogether(t *testing.T) {
-	lives(t, 3, func(w *world) {
-		w.homed, w.programs = true, programsOfTest
+	runWorld(t, 3, func(w *world) {
+		w.hasHomes, w.procedures = true, addTenProcedures
 		n := w.owners(cart)[0]
-		n.set(trouble{disk: time.Millisecond})
-		again := kv.NewWriteID(time.Now(), w.draw)
+		n.setFault(nodeFault{disk: time.Millisecond})
+		again := kv.NewWriteID(time.Now(), w.randUint64)
 		var all sync.WaitGroup
 		for _, id := range []kv.WriteID{{}, again, again, again, {}, {}, {}, {}} {
 			all.Go(func() {
@@ -400,7 +400,7 @@ func TestAttemptsAreNotStoredTogether(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if got := shownBy(t, n); got != "60" {
+		if got := visibleData(t, n); got != "60" {
 			t.Errorf("6 programs, one of them sent three times, have added up to %s", got)
 		}
 	})

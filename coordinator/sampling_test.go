@@ -40,10 +40,10 @@ func (n *node) clientReads(times int, o Options) {
 }
 
 func TestSurveyAsksAllOwners(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		o := w.owners(key)
-		o[1].set(trouble{slow: 10 * time.Millisecond})
-		o[2].set(trouble{silent: true})
+		o[1].setFault(nodeFault{slow: 10 * time.Millisecond})
+		o[2].setFault(nodeFault{silent: true})
 		begun := time.Now()
 		o[0].clientReads(5*whatif.Every, Options{R: One})
 		if took := time.Since(begun); took > 0 {
@@ -61,9 +61,9 @@ func TestSurveyAsksAllOwners(t *testing.T) {
 }
 
 func TestSurveyCountsNoOwnerThatCatchesUp(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		o := w.owners(key)
-		o[2].set(trouble{recovering: true})
+		o[2].setFault(nodeFault{recovering: true})
 		o[0].clientReads(whatif.Every, Options{})
 		if got := w.estimate().ByR; !got[1].Now || got[1].Failed.Ratio != 0 || got[2].Failed.Ratio != 1 {
 			t.Errorf("%+v", got)
@@ -74,16 +74,16 @@ func TestSurveyCountsNoOwnerThatCatchesUp(t *testing.T) {
 func TestSurveyChangesNothing(t *testing.T) {
 	var believed [2]map[kv.NodeID]time.Duration
 	for i := range believed {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			o := w.owners(key)
-			o[2].set(trouble{refused: true})
-			o[0].put(text("missed by the third"))
+			o[2].setFault(nodeFault{refused: true})
+			o[0].mustPut(putOf("missed by the third"))
 			w.sleep(time.Second)
-			o[0].heard()
-			o[2].set(trouble{slow: 20 * time.Millisecond})
+			o[0].takeReports()
+			o[2].setFault(nodeFault{slow: 20 * time.Millisecond})
 			for range 10 * whatif.Every {
 				if i == 0 {
-					o[0].read(Get{Key: key, Options: Options{R: One}})
+					o[0].mustGet(Get{Key: key, Options: Options{R: One}})
 				} else {
 					o[0].clientReads(1, Options{R: One})
 				}
@@ -91,8 +91,8 @@ func TestSurveyChangesNothing(t *testing.T) {
 			if got := w.estimate().Surveyed; got != uint64(10*i) {
 				t.Errorf("%d surveys", got)
 			}
-			if told := o[0].heard(); len(told) > 0 || o[0].Stats() != (Stats{}) || !o[0].HedgeBudget.Spend(fanout.BudgetBurst) {
-				t.Errorf("repairs: %q, stats: %+v; or the hedge budget is not full", told, o[0].Stats())
+			if reports := o[0].takeReports(); len(reports) > 0 || o[0].Stats() != (Stats{}) || !o[0].HedgeBudget.Spend(fanout.BudgetBurst) {
+				t.Errorf("repairs: %q, stats: %+v; or the hedge budget is not full", reports, o[0].Stats())
 			}
 			believed[i] = o[0].PeerLatencies()
 		})
@@ -103,13 +103,13 @@ func TestSurveyChangesNothing(t *testing.T) {
 }
 
 func TestWritesTimeAllOwners(t *testing.T) {
-	lives(t, 3, func(w *world) {
+	runWorld(t, 3, func(w *world) {
 		o := w.owners(key)
-		o[0].set(trouble{queue: 2 * time.Millisecond, disk: time.Millisecond})
-		o[1].set(trouble{slow: 40 * time.Millisecond})
-		o[2].set(trouble{slow: 8 * time.Millisecond})
+		o[0].setFault(nodeFault{queue: 2 * time.Millisecond, disk: time.Millisecond})
+		o[1].setFault(nodeFault{slow: 40 * time.Millisecond})
+		o[2].setFault(nodeFault{slow: 8 * time.Millisecond})
 		for range whatif.Every {
-			o[0].put(Put{Key: key, Overwrite: true, Options: Options{W: One}})
+			o[0].mustPut(Put{Key: key, Overwrite: true, Options: Options{W: One}})
 		}
 		got := w.estimate()
 		if got.Timed != 1 || !got.ByW[0].Now {
@@ -125,16 +125,16 @@ func TestWritesTimeAllOwners(t *testing.T) {
 
 func TestFailedWritesCount(t *testing.T) {
 	for name, c := range map[string]struct {
-		second, third trouble
+		second, third nodeFault
 		failed        []float64
 	}{
-		"one is silent":          {third: trouble{silent: true}, failed: []float64{0, 0, 1}},
-		"refused before they go": {trouble{refused: true}, trouble{refused: true}, []float64{0, 1, 1}},
+		"one is silent":          {third: nodeFault{silent: true}, failed: []float64{0, 0, 1}},
+		"refused before they go": {nodeFault{refused: true}, nodeFault{refused: true}, []float64{0, 1, 1}},
 	} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			o := w.owners(key)
-			o[1].set(c.second)
-			o[2].set(c.third)
+			o[1].setFault(c.second)
+			o[2].setFault(c.third)
 			for range whatif.Every {
 				_, _ = o[0].Put(w.t.Context(), Put{Key: key, Overwrite: true})
 			}
@@ -156,20 +156,20 @@ func TestSurveyComparesItems(t *testing.T) {
 		"all items":         {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}}}, 1},
 		"a page without it": {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 5}}}, 0},
 	} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			o := w.owners(cart)
 			for i := range 2 * read.MinPage {
-				mustEdit(t, o[0], set(item(strconv.Itoa(i)), ""))
+				mustMutate(t, o[0], set(item(strconv.Itoa(i)), ""))
 			}
 			w.sleep(time.Second)
-			o[2].set(trouble{refused: true})
-			mustEdit(t, o[0], set(item("z"), ""))
+			o[2].setFault(nodeFault{refused: true})
+			mustMutate(t, o[0], set(item("z"), ""))
 			w.sleep(time.Second)
-			o[2].set(trouble{})
+			o[2].setFault(nodeFault{})
 			c.look.Key, c.look.R = cart, One
 			for range whatif.Every / 2 {
 				_, err := ForClients{o[2].Coordinator}.Look(w.t.Context(), c.look)
-				_, errs := lookAll(ForClients{o[2].Coordinator}, c.look)
+				_, errs := queryAll(ForClients{o[2].Coordinator}, c.look)
 				if err != nil || errs[0] != nil {
 					t.Fatal(err, errs)
 				}
@@ -194,11 +194,11 @@ func TestEstimateMatchesWhatClientsSee(t *testing.T) {
 		{2, 2, 47 * time.Millisecond, 0},
 		{1, 1, time.Millisecond, 1}, // the slow replica lacks several writes, of which the last is in flight
 	} {
-		lives(t, 3, func(w *world) {
+		runWorld(t, 3, func(w *world) {
 			o := w.owners(key)
-			o[0].set(trouble{disk: 9 * time.Millisecond})
-			o[1].set(trouble{disk: 17 * time.Millisecond})
-			o[2].set(trouble{slow: 30 * time.Millisecond})
+			o[0].setFault(nodeFault{disk: 9 * time.Millisecond})
+			o[1].setFault(nodeFault{disk: 17 * time.Millisecond})
+			o[2].setFault(nodeFault{slow: 30 * time.Millisecond})
 			truth := missedByClient(w, o[0], o[2], Options{W: quorum.Exactly(c.w), R: quorum.Exactly(c.r)}, c.pause)
 			got := w.estimate().ByR[c.r-1].Missed
 			if math.Abs(truth-c.truth) > 0.03 || math.Abs(got.Ratio-truth) > 0.07 || truth == 0 && got.Ratio != 0 {

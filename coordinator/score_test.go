@@ -19,8 +19,8 @@ func TestByScoreWithOwnersBehind(t *testing.T) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 3))
-			lives(t, 3, func(w *world) {
-				want := scatter(t, w, random)
+			runWorld(t, 3, func(w *world) {
+				want := writeScoresWithStaleReplicas(t, w, random)
 				for range 6 {
 					q := kv.Scores{From: float64(random.IntN(10) - 8), To: math.Inf(1), Reverse: random.IntN(2) == 0, Limit: 1 + random.IntN(12)}
 					all := slices.DeleteFunc(slices.SortedFunc(slices.Values(want), q.Order), func(p kv.Place) bool { return !q.Holds(p) })
@@ -43,22 +43,22 @@ func TestByScoreWithOwnersBehind(t *testing.T) {
 
 // writeScoresWithStaleReplicas sets the scores of some members and removes others. It undoes the last change
 // of each member on one replica, and returns the current members.
-func scatter(t *testing.T, w *world, random *rand.Rand) (all []kv.Place) {
+func writeScoresWithStaleReplicas(t *testing.T, w *world, random *rand.Rand) (all []kv.Place) {
 	t.Helper()
 	for i := range 40 {
 		member := Item{Kind: kv.ItemZSet, Name: strconv.Itoa(i)}
 		slot := w.nodes[0].slot(member.Of(cart), 0)
 		behind := w.nodes[random.IntN(3)]
 		if random.IntN(4) > 0 {
-			mustEdit(t, w.nodes[0], set(member, strconv.Itoa(random.IntN(16)-8)))
+			mustMutate(t, w.nodes[0], set(member, strconv.Itoa(random.IntN(16)-8)))
 		}
 		w.sleep(time.Second)
-		before := behind.holds(slot.Key)
+		before := behind.record(slot.Key)
 		if random.IntN(4) == 0 {
-			mustEdit(t, w.nodes[0], Op{Verb: VerbRemove, Item: member})
+			mustMutate(t, w.nodes[0], Op{Verb: VerbRemove, Item: member})
 		} else {
 			score := random.IntN(16) - 8
-			mustEdit(t, w.nodes[0], set(member, strconv.Itoa(score)))
+			mustMutate(t, w.nodes[0], set(member, strconv.Itoa(score)))
 			all = append(all, kv.Place{Score: float64(score), Name: member.Name})
 		}
 		w.sleep(time.Second)

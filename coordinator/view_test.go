@@ -16,7 +16,7 @@ import (
 
 // addLayout returns the cluster's view with one more layout of size members. It starts the additional nodes
 // with that view, but does not tell the existing nodes.
-func (w *world) grown(size int) ring.View {
+func (w *world) addLayout(size int) ring.View {
 	w.t.Helper()
 	v := w.nodes[0].View()
 	members := make([]ring.Member, size)
@@ -29,12 +29,12 @@ func (w *world) grown(size int) ring.View {
 		w.t.Fatal(err)
 	}
 	for i := len(w.nodes); i < size; i++ {
-		w.add(members[i].ID, v)
+		w.addNode(members[i].ID, v)
 	}
 	return v
 }
 
-func (n *node) learns(v ring.View) {
+func (n *node) mustLearn(v ring.View) {
 	n.world.t.Helper()
 	if err := n.Learn(v); err != nil {
 		n.world.t.Fatal(err)
@@ -60,26 +60,26 @@ func TestViewsThatDiffer(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			for _, c := range []Condition{{}, absent} {
-				lives(t, 5, func(w *world) {
+				runWorld(t, 5, func(w *world) {
 					owners := w.owners(key)
-					v := w.grown(5)
+					v := w.addLayout(5)
 					for i, o := range owners {
 						if tt.knows(i) {
-							o.learns(v)
+							o.mustLearn(v)
 						}
 					}
-					p := withOptions(withCondition(text("v"), c), Options{W: All})
+					p := withOptions(withCondition(putOf("v"), c), Options{W: All})
 					for _, via := range []*node{owners[4], owners[0]} {
-						via.put(withWriteID(p, w.writeID()))
-						got := via.read(Get{Options: Options{R: All}})
-						w.same("values", texts(got), values("v"))
+						via.mustPut(withWriteID(p, w.writeID()))
+						got := via.mustGet(Get{Options: Options{R: All}})
+						w.checkSame("values", valuesOf(got), values("v"))
 						p = Put{Key: key, Value: []byte("v"), Token: got.Token, Options: Options{W: All}}
 					}
 					for _, o := range owners[:3] {
 						if tt.name != "nobody knows" && o.View().Digest() != v.Digest() {
 							t.Errorf("%s was not taught", o.name())
 						}
-						if rec := o.holds(key); len(rec.Live) != 1 {
+						if rec := o.record(key); len(rec.Live) != 1 {
 							t.Errorf("%s holds %d values", o.name(), len(rec.Live))
 						}
 					}
@@ -91,16 +91,16 @@ func TestViewsThatDiffer(t *testing.T) {
 
 // Views with different concurrent layouts are merged.
 func TestConcurrentLayouts(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		v := w.nodes[0].View()
 		prev := v.Active()[0]
 		for i, n := range w.owners(key)[:3] {
 			m := slices.Clone(prev.Members())
 			m[i].Weight = 50
-			n.learns(coordtest.View(t, prev, coordtest.Layout(t, 2, prev, m...)))
+			n.mustLearn(coordtest.View(t, prev, coordtest.Layout(t, 2, prev, m...)))
 		}
-		w.nodes[4].put(text("v"))
-		w.nodes[3].reads("v")
+		w.nodes[4].mustPut(putOf("v"))
+		w.nodes[3].checkRead("v")
 		if got := len(w.nodes[4].View().Active()); got != 4 {
 			t.Errorf("%d layouts are known", got)
 		}
@@ -110,30 +110,30 @@ func TestConcurrentLayouts(t *testing.T) {
 // A replica that cannot store a new view fails its part of a request, and the other replicas still form a
 // quorum.
 func TestReplicaThatCannotLearn(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[1].set(trouble{unlearning: true})
-		v := w.grown(5)
+		owners[1].setFault(nodeFault{viewFails: true})
+		v := w.addLayout(5)
 		for _, o := range owners {
 			if o != owners[1] {
-				o.learns(v)
+				o.mustLearn(v)
 			}
 		}
 		for _, via := range []*node{owners[0], owners[4]} {
-			done := via.put(Put{Key: key, Value: []byte("v"), Overwrite: true})
-			w.same("acked", done.Acked, names3(owners[0], owners[2]))
-			w.same("values", texts(via.read(Get{})), values("v"))
+			done := via.mustPut(Put{Key: key, Value: []byte("v"), Overwrite: true})
+			w.checkSame("acked", done.Acked, nodeNames(owners[0], owners[2]))
+			w.checkSame("values", valuesOf(via.mustGet(Get{})), values("v"))
 		}
 		_, err := owners[0].Get(w.t.Context(), Get{Key: key, Options: Options{R: All}})
 		var e *kv.Error
 		if !errors.As(err, &e) {
 			w.t.Fatal(err)
 		}
-		w.told(e, kv.CodeQuorumUnreached, "", owners[1].name(), "no space left")
+		w.checkError(e, kv.CodeQuorumUnreached, "", owners[1].name(), "no space left")
 
 		// A coordinator that cannot store the new view fails the write.
-		e = owners[1].refuse(withOptions(text("w"), Options{W: All}))
-		w.told(e, kv.CodeInternal, kv.Unknown, "no space left")
+		e = owners[1].putError(withOptions(putOf("w"), Options{W: All}))
+		w.checkError(e, kv.CodeInternal, kv.Unknown, "no space left")
 	})
 }
 
@@ -142,27 +142,27 @@ func TestReplicaThatCannotLearn(t *testing.T) {
 func TestFewerMembersThanN(t *testing.T) {
 	for size := 1; size <= 3; size++ {
 		for _, count := range []Count{{}, Quorum, All} {
-			lives(t, size, func(w *world) {
+			runWorld(t, size, func(w *world) {
 				via := w.nodes[size-1]
-				for _, p := range []Put{text("v"), withCondition(text("v"), absent), {Key: key, Value: []byte("v"), Overwrite: true}} {
-					p.Token = via.read(Get{}).Token
+				for _, p := range []Put{putOf("v"), withCondition(putOf("v"), absent), {Key: key, Value: []byte("v"), Overwrite: true}} {
+					p.Token = via.mustGet(Get{}).Token
 					if p.Condition.IsZero() {
-						via.put(withOptions(p, Options{W: count}))
-					} else if e := via.refuse(withOptions(p, Options{W: count})); e.N != 3 || e.W != count.Of(size) {
+						via.mustPut(withOptions(p, Options{W: count}))
+					} else if e := via.putError(withOptions(p, Options{W: count})); e.N != 3 || e.W != count.Of(size) {
 						t.Errorf("%v of %d owners: %+v", count, size, e)
 					}
 				}
-				w.same("values", texts(via.read(Get{Options: Options{R: count}})), values("v"))
-				w.same("values", texts(via.read(monotonic(count))), values("v"))
-				if n := via.holds(key).NMax; n != 3 {
+				w.checkSame("values", valuesOf(via.mustGet(Get{Options: Options{R: count}})), values("v"))
+				w.checkSame("values", valuesOf(via.mustGet(monotonic(count))), values("v"))
+				if n := via.record(key).NMax; n != 3 {
 					t.Errorf("the record is for %d owners", n)
 				}
 				if size == 3 {
 					return
 				}
-				e := via.refuse(withOptions(text("w"), Options{W: quorum.Exactly(size + 1)}))
-				w.told(e, kv.CodeBadRequest, kv.NotApplied, "at most", "w=quorum")
-				w.told(via.refuseRead(Options{R: quorum.Exactly(size + 1)}), kv.CodeBadRequest, "", "at most", "r=quorum")
+				e := via.putError(withOptions(putOf("w"), Options{W: quorum.Exactly(size + 1)}))
+				w.checkError(e, kv.CodeBadRequest, kv.NotApplied, "at most", "w=quorum")
+				w.checkError(via.readError(Options{R: quorum.Exactly(size + 1)}), kv.CodeBadRequest, "", "at most", "r=quorum")
 			})
 		}
 	}
@@ -172,67 +172,67 @@ func TestFewerMembersThanN(t *testing.T) {
 // of any size grows, and no layout needs more than its own majority.
 func TestQuorumsWhileGrowing(t *testing.T) {
 	for size := 1; size <= 5; size++ {
-		lives(t, size, func(w *world) {
+		runWorld(t, size, func(w *world) {
 			five := Options{N: 5, R: Quorum, W: Quorum}
-			w.nodes[0].put(withOptions(text("old"), five))
-			v := w.grown(size + 1)
+			w.nodes[0].mustPut(withOptions(putOf("old"), five))
+			v := w.addLayout(size + 1)
 			for _, n := range w.nodes {
-				n.learns(v)
+				n.mustLearn(v)
 			}
-			token := w.nodes[size].read(Get{Options: five}).Token
+			token := w.nodes[size].mustGet(Get{Options: five}).Token
 			spare := (size - 1) / 2 // the number of old members that may be down
 			for _, n := range w.nodes[:spare] {
-				n.set(trouble{refused: true})
+				n.setFault(nodeFault{refused: true})
 			}
 			p := Put{Key: key, Value: []byte("new"), Token: token, Options: five}
-			w.nodes[size].put(p)
+			w.nodes[size].mustPut(p)
 			for _, n := range w.nodes[:spare] {
-				n.set(trouble{})
+				n.setFault(nodeFault{})
 			}
 			for _, n := range w.nodes[size-spare : size] {
-				n.set(trouble{refused: true})
+				n.setFault(nodeFault{refused: true})
 			}
-			w.same("values", texts(w.nodes[size].read(Get{Options: five})), values("new"))
+			w.checkSame("values", valuesOf(w.nodes[size].mustGet(Get{Options: five})), values("new"))
 		})
 	}
 }
 
 // While a cluster grows, a request needs no more replies in the old layout than that layout has replicas.
 func TestGrowingCluster(t *testing.T) {
-	lives(t, 1, func(w *world) {
-		w.nodes[0].put(withOptions(text("one"), Options{W: One}))
-		v := w.grown(3)
+	runWorld(t, 1, func(w *world) {
+		w.nodes[0].mustPut(withOptions(putOf("one"), Options{W: One}))
+		v := w.addLayout(3)
 		for _, n := range w.nodes {
-			n.learns(v)
+			n.mustLearn(v)
 		}
 		for _, via := range w.nodes {
-			p := withOptions(withCondition(text("v"), Condition{IfMatchAny: true}), Options{W: quorum.Exactly(2)})
+			p := withOptions(withCondition(putOf("v"), Condition{IfMatchAny: true}), Options{W: quorum.Exactly(2)})
 			p.Overwrite = true
-			done := via.put(p)
+			done := via.mustPut(p)
 			if len(done.Acked) < 2 || !slices.Contains(done.Acked, w.nodes[0].name()) {
 				t.Errorf("acked %v", done.Acked)
 			}
-			got := via.read(Get{Options: Options{R: quorum.Exactly(2)}})
-			w.same("values", texts(got), values("v"))
+			got := via.mustGet(Get{Options: Options{R: quorum.Exactly(2)}})
+			w.checkSame("values", valuesOf(got), values("v"))
 		}
-		w.nodes[0].set(trouble{refused: true})
-		w.told(w.nodes[1].refuse(text("w")), kv.CodeQuorumUnreached, kv.NotApplied, w.nodes[0].name())
+		w.nodes[0].setFault(nodeFault{refused: true})
+		w.checkError(w.nodes[1].putError(putOf("w")), kv.CodeQuorumUnreached, kv.NotApplied, w.nodes[0].name())
 	})
 }
 
 // If the layouts change after a write got its dot, the write must also reach w in the new layout.
 func TestLayoutChangesUnderAWrite(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 		for _, o := range owners[1:3] {
-			o.set(trouble{slow: 100 * time.Millisecond})
+			o.setFault(nodeFault{slow: 100 * time.Millisecond})
 		}
 		result := make(chan PutDone, 1)
-		go func() { result <- owners[0].put(withOptions(text(big), Options{W: All})) }()
+		go func() { result <- owners[0].mustPut(withOptions(putOf(big), Options{W: All})) }()
 		w.sleep(50 * time.Millisecond)
-		v := w.grown(8)
-		owners[1].learns(v)
+		v := w.addLayout(8)
+		owners[1].mustLearn(v)
 		done := <-result
 		newest := v.Active()[0]
 		for _, id := range newest.Owners(newest.Partition(key.Hash()))[:3] {
@@ -241,9 +241,9 @@ func TestLayoutChangesUnderAWrite(t *testing.T) {
 			}
 		}
 		for _, n := range w.nodes {
-			n.learns(v)
+			n.mustLearn(v)
 		}
-		got := w.nodes[7].reads(big)
+		got := w.nodes[7].checkRead(big)
 		if len(got.Values[0].Dot.String()) == 0 || got.Values[0].Dot != done.Dot {
 			t.Errorf("dot %v, answered %v", got.Values[0].Dot, done.Dot)
 		}
@@ -251,15 +251,15 @@ func TestLayoutChangesUnderAWrite(t *testing.T) {
 }
 
 func TestNodeWithoutALayout(t *testing.T) {
-	lives(t, 1, func(w *world) {
-		n := w.add(9, ring.View{})
-		w.told(n.refuse(text("v")), kv.CodeNotReady, kv.NotApplied, "bootstrapped")
+	runWorld(t, 1, func(w *world) {
+		n := w.addNode(9, ring.View{})
+		w.checkError(n.putError(putOf("v")), kv.CodeNotReady, kv.NotApplied, "bootstrapped")
 		_, err := n.Get(w.t.Context(), Get{Key: key})
 		var e *kv.Error
 		if !errors.As(err, &e) {
 			w.t.Fatal(err)
 		}
-		w.told(e, kv.CodeNotReady, "", "bootstrapped")
+		w.checkError(e, kv.CodeNotReady, "", "bootstrapped")
 	})
 }
 
@@ -281,17 +281,17 @@ func (w *world) takeDown(nodes ...*node) {
 
 // Requests do not contact a node that the operator has marked as down.
 func TestNodeTakenDown(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		w.takeDown(owners[1], owners[3])
-		done := owners[4].put(text("v"))
-		w.same("acked", done.Acked, names3(owners[0], owners[2]))
-		e := owners[0].refuse(withOptions(text("w"), Options{W: All}))
-		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "taken down", owners[1].name())
-		done = owners[0].put(sloppy("x", All))
-		w.same("hinted", done.Hinted, values(owners[4].name()+" for "+owners[1].name()))
-		got := owners[2].read(Get{Options: Options{R: All, Sloppy: true}})
-		w.same("values", texts(got), values("v", "x"))
+		done := owners[4].mustPut(putOf("v"))
+		w.checkSame("acked", done.Acked, nodeNames(owners[0], owners[2]))
+		e := owners[0].putError(withOptions(putOf("w"), Options{W: All}))
+		w.checkError(e, kv.CodeQuorumUnreached, kv.NotApplied, "taken down", owners[1].name())
+		done = owners[0].mustPut(sloppyPut("x", All))
+		w.checkSame("hinted", done.Hinted, values(owners[4].name()+" for "+owners[1].name()))
+		got := owners[2].mustGet(Get{Options: Options{R: All, Sloppy: true}})
+		w.checkSame("values", valuesOf(got), values("v", "x"))
 		if n := owners[1].received("fetch") + owners[1].received("store") + owners[3].received("store"); n > 0 {
 			t.Errorf("%d messages were sent to a node that was taken down", n)
 		}
@@ -300,11 +300,11 @@ func TestNodeTakenDown(t *testing.T) {
 
 // A node refuses a forwarded write unless it is a replica of the key, or a fallback for a replica.
 func TestForwardedToTheWrongNode(t *testing.T) {
-	lives(t, 5, func(w *world) {
+	runWorld(t, 5, func(w *world) {
 		owners := w.owners(key)
 		req := message.ForwardRequest{
 			Fence: message.Fence{Digest: owners[4].View().Digest()},
-			Put:   withOptions(text("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
+			Put:   withOptions(putOf("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
 		}
 		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("at a stranger: %v", err)

@@ -15,41 +15,41 @@ import (
 // dotTracker records which nodes know the write id of each dot. It watches for writes whose clock covers a
 // dot without knowing that id, which is allowed only while no node that knows the id is reachable. A late
 // retry of the covered write then appears as a sibling of the write that replaced it.
-type witness struct {
-	mu      sync.Mutex
-	dots    map[vclock.Dot]*knowledge
-	names   map[kv.WriteID]string // the name (content type) of each write, by id
-	hearing map[kv.NodeID]hearing
-	covered map[string]knowledge // the writes that were covered without their ids being known, by name
-	broken  []string
+type dotTracker struct {
+	mu           sync.Mutex
+	dots         map[vclock.Dot]*dotInfo
+	names        map[kv.WriteID]string // the name (content type) of each write, by id
+	reachability map[kv.NodeID]reachability
+	covered      map[string]dotInfo // the writes that were covered without their ids being known, by name
+	violations   []string
 }
 
 // dotInfo holds the write id of a dot, and the nodes that have stored that id.
-type knowledge struct {
+type dotInfo struct {
 	id      kv.WriteID
 	holders []holder
 }
 
 type holder struct {
-	node, standInFor kv.NodeID
-	since            time.Time
+	node, fallbackFor kv.NodeID
+	since             time.Time
 }
 
 // reachability records whether a node replies to requests, and since when that has been so.
-type hearing struct {
-	deaf  bool
-	since time.Time
+type reachability struct {
+	unreachable bool
+	since       time.Time
 }
 
-func newWitness() *witness {
-	return &witness{
-		dots: map[vclock.Dot]*knowledge{}, names: map[kv.WriteID]string{},
-		hearing: map[kv.NodeID]hearing{}, covered: map[string]knowledge{},
+func newDotTracker() *dotTracker {
+	return &dotTracker{
+		dots: map[vclock.Dot]*dotInfo{}, names: map[kv.WriteID]string{},
+		reachability: map[kv.NodeID]reachability{}, covered: map[string]dotInfo{},
 	}
 }
 
 // onStore records that a node has stored the record r.
-func (w *witness) stored(by holder, r kv.Record) {
+func (w *dotTracker) onStore(by holder, r kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, v := range r.Live {
@@ -59,10 +59,10 @@ func (w *witness) stored(by holder, r kv.Record) {
 		for _, d := range id.Dots {
 			k := w.dots[d]
 			if k == nil {
-				k = &knowledge{id: id.ID}
+				k = &dotInfo{id: id.ID}
 				w.dots[d] = k
 			}
-			again := func(h holder) bool { return h.node == by.node && h.standInFor == by.standInFor }
+			again := func(h holder) bool { return h.node == by.node && h.fallbackFor == by.fallbackFor }
 			if !slices.ContainsFunc(k.holders, again) {
 				by.since = time.Now()
 				k.holders = append(k.holders, by)
@@ -72,18 +72,18 @@ func (w *witness) stored(by holder, r kv.Record) {
 }
 
 // onFault records that the injected faults of a node have changed.
-func (w *witness) turned(node kv.NodeID, f trouble) {
+func (w *dotTracker) onFault(node kv.NodeID, f nodeFault) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	deaf := f.refused || f.silent || f.unknown || f.loseReply || f.slow > 0
-	if w.hearing[node].deaf != deaf {
-		w.hearing[node] = hearing{deaf, time.Now()}
+	unreachable := f.refused || f.silent || f.unconnected || f.loseReply || f.slow > 0
+	if w.reachability[node].unreachable != unreachable {
+		w.reachability[node] = reachability{unreachable, time.Now()}
 	}
 }
 
 // onAssign checks a write that turned the record old into next on the node at. Only the members of that
 // node's view count as reachable.
-func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
+func (w *dotTracker) onAssign(at kv.NodeID, view ring.View, old, next kv.Record) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for d, k := range w.dots {
@@ -94,28 +94,28 @@ func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 		if _, before := w.covered[name]; before { // the node may have merged a record that already covered the dot
 			continue
 		}
-		heard := func(h holder) bool {
+		reachable := func(h holder) bool {
 			_, known := view.Member(h.node)
-			return known && w.answers(h)
+			return known && w.wasReachable(h)
 		}
-		if i := slices.IndexFunc(k.holders, heard); i >= 0 {
-			w.broken = append(w.broken, fmt.Sprintf("n%d covers %s unheard, of which n%d could have told", at, name, k.holders[i].node))
+		if i := slices.IndexFunc(k.holders, reachable); i >= 0 {
+			w.violations = append(w.violations, fmt.Sprintf("n%d covers %s unheard, of which n%d could have told", at, name, k.holders[i].node))
 		}
-		w.covered[name] = knowledge{k.id, slices.Clone(k.holders)}
+		w.covered[name] = dotInfo{k.id, slices.Clone(k.holders)}
 	}
 }
 
 // wasReachable reports whether the holder has been reachable for longer than a request lasts, and already
 // knew the id when the search for it began. A search takes at most [fanout.MaxRescueDelay].
-func (w *witness) answers(h holder) bool {
-	now := w.hearing[h.node]
-	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
+func (w *dotTracker) wasReachable(h holder) bool {
+	now := w.reachability[h.node]
+	return !now.unreachable && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
 }
 
 // allowsSibling reports whether a read of r replicas may return the named write together with the write that
 // replaced it. It may not if one of those replicas certainly knew the write's id.
-func (w *witness) excuses(name string, r int) bool {
+func (w *dotTracker) allowsSibling(name string, r int) bool {
 	k, ok := w.covered[name]
-	owner := func(h holder) bool { return h.standInFor == 0 && h.node <= members }
+	owner := func(h holder) bool { return h.fallbackFor == 0 && h.node <= members }
 	return ok && (r < members || !slices.ContainsFunc(k.holders, owner))
 }

@@ -14,7 +14,7 @@ import (
 
 // setZones gives all nodes a layout in which the i-th letter is the zone of the i-th node. A dot means no
 // zone.
-func (w *world) zoned(letters string) {
+func (w *world) setZones(letters string) {
 	w.t.Helper()
 	prev := w.nodes[0].View().Newest()
 	members := slices.Clone(prev.Members())
@@ -30,7 +30,7 @@ func (w *world) zoned(letters string) {
 }
 
 // replicasIn returns the nodes among the test key's first n replicas that are in a zone.
-func (w *world) in(zone string, n int) []*node {
+func (w *world) replicasIn(zone string, n int) []*node {
 	return slices.DeleteFunc(w.owners(key)[:n], func(o *node) bool {
 		m, _ := w.nodes[0].View().Member(o.id)
 		return m.Zone != zone
@@ -40,26 +40,26 @@ func (w *world) in(zone string, n int) []*node {
 // A read prefers the replicas in its own zone, but does not wait longer for an unresponsive one there than
 // for any other.
 func TestReadsStayInTheirZone(t *testing.T) {
-	lives(t, 6, func(w *world) {
-		w.zoned("aabbcc")
-		w.nodes[5].put(withOptions(text("v"), Options{N: 6, W: All}))
+	runWorld(t, 6, func(w *world) {
+		w.setZones("aabbcc")
+		w.nodes[5].mustPut(withOptions(putOf("v"), Options{N: 6, W: All}))
 		reader, mate := w.nodes[0], w.nodes[1]
 		read := func(times int) (longest time.Duration) {
 			for range times {
 				begun := time.Now()
-				reader.read(Get{Options: Options{N: 6, R: quorum.Exactly(2)}})
+				reader.mustGet(Get{Options: Options{N: 6, R: quorum.Exactly(2)}})
 				longest = max(longest, time.Since(begun))
 			}
 			return longest
 		}
 		for _, n := range w.nodes {
-			n.set(trouble{slow: time.Millisecond})
+			n.setFault(nodeFault{slow: time.Millisecond})
 		}
 		read(100)
-		if mine := mate.received("fetch"); mine != 100 || w.messages("fetch") != 200 {
-			t.Errorf("%d of 100 reads asked the node of the same zone, with %d messages in all", mine, w.messages("fetch"))
+		if mine := mate.received("fetch"); mine != 100 || w.countMessages("fetch") != 200 {
+			t.Errorf("%d of 100 reads asked the node of the same zone, with %d messages in all", mine, w.countMessages("fetch"))
 		}
-		mate.set(trouble{silent: true})
+		mate.setFault(nodeFault{silent: true})
 		if took := read(50); took > fanout.HedgeCap+time.Millisecond {
 			t.Errorf("a read waited %v for a silent node of its zone", took)
 		}
@@ -72,19 +72,19 @@ func TestReadsStayInTheirZone(t *testing.T) {
 // If the replicas in its own zone are down, a read immediately uses other zones, in every hedging mode.
 func TestReadsLeaveTheirZone(t *testing.T) {
 	for _, hedge := range []Hedge{HedgeAuto, HedgeOff, HedgeAll} {
-		for _, down := range []trouble{{refused: true}, {refused: true, suspected: true}} {
-			lives(t, 6, func(w *world) {
-				w.zoned("aaabbb")
-				w.nodes[5].put(withOptions(text("v"), Options{N: 6, W: All}))
+		for _, down := range []nodeFault{{refused: true}, {refused: true, suspected: true}} {
+			runWorld(t, 6, func(w *world) {
+				w.setZones("aaabbb")
+				w.nodes[5].mustPut(withOptions(putOf("v"), Options{N: 6, W: All}))
 				for _, n := range w.nodes {
-					n.set(trouble{slow: time.Millisecond})
+					n.setFault(nodeFault{slow: time.Millisecond})
 				}
-				w.nodes[1].set(down)
-				w.nodes[2].set(down)
+				w.nodes[1].setFault(down)
+				w.nodes[2].setFault(down)
 				for range 20 {
 					begun := time.Now()
-					got := w.nodes[0].read(Get{Options: Options{N: 6, R: quorum.Exactly(3), Hedge: hedge}})
-					w.same("values", texts(got), values("v"))
+					got := w.nodes[0].mustGet(Get{Options: Options{N: 6, R: quorum.Exactly(3), Hedge: hedge}})
+					w.checkSame("values", valuesOf(got), values("v"))
 					if took := time.Since(begun); took > 3*time.Millisecond {
 						t.Errorf("hedge %v, %+v: a read took %v", hedge, down, took)
 					}
@@ -97,21 +97,21 @@ func TestReadsLeaveTheirZone(t *testing.T) {
 // local_quorum needs no replica outside the zone of the contacted node, even if the request is forwarded.
 // each_quorum needs all zones.
 func TestZonesInRequests(t *testing.T) {
-	lives(t, 9, func(w *world) {
-		w.zoned("aaaabbbb.")
+	runWorld(t, 9, func(w *world) {
+		w.setZones("aaaabbbb.")
 		o := Options{N: 6, R: LocalQuorum, W: LocalQuorum}
 		each := Options{N: 6, R: EachQuorum, W: EachQuorum}
-		w.nodes[0].put(withOptions(text("v"), each))
+		w.nodes[0].mustPut(withOptions(putOf("v"), each))
 		for _, n := range w.nodes[4:] {
-			n.set(trouble{refused: true})
+			n.setFault(nodeFault{refused: true})
 		}
 		for _, n := range w.nodes[:4] { // one of these four nodes is not a replica of the key
-			got := n.read(Get{Options: o})
-			n.put(Put{Key: key, Value: []byte("w"), Options: o, Token: got.Token})
-			w.same("values", texts(n.read(Get{Options: o})), values("w"))
-			n.put(Put{Key: key, Value: []byte("v"), Options: o, Overwrite: true, Condition: Condition{IfMatchAny: true}})
-			w.told(n.getError(Get{Options: each}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed, missing", "connection refused")
-			w.told(n.refuse(withOptions(text("x"), each)), kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
+			got := n.mustGet(Get{Options: o})
+			n.mustPut(Put{Key: key, Value: []byte("w"), Options: o, Token: got.Token})
+			w.checkSame("values", valuesOf(n.mustGet(Get{Options: o})), values("w"))
+			n.mustPut(Put{Key: key, Value: []byte("v"), Options: o, Overwrite: true, Condition: Condition{IfMatchAny: true}})
+			w.checkError(n.getError(Get{Options: each}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed, missing", "connection refused")
+			w.checkError(n.putError(withOptions(putOf("x"), each)), kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
 		}
 	})
 }
@@ -119,64 +119,64 @@ func TestZonesInRequests(t *testing.T) {
 // local_quorum is refused if the contacted node has no zone or its zone has no replica. The error suggests a
 // remedy.
 func TestNoLocalQuorum(t *testing.T) {
-	lives(t, 4, func(w *world) {
-		w.zoned("aaa.")
+	runWorld(t, 4, func(w *world) {
+		w.setZones("aaa.")
 		o := Options{R: LocalQuorum, W: LocalQuorum}
-		w.told(w.nodes[3].getError(Get{Options: o}), kv.CodeBadRequest, "", "--zone", "r=quorum")
-		w.told(w.nodes[3].refuse(withOptions(text("v"), o)), kv.CodeBadRequest, kv.NotApplied, "--zone", "w=quorum")
+		w.checkError(w.nodes[3].getError(Get{Options: o}), kv.CodeBadRequest, "", "--zone", "r=quorum")
+		w.checkError(w.nodes[3].putError(withOptions(putOf("v"), o)), kv.CodeBadRequest, kv.NotApplied, "--zone", "w=quorum")
 	})
-	lives(t, 3, func(w *world) {
-		w.zoned("abc")
-		away := w.owners(key)[2]
+	runWorld(t, 3, func(w *world) {
+		w.setZones("abc")
+		outsider := w.owners(key)[2]
 		o := Options{N: 2, R: LocalQuorum, W: LocalQuorum}
-		w.told(away.getError(Get{Options: o}), kv.CodeBadRequest, "", "none of the 2 owners", "r=quorum")
-		w.told(away.refuse(withOptions(text("v"), o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 owners", "w=quorum")
+		w.checkError(outsider.getError(Get{Options: o}), kv.CodeBadRequest, "", "none of the 2 owners", "r=quorum")
+		w.checkError(outsider.putError(withOptions(putOf("v"), o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 owners", "w=quorum")
 	})
 }
 
 // With zone quorums, a fallback node counts only for a replica in its own zone.
-func TestStandInsOfZones(t *testing.T) {
-	lives(t, 7, func(w *world) {
-		w.zoned("aaaabbb")
-		a, b := w.in("a", 6), w.in("b", 6)
+func TestFallbackInZones(t *testing.T) {
+	runWorld(t, 7, func(w *world) {
+		w.setZones("aaaabbb")
+		a, b := w.replicasIn("a", 6), w.replicasIn("b", 6)
 		for _, c := range []Count{LocalQuorum, EachQuorum} {
 			o := Options{N: 6, R: c, W: c, Sloppy: true}
-			a[0].set(trouble{refused: true})
-			a[1].set(trouble{refused: true})
-			done := a[2].put(withOptions(text("v"), o))
+			a[0].setFault(nodeFault{refused: true})
+			a[1].setFault(nodeFault{refused: true})
+			done := a[2].mustPut(withOptions(putOf("v"), o))
 			if len(done.Hinted) != 1 {
 				t.Errorf("%v: hinted %v", c, done.Hinted)
 			}
-			a[2].read(Get{Options: o})
-			a[0].set(trouble{})
-			a[1].set(trouble{})
-			b[0].set(trouble{refused: true})
-			b[1].set(trouble{refused: true})
-			w.told(b[2].refuse(withOptions(text("v"), o)), kv.CodeQuorumUnreached, kv.Unknown, "in zone b 1 of 2 needed")
-			w.told(b[2].getError(Get{Options: o}), kv.CodeQuorumUnreached, "", "in zone b 1 of 2 needed")
-			b[0].set(trouble{})
-			b[1].set(trouble{})
+			a[2].mustGet(Get{Options: o})
+			a[0].setFault(nodeFault{})
+			a[1].setFault(nodeFault{})
+			b[0].setFault(nodeFault{refused: true})
+			b[1].setFault(nodeFault{refused: true})
+			w.checkError(b[2].putError(withOptions(putOf("v"), o)), kv.CodeQuorumUnreached, kv.Unknown, "in zone b 1 of 2 needed")
+			w.checkError(b[2].getError(Get{Options: o}), kv.CodeQuorumUnreached, "", "in zone b 1 of 2 needed")
+			b[0].setFault(nodeFault{})
+			b[1].setFault(nodeFault{})
 		}
 	})
 }
 
 // Once a monotonic read with local_quorum has returned a value, later reads in every zone return it too.
 func TestMonotonicInZones(t *testing.T) {
-	lives(t, 6, func(w *world) {
-		w.zoned("aaabbb")
+	runWorld(t, 6, func(w *world) {
+		w.setZones("aaabbb")
 		o := Options{N: 6, R: LocalQuorum, W: LocalQuorum}
 		for _, n := range w.nodes[3:] {
-			n.set(trouble{refused: true})
+			n.setFault(nodeFault{refused: true})
 		}
-		w.nodes[0].put(withOptions(text("v"), o))
-		w.told(w.nodes[0].getError(Get{Options: o, Monotonic: true}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed")
+		w.nodes[0].mustPut(withOptions(putOf("v"), o))
+		w.checkError(w.nodes[0].getError(Get{Options: o, Monotonic: true}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed")
 		for _, n := range w.nodes[3:] {
-			n.set(trouble{})
+			n.setFault(nodeFault{})
 		}
-		w.same("values", texts(w.nodes[3].read(Get{Options: o})), nil)
-		w.same("values", texts(w.nodes[0].read(Get{Options: o, Monotonic: true})), values("v"))
+		w.checkSame("values", valuesOf(w.nodes[3].mustGet(Get{Options: o})), nil)
+		w.checkSame("values", valuesOf(w.nodes[0].mustGet(Get{Options: o, Monotonic: true})), values("v"))
 		for _, n := range w.nodes {
-			w.same("values", texts(n.read(Get{Options: o})), values("v"))
+			w.checkSame("values", valuesOf(n.mustGet(Get{Options: o})), values("v"))
 		}
 	})
 }
@@ -184,18 +184,18 @@ func TestMonotonicInZones(t *testing.T) {
 // A member that has just joined is still fetching its data, so reads that can do without it do not contact
 // it.
 func TestNewMembersAreAskedLast(t *testing.T) {
-	lives(t, 4, func(w *world) {
+	runWorld(t, 4, func(w *world) {
 		all := w.nodes[0].View().Newest().Members()
 		before := coordtest.Layout(t, 1, nil, all[:3]...)
 		now := coordtest.Layout(t, 2, before, all...)
 		for _, n := range w.nodes {
 			n.view = coordtest.View(t, before, now)
-			n.set(trouble{slow: time.Millisecond})
+			n.setFault(nodeFault{slow: time.Millisecond})
 		}
 		newcomer := w.nodes[slices.IndexFunc(w.nodes, func(n *node) bool { return n.id == all[3].ID })]
 		for i := range 100 {
 			asked := kv.Key{Bucket: "b", Name: strconv.Itoa(i)}
-			w.nodes[0].read(Get{Key: asked, Options: Options{N: 3, R: quorum.Exactly(2)}})
+			w.nodes[0].mustGet(Get{Key: asked, Options: Options{N: 3, R: quorum.Exactly(2)}})
 		}
 		if n := newcomer.received("fetch"); n > 0 {
 			t.Errorf("%d of 100 reads asked the newcomer", n)

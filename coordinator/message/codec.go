@@ -28,7 +28,7 @@ const (
 
 // Append appends the encoding of r.
 func (r StoreRequest) Append(dst []byte) []byte {
-	dst = appendHead(dst, r.Fence, r.Key)
+	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.Target))
 	dst = append(dst, byte(r.Durability))
 	dst = binary.AppendUvarint(dst, r.Reap)
@@ -37,7 +37,7 @@ func (r StoreRequest) Append(dst []byte) []byte {
 	for _, b := range r.Blobs {
 		dst = wire.AppendBytes(vclock.AppendDot(dst, b.Dot), b.Data)
 	}
-	return appendTogether(dst, r.Together)
+	return appendStoreExtra(dst, r.Together)
 }
 
 // DecodeStoreRequest reads what [StoreRequest.Append] writes. Record and blobs
@@ -45,7 +45,7 @@ func (r StoreRequest) Append(dst []byte) []byte {
 func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	rd := wire.NewReader(b)
 	var r StoreRequest
-	r.Fence, r.Key = readHead(rd)
+	r.Fence, r.Key = readHeader(rd)
 	r.Target = kv.NodeID(rd.Uint64())
 	r.Durability = readDurability(rd)
 	r.Reap = rd.Uvarint()
@@ -53,13 +53,13 @@ func DecodeStoreRequest(b []byte) (StoreRequest, error) {
 	for range rd.Count(10, maxBlobs) {
 		r.Blobs = append(r.Blobs, kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)})
 	}
-	r.Together = readTogether(rd)
+	r.Together = readStoreExtra(rd)
 	return r, closeMessage(rd, "store request")
 }
 
 // Append appends the encoding of r.
 func (r ValueRequest) Append(dst []byte) []byte {
-	dst = appendHead(dst, r.Fence, r.Key)
+	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = wire.AppendBool(dst, r.StandIn)
 	dst = vclock.AppendDot(dst, r.Dot)
 	dst = binary.AppendUvarint(dst, r.Length)
@@ -70,7 +70,7 @@ func (r ValueRequest) Append(dst []byte) []byte {
 func DecodeValueRequest(b []byte) (ValueRequest, error) {
 	rd := wire.NewReader(b)
 	var r ValueRequest
-	r.Fence, r.Key = readHead(rd)
+	r.Fence, r.Key = readHeader(rd)
 	r.StandIn = rd.Bool()
 	r.Dot = vclock.ReadDot(rd)
 	r.Length, r.Checksum = rd.Uvarint(), rd.Uint64()
@@ -80,7 +80,7 @@ func DecodeValueRequest(b []byte) (ValueRequest, error) {
 // Append appends the encoding of r.
 func (r ForwardRequest) Append(dst []byte) []byte {
 	p := r.Put
-	dst = appendHead(dst, r.Fence, p.Key)
+	dst = appendHeader(dst, r.Fence, p.Key)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(r.StandInFor))
 	dst = wire.AppendBool(dst, r.Fresh)
 	dst = appendOptions(dst, p.Options)
@@ -108,7 +108,7 @@ func (t *Trip) appendTo(dst []byte) []byte {
 	return append(wire.AppendBool(wire.AppendBool(dst, t.Again), t.Anyway), t.Since[:]...)
 }
 
-func readTrip(rd *wire.Reader) *Trip {
+func readRetryInfo(rd *wire.Reader) *Trip {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
@@ -143,7 +143,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	rd := wire.NewReader(b)
 	var r ForwardRequest
 	p := &r.Put
-	r.Fence, p.Key = readHead(rd)
+	r.Fence, p.Key = readHeader(rd)
 	r.StandInFor = kv.NodeID(rd.Uint64())
 	r.Fresh = rd.Bool()
 	p.Options = readOptions(rd)
@@ -158,7 +158,7 @@ func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
 	r.Clock, p.Ops, p.Premise = readOps(rd)
 	if rd.Len() > 0 {
 		r.Widths = bucket.Widths(rd.Uint16())
-		r.Trip = readTrip(rd)
+		r.Trip = readRetryInfo(rd)
 	}
 	if p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL {
 		rd.Fail(wire.ErrBadValue)
@@ -197,11 +197,11 @@ func readAnyDot(rd *wire.Reader) vclock.Dot {
 }
 
 // appendHeader appends the fields with which every request for a key begins.
-func appendHead(dst []byte, f Fence, key kv.Key) []byte {
+func appendHeader(dst []byte, f Fence, key kv.Key) []byte {
 	return kv.AppendKey(AppendFence(dst, f), key)
 }
 
-func readHead(rd *wire.Reader) (Fence, kv.Key) {
+func readHeader(rd *wire.Reader) (Fence, kv.Key) {
 	f := ReadFence(rd)
 	return f, kv.ReadKey(rd)
 }
@@ -356,7 +356,7 @@ func ReadFence(rd *wire.Reader) Fence {
 
 // Append appends the encoding of r.
 func (r LeaseRequest) Append(dst []byte) []byte {
-	dst = appendHead(dst, r.Fence, r.Key)
+	dst = appendHeader(dst, r.Fence, r.Key)
 	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, r.ID), r.Holder)
 	return wire.AppendBool(dst, r.Ends)
 }
@@ -365,14 +365,14 @@ func (r LeaseRequest) Append(dst []byte) []byte {
 func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
 	rd := wire.NewReader(b)
 	var r LeaseRequest
-	r.Fence, r.Key = readHead(rd)
+	r.Fence, r.Key = readHeader(rd)
 	r.ID, r.Holder, r.Ends = rd.Uint64(), rd.Uint64(), rd.Bool()
 	return r, closeExtensible(rd, "lease request")
 }
 
 // Append appends the encoding of r.
 func (r RunRequest) Append(dst []byte) []byte {
-	dst = appendHead(dst, r.Fence, r.Program.Key)
+	dst = appendHeader(dst, r.Fence, r.Program.Key)
 	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Program.Options)
 	return r.Trip.appendTo(append(wire.AppendBytes(dst, r.Program.Body), r.Program.ID[:]...))
 }
@@ -381,9 +381,9 @@ func (r RunRequest) Append(dst []byte) []byte {
 func DecodeRunRequest(b []byte) (RunRequest, error) {
 	rd := wire.NewReader(b)
 	var r RunRequest
-	r.Fence, r.Program.Key = readHead(rd)
+	r.Fence, r.Program.Key = readHeader(rd)
 	r.Clock, r.Program.Options = kv.HLC(rd.Uint64()), readOptions(rd)
 	r.Program.Body, r.Program.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
-	r.Trip = readTrip(rd)
+	r.Trip = readRetryInfo(rd)
 	return r, closeExtensible(rd, "program")
 }

@@ -272,12 +272,12 @@ func TestMessagesRoundTrip(t *testing.T) {
 }
 
 // A forwarded write can carry additional replication factors, with or without operations before them.
-func TestForwardedWidths(t *testing.T) {
+func TestForwardCarriesFactors(t *testing.T) {
 	good, _ := goldenMessages()["forward-request"].(ForwardRequest)
 	good.Widths = 20
-	edit := good
-	edit.Put.Value, edit.Clock, edit.Put.Ops = []byte{}, 7, []Op{{Verb: VerbSet, Value: []byte("v")}}
-	for _, want := range []ForwardRequest{good, edit} {
+	mutation := good
+	mutation.Put.Value, mutation.Clock, mutation.Put.Ops = []byte{}, 7, []Op{{Verb: VerbSet, Value: []byte("v")}}
+	for _, want := range []ForwardRequest{good, mutation} {
 		if got, err := DecodeForwardRequest(want.Append(nil)); err != nil || !reflect.DeepEqual(got.Widths, want.Widths) ||
 			len(got.Put.Ops) != len(want.Put.Ops) || got.Clock != want.Clock {
 			t.Errorf("%+v, %v", got, err)
@@ -286,7 +286,7 @@ func TestForwardedWidths(t *testing.T) {
 }
 
 // The decoder rejects malformed forwarded writes.
-func TestMessagesRefused(t *testing.T) {
+func TestMalformedForwardIsRejected(t *testing.T) {
 	good, ok := goldenMessages()["forward-request"].(ForwardRequest)
 	if !ok {
 		t.Fatal("no golden forward")
@@ -318,9 +318,9 @@ func TestMessagesRefused(t *testing.T) {
 	}
 }
 
-func TestErrorsTravel(t *testing.T) {
+func TestErrorsRoundTrip(t *testing.T) {
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Member(0)))
-	told := &kv.Error{
+	clientErr := &kv.Error{
 		Code: kv.CodeTimeout, Message: "m", Outcome: kv.Unknown, N: 3, W: 2, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"},
 		Failed: []kv.Failure{{Node: "n3", Reason: "r"}}, WriteID: "id", RetryAfter: 1500 * time.Millisecond,
 	}
@@ -343,9 +343,9 @@ func TestErrorsTravel(t *testing.T) {
 			var stale *StaleReapError
 			return errors.As(err, &stale) && stale.Number == 300
 		}},
-		{"client", fmt.Errorf("wrapped: %w", told), false, func(err error) bool {
+		{"client", fmt.Errorf("wrapped: %w", clientErr), false, func(err error) bool {
 			var e *kv.Error
-			return errors.As(err, &e) && reflect.DeepEqual(e, told)
+			return errors.As(err, &e) && reflect.DeepEqual(e, clientErr)
 		}},
 		{"other", errors.New("input/output error"), false, func(err error) bool { return err.Error() == "input/output error" }},
 	} {
@@ -369,7 +369,7 @@ func TestErrorsTravel(t *testing.T) {
 
 // fuzzDecoder checks that a decoder does not panic on any input, and that every message it accepts has
 // exactly one encoding.
-func fuzz(f *testing.F, name string) {
+func fuzzDecoder(f *testing.F, name string) {
 	f.Helper()
 	f.Add(goldenMessages()[name].Append(nil))
 	f.Add([]byte{})
@@ -384,17 +384,17 @@ func fuzz(f *testing.F, name string) {
 	})
 }
 
-func FuzzFetchRequest(f *testing.F) { fuzz(f, "fetch-request") }
+func FuzzFetchRequest(f *testing.F) { fuzzDecoder(f, "fetch-request") }
 
-func FuzzFetchReply(f *testing.F) { fuzz(f, "fetch-reply") }
+func FuzzFetchReply(f *testing.F) { fuzzDecoder(f, "fetch-reply") }
 
-func FuzzStoreRequest(f *testing.F) { fuzz(f, "store-request") }
+func FuzzStoreRequest(f *testing.F) { fuzzDecoder(f, "store-request") }
 
-func FuzzValueRequest(f *testing.F) { fuzz(f, "value-request") }
+func FuzzValueRequest(f *testing.F) { fuzzDecoder(f, "value-request") }
 
-func FuzzForwardRequest(f *testing.F) { fuzz(f, "forward-request") }
+func FuzzForwardRequest(f *testing.F) { fuzzDecoder(f, "forward-request") }
 
-func FuzzPutDone(f *testing.F) { fuzz(f, "put-done") }
+func FuzzPutDone(f *testing.F) { fuzzDecoder(f, "put-done") }
 
 func FuzzError(f *testing.F) {
 	f.Add(AppendError(nil, &StaleViewError{View: coordtest.View(f, coordtest.Layout(f, 1, nil, coordtest.Member(0)))}))

@@ -90,7 +90,7 @@ const (
 	errorOther    = 4 // followed by the error text
 	errorBlobs    = 5 // followed by the dots of the missing values
 	errorReap     = 6 // followed by the replica's reap number
-	errorBeside   = 7 // followed by SiblingError.Oldest
+	errorSibling  = 7 // followed by SiblingError.Oldest
 	errorHome     = 8 // followed by the epoch of the later home
 )
 
@@ -100,7 +100,7 @@ func AppendError(dst []byte, err error) []byte {
 	var client *kv.Error
 	var missing *MissingBlobsError
 	var reap *StaleReapError
-	var beside *BesideError
+	var sibling *BesideError
 	var home *StaleHomeError
 	switch {
 	case errors.As(err, &home):
@@ -117,8 +117,8 @@ func AppendError(dst []byte, err error) []byte {
 		return stale.View.Append(append(dst, errorStale))
 	case errors.Is(err, ErrNotOwner):
 		return append(dst, errorNotOwner)
-	case errors.As(err, &beside):
-		return wire.AppendBool(append(dst, errorBeside), beside.First)
+	case errors.As(err, &sibling):
+		return wire.AppendBool(append(dst, errorSibling), sibling.First)
 	case errors.As(err, &client):
 		text, jsonErr := json.Marshal(client)
 		if jsonErr == nil {
@@ -142,7 +142,7 @@ func DecodeError(b []byte) error {
 		return MarkNotRun(&StaleViewError{View: v})
 	case errorNotOwner:
 		return MarkNotRun(ErrNotOwner)
-	case errorBeside:
+	case errorSibling:
 		return &BesideError{First: rd.Bool()}
 	case errorHome:
 		home := &StaleHomeError{Number: rd.Uvarint()}

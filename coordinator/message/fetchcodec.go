@@ -10,16 +10,16 @@ import (
 // Append appends the encoding of r without KnownDigest and Epoch. [ConditionalFetch] and [FetchByHome] add
 // those.
 func (r FetchRequest) Append(dst []byte) []byte {
-	return appendUnder(binary.AppendUvarint(wire.AppendBool(appendHead(dst, r.Fence, r.Key), r.StandIn), r.Reap), r.Under)
+	return appendItemQuery(binary.AppendUvarint(wire.AppendBool(appendHeader(dst, r.Fence, r.Key), r.StandIn), r.Reap), r.Under)
 }
 
 // DecodeFetchRequest reads what [FetchRequest.Append] writes.
 func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	rd := wire.NewReader(b)
 	var r FetchRequest
-	r.Fence, r.Key = readHead(rd)
+	r.Fence, r.Key = readHeader(rd)
 	r.StandIn, r.Reap = rd.Bool(), rd.Uvarint()
-	r.Under = readUnder(rd)
+	r.Under = readItemQuery(rd)
 	return r, closeMessage(rd, "fetch request")
 }
 
@@ -76,7 +76,7 @@ func DecodeFetchUnless(b []byte) (FetchUnless, error) {
 
 // Flag bits in the first byte of an encoded [FetchReply]. The lowest bit is InSync.
 const (
-	replyUnder = 2 // the reply includes an ItemResult
+	replyItems = 2 // the reply includes an ItemResult
 	replySame  = 4 // the record is omitted because the sender already has it
 )
 
@@ -89,17 +89,17 @@ func (r FetchReply) Append(dst []byte) []byte {
 		dst[first] += replySame
 	}
 	if r.Under != nil {
-		dst[first] += replyUnder
+		dst[first] += replyItems
 	}
 	switch {
 	case r.Same && r.Under == nil:
 		return dst
 	case r.Same:
-		return appendFound(dst, r.Under)
+		return appendItemResult(dst, r.Under)
 	case r.Under == nil:
 		return kv.AppendRecord(dst, r.Record)
 	}
-	return appendFound(appendSized(dst, r.Record), r.Under)
+	return appendItemResult(appendSizedRecord(dst, r.Record), r.Under)
 }
 
 // DecodeFetchReply reads what [FetchReply.Append] writes. The record shares
@@ -108,16 +108,16 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 	rd := wire.NewReader(b)
 	first := rd.Byte()
 	r := FetchReply{Standing: first&1 != 0, Reap: rd.Uvarint()}
-	if first > replySame+replyUnder+1 {
+	if first > replySame+replyItems+1 {
 		rd.Fail(wire.ErrBadValue)
 	}
 	r.Same = first&replySame != 0
-	switch under := first&replyUnder != 0; {
+	switch hasItems := first&replyItems != 0; {
 	case rd.Err() != nil:
-	case under && r.Same:
-		r.Under = readFound(rd)
-	case under:
-		r.Record, r.Under = readSized(rd), readFound(rd)
+	case hasItems && r.Same:
+		r.Under = readItemResult(rd)
+	case hasItems:
+		r.Record, r.Under = readSizedRecord(rd), readItemResult(rd)
 	case !r.Same:
 		var err error
 		r.Record, err = kv.DecodeRecord(rd.Rest())
@@ -134,8 +134,8 @@ func (r ExactRequest) Append(dst []byte) []byte {
 // DecodeExactRequest reads what [ExactRequest.Append] writes.
 func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 	rd := wire.NewReader(b)
-	trip := wire.NewReader(rd.Bytes(maxTextBytes))
-	if t := readTrip(trip); t != nil && trip.Close() == nil {
+	retry := wire.NewReader(rd.Bytes(maxTextBytes))
+	if t := readRetryInfo(retry); t != nil && retry.Close() == nil {
 		r.Trip = *t
 	} else {
 		rd.Fail(wire.ErrBadValue)

@@ -20,7 +20,7 @@ type goldenCase struct {
 	decode func([]byte) (encodable, error)
 }
 
-func pin[M encodable](want M, decode func([]byte) (M, error)) goldenCase {
+func newGoldenCase[M encodable](want M, decode func([]byte) (M, error)) goldenCase {
 	return goldenCase{want, func(b []byte) (encodable, error) { return decode(b) }}
 }
 
@@ -36,60 +36,60 @@ func goldenCases() map[string]goldenCase {
 		Kind: kv.KindValue, N: 3, Stamp: 0x018bcfe5687b0000, Length: 2, Checksum: kv.Checksum([]byte("hi")), Inline: []byte("hi"),
 	}}}
 	item := Item{Kind: kv.ItemHash, Name: "color"}
-	trip := Trip{Again: true, Since: id}
+	retry := Trip{Again: true, Since: id}
 	options := Options{N: 3, R: quorum.Quorum, W: quorum.EachQuorum, Timeout: time.Second, Durability: DurabilitySync, Hedge: HedgeOff}
 	fetch := FetchRequest{Fence: fence, Key: key, Reap: 7}
 	items := func(u Under) FetchRequest { return FetchRequest{Fence: fence, Key: key, Under: &u} }
 	store := StoreRequest{Fence: fence, Key: key, Record: kv.AppendRecord(nil, record), Together: &Together{
-		Clock: 99, Records: []Stored{{Key: item.Of(key), Record: kv.AppendRecord(nil, record)}}, Alone: []vclock.Dot{dot(3, 300)},
+		Clock: 99, Records: []EncodedRecord{{Key: item.Of(key), Record: kv.AppendRecord(nil, record)}}, Alone: []vclock.Dot{dot(3, 300)},
 	}}
 	storeByHome := store
 	storeByHome.Home = 5 << 32
 	leaves := make([]merkle.Node, merkle.Leaves)
 	leaves[1] = 0xfeed
 	return map[string]goldenCase{
-		"run-request": pin(RunRequest{
-			Fence: fence, Clock: 99, Trip: &trip, Program: Program{Options: options, Key: key, Body: []byte("body"), ID: id},
+		"run-request": newGoldenCase(RunRequest{
+			Fence: fence, Clock: 99, Trip: &retry, Program: Program{Options: options, Key: key, Body: []byte("body"), ID: id},
 		}, DecodeRunRequest),
-		"lease-request": pin(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Ends: true}, DecodeLeaseRequest),
-		"list-request": pin(ListRequest{
+		"lease-request": newGoldenCase(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Ends: true}, DecodeLeaseRequest),
+		"list-request": newGoldenCase(ListRequest{
 			Fence: fence, Bucket: "carts", Prefix: "a", After: "ab", N: 3, Limit: 500, At: 99, Latest: true,
 		}, DecodeListRequest),
-		"list-reply": pin(ListReply{More: true, Behind: []uint16{4, 300}, Names: []NameState{
+		"list-reply": newGoldenCase(ListReply{More: true, Behind: []uint16{4, 300}, Names: []NameState{
 			{Name: "ann", Digest: 0xfeed, Presence: Presence{Values: 2}}, {Name: "bob", Digest: 1, Presence: Presence{Items: 6}},
 		}}, DecodeListReply),
-		"exact-request": pin(ExactRequest{FetchRequest: fetch, Trip: trip}, DecodeExactRequest),
-		"items-request": pin(items(Under{
+		"exact-request": newGoldenCase(ExactRequest{FetchRequest: fetch, Trip: retry}, DecodeExactRequest),
+		"items-request": newGoldenCase(items(Under{
 			Clock: 99, Items: []Item{item}, Counts: []kv.ItemKind{kv.ItemSet, kv.ItemList}, IfNone: true,
 			Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 200, Any: 5, Alike: 0xfeed}},
 			Scores: &kv.Scores{From: math.Inf(-1), To: 1.5, Reverse: true, Skip: 7, Limit: 10, After: &kv.Place{Score: -2, Name: "ann"}},
 		}), DecodeFetchRequest),
-		"items-recent": pin(items(Under{Ranges: []Range{{Kind: kv.ItemList, Limit: 9}}, Recent: true}), DecodeFetchRequest),
-		"items-reply": pin(FetchReply{Record: record, Standing: true, Reap: 9, Under: &Found{
+		"items-recent": newGoldenCase(items(Under{Ranges: []Range{{Kind: kv.ItemList, Limit: 9}}, Recent: true}), DecodeFetchRequest),
+		"items-reply": newGoldenCase(FetchReply{Record: record, Standing: true, Reap: 9, Under: &Found{
 			Clock: 99, Items: []kv.Record{record, {}},
 			Pages:  []Page{{Names: []string{"a"}, Records: []kv.Record{record}, More: true}, {Alike: true}},
 			Counts: []ItemCount{{Known: true, Items: kv.Items{Records: 3, Shown: 2, Sum: 0xfeed, Last: 98}}},
 			Places: []kv.Place{{Score: 1.5, Name: "ann"}}, MorePlaces: true, Within: 40, Counted: true,
 		}}, DecodeFetchReply),
-		"leaves-request": pin(items(Under{Leaves: 3}), DecodeFetchRequest),
-		"leaves-reply":   pin(FetchReply{Standing: true, Under: &Found{Leaves: leaves}}, DecodeFetchReply),
-		"items-store":    pin(store, DecodeStoreRequest),
-		"items-forward": pin(ForwardRequest{Fence: fence, Clock: 99, Widths: bucket.Width(5), Trip: &trip, Put: Put{
+		"leaves-request": newGoldenCase(items(Under{Leaves: 3}), DecodeFetchRequest),
+		"leaves-reply":   newGoldenCase(FetchReply{Standing: true, Under: &Found{Leaves: leaves}}, DecodeFetchReply),
+		"items-store":    newGoldenCase(store, DecodeStoreRequest),
+		"items-forward": newGoldenCase(ForwardRequest{Fence: fence, Clock: 99, Widths: bucket.Width(5), Trip: &retry, Put: Put{
 			Options: options, Key: key, Value: []byte{}, WriteID: id, Premise: PremiseKind, Ops: []Op{
 				{Verb: VerbSet, Item: item, Value: []byte("red"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true},
 				{Verb: VerbAdd, Value: []byte{}, Amount: kv.Number{Whole: -3, Fraction: 0.5}, Whole: true, Ends: 1_700_000_000_000},
 			},
 		}}, DecodeForwardRequest),
-		"items-done": pin(PutDone{
+		"items-done": newGoldenCase(PutDone{
 			WriteID: id, Acked: []string{"n1"}, Ops: []OpDone{{Was: true, Number: kv.Number{Whole: 4}}}, Ends: 1_700_000_000_000,
 			Kinds: []kv.ItemKind{0, kv.ItemHash},
 		}, DecodePutDone),
-		"fetch-by-home": pin(FetchByHome{FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed}}, DecodeFetchByHome),
-		"store-by-home": pin(StoreByHome{StoreRequest: storeByHome}, DecodeStoreByHome),
-		"batch-request": pin(FetchRequests{
+		"fetch-by-home": newGoldenCase(FetchByHome{FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed}}, DecodeFetchByHome),
+		"store-by-home": newGoldenCase(StoreByHome{StoreRequest: storeByHome}, DecodeStoreByHome),
+		"batch-request": newGoldenCase(FetchRequests{
 			{FetchRequest: FetchRequest{Fence: fence, Key: key, Known: 0xfeed}}, {FetchRequest: items(Under{Items: []Item{item}})},
 		}, DecodeFetchRequests),
-		"batch-reply": pin(FetchReplies{{Same: true, Standing: true}, {Record: record, Reap: 9}}, DecodeFetchReplies),
+		"batch-reply": newGoldenCase(FetchReplies{{Same: true, Standing: true}, {Record: record, Reap: 9}}, DecodeFetchReplies),
 	}
 }
 

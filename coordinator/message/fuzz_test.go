@@ -11,18 +11,18 @@ import (
 // FuzzItemsAndHomes fuzzes the decoders of the messages for mutations, listings, procedures and homes.
 func FuzzItemsAndHomes(f *testing.F) {
 	plain := goldenMessages()
-	fetch, found := sample[FetchRequest](plain, "fetch-request"), sample[FetchReply](plain, "fetch-reply")
-	store, forward := sample[StoreRequest](plain, "store-request"), sample[ForwardRequest](plain, "forward-request")
-	done, item := sample[PutDone](plain, "put-done"), Item{Kind: kv.ItemSet, Name: "milk"}
-	trip := &Trip{Again: true, Since: done.WriteID}
+	fetch, found := goldenMessage[FetchRequest](plain, "fetch-request"), goldenMessage[FetchReply](plain, "fetch-reply")
+	store, forward := goldenMessage[StoreRequest](plain, "store-request"), goldenMessage[ForwardRequest](plain, "forward-request")
+	done, item := goldenMessage[PutDone](plain, "put-done"), Item{Kind: kv.ItemSet, Name: "milk"}
+	retry := &Trip{Again: true, Since: done.WriteID}
 	ops := []Op{{Verb: VerbSet, Item: item, Value: []byte("v"), Meta: forward.Put.Meta}, {Verb: VerbExpire, Ends: 5}}
 	fetch.Under = &Under{
 		Items: []Item{item}, Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 9}},
 		Counts: []kv.ItemKind{kv.ItemSet}, Scores: &kv.Scores{To: 2, Limit: 3, After: &kv.Place{}}, Leaves: 3,
 	}
 	found.Under = &Found{Items: []kv.Record{found.Record}, Pages: []Page{{Names: []string{"a"}, Records: []kv.Record{found.Record}}}}
-	store.Together = &Together{Records: []Stored{{Key: item.Of(key), Record: store.Record}}, Alone: []vclock.Dot{dot(1, 2)}}
-	forward.Put.Ops, forward.Trip = ops, trip
+	store.Together = &Together{Records: []EncodedRecord{{Key: item.Of(key), Record: store.Record}}, Alone: []vclock.Dot{dot(1, 2)}}
+	forward.Put.Ops, forward.Trip = ops, retry
 	done.Ops, done.Kinds = []OpDone{{Was: true}}, []kv.ItemKind{kv.ItemSet}
 	wiretest.Fuzz(f,
 		wiretest.Message(DecodeFetchRequests, FetchRequests{{fetch}}),
@@ -32,18 +32,18 @@ func FuzzItemsAndHomes(f *testing.F) {
 		wiretest.Message(DecodeFetchReplies, FetchReplies{found}),
 		wiretest.Message(DecodeFetchByHome, FetchByHome{fetch}),
 		wiretest.Message(DecodeStoreByHome, StoreByHome{store}),
-		wiretest.Message(DecodeExactRequest, ExactRequest{FetchRequest: fetch, Trip: *trip}),
+		wiretest.Message(DecodeExactRequest, ExactRequest{FetchRequest: fetch, Trip: *retry}),
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", Prefix: "p", After: "q", N: 3, Limit: 9}),
 		wiretest.Message(DecodeListReply, ListReply{More: true, Behind: []uint16{7}, Names: []NameState{{Name: "a"}, {Name: "b"}}}),
 		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),
 		wiretest.Message(DecodeRunRequest, RunRequest{
-			Program: Program{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Trip: trip,
+			Program: Program{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Trip: retry,
 		}),
 		wiretest.Of(DecodeOps, func(ops []Op) []byte { return AppendOps(nil, ops) }, ops),
 	)
 }
 
-func sample[M encodable](all map[string]encodable, name string) M {
+func goldenMessage[M encodable](all map[string]encodable, name string) M {
 	m, _ := all[name].(M)
 	return m
 }

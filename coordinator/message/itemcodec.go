@@ -17,7 +17,7 @@ import (
 // appendItemQuery appends the encoding of u, or nothing if u is nil. It follows the fields that release 0.1
 // knows, and is never sent to a node of that release.
 
-func appendUnder(dst []byte, u *Under) []byte {
+func appendItemQuery(dst []byte, u *Under) []byte {
 	if u == nil {
 		return dst
 	}
@@ -33,35 +33,35 @@ func appendUnder(dst []byte, u *Under) []byte {
 	}
 	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.IfNone), u.Scores)
 	if u.Leaves != 0 { // never sent to a node whose release lacks this field
-		dst = append(dst, leavesAsked, u.Leaves)
+		dst = append(dst, tagLeaves, u.Leaves)
 	} else if u.Recent { // likewise never sent to an older release
-		dst = append(dst, recentAsked)
+		dst = append(dst, tagRecent)
 	}
 	return dst
 }
 
 // Tags for the optional last field of an [ItemQuery], which only a key's home sends.
 const (
-	leavesAsked = 1 // followed by [ItemQuery.Leaves]
-	recentAsked = 2
+	tagLeaves = 1 // followed by [ItemQuery.Leaves]
+	tagRecent = 2
 )
 
 // Size limits for the item queries in a message.
 const (
 	// MaxItems limits the number of items in one message, including receipts, and the number of records in
 	// one page.
-	MaxItems  = 4 * MaxOps
-	MaxRanges = 16
-	maxSkip   = math.MaxInt32
-	leastItem = 2
+	MaxItems     = 4 * MaxOps
+	MaxRanges    = 16
+	maxSkip      = math.MaxInt32
+	minItemBytes = 2
 )
 
-func readUnder(rd *wire.Reader) *Under {
+func readItemQuery(rd *wire.Reader) *Under {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
 	u := &Under{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(leastItem, MaxItems) {
+	for range rd.Count(minItemBytes, MaxItems) {
 		u.Items = append(u.Items, ReadItem(rd))
 	}
 	for range rd.Count(13, MaxRanges) {
@@ -72,11 +72,11 @@ func readUnder(rd *wire.Reader) *Under {
 	}
 	u.Counts, u.IfNone, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
 	if rd.Err() == nil && rd.Len() > 0 {
-		asked := rd.Byte()
-		if asked == leavesAsked {
+		tag := rd.Byte()
+		if tag == tagLeaves {
 			u.Leaves = rd.Byte()
 		}
-		if u.Recent = asked == recentAsked; !u.Recent && u.Leaves == 0 {
+		if u.Recent = tag == tagRecent; !u.Recent && u.Leaves == 0 {
 			rd.Fail(wire.ErrBadValue)
 		}
 	}
@@ -96,17 +96,17 @@ func ReadItem(rd *wire.Reader) Item {
 	return Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(maxItemName)}
 }
 
-func appendFound(dst []byte, h *Found) []byte {
+func appendItemResult(dst []byte, h *Found) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(h.Clock))
 	dst = binary.AppendUvarint(dst, uint64(len(h.Items)))
 	for _, r := range h.Items {
-		dst = appendSized(dst, r)
+		dst = appendSizedRecord(dst, r)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(h.Pages)))
 	for _, p := range h.Pages {
 		dst = binary.AppendUvarint(wire.AppendBool(wire.AppendBool(dst, p.More), p.Alike), uint64(len(p.Names)))
 		for i, name := range p.Names {
-			dst = appendSized(wire.AppendString(dst, name), p.Records[i])
+			dst = appendSizedRecord(wire.AppendString(dst, name), p.Records[i])
 		}
 	}
 	dst = appendPlaces(appendItemCounts(dst, h.Counts), h.Places, h.MorePlaces)
@@ -117,23 +117,23 @@ func appendFound(dst []byte, h *Found) []byte {
 	return dst
 }
 
-func appendSized(dst []byte, r kv.Record) []byte {
+func appendSizedRecord(dst []byte, r kv.Record) []byte {
 	if r.Absent() {
 		return append(dst, 0)
 	}
 	return wire.AppendBytes(dst, kv.AppendRecord(nil, r))
 }
 
-func readFound(rd *wire.Reader) *Found {
+func readItemResult(rd *wire.Reader) *Found {
 	h := &Found{Clock: kv.HLC(rd.Uint64())}
 	for range rd.Count(1, MaxItems) {
-		h.Items = append(h.Items, readSized(rd))
+		h.Items = append(h.Items, readSizedRecord(rd))
 	}
 	for range rd.Count(3, MaxRanges) {
 		p := Page{More: rd.Bool(), Alike: rd.Bool()}
 		for range rd.Count(2, MaxItems) {
 			p.Names = append(p.Names, rd.String(maxItemName))
-			p.Records = append(p.Records, readSized(rd))
+			p.Records = append(p.Records, readSizedRecord(rd))
 		}
 		h.Pages = append(h.Pages, p)
 	}
@@ -149,7 +149,7 @@ func readFound(rd *wire.Reader) *Found {
 	return h
 }
 
-func readSized(rd *wire.Reader) kv.Record {
+func readSizedRecord(rd *wire.Reader) kv.Record {
 	b := rd.Bytes(maxValueBytes)
 	if rd.Err() != nil || len(b) == 0 {
 		return kv.Record{}
@@ -161,7 +161,7 @@ func readSized(rd *wire.Reader) kv.Record {
 	return r
 }
 
-func appendTogether(dst []byte, t *Together) []byte {
+func appendStoreExtra(dst []byte, t *Together) []byte {
 	if t == nil {
 		return dst
 	}
@@ -177,13 +177,13 @@ func appendTogether(dst []byte, t *Together) []byte {
 	return dst
 }
 
-func readTogether(rd *wire.Reader) *Together {
+func readStoreExtra(rd *wire.Reader) *Together {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return nil
 	}
 	t := &Together{Clock: kv.HLC(rd.Uint64())}
 	for range rd.Count(5, MaxItems) {
-		t.Records = append(t.Records, Stored{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
+		t.Records = append(t.Records, EncodedRecord{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
 	}
 	for range rd.Count(9, MaxOps) {
 		t.Alone = append(t.Alone, vclock.ReadDot(rd))
@@ -191,7 +191,7 @@ func readTogether(rd *wire.Reader) *Together {
 	return t
 }
 
-func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
+func appendOps(dst []byte, clock kv.HLC, ops []Op, precondition Premise) []byte {
 	if len(ops) == 0 {
 		return dst
 	}
@@ -207,10 +207,10 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
 			dst = wire.AppendString(dst, op.NameTail)
 		}
 	}
-	return append(dst, byte(premise))
+	return append(dst, byte(precondition))
 }
 
-func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, premise Premise) {
+func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, precondition Premise) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return 0, nil, 0
 	}
@@ -285,8 +285,8 @@ func readUvarint32(rd *wire.Reader) uint32 {
 
 // AppendOps appends the encoding of ops. Unlike a mutation, the list may have more than [MaxOps] operations.
 func AppendOps(dst []byte, ops []Op) []byte {
-	for some := range slices.Chunk(ops, MaxOps) {
-		dst = wire.AppendBytes(dst, appendOps(nil, 0, some, PremiseNone))
+	for chunk := range slices.Chunk(ops, MaxOps) {
+		dst = wire.AppendBytes(dst, appendOps(nil, 0, chunk, PremiseNone))
 	}
 	return dst
 }
@@ -294,9 +294,9 @@ func AppendOps(dst []byte, ops []Op) []byte {
 // DecodeOps reads what [AppendOps] appends. The operations share no storage with b.
 func DecodeOps(b []byte) (ops []Op, err error) {
 	for rd := wire.NewReader(bytes.Clone(b)); rd.Len() > 0; {
-		some := wire.NewReader(rd.Bytes(maxValueBytes))
-		_, more, _ := readOps(some)
-		if err := cmp.Or(rd.Err(), some.Close()); err != nil {
+		chunk := wire.NewReader(rd.Bytes(maxValueBytes))
+		_, more, _ := readOps(chunk)
+		if err := cmp.Or(rd.Err(), chunk.Close()); err != nil {
 			return nil, fmt.Errorf("decode operations: %w", err)
 		}
 		ops = append(ops, more...)

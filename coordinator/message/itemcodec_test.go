@@ -33,7 +33,7 @@ func anyPage(t *rapid.T) Page {
 }
 
 // itemMessages holds generators for the messages that are sent only to nodes which support items.
-var typedMessages = map[string]func(*rapid.T) encodable{
+var itemMessages = map[string]func(*rapid.T) encodable{
 	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), Under: &Under{
 			Clock: anyStamp(t), Items: anyList(t, anyItem), Ranges: anyList(t, func(t *rapid.T) Range {
@@ -59,9 +59,9 @@ var typedMessages = map[string]func(*rapid.T) encodable{
 	},
 	"store-request": func(t *rapid.T) encodable {
 		return StoreRequest{Fence: anyFence(t), Key: anyKey(t), Record: anyBytes(t), Together: &Together{
-			Clock: anyStamp(t), Alone: anyList(t, anyDot), Records: anyList(t, func(t *rapid.T) Stored {
+			Clock: anyStamp(t), Alone: anyList(t, anyDot), Records: anyList(t, func(t *rapid.T) EncodedRecord {
 				item := anyItem(t)
-				return Stored{Key: item.Of(anyKey(t)), Record: anyBytes(t)}
+				return EncodedRecord{Key: item.Of(anyKey(t)), Record: anyBytes(t)}
 			}),
 		}}
 	},
@@ -85,8 +85,8 @@ var typedMessages = map[string]func(*rapid.T) encodable{
 	},
 }
 
-func TestTypedMessagesRoundTrip(t *testing.T) {
-	for name, draw := range typedMessages {
+func TestItemMessagesRoundTrip(t *testing.T) {
+	for name, draw := range itemMessages {
 		t.Run(name, func(t *testing.T) {
 			rapid.Check(t, func(t *rapid.T) {
 				m := draw(t)

@@ -31,15 +31,15 @@ type Under struct {
 // ShouldCount reports whether a replica must fill in the requested counts. found holds its other results for
 // u, and value says whether the key has a visible value on that replica.
 func (u *Under) Counted(value bool, found *Found) bool {
-	shows := func(r kv.Record) bool { return r.Shows(0) }
+	isVisible := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
 	case !u.IfNone:
 		return true
 	case len(u.Items)+len(u.Ranges) == 0:
 		return !value
 	}
-	return !slices.ContainsFunc(found.Items, shows) &&
-		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.Alike || slices.ContainsFunc(p.Records, shows) })
+	return !slices.ContainsFunc(found.Items, isVisible) &&
+		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.Alike || slices.ContainsFunc(p.Records, isVisible) })
 }
 
 // Range selects items of one kind, in the bytewise order of their names.
@@ -94,9 +94,9 @@ type Page struct {
 // WithRecords returns a copy of t that holds the records of all changes except the first, which travels in
 // the [StoreRequest] itself.
 func (t Together) WithRecords(all []Made) *Together {
-	t.Records = make([]Stored, 0, len(all)-1)
+	t.Records = make([]EncodedRecord, 0, len(all)-1)
 	for _, m := range all[1:] {
-		t.Records = append(t.Records, Stored{Key: m.Slot.Key, Record: m.Encoded})
+		t.Records = append(t.Records, EncodedRecord{Key: m.Slot.Key, Record: m.Encoded})
 	}
 	return &t
 }

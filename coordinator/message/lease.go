@@ -46,13 +46,13 @@ type grant struct {
 	until      time.Time
 	// next is the process whose request was refused most recently, at refusedAt. It has priority over the
 	// current holder for the next lease.
-	next  uint64
-	asked time.Time
+	next      uint64
+	refusedAt time.Time
 }
 
 // reservationTime is how long a lease stays reserved for a process whose request was refused. A process that
 // still wants the lease retries within that time.
-const nextWaits = 4 * MaxLeasePause
+const reservationTime = 4 * MaxLeasePause
 
 // Handle grants or releases a lease. It returns [ErrLeased] if the lease is held by, or reserved for, another
 // process, or if the time is before NotBefore.
@@ -60,11 +60,11 @@ func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	held := l.granted[req.Key]
-	waits := held.next != 0 && now.Sub(held.asked) < nextWaits
+	reserved := held.next != 0 && now.Sub(held.refusedAt) < reservationTime
 	switch {
 	case req.Ends && held.id != req.ID: // this lease has already been released or replaced
 		return nil
-	case req.Ends && !waits:
+	case req.Ends && !reserved:
 		delete(l.granted, req.Key)
 		return nil
 	case req.Ends:
@@ -74,10 +74,10 @@ func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 	case now.Before(l.From):
 		return ErrLeased
 	case held.id != 0 && held.holder != req.Holder && now.Before(held.until):
-		held.next, held.asked = req.Holder, now
+		held.next, held.refusedAt = req.Holder, now
 		l.granted[req.Key] = held
 		return ErrLeased
-	case waits && held.next != req.Holder:
+	case reserved && held.next != req.Holder:
 		return ErrLeased
 	}
 	if l.granted == nil {

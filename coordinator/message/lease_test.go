@@ -10,29 +10,29 @@ import (
 
 func TestLeases(t *testing.T) {
 	now := time.Unix(100, 0)
-	ask := func(l *Leases, holder, id uint64, at time.Duration) bool {
+	acquire := func(l *Leases, holder, id uint64, at time.Duration) bool {
 		return l.Answer(LeaseRequest{Key: cart, ID: id, Holder: holder}, now.Add(at)) == nil
 	}
-	give := func(l *Leases, id uint64, at time.Duration) bool {
+	release := func(l *Leases, id uint64, at time.Duration) bool {
 		return l.Answer(LeaseRequest{Key: cart, ID: id, Ends: true}, now.Add(at)) == nil
 	}
 	var l Leases
 	for i, tt := range []struct {
 		got, want bool
 	}{
-		{ask(&l, 1, 1, 0), true},
-		{ask(&l, 1, 2, time.Second), true}, // the holder may take a new lease
-		{give(&l, 1, time.Second), true},   // a late release of the first lease has no effect
-		{ask(&l, 2, 3, time.Second), false},
-		{ask(&l, 1, 4, time.Second), false}, // holder 2 has priority after its refusal
-		{give(&l, 2, time.Second), true},
-		{ask(&l, 1, 4, time.Second), false},
-		{ask(&l, 2, 5, time.Second), true},
-		{ask(&l, 1, 6, 2*time.Second), false},
-		{ask(&l, 1, 6, time.Second+LeaseTime), true}, // the unreleased lease has expired
-		{give(&l, 6, 2*LeaseTime), true},
-		{ask(&l, 2, 7, 2*LeaseTime), true},
-		{ask(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
+		{acquire(&l, 1, 1, 0), true},
+		{acquire(&l, 1, 2, time.Second), true}, // the holder may take a new lease
+		{release(&l, 1, time.Second), true},    // a late release of the first lease has no effect
+		{acquire(&l, 2, 3, time.Second), false},
+		{acquire(&l, 1, 4, time.Second), false}, // holder 2 has priority after its refusal
+		{release(&l, 2, time.Second), true},
+		{acquire(&l, 1, 4, time.Second), false},
+		{acquire(&l, 2, 5, time.Second), true},
+		{acquire(&l, 1, 6, 2*time.Second), false},
+		{acquire(&l, 1, 6, time.Second+LeaseTime), true}, // the unreleased lease has expired
+		{release(&l, 6, 2*LeaseTime), true},
+		{acquire(&l, 2, 7, 2*LeaseTime), true},
+		{acquire(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
 	} {
 		if tt.got != tt.want {
 			t.Errorf("answer %d: %v", i, tt.got)

@@ -73,9 +73,9 @@ func (s Presence) IsAbsent() bool { return s == Presence{} }
 
 // Size limits for decoding a [ListReply].
 const (
-	leastName  = 11 // the smallest encoded size of a NameState
-	maxListed  = 1 << 16
-	maxOwnable = 1 << 16
+	minNameBytes  = 11 // the smallest encoded size of a NameState
+	maxListed     = 1 << 16
+	maxPartitions = 1 << 16
 )
 
 // Append appends the encoding of r.
@@ -116,10 +116,10 @@ func (r ListReply) Append(dst []byte) []byte {
 func DecodeListReply(b []byte) (ListReply, error) {
 	rd := wire.NewReader(b)
 	r := ListReply{More: rd.Bool()}
-	for range rd.Count(2, maxOwnable) {
+	for range rd.Count(2, maxPartitions) {
 		r.Behind = append(r.Behind, rd.Uint16())
 	}
-	n := rd.Count(leastName, maxListed)
+	n := rd.Count(minNameBytes, maxListed)
 	r.Names = make([]NameState, 0, n)
 	for range n {
 		s := NameState{Name: rd.String(kv.MaxKeyBytes), Digest: rd.Uint64()}

@@ -92,8 +92,8 @@ type Seen struct {
 	// Kinds lists the kinds of items that the procedure has read other than by name, for example as a range.
 	// If items of such a kind may have changed since the procedure began, Recheck is called to repeat those
 	// reads. Its error matches [ErrChanged] if a result differs.
-	Kinds []kv.ItemKind
-	Again func(context.Context) error
+	Kinds   []kv.ItemKind
+	Recheck func(context.Context) error
 }
 
 // ItemRead holds the timestamp that an item had when a procedure read it, or 0 if the item did not exist.
@@ -103,7 +103,7 @@ type Reading struct {
 }
 
 // MaxItemReads limits the number of items in a [ReadSet] that are compared by name.
-const MaxReadings = MaxOps
+const MaxItemReads = MaxOps
 
 // ItemsRead returns the items in Reads, without the key's own value. s may be nil.
 func (s *Seen) ItemsRead() (names []Item) {
@@ -120,11 +120,11 @@ func (s *Seen) ItemsRead() (names []Item) {
 
 // CheckKinds returns nil if the procedure's reads of ranges and counts are still valid. before and after hold
 // the checksums of the items at the start of the procedure and at present.
-func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
+func (s *Seen) CheckKinds(ctx context.Context, before, after []ItemSum) error {
 	for _, kind := range s.Kinds {
 		at := slices.Index(ItemKinds, kind)
-		if at < 0 || at >= len(were) || at >= len(are) || !were[at].Known || were[at] != are[at] {
-			return s.Again(ctx)
+		if at < 0 || at >= len(before) || at >= len(after) || !before[at].Known || before[at] != after[at] {
+			return s.Recheck(ctx)
 		}
 	}
 	return nil

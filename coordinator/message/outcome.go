@@ -33,11 +33,11 @@ const (
 
 // ConsequenceOf classifies the error of a node that was asked to coordinate a write.
 func ConsequenceOf(err error) Consequence {
-	e, ours := errors.AsType[*kv.Error](err)
+	e, isKV := errors.AsType[*kv.Error](err)
 	switch {
-	case NotRun(err) || ours && e.Outcome == kv.NotApplied && blamesNode(e.Code):
+	case NotRun(err) || isKV && e.Outcome == kv.NotApplied && blamesNode(e.Code):
 		return Harmless
-	case ours:
+	case isKV:
 		return Final
 	}
 	return Doubtful
@@ -57,8 +57,8 @@ func blamesNode(code kv.Code) bool {
 // IsRefusal reports whether err rejects the request itself, so that nothing was applied and no other node would accept
 // it.
 func IsRefusal(err error) bool {
-	e, ours := errors.AsType[*kv.Error](err)
-	return ours && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
+	e, isKV := errors.AsType[*kv.Error](err)
+	return isKV && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
 // WithOutcome returns a copy of err with the outcome o if err is a [kv.Error], and otherwise err itself.
@@ -116,8 +116,8 @@ func FinishError(err error, p Put, need int) error {
 		return err
 	}
 	e := new(kv.Error)
-	if ours, ok := errors.AsType[*kv.Error](err); ok {
-		*e = *ours
+	if isKV, ok := errors.AsType[*kv.Error](err); ok {
+		*e = *isKV
 	} else {
 		*e = kv.Error{Code: kv.CodeInternal, Message: err.Error()}
 		if errors.Is(err, context.DeadlineExceeded) {

@@ -22,17 +22,17 @@ type Replicas interface {
 	FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func(FetchReplies, error))
 	Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error))
 	Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byte, error)
-	Owners
+	Forwarder
 	// Names lists the keys of a bucket that a node holds.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
 	// Lease returns nil once the node has granted or released a lease. Its error matches [ErrLeased] if the
 	// node refuses, and [ErrOutdated] if the node's release does not support leases.
 	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
-	Reach
+	Connectivity
 }
 
 // Forwarder sends requests to another node, which coordinates them as a replica of the key.
-type Owners interface {
+type Forwarder interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error))
 	// Run runs a procedure on the node. It fails with [ErrOutdated] if the node's release does not support
 	// procedures.
@@ -44,7 +44,7 @@ type Owners interface {
 }
 
 // Connectivity reports whether other nodes can be reached.
-type Reach interface {
+type Connectivity interface {
 	// Connected reports whether a connection to the node is established. It does not block.
 	Connected(id kv.NodeID) bool
 	// Reachable waits until a connection to the node is established, and then returns nil.

@@ -121,7 +121,7 @@ type StoreRequest struct {
 }
 
 // EncodedRecord is a further record of a [StoreRequest], which the replica stores atomically with the first.
-type Stored struct {
+type EncodedRecord struct {
 	Key    kv.Key
 	Record []byte // the record in its canonical encoding
 }
@@ -130,7 +130,7 @@ type Stored struct {
 // and exclusive values to check.
 type Together struct {
 	Clock   kv.HLC // the sender's hybrid logical time
-	Records []Stored
+	Records []EncodedRecord
 	// ExclusiveDots identifies the values that were written exclusively. If one of them has a sibling, the
 	// replica stores the request and replies with a [SiblingError].
 	Alone []vclock.Dot
@@ -157,7 +157,7 @@ type ForwardRequest struct {
 	Fresh bool
 	// Clock is the sender's hybrid logical time. It is sent only with a mutation.
 	Clock kv.HLC
-	// Widths holds the bucket's other replication factors while its n changes. The write must also reach its
+	// Factors holds the bucket's other replication factors while its n changes. The write must also reach its
 	// quorum among the replicas for each of them.
 	Widths bucket.Widths
 	// Retry is set if the receiver must order the write as the home of the key.

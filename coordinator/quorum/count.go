@@ -14,17 +14,17 @@ import (
 // quorum. A keyword is relative to the replicas that the key has, in total or in a zone: n, or all members of
 // a smaller cluster. In a request, the zero Count selects the default. As a default, it means a quorum.
 type Count struct {
-	word   countWord
+	kind   countKind
 	number int
 	zone   string // for a local quorum, the zone of the node that the client contacted
 }
 
 // countKind distinguishes a numeric [Count] from the keywords. It is part of the wire format, so its values
 // are never reused.
-type countWord uint8
+type countKind uint8
 
 const (
-	countUnset countWord = iota
+	countUnset countKind = iota
 	countQuorum
 	countAll
 	countNumber
@@ -39,20 +39,20 @@ var countNames = [...]string{
 // The named values of r and w.
 var (
 	One    = Exactly(1)
-	Quorum = Count{word: countQuorum}
-	All    = Count{word: countAll}
+	Quorum = Count{kind: countQuorum}
+	All    = Count{kind: countAll}
 	// EachQuorum requires a majority of the key's replicas in each zone that has any.
-	EachQuorum = Count{word: countEachQuorum}
+	EachQuorum = Count{kind: countEachQuorum}
 	// LocalQuorum requires a majority of the key's replicas in the zone of the node that the client
 	// contacted.
-	LocalQuorum = Count{word: countLocalQuorum}
+	LocalQuorum = Count{kind: countLocalQuorum}
 )
 
 // Exactly returns a Count that requires k replicas.
-func Exactly(k int) Count { return Count{word: countNumber, number: k} }
+func Exactly(k int) Count { return Count{kind: countNumber, number: k} }
 
 // LocalQuorumIn returns [LocalQuorum] for a given zone.
-func LocalQuorumIn(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
+func LocalQuorumIn(zone string) Count { return Count{kind: countLocalQuorum, zone: zone} }
 
 // ParseCount parses a number from 1 to [kv.MaxN], "one", "quorum", "all", "each_quorum" or "local_quorum".
 func ParseCount(s string) (Count, error) {
@@ -60,7 +60,7 @@ func ParseCount(s string) (Count, error) {
 		return One, nil
 	}
 	if i := slices.Index(countNames[:], s); s != "" && i > 0 {
-		return Count{word: countWord(i)}, nil
+		return Count{kind: countKind(i)}, nil
 	}
 	k, err := strconv.Atoi(s)
 	if err != nil || k < 1 || k > kv.MaxN {
@@ -73,8 +73,8 @@ func ParseCount(s string) (Count, error) {
 // A local quorum overlaps only with each_quorum and with all.
 func (c Count) Overlaps(o Count, n int) bool {
 	for _, pair := range [][2]Count{{c, o}, {o, c}} {
-		if pair[0].word == countLocalQuorum {
-			return pair[1].word == countEachQuorum || pair[1].Of(n) >= n
+		if pair[0].kind == countLocalQuorum {
+			return pair[1].kind == countEachQuorum || pair[1].Of(n) >= n
 		}
 	}
 	return c.Of(n)+o.Of(n) > n
@@ -96,7 +96,7 @@ func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 // Of returns how many of n replicas c requires. For a count by zones, n is the number of replicas in one zone. The
 // result may exceed n.
 func (c Count) Of(n int) int {
-	switch c.word {
+	switch c.kind {
 	case countAll:
 		return n
 	case countNumber:
@@ -107,29 +107,29 @@ func (c Count) Of(n int) int {
 }
 
 // IsNumber reports whether c is a fixed number.
-func (c Count) IsNumber() bool { return c.word == countNumber }
+func (c Count) IsNumber() bool { return c.kind == countNumber }
 
 // Number returns the argument of [Exactly], or 0 if c is a keyword such as quorum.
 func (c Count) Number() int { return c.number }
 
 // IsLocal reports whether c is a local quorum.
-func (c Count) IsLocal() bool { return c.word == countLocalQuorum }
+func (c Count) IsLocal() bool { return c.kind == countLocalQuorum }
 
 // ByZone reports whether c is each_quorum or local_quorum.
-func (c Count) ByZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
+func (c Count) ByZone() bool { return c.kind == countEachQuorum || c.kind == countLocalQuorum }
 
 // String returns c in the form that [ParseCount] accepts.
 func (c Count) String() string {
 	if c.IsNumber() {
 		return strconv.Itoa(c.number)
 	}
-	return countNames[max(c.word, countQuorum)]
+	return countNames[max(c.kind, countQuorum)]
 }
 
 // AppendCount appends the wire encoding of c.
 func AppendCount(dst []byte, c Count) []byte {
-	dst = append(dst, byte(c.word), byte(c.number))
-	if c.word == countLocalQuorum {
+	dst = append(dst, byte(c.kind), byte(c.number))
+	if c.kind == countLocalQuorum {
 		dst = wire.AppendString(dst, c.zone)
 	}
 	return dst
@@ -137,11 +137,11 @@ func AppendCount(dst []byte, c Count) []byte {
 
 // ReadCount reads what [AppendCount] writes.
 func ReadCount(rd *wire.Reader) Count {
-	c := Count{word: countWord(rd.Byte()), number: int(rd.Byte())}
-	if c.word == countLocalQuorum {
+	c := Count{kind: countKind(rd.Byte()), number: int(rd.Byte())}
+	if c.kind == countLocalQuorum {
 		c.zone = rd.String(ring.MaxNameLen)
 	}
-	if c.word > countLocalQuorum || (c.word == countNumber) != (c.number != 0) || c.number > kv.MaxN {
+	if c.kind > countLocalQuorum || (c.kind == countNumber) != (c.number != 0) || c.number > kv.MaxN {
 		rd.Fail(wire.ErrBadValue)
 	}
 	return c

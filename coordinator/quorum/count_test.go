@@ -44,7 +44,7 @@ func TestCount(t *testing.T) {
 }
 
 // A quorum is the smallest majority, so any two quorums of n replicas overlap.
-func TestQuorumsMeet(t *testing.T) {
+func TestQuorumsOverlap(t *testing.T) {
 	for n := 1; n <= kv.MaxN; n++ {
 		if q := Quorum.Of(n); 2*q <= n || 2*(q-1) > n {
 			t.Errorf("a quorum of %d is %d", n, q)

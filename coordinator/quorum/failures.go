@@ -38,7 +38,7 @@ func (p Plan) ListAcks(t *Tally) (acked, hinted []string) {
 // reply is still outstanding has not failed.
 func (p Plan) listFailures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 	for _, id := range owners {
-		if v, answered := t.VoteOf(id); answered && !v.Yes {
+		if v, replied := t.VoteOf(id); replied && !v.Yes {
 			failed = append(failed, p.Failure(id, v.Reason))
 		}
 	}
@@ -53,7 +53,7 @@ func (p Plan) Failure(id kv.NodeID, reason error) kv.Failure {
 // WithNodeName returns the error of a call to a node with the node's name in place of its id. The transport knows only ids.
 // The result keeps only the text of such an error.
 func (p Plan) WithNodeName(id kv.NodeID, err error) error {
-	if _, ours := errors.AsType[*kv.Error](err); ours || errors.Is(err, context.DeadlineExceeded) {
+	if _, isKV := errors.AsType[*kv.Error](err); isKV || errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
 	return errors.New(strings.ReplaceAll(err.Error(), id.String(), p.NodeName(id)))
@@ -76,14 +76,14 @@ func (p Plan) DescribeTally(t *Tally) string {
 	if t.labels == nil {
 		return p.describeGroup(t, t.Owners(), t.Need())
 	}
-	var lacks []string
+	var shortfalls []string
 	for i, g := range t.groups {
 		if yes, _ := t.CountIn(g); yes < t.NeededIn(i) {
-			lacks = append(lacks, t.labels[i]+p.describeGroup(t, g, t.NeededIn(i)))
+			shortfalls = append(shortfalls, t.labels[i]+p.describeGroup(t, g, t.NeededIn(i)))
 		}
 	}
-	slices.Sort(lacks) // several layouts may have the same shortfall
-	return strings.Join(slices.Compact(lacks), "; ")
+	slices.Sort(shortfalls) // several layouts may have the same shortfall
+	return strings.Join(slices.Compact(shortfalls), "; ")
 }
 
 func (p Plan) describeGroup(t *Tally, owners []kv.NodeID, need int) string {

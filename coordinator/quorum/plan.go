@@ -17,7 +17,7 @@ type Plan struct {
 	N         int
 	// Groups holds, for each active layout, the first N replicas. Only these count toward r and w.
 	Groups [][]kv.NodeID
-	// Widths holds other replication factors that the bucket's keys may have been written with. The request
+	// Factors holds other replication factors that the bucket's keys may have been written with. The request
 	// must also reach its count among the replicas for each of them, which Groups lists after the replicas
 	// for N. MaxN is the largest replication factor, or 0 if there is only one.
 	Widths bucket.Widths
@@ -90,7 +90,7 @@ func (p Plan) RepliesNeeded(c Count) int {
 // CheckCount rejects a count that a cluster of this size, or with these zones, can never reach. what is "r"
 // or "w".
 func (p Plan) CheckCount(what string, c Count) error {
-	if c.word == countLocalQuorum {
+	if c.kind == countLocalQuorum {
 		return p.checkZone(what, c)
 	}
 	if !c.IsNumber() {
@@ -114,7 +114,7 @@ func invalidCount(format string, args ...any) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// WithWidths returns a plan that also counts replies among the replicas for every replication factor in w. A
+// WithFactors returns a plan that also counts replies among the replicas for every replication factor in w. A
 // request under that plan overlaps with requests that used any of those factors.
 func (p Plan) WithWidths(w bucket.Widths) Plan {
 	if w == 0 || w == bucket.Width(p.N) { // the common case: the bucket has a single n

@@ -31,9 +31,9 @@ func TestPlan(t *testing.T) {
 				t.Fatalf("a quorum is %d, and not %d", p.RepliesNeeded(Quorum), need)
 			}
 		}
-		owners, standIns := p.Owners(n), p.Fallbacks()
-		if !coordtest.Distinct(owners) || !coordtest.Distinct(standIns) {
-			t.Fatalf("owners %v and fallback nodes %v are not distinct", owners, standIns)
+		owners, fallbacks := p.Owners(n), p.Fallbacks()
+		if !coordtest.Distinct(owners) || !coordtest.Distinct(fallbacks) {
+			t.Fatalf("owners %v and fallback nodes %v are not distinct", owners, fallbacks)
 		}
 		for _, id := range all {
 			if !slices.Contains(owners, id) || !p.Owns(id) {
@@ -45,7 +45,7 @@ func TestPlan(t *testing.T) {
 				t.Fatalf("%v owns nothing", id)
 			}
 		}
-		for _, id := range standIns {
+		for _, id := range fallbacks {
 			if p.Owns(id) || p.IsDown(id) {
 				t.Fatalf("%v cannot stand in", id)
 			}
@@ -55,14 +55,14 @@ func TestPlan(t *testing.T) {
 		}
 		// The replicas for a smaller n are a prefix of the replicas for a larger n.
 		for _, wide := range v.Active() {
-			front := first(wide.Owners(p.Partition), n)
-			if !slices.Equal(front, first(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
+			front := firstN(wide.Owners(p.Partition), n)
+			if !slices.Equal(front, firstN(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
 				t.Fatal("the owners for n are not a prefix")
 			}
 		}
 		// Modifying the slices that a plan returns does not modify the layouts.
 		clear(owners)
-		clear(standIns)
+		clear(fallbacks)
 		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {
 			t.Fatal("the layout was changed")
 		}

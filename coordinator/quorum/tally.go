@@ -19,7 +19,7 @@ import (
 // Invariant: a node counts at most once in a group, and a fallback node counts for at most one replica.
 type Tally struct {
 	need       Count
-	least      int           // the fewest replies that can satisfy the tally
+	minReplies int           // the fewest replies that can satisfy the tally
 	owners     [][]kv.NodeID // the first n replicas of each active layout
 	groups     [][]kv.NodeID // the sets that must each satisfy need: owners, or owners split by zone
 	labels     []string      // the name of each group for error messages, if the groups are zones
@@ -38,7 +38,7 @@ type Vote struct {
 
 // NewTally returns a tally that requires need replies in each group. It keeps a reference to groups.
 func NewTally(need Count, groups [][]kv.NodeID) *Tally {
-	t := &Tally{need: need, least: maxNeeded(need, groups), owners: groups, groups: groups}
+	t := &Tally{need: need, minReplies: maxNeeded(need, groups), owners: groups, groups: groups}
 	t.Votes = t.voteBuffer[:0]
 	return t
 }
@@ -49,7 +49,7 @@ func (t *Tally) setNeeds(of func(group int) int) {
 	for i := range t.groupNeeds {
 		t.groupNeeds[i] = of(i)
 	}
-	t.least = slices.Max(t.groupNeeds)
+	t.minReplies = slices.Max(t.groupNeeds)
 }
 
 // NeededIn returns how many replies a group requires.
@@ -177,7 +177,7 @@ func (t *Tally) Answered(owner kv.NodeID) bool {
 }
 
 // Need returns the total number of replies required in the layout that requires the most.
-func (t *Tally) Need() int { return t.least }
+func (t *Tally) Need() int { return t.minReplies }
 
 // maxNeeded returns how many replies c requires in the group where it requires the most.
 func maxNeeded(c Count, groups [][]kv.NodeID) int {

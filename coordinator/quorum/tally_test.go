@@ -18,52 +18,52 @@ var update = flag.Bool("update", false, "write what the scripts in testdata prin
 
 // modelTally is a naive reference implementation of Tally. It keeps every reply, and computes its state by
 // trying every possible outcome of the outstanding replies.
-type dumbTally struct {
-	need   Count
-	groups [][]kv.NodeID
-	said   []string // the replies in order of arrival, such as "yes 1", "no 2" or "3 for 1"
+type modelTally struct {
+	need    Count
+	groups  [][]kv.NodeID
+	replies []string // the replies in order of arrival, such as "yes 1", "no 2" or "3 for 1"
 }
 
 // countSuccesses returns how many replicas in group have succeeded, directly or through a fallback node.
-func (d dumbTally) counted(group []kv.NodeID, said []string) int {
-	well := map[kv.NodeID]bool{}
-	standsFor := map[kv.NodeID]kv.NodeID{}
-	for _, s := range said {
+func (d modelTally) countSuccesses(group []kv.NodeID, replies []string) int {
+	succeeded := map[kv.NodeID]bool{}
+	fallbackOf := map[kv.NodeID]kv.NodeID{}
+	for _, s := range replies {
 		var owner, by kv.NodeID
 		switch {
-		case scan(s, "yes %d", &owner):
-			if by := standsFor[owner]; by != 0 {
-				delete(standsFor, owner)
+		case scanReply(s, "yes %d", &owner):
+			if by := fallbackOf[owner]; by != 0 {
+				delete(fallbackOf, owner)
 			}
-			well[owner] = true
-		case scan(s, "%d for %d", &by, &owner):
+			succeeded[owner] = true
+		case scanReply(s, "%d for %d", &by, &owner):
 			isOwner := slices.ContainsFunc(d.groups, func(g []kv.NodeID) bool { return slices.Contains(g, by) })
 			busy := false
-			for _, other := range standsFor {
+			for _, other := range fallbackOf {
 				busy = busy || other == by
 			}
-			if !isOwner && !busy && !well[owner] {
-				well[owner], standsFor[owner] = true, by
+			if !isOwner && !busy && !succeeded[owner] {
+				succeeded[owner], fallbackOf[owner] = true, by
 			}
 		}
 	}
 	n := 0
 	for _, id := range group {
-		if well[id] {
+		if succeeded[id] {
 			n++
 		}
 	}
 	return n
 }
 
-func scan(s, format string, into ...any) bool {
+func scanReply(s, format string, into ...any) bool {
 	n, err := fmt.Sscanf(s, format, into...)
 	return err == nil && n == len(into)
 }
 
-func (d dumbTally) reached(said []string) bool {
+func (d modelTally) isReached(replies []string) bool {
 	for _, g := range d.groups {
-		if d.counted(g, said) < min(d.need.Of(len(g)), len(g)) {
+		if d.countSuccesses(g, replies) < min(d.need.Of(len(g)), len(g)) {
 			return false
 		}
 	}
@@ -71,43 +71,43 @@ func (d dumbTally) reached(said []string) bool {
 }
 
 // isLost reports whether the count is unreachable however the outstanding replicas reply.
-func (d dumbTally) lost() bool {
-	answered := map[kv.NodeID]bool{}
-	for _, s := range d.said {
+func (d modelTally) isLost() bool {
+	replied := map[kv.NodeID]bool{}
+	for _, s := range d.replies {
 		var owner, by kv.NodeID
-		if scan(s, "yes %d", &owner) || scan(s, "no %d", &owner) {
-			answered[owner] = true
+		if scanReply(s, "yes %d", &owner) || scanReply(s, "no %d", &owner) {
+			replied[owner] = true
 		}
-		if scan(s, "%d for %d", &by, &owner) && d.counted([]kv.NodeID{owner}, d.said) == 1 {
-			answered[owner] = true
+		if scanReply(s, "%d for %d", &by, &owner) && d.countSuccesses([]kv.NodeID{owner}, d.replies) == 1 {
+			replied[owner] = true
 		}
 	}
 	var open []kv.NodeID
 	for _, g := range d.groups {
 		for _, id := range g {
-			if !answered[id] && !slices.Contains(open, id) {
+			if !replied[id] && !slices.Contains(open, id) {
 				open = append(open, id)
 			}
 		}
 	}
 	for ways := range 1 << len(open) {
-		said := slices.Clone(d.said)
+		replies := slices.Clone(d.replies)
 		for i, id := range open {
 			if ways>>i&1 == 1 {
-				said = append(said, fmt.Sprintf("yes %d", id))
+				replies = append(replies, fmt.Sprintf("yes %d", id))
 			}
 		}
-		if d.reached(said) {
+		if d.isReached(replies) {
 			return false
 		}
 	}
 	return true
 }
 
-func TestTallyAgreesWithItsTwin(t *testing.T) {
+func TestTallyMatchesModel(t *testing.T) {
 	anyNode := rapid.Uint64Range(1, 7)
 	rapid.Check(t, func(t *rapid.T) {
-		d := dumbTally{need: anyCount(5).Draw(t, "need")}
+		d := modelTally{need: anyCount(5).Draw(t, "need")}
 		for range rapid.IntRange(1, 3).Draw(t, "layouts") {
 			list := rapid.Permutation([]kv.NodeID{1, 2, 3, 4, 5}).Draw(t, "preference")
 			d.groups = append(d.groups, list[:rapid.IntRange(1, 5).Draw(t, "n")])
@@ -118,22 +118,22 @@ func TestTallyAgreesWithItsTwin(t *testing.T) {
 			switch rapid.IntRange(0, 2).Draw(t, "answer") {
 			case 0:
 				tally.Yes(owner)
-				d.said = append(d.said, fmt.Sprintf("yes %d", owner))
+				d.replies = append(d.replies, fmt.Sprintf("yes %d", owner))
 			case 1:
 				tally.No(owner, errConnRefused)
-				d.said = append(d.said, fmt.Sprintf("no %d", owner))
+				d.replies = append(d.replies, fmt.Sprintf("no %d", owner))
 			case 2:
 				tally.StandIn(owner, by)
-				d.said = append(d.said, fmt.Sprintf("%d for %d", by, owner))
+				d.replies = append(d.replies, fmt.Sprintf("%d for %d", by, owner))
 			}
-			if got := tally.Progress(); (got == Reached) != d.reached(d.said) || (got == Lost) != d.lost() {
-				t.Fatalf("%v of %v, said %q: %d", d.need, d.groups, d.said, got)
+			if got := tally.Progress(); (got == Reached) != d.isReached(d.replies) || (got == Lost) != d.isLost() {
+				t.Fatalf("%v of %v, said %q: %d", d.need, d.groups, d.replies, got)
 			}
 		}
 	})
 }
 
-func first(owners []kv.NodeID, n int) []kv.NodeID { return owners[:min(n, len(owners))] }
+func firstN(owners []kv.NodeID, n int) []kv.NodeID { return owners[:min(n, len(owners))] }
 
 // anyCount generates a number up to n, or the keyword quorum or all.
 func anyCount(n int) *rapid.Generator[Count] {
@@ -142,7 +142,7 @@ func anyCount(n int) *rapid.Generator[Count] {
 
 // A read and a write whose r + w exceeds the larger of their two values of n have a replica in common. This
 // also holds in a layout with fewer than n members.
-func TestTalliesMeet(t *testing.T) {
+func TestTalliesOverlap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := []kv.NodeID{1, 2, 3, 4, 5, 6, 7}[:rapid.IntRange(1, 7).Draw(t, "members")]
 		type request struct {
@@ -153,9 +153,9 @@ func TestTalliesMeet(t *testing.T) {
 			n := rapid.IntRange(1, 9).Draw(t, label+" n")
 			return request{n, anyCount(n).Draw(t, label)}
 		}
-		answer := func(q request, label string) map[kv.NodeID]bool {
-			tally, counted := NewTally(q.need, [][]kv.NodeID{first(members, q.n)}), map[kv.NodeID]bool{}
-			for _, id := range rapid.Permutation(first(members, q.n)).Draw(t, label) {
+		collect := func(q request, label string) map[kv.NodeID]bool {
+			tally, counted := NewTally(q.need, [][]kv.NodeID{firstN(members, q.n)}), map[kv.NodeID]bool{}
+			for _, id := range rapid.Permutation(firstN(members, q.n)).Draw(t, label) {
 				if tally.Progress() != Reached {
 					tally.Yes(id)
 					counted[id] = true
@@ -167,11 +167,11 @@ func TestTalliesMeet(t *testing.T) {
 		if w.need.Of(w.n)+r.need.Of(r.n) <= max(w.n, r.n) {
 			return
 		}
-		wrote, meets := answer(w, "wrote"), false
-		for id := range answer(r, "read") {
-			meets = meets || wrote[id]
+		wrote, overlaps := collect(w, "wrote"), false
+		for id := range collect(r, "read") {
+			overlaps = overlaps || wrote[id]
 		}
-		if !meets {
+		if !overlaps {
 			t.Fatalf("r=%v and w=%v do not meet in %d members", r, w, len(members))
 		}
 	})
@@ -192,10 +192,10 @@ func TestTalliesMeet(t *testing.T) {
 // An x marks a success and a dash a failure. A node name marks the fallback node that replied in place of the
 // replica.
 func TestTallyScripts(t *testing.T) {
-	coordtest.RunScripts(t, "testdata/tally*.txt", *update, tallyScript)
+	coordtest.RunScripts(t, "testdata/tally*.txt", *update, runTallyScript)
 }
 
-func tallyScript(t *testing.T, script string) string {
+func runTallyScript(t *testing.T, script string) string {
 	t.Helper()
 	var tally *Tally
 	var groups [][]kv.NodeID
@@ -217,27 +217,27 @@ func tallyScript(t *testing.T, script string) string {
 			}
 			width, groups = 10, parseGroups(t, list)
 			tally = NewTally(k, groups)
-			fmt.Fprintf(&out, "%*s %s\n", width, "", strings.TrimRight(picture(groups, shortName), " "))
+			fmt.Fprintf(&out, "%*s %s\n", width, "", strings.TrimRight(formatRow(groups, shortName), " "))
 		default:
-			answer(t, tally, f)
-			fmt.Fprintf(&out, "%-*s %s%s\n", width, line, picture(groups, func(id kv.NodeID) string {
-				v, answered := tally.VoteOf(id)
+			applyReply(t, tally, f)
+			fmt.Fprintf(&out, "%-*s %s%s\n", width, line, formatRow(groups, func(id kv.NodeID) string {
+				v, replied := tally.VoteOf(id)
 				switch {
 				case v.Fallback != 0:
 					return shortName(v.Fallback)
 				case v.Yes:
 					return "x"
-				case answered:
+				case replied:
 					return "-"
 				}
 				return ""
-			}), verdict(tally))
+			}), formatProgress(tally))
 		}
 	}
 	return out.String()
 }
 
-func answer(t *testing.T, tally *Tally, f []string) {
+func applyReply(t *testing.T, tally *Tally, f []string) {
 	t.Helper()
 	who := parseNode(t, f[0])
 	switch strings.Join(f[1:], " ") {
@@ -275,7 +275,7 @@ func parseNode(t *testing.T, name string) kv.NodeID {
 	return kv.NodeID(n)
 }
 
-func picture(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
+func formatRow(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 	var out strings.Builder
 	for i, g := range groups {
 		if i > 0 {
@@ -288,7 +288,7 @@ func picture(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 	return out.String()
 }
 
-func verdict(tally *Tally) string {
+func formatProgress(tally *Tally) string {
 	missing := 0 // the most replies that any group still needs
 	for i, g := range tally.groups {
 		yes, _ := tally.CountIn(g)

@@ -12,24 +12,24 @@ import (
 
 // A quorum read and a quorum write share a replica if their coordinators know at least one replication factor
 // in common, whichever other factors only one of them knows.
-func TestReadsMeetWritesOfAnyN(t *testing.T) {
+func TestQuorumsOverlapAcrossFactors(t *testing.T) {
 	view := coordtest.View(t, coordtest.Layout(t, 1, nil, coordtest.Members(7)...))
 	rapid.Check(t, func(t *rapid.T) {
-		anyWidth := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
-		common := anyWidth()
+		anyFactor := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
+		common := anyFactor()
 		request := func() *Tally {
-			widths := common
+			factors := common
 			for range rapid.IntRange(0, 2).Draw(t, "changes") {
-				widths |= anyWidth()
+				factors |= anyFactor()
 			}
-			p, err := NewPlan(view, key, rapid.SampledFrom(widths.All()).Draw(t, "present n"))
+			p, err := NewPlan(view, key, rapid.SampledFrom(factors.All()).Draw(t, "present n"))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if rapid.Bool().Draw(t, "a number") {
-				return p.WithWidths(widths).NewTally(Exactly(Quorum.Of(p.N)))
+				return p.WithWidths(factors).NewTally(Exactly(Quorum.Of(p.N)))
 			}
-			return p.WithWidths(widths).NewTally(Quorum)
+			return p.WithWidths(factors).NewTally(Quorum)
 		}
 		read, write := request(), request()
 		for _, id := range rapid.Permutation(view.Owners(view.Partition(key.Hash()), kv.MaxN)).Draw(t, "answers") {

@@ -32,26 +32,26 @@ func (p Plan) NewTally(c Count) *Tally {
 	if !c.ByZone() {
 		return t
 	}
-	t.need, t.least, t.groups, t.groupNeeds = Quorum, 0, nil, nil
+	t.need, t.minReplies, t.groups, t.groupNeeds = Quorum, 0, nil, nil
 	layouts := p.View.Active()
 	for i, owners := range p.Groups {
 		l, zones := layouts[i%len(layouts)], []string{c.zone}
-		if c.word == countEachQuorum {
+		if c.kind == countEachQuorum {
 			zones = zonesOf(l, owners)
 		}
-		least := 0
+		needed := 0
 		for _, zone := range zones {
-			group, place := inZone(l, owners, zone), "in zone "+zone+" "
+			group, label := inZone(l, owners, zone), "in zone "+zone+" "
 			switch {
 			case len(group) == 0:
-				group, place = owners, "of all owners "
+				group, label = owners, "of all owners "
 			case zone == "":
-				place = "outside of zones "
+				label = "outside of zones "
 			}
-			t.groups, t.labels = append(t.groups, group), append(t.labels, place)
-			least += neededIn(Quorum, group)
+			t.groups, t.labels = append(t.groups, group), append(t.labels, label)
+			needed += neededIn(Quorum, group)
 		}
-		t.least = max(t.least, least)
+		t.minReplies = max(t.minReplies, needed)
 	}
 	return t
 }

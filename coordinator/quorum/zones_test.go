@@ -39,7 +39,7 @@ func zonedPlan(tb testing.TB, layouts ...string) Plan {
 }
 
 // nodeByName returns the id of the member with the given name, or 0.
-func (p Plan) named(name string) kv.NodeID {
+func (p Plan) nodeByName(name string) kv.NodeID {
 	for _, m := range p.View.Members() {
 		if m.Name == name {
 			return m.ID
@@ -48,9 +48,9 @@ func (p Plan) named(name string) kv.NodeID {
 	return 0
 }
 
-func local(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
+func localQuorum(zone string) Count { return Count{kind: countLocalQuorum, zone: zone} }
 
-func TestQuorumsOfZones(t *testing.T) {
+func TestZoneQuorums(t *testing.T) {
 	for _, tt := range []struct {
 		layouts string
 		count   Count
@@ -66,18 +66,18 @@ func TestQuorumsOfZones(t *testing.T) {
 		{"aaa", EachQuorum, "a2 a3", 2, ""},
 		{"...", EachQuorum, "x2 x3", 2, ""},
 		{"aa.", EachQuorum, "a1 a2", 3, "outside of zones 0 of 1 needed"},
-		{"aaabbb", local("a"), "a1 a3", 2, ""},
-		{"aaabbb", local("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
-		{"aab", local("b"), "b1", 1, ""},
+		{"aaabbb", localQuorum("a"), "a1 a3", 2, ""},
+		{"aaabbb", localQuorum("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
+		{"aab", localQuorum("b"), "b1", 1, ""},
 		// Both kinds of zone quorum must be reached in every layout.
-		{"aab aaab", local("a"), "a1 a3", 2, "in zone a 1 of 2 needed"},
-		{"aab aaab", local("a"), "a1 a2", 2, ""},
+		{"aab aaab", localQuorum("a"), "a1 a3", 2, "in zone a 1 of 2 needed"},
+		{"aab aaab", localQuorum("a"), "a1 a2", 2, ""},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1", 4, "in zone b 1 of 2 needed"},
 		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
 		// Zone b has replicas only in the new layout, so the old layout requires a majority of all its
 		// replicas.
-		{"aaa aaabbb", local("b"), "b1 b2", 2, "of all owners 0 of 2 needed"},
-		{"aaa aaabbb", local("b"), "b1 b2 a1 a3", 2, ""},
+		{"aaa aaabbb", localQuorum("b"), "b1 b2", 2, "of all owners 0 of 2 needed"},
+		{"aaa aaabbb", localQuorum("b"), "b1 b2 a1 a3", 2, ""},
 	} {
 		p := zonedPlan(t, strings.Fields(tt.layouts)...)
 		tally := p.NewTally(tt.count)
@@ -85,7 +85,7 @@ func TestQuorumsOfZones(t *testing.T) {
 			if tally.Progress() == Reached {
 				t.Errorf("%s of %s: reached without %s", tt.count, tt.layouts, name)
 			}
-			tally.Yes(p.named(name))
+			tally.Yes(p.nodeByName(name))
 		}
 		if state := p.DescribeTally(tally); state != tt.state || (tally.Progress() == Reached) != (tt.state == "") || tally.Need() != tt.need {
 			t.Errorf("%s of %s by %s: needs %d, %q", tt.count, tt.layouts, tt.yes, tally.Need(), state)
@@ -95,11 +95,11 @@ func TestQuorumsOfZones(t *testing.T) {
 
 // In every layout, each_quorum overlaps with itself, with quorum and with any local_quorum. Two local quorums
 // overlap if they are in the same zone.
-func TestQuorumsOfZonesMeet(t *testing.T) {
+func TestZoneQuorumsOverlap(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		layouts := rapid.SliceOfN(rapid.StringMatching("[abc.]{1,7}"), 1, 2).Draw(rt, "layouts")
 		p := zonedPlan(t, layouts...)
-		answer := func(c Count, label string) map[kv.NodeID]bool {
+		collect := func(c Count, label string) map[kv.NodeID]bool {
 			tally, counted := p.NewTally(c), map[kv.NodeID]bool{}
 			for _, id := range rapid.Permutation(p.NewTally(c).Owners()).Draw(rt, label) {
 				if tally.Progress() != Reached {
@@ -110,9 +110,9 @@ func TestQuorumsOfZonesMeet(t *testing.T) {
 			return counted
 		}
 		zone := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(rt, "zone")
-		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, local(zone)}, {local(zone), local(zone)}}
+		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, localQuorum(zone)}, {localQuorum(zone), localQuorum(zone)}}
 		pair := rapid.SampledFrom(pairs).Draw(rt, "counts")
-		wrote, read := answer(pair[0], "wrote"), answer(pair[1], "read")
+		wrote, read := collect(pair[0], "wrote"), collect(pair[1], "read")
 		for i, g := range p.Groups {
 			if !slices.ContainsFunc(g, func(id kv.NodeID) bool { return wrote[id] && read[id] }) {
 				rt.Fatalf("%v and %v do not meet in layout %d: %v, %v", pair[0], pair[1], i, wrote, read)

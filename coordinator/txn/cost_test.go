@@ -9,23 +9,23 @@ import (
 
 // A transaction that rewrites a large value many times must not keep every version for a rollback.
 func TestJournalKeepsOneEntryForEachItem(t *testing.T) {
-	d := newCluster().draft()
+	buf := newFakeSource().newBuffer()
 	set := func(value string) {
 		t.Helper()
-		if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbSet, Value: []byte(value)}}}); err != nil {
+		if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbSet, Value: []byte(value)}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	set("kept")
-	d.Keep()
+	buf.Keep()
 	for range 1000 {
 		set("undone")
 	}
-	if len(d.journal) != 1 {
-		t.Errorf("the journal has %d entries for one value", len(d.journal))
+	if len(buf.journal) != 1 {
+		t.Errorf("the journal has %d entries for one value", len(buf.journal))
 	}
-	d.Undo()
-	if got, err := d.Look(t.Context(), coordinator.Look{Key: key}); err != nil || string(got.Own.Data) != "kept" {
+	buf.Undo()
+	if got, err := buf.Look(t.Context(), coordinator.Look{Key: key}); err != nil || string(got.Own.Data) != "kept" {
 		t.Errorf("after Undo the value is %q, %v", got.Own.Data, err)
 	}
 }

@@ -20,34 +20,34 @@ import (
 var key = kv.Key{Bucket: "redis-0", Name: "a"}
 
 // fakeSource is a [Source] that stores one key in memory, as a single server would.
-type cluster struct {
-	records map[kv.Item]kv.Record
-	clock   *kv.Clock
-	ttl     time.Duration
-	home    bool
-	edits   int
-	looks   int
-	reads   int    // the number of reads left until concurrentWrite is called
-	during  func() // simulates a write by another client
+type fakeSource struct {
+	records         map[kv.Item]kv.Record
+	clock           *kv.Clock
+	ttl             time.Duration
+	home            bool
+	commits         int
+	itemReads       int
+	readsLeft       int    // the number of reads left until concurrentWrite is called
+	concurrentWrite func() // simulates a write by another client
 }
 
 // noon is the fixed time of every fakeSource. All expiry times in the tests are later.
 var noon = time.Date(2026, 7, 1, 12, 0, 0, 0, time.UTC)
 
-func newCluster() *cluster {
-	return &cluster{records: map[kv.Item]kv.Record{}, clock: kv.NewClock(func() time.Time { return noon })}
+func newFakeSource() *fakeSource {
+	return &fakeSource{records: map[kv.Item]kv.Record{}, clock: kv.NewClock(func() time.Time { return noon })}
 }
 
-func (c *cluster) draft() *Draft { return New(c, key, c.clock) }
+func (c *fakeSource) newBuffer() *Draft { return New(c, key, c.clock) }
 
-func (c *cluster) at(i kv.Item) coordinator.Shown {
+func (c *fakeSource) entryOf(i kv.Item) coordinator.Shown {
 	s, _ := coordinator.ShownOf(i.Name, c.records[i], bucket.LWW, 0)
 	return s
 }
 
-func (c *cluster) names(kind kv.ItemKind) (names []string) {
+func (c *fakeSource) visibleNames(kind kv.ItemKind) (names []string) {
 	for i := range c.records {
-		if i.Kind == kind && c.at(i).There {
+		if i.Kind == kind && c.entryOf(i).There {
 			names = append(names, i.Name)
 		}
 	}
@@ -56,36 +56,36 @@ func (c *cluster) names(kind kv.ItemKind) (names []string) {
 }
 
 // countRead is called before each read. It triggers the concurrent write when that is due.
-func (c *cluster) read() {
-	if c.reads--; c.reads == 0 {
-		c.during()
+func (c *fakeSource) countRead() {
+	if c.readsLeft--; c.readsLeft == 0 {
+		c.concurrentWrite()
 	}
 }
 
-func (c *cluster) Open(context.Context) (got coordinator.Opened, err error) {
-	c.read()
+func (c *fakeSource) Open(context.Context) (got coordinator.Opened, err error) {
+	c.countRead()
 	got.Own, got.TTL, got.Home = c.records[kv.Item{}], c.ttl, c.home
 	for _, kind := range itemKinds {
-		if len(c.names(kind)) > 0 {
+		if len(c.visibleNames(kind)) > 0 {
 			got.Kinds = append(got.Kinds, kind)
 		}
 	}
 	return got, nil
 }
 
-func (c *cluster) Items(_ context.Context, items []kv.Item) (got []kv.Record, err error) {
-	c.read()
-	c.looks++
+func (c *fakeSource) Items(_ context.Context, items []kv.Item) (got []kv.Record, err error) {
+	c.countRead()
+	c.itemReads++
 	for _, i := range items {
 		got = append(got, c.records[i])
 	}
 	return got, nil
 }
 
-func (c *cluster) Range(_ context.Context, r coordinator.Range) (p coordinator.Page, err error) {
-	c.read()
-	c.looks++
-	for _, name := range c.names(r.Kind) {
+func (c *fakeSource) Range(_ context.Context, r coordinator.Range) (p coordinator.Page, err error) {
+	c.countRead()
+	c.itemReads++
+	for _, name := range c.visibleNames(r.Kind) {
 		if name < r.From || r.To != "" && name >= r.To {
 			continue
 		}
@@ -98,10 +98,10 @@ func (c *cluster) Range(_ context.Context, r coordinator.Range) (p coordinator.P
 	return p, nil
 }
 
-func (c *cluster) ByScore(_ context.Context, q kv.Scores) (found []coordinator.Scored, more bool, err error) {
-	c.read()
-	for _, name := range c.names(kv.ItemZSet) {
-		score, err := kv.ParseNumber(string(c.at(kv.Item{Kind: kv.ItemZSet, Name: name}).Data))
+func (c *fakeSource) ByScore(_ context.Context, q kv.Scores) (found []coordinator.Scored, more bool, err error) {
+	c.countRead()
+	for _, name := range c.visibleNames(kv.ItemZSet) {
+		score, err := kv.ParseNumber(string(c.entryOf(kv.Item{Kind: kv.ItemZSet, Name: name}).Data))
 		if err != nil {
 			return nil, false, err
 		}
@@ -116,43 +116,43 @@ func (c *cluster) ByScore(_ context.Context, q kv.Scores) (found []coordinator.S
 	return found[:min(len(found), q.Limit)], len(found) > q.Limit, nil
 }
 
-func (c *cluster) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
+func (c *fakeSource) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
 	q.Limit = 1 << 20
 	found, _, err := c.ByScore(ctx, q)
 	return uint64(len(found)), err
 }
 
-func (c *cluster) Count(_ context.Context, kind kv.ItemKind) (uint64, error) {
-	c.read()
-	return uint64(len(c.names(kind))), nil
+func (c *fakeSource) Count(_ context.Context, kind kv.ItemKind) (uint64, error) {
+	c.countRead()
+	return uint64(len(c.visibleNames(kind))), nil
 }
 
-func (c *cluster) Confirm(ctx context.Context, seen coordinator.Seen) error {
-	c.read()
-	changed := func(r coordinator.Reading) bool { return c.at(r.Item).Stamp != r.Stamp }
-	if seen.Ends != c.records[kv.Item{}].End() || slices.ContainsFunc(seen.Read, changed) {
+func (c *fakeSource) Confirm(ctx context.Context, readSet coordinator.Seen) error {
+	c.countRead()
+	changed := func(r coordinator.Reading) bool { return c.entryOf(r.Item).Stamp != r.Stamp }
+	if readSet.Ends != c.records[kv.Item{}].End() || slices.ContainsFunc(readSet.Read, changed) {
 		return coordinator.ErrChanged
 	}
-	if len(seen.Kinds) > 0 {
-		return seen.Again(ctx)
+	if len(readSet.Kinds) > 0 {
+		return readSet.Recheck(ctx)
 	}
 	return nil
 }
 
-func (c *cluster) Edit(ctx context.Context, ops []kv.Op, seen coordinator.Seen) error {
-	c.edits++
-	if err := c.Confirm(ctx, seen); err != nil {
+func (c *fakeSource) Edit(ctx context.Context, ops []kv.Op, readSet coordinator.Seen) error {
+	c.commits++
+	if err := c.Confirm(ctx, readSet); err != nil {
 		return err
 	}
 	for i, op := range ops {
-		if c.at(op.Item).Stamp != seen.Stamps[i] {
-			return fmt.Errorf("%w: %v has stamp %d, not %d", coordinator.ErrChanged, op.Item, c.at(op.Item).Stamp, seen.Stamps[i])
+		if c.entryOf(op.Item).Stamp != readSet.Stamps[i] {
+			return fmt.Errorf("%w: %v has stamp %d, not %d", coordinator.ErrChanged, op.Item, c.entryOf(op.Item).Stamp, readSet.Stamps[i])
 		}
 	}
-	return c.do(ops...)
+	return c.applyOps(ops...)
 }
 
-func (c *cluster) do(ops ...kv.Op) error {
+func (c *fakeSource) applyOps(ops ...kv.Op) error {
 	by := kv.Author{Stamp: c.clock.Stamp(), Mint: func() vclock.Actor { return 7 }, TTL: c.ttl, Home: c.home}
 	for i := range ops {
 		next, _, err := by.Apply(key, &ops[i], c.records[ops[i].Item])
@@ -166,11 +166,11 @@ func (c *cluster) do(ops ...kv.Op) error {
 }
 
 // dump returns the key's expiry and all its visible data as text, without timestamps.
-func (c *cluster) shown() string {
+func (c *fakeSource) dump() string {
 	out := fmt.Appendf(nil, "until %d: ", c.records[kv.Item{}].End())
 	for _, kind := range append([]kv.ItemKind{0}, itemKinds...) {
-		for _, name := range c.names(kind) {
-			out = fmt.Appendf(out, "%v %s=%s; ", kind, name, c.at(kv.Item{Kind: kind, Name: name}).Data)
+		for _, name := range c.visibleNames(kind) {
+			out = fmt.Appendf(out, "%v %s=%s; ", kind, name, c.entryOf(kv.Item{Kind: kind, Name: name}).Data)
 		}
 	}
 	return string(out)
@@ -187,51 +187,51 @@ func drawCall(t *rapid.T) call {
 		at.Name = rapid.SampledFrom([]string{"a", "b", "c", "d", "e", "f", "g", "h"}).Draw(t, "name")
 	}
 	n := rapid.Int64Range(0, 5).Draw(t, "number")
-	edit := func(ops ...kv.Op) call {
-		return func(d *Draft) string {
-			done, err := d.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
+	mutate := func(ops ...kv.Op) call {
+		return func(buf *Draft) string {
+			done, err := buf.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
 			return fmt.Sprintf("%v, %v", done.Ops, err)
 		}
 	}
 	switch rapid.IntRange(0, 9).Draw(t, "call") {
 	case 0:
-		return edit(kv.Op{Verb: kv.VerbSet, Item: at, Value: strconv.AppendInt(nil, n, 10)})
+		return mutate(kv.Op{Verb: kv.VerbSet, Item: at, Value: strconv.AppendInt(nil, n, 10)})
 	case 1:
-		return edit(kv.Op{Verb: kv.VerbSet, Item: at, Value: strconv.AppendInt(nil, n, 10), Exclusive: true})
+		return mutate(kv.Op{Verb: kv.VerbSet, Item: at, Value: strconv.AppendInt(nil, n, 10), Exclusive: true})
 	case 2:
-		return edit(kv.Op{Verb: kv.VerbAdd, Item: at, Amount: kv.Number{Whole: n}})
+		return mutate(kv.Op{Verb: kv.VerbAdd, Item: at, Amount: kv.Number{Whole: n}})
 	case 3:
-		return edit(kv.Op{Verb: kv.VerbRemove, Item: at})
+		return mutate(kv.Op{Verb: kv.VerbRemove, Item: at})
 	case 4:
-		return func(d *Draft) string {
-			kinds, err := d.Stands(ctx, coordinator.Options{}, key)
+		return func(buf *Draft) string {
+			kinds, err := buf.Stands(ctx, coordinator.Options{}, key)
 			if len(kinds) == 0 || err != nil { // an empty key cannot get an expiry
 				return fmt.Sprint("nothing, ", err)
 			}
-			ends := int64(0)
+			expiry := int64(0)
 			if n > 0 {
-				ends = noon.Add(time.Duration(n) * time.Minute).UnixMilli()
+				expiry = noon.Add(time.Duration(n) * time.Minute).UnixMilli()
 			}
-			return edit(kv.Op{Verb: kv.VerbExpire, Ends: ends})(d)
+			return mutate(kv.Op{Verb: kv.VerbExpire, Ends: expiry})(buf)
 		}
 	case 5:
-		return func(d *Draft) string {
-			removed, err := d.Clear(ctx, coordinator.Edit{Key: key}, at.Kind)
+		return func(buf *Draft) string {
+			removed, err := buf.Clear(ctx, coordinator.Edit{Key: key}, at.Kind)
 			return fmt.Sprint(removed, err)
 		}
 	case 6:
-		return func(d *Draft) string {
-			count, err := d.Count(ctx, coordinator.Options{}, key, max(1, at.Kind))
+		return func(buf *Draft) string {
+			count, err := buf.Count(ctx, coordinator.Options{}, key, max(1, at.Kind))
 			return fmt.Sprint(count, err)
 		}
 	case 7:
 		q := coordinator.ByScore{Scores: kv.Scores{From: 1, To: 4, Limit: int(n) + 1, Reverse: n%2 == 0}, Key: key}
 		q.Skip = rapid.IntRange(0, 5).Draw(t, "skip")
-		return func(d *Draft) string {
-			found, more, err := d.ByScore(ctx, q)
+		return func(buf *Draft) string {
+			found, more, err := buf.ByScore(ctx, q)
 			all := q
 			all.Skip = 0
-			count, failed := d.CountScores(ctx, all)
+			count, failed := buf.CountScores(ctx, all)
 			return fmt.Sprint(found, more, err, count, failed)
 		}
 	}
@@ -241,19 +241,19 @@ func drawCall(t *rapid.T) call {
 	} else if n == 5 {
 		l.Ranges = nil
 	}
-	return func(d *Draft) string {
-		got, err := d.Look(ctx, l)
+	return func(buf *Draft) string {
+		got, err := buf.Look(ctx, l)
 		text := fmt.Appendf(nil, "%v, %v", got.Kinds, err)
-		shown := got.Items
+		entries := got.Items
 		if len(l.Items)+len(l.Ranges) == 0 {
-			shown = []coordinator.Shown{got.Own}
+			entries = []coordinator.Shown{got.Own}
 			text = fmt.Appendf(text, " until %d", got.Ends)
 		}
 		for _, p := range got.Pages {
-			shown = append(shown, p.Items...)
+			entries = append(entries, p.Items...)
 			text = fmt.Appendf(text, " next %s", p.Next)
 		}
-		for _, s := range shown {
+		for _, s := range entries {
 			text = fmt.Appendf(text, " %s=%s %v", s.Name, s.Data, s.There)
 		}
 		return string(text)
@@ -262,34 +262,34 @@ func drawCall(t *rapid.T) call {
 
 // Running many operations in one buffer gives the same results and the same final state as committing each of
 // them separately.
-func TestOneStepAsMany(t *testing.T) {
+func TestBufferedOpsMatchSeparateCommits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		apart, together := newCluster(), newCluster()
-		apart.home = rapid.Bool().Draw(t, "home")
-		together.home = apart.home
+		separate, buffered := newFakeSource(), newFakeSource()
+		separate.home = rapid.Bool().Draw(t, "home")
+		buffered.home = separate.home
 		for range rapid.IntRange(1, 3).Draw(t, "programs") {
-			d, edits := together.draft(), together.edits
+			buf, commits := buffered.newBuffer(), buffered.commits
 			for range rapid.IntRange(1, 15).Draw(t, "steps") {
 				if rapid.IntRange(0, 3).Draw(t, "undone") == 0 { // operations that are rolled back must leave no trace
-					d.Keep()
-					drawCall(t)(d)
-					drawCall(t)(d)
-					d.Undo()
+					buf.Keep()
+					drawCall(t)(buf)
+					drawCall(t)(buf)
+					buf.Undo()
 				}
 				step := drawCall(t)
-				alone := apart.draft()
-				want := step(alone)
-				if err := alone.Commit(context.Background()); err != nil {
+				single := separate.newBuffer()
+				want := step(single)
+				if err := single.Commit(context.Background()); err != nil {
 					t.Fatalf("one step: %v", err)
 				}
-				if got := step(d); got != want {
+				if got := step(buf); got != want {
 					t.Fatalf("a step answers\n%s, alone\n%s", got, want)
 				}
 			}
-			if err := d.Commit(context.Background()); err != nil || together.edits > edits+1 {
-				t.Fatalf("%d edits, %v", together.edits-edits, err)
+			if err := buf.Commit(context.Background()); err != nil || buffered.commits > commits+1 {
+				t.Fatalf("%d edits, %v", buffered.commits-commits, err)
 			}
-			if got, want := together.shown(), apart.shown(); got != want {
+			if got, want := buffered.dump(), separate.dump(); got != want {
 				t.Fatalf("one step leaves\n%s\nmany\n%s", got, want)
 			}
 		}
@@ -298,25 +298,25 @@ func TestOneStepAsMany(t *testing.T) {
 
 // A procedure sees the expiry that the bucket's default TTL gives a key, and an expiry that the procedure
 // sets overrides it.
-func TestEndOfTheBucket(t *testing.T) {
+func TestBucketTTL(t *testing.T) {
 	set := kv.Op{Verb: kv.VerbSet, Value: []byte("v")}
 	add := kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemSet, Name: "a"}}
-	stay := kv.Op{Verb: kv.VerbExpire}
+	persist := kv.Op{Verb: kv.VerbExpire}
 	for name, tt := range map[string]struct {
 		ops  []kv.Op
 		want time.Duration // the expected TTL; 0 for no expiry
 	}{
 		"a value":              {[]kv.Op{set}, time.Hour},
 		"an item":              {[]kv.Op{add}, time.Hour},
-		"a value that stays":   {[]kv.Op{set, stay}, 0},
-		"an item that stays":   {[]kv.Op{add, stay, add}, 0},
+		"a value that stays":   {[]kv.Op{set, persist}, 0},
+		"an item that stays":   {[]kv.Op{add, persist, add}, 0},
 		"a value, told to end": {[]kv.Op{set, {Verb: kv.VerbExpire, Ends: noon.Add(time.Minute).UnixMilli()}}, time.Minute},
 	} {
-		c := newCluster()
+		c := newFakeSource()
 		c.ttl = time.Hour
-		d := c.draft()
+		buf := c.newBuffer()
 		for _, op := range tt.ops {
-			if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
+			if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -324,11 +324,11 @@ func TestEndOfTheBucket(t *testing.T) {
 		if tt.want != 0 {
 			want = noon.Add(tt.want).UnixMilli()
 		}
-		got, err := d.Look(t.Context(), coordinator.Look{Key: key})
+		got, err := buf.Look(t.Context(), coordinator.Look{Key: key})
 		if err != nil || got.Ends != want {
 			t.Errorf("%s: the program is told %d, want %d, %v", name, got.Ends, want, err)
 		}
-		if err := d.Commit(t.Context()); err != nil || c.records[kv.Item{}].End() != want {
+		if err := buf.Commit(t.Context()); err != nil || c.records[kv.Item{}].End() != want {
 			t.Errorf("%s: the key ends at %d, want %d, %v", name, c.records[kv.Item{}].End(), want, err)
 		}
 	}
@@ -336,14 +336,14 @@ func TestEndOfTheBucket(t *testing.T) {
 
 // If another client writes while a procedure runs, the commit either fails with ErrChanged, or the result is
 // the same as if that write had come first.
-func TestWritesOfOthers(t *testing.T) {
+func TestConcurrentWriteIsSerialized(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		apart, alone := newCluster(), newCluster()
+		concurrent, serial := newFakeSource(), newFakeSource()
 		both := func(step call) {
-			for _, c := range []*cluster{apart, alone} {
-				d := c.draft()
-				_ = step(d)
-				if err := d.Commit(context.Background()); err != nil {
+			for _, c := range []*fakeSource{concurrent, serial} {
+				buf := c.newBuffer()
+				_ = step(buf)
+				if err := buf.Commit(context.Background()); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -356,44 +356,44 @@ func TestWritesOfOthers(t *testing.T) {
 			steps[i] = drawCall(t)
 		}
 		other := drawCall(t)
-		apart.reads = rapid.IntRange(1, 8).Draw(t, "reads")
-		apart.during = func() {
-			d := apart.draft()
-			_ = other(d)
-			if err := d.Commit(context.Background()); err != nil {
+		concurrent.readsLeft = rapid.IntRange(1, 8).Draw(t, "reads")
+		concurrent.concurrentWrite = func() {
+			buf := concurrent.newBuffer()
+			_ = other(buf)
+			if err := buf.Commit(context.Background()); err != nil {
 				t.Fatal(err)
 			}
 		}
-		d := apart.draft()
-		answers := make([]string, len(steps))
+		buf := concurrent.newBuffer()
+		results := make([]string, len(steps))
 		for i, step := range steps {
-			answers[i] = step(d)
+			results[i] = step(buf)
 		}
-		if apart.reads > 0 { // the concurrent write has not happened
+		if concurrent.readsLeft > 0 { // the concurrent write has not happened
 			return
 		}
-		err := d.Commit(context.Background())
+		err := buf.Commit(context.Background())
 		if errors.Is(err, coordinator.ErrChanged) {
 			return
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		first := alone.draft()
+		first := serial.newBuffer()
 		_ = other(first)
 		if err := first.Commit(context.Background()); err != nil {
 			t.Fatal(err)
 		}
-		d = alone.draft()
+		buf = serial.newBuffer()
 		for i, step := range steps {
-			if got := step(d); got != answers[i] {
-				t.Fatalf("step %d answered\n%s, and after the other write it answers\n%s", i, answers[i], got)
+			if got := step(buf); got != results[i] {
+				t.Fatalf("step %d answered\n%s, and after the other write it answers\n%s", i, results[i], got)
 			}
 		}
-		if err := d.Commit(context.Background()); err != nil {
+		if err := buf.Commit(context.Background()); err != nil {
 			t.Fatal(err)
 		}
-		if got, want := apart.shown(), alone.shown(); got != want {
+		if got, want := concurrent.dump(), serial.dump(); got != want {
 			t.Fatalf("the program leaves\n%s\nand after the other write\n%s", got, want)
 		}
 	})
@@ -401,12 +401,12 @@ func TestWritesOfOthers(t *testing.T) {
 
 // A concurrent write of a field that a procedure has read, by name, in a range or by counting, makes the
 // commit fail. A write of a field that the procedure has not read does not.
-func TestWhatIsReadIsWitnessed(t *testing.T) {
+func TestReadSetDetectsConflicts(t *testing.T) {
 	field := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
-	write := func(t *testing.T, d *Draft, name, value string) {
+	write := func(t *testing.T, buf *Draft, name, value string) {
 		t.Helper()
 		op := kv.Op{Verb: kv.VerbSet, Item: field(name), Value: []byte(value)}
-		if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
+		if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{op}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -415,92 +415,92 @@ func TestWhatIsReadIsWitnessed(t *testing.T) {
 		other string // the field that another client writes
 		again bool
 	}{
-		"a field":         {func(d *Draft) error { return looked(d, coordinator.Look{Items: []kv.Item{field("a")}}) }, "a", true},
-		"a missing field": {func(d *Draft) error { return looked(d, coordinator.Look{Items: []kv.Item{field("c")}}) }, "c", true},
-		"another field":   {func(d *Draft) error { return looked(d, coordinator.Look{Items: []kv.Item{field("a")}}) }, "c", false},
-		"all fields": {func(d *Draft) error {
-			return looked(d, coordinator.Look{Ranges: []coordinator.Range{{Kind: kv.ItemHash, Limit: 10}}})
+		"a field":         {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("a")}}) }, "a", true},
+		"a missing field": {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("c")}}) }, "c", true},
+		"another field":   {func(buf *Draft) error { return runQuery(buf, coordinator.Look{Items: []kv.Item{field("a")}}) }, "c", false},
+		"all fields": {func(buf *Draft) error {
+			return runQuery(buf, coordinator.Look{Ranges: []coordinator.Range{{Kind: kv.ItemHash, Limit: 10}}})
 		}, "c", true},
-		"the number": {func(d *Draft) error {
-			_, err := d.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash)
+		"the number": {func(buf *Draft) error {
+			_, err := buf.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash)
 			return err
 		}, "c", true},
 	} {
-		c := newCluster()
-		if err := c.do(kv.Op{Verb: kv.VerbSet, Item: field("a"), Value: []byte("1")}); err != nil {
+		c := newFakeSource()
+		if err := c.applyOps(kv.Op{Verb: kv.VerbSet, Item: field("a"), Value: []byte("1")}); err != nil {
 			t.Fatal(err)
 		}
-		d := c.draft()
-		if err := tt.read(d); err != nil {
+		buf := c.newBuffer()
+		if err := tt.read(buf); err != nil {
 			t.Fatal(err)
 		}
-		other := c.draft()
+		other := c.newBuffer()
 		write(t, other, tt.other, "2")
 		if err := other.Commit(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		write(t, d, "b", "3")
-		if err := d.Commit(t.Context()); errors.Is(err, coordinator.ErrChanged) != tt.again {
+		write(t, buf, "b", "3")
+		if err := buf.Commit(t.Context()); errors.Is(err, coordinator.ErrChanged) != tt.again {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-func looked(d *Draft, l coordinator.Look) error {
+func runQuery(buf *Draft, l coordinator.Look) error {
 	l.Key = key
-	_, err := d.Look(context.Background(), l)
+	_, err := buf.Look(context.Background(), l)
 	return err
 }
 
 func TestOtherKeysAreRefused(t *testing.T) {
-	d := newCluster().draft()
-	_, err := d.Look(t.Context(), coordinator.Look{Key: kv.Key{Bucket: key.Bucket, Name: "b"}})
+	buf := newFakeSource().newBuffer()
+	_, err := buf.Look(t.Context(), coordinator.Look{Key: kv.Key{Bucket: key.Bucket, Name: "b"}})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeBadRequest {
 		t.Errorf("another key: %v", err)
 	}
-	if _, err := d.List(t.Context(), coordinator.List{}); err == nil {
+	if _, err := buf.List(t.Context(), coordinator.List{}); err == nil {
 		t.Error("a list of keys was given")
 	}
 }
 
 func TestLargeCollections(t *testing.T) {
 	const fields = 10_010
-	c := newCluster()
+	c := newFakeSource()
 	for i := range fields {
-		if err := c.do(kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemHash, Name: fmt.Sprintf("%06d", i)}}); err != nil {
+		if err := c.applyOps(kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemHash, Name: fmt.Sprintf("%06d", i)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	d := c.draft()
+	buf := c.newBuffer()
 	hash := func(name string) kv.Item { return kv.Item{Kind: kv.ItemHash, Name: name} }
 	ops := []kv.Op{{Verb: kv.VerbRemove, Item: hash("000007")}, {Verb: kv.VerbSet, Item: hash("new")}}
-	if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: ops}); err != nil {
+	if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: ops}); err != nil {
 		t.Fatal(err)
 	}
-	if n, err := d.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash); n != fields || err != nil {
+	if n, err := buf.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash); n != fields || err != nil {
 		t.Errorf("%d fields, %v", n, err)
 	}
-	if c.looks > 2 {
-		t.Errorf("%d looks to change two fields", c.looks)
+	if c.itemReads > 2 {
+		t.Errorf("%d looks to change two fields", c.itemReads)
 	}
-	got, err := d.Look(t.Context(), coordinator.Look{Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemHash, From: "000005", Limit: 3}}})
+	got, err := buf.Look(t.Context(), coordinator.Look{Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemHash, From: "000005", Limit: 3}}})
 	if err != nil || len(got.Pages[0].Items) != 3 || got.Pages[0].Items[2].Name != "000008" {
 		t.Errorf("a range around what was removed: %v, %v", got.Pages, err)
 	}
-	if n, err := d.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash); n != fields || err != nil {
+	if n, err := buf.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash); n != fields || err != nil {
 		t.Errorf("%d fields were removed, %v", n, err)
 	}
 }
 
 // memberCounter counts the members that are read by score.
 type memberCounter struct {
-	*cluster
+	*fakeSource
 
 	members int
 }
 
 func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator.Scored, bool, error) {
-	found, more, err := c.cluster.ByScore(ctx, q)
+	found, more, err := c.fakeSource.ByScore(ctx, q)
 	c.members += len(found)
 	return found, more, err
 }
@@ -509,25 +509,25 @@ func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator
 // a rollback.
 func TestPopsReadFewMembers(t *testing.T) {
 	const members = 100
-	c := &memberCounter{cluster: newCluster()}
+	c := &memberCounter{fakeSource: newFakeSource()}
 	member := func(i int) kv.Item { return kv.Item{Kind: kv.ItemZSet, Name: fmt.Sprintf("%03d", i)} }
 	for i := range members {
-		if err := c.do(kv.Op{Verb: kv.VerbSet, Item: member(i), Value: []byte("1")}); err != nil {
+		if err := c.applyOps(kv.Op{Verb: kv.VerbSet, Item: member(i), Value: []byte("1")}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	d := New(c, key, c.clock)
+	buf := New(c, key, c.clock)
 	for range 2 {
 		for i := range members {
-			found, _, err := d.ByScore(t.Context(), coordinator.ByScore{Key: key, Scores: kv.Scores{To: 9, Limit: 1}})
+			found, _, err := buf.ByScore(t.Context(), coordinator.ByScore{Key: key, Scores: kv.Scores{To: 9, Limit: 1}})
 			if err != nil || len(found) != 1 || found[0].Name != member(i).Name {
 				t.Fatalf("pop %d: %v, %v", i, found, err)
 			}
-			if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbRemove, Item: member(i)}}}); err != nil {
+			if _, err := buf.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbRemove, Item: member(i)}}}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		d.Undo()
+		buf.Undo()
 	}
 	if c.members > 10*members {
 		t.Errorf("%d pops read %d members", 2*members, c.members)

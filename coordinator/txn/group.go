@@ -13,166 +13,166 @@ import (
 // Group is a procedure's private view of a group, which is a set of keys that can change together atomically.
 // It has one [WriteBuffer] for each key. It is not safe for concurrent use.
 type Group struct {
-	turn   *coordinator.Turn
-	drafts map[kv.Key]*Draft
-	order  []*Draft // the buffers in the order of their first use
+	txn     *coordinator.Turn
+	buffers map[kv.Key]*Draft
+	order   []*Draft // the buffers in the order of their first use
 }
 
 // NewGroup returns an empty Group. t must be the transaction on the key that represents the group.
-func NewGroup(t *coordinator.Turn) *Group { return &Group{turn: t, drafts: map[kv.Key]*Draft{}} }
+func NewGroup(t *coordinator.Turn) *Group { return &Group{txn: t, buffers: map[kv.Key]*Draft{}} }
 
 // bufferFor returns the write buffer of a key, and creates it on first use. It fails for a key outside the
 // group.
-func (g *Group) at(key kv.Key) (*Draft, error) {
-	d := g.drafts[key]
-	if d != nil {
-		return d, nil
+func (g *Group) bufferFor(key kv.Key) (*Draft, error) {
+	buf := g.buffers[key]
+	if buf != nil {
+		return buf, nil
 	}
-	if group, ok := key.Group(); !ok || group != g.turn.Key {
+	if group, ok := key.Group(); !ok || group != g.txn.Key {
 		return nil, errOtherGroup(key)
 	}
-	t, err := g.turn.At(key)
+	t, err := g.txn.At(key)
 	if err != nil {
 		return nil, err
 	}
-	d = New(t, key, t.Clock)
-	g.drafts[key], g.order = d, append(g.order, d)
-	return d, nil
+	buf = New(t, key, t.Clock)
+	g.buffers[key], g.order = buf, append(g.order, buf)
+	return buf, nil
 }
 
 // Commit stores the buffered writes of all keys atomically.
 func (g *Group) Commit(ctx context.Context) error {
-	if len(g.order) == 1 && g.order[0].key == g.turn.Key { // the usual case in a bucket with [kv.GroupSlot]
+	if len(g.order) == 1 && g.order[0].key == g.txn.Key { // the usual case in a bucket with [kv.GroupSlot]
 		return g.order[0].Commit(ctx)
 	}
 	var changes []coordinator.Change
-	for _, d := range g.order {
-		if !d.opened {
+	for _, buf := range g.order {
+		if !buf.opened {
 			continue
 		}
-		if ops, seen := d.ops(); len(ops) > 0 {
-			changes = append(changes, coordinator.Change{Key: d.key, Ops: ops, Ends: seen.Ends})
+		if ops, readSet := buf.collectOps(); len(ops) > 0 {
+			changes = append(changes, coordinator.Change{Key: buf.key, Ops: ops, Ends: readSet.Ends})
 		}
 	}
 	if len(changes) == 0 {
 		return nil
 	}
-	return g.turn.EditAll(ctx, changes)
+	return g.txn.EditAll(ctx, changes)
 }
 
 // Savepoint calls [WriteBuffer.Savepoint] for all keys, and reports whether any of them has changed.
 func (g *Group) Keep() (changed bool) {
-	for _, d := range g.order {
-		changed = d.Keep() || changed
+	for _, buf := range g.order {
+		changed = buf.Keep() || changed
 	}
 	return changed
 }
 
 // Rollback discards all writes since the last [Group.Savepoint].
 func (g *Group) Undo() {
-	for _, d := range g.order {
-		d.Undo()
+	for _, buf := range g.order {
+		buf.Undo()
 	}
 }
 
 // Pending returns the sum of [WriteBuffer.Pending] over all keys.
 func (g *Group) Pending() (ops, size int) {
-	for _, d := range g.order {
-		n, bytes := d.Pending()
+	for _, buf := range g.order {
+		n, bytes := buf.Pending()
 		ops, size = ops+n, size+bytes
 	}
 	return ops, size
 }
 
 // Query calls [WriteBuffer.Query] on the buffer of the request's key.
-func (g *Group) Look(ctx context.Context, l coordinator.Look) (got coordinator.Looked, err error) {
-	d, err := g.at(l.Key)
+func (g *Group) Look(ctx context.Context, q coordinator.Look) (got coordinator.Looked, err error) {
+	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return got, err
 	}
-	return d.Look(ctx, l)
+	return buf.Look(ctx, q)
 }
 
 // Mutate calls [WriteBuffer.Mutate] on the buffer of the request's key.
-func (g *Group) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.Edited, err error) {
-	d, err := g.at(e.Key)
+func (g *Group) Edit(ctx context.Context, m coordinator.Edit) (done coordinator.Edited, err error) {
+	buf, err := g.bufferFor(m.Key)
 	if err != nil {
 		return done, err
 	}
-	return d.Edit(ctx, e)
+	return buf.Edit(ctx, m)
 }
 
 // Put calls [WriteBuffer.Put] on the buffer of the request's key.
 func (g *Group) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
-	d, err := g.at(p.Key)
+	buf, err := g.bufferFor(p.Key)
 	if err != nil {
 		return done, err
 	}
-	return d.Put(ctx, p)
+	return buf.Put(ctx, p)
 }
 
 // Clear calls [WriteBuffer.Clear] on the buffer of the request's key.
-func (g *Group) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	d, err := g.at(e.Key)
+func (g *Group) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+	buf, err := g.bufferFor(m.Key)
 	if err != nil {
 		return 0, err
 	}
-	return d.Clear(ctx, e, kinds...)
+	return buf.Clear(ctx, m, kinds...)
 }
 
 // KindsOf calls [WriteBuffer.KindsOf] on the buffer of key.
 func (g *Group) Stands(ctx context.Context, o coordinator.Options, key kv.Key) ([]kv.ItemKind, error) {
-	d, err := g.at(key)
+	buf, err := g.bufferFor(key)
 	if err != nil {
 		return nil, err
 	}
-	return d.Stands(ctx, o, key)
+	return buf.Stands(ctx, o, key)
 }
 
 // ByScore calls [WriteBuffer.ByScore] on the buffer of the request's key.
 func (g *Group) ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error) {
-	d, err := g.at(q.Key)
+	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return nil, false, err
 	}
-	return d.ByScore(ctx, q)
+	return buf.ByScore(ctx, q)
 }
 
 // CountScores calls [WriteBuffer.CountScores] on the buffer of the request's key.
 func (g *Group) CountScores(ctx context.Context, q coordinator.ByScore) (uint64, error) {
-	d, err := g.at(q.Key)
+	buf, err := g.bufferFor(q.Key)
 	if err != nil {
 		return 0, err
 	}
-	return d.CountScores(ctx, q)
+	return buf.CountScores(ctx, q)
 }
 
 // Count calls [WriteBuffer.Count] on the buffer of key.
 func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error) {
-	d, err := g.at(key)
+	buf, err := g.bufferFor(key)
 	if err != nil {
 		return 0, err
 	}
-	return d.Count(ctx, o, key, kind)
+	return buf.Count(ctx, o, key, kind)
 }
 
 // List returns a page of the keys of a bucket whose keys all form one group. The page reflects the buffered
 // writes, and may exceed l.Limit.
 func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
-	page, err := g.turn.List(ctx, l)
+	page, err := g.txn.List(ctx, l)
 	if err != nil {
 		return page, err
 	}
 	page.Keys = slices.DeleteFunc(page.Keys, func(k coordinator.ListedKey) bool {
-		d := g.drafts[kv.Key{Bucket: l.Bucket, Name: k.Name}]
-		return d != nil && d.opened
+		buf := g.buffers[kv.Key{Bucket: l.Bucket, Name: k.Name}]
+		return buf != nil && buf.opened
 	})
-	for _, d := range g.order {
-		name := d.key.Name
-		if !d.opened || !strings.HasPrefix(name, l.Prefix) || name <= l.After || page.Next != "" && name > page.Next {
+	for _, buf := range g.order {
+		name := buf.key.Name
+		if !buf.opened || !strings.HasPrefix(name, l.Prefix) || name <= l.After || page.Next != "" && name > page.Next {
 			continue
 		}
-		kinds, err := d.standing(ctx)
+		kinds, err := buf.visibleKinds(ctx)
 		if err != nil {
 			return coordinator.Listed{}, err
 		}

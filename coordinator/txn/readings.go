@@ -21,31 +21,31 @@ import (
 
 // dependency is a read of items of one kind that the procedure relies on. recheck repeats the read, and
 // returns [coordinator.ErrChanged] if the result differs.
-type reading struct {
-	kind  kv.ItemKind
-	again func(context.Context) error
+type dependency struct {
+	kind    kv.ItemKind
+	recheck func(context.Context) error
 }
 
 // readResult is the result of a tracked read. Two results are compared by their checksums.
-type shown interface{ sum() uint64 }
+type readResult interface{ checksum() uint64 }
 
 // trackRead calls read, and records a dependency on its result.
-func rest[T shown](ctx context.Context, d *Draft, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
-	d.looks++
+func trackRead[T readResult](ctx context.Context, buf *Draft, kind kv.ItemKind, read func(context.Context) (T, error)) (T, error) {
+	buf.reads++
 	got, err := read(ctx)
 	if err == nil {
-		was := got.sum()
-		d.restOn(kind, func(ctx context.Context) (bool, error) {
+		was := got.checksum()
+		buf.dependOn(kind, func(ctx context.Context) (bool, error) {
 			now, err := read(ctx)
-			return err == nil && now.sum() == was, err
+			return err == nil && now.checksum() == was, err
 		})
 	}
 	return got, err
 }
 
-func (d *Draft) restOn(kind kv.ItemKind, holds func(context.Context) (bool, error)) {
-	d.readings = append(d.readings, reading{kind, func(ctx context.Context) error {
-		same, err := holds(ctx)
+func (buf *Draft) dependOn(kind kv.ItemKind, isValid func(context.Context) (bool, error)) {
+	buf.dependencies = append(buf.dependencies, dependency{kind, func(ctx context.Context) error {
+		same, err := isValid(ctx)
 		if err == nil && !same {
 			err = coordinator.ErrChanged
 		}
@@ -54,48 +54,48 @@ func (d *Draft) restOn(kind kv.ItemKind, holds func(context.Context) (bool, erro
 }
 
 // dependOnExistence records that the procedure depends on whether the key has items of c's kind.
-func (d *Draft) restOnStanding(c *collection) {
-	if c.asked {
+func (buf *Draft) dependOnExistence(c *collection) {
+	if c.tracked {
 		return
 	}
-	c.asked, d.asked = true, true
-	d.restOn(c.kind, func(ctx context.Context) (bool, error) {
-		got, err := d.source.Open(ctx)
-		return slices.Contains(got.Kinds, c.kind) == c.stood, err
+	c.tracked, buf.usedOpenState = true, true
+	buf.dependOn(c.kind, func(ctx context.Context) (bool, error) {
+		got, err := buf.source.Open(ctx)
+		return slices.Contains(got.Kinds, c.kind) == c.existed, err
 	})
 }
 
 // dependOnAbsence calls dependOnExistence if the stored collection is empty. No items are read in that case,
 // so no other dependency would detect a concurrent addition.
-func (d *Draft) restOnNone(c *collection) {
-	if !c.stood {
-		d.restOnStanding(c)
+func (buf *Draft) dependOnAbsence(c *collection) {
+	if !c.existed {
+		buf.dependOnExistence(c)
 	}
 }
 
-func (d *Draft) page(ctx context.Context, r coordinator.Range) (coordinator.Page, error) {
-	got, err := rest(ctx, d, r.Kind, func(ctx context.Context) (page, error) {
-		got, err := d.source.Range(ctx, r)
-		return page(got), err
+func (buf *Draft) readPage(ctx context.Context, r coordinator.Range) (coordinator.Page, error) {
+	got, err := trackRead(ctx, buf, r.Kind, func(ctx context.Context) (pageResult, error) {
+		got, err := buf.source.Range(ctx, r)
+		return pageResult(got), err
 	})
 	return coordinator.Page(got), err
 }
 
-func (d *Draft) count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
-	n, err := rest(ctx, d, kind, func(ctx context.Context) (number, error) {
-		n, err := d.source.Count(ctx, kind)
-		return number(n), err
+func (buf *Draft) readCount(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+	n, err := trackRead(ctx, buf, kind, func(ctx context.Context) (countResult, error) {
+		n, err := buf.source.Count(ctx, kind)
+		return countResult(n), err
 	})
 	return uint64(n), err
 }
 
-type number uint64
+type countResult uint64
 
-func (n number) sum() uint64 { return uint64(n) }
+func (n countResult) checksum() uint64 { return uint64(n) }
 
-type page coordinator.Page
+type pageResult coordinator.Page
 
-func (p page) sum() uint64 {
+func (p pageResult) checksum() uint64 {
 	b := wire.AppendBool(nil, p.More)
 	for i, name := range p.Names {
 		b = append(binary.BigEndian.AppendUint64(b, uint64(p.Records[i].LatestStamp())), name...)
@@ -103,12 +103,12 @@ func (p page) sum() uint64 {
 	return xxhash.Sum64(b)
 }
 
-type byScore struct {
+type scoreResult struct {
 	found []coordinator.Scored
 	more  bool
 }
 
-func (s byScore) sum() uint64 {
+func (s scoreResult) checksum() uint64 {
 	var b []byte
 	for _, i := range s.found {
 		b = append(kv.AppendNumber(b, i.Score), i.Name...)
@@ -120,44 +120,44 @@ func (s byScore) sum() uint64 {
 }
 
 // completeReadSet adds to the read set all data that the procedure has read but not written.
-func (d *Draft) witness(seen *coordinator.Seen) {
-	if d.own.stays() {
-		seen.Read = append(seen.Read, coordinator.Reading{Stamp: d.own.stamp()})
+func (buf *Draft) completeReadSet(readSet *coordinator.Seen) {
+	if buf.own.isUnchanged() {
+		readSet.Read = append(readSet.Read, coordinator.Reading{Stamp: buf.own.storedStamp()})
 	}
 	for _, kind := range itemKinds {
 		var read []coordinator.Reading
-		known := d.kinds[kind].known
+		known := buf.kinds[kind].known
 		for _, name := range slices.Sorted(maps.Keys(known)) {
-			if i := known[name]; !i.listed && i.stays() {
-				read = append(read, coordinator.Reading{Item: kv.Item{Kind: kind, Name: name}, Stamp: i.stamp()})
+			if i := known[name]; !i.listed && i.isUnchanged() {
+				read = append(read, coordinator.Reading{Item: kv.Item{Kind: kind, Name: name}, Stamp: i.storedStamp()})
 			}
 		}
-		room := min(len(read), coordinator.MaxReadings-len(seen.Read))
-		seen.Read = append(seen.Read, read[:room]...)
-		d.restOnNames(kind, read[room:])
+		fit := min(len(read), coordinator.MaxItemReads-len(readSet.Read))
+		readSet.Read = append(readSet.Read, read[:fit]...)
+		buf.dependOnItems(kind, read[fit:])
 	}
-	for _, r := range d.readings {
-		if !slices.Contains(seen.Kinds, r.kind) {
-			seen.Kinds = append(seen.Kinds, r.kind)
+	for _, r := range buf.dependencies {
+		if !slices.Contains(readSet.Kinds, r.kind) {
+			readSet.Kinds = append(readSet.Kinds, r.kind)
 		}
 	}
-	seen.Again = d.again
+	readSet.Recheck = buf.recheckAll
 }
 
 // dependOnItems records dependencies on items that were read by name but do not fit into the read set.
-func (d *Draft) restOnNames(kind kv.ItemKind, read []coordinator.Reading) {
-	for some := range slices.Chunk(read, coordinator.MaxOps) {
-		names := make([]kv.Item, len(some))
-		for i, r := range some {
+func (buf *Draft) dependOnItems(kind kv.ItemKind, read []coordinator.Reading) {
+	for chunk := range slices.Chunk(read, coordinator.MaxOps) {
+		names := make([]kv.Item, len(chunk))
+		for i, r := range chunk {
 			names[i] = r.Item
 		}
-		d.restOn(kind, func(ctx context.Context) (bool, error) {
-			got, err := d.source.Items(ctx, names)
+		buf.dependOn(kind, func(ctx context.Context) (bool, error) {
+			got, err := buf.source.Items(ctx, names)
 			if err != nil {
 				return false, err
 			}
-			for i, r := range some {
-				if now := (item{was: d.by.Lives(r.Item, got[i])}); now.stamp() != r.Stamp {
+			for i, r := range chunk {
+				if now := (item{stored: buf.author.Lives(r.Item, got[i])}); now.storedStamp() != r.Stamp {
 					return false, nil
 				}
 			}
@@ -167,9 +167,9 @@ func (d *Draft) restOnNames(kind kv.ItemKind, read []coordinator.Reading) {
 }
 
 // recheckAll repeats the read of every dependency, and returns the first error.
-func (d *Draft) again(ctx context.Context) error {
-	for _, r := range d.readings {
-		if err := r.again(ctx); err != nil {
+func (buf *Draft) recheckAll(ctx context.Context) error {
+	for _, r := range buf.dependencies {
+		if err := r.recheck(ctx); err != nil {
 			return err
 		}
 	}

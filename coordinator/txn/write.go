@@ -9,187 +9,187 @@ import (
 )
 
 // Mutate applies the operations of e to the buffer. If one of them fails, none takes effect.
-func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.Edited, err error) {
-	if err := d.open(ctx, e.Key); err != nil {
+func (buf *Draft) Edit(ctx context.Context, m coordinator.Edit) (done coordinator.Edited, err error) {
+	if err := buf.open(ctx, m.Key); err != nil {
 		return done, err
 	}
-	items := make([]kv.Item, len(e.Ops))
-	for i := range e.Ops {
-		items[i] = e.Ops[i].Item
+	items := make([]kv.Item, len(m.Ops))
+	for i := range m.Ops {
+		items[i] = m.Ops[i].Item
 	}
-	if err := d.load(ctx, items); err != nil {
+	if err := buf.loadItems(ctx, items); err != nil {
 		return done, err
 	}
-	if e.Premise != coordinator.PremiseNone {
-		if done.Kinds, err = d.standing(ctx); err == nil {
-			err = e.Premise.Judge(e.Key, e.Ops[0].Item.Kind, done.Kinds)
+	if m.Premise != coordinator.PremiseNone {
+		if done.Kinds, err = buf.visibleKinds(ctx); err == nil {
+			err = m.Premise.Judge(m.Key, m.Ops[0].Item.Kind, done.Kinds)
 		}
 		if err != nil {
 			return done, err
 		}
 	}
-	ends, before, removes := d.ends, len(d.journal), false
-	for i := range e.Ops {
-		at, err := d.at(ctx, e.Ops[i].Item)
+	expiry, before, removes := buf.expiryOp, len(buf.journal), false
+	for i := range m.Ops {
+		at, err := buf.loadItem(ctx, m.Ops[i].Item)
 		if err != nil {
 			return done, err
 		}
-		one, err := d.do(at, &e.Ops[i])
+		one, err := buf.applyOp(at, &m.Ops[i])
 		if err != nil {
-			d.restore(before)
-			d.ends = ends
+			buf.undoTo(before)
+			buf.expiryOp = expiry
 			return done, err
 		}
 		done.Ops = append(done.Ops, one)
-		removes = removes || e.Ops[i].Verb == kv.VerbRemove || e.Ops[i].Verb == kv.VerbSettle
+		removes = removes || m.Ops[i].Verb == kv.VerbRemove || m.Ops[i].Verb == kv.VerbSettle
 	}
-	if d.by.TTL != 0 { // journal the value only if needed, because Savepoint treats any entry as a change
-		d.note(&d.own)
-		d.own.is = d.by.Limit(d.own.is, e.Ops)
+	if buf.author.TTL != 0 { // journal the value only if needed, because Savepoint treats any entry as a change
+		buf.saveForUndo(&buf.own)
+		buf.own.current = buf.author.Limit(buf.own.current, m.Ops)
 	}
 	// Rollback needs only the oldest journal entry of an item. Later ones would keep every intermediate value
 	// in memory.
-	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f *former) bool { return f.was.noted }))]
+	buf.journal = buf.journal[:before+len(slices.DeleteFunc(buf.journal[before:], func(f *undoEntry) bool { return f.before.journaled }))]
 	if removes {
-		err = d.settle(ctx)
+		err = buf.clearExpiryIfEmpty(ctx)
 	}
 	return done, err
 }
 
 // saveForUndo appends the current state of an item to the journal.
-func (d *Draft) note(at *item) {
-	d.journal = append(d.journal, &former{at, *at})
-	at.noted = true
+func (buf *Draft) saveForUndo(it *item) {
+	buf.journal = append(buf.journal, &undoEntry{it, *it})
+	it.journaled = true
 }
 
 // undoTo undoes the most recent changes until the journal has the given number of entries.
-func (d *Draft) restore(entries int) {
-	for _, f := range slices.Backward(d.journal[entries:]) {
-		f.at.tally(-1)
-		*f.at = f.was
-		f.at.tally(1)
+func (buf *Draft) undoTo(entries int) {
+	for _, f := range slices.Backward(buf.journal[entries:]) {
+		f.item.adjustCounts(-1)
+		*f.item = f.before
+		f.item.adjustCounts(1)
 	}
-	d.journal, d.prefix = d.journal[:entries], changedPrefix{}
+	buf.journal, buf.prefix = buf.journal[:entries], changedPrefix{}
 }
 
 // Savepoint makes the writes so far immune to [WriteBuffer.Rollback], so that the failure of the next
 // procedure cannot discard them. It reports whether there were any writes since the previous savepoint.
-func (d *Draft) Keep() (changed bool) {
-	changed = len(d.journal) > 0
-	for _, f := range d.journal {
-		f.at.noted = false
+func (buf *Draft) Keep() (changed bool) {
+	changed = len(buf.journal) > 0
+	for _, f := range buf.journal {
+		f.item.journaled = false
 	}
-	d.journal, d.endsAs = d.journal[:0], d.ends
+	buf.journal, buf.savedExpiryOp = buf.journal[:0], buf.expiryOp
 	return changed
 }
 
 // Rollback discards all writes since the last [WriteBuffer.Savepoint].
-func (d *Draft) Undo() {
-	d.restore(0)
-	d.ends = d.endsAs
+func (buf *Draft) Undo() {
+	buf.undoTo(0)
+	buf.expiryOp = buf.savedExpiryOp
 }
 
 // clearExpiryIfEmpty removes the key's expiry if the key has no data left.
-func (d *Draft) settle(ctx context.Context) error {
-	if d.own.is.End() == 0 {
+func (buf *Draft) clearExpiryIfEmpty(ctx context.Context) error {
+	if buf.own.current.End() == 0 {
 		return nil
 	}
-	kinds, err := d.standing(ctx)
+	kinds, err := buf.visibleKinds(ctx)
 	if err == nil && len(kinds) == 0 {
-		_, err = d.do(&d.own, &kv.Op{Verb: kv.VerbSettle})
+		_, err = buf.applyOp(&buf.own, &kv.Op{Verb: kv.VerbSettle})
 	}
 	return err
 }
 
 // applyOp applies one operation to an item, and folds it into the single operation that the commit will send
 // for that item.
-func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
-	if d.isRedundantAdd(at, op) {
+func (buf *Draft) applyOp(it *item, op *kv.Op) (kv.OpDone, error) {
+	if buf.isRedundantAdd(it, op) {
 		return kv.OpDone{Was: true}, nil
 	}
-	next, done, err := d.by.Apply(d.key, op, at.is)
+	next, done, err := buf.author.Apply(buf.key, op, it.current)
 	if err != nil {
 		return done, err
 	}
-	d.note(at)
-	at.tally(-1)
-	defer at.tally(1)
-	at.is = next
+	buf.saveForUndo(it)
+	it.adjustCounts(-1)
+	defer it.adjustCounts(1)
+	it.current = next
 	if op.NameTail != "" {
-		at.of.noteTail(op.Item.Name, op.NameTail)
+		it.collection.noteTail(op.Item.Name, op.NameTail)
 	}
-	switch sum := &at.op; {
+	switch merged := &it.op; {
 	case op.Verb >= kv.VerbExpire:
-		d.end(op)
+		buf.setExpiry(op)
 	case op.Verb != kv.VerbAdd:
-		exclusive := op.Exclusive && sum.Verb == 0
-		*sum = *op
-		sum.Exclusive = exclusive
-		if at == &d.own {
-			d.ends = kv.Op{}
+		exclusive := op.Exclusive && merged.Verb == 0
+		*merged = *op
+		merged.Exclusive = exclusive
+		if it == &buf.own {
+			buf.expiryOp = kv.Op{}
 		}
-	case sum.Verb == 0 || sum.Verb == kv.VerbAdd:
-		*sum = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: sum.Amount.Plus(op.Amount)}
+	case merged.Verb == 0 || merged.Verb == kv.VerbAdd:
+		*merged = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: merged.Amount.Plus(op.Amount)}
 	default: // an increment after a set or remove becomes a set, which also replaces concurrent increments
-		sum.Verb, sum.NameTail, sum.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
+		merged.Verb, merged.NameTail, merged.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 	return done, nil
 }
 
 // isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. In a
 // bucket without homes it must be stored anyway, so that it survives a concurrent removal.
-func (d *Draft) isRedundantAdd(at *item, op *kv.Op) bool {
-	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && d.by.Home && d.by.TTL == 0 && !op.Exclusive && at.stands()
+func (buf *Draft) isRedundantAdd(it *item, op *kv.Op) bool {
+	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && buf.author.Home && buf.author.TTL == 0 && !op.Exclusive && it.exists()
 }
 
 // setExpiry buffers a change of the key's expiry. If the key's value is being written anyway, the expiry is
 // folded into that operation, so that the commit still has only one. That is not possible for removing the
 // expiry in a bucket with a default TTL, because a write without an expiry gets the default.
-func (d *Draft) end(op *kv.Op) {
-	if d.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || d.by.TTL == 0) {
-		d.own.op.Ends, d.ends = op.Ends, kv.Op{}
+func (buf *Draft) setExpiry(op *kv.Op) {
+	if buf.own.op.Verb == kv.VerbSet && op.Verb == kv.VerbExpire && (op.Ends != 0 || buf.author.TTL == 0) {
+		buf.own.op.Ends, buf.expiryOp = op.Ends, kv.Op{}
 		return
 	}
-	d.ends = *op
+	buf.expiryOp = *op
 }
 
 // Clear removes all of the key's data of the given kinds, and returns the number of removed entries.
-func (d *Draft) Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	if err := d.open(ctx, e.Key); err != nil {
+func (buf *Draft) Clear(ctx context.Context, m coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error) {
+	if err := buf.open(ctx, m.Key); err != nil {
 		return 0, err
 	}
 	for _, kind := range kinds {
 		names := []string{""}
 		if kind != 0 {
-			if names, err = d.all(ctx, kind); err != nil {
+			if names, err = buf.loadAll(ctx, kind); err != nil {
 				return removed, err
 			}
 		}
 		for _, name := range names {
-			i := &d.own
+			i := &buf.own
 			if kind != 0 {
-				i = d.kinds[kind].known[name]
+				i = buf.kinds[kind].known[name]
 			}
-			if !i.stands() {
+			if !i.exists() {
 				continue
 			}
-			if _, err := d.do(i, &kv.Op{Verb: kv.VerbRemove, Item: kv.Item{Kind: kind, Name: name}}); err != nil {
+			if _, err := buf.applyOp(i, &kv.Op{Verb: kv.VerbRemove, Item: kv.Item{Kind: kind, Name: name}}); err != nil {
 				return removed, err
 			}
 			removed++
 		}
 	}
-	return removed, d.settle(ctx)
+	return removed, buf.clearExpiryIfEmpty(ctx)
 }
 
 // Put writes the key's value to the buffer, or removes it if p is a delete.
-func (d *Draft) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
+func (buf *Draft) Put(ctx context.Context, p coordinator.Put) (done coordinator.PutDone, err error) {
 	op := kv.Op{Verb: kv.VerbSet, Value: p.Value, ContentType: p.ContentType, Meta: p.Meta}
 	if p.Tombstone {
 		op.Verb = kv.VerbRemove
 	} else if p.TTL > 0 {
-		op.Ends = d.clock.EndAfter(p.TTL)
+		op.Ends = buf.clock.EndAfter(p.TTL)
 	}
-	_, err = d.Edit(ctx, coordinator.Edit{Key: p.Key, Ops: []kv.Op{op}})
+	_, err = buf.Edit(ctx, coordinator.Edit{Key: p.Key, Ops: []kv.Op{op}})
 	return done, err
 }
